@@ -4,6 +4,7 @@
 
 mod scenarios {
     mod applications;
+    mod applications_tls;
     mod bad_input;
     mod black_hole;
     mod callers;

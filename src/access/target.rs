@@ -30,6 +30,9 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use crate::sqlserver::InRecords;
 
 mod old;
+mod own;
+
+pub use own::{OwnCertificate, OwnCertificateError};
 
 /// How the certificate of a target is judged.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -79,7 +82,21 @@ pub async fn connect(
     judgement: &Judgement,
     alpn: Option<&str>,
 ) -> Result<TlsStream, TargetTlsError> {
+    connect_as(None, socket, host, judgement, alpn).await
+}
+
+/// Like [`connect`], and shows `own` to a target that asks for a certificate.
+pub async fn connect_as(
+    own: Option<OwnCertificate>,
+    socket: TcpStream,
+    host: &str,
+    judgement: &Judgement,
+    alpn: Option<&str>,
+) -> Result<TlsStream, TargetTlsError> {
     let (mut config, name) = config(host, judgement, &[&TLS13, &TLS12])?;
+    if let Some(OwnCertificate(own)) = own {
+        config.client_auth_cert_resolver = own;
+    }
     config.alpn_protocols = alpn.into_iter().map(|name| name.as_bytes().to_vec()).collect();
     TlsStream::connect(Arc::new(config), name, socket).await.map_err(TargetTlsError::Handshake)
 }

@@ -11,13 +11,23 @@ use tokio::time::timeout;
 use warren_access::{
     account::LoginError,
     http::Preface,
-    target::{self, Judgement, TargetStream},
+    target::{self, Judgement, OwnCertificate, TargetStream, TargetTlsError},
 };
-use warren_core::config::{Credentials, Http, HttpTls, OAuth, Resource};
+use warren_core::{
+    config::{Credentials, Http, HttpTls, OAuth, Resource},
+    destination::Target,
+    id::Name,
+};
 use zeroize::Zeroizing;
 
-use crate::{logins::LoginFailure, offers::Offers, secrets::Secrets, targets::Targets};
+use crate::{
+    logins::LoginFailure,
+    offers::Offers,
+    secrets::{Secret, Secrets},
+    targets::Targets,
+};
 
+mod answers;
 mod exchange;
 mod line;
 mod ntlm;
@@ -64,7 +74,7 @@ impl Applications {
     /// Finds a connection for the request that is about to come. Further ones may come while `is_current` holds.
     pub(crate) async fn open(
         &self,
-        resource: &Resource,
+        (name, resource): (&str, &Resource),
         http: &Http,
         preface: Preface,
         (within, is_current): (Duration, IsCurrent),
@@ -83,7 +93,7 @@ impl Applications {
         let may_repeat = preface.may_repeat && is_kept;
         Ok(Exchange::new(
             self.clone(),
-            application,
+            (name, application),
             (preface.is_http2, may_repeat),
             credentials,
             line,
@@ -114,10 +124,26 @@ impl Applications {
             rules: self.targets.rules(),
             target: resource.target.clone(),
             tls: http.tls_at(&resource.target),
+            certificate: http.certificate.as_ref().map(|own| own.secret.clone()),
             authority: http.authority_at(&resource.target),
             is_http2,
         };
         Application { resource: resource.clone(), http: http.clone(), key }
+    }
+
+    /// A secret, if it is for this server. Whoever makes resources could name a server of their own.
+    async fn secret_for(&self, name: &Name, target: &Target) -> Result<Secret, LoginFailure> {
+        let secret = self.secrets.get(name, false).await?;
+        if !self.secrets.may_go_to(name, target) && !self.targets.may_have_password(target, None) {
+            return Err(LoginFailure::Withheld { secret: name.clone(), target: target.clone() });
+        }
+        Ok(secret)
+    }
+
+    async fn certificate(&self, application: &Application) -> Result<Option<OwnCertificate>, LoginFailure> {
+        let Some(name) = &application.key.certificate else { return Ok(None) };
+        let own = OwnCertificate::read(&self.secret_for(name, &application.resource.target).await?);
+        own.map(Some).map_err(|source| LoginFailure::Certificate { secret: name.clone(), source })
     }
 
     /// What the site adds to each request.
@@ -126,12 +152,15 @@ impl Applications {
         application: &Application,
         within: Duration,
     ) -> Result<Option<Addition>, LoginFailure> {
+        let target = &application.resource.target;
+        if let Some(name) = &application.key.certificate {
+            // A kept connection has shown it already. The site may have taken it back since.
+            self.secret_for(name, target).await?;
+        }
         let Some(credentials) = &application.http.credentials else { return Ok(None) };
-        let (name, target) = (credentials.secret(), &application.resource.target);
-        let secret = self.secrets.get(name, false).await?;
-        // Whoever makes resources could name a server of their own.
-        if !self.secrets.may_go_to(name, target) && !self.targets.may_have_password(target, None) {
-            return Err(LoginFailure::Withheld { secret: name.clone(), target: target.clone() });
+        let secret = self.secret_for(credentials.secret(), target).await?;
+        if OwnCertificate::has_key(&secret) {
+            return Err(LoginFailure::PrivateKey(credentials.secret().clone()));
         }
         let (header, value) = match credentials {
             Credentials::Basic { user, .. } => {
@@ -238,12 +267,16 @@ impl Applications {
             }
         };
         let alpn = if application.key.is_http2 { "h2" } else { "http/1.1" };
-        let shaken =
-            timeout(within, target::connect(socket, application.key.host(), &judgement, Some(alpn))).await;
+        let own = self.certificate(application).await?;
+        let shaking = target::connect_as(own, socket, application.key.host(), &judgement, Some(alpn));
+        let shaken = timeout(within, shaking).await;
         let stream =
             shaken.map_err(|_| LoginFailure::Timeout { target: target.to_string(), after: within })?;
-        let failed =
-            |error| LoginFailure::Login { target: target.to_string(), source: LoginError::Tls(error) };
+        let failed = |error| match &error {
+            // The caller gets no chain of causes, and needs this one to choose `host` and `tls`.
+            TargetTlsError::Handshake(cause) => unusable(application, &format!("{error}: {cause}")),
+            _ => LoginFailure::Login { target: target.to_string(), source: LoginError::Tls(error) },
+        };
         Ok(TargetStream::Tls(Box::new(stream.map_err(failed)?)))
     }
 }

@@ -12,7 +12,7 @@ use warren_access::{
     account::{Account, Fault, LoginError, Rules, ServerError},
     postgres::{self, First, Startup, StartupError},
     sqlserver::Wish,
-    target::{Judgement, TargetStream},
+    target::{Judgement, OwnCertificateError, TargetStream},
 };
 use warren_core::{
     config::{Login, Resource, Speaks, TargetTls},
@@ -71,6 +71,10 @@ pub(crate) enum LoginFailure {
          the agent's file"
     )]
     Withheld { secret: Name, target: Target },
+    #[error("secret `{secret}` cannot be the site's certificate: {source}")]
+    Certificate { secret: Name, source: OwnCertificateError },
+    #[error("secret `{0}` holds a private key, which is never sent: name it as `certificate`")]
+    PrivateKey(Name),
     #[error("{0}")]
     NotOffered(String),
     #[error("the gateway sent a login that cannot be read: {0}")]
@@ -84,9 +88,12 @@ impl LoginFailure {
     pub(crate) const fn result(&self) -> OpenResult {
         match self {
             Self::Dial(failure) => failure.result(),
-            Self::Secret(_) | Self::Refused { .. } | Self::Login { .. } | Self::Withheld { .. } => {
-                OpenResult::Login
-            }
+            Self::Secret(_)
+            | Self::Refused { .. }
+            | Self::Login { .. }
+            | Self::Withheld { .. }
+            | Self::Certificate { .. }
+            | Self::PrivateKey(_) => OpenResult::Login,
             Self::NotOffered(_) => OpenResult::Refused,
             Self::Preface(_) => OpenResult::Internal,
             Self::Timeout { .. } => OpenResult::Timeout,
@@ -97,9 +104,12 @@ impl LoginFailure {
         match self {
             Self::Dial(failure) => failure.evidence(),
             // The same password would be refused again.
-            Self::Secret(_) | Self::Refused { .. } | Self::Withheld { .. } | Self::NotOffered(_) => {
-                Evidence::Certain
-            }
+            Self::Secret(_)
+            | Self::Refused { .. }
+            | Self::Withheld { .. }
+            | Self::Certificate { .. }
+            | Self::PrivateKey(_)
+            | Self::NotOffered(_) => Evidence::Certain,
             _ => Evidence::Bad,
         }
     }

@@ -6,6 +6,7 @@ pub const INFO: &str = "warren_agent_info";
 pub const TUNNELS: &str = "warren_agent_tunnels";
 pub const SESSIONS: &str = "warren_agent_sessions";
 pub const SESSIONS_TOTAL: &str = "warren_agent_sessions_total";
+pub const REQUESTS_TOTAL: &str = "warren_agent_requests_total";
 pub const DIAL_SECONDS: &str = "warren_agent_dial_seconds";
 pub const PROBE_UP: &str = "warren_agent_probe_up";
 pub const RECONNECTS_TOTAL: &str = "warren_agent_reconnects_total";
@@ -33,6 +34,12 @@ pub const CATALOGUE: &[Metric] = &[
         kind: Kind::Counter,
         labels: &["result"],
         help: "Sessions that the agent was asked for, by what came of the open.",
+    },
+    Metric {
+        name: REQUESTS_TOTAL,
+        kind: Kind::Counter,
+        labels: &["resource", "status"],
+        help: "Requests to applications, folders and commands that this agent has answered, by the class of their status (2xx, 5xx).",
     },
     Metric {
         name: DIAL_SECONDS,

@@ -269,7 +269,8 @@ impl Sessions {
             let name: Result<Name, _> = name.parse();
             name.is_ok_and(|name| view.borrow().state.config.resources.get(&name) == Some(&first))
         });
-        let opened = self.0.logins.applications.open(resource, http, preface, (within, is_current)).await;
+        let named = (&*incoming.request().name, resource);
+        let opened = self.0.logins.applications.open(named, http, preface, (within, is_current)).await;
         opened.map_err(|failure| No::of(&incoming.request().name, &failure))
     }
 

@@ -192,7 +192,7 @@ impl Resource {
 
     /// Whether callers at the resource's port must show a token. The site's own secrets, programs and folders are for known callers only.
     pub fn wants_token(&self) -> bool {
-        let has_credentials = self.http.as_ref().is_some_and(|http| http.credentials.is_some());
+        let has_credentials = self.http.as_ref().is_some_and(|http| http.secrets().next().is_some());
         let is_sites_own = self.login().is_some() || has_credentials || self.target.offer().is_some();
         self.callers == Admits::Token || is_sites_own
     }
@@ -225,6 +225,12 @@ impl Resource {
         }
         if self.http.is_none() && self.target.offer().is_some() {
             return Err(HttpError::Offer);
+        }
+        if let Some(http) = &self.http
+            && http.certificate.is_some()
+            && http.tls_at(&self.target) == HttpTls::Off
+        {
+            return Err(HttpError::Certificate);
         }
         Ok(())
     }

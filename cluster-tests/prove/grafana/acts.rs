@@ -10,9 +10,9 @@ use std::{
 
 use serde_json::Value;
 use warren_cluster_tests::{
-    AgentProcess, GROUP, OtherGateway, caller,
+    AgentProcess, GROUP, OtherGateway, application, caller,
     disk::{SmallDisk, Syncs},
-    eventually, hold,
+    eventually, hold, http,
     relay::End,
     target,
     tls::Credentials,
@@ -43,6 +43,8 @@ impl Run {
         for number in 0..5 {
             self.site.resource(&format!("edit-{number}"), target::echo());
         }
+        let shop = self.site.resource_with("shop", application::mirror(), &["--http", "on"]);
+        eventually("a request is counted", SLOW, || http::get(shop, "/").ok().filter(|got| got.0 == 200));
     }
 
     pub(super) fn cut_tunnels(&self) {

@@ -18,14 +18,14 @@ const SOON: Duration = Duration::from_secs(20);
 const NEEDS: [Need; 1] = [Need::Program("curl")];
 
 /// What curl prints, with the answer's head.
-fn curl(site: &Site, args: &[&str]) -> String {
+pub(super) fn curl(site: &Site, args: &[&str]) -> String {
     let mut curl = Command::new("curl");
     curl.args(["-sS", "-i", "--max-time", "20", "--noproxy", "*", "--cacert", &site.ca()]).args(args);
     let done = curl.output().unwrap();
     String::from_utf8_lossy(&done.stdout).into_owned() + &String::from_utf8_lossy(&done.stderr)
 }
 
-fn new_token(site: &Site, name: &str, resource: &str) -> String {
+pub(super) fn new_token(site: &Site, name: &str, resource: &str) -> String {
     let made = site.json(&["callers", "create", name, "--allow", resource]);
     made["token"].as_str().unwrap().to_owned()
 }
@@ -42,9 +42,19 @@ fn an_application_sees_its_own_name_whatever_http_its_caller_speaks() {
     for url in [["--http1.1", &*plain], ["--http1.1", &*tls], ["--http2", &*tls]] {
         let got = curl(&site, &[&["-d", "hello"], &url[..]].concat());
         // Small devices look for these letter by letter.
+        assert!(got.contains("\r\nContent-Type: application/x-www"), "{got}");
         for part in ["POST /a?b HTTP/1.1\r\n", &format!("Host: {target}\r\n"), "Content-Length: 5\r\n"] {
             assert!(got.contains(part), "{url:?}: {part} in {got}");
         }
+    }
+    let cookies =
+        curl(&site, &["--http2", "-H", "cookie: a=1", "-H", "cookie: b=2", "-H", "cookie: c=3", &tls]);
+    assert!(cookies.contains("\r\nCookie: a=1; b=2; c=3\r\n"), "{cookies}");
+    // The application wants `Authorization` for itself.
+    let (token, own) = (new_token(&site, "etl", "site/shop"), "Authorization: Key  a=\"B\"");
+    for shown in [format!("Warren-Token: {token}"), format!("Proxy-Authorization: Bearer {token}")] {
+        let got = curl(&site, &["-H", &shown, "-H", own, &tls]);
+        assert!(got.contains(own) && got.contains("Warren-Caller: etl") && !got.contains(&token), "{got}");
     }
     let away = curl(&site, &[&format!("https://{at}/away")]).to_lowercase();
     assert!(away.contains("\r\nlocation: /there\r\n"), "{away}");
@@ -186,6 +196,8 @@ fn requests_share_sessions_and_follow_what_changes() {
     assert_eq!(got.matches("Authorization: Bearer first").count(), 50, "{got}");
     assert!(opened() - before < 25.0, "{} sessions for 50 requests", opened() - before);
     assert_eq!(site.sessions("erp").len(), 50, "each request has its record");
+    let good = "resource=\"erp\",status=\"2xx\"";
+    assert_eq!(http::sum(&http::metrics(metrics), "warren_agent_requests_total", good), 50.0);
     for round in 0..5 {
         let value = format!("value-{round}");
         fs::write(&secret, &value).unwrap();

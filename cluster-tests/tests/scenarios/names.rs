@@ -57,8 +57,10 @@ fn applications_share_the_gateways_port_by_name() {
     assert!(other.contains("403") && other.contains("`etl` may use no resource `site/wiki`"), "{other}");
     // A browser that uses one connection for two applications is sent to another connection.
     let host = format!("Host: wiki--site.{DOMAIN}");
-    let reused = curl(&["--http1.1", "-H", &bearer, "-H", &host, &url]);
-    assert!(reused.contains("421") && reused.contains("this connection is for shop--site"), "{reused}");
+    for version in ["--http1.1", "--http2"] {
+        let reused = curl(&[version, "-H", &bearer, "-H", &host, &url]);
+        assert!(reused.contains("421") && reused.contains("this connection is for shop--site"), "{reused}");
+    }
     let nobody = curl(&["-H", &bearer, &url.replace("shop", "nobody")]);
     assert!(nobody.contains("404") && nobody.contains("no resource has this host name"), "{nobody}");
 

@@ -32,7 +32,7 @@ use warren_tunnel::{
     splice::{SpliceEnd, SpliceReport},
 };
 
-use super::{Addition, Application, Applications, Line, line::Body, ntlm};
+use super::{Addition, Application, Applications, Line, answers::Answers, line::Body, ntlm};
 
 /// How long a connection may take to be free for the next request.
 const FREE_WITHIN: Duration = Duration::from_secs(1);
@@ -52,6 +52,7 @@ pub(crate) struct Exchange {
     within: Duration,
     /// Whether the resource is still as it was when the session began.
     is_current: IsCurrent,
+    answers: Answers,
     state: Mutex<State>,
 }
 
@@ -82,14 +83,24 @@ impl fmt::Debug for Exchange {
 impl Exchange {
     pub(super) fn new(
         applications: Applications,
-        application: Application,
+        (name, application): (&str, Application),
         (is_http2, may_repeat): (bool, bool),
         credentials: Option<Addition>,
         line: Line,
         (within, is_current): (Duration, IsCurrent),
     ) -> Self {
         let state = Mutex::new(State { line: Some(line), ..State::default() });
-        Self { applications, application, is_http2, may_repeat, credentials, within, is_current, state }
+        Self {
+            applications,
+            application,
+            is_http2,
+            may_repeat,
+            credentials,
+            within,
+            is_current,
+            answers: Answers::of(name),
+            state,
+        }
     }
 
     /// Reads requests from the session, and writes the answers.
@@ -186,6 +197,7 @@ impl Exchange {
                 no_answer(format!("{} gave no answer: {why}\n", self.application.resource.target))
             }
         };
+        self.answers.count(response.status());
         let is_last = is_bound || self.lock().line.as_ref().is_some_and(Line::is_old);
         if is_last && response.status() != StatusCode::SWITCHING_PROTOCOLS {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));

@@ -7,7 +7,7 @@ use std::{
 };
 
 use tokio::time::sleep;
-use warren_core::{config::HttpTls, destination::Target};
+use warren_core::{config::HttpTls, destination::Target, id::Name};
 
 use super::Line;
 
@@ -27,6 +27,8 @@ pub(super) struct Key {
     pub(super) rules: u64,
     pub(super) target: Target,
     pub(super) tls: HttpTls,
+    /// The secret with the certificate that it has shown.
+    pub(super) certificate: Option<Name>,
     /// Host and port as the application knows itself.
     pub(super) authority: String,
     pub(super) is_http2: bool,

@@ -258,9 +258,9 @@ impl Watched {
 }
 
 fn password_at(resource: &Resource, view: &GroupView) -> Option<u64> {
-    let of_application = resource.http.as_ref().and_then(|http| Some(http.credentials.as_ref()?.secret()));
-    let secret = resource.login().map(|login| &login.password.secret).or(of_application)?;
-    view.state.secrets.get(secret).map(|sealed| sealed.at_ms)
+    let of_application = resource.http.iter().flat_map(|http| http.secrets());
+    let secrets = of_application.chain(resource.login().map(|login| &login.password.secret));
+    secrets.filter_map(|secret| Some(view.state.secrets.get(secret)?.at_ms)).max()
 }
 
 /// The verdicts that the group does not have yet from this member. Empty before this agent is a member.

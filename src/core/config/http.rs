@@ -24,6 +24,8 @@ pub struct Http {
     /// `None` for TLS at ports 443 and 8443, and none at others.
     pub tls: Option<HttpTls>,
     pub host: Host,
+    /// The site's certificate and its key, which agents show in TLS. Groups know of it since level 10.
+    pub certificate: Option<SecretRef>,
     /// What agents add to each request.
     pub credentials: Option<Credentials>,
 }
@@ -80,7 +82,7 @@ pub enum Credentials {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum HttpError {
     #[error(
-        "`{0}` is not known here, expected tls, host, user, password, ntlm, bearer, header, value, oauth, client, client_secret or scope"
+        "`{0}` is not known here, expected tls, host, certificate, user, password, ntlm, bearer, header, value, oauth, client, client_secret or scope"
     )]
     Key(String),
     #[error("`{0}` is not a way to speak TLS, expected on, off, ca:SECRET or pin:SHA256")]
@@ -101,6 +103,8 @@ pub enum HttpError {
     ProxyProtocol,
     #[error("commands and folders are used over HTTP: add `http: on`")]
     Offer,
+    #[error("a `certificate` is shown in TLS only: add `tls`")]
+    Certificate,
     #[error(transparent)]
     Login(#[from] LoginError),
 }
@@ -113,6 +117,8 @@ struct Section {
     tls: Option<HttpTls>,
     #[serde(skip_serializing_if = "Host::is_own")]
     host: Host,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    certificate: Option<SecretRef>,
     #[serde(skip_serializing_if = "Option::is_none")]
     user: Option<Text>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -140,6 +146,12 @@ impl Http {
     pub fn tls_at(&self, target: &Target) -> HttpTls {
         let usual = if TLS_PORTS.contains(&target.port()) { HttpTls::On } else { HttpTls::Off };
         self.tls.clone().unwrap_or(usual)
+    }
+
+    /// The secrets by which the site proves who it is.
+    pub fn secrets(&self) -> impl Iterator<Item = &Name> {
+        let certificate = self.certificate.iter().map(|certificate| &certificate.secret);
+        certificate.chain(self.credentials.iter().map(Credentials::secret))
     }
 
     pub fn has_oauth(&self) -> bool {
@@ -189,14 +201,15 @@ impl TryFrom<Section> for Http {
     type Error = HttpError;
 
     fn try_from(section: Section) -> Result<Self, HttpError> {
-        let Section { tls, host, user, password, ntlm, bearer, header, value, .. } = section;
+        let Section { tls, host, certificate, user, password, ntlm, bearer, header, value, .. } = section;
         let Section { oauth, client, client_secret, scope, .. } = section;
         if let (Some(url), Some(client), Some(secret)) = (&oauth, &client, &client_secret)
             && (&user, &password, &bearer, &header, &value) == (&None, &None, &None, &None, &None)
             && !ntlm
         {
             let account = OAuth { url: url.clone(), client: client.clone(), secret: secret.clone(), scope };
-            return Ok(Self { tls, host, credentials: Some(Credentials::OAuth(Box::new(account))) });
+            let credentials = Some(Credentials::OAuth(Box::new(account)));
+            return Ok(Self { tls, host, certificate, credentials });
         }
         if oauth.is_some() || client.is_some() || client_secret.is_some() || scope.is_some() {
             return Err(HttpError::Credentials);
@@ -214,13 +227,14 @@ impl TryFrom<Section> for Http {
             }
             _ => return Err(HttpError::Credentials),
         };
-        Ok(Self { tls, host, credentials })
+        Ok(Self { tls, host, certificate, credentials })
     }
 }
 
 impl From<Http> for Section {
     fn from(http: Http) -> Self {
-        let section = Self { tls: http.tls, host: http.host, ..Self::default() };
+        let section =
+            Self { tls: http.tls, host: http.host, certificate: http.certificate, ..Self::default() };
         match http.credentials {
             None => section,
             Some(Credentials::Basic { user, password }) => {
@@ -253,6 +267,7 @@ impl FromStr for Http {
             match key.trim() {
                 "tls" => section.tls = Some(value.to_owned().try_into()?),
                 "host" => section.host = value.to_owned().try_into()?,
+                "certificate" => section.certificate = Some(secret(value)?),
                 "user" => section.user = Some(value.to_owned().try_into()?),
                 "password" => section.password = Some(secret(value)?),
                 "ntlm" => {
@@ -281,6 +296,7 @@ impl fmt::Display for Http {
         let mut parts = Vec::new();
         parts.extend(self.tls.as_ref().map(|tls| format!("tls={tls}")));
         parts.extend((!self.host.is_own()).then(|| format!("host={}", self.host)));
+        parts.extend(self.certificate.as_ref().map(|own| format!("certificate=secret:{}", own.secret)));
         parts.extend(self.credentials.as_ref().map(ToString::to_string));
         f.write_str(if parts.is_empty() { "on" } else { "" })?;
         f.write_str(&parts.join(","))
@@ -386,6 +402,7 @@ mod tests {
             "on",
             "tls=off",
             &pin,
+            "tls=ca:corp-ca,certificate=secret:site,bearer=secret:erp",
             "tls=ca:corp-ca,host=shop.corp,bearer=secret:erp",
             "host=keep,user=app,password=secret:erp",
             "user=CORP\\app,password=secret:erp,ntlm=on",
@@ -411,6 +428,7 @@ mod tests {
             ("header=Host,value=secret:a", "`Host` is not a header"),
             ("oauth=https://login.corp/token,client=a", "expected one of"),
             ("oauth=login.corp,client=a,client_secret=secret:b", "is not where a login server"),
+            ("certificate=hunter2", "never part of the config"),
             ("ntlm=on", "expected one of"),
             ("bearer=secret:a,ntlm=on", "expected one of"),
             ("ntlm=v1", "neither on nor off"),

@@ -18,6 +18,7 @@
 //! | 7 | applications with `oauth` |
 //! | 8 | resources with `sqlserver` |
 //! | 9 | applications with `ntlm` |
+//! | 10 | applications with `certificate` |
 //!
 //! Data of a level is never written below that level (fields with default values are left out): a program
 //! that does not know a field refuses to read the whole entry.
@@ -48,8 +49,9 @@ impl Level {
     pub(super) const OAUTH: Self = Self(7);
     pub(super) const SQLSERVER: Self = Self(8);
     pub(super) const NTLM: Self = Self(9);
+    pub(super) const CERTIFICATE: Self = Self(10);
     /// The level of this program.
-    pub const NEWEST: Self = Self(9);
+    pub const NEWEST: Self = Self(10);
 
     /// The level that a member reports, at most the one of this program.
     pub fn known_to(told: u32) -> Self {
@@ -105,6 +107,7 @@ impl Command {
 impl Change {
     fn level(&self) -> Level {
         let of = |resource: &Resource| match resource.policy {
+            _ if resource.http.as_ref().is_some_and(|http| http.certificate.is_some()) => Level::CERTIFICATE,
             _ if resource.http.as_ref().is_some_and(|http| http.has_ntlm()) => Level::NTLM,
             _ if resource.sqlserver.is_some() => Level::SQLSERVER,
             _ if resource.http.as_ref().is_some_and(|http| http.has_oauth()) => Level::OAUTH,
@@ -165,12 +168,13 @@ mod tests {
         assert_eq!(put("http", oauth), [7, 7]);
         let ntlm = json!({ "user": "a", "password": { "secret": "b" }, "ntlm": true });
         assert_eq!(put("http", ntlm), [9, 9]);
+        assert_eq!(put("http", json!({ "tls": "on", "certificate": { "secret": "b" } })), [10, 10]);
     }
 
     #[test]
     fn what_a_newer_program_wrote_is_not_read() {
-        let newer = command(json!({ "level": { "level": 10 } })).unwrap_err().to_string();
-        assert!(newer.contains("level 10 is of a newer program, this one knows 9"), "{newer}");
+        let newer = command(json!({ "level": { "level": 11 } })).unwrap_err().to_string();
+        assert!(newer.contains("level 11 is of a newer program, this one knows 10"), "{newer}");
         let unknown = command(json!({ "colour": { "member": "agt-0000000001" } })).unwrap_err();
         assert!(unknown.is_data());
         let weight = |more: &str| json!({ "weight": { "member": "agt-0000000001", "weight": 5, more: 1 } });

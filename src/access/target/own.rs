@@ -1,0 +1,46 @@
+//! The certificate that a site shows to a target.
+
+use std::sync::Arc;
+
+use rustls::{
+    InconsistentKeys,
+    crypto::aws_lc_rs::sign::any_supported_type,
+    sign::{CertifiedKey, SingleCertAndKey},
+};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
+use thiserror::Error;
+
+/// A certificate, those that vouch for it, and its key.
+#[derive(Debug)]
+pub struct OwnCertificate(pub(super) Arc<SingleCertAndKey>);
+
+/// Why a secret is no certificate with its key. Causes are left out, since they may quote the secret.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+pub enum OwnCertificateError {
+    #[error("it has no certificate in PEM")]
+    Certificate,
+    #[error("it has no key that can be used: add one in PEM, without a password")]
+    Key,
+    #[error("its key does not belong to its first certificate")]
+    Mismatch,
+}
+
+impl OwnCertificate {
+    pub fn read(pem: &[u8]) -> Result<Self, OwnCertificateError> {
+        let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
+        let chain = chain.ok().filter(|chain| !chain.is_empty()).ok_or(OwnCertificateError::Certificate)?;
+        let key = PrivateKeyDer::from_pem_slice(pem).ok().and_then(|key| any_supported_type(&key).ok());
+        let own = CertifiedKey::new(chain, key.ok_or(OwnCertificateError::Key)?);
+        // The target judges all else. Many take certificates of version 1, which rustls does not read.
+        if own.keys_match() == Err(InconsistentKeys::KeyMismatch.into()) {
+            return Err(OwnCertificateError::Mismatch);
+        }
+        Ok(Self(Arc::new(own.into())))
+    }
+
+    /// Whether a secret holds a private key.
+    pub fn has_key(secret: &[u8]) -> bool {
+        const MARK: &[u8] = b"PRIVATE KEY-----";
+        secret.windows(MARK.len()).any(|part| part == MARK)
+    }
+}

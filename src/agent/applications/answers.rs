@@ -1,0 +1,29 @@
+//! Counts the answers of one resource.
+
+use std::sync::OnceLock;
+
+use hyper::StatusCode;
+use metrics::{Counter, counter};
+
+use crate::metrics::REQUESTS_TOTAL;
+
+const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
+
+/// Looks each counter up once for all requests of a session.
+pub(super) struct Answers {
+    resource: String,
+    counters: [OnceLock<Counter>; CLASSES.len()],
+}
+
+impl Answers {
+    pub(super) fn of(resource: &str) -> Self {
+        Self { resource: resource.to_owned(), counters: Default::default() }
+    }
+
+    pub(super) fn count(&self, status: StatusCode) {
+        let class = usize::from(status.as_u16() / 100).clamp(1, CLASSES.len()) - 1;
+        let find =
+            || counter!(REQUESTS_TOTAL, "resource" => self.resource.clone(), "status" => CLASSES[class]);
+        self.counters[class].get_or_init(find).increment(1);
+    }
+}
