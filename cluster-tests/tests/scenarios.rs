@@ -23,6 +23,7 @@ mod scenarios {
     mod echo_recycle;
     mod enrolment;
     mod faults;
+    mod folders;
     mod frames;
     mod frozen;
     mod gateway_restart;

@@ -38,7 +38,7 @@ mod resident;
 mod running;
 
 use folder::Common;
-pub(crate) use folder::Folder;
+pub(crate) use folder::{Bounds, Folder};
 use resident::Residents;
 
 /// Bytes between the exchange and the offer.

@@ -178,6 +178,18 @@ impl<'p> Fields<'p> {
         parsed
     }
 
+    /// A number of bytes such as `500B`, `64KiB`, `10MiB`, `5GiB`, `1TiB`.
+    pub fn size(&mut self, key: &'static str) -> Option<u64> {
+        let text = self.text(key)?;
+        let parsed = SIZES
+            .iter()
+            .find_map(|(unit, bytes)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(*bytes));
+        if parsed.is_none() {
+            self.note(key, format!("`{text}` is not a size, expected such as 500B, 64KiB, 10MiB or 5GiB"));
+        }
+        parsed
+    }
+
     /// A list of values parsed from texts. A single text is a list of one.
     pub fn list<T>(&mut self, key: &'static str) -> Option<Vec<T>>
     where
@@ -273,6 +285,19 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
         _ => return None,
     };
     count.checked_mul(seconds).map(Duration::from_secs)
+}
+
+/// Units of sizes, the greatest first.
+const SIZES: [(&str, u64); 5] =
+    [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
+
+/// What [`Fields::size`] can read.
+pub fn write_size(size: u64) -> String {
+    let (unit, bytes) = SIZES
+        .into_iter()
+        .find(|(_, bytes)| size >= *bytes && size.is_multiple_of(*bytes))
+        .unwrap_or(("B", 1));
+    format!("{}{unit}", size / bytes)
 }
 
 fn kind_of(value: &Value) -> &'static str {

@@ -3,9 +3,12 @@
 use std::{collections::BTreeMap, path::PathBuf};
 
 use serde_json::{Value, json};
-use warren_core::{fields::Fields, id::Name};
+use warren_core::{
+    fields::{Fields, write_size},
+    id::Name,
+};
 
-use crate::offers::Folder;
+use crate::offers::{Bounds, Folder};
 
 pub(super) fn read(section: Fields<'_>) -> BTreeMap<Name, Folder> {
     let problems = section.problems();
@@ -19,9 +22,13 @@ pub(super) fn read(section: Fields<'_>) -> BTreeMap<Name, Folder> {
             fields.note("path", "expected the folder's whole path, such as /srv/invoices");
         }
         let write = fields.flag("write").unwrap_or_default();
+        let bounds = Bounds { file_max: fields.size("file_max"), keep_free: fields.size("keep_free") };
+        if cfg!(not(unix)) && bounds.keep_free.is_some() {
+            fields.note("keep_free", "free space is not known on Windows: give the folder a quota");
+        }
         fields.finish();
         if let Some(name) = name {
-            folders.insert(name, Folder { path, write });
+            folders.insert(name, Folder { path, write, bounds });
         }
     }
     folders
@@ -29,6 +36,13 @@ pub(super) fn read(section: Fields<'_>) -> BTreeMap<Name, Folder> {
 
 /// What [`read`] can read.
 pub(super) fn dump(folders: &BTreeMap<Name, Folder>) -> Value {
-    let told = |folder: &Folder| json!({ "path": folder.path, "write": folder.write });
+    let told = |folder: &Folder| {
+        json!({
+            "path": folder.path,
+            "write": folder.write,
+            "file_max": folder.bounds.file_max.map(write_size),
+            "keep_free": folder.bounds.keep_free.map(write_size),
+        })
+    };
     folders.iter().map(|(name, folder)| (name.to_string(), told(folder))).collect()
 }

@@ -14,20 +14,18 @@ use std::{
 use bytes::{Buf, Bytes, BytesMut};
 use cap_std::{
     ambient_authority,
-    fs::{Dir, DirEntry, Metadata},
+    fs::{Dir, DirEntry, Metadata, OpenOptions},
 };
 use dav_server::{
     DavHandler, DavMethodSet,
-    body::Body as DavBody,
     davpath::DavPath,
-    fakels::FakeLs,
     fs::{
         DavDirEntry, DavFile, DavFileSystem, DavMetaData, DavProp, FsError, FsFuture, FsResult, FsStream,
         OpenOptions as DavOptions, ReadDirMeta,
     },
 };
-use http_body_util::{BodyExt, Collected, Full, Limited, combinators::UnsyncBoxBody};
-use hyper::{Method, Request, Response, StatusCode, body::Incoming};
+use http_body_util::combinators::UnsyncBoxBody;
+use hyper::{Request, Response, StatusCode, body::Incoming};
 use tokio::{
     fs::File,
     io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt},
@@ -36,12 +34,20 @@ use tokio::{
 };
 use warren_access::s3::{BUCKET, PLACE};
 
+mod bounds;
+mod locks;
 mod part;
 mod properties;
 mod s3;
 mod spelling;
+#[cfg(test)]
+mod tests;
+mod webdav;
 
-use part::{Part, settle};
+pub(crate) use bounds::Bounds;
+use bounds::Meter;
+use locks::{Change, LOCKS, Locks};
+use part::{Part, rights, settle};
 
 /// How names of files begin that are being written.
 const PART: &str = ".warren-part-";
@@ -52,8 +58,6 @@ const READ_AT_ONCE: usize = 256 << 10;
 const OPENING_MAX: usize = 8;
 /// Copies within one folder at once. Programs ask for about ten.
 const COPYING_MAX: usize = 32;
-/// Longest document of `WebDAV`, in bytes.
-const DOCUMENT_MAX: usize = 64 << 10;
 
 /// A folder, as the agent's file has it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,6 +65,7 @@ pub struct Folder {
     pub path: PathBuf,
     /// Callers may write, too. Default: no.
     pub write: bool,
+    pub bounds: Bounds,
 }
 
 /// What all connections to one folder share.
@@ -72,12 +77,14 @@ pub(super) struct Common {
     copying: Arc<Semaphore>,
     /// Held from the look at a file until another one has its name.
     naming: Mutex<()>,
+    /// Held while the table of locks is changed.
+    locking: tokio::sync::Mutex<()>,
 }
 
 impl Default for Common {
     fn default() -> Self {
         let [opening, copying] = [OPENING_MAX, COPYING_MAX].map(|count| Arc::new(Semaphore::new(count)));
-        Self { opening, copying, naming: Mutex::default() }
+        Self { opening, copying, naming: Mutex::default(), locking: tokio::sync::Mutex::default() }
     }
 }
 
@@ -85,16 +92,20 @@ impl Default for Common {
 struct Below {
     dir: Arc<Dir>,
     write: bool,
+    bounds: Bounds,
     common: Arc<Common>,
+    locks: Locks,
 }
 
 impl Folder {
     /// Answers requests for the folder. Fails when it cannot be opened.
     pub(super) fn handler(&self, common: Arc<Common>) -> io::Result<Handler> {
-        let below = Below { dir: Arc::new(self.open()?), write: self.write, common };
+        let dir = Arc::new(self.open()?);
+        // Requests of S3 hold no locks.
+        let locks = Locks::new(dir.clone(), common.clone(), "");
+        let below = Below { dir, write: self.write, bounds: self.bounds, common, locks };
         let methods = if self.write { DavMethodSet::WEBDAV_RW } else { DavMethodSet::WEBDAV_RO };
-        let handler = DavHandler::builder().filesystem(Box::new(below.clone()));
-        let handler = handler.locksystem(FakeLs::new()).methods(methods);
+        let handler = DavHandler::builder().filesystem(Box::new(below.clone())).methods(methods);
         let dav = handler.autoindex(true).read_buf_size(READ_AT_ONCE).build_handler();
         Ok(Handler { dav, below })
     }
@@ -120,33 +131,20 @@ impl Handler {
         if let Some(bucket) = bucket.filter(|_| request.uri().path().starts_with(PLACE)) {
             return s3::answer(self, [bucket.as_bytes(), name.as_bytes()], request).await;
         }
-        // All others bring a document, if anything.
-        if matches!(*request.method(), Method::PUT | Method::PATCH) {
-            return self.dav.handle(request).await.map(BodyExt::boxed_unsync);
-        }
-        let (head, body) = request.into_parts();
-        let status = match Limited::new(body, DOCUMENT_MAX).collect().await.map(Collected::to_bytes) {
-            Ok(text) if !has_definitions(&text) => {
-                let request = Request::from_parts(head, Full::new(text));
-                return self.dav.handle(request).await.map(BodyExt::boxed_unsync);
-            }
-            Ok(_) => StatusCode::BAD_REQUEST,
-            Err(_) => StatusCode::PAYLOAD_TOO_LARGE,
-        };
-        let mut answer = Response::new(DavBody::empty().boxed_unsync());
-        *answer.status_mut() = status;
-        answer
+        Box::pin(webdav::answer(self, request)).await
     }
 }
 
-/// Whether a document of XML may define something of its own, which no program does here. UTF-16, where that is not found, is
-/// recognised by its zero bytes.
-fn has_definitions(text: &[u8]) -> bool {
-    const DOCTYPE: &[u8] = b"<!DOCTYPE";
-    text.contains(&0) || text.windows(DOCTYPE.len()).any(|part| part == DOCTYPE)
-}
-
 impl Below {
+    fn meter(&self) -> Meter {
+        Meter::new(self.dir.clone(), self.bounds)
+    }
+
+    fn opened(&self, file: std::fs::File, part: Option<Part>, size: Option<u64>) -> Box<dyn DavFile> {
+        let (file, meter, locks) = (File::from_std(file), self.meter(), self.locks.clone());
+        Box::new(Open { file, part, size, meter, locks })
+    }
+
     /// Does something with the folder where waiting for a disk holds nobody up.
     async fn work<T: Send + 'static>(
         &self,
@@ -179,10 +177,15 @@ impl Below {
 /// The path below the folder. Files that are being written are hidden.
 fn inside(path: &DavPath) -> FsResult<PathBuf> {
     let path = path.as_rel_ospath();
-    if path.iter().any(|name| name.as_encoded_bytes().starts_with(PART.as_bytes())) {
+    if path.iter().any(|name| is_hidden(name.as_encoded_bytes())) {
         return Err(FsError::NotFound);
     }
     Ok(if path.as_os_str().is_empty() { PathBuf::from(".") } else { path.to_owned() })
+}
+
+/// Some disks take capital letters for small ones.
+fn is_hidden(name: &[u8]) -> bool {
+    name.get(..PART.len()).is_some_and(|begin| begin.eq_ignore_ascii_case(PART.as_bytes()))
 }
 
 /// Callers see files and folders only, and no pipes or devices.
@@ -193,6 +196,10 @@ fn look(dir: &Dir, path: &Path) -> io::Result<Metadata> {
 
 /// Removes what an agent was writing when it was killed, or what a program has given up, a day later.
 fn sweep(dir: &Dir, entry: &DirEntry) {
+    // Somebody may take a lock at this moment.
+    if entry.file_name() == LOCKS {
+        return;
+    }
     let Ok(found) = entry.metadata() else { return };
     let written = found.modified().map(cap_std::time::SystemTime::into_std);
     if written.is_ok_and(|written| written.elapsed().is_ok_and(|age| age > LEFT_AFTER)) {
@@ -223,23 +230,28 @@ impl DavFileSystem for Below {
                 // A pipe would hold its reader for ever.
                 let open = |dir: &Dir, path: &Path| look(dir, path).and_then(|_| dir.open(path));
                 let file = self.work(path, open).await?;
-                let file = File::from_std(file.into_std());
-                return Ok(Box::new(Open { file, part: None, size: None, written: 0 }) as Box<dyn DavFile>);
+                return Ok(self.opened(file.into_std(), None, None));
             }
-            // A part of a file cannot be changed without somebody seeing half a change.
+            // A lock on a name that is free makes an empty file.
             if !options.truncate {
-                return Err(FsError::NotImplemented);
+                let bounds = self.bounds;
+                let make = move |dir: &Dir, path: &Path| {
+                    bounds.admit(dir, 0)?;
+                    dir.open_with(path, OpenOptions::new().write(true).create_new(true))
+                };
+                return Ok(self.opened(self.change(path, make).await?.into_std(), None, None));
             }
+            let bounds = self.bounds;
             let (is_new, size, dir) = (options.create_new, options.size, self.dir.clone());
             let opened = self.change(path, move |_, path| {
                 if is_new && dir.metadata(path).is_ok() {
                     return Err(io::ErrorKind::AlreadyExists.into());
                 }
+                bounds.admit(&dir, size.unwrap_or_default())?;
                 Part::begin(dir, path)
             });
             let (file, part) = opened.await?;
-            let (file, written) = (File::from_std(file), 0);
-            Ok(Box::new(Open { file, part: Some(part), size, written }) as Box<dyn DavFile>)
+            Ok(self.opened(file, Some(part), size))
         })
     }
 
@@ -297,19 +309,16 @@ impl DavFileSystem for Below {
 
     fn copy<'a>(&'a self, from: &'a DavPath, to: &'a DavPath) -> FsFuture<'a, ()> {
         Box::pin(async move {
-            let to = inside(to)?;
-            self.change(from, move |dir, from| {
-                let to = spelling::on_disk(dir, &to);
-                let name = to.with_file_name(format!("{PART}{:016x}", rand::random::<u64>()));
-                let copied = look(dir, from).and_then(|_| dir.copy(from, dir, &name));
-                let copied = copied.and_then(|_| {
-                    properties::copy(dir, from, &name);
-                    dir.rename(&name, dir, &to)
-                });
-                if copied.is_err() {
-                    let _ = dir.remove_file(&name);
-                }
-                copied
+            let (to, bounds, dir) = (inside(to)?, self.bounds, self.dir.clone());
+            self.change(from, move |_, from| {
+                let found = look(&dir, from)?;
+                bounds.admit(&dir, found.len())?;
+                let (mut file, part) = Part::begin(dir.clone(), &spelling::on_disk(&dir, &to))?;
+                dir.set_permissions(&part.name, rights(&found))?;
+                io::copy(&mut dir.open(from)?.into_std(), &mut file)?;
+                properties::copy(&dir, from, &part.name);
+                file.sync_all()?;
+                part.finish()
             })
             .await
         })
@@ -343,7 +352,8 @@ struct Open {
     part: Option<Part>,
     /// As its writer has announced it.
     size: Option<u64>,
-    written: u64,
+    meter: Meter,
+    locks: Locks,
 }
 
 impl DavFile for Open {
@@ -362,7 +372,7 @@ impl DavFile for Open {
     fn write_bytes(&mut self, bytes: Bytes) -> FsFuture<'_, ()> {
         Box::pin(async move {
             self.part.as_ref().ok_or(FsError::Forbidden)?;
-            self.written += bytes.len() as u64;
+            self.meter.take(bytes.len()).await.map_err(told)?;
             self.file.write_all(&bytes).await.map_err(told)
         })
     }
@@ -383,12 +393,16 @@ impl DavFile for Open {
     fn flush(&mut self) -> FsFuture<'_, ()> {
         Box::pin(async {
             let Some(part) = self.part.take() else { return Ok(()) };
-            if self.size.is_some_and(|size| size != self.written) {
+            if self.size.is_some_and(|size| size != self.meter.written) {
                 return Err(FsError::GeneralFailure);
             }
             // The outcome of the last write is known only after this.
             self.file.flush().await.map_err(told)?;
             self.file.sync_all().await.map_err(told)?;
+            // Somebody may have taken a lock while the file came.
+            if !self.locks.allow(part.whole.clone(), Change::Content).await {
+                return Err(FsError::Forbidden);
+            }
             let named = spawn_blocking(move || part.finish());
             named.await.map_err(|_| FsError::GeneralFailure)?.map_err(told)
         })
@@ -406,7 +420,7 @@ impl Entry {
     fn read(entry: &DirEntry) -> Option<Self> {
         let name = entry.file_name().into_encoded_bytes();
         let found = entry.metadata().ok().filter(|found| found.is_dir() || found.is_file());
-        let found = found.filter(|_| !name.starts_with(PART.as_bytes()))?;
+        let found = found.filter(|_| !is_hidden(&name))?;
         Some(Self { name, found: Found::of(&found) })
     }
 }
@@ -452,38 +466,5 @@ impl DavMetaData for Found {
     fn etag(&self) -> Option<String> {
         let since = self.modified?.duration_since(SystemTime::UNIX_EPOCH).ok()?;
         Some(format!("{:x}-{:x}", self.length, since.as_micros()))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn what_a_killed_agent_left_goes_with_the_next_listing_a_day_later() {
-        let folder = tempfile::tempdir().unwrap();
-        let write = |name: &str, age: u64| {
-            let file = std::fs::File::create(folder.path().join(name)).unwrap();
-            file.set_modified(SystemTime::now() - Duration::from_secs(age)).unwrap();
-        };
-        write(".warren-part-old", 90_000);
-        write(".warren-part-new", 60);
-        write("bill.pdf", 900_000);
-        let names = || {
-            let names = std::fs::read_dir(folder.path()).unwrap();
-            let mut names: Vec<_> = names.map(|entry| entry.unwrap().file_name()).collect();
-            names.sort();
-            names
-        };
-        let root = DavPath::new("/").unwrap();
-        for (may_write, left) in [
-            (false, [".warren-part-new", ".warren-part-old", "bill.pdf"].as_slice()),
-            (true, &[".warren-part-new", "bill.pdf"]),
-        ] {
-            let offered = Folder { path: folder.path().to_owned(), write: may_write };
-            let below = offered.handler(Arc::default()).unwrap().below;
-            assert!(below.read_dir(&root, ReadDirMeta::Data).await.is_ok());
-            assert_eq!(names(), left);
-        }
     }
 }

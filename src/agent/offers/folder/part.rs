@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use cap_std::fs::{Dir, Metadata, OpenOptions};
+use cap_std::fs::{Dir, Metadata, OpenOptions, Permissions};
 use tokio::runtime::Handle;
 
 use super::{PART, properties};
@@ -31,7 +31,7 @@ impl Part {
         let file = dir.open_with(&name, OpenOptions::new().write(true).create_new(true))?;
         let part = Self { dir, name, whole: path.to_owned(), is_whole: false };
         if let Ok(found) = found {
-            file.set_permissions(found.permissions())?;
+            file.set_permissions(rights(&found))?;
             properties::copy(&part.dir, path, &part.name);
         }
         Ok((file.into_std(), part))
@@ -61,6 +61,17 @@ impl Part {
             Err(_) => Err(io::ErrorKind::AlreadyExists.into()),
         }
     }
+}
+
+/// The rights that a file passes on to one that a caller makes. That one must never run as the agent's user, who may be root.
+pub(super) fn rights(found: &Metadata) -> Permissions {
+    #[cfg(unix)]
+    {
+        use cap_std::fs::PermissionsExt;
+        Permissions::from_mode(found.permissions().mode() & 0o777)
+    }
+    #[cfg(not(unix))]
+    found.permissions()
 }
 
 /// Writes a file's new name down to the disk. A power cut could else take it back.

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use warren_access::s3::escaped;
 use xml::reader::{EventReader, XmlEvent};
 
-use super::{super::has_definitions, content::Content, objects::run, refused::Refused};
+use super::{super::webdav::has_definitions, content::Content, objects::run, refused::Refused};
 
 /// Longest document that is read, in bytes.
 const LENGTH_MAX: usize = 4 << 20;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use hyper::StatusCode;
 
-use super::{super::PART, refused::Refused};
+use super::{super::is_hidden, refused::Refused};
 
 /// Longest key, in bytes, as S3 has it.
 pub(super) const KEY_BYTES_MAX: usize = 1024;
@@ -30,7 +30,9 @@ pub(super) fn place(key: &str) -> Result<Place, Refused> {
         match name {
             "" => return refused("one of its names is empty"),
             "." | ".." => return refused("`.` and `..` are no names"),
-            name if name.starts_with(PART) => return refused("files that are being written have such names"),
+            name if is_hidden(name.as_bytes()) => {
+                return refused("files that are being written have such names");
+            }
             name if name.contains('\0') => return refused("it has a zero byte"),
             name if cfg!(windows) && name.contains(['\\', ':']) => {
                 return refused("Windows' names have no `\\` and `:`");

@@ -9,7 +9,7 @@ use cap_std::fs::Dir;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    super::{Found, PART, look, spelling, sweep},
+    super::{Found, PART, is_hidden, look, spelling, sweep},
     key::KEY_BYTES_MAX,
     refused::Refused,
 };
@@ -46,7 +46,7 @@ pub(super) fn list(dir: &Dir, asked: &Asked) -> Result<Page, Refused> {
     let mut walk = Walk { asked, page: Page::default() };
     // Nothing is above the folder of the prefix.
     let base = asked.prefix.rfind('/').map_or("", |end| &asked.prefix[..=end]);
-    let is_path = |name: &str| !matches!(name, "" | "." | "..") && !name.starts_with(PART);
+    let is_path = |name: &str| !matches!(name, "" | "." | "..") && !is_hidden(name.as_bytes());
     let opened = match base {
         "" => dir.try_clone(),
         base if base[..base.len() - 1].split('/').all(is_path) => {

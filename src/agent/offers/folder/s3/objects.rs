@@ -15,7 +15,7 @@ use tokio::{fs::File, io::AsyncWriteExt, task::spawn_blocking};
 use warren_access::s3::encoded;
 
 use super::{
-    super::{Below, Common, Found, Handler, Part, look, settle},
+    super::{Below, Change, Found, Handler, Part, look, settle},
     Answered, Asked,
     about::{About, etag_of, quoted},
     content::Content,
@@ -132,7 +132,7 @@ impl Conditions {
 
 /// Gives a file that is whole on the disk its name. Returns what it is then.
 pub(super) fn name(
-    common: &Common,
+    below: &Below,
     part: Part,
     about: About,
     conditions: &Conditions,
@@ -140,8 +140,9 @@ pub(super) fn name(
     about.write(&part.dir, &part.name)?;
     let (dir, whole) = (part.dir.clone(), part.whole.clone());
     let found = {
-        let _alone = common.naming.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = below.common.naming.lock().unwrap_or_else(PoisonError::into_inner);
         conditions.hold(&dir, &whole)?;
+        below.locks.admit(&whole, Change::Content)?;
         if conditions.is_new { part.rename_new() } else { part.rename() }?;
         Found::of(&look(&dir, &whole)?)
     };
@@ -159,7 +160,11 @@ pub(super) async fn begin(
         return Err(Refused::read_only());
     }
     let (dir, conditions, key_told) = (below.dir.clone(), conditions.clone(), key.to_owned());
+    let locks = below.locks.clone();
     let begun = below.work_at(place(key)?.path, move |_, path| {
+        if let Err(locked) = locks.admit(path, Change::Content) {
+            return Ok(Err(locked.into()));
+        }
         if let Err(refused) = conditions.hold(&dir, path) {
             return Ok(Err(refused));
         }
@@ -183,9 +188,14 @@ pub(super) async fn begin(
 }
 
 /// Writes what comes, down to the disk. Returns the checksums for the answer.
-pub(super) async fn fill(file: std::fs::File, mut content: Content) -> Result<HeaderMap, Refused> {
-    let mut file = File::from_std(file);
+pub(super) async fn fill(
+    below: &Below,
+    file: std::fs::File,
+    mut content: Content,
+) -> Result<HeaderMap, Refused> {
+    let (mut file, mut meter) = (File::from_std(file), below.meter());
     while let Some(bytes) = content.next().await? {
+        meter.take(bytes.len()).await?;
         file.write_all(&bytes).await?;
     }
     let sums = content.finish()?;
@@ -205,17 +215,24 @@ pub(super) async fn put(below: &Below, asked: &Asked, content: Content) -> Answe
         if !content.whole(0).await?.is_empty() {
             return Err(Refused::argument("a key that ends with a slash is a folder, and has no content"));
         }
+        admit(below, &path, Change::Content).await?;
         below.work_at(path, |dir, path| dir.create_dir_all(path)).await?;
         return Ok(empty(StatusCode::OK));
     }
     let (file, part) = begin(below, &asked.key, &conditions).await?;
     let mut answer = empty(StatusCode::OK);
-    *answer.headers_mut() = fill(file, content).await?;
+    *answer.headers_mut() = fill(below, file, content).await?;
     let about = About::of(&asked.headers);
-    let common = below.common.clone();
-    let found = run(move || name(&common, part, about, &conditions)).await?;
+    let below = below.clone();
+    let found = run(move || name(&below, part, about, &conditions)).await?;
     set(&mut answer, header::ETAG, &quoted(&found));
     Ok(answer)
+}
+
+/// Refuses what a lock of WebDAV holds off.
+async fn admit(below: &Below, path: &Path, change: Change) -> Result<(), Refused> {
+    let (locks, path) = (below.locks.clone(), path.to_owned());
+    run(move || Ok(locks.admit(&path, change)?)).await
 }
 
 /// Does what may wait for a disk.
@@ -263,13 +280,15 @@ pub(super) async fn copy(below: &Below, asked: &Asked) -> Answered {
     let (mut file, part) = begin(below, &asked.key, &conditions).await?;
     let headers = asked.headers.clone();
     let is_told_anew = asked.header("x-amz-metadata-directive") == Some("REPLACE");
-    let (dir, common) = (below.dir.clone(), below.common.clone());
+    let (dir, folder) = (below.dir.clone(), below.clone());
     let copied = run(move || {
         let path = super::super::spelling::on_disk(&dir, &source.path);
-        io::copy(&mut open(&dir, &path, &headers)?, &mut file)?;
+        let mut from = open(&dir, &path, &headers)?;
+        folder.bounds.admit(&dir, from.metadata()?.len())?;
+        io::copy(&mut from, &mut file)?;
         file.sync_all()?;
         let about = if is_told_anew { About::of(&headers) } else { About::read(&dir, &path) };
-        let found = name(&common, part, about, &conditions)?;
+        let found = name(&folder, part, about, &conditions)?;
         let told = Document::new("CopyObjectResult").field("ETag", quoted(&found));
         Ok(told.field("LastModified", documents::time(found.modified)).end())
     });
@@ -282,6 +301,7 @@ pub(super) async fn delete(below: &Below, key: &str) -> Result<(), Refused> {
         return Err(Refused::read_only());
     }
     let Place { path, is_folder } = place(key)?;
+    admit(below, &path, Change::Name).await?;
     let remove = move |dir: &Dir, path: &Path| {
         let removed = if is_folder { dir.remove_dir(path) } else { dir.remove_file(path) };
         match removed {

@@ -4,6 +4,8 @@ use dav_server::fs::FsError;
 use hyper::StatusCode;
 use thiserror::Error;
 
+use super::super::locks::LockError;
+
 /// Why a request fails. The first word is S3's own.
 #[derive(Debug, Clone, Error)]
 #[error("{code}: {message}")]
@@ -60,12 +62,16 @@ impl From<FsError> for Refused {
             FsError::Forbidden => {
                 (StatusCode::FORBIDDEN, "AccessDenied", "the site's disk does not allow this")
             }
-            FsError::InsufficientStorage => {
-                (StatusCode::INSUFFICIENT_STORAGE, "InsufficientStorage", "the site's disk is full")
-            }
-            FsError::TooLarge => {
-                (StatusCode::BAD_REQUEST, "EntityTooLarge", "the site's disk takes no file of this size")
-            }
+            FsError::InsufficientStorage => (
+                StatusCode::INSUFFICIENT_STORAGE,
+                "InsufficientStorage",
+                "the site's disk is full, or at the folder's `keep_free`",
+            ),
+            FsError::TooLarge => (
+                StatusCode::BAD_REQUEST,
+                "EntityTooLarge",
+                "the file is too large for the folder's `file_max`, or for its disk",
+            ),
             FsError::PathTooLong => (
                 StatusCode::BAD_REQUEST,
                 "KeyTooLongError",
@@ -78,6 +84,15 @@ impl From<FsError> for Refused {
             ),
         };
         Self::new(status, code, message)
+    }
+}
+
+impl From<LockError> for Refused {
+    fn from(error: LockError) -> Self {
+        match error {
+            LockError::Locked => Self::new(StatusCode::CONFLICT, "OperationAborted", error.to_string()),
+            _ => Self::new(StatusCode::SERVICE_UNAVAILABLE, "ServiceUnavailable", error.to_string()),
+        }
     }
 }
 

@@ -1,46 +1,14 @@
 //! Whole requests, as the gateway hands them over.
 
-use std::{fs, path::Path, sync::Arc};
+use std::{fs, sync::Arc};
 
-use http_body_util::{BodyExt, Full};
-use hyper::{Request, StatusCode, body::Bytes, client::conn::http1};
-use hyper_util::rt::TokioIo;
-use warren_access::s3::{BUCKET, PLACE};
+use hyper::StatusCode;
+use warren_access::s3::PLACE;
 
-use super::super::{COPYING_MAX, Common, Handler};
-use crate::offers::{Folder, serve};
-
-/// Sends a request to a folder, and returns the status and the text of the answer.
-async fn ask(folder: &Folder, method: &str, path: &str, body: &str) -> (StatusCode, String) {
-    ask_with(folder.handler(Arc::default()).unwrap(), method, path, &[], body).await
-}
-
-async fn ask_with(
-    handler: Handler,
-    method: &str,
-    path: &str,
-    headers: &[(&str, &str)],
-    body: &str,
-) -> (StatusCode, String) {
-    let connection = serve(move |request| {
-        let handler = handler.clone();
-        async move { handler.answer("drop", request).await }
-    });
-    let (mut sender, connection) = http1::handshake(TokioIo::new(connection)).await.unwrap();
-    let connection = tokio::spawn(connection);
-    let request = Request::builder().method(method).uri(path).header(BUCKET, "drop");
-    let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
-    let request = request.body(Full::new(Bytes::from(body.to_owned()))).unwrap();
-    let answer = sender.send_request(request).await.unwrap();
-    let (status, text) = (answer.status(), answer.into_body().collect().await.unwrap().to_bytes());
-    drop(sender);
-    connection.await.unwrap().unwrap();
-    (status, String::from_utf8(text.to_vec()).unwrap())
-}
-
-fn offered(path: &Path, write: bool) -> Folder {
-    Folder { path: path.to_owned(), write }
-}
+use super::super::{
+    COPYING_MAX, Common,
+    tests::{ask, ask_with, offered},
+};
 
 #[tokio::test]
 async fn who_may_only_read_has_no_document_read() {
@@ -63,6 +31,9 @@ async fn webdav_reads_no_document_with_definitions() {
     assert_eq!(ask(&offered, "PROPFIND", "/", wanted).await.0, StatusCode::MULTI_STATUS);
     let named = format!("<!DOCTYPE propfind>{wanted}");
     assert_eq!(ask(&offered, "PROPFIND", "/", &named).await.0, StatusCode::BAD_REQUEST);
+    let deep =
+        wanted.replace("<allprop/>", &format!("<prop>{}{}</prop>", "<a>".repeat(31), "</a>".repeat(31)));
+    assert_eq!(ask(&offered, "PROPFIND", "/", &deep).await.0, StatusCode::BAD_REQUEST);
     let long = " ".repeat(70_000);
     assert_eq!(ask(&offered, "PROPFIND", "/", &long).await.0, StatusCode::PAYLOAD_TOO_LARGE);
 }

@@ -117,7 +117,7 @@ async fn begin_part(
 pub(super) async fn put_part(below: &Below, asked: &Asked, id: &str, content: Content) -> Answered {
     let (file, part, tag) = begin_part(below, asked, id).await?;
     let mut answer = empty(StatusCode::OK);
-    *answer.headers_mut() = fill(file, content).await?;
+    *answer.headers_mut() = fill(below, file, content).await?;
     run(move || Ok(part.finish()?)).await?;
     answer.headers_mut().insert(header::ETAG, tag);
     Ok(answer)
@@ -133,11 +133,13 @@ pub(super) async fn copy_part(below: &Below, asked: &Asked, id: &str) -> Answere
         return Err(Refused::argument("x-amz-copy-source-range has to be such as `bytes=0-99`"));
     };
     let (mut file, part, tag) = begin_part(below, asked, id).await?;
-    let (dir, headers) = (below.dir.clone(), asked.headers.clone());
+    let (dir, bounds, headers) = (below.dir.clone(), below.bounds, asked.headers.clone());
     let copied = run(move || {
         let mut from = objects::open(&dir, &spelling::on_disk(&dir, &source.path), &headers)?;
         from.seek(SeekFrom::Start(range.0))?;
-        io::copy(&mut from.take(range.1 - range.0 + 1), &mut file)?;
+        let length = from.metadata()?.len().min(range.1.saturating_add(1)).saturating_sub(range.0);
+        bounds.admit(&dir, length)?;
+        io::copy(&mut from.take(length), &mut file)?;
         file.sync_all()?;
         part.finish()?;
         let told = Document::new("CopyPartResult").field("ETag", tag.to_str().unwrap_or_default());
@@ -208,7 +210,7 @@ async fn join(
     parts: Vec<(u32, String)>,
     conditions: Conditions,
 ) -> Result<String, Refused> {
-    let (dir, folder, common) = (below.dir.clone(), folder_of(id)?, below.common.clone());
+    let (dir, folder) = (below.dir.clone(), folder_of(id)?);
     let alone = alone(&dir, &folder).await?;
     let upload = {
         let (dir, id, key) = (dir.clone(), id.to_owned(), key.to_owned());
@@ -217,7 +219,10 @@ async fn join(
     let (mut file, part) = objects::begin(below, key, &conditions).await?;
     let mut about = upload.about;
     id.clone_into(&mut about.upload);
+    let below = below.clone();
     run(move || {
+        let found = parts.iter().filter_map(|(_, name)| dir.metadata(folder.join(name)).ok());
+        below.bounds.admit(&dir, found.map(|part| part.len()).sum())?;
         for (number, name) in &parts {
             let from = dir.open(folder.join(name)).map_err(|error| match error.kind() {
                 io::ErrorKind::NotFound => {
@@ -230,7 +235,7 @@ async fn join(
             io::copy(&mut from.into_std(), &mut file)?;
         }
         file.sync_all()?;
-        let found = objects::name(&common, part, about, &conditions)?;
+        let found = objects::name(&below, part, about, &conditions)?;
         // Windows removes no open file.
         drop(alone);
         remove(&dir, &folder);

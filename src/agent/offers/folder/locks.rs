@@ -1,0 +1,136 @@
+//! Locks of WebDAV.
+//!
+//! ```text
+//! LOCK ─▶ agent-1 ─▶ the table on the folder's disk ◀─ agent-2 ◀─ PUT
+//! ```
+//! Each request may come by another agent. So no agent keeps a lock in its memory, and none is lost with an agent.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::{Arc, OnceLock},
+};
+
+use cap_std::fs::Dir;
+use hyper::StatusCode;
+use thiserror::Error;
+use tokio::sync::OnceCell;
+use unicode_normalization::UnicodeNormalization;
+
+use super::{Common, spelling};
+
+mod dav;
+mod disk;
+mod table;
+
+pub(super) use table::Change;
+use table::{LOCKS_MAX, Table};
+
+/// The folder of the table. Its name hides it from callers.
+pub(super) const LOCKS: &str = ".warren-part-locks";
+/// What a program may say of a lock's owner, in bytes.
+const OWNER_MAX: usize = 1_024;
+
+/// The locks of a folder, for one request. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(super) struct Locks {
+    dir: Arc<Dir>,
+    common: Arc<Common>,
+    request: Arc<Asking>,
+}
+
+#[derive(Debug, Default)]
+struct Asking {
+    caller: String,
+    /// The tokens that it has shown.
+    tokens: OnceLock<Vec<String>>,
+    /// Read once, since a list asks for the locks of each file.
+    table: OnceCell<Result<Table, LockError>>,
+    refusal: OnceLock<LockError>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+pub(super) enum LockError {
+    #[error("somebody has locked this by WebDAV: try again later")]
+    Locked,
+    #[error("no lock has this token here: it may have run out")]
+    Unknown,
+    #[error("this lock is another caller's")]
+    Foreign,
+    #[error("the folder has no room for another lock, and takes {LOCKS_MAX} at most")]
+    Full,
+    #[error("a lock's owner may have {OWNER_MAX} bytes")]
+    Owner,
+    #[error("the folder's locks were not free in time: try again")]
+    Late,
+    #[error("the agent cannot use {LOCKS} in the folder: {0}")]
+    Disk(io::ErrorKind),
+}
+
+impl Locks {
+    pub(super) fn new(dir: Arc<Dir>, common: Arc<Common>, caller: &str) -> Self {
+        Self { dir, common, request: Arc::new(Asking { caller: caller.to_owned(), ..Asking::default() }) }
+    }
+
+    /// Whether the request may make this change at this moment. Waits for the disk.
+    pub(super) fn admit(&self, path: &Path, change: Change) -> Result<(), LockError> {
+        let table = disk::read(&self.dir)?;
+        if table.locks.is_empty() {
+            return Ok(());
+        }
+        // The highest name that is missing will be made.
+        let on_disk = spelling::on_disk(&self.dir, path);
+        let is_missing = |path: &&Path| !path.as_os_str().is_empty() && !self.dir.exists(path);
+        let new = on_disk.ancestors().take_while(is_missing).last();
+        let (path, change) = new.map_or((path, change), |new| (new, Change::Name));
+        let tokens = self.request.tokens.get().map_or(&[][..], Vec::as_slice);
+        let is_allowed = table.allows(&place(path), change, &self.request.caller, tokens);
+        is_allowed.then_some(()).ok_or(LockError::Locked)
+    }
+
+    /// The same for WebDAV. The reason is kept for the answer.
+    pub(super) async fn allow(&self, path: PathBuf, change: Change) -> bool {
+        let locks = self.clone();
+        self.note(disk::run(&self.dir, move |_| locks.admit(&path, change)).await).is_some()
+    }
+
+    /// Why the request was refused. The library that reads WebDAV passes no reasons on.
+    pub(super) fn refusal(&self) -> Option<LockError> {
+        self.request.refusal.get().copied()
+    }
+
+    fn note<T>(&self, done: Result<T, LockError>) -> Option<T> {
+        done.map_err(|error| self.request.refusal.set(error)).ok()
+    }
+
+    async fn table(&self) -> Option<&Table> {
+        let table = self.request.table.get_or_init(|| disk::run(&self.dir, |dir| disk::read(dir))).await;
+        self.note(table.as_ref().map_err(|error| *error))
+    }
+}
+
+/// Both spellings of a name have the same lock.
+fn place(path: &Path) -> Vec<String> {
+    path.iter().map(|name| name.to_string_lossy().nfc().collect()).collect()
+}
+
+impl LockError {
+    /// `None` where it depends on the method.
+    pub(super) const fn status(self) -> Option<StatusCode> {
+        Some(match self {
+            Self::Unknown => return None,
+            Self::Locked => StatusCode::LOCKED,
+            Self::Foreign => StatusCode::FORBIDDEN,
+            Self::Full => StatusCode::INSUFFICIENT_STORAGE,
+            Self::Owner => StatusCode::PAYLOAD_TOO_LARGE,
+            // Never 412, after which programs give their file up.
+            Self::Late | Self::Disk(_) => StatusCode::SERVICE_UNAVAILABLE,
+        })
+    }
+}
+
+impl From<io::Error> for LockError {
+    fn from(error: io::Error) -> Self {
+        Self::Disk(error.kind())
+    }
+}

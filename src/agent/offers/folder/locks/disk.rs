@@ -1,0 +1,110 @@
+//! The table of locks on the folder's disk.
+//!
+//! ```text
+//! .warren-part-locks/table     replaced whole, so that readers need no turn
+//! .warren-part-locks/turn      held by the agent that changes the table; the system frees it when that agent dies
+//! ```
+
+use std::{
+    fs::TryLockError,
+    io::{self, Read, Write},
+    path::Path,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use cap_std::fs::{Dir, OpenOptions};
+use tokio::{
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
+
+use super::{
+    super::{Common, Part},
+    LOCKS, LockError,
+    table::Table,
+};
+
+const TABLE: &str = "table";
+const TURN: &str = "turn";
+const TABLE_BYTES_MAX: usize = 1 << 20;
+const WITHIN: Duration = Duration::from_secs(8);
+const LOOK_EVERY: Duration = Duration::from_millis(10);
+
+pub(super) fn now_s() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+}
+
+/// The locks that hold at this moment. Waits for the disk.
+pub(super) fn read(dir: &Dir) -> Result<Table, LockError> {
+    let read = || {
+        let mut text = Vec::new();
+        dir.open(Path::new(LOCKS).join(TABLE))?.take(TABLE_BYTES_MAX as u64).read_to_end(&mut text)?;
+        io::Result::Ok(text)
+    };
+    // On a network share, reading fails when another machine replaces the file meanwhile.
+    let text = match read() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Table::default()),
+        text => text.or_else(|_| read())?,
+    };
+    // A broken table would else keep all writers out for ever.
+    let mut table: Table = serde_json::from_slice(&text).unwrap_or_default();
+    table.expire(now_s());
+    Ok(table)
+}
+
+/// Changes the table while no other agent does.
+pub(super) async fn change<T: Send + 'static>(
+    dir: &Arc<Dir>,
+    common: &Common,
+    change: impl FnOnce(&mut Table) -> Result<T, LockError> + Send + 'static,
+) -> Result<T, LockError> {
+    let waiting = async {
+        let first = common.locking.lock().await;
+        loop {
+            match run(dir, |dir| take_turn(dir)).await? {
+                Some(turn) => return Ok::<_, LockError>((first, turn)),
+                None => sleep(LOOK_EVERY).await,
+            }
+        }
+    };
+    let (_first, turn) = timeout(WITHIN, waiting).await.map_err(|_| LockError::Late)??;
+    run(dir, move |dir| {
+        let mut table = read(dir)?;
+        let done = change(&mut table)?;
+        write(dir, &table)?;
+        drop(turn);
+        Ok(done)
+    })
+    .await
+}
+
+/// Does what waits for the disk.
+pub(super) async fn run<T: Send + 'static>(
+    dir: &Arc<Dir>,
+    work: impl FnOnce(&Arc<Dir>) -> Result<T, LockError> + Send + 'static,
+) -> Result<T, LockError> {
+    let dir = dir.clone();
+    let done = timeout(WITHIN, spawn_blocking(move || work(&dir))).await;
+    done.map_err(|_| LockError::Late)?.map_err(io::Error::from)?
+}
+
+/// `None` while another agent has it.
+fn take_turn(dir: &Dir) -> Result<Option<std::fs::File>, LockError> {
+    dir.create_dir_all(LOCKS)?;
+    let turn = dir.open_with(Path::new(LOCKS).join(TURN), OpenOptions::new().write(true).create(true))?;
+    let turn = turn.into_std();
+    // Some disks have no locks.
+    Ok((!matches!(turn.try_lock(), Err(TryLockError::WouldBlock))).then_some(turn))
+}
+
+fn write(dir: &Arc<Dir>, table: &Table) -> Result<(), LockError> {
+    let text = serde_json::to_vec(table).map_err(io::Error::from)?;
+    if text.len() > TABLE_BYTES_MAX {
+        return Err(LockError::Full);
+    }
+    let (mut file, part) = Part::begin(dir.clone(), &Path::new(LOCKS).join(TABLE))?;
+    file.write_all(&text)?;
+    file.sync_all()?;
+    Ok(part.finish()?)
+}

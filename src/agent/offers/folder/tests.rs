@@ -1,0 +1,197 @@
+//! Whole requests. Each has a handler that shares only the disk with the others, as if it came by another agent.
+
+use std::fs;
+
+use futures_util::future::join_all;
+use http_body_util::{BodyExt, Full};
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
+
+use super::*;
+use crate::offers::serve;
+
+const LOCK: &str = "<lockinfo xmlns='DAV:'><lockscope><exclusive/></lockscope><locktype><write/></locktype>\
+                    <owner>Ann</owner></lockinfo>";
+
+/// Sends a request to a folder, and returns the status and the text of the answer.
+pub(super) async fn ask(folder: &Folder, method: &str, path: &str, body: &str) -> (StatusCode, String) {
+    ask_with(folder.handler(Arc::default()).unwrap(), method, path, &[], body).await
+}
+
+pub(super) async fn ask_with(
+    handler: Handler,
+    method: &str,
+    path: &str,
+    headers: &[(&str, &str)],
+    body: &str,
+) -> (StatusCode, String) {
+    let connection = serve(move |request| {
+        let handler = handler.clone();
+        async move { handler.answer("drop", request).await }
+    });
+    let (mut sender, connection) = http1::handshake(TokioIo::new(connection)).await.unwrap();
+    let connection = tokio::spawn(connection);
+    let request = Request::builder().method(method).uri(path).header(BUCKET, "drop");
+    let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+    let request = request.body(Full::new(Bytes::from(body.to_owned()))).unwrap();
+    let answer = sender.send_request(request).await.unwrap();
+    let (status, text) = (answer.status(), answer.into_body().collect().await.unwrap().to_bytes());
+    drop(sender);
+    connection.await.unwrap().unwrap();
+    (status, String::from_utf8(text.to_vec()).unwrap())
+}
+
+pub(super) fn offered(path: &Path, write: bool) -> Folder {
+    Folder { path: path.to_owned(), write, bounds: Bounds::default() }
+}
+
+async fn status(folder: &Folder, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> u16 {
+    ask_with(folder.handler(Arc::default()).unwrap(), method, path, headers, body).await.0.as_u16()
+}
+
+fn after<'a>(text: &'a str, begin: &str) -> &'a str {
+    text.split_once(begin).unwrap_or_else(|| panic!("{text}")).1.split('<').next().unwrap()
+}
+
+#[tokio::test]
+async fn a_lock_holds_off_other_callers_other_spellings_and_s3() {
+    let place = tempfile::tempdir().unwrap();
+    let (folder, path) = (offered(place.path(), true), "/%C3%9C");
+    let (made, text) = ask(&folder, "LOCK", path, LOCK).await;
+    assert!(made == StatusCode::CREATED && text.contains(">Ann<") && text.contains("Second-"), "{text}");
+    let token = format!("<opaquelocktoken:{}>", after(&text, "opaquelocktoken:"));
+    let (condition, key) = (format!("({token})"), format!("{PLACE}/drop{path}"));
+    let (shown, own, bob) = (("if", &*condition), ("lock-token", &*token), ("warren-caller", "bob"));
+    for (method, path, headers, expected) in [
+        ("PUT", "/U%CC%88", &[][..], 423),
+        ("PUT", path, &[shown, bob], 423),
+        ("UNLOCK", path, &[own, bob], 403),
+        ("PUT", &key, &[], 409),
+        ("DELETE", &key, &[], 409),
+        ("DELETE", "/.warren-part-locks/table", &[], 404),
+        ("GET", path, &[bob], 200),
+        ("PUT", path, &[shown], 204),
+        ("LOCK", path, &[shown], 200),
+        ("UNLOCK", path, &[own], 204),
+        ("PUT", path, &[shown], 412),
+        ("PUT", &key, &[], 200),
+    ] {
+        assert_eq!(status(&folder, method, path, headers, "").await, expected, "{method} {path} {headers:?}");
+    }
+    assert_eq!(status(&folder, "LOCK", path, &[], &LOCK.replace("Ann", &"n".repeat(2_000))).await, 413);
+}
+
+#[tokio::test]
+async fn of_agents_that_lock_at_once_one_wins() {
+    let place = tempfile::tempdir().unwrap();
+    let folder = offered(place.path(), true);
+    fs::write(place.path().join("a"), "").unwrap();
+    let mut got = join_all((0..6).map(|_| status(&folder, "LOCK", "/a", &[], LOCK))).await;
+    got.sort_unstable();
+    assert_eq!(got, [200, 423, 423, 423, 423, 423]);
+}
+
+#[tokio::test]
+async fn a_lock_holds_off_an_upload_that_began_before_it() {
+    let place = tempfile::tempdir().unwrap();
+    let folder = offered(place.path(), true);
+    let below = folder.handler(Arc::default()).unwrap().below;
+    let options = DavOptions { write: true, truncate: true, ..DavOptions::default() };
+    let mut upload = below.open(&DavPath::new("/a").unwrap(), options).await.unwrap();
+    upload.write_bytes("late".into()).await.unwrap();
+    assert_eq!(status(&folder, "LOCK", "/a", &[], LOCK).await, 201);
+    assert!(upload.flush().await.is_err());
+    assert_eq!(fs::read(place.path().join("a")).unwrap(), b"");
+}
+
+#[cfg(unix)]
+#[tokio::test]
+async fn no_way_to_write_leads_past_the_bounds() {
+    let place = tempfile::tempdir().unwrap();
+    let (free, key) = (offered(place.path(), true), format!("{PLACE}/drop/new"));
+    fs::write(place.path().join("old"), "123456").unwrap();
+    let (_, begun) = ask(&free, "POST", &format!("{key}?uploads"), "").await;
+    let upload = format!("{key}?uploadId={}", after(&begun, "<UploadId>"));
+    let part = |number: usize| format!("{upload}&partNumber={number}");
+    for number in [1, 2] {
+        assert_eq!(status(&free, "PUT", &part(number), &[], "123").await, 200);
+    }
+    let (_, parts) = ask(&free, "GET", &upload, "").await;
+    for (file_max, keep_free, by_dav, by_s3) in [(Some(5), None, 413, 400), (None, Some(u64::MAX), 507, 507)]
+    {
+        let folder = Folder { bounds: Bounds { file_max, keep_free }, ..free.clone() };
+        for (method, path, headers, body, expected) in [
+            ("PUT", "/new", &[][..], "123456", by_dav),
+            ("PUT", "/new", &[("transfer-encoding", "chunked")], "123456", by_dav),
+            ("COPY", "/old", &[("destination", "/new")], "", by_dav),
+            ("PUT", &key, &[], "123456", by_s3),
+            ("PUT", &key, &[("x-amz-copy-source", "/drop/old")], "", by_s3),
+            ("PUT", &part(3), &[], "123456", by_s3),
+            ("PUT", &part(3), &[("x-amz-copy-source", "/drop/old")], "", by_s3),
+            ("POST", &upload, &[], &parts, by_s3),
+        ] {
+            assert_eq!(status(&folder, method, path, headers, body).await, expected, "{path} {headers:?}");
+            assert!(!place.path().join("new").exists());
+        }
+    }
+    let enough = Folder { bounds: Bounds { file_max: Some(6), keep_free: Some(1) }, ..free };
+    assert_eq!(status(&enough, "POST", &upload, &[], &parts).await, 200);
+    assert_eq!(status(&enough, "PUT", "/new", &[], "123456").await, 204);
+}
+
+#[tokio::test]
+async fn what_a_killed_agent_left_goes_with_the_next_listing_a_day_later() {
+    let folder = tempfile::tempdir().unwrap();
+    let write = |name: &str, age: u64| {
+        let file = fs::File::create(folder.path().join(name)).unwrap();
+        file.set_modified(SystemTime::now() - Duration::from_secs(age)).unwrap();
+    };
+    write(".warren-part-old", 90_000);
+    write(".warren-part-new", 60);
+    write("bill.pdf", 900_000);
+    let names = || {
+        let names = fs::read_dir(folder.path()).unwrap();
+        let mut names: Vec<_> = names.map(|entry| entry.unwrap().file_name()).collect();
+        names.sort();
+        names
+    };
+    let root = DavPath::new("/").unwrap();
+    for (may_write, left) in [
+        (false, [".warren-part-new", ".warren-part-old", "bill.pdf"].as_slice()),
+        (true, &[".warren-part-new", "bill.pdf"]),
+    ] {
+        let offered = offered(folder.path(), may_write);
+        let below = offered.handler(Arc::default()).unwrap().below;
+        assert!(below.read_dir(&root, ReadDirMeta::Data).await.is_ok());
+        assert_eq!(names(), left);
+    }
+}
+
+/// A Mac's disk cannot hold both.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn either_spelling_finds_a_name_unless_the_disk_has_both() {
+    let place = tempfile::tempdir().unwrap();
+    let (folder, below) = (offered(place.path(), true), place.path().join("\u{dc}"));
+    fs::create_dir(&below).unwrap();
+    fs::write(below.join("\u{dc}"), "old").unwrap();
+    assert_eq!(status(&folder, "PROPFIND", "/U%CC%88/U%CC%88", &[("depth", "0")], "").await, 207);
+    assert_eq!(status(&folder, "PUT", "/U%CC%88/U%CC%88", &[], "one").await, 204);
+    assert_eq!(fs::read_dir(&below).unwrap().count(), 1);
+    fs::write(below.join("U\u{308}"), "two").unwrap();
+    assert_eq!(ask(&folder, "GET", "/U%CC%88/%C3%9C", "").await.1, "one");
+    assert_eq!(ask(&folder, "GET", "/%C3%9C/U%CC%88", "").await.1, "two");
+}
+
+#[cfg(unix)]
+#[tokio::test]
+async fn what_a_caller_writes_never_runs_as_the_agents_user() {
+    use std::os::unix::fs::PermissionsExt;
+    let place = tempfile::tempdir().unwrap();
+    let (folder, files) = (offered(place.path(), true), ["a", "b"].map(|name| place.path().join(name)));
+    fs::write(&files[0], "").unwrap();
+    fs::set_permissions(&files[0], fs::Permissions::from_mode(0o4750)).unwrap();
+    assert_eq!(status(&folder, "COPY", "/a", &[("destination", "/b")], "").await, 201);
+    assert_eq!(status(&folder, "PUT", "/a", &[], "").await, 204);
+    assert_eq!(files.map(|file| file.metadata().unwrap().permissions().mode() & 0o7777), [0o750; 2]);
+}
