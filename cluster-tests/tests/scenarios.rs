@@ -13,6 +13,7 @@ mod scenarios {
     mod cli;
     mod clients;
     mod commands;
+    mod commands_bounds;
     mod company_login;
     mod console;
     mod demo;

@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
+use hyper::header::HeaderName;
 use regex_lite::Regex;
 use serde_json::{Map, Value, json};
 use thiserror::Error;
@@ -13,6 +14,8 @@ pub mod mcp;
 
 /// The path of the tools for AI agents. No command can have this name.
 pub const MCP: &str = "mcp";
+/// Tells the gateway which command ran and how it ended. It is a trailer of an answer that comes in lines.
+pub const RAN: HeaderName = HeaderName::from_static("warren-ran");
 /// The longest value of a parameter, in bytes.
 pub const VALUE_MAX: usize = 32 << 10;
 
@@ -39,11 +42,30 @@ pub struct Limits {
     pub at_once: usize,
     /// Where it runs. Default: the root of all folders.
     pub folder: PathBuf,
+    /// It is ended when its output and its errors have more bytes together. Default: none.
+    pub output_max: Option<u64>,
+    /// As whom it runs. Default: the agent's user.
+    pub user: Option<User>,
+}
+
+/// A user of the agent's machine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct User {
+    pub name: String,
+    pub id: u32,
+    pub group: u32,
+    pub home: PathBuf,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { within: Duration::from_secs(90), at_once: 10, folder: PathBuf::from("/") }
+        Self {
+            within: Duration::from_secs(90),
+            at_once: 10,
+            folder: PathBuf::from("/"),
+            output_max: None,
+            user: None,
+        }
     }
 }
 

@@ -5,7 +5,7 @@
 //! settings ─▶ folder ─▶ identity ─▶ for each gateway: way ─▶ name ─▶ tcp ─▶ proxy ─▶ tls ─▶ answer ─▶ clock
 //!                                └▶ the agent that runs: its tunnels, its group, its targets    └▶ the quick start's target
 //! ```
-//! The secrets that the agent's file names are read before the agent that runs is asked.
+//! The secrets, folders and commands that the agent's file names are looked at before the agent that runs is asked.
 //! `verdict` and `running::judge` decide what an observation means, without IO; the rest observes. Nothing
 //! here takes a lock, opens the group's log, makes a tunnel or enrols. So an agent that runs or starts
 //! meanwhile is not disturbed. Only the running agent may use the log, so that agent itself reports members
@@ -23,6 +23,7 @@ mod check;
 mod folder;
 mod gateway;
 mod identity;
+mod offer;
 mod running;
 mod secret;
 mod target;
@@ -54,6 +55,7 @@ async fn walk(config: &AgentConfig, within: Duration, tell: &mut dyn FnMut(&Chec
         gateway::walk(config, &own, gateway, &mut sheet).await;
     }
     secret::look(config, &mut sheet).await;
+    offer::look(config, &mut sheet).await;
     running::look(config, own.agent(), &mut sheet).await;
     target::look(config, &mut sheet).await;
     Report::new(sheet.checks)

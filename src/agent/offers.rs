@@ -31,11 +31,13 @@ use warren_core::{destination::Offer, id::Name};
 
 use crate::config::Live;
 
+mod allowance;
 mod answer;
 mod folder;
 mod program;
 mod resident;
 mod running;
+pub(crate) mod user;
 
 use folder::Common;
 pub(crate) use folder::{Bounds, Folder};
@@ -74,13 +76,7 @@ impl Offers {
     /// Whether callers can use the offer here; if not, why.
     pub(crate) async fn look(&self, offer: Offer<'_>, within: Duration) -> Result<(), String> {
         match offer {
-            Offer::Commands(set) => {
-                let (_, commands) = self.commands(set)?;
-                let missing = commands.iter().find(|(_, command)| !is_program(command.program()));
-                missing.map_or(Ok(()), |(name, command)| {
-                    Err(format!("{} of command `{name}` is no program here", command.program()))
-                })
-            }
+            Offer::Commands(set) => can_run(&self.commands(set)?.1),
             Offer::Folder(name) => {
                 let read = |folder: &Folder, _| folder.open()?.entries()?.next().transpose().map(drop);
                 self.with_folder(name, within, read).await
@@ -92,8 +88,8 @@ impl Offers {
     pub(crate) async fn connect(&self, offer: Offer<'_>, within: Duration) -> Result<DuplexStream, String> {
         match offer {
             Offer::Commands(set) => {
-                self.look(offer, within).await?;
                 let (offers, found) = (self.clone(), self.commands(set)?);
+                can_run(&found.1)?;
                 Ok(serve(move |request| {
                     let (offers, found) = (offers.clone(), found.clone());
                     async move { answer::answer(&offers, found, request).await }
@@ -176,6 +172,18 @@ where
         async move { drop(http1::Builder::new().serve_connection(TokioIo::new(far), service).await) },
     );
     near
+}
+
+fn can_run(commands: &Set) -> Result<(), String> {
+    for (name, command) in commands {
+        if !is_program(command.program()) {
+            return Err(format!("{} of command `{name}` is no program here", command.program()));
+        }
+        if let Some(user) = &command.limits.user {
+            user::may_become(user).map_err(|error| format!("command `{name}`: {error}"))?;
+        }
+    }
+    Ok(())
 }
 
 fn is_program(path: &str) -> bool {

@@ -16,15 +16,15 @@ use warren_cluster_tests::{
 
 const SOON: Duration = Duration::from_secs(20);
 
-struct World {
-    site: Site,
+pub(super) struct World {
+    pub(super) site: Site,
     at: SocketAddr,
     token: String,
 }
 
 impl World {
     /// `None` where curl is not installed. Each agent has a file of its own.
-    fn new(files: &[&str]) -> Option<Self> {
+    pub(super) fn new(files: &[&str]) -> Option<Self> {
         are_here(&[Need::Program("curl")]).then(|| Self::with(files))
     }
 
@@ -45,7 +45,7 @@ impl World {
     }
 
     /// A POST with the caller's token. Flags can be added.
-    fn curl(&self, path: &str) -> Command {
+    pub(super) fn curl(&self, path: &str) -> Command {
         let (ca, bearer) = (self.site.ca(), format!("Authorization: Bearer {}", self.token));
         let mut curl = Command::new("curl");
         curl.args(["-sS", "--max-time", "20", "--noproxy", "*", "--request", "POST", "--cacert", &ca]);
@@ -54,7 +54,7 @@ impl World {
     }
 
     /// Status and answer of a POST.
-    fn post(&self, path: &str, body: &Value) -> (u16, Value) {
+    pub(super) fn post(&self, path: &str, body: &Value) -> (u16, Value) {
         let done = self.curl(path).args(["-d", &body.to_string(), "-w", "%{http_code}"]).output().unwrap();
         let text = String::from_utf8_lossy(&done.stdout).into_owned();
         let (answer, status) = text.split_at_checked(text.len().saturating_sub(3)).unwrap();
@@ -177,7 +177,7 @@ for line in sys.stdin:
     assert!(text.contains("four"), "{text}");
 }
 
-fn is_alive(process: i32) -> bool {
+pub(super) fn is_alive(process: i32) -> bool {
     // A process that nobody has waited for is dead, too.
     let status = fs::read_to_string(format!("/proc/{process}/status"));
     status.is_ok_and(|status| !status.contains("State:\tZ"))

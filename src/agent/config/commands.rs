@@ -5,11 +5,11 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 use serde_json::{Value, json};
 use warren_access::commands::{Command, Limits, MCP};
 use warren_core::{
-    fields::{Fields, Problems},
+    fields::{Fields, Problems, write_size},
     id::Name,
 };
 
-use crate::offers::Set;
+use crate::offers::{Set, user};
 
 const WITHIN_MAX: Duration = Duration::from_secs(3_600);
 const AT_ONCE_MAX: u64 = 1_000;
@@ -49,7 +49,10 @@ fn read_command(path: &str, name: &str, value: Value, problems: &Problems) -> Op
     }
     let at_once = fields.number("at_once", 1..=AT_ONCE_MAX).and_then(|number| usize::try_from(number).ok());
     let folder = fields.text("folder").map_or(usual.folder, PathBuf::from);
-    let limits = Limits { within, at_once: at_once.unwrap_or(usual.at_once), folder };
+    let output_max = fields.size("output_max");
+    let user = fields.text("user").map(|name| user::find(&name));
+    let user = user.and_then(|found| found.map_err(|error| fields.note("user", error)).ok());
+    let limits = Limits { within, at_once: at_once.unwrap_or(usual.at_once), folder, output_max, user };
     let run = fields.list("run").unwrap_or_default();
     let about = fields.text("about").unwrap_or_default();
     let parameters = fields.section("parameters").entries().into_iter();
@@ -58,6 +61,9 @@ fn read_command(path: &str, name: &str, value: Value, problems: &Problems) -> Op
         other => (name, other.to_string()),
     });
     let stays = fields.flag("stays").unwrap_or_default();
+    if stays && output_max.is_some() {
+        fields.note("output_max", "does not go with `stays`, where each answer may have 4MiB");
+    }
     let command = Command::new(run, about, parameters.collect(), stays);
     let command = command.map_err(|error| fields.note("run", error)).ok();
     fields.finish();
@@ -69,7 +75,7 @@ fn read_command(path: &str, name: &str, value: Value, problems: &Problems) -> Op
 /// What [`read`] can read.
 pub(super) fn dump(sets: &BTreeMap<Name, Set>) -> Value {
     let command = |(name, command): (&Name, &Command)| {
-        let Limits { within, at_once, folder } = &command.limits;
+        let Limits { within, at_once, folder, output_max, user } = &command.limits;
         let told = json!({
             "run": command.run(),
             "about": command.about,
@@ -78,6 +84,8 @@ pub(super) fn dump(sets: &BTreeMap<Name, Set>) -> Value {
             "timeout": super::dump::time(*within),
             "at_once": at_once,
             "folder": folder,
+            "output_max": output_max.map(write_size),
+            "user": user.as_ref().map(|user| &user.name),
         });
         (name.to_string(), told)
     };

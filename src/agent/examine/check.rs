@@ -36,6 +36,8 @@ pub enum Hop {
     Clock,
     /// A secret that the agent's file names.
     Secret,
+    /// A folder or a set of commands that the agent's file offers.
+    Offer,
     /// The running agent.
     Agent,
     /// The group's other members, as that agent sees them.
@@ -185,6 +187,7 @@ impl Hop {
             Self::Answer => "answer",
             Self::Clock => "clock",
             Self::Secret => "secret",
+            Self::Offer => "offer",
             Self::Agent => "agent",
             Self::Peers => "peers",
             Self::Target => "target",

@@ -5,13 +5,13 @@ use std::{convert::Infallible, time::Instant};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited, combinators::UnsyncBoxBody};
 use hyper::{
-    Method, Request, Response, StatusCode,
+    HeaderMap, Method, Request, Response, StatusCode,
     body::Incoming,
     header::{self, HeaderValue},
 };
 use serde_json::{Value, json};
 use warren_access::{
-    commands::{Command, MCP, mcp},
+    commands::{Command, MCP, RAN, mcp},
     http::CALLER,
 };
 use warren_core::id::Name;
@@ -20,7 +20,7 @@ use super::{
     Offers, Set,
     program::{End, Event, Run, start},
     resident::Failure,
-    running::Running,
+    running::{Running, ran},
 };
 
 /// Longest request, in bytes.
@@ -30,6 +30,7 @@ const OUTPUT_MAX: usize = 1 << 20;
 
 /// Media type of a program's output while it runs: one JSON object for each line.
 const LINES: &str = "application/x-ndjson";
+const NOT_RUN: &str = "not run";
 
 type Answer = Response<UnsyncBoxBody<Bytes, Infallible>>;
 
@@ -87,15 +88,21 @@ pub(super) async fn answer(
             };
             if commands[&name].stays() {
                 let asked = ask(offers, (&set, &commands), &name, &message, &caller).await;
-                return asked.map_or_else(Refused::into_response, |done| tell(StatusCode::OK, &done));
+                let ran = answered(&name, &asked);
+                let answer = asked.map_or_else(Refused::into_response, |done| tell(StatusCode::OK, &done));
+                return with(ran, answer);
             }
             match begin(offers, (&set, &commands), &name, &message, &caller) {
                 Ok(running) if wants_lines => {
                     let mut response = Response::new(running.lines());
                     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(LINES));
+                    response.headers_mut().insert(header::TRAILER, RAN.into());
                     response
                 }
-                Ok(running) => finish(running).await.into_response(),
+                Ok(running) => {
+                    let done = finish(running).await;
+                    with(ran(&name, done.end), done.into_response())
+                }
                 Err(refused) => refused.into_response(),
             }
         }
@@ -113,24 +120,39 @@ async fn by_mcp(offers: &Offers, (set, commands): (&Name, &Set), message: &Value
         mcp::Reply::Run(call) => call,
     };
     let Ok(name) = call.name.parse::<Name>() else { return refuse(StatusCode::BAD_REQUEST, "no such tool") };
-    if commands.get(&name).is_some_and(Command::stays) {
-        let (text, is_error) = match ask(offers, (set, commands), &name, &call.arguments, caller).await {
-            Ok(mut done) => match done["result"].take() {
-                Value::String(text) => (text, false),
-                result => (result.to_string(), false),
-            },
-            Err(refused) => (refused.told().1, true),
-        };
-        return tell(StatusCode::OK, &call.answer(&text, is_error));
-    }
-    let (text, is_error) = match begin(offers, (set, commands), &name, &call.arguments, caller) {
-        Ok(running) => {
-            let done = finish(running).await;
-            (done.in_words(), done.end != End::Exit(Some(0)))
+    let (said, ran) = if commands.get(&name).is_some_and(Command::stays) {
+        let asked = ask(offers, (set, commands), &name, &call.arguments, caller).await;
+        let ran = answered(&name, &asked);
+        let said = asked.map(|mut done| match done["result"].take() {
+            Value::String(text) => (text, false),
+            result => (result.to_string(), false),
+        });
+        (said, ran)
+    } else {
+        match begin(offers, (set, commands), &name, &call.arguments, caller) {
+            Ok(running) => {
+                let done = finish(running).await;
+                (Ok((done.in_words(), done.end != End::Exit(Some(0)))), ran(&name, done.end))
+            }
+            Err(refused) => (Err(refused), ran(&name, NOT_RUN)),
         }
-        Err(refused) => (refused.told().1, true),
     };
-    tell(StatusCode::OK, &call.answer(&text, is_error))
+    let (text, is_error) = said.unwrap_or_else(|refused| (refused.told().1, true));
+    with(ran, tell(StatusCode::OK, &call.answer(&text, is_error)))
+}
+
+/// For the record of a call of a program that stays. Its own words are no part of that.
+fn answered(name: &Name, asked: &Result<Value, Refused>) -> HeaderMap {
+    match asked {
+        Ok(_) => ran(name, "answered"),
+        Err(Refused::Failed(_)) => ran(name, "failed"),
+        Err(_) => ran(name, NOT_RUN),
+    }
+}
+
+fn with(headers: HeaderMap, mut answer: Answer) -> Answer {
+    answer.headers_mut().extend(headers);
+    answer
 }
 
 async fn read(request: Request<Incoming>) -> Result<Value, Answer> {
@@ -164,7 +186,7 @@ fn begin(
     let run = Run { set: set.clone(), command: name.clone(), caller: caller.to_owned(), turn };
     let started = start(command, &arguments, run);
     let events = started.map_err(|error| Refused::Start(format!("{}: {error}", command.program())))?;
-    Ok(Running { events, begun })
+    Ok(Running { name: name.clone(), events, begun })
 }
 
 /// Has a program that stays answer a call.
@@ -215,14 +237,14 @@ impl Done {
     fn into_response(self) -> Answer {
         let status = match self.end {
             End::Exit(Some(0)) => StatusCode::OK,
-            End::Exit(_) => StatusCode::INTERNAL_SERVER_ERROR,
+            End::Exit(_) | End::TooMuch => StatusCode::INTERNAL_SERVER_ERROR,
             End::TooLong => StatusCode::GATEWAY_TIMEOUT,
         };
         let told = json!({
             "exit_code": self.end.code(),
             "output": self.output.text(),
             "errors": self.errors.text(),
-            "is_cut": self.output.is_cut || self.errors.is_cut,
+            "is_cut": self.output.is_cut || self.errors.is_cut || self.end == End::TooMuch,
             "took_ms": self.took_ms,
         });
         tell(status, &told)
@@ -235,11 +257,12 @@ impl Done {
         if !errors.is_empty() {
             text = format!("{text}\n[errors]\n{errors}");
         }
+        if self.output.is_cut || self.errors.is_cut {
+            text = format!("{text}\n[cut after {OUTPUT_MAX} bytes]");
+        }
         match self.end {
             End::Exit(Some(0)) => text,
-            End::Exit(Some(code)) => format!("{text}\n[exit code {code}]"),
-            End::Exit(None) => format!("{text}\n[ended by a signal]"),
-            End::TooLong => format!("{text}\n[ended: it took longer than it may]"),
+            end => format!("{text}\n[{end}]"),
         }
     }
 }

@@ -1,8 +1,9 @@
 //! Runs one program, and passes its output on.
 
 use std::{
-    io,
+    fmt, io,
     process::{ExitStatus, Stdio},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -17,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use warren_access::commands;
 use warren_core::id::Name;
 
-use super::Turn;
+use super::{Turn, allowance::Allowance};
 
 /// How long output is still read after the program's own end. A server that it has started may hold the output for ever.
 const REST_WITHIN: Duration = Duration::from_millis(500);
@@ -40,6 +41,8 @@ pub(super) enum End {
     /// `None` if a signal ended it.
     Exit(Option<i32>),
     TooLong,
+    /// It said more than it may.
+    TooMuch,
 }
 
 impl End {
@@ -47,7 +50,18 @@ impl End {
     pub(super) const fn code(self) -> Option<i32> {
         match self {
             Self::Exit(code) => code,
-            Self::TooLong => None,
+            Self::TooLong | Self::TooMuch => None,
+        }
+    }
+}
+
+impl fmt::Display for End {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Exit(Some(code)) => write!(f, "exit code {code}"),
+            Self::Exit(None) => f.write_str("ended by a signal"),
+            Self::TooLong => f.write_str("ended: it took longer than it may"),
+            Self::TooMuch => f.write_str("ended: it said more than it may"),
         }
     }
 }
@@ -72,7 +86,7 @@ pub(super) fn start(
     let mut program = prepare(command);
     let child = program.args(arguments).env("WARREN_CALLER", &run.caller).spawn()?;
     let (events, told) = mpsc::channel(PIECES_MAX);
-    tokio::spawn(follow(child, command.limits.within, events, run));
+    tokio::spawn(follow(child, command.limits.clone(), events, run));
     Ok(told)
 }
 
@@ -88,17 +102,27 @@ pub(super) fn prepare(command: &commands::Command) -> Command {
     program.kill_on_drop(true).current_dir(&command.limits.folder);
     #[cfg(unix)]
     program.process_group(0);
+    #[cfg(unix)]
+    if let Some(user) = &command.limits.user {
+        // The agent's further groups are dropped with its user.
+        program.uid(user.id).gid(user.group).env("HOME", &user.home);
+    }
     program
 }
 
-async fn follow(mut child: Child, within: Duration, events: mpsc::Sender<Event>, run: Run) {
+async fn follow(mut child: Child, limits: commands::Limits, events: mpsc::Sender<Event>, run: Run) {
     let begun = Instant::now();
     let mut group = Group(child.id());
     let ended = CancellationToken::new();
-    let output = tokio::spawn(pass(child.stdout.take(), events.clone(), Event::Output, ended.clone()));
-    let errors = tokio::spawn(pass(child.stderr.take(), events.clone(), Event::Errors, ended.clone()));
+    let allowance = Arc::new(Allowance::new(limits.output_max));
+    let until = || (ended.clone(), allowance.clone());
+    let output = tokio::spawn(pass(child.stdout.take(), events.clone(), Event::Output, until()));
+    let errors = tokio::spawn(pass(child.stderr.take(), events.clone(), Event::Errors, until()));
     let end = tokio::select! {
-        ended = timeout(within, child.wait()) => match ended {
+        // First, so that its whole group ends.
+        biased;
+        () = allowance.spent.cancelled() => Some(End::TooMuch),
+        ended = timeout(limits.within, child.wait()) => match ended {
             Ok(status) => {
                 // What it left in the background goes on.
                 group.0 = None;
@@ -114,6 +138,8 @@ async fn follow(mut child: Child, within: Duration, events: mpsc::Sender<Event>,
     let Some(end) = end else { return };
     // A slow caller still gets all that was said.
     let _ = tokio::join!(output, errors);
+    // It may have ended before its last words were read.
+    let end = if allowance.spent.is_cancelled() { End::TooMuch } else { end };
     // Fails only when nobody wants to know.
     let _ = events.send(Event::End(end)).await;
 }
@@ -136,7 +162,7 @@ async fn pass(
     from: Option<impl AsyncRead + Unpin>,
     events: mpsc::Sender<Event>,
     event: impl Fn(Bytes) -> Event,
-    ended: CancellationToken,
+    (ended, allowance): (CancellationToken, Arc<Allowance>),
 ) {
     let Some(mut from) = from else { return };
     let (mut patience, mut room) = (REST_WITHIN, REST_MAX);
@@ -156,7 +182,8 @@ async fn pass(
         if ended.is_cancelled() {
             room = room.saturating_sub(piece.len());
         }
-        let said = matches!(read, Ok(1..)) && room > 0;
+        piece.truncate(allowance.take(piece.len()));
+        let said = read.is_ok() && !piece.is_empty() && room > 0;
         if !said || events.send(event(piece.freeze())).await.is_err() {
             return;
         }

@@ -87,7 +87,7 @@ impl Residents {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|_, program| !program.is_closed());
         // Other arguments are another program; the former one ends by itself.
-        let key = format!("{of} {:?} {:?}", command.run(), command.limits.folder);
+        let key = format!("{of} {:?} {:?} {:?}", command.run(), command.limits.folder, command.limits.user);
         if let Some(program) = all.get(&key) {
             return Ok(program.clone());
         }

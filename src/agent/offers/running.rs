@@ -1,18 +1,21 @@
 //! A running program, and its output as a stream.
 
-use std::{convert::Infallible, time::Instant};
+use std::{convert::Infallible, fmt, time::Instant};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use http_body_util::{BodyExt, StreamBody, combinators::UnsyncBoxBody};
-use hyper::body::Frame;
+use hyper::{HeaderMap, body::Frame};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
+use warren_access::commands::RAN;
+use warren_core::id::Name;
 
 use super::program::{End, Event};
 
 /// Ends the program when it is dropped.
 pub(super) struct Running {
+    pub(super) name: Name,
     pub(super) events: mpsc::Receiver<Event>,
     pub(super) begun: Instant,
 }
@@ -37,21 +40,31 @@ impl Running {
                     Event::Output(piece) => ("output", output.hear(&piece)),
                     Event::Errors(piece) => ("errors", errors.hear(&piece)),
                     Event::End(end) => {
-                        let last = json!({ "exit_code": end.code(), "is_too_long": end == End::TooLong, "took_ms": running.took_ms() });
-                        return Some((line(&last), None));
+                        let last = json!({
+                            "exit_code": end.code(),
+                            "is_cut": end == End::TooMuch,
+                            "is_too_long": end == End::TooLong,
+                            "took_ms": running.took_ms(),
+                        });
+                        return Some((vec![line(&last), Frame::trailers(ran(&running.name, end))], None));
                     }
                 };
                 if !text.is_empty() {
-                    return Some((line(&json!({ name: text })), Some((running, output, errors))));
+                    return Some((vec![line(&json!({ name: text }))], Some((running, output, errors))));
                 }
             }
         });
-        StreamBody::new(lines.map(|line| Ok(Frame::data(line)))).boxed_unsync()
+        StreamBody::new(lines.flat_map(stream::iter).map(Ok)).boxed_unsync()
     }
 }
 
-fn line(value: &Value) -> Bytes {
-    format!("{value}\n").into()
+/// For the session's record.
+pub(super) fn ran(name: &Name, end: impl fmt::Display) -> HeaderMap {
+    format!("{name}, {end}").parse().into_iter().map(|told| (RAN, told)).collect()
+}
+
+fn line(value: &Value) -> Frame<Bytes> {
+    Frame::data(format!("{value}\n").into())
 }
 
 /// Text in pieces, which may end within a character.

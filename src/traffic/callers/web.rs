@@ -47,6 +47,7 @@ use warren_tunnel::tls::TlsStream;
 use super::{Named, Refused, Shared, Who, logins::TLS_RECORD, passes::Pass};
 use crate::{ends, limit::network, listener::Place, metrics::refused_call, sessions::Wanted, shares::Share};
 
+mod commands;
 mod door;
 mod exchange;
 mod kept;
@@ -108,6 +109,7 @@ struct Aim {
     is_own_host: bool,
     /// Programs of S3 may use it as well.
     is_folder: bool,
+    has_commands: bool,
 }
 
 /// By what a caller shows who it is.
@@ -396,7 +398,9 @@ impl Visit {
         let is_welcome = self.shared.admits_networks && resource.name_lets_in(self.from.ip());
         let is_stranger = self.name.is_some() && !is_welcome;
         let is_folder = matches!(resource.target.offer(), Some(Offer::Folder(_)));
-        Some(Aim { faces, wants_token: resource.wants_token() || is_stranger, is_own_host, is_folder })
+        let has_commands = matches!(resource.target.offer(), Some(Offer::Commands(_)));
+        let wants_token = resource.wants_token() || is_stranger;
+        Some(Aim { faces, wants_token, is_own_host, is_folder, has_commands })
     }
 
     /// Who sends a request. `None` for somebody without a token, where nobody needs one.

@@ -24,7 +24,7 @@ use warren_access::{
 use warren_tunnel::{OpenResult, ResetReason};
 
 use super::{
-    Aim, HEAD_BYTES_MAX, Known, Visit,
+    Aim, HEAD_BYTES_MAX, Known, Visit, commands,
     kept::Session,
     passing::{Passing, Taker},
     upload::Upload,
@@ -87,6 +87,9 @@ impl Visit {
             Preface { is_http2: wants_http2(&head), may_repeat: may_repeat(&head) && body.is_end_stream() };
         let is_chunked = !body.is_end_stream() && body.size_hint().exact().is_none();
         aim.faces.inward(&mut head, Caller { address: self.from.ip(), name: &calling.name });
+        if aim.has_commands {
+            commands::ask(&mut head.headers);
+        }
         if is_chunked && !preface.is_http2 {
             // Without it, the body of a GET would be left out.
             head.headers.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
@@ -106,6 +109,9 @@ impl Visit {
         let application = (response.status() == StatusCode::SWITCHING_PROTOCOLS).then(|| on(&mut response));
         let (mut head, reply) = response.into_parts();
         aim.faces.outward(&mut head);
+        if aim.has_commands {
+            commands::answer(&mut head.headers, lent.id(), &mut said);
+        }
         let body = match (application, reply) {
             (Some(application), reply) => {
                 let busy = self.busy.clone();
@@ -122,7 +128,9 @@ impl Visit {
             }
             (None, Reply::Coming(body, client, taker)) => {
                 let busy = self.busy.clone();
-                Body::new(Passing::new(body, (lent, said), (client, taker, busy), pass))
+                let mut passing = Passing::new(body, (lent, said), (client, taker, busy), pass);
+                passing.is_command = aim.has_commands;
+                Body::new(passing)
             }
         };
         Response::from_parts(head, body)

@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 use warren_tunnel::ResetReason;
 
-use super::exchange::ended;
+use super::{commands, exchange::ended};
 use crate::{
     callers::passes::Pass,
     dispatch::{GONE, Lent},
@@ -34,6 +34,8 @@ pub(super) struct Passing {
     /// The caller's connection is in use.
     _busy: Arc<()>,
     ended: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
+    /// Its trailers are for the record.
+    pub(super) is_command: bool,
 }
 
 /// Knows whether somebody takes the answer. Otherwise callers that read nothing would keep all memory that sessions share.
@@ -94,7 +96,7 @@ impl Passing {
     ) -> Self {
         // Most answers have ended before anybody could look.
         let ended = pass.map(|pass| Box::pin(ended(Some(pass))) as _);
-        Self { body, lent: Some(lent), client: Some(client), taker, _busy: busy, ended }
+        Self { body, lent: Some(lent), client: Some(client), taker, _busy: busy, ended, is_command: false }
     }
 
     fn end(&mut self, outcome: Outcome, detail: &str) {
@@ -122,6 +124,10 @@ impl Body for Passing {
         let polled = Pin::new(&mut self.body).poll_frame(cx);
         self.taker.took(polled.is_ready());
         match ready!(polled) {
+            Some(Ok(frame)) if self.is_command && frame.is_trailers() => {
+                self.end(Outcome::Closed, frame.trailers_ref().and_then(commands::ran).unwrap_or_default());
+                Poll::Ready(None)
+            }
             Some(Ok(frame)) => Poll::Ready(Some(Ok(frame))),
             Some(Err(error)) => {
                 self.end(Outcome::Cut(ResetReason::TargetReset), &error.to_string());
