@@ -107,8 +107,10 @@ impl Member {
     }
 
     pub(crate) async fn put(&self, name: &str, target: &str) -> u64 {
-        let target = target.parse().unwrap();
-        let resource = Resource::new(target);
+        self.put_resource(name, Resource::new(target.parse().unwrap())).await
+    }
+
+    pub(crate) async fn put_resource(&self, name: &str, resource: Resource) -> u64 {
         let change = Change::PutResource { name: name.parse().unwrap(), resource };
         let command = Command::Config { expected: None, change };
         let answer = self.group.propose(RequestId(rand::random()), "test", command, PATIENCE).await;

@@ -9,13 +9,17 @@ use crate::{
     testing::{Member, PATIENCE, Site, echo_target, live},
 };
 
+#[cfg(unix)]
+mod rogue;
+
 /// Both sides of a tunnel, and the sessions behind it.
 struct Agent {
     gateway: Handle,
     sessions: Sessions,
     proof: Proof,
     member: Member,
-    _live: watch::Sender<Arc<Live>>,
+    #[cfg_attr(not(unix), expect(dead_code, reason = "only tests with programs change it"))]
+    live: watch::Sender<Arc<Live>>,
 }
 
 /// The number of the requesting gateway.
@@ -54,7 +58,7 @@ async fn traced_agent(site: &Site, limits: Limits, tracer: Tracer) -> Agent {
             serving.serve(incoming, GATEWAY, &desk, &given);
         }
     });
-    Agent { gateway, sessions, proof, member, _live: live_tx }
+    Agent { gateway, sessions, proof, member, live: live_tx }
 }
 
 const MANY: Limits = Limits { sessions: 100, pending_dials: 100 };
