@@ -71,7 +71,7 @@ impl TargetStream {
     /// What ties a login to this connection, see [`end_point`].
     pub fn end_point(&self) -> Option<Vec<u8>> {
         let Self::Tls(stream) = self else { return None };
-        end_point(stream.session().peer_certificates()?.first()?)
+        end_point(stream.peer_certificates()?.first()?)
     }
 }
 
@@ -126,6 +126,7 @@ fn config(
     let builder = builder.map_err(|error| TargetTlsError::Roots(error.to_string()))?;
     let mut config = builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
     config.resumption = Resumption::disabled();
+    config.enable_secret_extraction = true;
     Ok((config, name))
 }
 

@@ -16,7 +16,7 @@
 use std::{io, sync::Arc};
 
 use rustls::{
-    AlertDescription, CertificateError, ClientConfig, RootCertStore, ServerConfig,
+    AlertDescription, CertificateError, CipherSuite, ClientConfig, RootCertStore, ServerConfig,
     client::Resumption,
     crypto::{CryptoProvider, aws_lc_rs},
     server::{NoServerSessionStorage, ResolvesServerCert},
@@ -28,8 +28,8 @@ use warren_core::id::GroupId;
 
 use crate::leaf::IdentityError;
 
-/// Tickets of one handshake. Clients use each of them once, and open connections in pairs.
-const TICKETS: usize = 2;
+/// Tickets of one handshake. Each connection uses one up and gets one. A further one costs both sides, and is seldom used.
+const TICKETS: usize = 1;
 
 mod faces;
 mod swap;
@@ -104,6 +104,8 @@ pub fn older(server: &ServerConfig) -> Arc<ServerConfig> {
 /// `server` must not ask for client certificates.
 pub fn resumable(server: &ServerConfig, alpn: &[&str]) -> Arc<ServerConfig> {
     let mut config = unresumed(server.clone(), alpn);
+    // OpenSSL asks for AES-256 with SHA-384 first. Most processors have instructions for SHA-256 only, and a handshake hashes much.
+    config.ignore_client_order = true;
     // Only without random numbers. Sessions are whole ones then.
     if let Ok(ticketer) = aws_lc_rs::Ticketer::new() {
         config.ticketer = ticketer;
@@ -252,6 +254,8 @@ fn unresumed(mut config: ServerConfig, alpn: &[&str]) -> ServerConfig {
     config.alpn_protocols = protocols(alpn);
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
+    // Tunnels and sessions with a login encipher their records without rustls's copies.
+    config.enable_secret_extraction = true;
     config
 }
 
@@ -271,11 +275,15 @@ fn client(
     };
     config.alpn_protocols = protocols(alpn);
     config.resumption = Resumption::disabled();
+    config.enable_secret_extraction = true;
     Ok(Arc::new(config))
 }
 
+/// Clients offer AES-128 first, as browsers do. It is as strong as the key exchange, and has ten rounds where AES-256 has fourteen.
 fn provider() -> Arc<CryptoProvider> {
-    Arc::new(aws_lc_rs::default_provider())
+    let mut provider = aws_lc_rs::default_provider();
+    provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+    Arc::new(provider)
 }
 
 fn protocols(alpn: &[&str]) -> Vec<Vec<u8>> {

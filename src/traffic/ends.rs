@@ -39,7 +39,7 @@ pub(crate) async fn greet(
     let upgraded = timeout(UPGRADE_WITHIN, upgrading.stream::<TlsStream>()).await;
     let upgraded = upgraded.map_err(|_| NoTunnel::Slow)??;
     let greeted = bundles.greet(upgraded.stream, upgraded.read_buf, hello).await;
-    Ok(greeted.map_err(NoTunnel::Hello)?.look_for_end_by(TlsStream::has_ended))
+    Ok(greeted.map_err(NoTunnel::Hello)?.over_tls())
 }
 
 /// Opens no new sessions on the tunnels. Open sessions, and those that wait for a new tunnel, may end until

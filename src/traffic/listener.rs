@@ -171,7 +171,7 @@ impl Front {
             }
             Err(_) => return rejected(Rejected::HandshakeTimeout),
         };
-        let certificates = stream.session().peer_certificates();
+        let certificates = stream.peer_certificates();
         let identity = PeerIdentity::from_chain(certificates, SystemTime::now());
         let caller = Requester { address: from, standing: Default::default(), identity };
         let gateway = GatewayIdentity::from_chain(certificates);
@@ -202,7 +202,7 @@ impl Front {
     }
 
     async fn speak(self: Arc<Self>, stream: TlsStream, peer: Peer) {
-        let is_h2 = stream.session().alpn_protocol() == Some(b"h2");
+        let is_h2 = stream.alpn_protocol() == Some(b"h2");
         let mut builder = auto::Builder::new(TokioExecutor::new());
         builder.http1().timer(TokioTimer::new()).header_read_timeout(ASK_WITHIN).max_buf_size(HEAD_BYTES_MAX);
         builder

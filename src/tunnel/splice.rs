@@ -7,7 +7,7 @@ use std::{
     net::Shutdown,
     pin::pin,
     sync::atomic::{AtomicBool, Ordering::Relaxed},
-    task::Poll,
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
@@ -227,7 +227,9 @@ async fn to_socket(session: &SessionStream, socket: &TcpStream) -> Result<(), Sp
     let mut turn = 0;
     let mut pieces = VecDeque::new();
     while session.recv_many(WRITE_MAX, &mut pieces).await.map_err(SpliceEnd::Session)? {
-        turn += write_all(socket, &mut pieces).await.map_err(SpliceEnd::Socket)?;
+        turn += write_all(&mut pieces, |cx, slices| poll_write(socket, cx, slices))
+            .await
+            .map_err(SpliceEnd::Socket)?;
         // An idle session holds no list.
         pieces.shrink_to(0);
         if turn >= TURN_MAX {
@@ -242,25 +244,35 @@ async fn to_socket(session: &SessionStream, socket: &TcpStream) -> Result<(), Sp
     }
 }
 
+fn poll_write(socket: &TcpStream, cx: &mut Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+    loop {
+        match socket.try_write_vectored(slices) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => ready!(socket.poll_write_ready(cx))?,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            written => return Poll::Ready(written),
+        }
+    }
+}
+
 /// Writes all pieces, many at once; gives the count of bytes.
-async fn write_all(socket: &TcpStream, pieces: &mut VecDeque<Bytes>) -> io::Result<usize> {
+async fn write_all(
+    pieces: &mut VecDeque<Bytes>,
+    mut write: impl FnMut(&mut Context<'_>, &[IoSlice<'_>]) -> Poll<io::Result<usize>>,
+) -> io::Result<usize> {
     let mut total = 0;
     while !pieces.is_empty() {
-        let mut slices = [IoSlice::new(&[]); PIECES_MAX];
-        let used = pieces.len().min(PIECES_MAX);
-        for (slice, piece) in slices.iter_mut().zip(pieces.iter()) {
-            *slice = IoSlice::new(piece);
-        }
-        let count = match socket.try_write_vectored(&slices[..used]) {
-            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-            Ok(count) => count,
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                socket.writable().await?;
-                continue;
+        // The slices are made for each try, so that they are no part of an idle session's future.
+        let some = poll_fn(|cx| {
+            let mut slices = [IoSlice::new(&[]); PIECES_MAX];
+            for (slice, piece) in slices.iter_mut().zip(pieces.iter()) {
+                *slice = IoSlice::new(piece);
             }
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-            Err(error) => return Err(error),
-        };
+            write(cx, &slices[..pieces.len().min(PIECES_MAX)])
+        });
+        let count = some.await?;
+        if count == 0 {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
         total += count;
         let mut left = count;
         while let Some(piece) = pieces.front_mut().filter(|_| left > 0) {

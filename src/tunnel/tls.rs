@@ -4,7 +4,7 @@
 //! interface. The buffered interface reads at most one record at a time from the socket, in two calls, and
 //! gives out plaintext in pieces of 16 KiB. Exactly these calls, and the wakeups that they cause on the peer,
 //! limit a tunnel under load. Here one read takes what the socket has, up to [`READ_MAX`], and one write
-//! sends a whole batch of records.
+//! sends a whole batch of records. Once the peer is known, [`TlsStream::avoid_copies`] saves rustls's copies too.
 
 use std::{
     future::Future,
@@ -14,9 +14,9 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use bytes::{Buf, BufMut, BytesMut};
+use bytes::{BufMut, BytesMut};
 use rustls::{
-    ClientConfig, CommonState, ServerConfig,
+    ClientConfig, ProtocolVersion, ServerConfig,
     client::UnbufferedClientConnection,
     server::{Acceptor, ClientHello, UnbufferedServerConnection},
     sign::CertifiedKey,
@@ -27,13 +27,19 @@ use tokio::{
     net::TcpStream,
 };
 
+mod direct;
 mod handshake;
+mod library;
+mod outgoing;
+mod plain;
 mod records;
 #[cfg(test)]
 mod tests;
 
 pub use handshake::Handshake;
-use records::{Outgoing, Records, Step};
+use outgoing::Outgoing;
+use plain::Plain;
+use records::{Records, Step};
 
 /// Most ciphertext taken from the socket at once, bytes.
 const READ_MAX: usize = 256 * 1024;
@@ -44,12 +50,12 @@ const READ_MIN: usize = 17 * 1024;
 #[derive(Debug)]
 pub struct TlsStream {
     socket: TcpStream,
-    /// In a box, since they take a kilobyte, which would be copied each time that the stream is moved.
-    records: Box<Records>,
+    records: Records,
+    keys: Keys,
     /// Received ciphertext that is not deciphered yet. Once all is deciphered, less than a record is left.
     incoming: BytesMut,
     /// Plaintext for which a reader had no room.
-    plain: BytesMut,
+    plain: Plain,
     outgoing: Outgoing,
     /// Room for the next read.
     room: usize,
@@ -59,6 +65,21 @@ pub struct TlsStream {
     shown: Option<Arc<CertifiedKey>>,
 }
 
+/// Whether the keys are to be taken from rustls.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Keys {
+    /// They stay where they are.
+    Fixed,
+    Allowed,
+    Wanted,
+}
+
+impl Keys {
+    const fn allowed_if(extraction: bool) -> Self {
+        if extraction { Self::Allowed } else { Self::Fixed }
+    }
+}
+
 impl TlsStream {
     /// Does the handshake as a client. Has no timeout of its own.
     pub async fn connect(
@@ -66,14 +87,14 @@ impl TlsStream {
         name: ServerName<'static>,
         socket: TcpStream,
     ) -> io::Result<Self> {
+        let keys = Keys::allowed_if(config.enable_secret_extraction);
         let session = UnbufferedClientConnection::new(config, name).map_err(broken)?;
-        Self::shake_hands(Records::Client(session), socket).await
+        Self::go_on(Records::Client(session.into()), keys, socket, BytesMut::new()).await
     }
 
     /// Does the handshake as a server. Has no timeout of its own.
     pub async fn accept(config: Arc<ServerConfig>, socket: TcpStream) -> io::Result<Self> {
-        let session = UnbufferedServerConnection::new(config).map_err(broken)?;
-        Self::shake_hands(Records::Server(session), socket).await
+        Self::serve(config, socket, BytesMut::new()).await
     }
 
     /// Like [`Self::accept`], with the configuration that `choose` gives for what the client said first.
@@ -110,15 +131,41 @@ impl TlsStream {
                 }
             }
         };
-        let session = UnbufferedServerConnection::new(config).map_err(broken)?;
-        let mut stream = Self::go_on(Records::Server(session), socket, read).await?;
+        let mut stream = Self::serve(config, socket, read).await?;
         stream.shown = shown;
         Ok(stream)
     }
 
-    /// The result of the handshake: certificates of the peer, the protocol, the cipher.
-    pub fn session(&self) -> &CommonState {
-        self.records.state()
+    /// The peer's certificate and its chain. Ask before [`Self::avoid_copies`].
+    pub fn peer_certificates(&self) -> Option<&[CertificateDer<'static>]> {
+        self.records.state()?.peer_certificates()
+    }
+
+    /// The protocol that the handshake has chosen. Ask before [`Self::avoid_copies`].
+    pub fn alpn_protocol(&self) -> Option<&[u8]> {
+        self.records.state()?.alpn_protocol()
+    }
+
+    /// Takes the records over from rustls, after one of the next writes. Call it only for a peer that was let in: strangers
+    /// meet rustls alone. Does nothing without TLS 1.3, or without `enable_secret_extraction` in the configuration.
+    pub fn avoid_copies(&mut self) {
+        let version = self.records.state().and_then(|state| state.protocol_version());
+        if self.keys == Keys::Allowed && version == Some(ProtocolVersion::TLSv1_3) {
+            self.keys = Keys::Wanted;
+        }
+    }
+
+    /// Reads, and appends the plaintext of each record. Appends nothing at the end of the stream.
+    pub(crate) fn poll_pieces(
+        &mut self,
+        cx: &mut Context<'_>,
+        pieces: &mut Vec<BytesMut>,
+    ) -> Poll<io::Result<()>> {
+        while self.plain.is_empty() && !self.ended {
+            ready!(self.poll_more(cx, None))?;
+        }
+        self.plain.move_to(pieces);
+        Poll::Ready(Ok(()))
     }
 
     /// The certificate that this end has shown, in DER. Only known after [`Self::accept_by`].
@@ -135,17 +182,20 @@ impl TlsStream {
         has_ended(&self.socket)
     }
 
-    async fn shake_hands(records: Records, socket: TcpStream) -> io::Result<Self> {
-        Self::go_on(records, socket, BytesMut::new()).await
+    async fn serve(config: Arc<ServerConfig>, socket: TcpStream, incoming: BytesMut) -> io::Result<Self> {
+        let keys = Keys::allowed_if(config.enable_secret_extraction);
+        let session = UnbufferedServerConnection::new(config).map_err(broken)?;
+        Self::go_on(Records::Server(session.into()), keys, socket, incoming).await
     }
 
     /// `incoming` was read already.
-    async fn go_on(records: Records, socket: TcpStream, incoming: BytesMut) -> io::Result<Self> {
+    async fn go_on(records: Records, keys: Keys, socket: TcpStream, incoming: BytesMut) -> io::Result<Self> {
         let mut stream = Self {
             socket,
-            records: Box::new(records),
+            records,
+            keys,
             incoming,
-            plain: BytesMut::new(),
+            plain: Plain::default(),
             outgoing: Outgoing::default(),
             room: READ_MIN,
             ended: false,
@@ -176,14 +226,18 @@ impl TlsStream {
 
     /// Reads ciphertext from the socket; returns the count, 0 at the end.
     fn poll_receive(&mut self, cx: &mut Context<'_>, wanted: usize) -> Poll<io::Result<usize>> {
-        if self.incoming.is_empty() && self.room == READ_MIN && self.socket.poll_read_ready(cx)?.is_pending()
-        {
+        if self.incoming.is_empty() && self.socket.poll_read_ready(cx)?.is_pending() {
             // An idle connection holds no buffer.
             self.incoming = BytesMut::new();
             return Poll::Pending;
         }
         let room = self.room.min(wanted.max(READ_MIN));
-        self.incoming.reserve(room);
+        // Readers may still hold the front of the buffer. Its rest is used while that is worth a system call.
+        let left = self.incoming.capacity() - self.incoming.len();
+        if !self.incoming.try_reclaim(room) && left < room / 2 {
+            self.incoming.reserve(room);
+        }
+        let room = room.min(self.incoming.capacity() - self.incoming.len());
         let mut bytes = (&mut self.incoming).limit(room);
         // When this way of reading gives less than there was room for, the runtime knows that the socket is
         // empty. That saves a system call.
@@ -194,6 +248,22 @@ impl TlsStream {
             self.room = (self.room / 2).max(READ_MIN);
         }
         Poll::Ready(Ok(count))
+    }
+
+    /// Reads once from the socket, and deciphers into `out` as long as it has room.
+    fn poll_more(&mut self, cx: &mut Context<'_>, out: Option<&mut ReadBuf<'_>>) -> Poll<io::Result<()>> {
+        if ready!(self.poll_receive(cx, out.as_ref().map_or(READ_MAX, |out| out.remaining())))? == 0 {
+            return Poll::Ready(Err(io::Error::new(
+                io::ErrorKind::UnexpectedEof,
+                "the peer closed the connection without saying so in TLS",
+            )));
+        }
+        let deciphered = self.decipher(out);
+        // Alerts and key updates are sent as soon as the socket takes them; writes send them, too.
+        if let Poll::Ready(Err(error)) = self.poll_send(cx) {
+            return Poll::Ready(Err(error));
+        }
+        Poll::Ready(deciphered.map(drop))
     }
 
     /// Deciphers the received bytes, into `out` as long as it has room.
@@ -210,7 +280,10 @@ impl TlsStream {
     /// Sends all ciphertext that waits.
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.outgoing.is_empty() {
-            let count = ready!(Pin::new(&mut self.socket).poll_write(cx, self.outgoing.bytes()))?;
+            let Poll::Ready(count) = Pin::new(&mut self.socket).poll_write(cx, self.outgoing.bytes())? else {
+                self.outgoing.wait();
+                return Poll::Pending;
+            };
             if count == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
@@ -237,6 +310,11 @@ impl TlsStream {
     ) -> Poll<io::Result<usize>> {
         ready!(self.poll_send(cx))?;
         let taken = self.records.encipher(slices, &mut self.incoming, &mut self.plain, &mut self.outgoing)?;
+        // Only now is rustls sure to hold nothing: it keeps the answer to a key update back until data is written.
+        if self.keys == Keys::Wanted && taken > 0 && self.incoming.is_empty() {
+            self.keys = Keys::Fixed;
+            self.records.take_keys()?;
+        }
         // What the socket does not take now is sent with the next write or flush.
         if let Poll::Ready(Err(error)) = self.poll_send(cx) {
             return Poll::Ready(Err(error));
@@ -251,36 +329,12 @@ impl AsyncRead for TlsStream {
         if out.remaining() == 0 {
             return Poll::Ready(Ok(()));
         }
-        if !this.plain.is_empty() {
-            let count = this.plain.len().min(out.remaining());
-            out.put_slice(&this.plain[..count]);
-            this.plain.advance(count);
-            if this.plain.is_empty() {
-                this.plain = BytesMut::new();
-            }
-            return Poll::Ready(Ok(()));
-        }
         let filled = out.filled().len();
-        loop {
-            if this.ended {
-                return Poll::Ready(Ok(()));
-            }
-            if ready!(this.poll_receive(cx, out.remaining()))? == 0 {
-                return Poll::Ready(Err(io::Error::new(
-                    io::ErrorKind::UnexpectedEof,
-                    "the peer closed the connection without saying so in TLS",
-                )));
-            }
-            let deciphered = this.decipher(Some(out));
-            // Alerts and key updates are sent as soon as the socket takes them; writes send them, too.
-            if let Poll::Ready(Err(error)) = this.poll_send(cx) {
-                return Poll::Ready(Err(error));
-            }
-            deciphered?;
-            if out.filled().len() > filled {
-                return Poll::Ready(Ok(()));
-            }
+        this.plain.copy_to(out);
+        while out.filled().len() == filled && !this.ended {
+            ready!(this.poll_more(cx, Some(out)))?;
         }
+        Poll::Ready(Ok(()))
     }
 }
 

@@ -71,7 +71,7 @@ impl Tunnel {
             Err(closed) => return Ok(closed),
         };
         let gateway = greeted.peer.place;
-        let (handle, driver) = bundles.join(gateway, greeted);
+        let (handle, driver) = bundles.join(gateway, greeted.over_tls());
         let driving = tokio::spawn(driver);
         if handle.ready().await.is_ok() {
             self.tunnels.lock().insert(self.epoch, handle.clone());

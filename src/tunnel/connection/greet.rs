@@ -13,6 +13,7 @@ use crate::{
     budget::Budget,
     frame::{CloseReason, Frame, Hello},
     machine::{Config, Event, Role, Tunnel},
+    tls::TlsStream,
     websocket::Side,
 };
 
@@ -28,6 +29,14 @@ pub struct Greeted<S> {
     pub(super) frames: Vec<Frame>,
     /// The peer's hello.
     pub peer: Hello,
+}
+
+impl Greeted<TlsStream> {
+    /// Lets the tunnel use what its stream can do: records without copies, and [a look for the end](Self::look_for_end_by).
+    pub fn over_tls(mut self) -> Self {
+        self.wire.use_tls();
+        self
+    }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Greeted<S> {

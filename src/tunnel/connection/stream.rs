@@ -272,15 +272,32 @@ impl AsyncRead for SessionStream {
 
 impl AsyncWrite for SessionStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        if buf.is_empty() {
+        self.poll_write_vectored(cx, &[io::IoSlice::new(buf)])
+    }
+
+    /// Otherwise hyper joins head and body in a buffer of its own first.
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let length: usize = slices.iter().map(|slice| slice.len()).sum();
+        if length == 0 {
             return Poll::Ready(Ok(0));
         }
         self.shared.with_session(self.session, |state| {
             // Checked first, so that nothing is copied in vain.
             let sent = match state.bundle.send_room(self.session) {
                 Ok(room) if room > 0 => {
-                    let mut bytes = Bytes::copy_from_slice(&buf[..room.min(buf.len())]);
-                    state.bundle.send(self.session, &mut bytes)
+                    let mut bytes = Vec::with_capacity(room.min(length));
+                    for slice in slices {
+                        bytes.extend_from_slice(&slice[..slice.len().min(room - bytes.len())]);
+                    }
+                    state.bundle.send(self.session, &mut bytes.into())
                 }
                 other => other,
             };

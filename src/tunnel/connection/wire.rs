@@ -13,24 +13,29 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use crate::{
     frame::{Decoder, Frame},
     machine::ProtocolError,
+    tls::TlsStream,
     websocket::{self, Item, Opcode, Side},
 };
 
-/// Buffer size for one read. It adapts to what the stream gives, so that a quiet tunnel holds little and a
-/// busy one reads much.
-const READ_MIN: usize = 16 * 1024;
-const READ_MAX: usize = 256 * 1024;
+/// Room for one read from a stream that lends no pieces.
+const READ: usize = 16 * 1024;
 /// Pieces in one vectored write.
 const SLICES: usize = 64;
 /// Close code 1000, a normal end.
 const CLOSE_NORMAL: [u8; 2] = 1000u16.to_be_bytes();
+
+/// Reads, and appends pieces of the stream's own buffer; none at the end.
+type Lend<S> = fn(&mut S, &mut Context<'_>, &mut Vec<BytesMut>) -> Poll<io::Result<()>>;
 
 #[derive(Debug)]
 pub(super) struct Wire<S> {
     stream: S,
     side: Side,
     read_buffer: BytesMut,
-    room: usize,
+    /// Used instead of `read_buffer`, where the stream can.
+    lend: Option<Lend<S>>,
+    /// What the last read brought.
+    pieces: Vec<BytesMut>,
     websocket: websocket::Decoder,
     frames: Decoder,
     /// The pieces of the current batch. Those before `left` are written.
@@ -53,13 +58,22 @@ pub(super) enum Arrival {
     End,
 }
 
+impl Wire<TlsStream> {
+    pub(super) fn use_tls(&mut self) {
+        self.stream.avoid_copies();
+        self.lend = Some(TlsStream::poll_pieces);
+        self.look_for_end_by(TlsStream::has_ended);
+    }
+}
+
 impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     pub(super) fn new(stream: S, read_buf: Bytes, side: Side) -> Self {
         Self {
             stream,
             side,
             read_buffer: BytesMut::from(read_buf),
-            room: READ_MIN,
+            lend: None,
+            pieces: Vec::new(),
             websocket: websocket::Decoder::new(side),
             frames: Decoder::new(),
             batch: Vec::new(),
@@ -82,6 +96,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
 
     /// Decodes bytes that were read before the tunnel began.
     pub(super) fn take_early(&mut self, frames: &mut Vec<Frame>) -> Result<Arrival, ProtocolError> {
+        self.pieces.push(std::mem::take(&mut self.read_buffer));
         self.decode(frames)
     }
 
@@ -91,21 +106,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         cx: &mut Context<'_>,
         frames: &mut Vec<Frame>,
     ) -> Poll<io::Result<Result<Arrival, ProtocolError>>> {
-        // The read before may have filled half of the room. Less than half is too little.
-        if self.read_buffer.capacity() < self.room / 2 {
-            self.read_buffer.reserve(self.room);
-        }
-        let free = self.read_buffer.capacity();
-        match ready!(pin!(self.stream.read_buf(&mut self.read_buffer)).poll(cx)) {
-            Ok(0) => Poll::Ready(Ok(Ok(Arrival::End))),
-            Ok(count) => {
-                if count > free / 2 {
-                    self.room = (self.room * 2).min(READ_MAX);
-                } else if count < self.room / 8 {
-                    self.room = (self.room / 2).max(READ_MIN);
-                }
-                Poll::Ready(Ok(self.decode(frames)))
-            }
+        let read = match self.lend {
+            Some(lend) => lend(&mut self.stream, cx, &mut self.pieces),
+            None => self.poll_copy(cx),
+        };
+        match ready!(read) {
+            Ok(()) if self.pieces.is_empty() => Poll::Ready(Ok(Ok(Arrival::End))),
+            Ok(()) => Poll::Ready(Ok(self.decode(frames))),
             // A peer that closes without a TLS close_notify has ended the stream, too.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(Ok(Arrival::End))),
             Err(error) => Poll::Ready(Err(error)),
@@ -116,7 +123,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     pub(super) fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             self.read_buffer.clear();
-            self.read_buffer.reserve(READ_MIN);
+            self.read_buffer.reserve(READ);
             if let Ok(0) | Err(_) = ready!(pin!(self.stream.read_buf(&mut self.read_buffer)).poll(cx)) {
                 return Poll::Ready(());
             }
@@ -198,24 +205,40 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 
+    /// Reads one piece from a stream that lends none.
+    fn poll_copy(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // The read before may have filled half of the room. Less than half is too little.
+        if self.read_buffer.capacity() < READ / 2 {
+            self.read_buffer.reserve(READ);
+        }
+        if ready!(pin!(self.stream.read_buf(&mut self.read_buffer)).poll(cx))? > 0 {
+            self.pieces.push(self.read_buffer.split());
+        }
+        Poll::Ready(Ok(()))
+    }
+
     fn decode(&mut self, frames: &mut Vec<Frame>) -> Result<Arrival, ProtocolError> {
-        let piece = self.read_buffer.split();
-        let count = piece.len();
-        self.websocket.push(piece);
-        while let Some(item) = self.websocket.next_item()? {
-            match item {
-                Item::Payload(bytes) => {
-                    self.frames.push(bytes);
-                    while let Some(frame) = self.frames.next_frame()? {
-                        frames.push(frame);
+        let count = self.pieces.iter().map(BytesMut::len).sum();
+        for piece in self.pieces.drain(..) {
+            self.websocket.push(piece);
+            while let Some(item) = self.websocket.next_item()? {
+                match item {
+                    Item::Payload(bytes) => {
+                        self.frames.push(bytes);
+                        while let Some(frame) = self.frames.next_frame()? {
+                            frames.push(frame);
+                        }
                     }
+                    // Only the last one is answered, so that pings cannot pile up answers.
+                    Item::Ping(bytes) => self.pong = Some(bytes),
+                    Item::Pong => {}
+                    Item::Close(_) => return Ok(Arrival::End),
                 }
-                // Only the last one is answered, so that pings cannot pile up answers.
-                Item::Ping(bytes) => self.pong = Some(bytes),
-                Item::Pong => {}
-                Item::Close(_) => return Ok(Arrival::End),
             }
         }
+        // The decoders' empty pieces would keep the stream from using its buffer again.
+        self.websocket.push(BytesMut::new());
+        self.frames.push(Bytes::new());
         Ok(Arrival::Bytes(count))
     }
 

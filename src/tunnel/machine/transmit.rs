@@ -18,8 +18,8 @@ use super::{CreditDue, Lane, Phase, SessionPhase, Tunnel, operations::SPARSE_MAX
 use crate::frame::{Frame, OpenResult, encode, encode_data_header};
 
 const BATCH_FRAMES: usize = 64;
-/// Bytes that a bulk session may send before the next session's turn.
-const QUANTUM: usize = 16 * 1024;
+/// Bulk sessions share a batch evenly, but each sends this many bytes at least. The peer pays a system call for each share.
+const QUANTUM_MIN: usize = 16 * 1024;
 const FRAMES_PER_SESSION: u8 = 2;
 /// Most answers to pings that wait. Only a peer that does not wait for answers causes more.
 const PONGS_MAX: usize = 16;
@@ -210,6 +210,7 @@ impl Tunnel {
 
     fn transmit_bulk(&mut self, max_bytes: usize, max_frames: usize, out: &mut Vec<Bytes>) {
         let (mut bytes, mut frames, mut passed) = (0, 0, 0);
+        let share = max_bytes.div_ceil(self.lanes.bulk.len().max(1)).next_multiple_of(QUANTUM_MIN);
         while bytes < max_bytes && frames < max_frames && passed < self.lanes.bulk.len() {
             let Some(id) = self.lanes.bulk.pop_front() else { return };
             let batch = self.lanes.batch;
@@ -223,7 +224,7 @@ impl Tunnel {
                 (number, count) => entry.batch = (batch, if number == batch { count + 1 } else { 1 }),
             }
             // Alone, a session need not leave room for others.
-            let quantum = if self.lanes.bulk.is_empty() { usize::MAX } else { QUANTUM };
+            let quantum = if self.lanes.bulk.is_empty() { usize::MAX } else { share };
             bytes += self.transmit_session(id, quantum, out);
             frames += 1;
             self.schedule(id, Lane::Bulk);

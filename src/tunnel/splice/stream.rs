@@ -2,9 +2,9 @@
 
 use std::{
     future::{Future, poll_fn},
-    io,
-    pin::pin,
-    task::Poll,
+    io::{self, IoSlice},
+    pin::{Pin, pin},
+    task::{Context, Poll},
 };
 
 use bytes::BytesMut;
@@ -17,31 +17,39 @@ use tokio::{
 
 use super::{
     READ_MAX, READ_MIN, RESETS_WHEN_KILLED, SETTLE_WITHIN, SpliceEnd, SpliceReport, TURN_MAX, WRITE_MAX,
-    is_of_a_socket, of_session, reset_on_close, settle,
+    is_of_a_socket, of_session, reset_on_close, settle, write_all,
 };
 use crate::{connection::SessionStream, frame::ResetReason, tls::TlsStream};
 
 /// A byte stream on top of a socket.
 pub trait OverSocket: AsyncRead + AsyncWrite + Unpin {
     fn socket(&self) -> &TcpStream;
+
+    /// See [`TlsStream::avoid_copies`].
+    fn avoid_copies(&mut self) {}
 }
 
 impl OverSocket for TlsStream {
     fn socket(&self) -> &TcpStream {
         Self::socket(self)
     }
+
+    fn avoid_copies(&mut self) {
+        Self::avoid_copies(self);
+    }
 }
 
 /// As [`splice`](super::splice()), for a stream whose bytes cannot be moved from socket to socket. Dropping the future cuts both sides.
 pub async fn splice_stream(
     session: SessionStream,
-    stream: impl OverSocket,
+    mut stream: impl OverSocket,
     on_socket_loss: ResetReason,
 ) -> SpliceReport {
     let (meter, id) = (session.meter(), session.id());
     if RESETS_WHEN_KILLED {
         reset_on_close(stream.socket(), id);
     }
+    stream.avoid_copies();
     let (mut read, mut write) = split(stream);
     let end = carry(&session, &mut read, &mut write).await;
     let stream = read.unsplit(write);
@@ -131,10 +139,10 @@ async fn read_some(read: &mut (impl AsyncRead + Unpin), room: usize, is_busy: bo
 async fn to_stream(session: &SessionStream, write: &mut (impl AsyncWrite + Unpin)) -> Result<(), SpliceEnd> {
     let (mut turn, mut pieces) = (0, std::collections::VecDeque::new());
     while session.recv_many(WRITE_MAX, &mut pieces).await.map_err(SpliceEnd::Session)? {
-        for piece in pieces.drain(..) {
-            turn += piece.len();
-            write.write_all(&piece).await.map_err(SpliceEnd::Socket)?;
-        }
+        let some = |cx: &mut Context<'_>, slices: &[IoSlice<'_>]| {
+            Pin::new(&mut *write).poll_write_vectored(cx, slices)
+        };
+        turn += write_all(&mut pieces, some).await.map_err(SpliceEnd::Socket)?;
         write.flush().await.map_err(SpliceEnd::Socket)?;
         pieces.shrink_to(0);
         if turn >= TURN_MAX {

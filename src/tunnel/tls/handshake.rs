@@ -10,7 +10,7 @@ use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
 
 use super::{
-    Outgoing, READ_MIN, TlsStream, broken,
+    Keys, Outgoing, Plain, READ_MIN, TlsStream, broken,
     records::{Records, Step},
 };
 
@@ -19,21 +19,29 @@ use super::{
 pub struct Handshake {
     records: Records,
     incoming: BytesMut,
-    plain: BytesMut,
+    plain: Plain,
     outgoing: Outgoing,
 }
 
 impl Handshake {
     pub fn client(config: Arc<ClientConfig>, name: ServerName<'static>) -> io::Result<Self> {
-        UnbufferedClientConnection::new(config, name).map(Records::Client).map(Self::new).map_err(broken)
+        UnbufferedClientConnection::new(config, name)
+            .map(Box::new)
+            .map(Records::Client)
+            .map(Self::new)
+            .map_err(broken)
     }
 
     pub fn server(config: Arc<ServerConfig>) -> io::Result<Self> {
-        UnbufferedServerConnection::new(config).map(Records::Server).map(Self::new).map_err(broken)
+        UnbufferedServerConnection::new(config)
+            .map(Box::new)
+            .map(Records::Server)
+            .map(Self::new)
+            .map_err(broken)
     }
 
     fn new(records: Records) -> Self {
-        let (incoming, plain) = (BytesMut::new(), BytesMut::new());
+        let (incoming, plain) = (BytesMut::new(), Plain::default());
         Self { records, incoming, plain, outgoing: Outgoing::default() }
     }
 
@@ -60,7 +68,8 @@ impl Handshake {
         let Self { records, incoming, plain, outgoing } = self;
         TlsStream {
             socket,
-            records: Box::new(records),
+            records,
+            keys: Keys::Fixed,
             incoming,
             plain,
             outgoing,

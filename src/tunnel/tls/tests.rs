@@ -1,7 +1,7 @@
 use std::sync::Arc;
 
 use rcgen::{CertificateParams, Issuer, KeyPair};
-use rustls::{RootCertStore, pki_types::PrivateKeyDer};
+use rustls::{CipherSuite, RootCertStore, crypto::aws_lc_rs::default_provider, pki_types::PrivateKeyDer};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpListener,
@@ -10,6 +10,12 @@ use tokio::{
 use super::*;
 
 fn configs() -> (Arc<ServerConfig>, Arc<ClientConfig>) {
+    configs_of(CipherSuite::TLS13_AES_128_GCM_SHA256)
+}
+
+pub(super) fn configs_of(suite: CipherSuite) -> (Arc<ServerConfig>, Arc<ClientConfig>) {
+    let mut provider = default_provider();
+    provider.cipher_suites.retain(|known| known.suite() == suite);
     let ca_key = KeyPair::generate().unwrap();
     let mut ca = CertificateParams::default();
     ca.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
@@ -19,10 +25,12 @@ fn configs() -> (Arc<ServerConfig>, Arc<ClientConfig>) {
     let leaf = CertificateParams::new(["localhost".to_owned()]).unwrap().signed_by(&key, &issuer).unwrap();
     let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
     let server = ServerConfig::builder().with_no_client_auth();
-    let server = server.with_single_cert(vec![leaf.der().clone()], key).unwrap();
+    let mut server = server.with_single_cert(vec![leaf.der().clone()], key).unwrap();
     let mut roots = RootCertStore::empty();
     roots.add(root.der().clone()).unwrap();
-    let client = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    let client = ClientConfig::builder_with_provider(provider.into()).with_safe_default_protocol_versions();
+    let mut client = client.unwrap().with_root_certificates(roots).with_no_client_auth();
+    (server.enable_secret_extraction, client.enable_secret_extraction) = (true, true);
     (Arc::new(server), Arc::new(client))
 }
 
@@ -66,7 +74,7 @@ async fn who_speaks_no_tls_is_told_once_and_is_an_error() {
     assert!(!answer[..answer.len() - ALERT.len()].ends_with(&ALERT), "one alert: {answer:?}");
 }
 
-fn pattern(len: usize) -> Vec<u8> {
+pub(super) fn pattern(len: usize) -> Vec<u8> {
     (0..len).map(|at| (at * 31 % 251) as u8).collect()
 }
 
@@ -75,7 +83,7 @@ async fn carries_bytes_of_any_size_both_ways_and_ends() {
     let (server, client) = configs();
     let (server, client) = pair(server, client).await;
     let (mut server, mut client) = (server.unwrap(), client.unwrap());
-    assert!(client.session().peer_certificates().is_some());
+    assert!(client.peer_certificates().is_some());
     let echo = tokio::spawn(async move {
         let (mut read, mut write) = tokio::io::split(&mut server);
         tokio::io::copy(&mut read, &mut write).await.unwrap();
@@ -192,5 +200,26 @@ async fn a_connection_that_waits_holds_next_to_nothing() {
         assert!(waits.is_err());
         let held = end.incoming.capacity() + end.plain.capacity() + end.outgoing.capacity();
         assert!(held <= 1_024, "{held}");
+    }
+}
+
+#[tokio::test]
+async fn keys_are_taken_after_a_write_in_tls_13_where_the_config_allows_it() {
+    let (new, old) =
+        (CipherSuite::TLS13_AES_128_GCM_SHA256, CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256);
+    for (suite, allows, is_taken) in [(new, true, true), (new, false, false), (old, true, false)] {
+        let (mut server, client) = configs_of(suite);
+        Arc::make_mut(&mut server).enable_secret_extraction = allows;
+        let (server, client) = pair(server, client).await;
+        let (mut server, mut client) = (server.unwrap(), client.unwrap());
+        server.avoid_copies();
+        for _ in 0..2 {
+            let mut pieces = Vec::new();
+            client.write_all(b"ping").await.unwrap();
+            std::future::poll_fn(|cx| server.poll_pieces(cx, &mut pieces)).await.unwrap();
+            server.write_all(&pieces.concat()).await.unwrap();
+            assert_eq!(&client.read_u32().await.unwrap().to_be_bytes(), b"ping");
+            assert_eq!(matches!(server.records, Records::Direct(_)), is_taken);
+        }
     }
 }

@@ -101,7 +101,8 @@ fn bulk_sessions_share_each_batch_evenly() {
     (1..=4).for_each(|id| assert_eq!(pair.gateway.send(id, vec![0; 128 << 10]), 128 << 10));
     let frames = pair.gateway.batch(pair.now);
     let shares = by_session(&frames);
-    assert_eq!(shares.into_values().collect::<Vec<_>>(), [32 << 10; 4], "two quanta each");
+    assert_eq!(shares.into_values().collect::<Vec<_>>(), [32 << 10; 4]);
+    assert_eq!(frames.len(), 4, "each share is one frame");
 }
 
 #[test]

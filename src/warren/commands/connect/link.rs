@@ -20,7 +20,6 @@ use warren_tunnel::{
     Budget, Bundles, CloseReason, Config, Handle, Hello, OpenAnswer, OpenError, OpenRequest, Role,
     SessionStream, Status,
     dial::{DialError, Direct, TlsFailure, dial_with_token},
-    tls::TlsStream,
     websocket::Side,
 };
 
@@ -180,7 +179,7 @@ impl Dialer {
         let greeted = greeted.map_err(|error| self.unreachable("").because(error))?;
         // The URL leads to one gateway, or to several that do not know each other's sessions. Their boot
         // numbers tell them apart.
-        let (handle, driver) = self.bundles.join(1, greeted.look_for_end_by(TlsStream::has_ended));
+        let (handle, driver) = self.bundles.join(1, greeted.over_tls());
         self.drivers.spawn(driver);
         Ok(handle)
     }

@@ -1,0 +1,96 @@
+//! Protects the records of one direction (RFC 8446, sections 5.2 to 5.4).
+
+use aws_lc_rs::aead::{self, Aad, LessSafeKey, UnboundKey};
+use bytes::{Buf, BytesMut};
+use rustls::{
+    ConnectionTrafficSecrets, ContentType, Error, PeerMisbehaved,
+    crypto::cipher::{Iv, Nonce, make_tls13_aad},
+};
+
+use crate::tls::{Outgoing, records::RECORD};
+
+/// Type, version and length in front of each record, bytes.
+const HEADER: usize = 5;
+const TAG: usize = 16;
+/// The longest record without its header, bytes.
+const SEALED_MAX: usize = RECORD + 256;
+
+pub(super) struct Key {
+    key: LessSafeKey,
+    iv: Iv,
+    /// The number of the next record. Each number makes one nonce.
+    sequence: u64,
+}
+
+impl Key {
+    pub(super) fn new((sequence, secrets): (u64, ConnectionTrafficSecrets)) -> Result<Self, Error> {
+        let unknown = || Error::General("the cipher is not known".to_owned());
+        let (algorithm, key, iv) = match secrets {
+            ConnectionTrafficSecrets::Aes128Gcm { key, iv } => (&aead::AES_128_GCM, key, iv),
+            ConnectionTrafficSecrets::Aes256Gcm { key, iv } => (&aead::AES_256_GCM, key, iv),
+            ConnectionTrafficSecrets::Chacha20Poly1305 { key, iv } => (&aead::CHACHA20_POLY1305, key, iv),
+            _ => return Err(unknown()),
+        };
+        let key = UnboundKey::new(algorithm, key.as_ref()).map_err(|_| unknown())?;
+        Ok(Self { key: LessSafeKey::new(key), iv, sequence })
+    }
+
+    /// Records that this key has protected.
+    pub(super) const fn used(&self) -> u64 {
+        self.sequence
+    }
+
+    /// Appends one record. `plain` has at most [`RECORD`] bytes, and the cipher reads them where they are.
+    pub(super) fn seal(
+        &mut self,
+        kind: ContentType,
+        plain: &[u8],
+        outgoing: &mut Outgoing,
+    ) -> Result<(), Error> {
+        let length = plain.len() + 1 + TAG;
+        let (header, nonce) = (make_tls13_aad(length), self.nonce().ok_or(Error::EncryptError)?);
+        outgoing.put(HEADER + length, |room| {
+            room[..HEADER].copy_from_slice(&header);
+            let (body, end) = room[HEADER..HEADER + length].split_at_mut(plain.len());
+            self.key
+                .seal_out_of_place_scatter(nonce, Aad::from(header), plain, body, &[kind.into()], end)
+                .map_err(|_| Error::EncryptError)?;
+            Ok(HEADER + length)
+        })
+    }
+
+    /// Takes the first record from `incoming` once it is whole, and deciphers it where it is.
+    pub(super) fn open(&mut self, incoming: &mut BytesMut) -> Result<Option<(ContentType, BytesMut)>, Error> {
+        let Some(&header) = incoming.first_chunk::<HEADER>() else { return Ok(None) };
+        let length = usize::from(u16::from_be_bytes([header[3], header[4]]));
+        if ContentType::from(header[0]) != ContentType::ApplicationData {
+            return Err(super::unexpected(header[0].into()));
+        }
+        if length > SEALED_MAX {
+            return Err(Error::PeerSentOversizedRecord);
+        }
+        if incoming.len() < HEADER + length {
+            return Ok(None);
+        }
+        incoming.advance(HEADER);
+        let (mut record, nonce) = (incoming.split_to(length), self.nonce().ok_or(Error::DecryptError)?);
+        let inner =
+            self.key.open_in_place(nonce, Aad::from(header), &mut record).map_err(|_| Error::DecryptError)?;
+        if inner.len() > RECORD + 1 {
+            return Err(Error::PeerSentOversizedRecord);
+        }
+        // The type follows the content, and zeros may follow the type.
+        let end =
+            inner.iter().rposition(|byte| *byte != 0).ok_or(PeerMisbehaved::IllegalTlsInnerPlaintext)?;
+        let kind = inner[end].into();
+        record.truncate(end);
+        Ok(Some((kind, record)))
+    }
+
+    /// `None` when the numbers are used up.
+    fn nonce(&mut self) -> Option<aead::Nonce> {
+        let nonce = Nonce::new(&self.iv, self.sequence);
+        self.sequence = self.sequence.checked_add(1)?;
+        Some(aead::Nonce::assume_unique_for_key(nonce.0))
+    }
+}
