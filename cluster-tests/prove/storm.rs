@@ -51,12 +51,7 @@ pub(crate) fn prove(args: impl Iterator<Item = String>) -> ExitCode {
     let args = Args::parse_from(["prove storm".to_owned()].into_iter().chain(args));
     let mut field = Field::start(&args);
     if args.greedy {
-        share::compare(
-            &field.site,
-            (args.agents, args.per_group),
-            (&field.called, &field.herds),
-            args.rounds,
-        );
+        share::compare(&field.site, args.agents, (&field.called, &field.herds), args.rounds);
         return ExitCode::SUCCESS;
     }
     for &away in &args.away {

@@ -126,7 +126,7 @@ impl Api {
     pub(super) fn document(&self, group: &GroupRecord, view: &Snapshot) -> String {
         let Ok(config) = GroupConfig::parse("config", &view.document) else {
             // A document of a newer release is returned unchanged.
-            return view.document.clone();
+            return view.document.to_string();
         };
         let own = self.context.config.ingress.host;
         let listen = config.resources.keys().filter_map(|name| {

@@ -178,7 +178,7 @@ impl Gathered {
     pub(super) fn status(&self, api: &Api) -> GroupStatus {
         let view = self.view();
         let judged = self.standing.judgement.group;
-        let resources = view.iter().flat_map(|view| &view.resources);
+        let resources = view.iter().flat_map(|view| view.resources.iter());
         GroupStatus {
             group: self.group.name.to_string(),
             group_id: self.group.id.to_string(),

@@ -18,6 +18,8 @@ use warren_wire::v1::HistoryEntry;
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 /// How far back the audit is searched for a gateway's request.
 const LOOK_BACK_MS: u64 = 86_400_000;
+/// These nearly always explain all new revisions. Only otherwise are the history and more entries read.
+const ENTRIES_FIRST: u32 = 300;
 const ENTRIES_MAX: u32 = 10_000;
 /// The outcome of a change that a member may make by itself.
 const OK: &str = "ok";
@@ -65,15 +67,21 @@ async fn look(registry: &Registry, store: &dyn Store, group: GroupId, to: u64) -
         store.account(group, from, to).await?;
         return Ok(());
     }
+    // The revision is the members' own claim, so the number of entries is limited.
+    let revisions = from.max(to.saturating_sub(HISTORY_MAX as u64)) + 1..=to;
+    let newest = |count| AuditFilter { group: Some(group), since_ms, ..AuditFilter::newest(count) };
+    let latest = store.audit(&newest(ENTRIES_FIRST)).await?;
+    if revisions.clone().all(|revision| unasked(revision, None, &latest).is_none()) {
+        store.account(group, from, to).await?;
+        return Ok(());
+    }
     let history = registry.history(group, 0).await?;
-    let filter = AuditFilter { group: Some(group), since_ms, ..AuditFilter::newest(ENTRIES_MAX) };
-    let audit = store.audit(&filter).await?;
+    let audit = store.audit(&newest(ENTRIES_MAX)).await?;
     // Only one of several gateways writes the entries.
     if !store.account(group, from, to).await? {
         return Ok(());
     }
-    // The revision is the members' own claim, so the number of entries is limited.
-    for revision in from.max(to.saturating_sub(HISTORY_MAX as u64)) + 1..=to {
+    for revision in revisions {
         let made = history.iter().find(|entry| entry.revision == revision);
         if let Some((who, outcome)) = unasked(revision, made, &audit) {
             if outcome != OK {

@@ -144,15 +144,20 @@ impl Desk {
     }
 
     /// Sends snapshots until the gateway or the group has ended.
-    async fn tell(mut self, snapshots: mpsc::Sender<Result<v1::GroupSnapshot, Status>>) {
-        let mut views = self.group.watch();
+    async fn tell(
+        mut self,
+        asked: v1::WatchRequest,
+        snapshots: mpsc::Sender<Result<v1::GroupSnapshot, Status>>,
+    ) {
+        let (mut views, mut sent) = (self.group.watch(), convert::SentConfig::default());
         let mut repeat = interval_at(tokio::time::Instant::now() + REPEAT, REPEAT);
         loop {
             // Reserve room first, so that a slow gateway gets the newest view and not a queue of old ones.
             let Ok(room) = snapshots.reserve().await else { return };
             let view: Arc<GroupView> = views.borrow_and_update().clone();
             self.looked.mark_unchanged();
-            room.send(Ok(convert::snapshot(&view, self.report())));
+            let whole = convert::snapshot(&view, self.report());
+            room.send(Ok(if asked.differences { sent.shorten(whole) } else { whole }));
             drop(view);
             // The first change is sent at once. Changes soon after it are sent together.
             let next = tokio::time::Instant::now() + COALESCE;
@@ -180,9 +185,9 @@ struct Service {
 impl Control for Service {
     type WatchStream = ReceiverStream<Result<v1::GroupSnapshot, Status>>;
 
-    async fn watch(&self, _: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let (snapshots, told) = mpsc::channel(1);
-        tokio::spawn(self.desk.clone().tell(snapshots));
+        tokio::spawn(self.desk.clone().tell(request.into_inner(), snapshots));
         self.proof.give();
         Ok(Response::new(ReceiverStream::new(told)))
     }

@@ -3,7 +3,7 @@
 //! An id is 50 random bits, shown as a prefix and ten characters of Crockford's base 32 (no i, l, o, u), such
 //! as `agt-0k3v9m2xqd`. Ids are drawn once, kept in the gateway's store, and never used again.
 
-use std::{fmt, str::FromStr};
+use std::{fmt, str::FromStr, sync::Arc};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use thiserror::Error;
@@ -139,7 +139,7 @@ fn read_base32(text: &str) -> Option<u64> {
 /// a letter or digit.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(transparent)]
-pub struct Name(String);
+pub struct Name(Arc<str>);
 
 /// Why a text is not a name.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -182,7 +182,7 @@ impl FromStr for Name {
         let rest_fits =
             bytes.all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || matches!(b, b'-' | b'_' | b'.'));
         if first_fits && rest_fits && text.len() <= Self::LENGTH_MAX {
-            Ok(Self(text.to_owned()))
+            Ok(Self(text.into()))
         } else {
             Err(NameError(text.to_owned()))
         }

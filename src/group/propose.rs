@@ -40,7 +40,6 @@ const WAY_BACK: Duration = Duration::from_millis(20);
 /// A request from a member to the leader. Sent as JSON.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[expect(clippy::large_enum_variant, reason = "there is one for each edit, and nearly all are proposals")]
 pub(crate) enum Ask {
     Propose(Proposal),
     /// Removes a member permanently from the records, the voters and the learners.

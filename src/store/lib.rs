@@ -258,6 +258,8 @@ pub trait Store: fmt::Debug + Send + Sync {
     /// Rises with each change of the data that gateways keep in memory: revocations, groups, listeners, the
     /// list of gateways. Gateways read all other data from the store when they need it.
     async fn news(&self) -> Result<u64>;
+    /// Like [`Self::news`], but stays as it is when only a group's view has changed, as with most edits.
+    async fn news_beside_views(&self) -> Result<u64>;
     /// Changes when another gateway announces news. Announcements may get lost, so do not rely on them alone.
     fn bell(&self) -> watch::Receiver<u64>;
     /// Whether other gateways may use the store too.

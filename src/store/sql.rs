@@ -381,6 +381,10 @@ impl Store for SqlStore {
         callers::good_tokens(&self.database, hashes, now_s).await
     }
 
+    async fn news_beside_views(&self) -> Result<u64> {
+        gateways::news_beside_views(&self.database).await
+    }
+
     async fn news(&self) -> Result<u64> {
         gateways::news(&self.database).await
     }

@@ -358,7 +358,10 @@ async fn exactly_one_agent_founds_a_group(opened: Opened) {
     let heir = *agents.iter().find(|&&agent| agent != founder).unwrap();
     assert!(store.claim_founder(site.id, heir).await.unwrap(), "a revoked founder makes room");
     let view = |applied, text: &str| ViewRecord { group: site.id, epoch: 1, applied, snapshot: text.into() };
+    let news = async || (store.news().await.unwrap(), store.news_beside_views().await.unwrap());
+    let (all, others) = news().await;
     assert!(store.keep_view(&view(5, "five")).await.unwrap());
+    assert_eq!(news().await, (all + 1, others), "a view is news of its own kind");
     assert_eq!(store.view_age(view(5, "five").group).await.unwrap().1, 5);
     assert!(!store.keep_view(&view(5, "other")).await.unwrap(), "the first one stays");
     assert!(!store.keep_view(&view(4, "four")).await.unwrap(), "and nothing goes back");

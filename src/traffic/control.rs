@@ -93,7 +93,9 @@ pub(crate) async fn keep(registry: Registry, store: Arc<dyn Store>, tunnel: Arc<
 
 async fn watch(registry: &Registry, store: &dyn Store, tunnel: &Tunnel) -> Result<(), ControlError> {
     let mut client = connect(tunnel).await?;
-    let first = async { Words::begin(client.watch(v1::WatchRequest {}).await?.into_inner()).await };
+    let first = async {
+        Words::begin(client.watch(v1::WatchRequest { differences: true }).await?.into_inner()).await
+    };
     let words = timeout(FIRST_WORD_WITHIN, first).await.map_err(|_| ControlError::Silent)??;
     let group = registry.entry(tunnel.group);
     group.set_control(tunnel, client.clone());

@@ -24,13 +24,23 @@ pub struct Follower {
     /// The last revocation that was read.
     revocation: u64,
     news: Option<u64>,
+    news_beside_views: Option<u64>,
     /// The store did not answer the last time. This is logged only once.
     away: bool,
 }
 
 impl Follower {
     pub fn new(store: Arc<dyn Store>, registry: Registry, ingress: Ingress, known: Known) -> Self {
-        Self { store, registry, ingress, known, revocation: 0, news: None, away: false }
+        Self {
+            store,
+            registry,
+            ingress,
+            known,
+            revocation: 0,
+            news: None,
+            news_beside_views: None,
+            away: false,
+        }
     }
 
     /// Never ends by itself.
@@ -59,7 +69,7 @@ impl Follower {
         }
     }
 
-    /// Reads everything again if the store has changed.
+    /// Reads again what may have changed in the store.
     pub async fn look(&mut self) -> Result<(), StoreError> {
         // Read first, so that changes during the other reads are found the next time.
         let news = self.store.news().await?;
@@ -67,12 +77,17 @@ impl Follower {
             self.known.answered(tokio::time::Instant::now());
             return Ok(());
         }
-        self.refuse_revoked().await?;
-        self.follow_groups().await?;
+        // One group's edits must not have every gateway read the ports of all groups.
+        let others = self.store.news_beside_views().await?;
+        let only_views = self.news_beside_views == Some(others);
+        if !only_views {
+            self.refuse_revoked().await?;
+            self.follow_groups().await?;
+        }
         views::read(&self.registry, &*self.store).await?;
-        let followed = self.ingress.follow().await?;
+        let followed = only_views || self.ingress.follow().await?;
         self.known.answered(tokio::time::Instant::now());
-        self.news = followed.then_some(news);
+        (self.news, self.news_beside_views) = followed.then_some((news, others)).unzip();
         Ok(())
     }
 

@@ -102,7 +102,7 @@ pub fn snapshot(member: u64, members: &[u64], resources: &[&str]) -> Snapshot {
     let resource = |text: &&str| {
         let target = "db.corp:5432".parse().unwrap();
         let resource = Resource::new(target);
-        (name(text), SnapshotResource { resource, revision: 1 })
+        (name(text), Arc::new(SnapshotResource { resource, revision: 1 }))
     };
     Snapshot {
         secrets: Vec::new(),
@@ -114,10 +114,10 @@ pub fn snapshot(member: u64, members: &[u64], resources: &[&str]) -> Snapshot {
         applied: 1,
         trouble: String::new(),
         epoch: 1,
-        resources: resources.iter().map(resource).collect(),
+        resources: Arc::new(resources.iter().map(resource).collect()),
         members: members.iter().map(|id| (agent(*id), fact(id))).collect(),
         verdicts: BTreeMap::new(),
-        document: String::new(),
+        document: Arc::default(),
         own: Default::default(),
         vitals: Default::default(),
         hears: None,

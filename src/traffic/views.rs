@@ -9,7 +9,7 @@ use std::{
 };
 
 use prost::Message;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 use warren_core::{
     belief::Electorate,
@@ -23,31 +23,59 @@ use crate::registry::{Registry, Settled};
 /// Changes come in bursts, and each one that is kept is a write to the store's disk.
 const SETTLE: Duration = Duration::from_millis(200);
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(1);
+/// The pause between two writes of a view, for each of its resources. The largest view is written every two seconds at most.
+const REST_EACH: Duration = Duration::from_millis(2);
+
+/// The view of a group that was saved last.
+struct Kept {
+    content: u64,
+    electorate: Electorate,
+    rests_until: Instant,
+}
+
+impl Kept {
+    fn new(settled: Settled, now: Instant) -> Self {
+        let rests_until = now + REST_EACH * settled.view.resources.len() as u32;
+        Self { content: settled.content, electorate: settled.electorate, rests_until }
+    }
+
+    /// Whether a newer view may wait. Other voters may not: they decide whom a restarted gateway believes.
+    fn delays(&self, newer: &Electorate, now: Instant) -> bool {
+        now < self.rests_until
+            && (newer.epoch, &newer.voters) == (self.electorate.epoch, &self.electorate.voters)
+    }
+}
 
 /// Saves each view that has changed. Never ends by itself.
 pub async fn keep(registry: Registry, store: Arc<dyn Store>) {
     let mut changes = registry.changes();
-    let mut kept: BTreeMap<GroupId, u64> = BTreeMap::new();
+    let mut kept: BTreeMap<GroupId, Kept> = BTreeMap::new();
     loop {
-        let settled = registry.settled();
-        kept.retain(|group, _| settled.iter().any(|(known, _)| known == group));
+        let settled: BTreeMap<_, _> = registry.settled().into_iter().collect();
+        kept.retain(|group, _| settled.contains_key(group));
+        let mut some_wait = false;
         for (group, settled) in settled {
-            if kept.get(&group) == Some(&settled.content) {
-                continue;
+            match kept.get(&group) {
+                Some(last) if last.content == settled.content => continue,
+                Some(last) if last.delays(&settled.electorate, Instant::now()) => {
+                    some_wait = true;
+                    continue;
+                }
+                _ => {}
             }
             match store.keep_view(&record(group, &settled)).await {
                 Ok(news) => {
                     if news && !kept.contains_key(&group) {
                         info!(%group, voters = settled.electorate.voters.len(), "group is known by its voters");
                     }
-                    kept.insert(group, settled.content);
+                    kept.insert(group, Kept::new(settled, Instant::now()));
                 }
                 Err(error) => {
                     warn!(%group, error = &error as &dyn Error, "group's view not kept, it is tried again");
                 }
             }
         }
-        if changes.changed().await.is_err() {
+        if !some_wait && changes.changed().await.is_err() {
             return;
         }
         sleep(SETTLE).await;

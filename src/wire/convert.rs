@@ -18,10 +18,12 @@ use warren_core::{
 use crate::v1;
 
 mod command;
+mod difference;
 mod snapshot;
 mod vitals;
 
 pub use command::{Asked, Request, read_ask};
+pub use difference::{ReportedConfig, SentConfig};
 pub use snapshot::{
     MEMBERS_MAX, Snapshot, SnapshotMember, SnapshotResource, lasting, read_snapshot, snapshot,
 };
@@ -31,6 +33,8 @@ pub use vitals::{read_vitals, reading, tell_vitals};
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum ConvertError {
+    #[error("the difference does not fit the config before it")]
+    Difference,
     #[error("`{0}` is missing")]
     Missing(&'static str),
     #[error("message cannot be read")]

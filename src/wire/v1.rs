@@ -225,7 +225,11 @@ impl Role {
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct WatchRequest {}
+pub struct WatchRequest {
+    /// The gateway understands snapshots with a `difference`.
+    #[prost(bool, tag = "1")]
+    pub differences: bool,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GroupSnapshot {
     /// Who says so.
@@ -269,6 +273,21 @@ pub struct GroupSnapshot {
     /// What there is, and never the secrets themselves.
     #[prost(message, repeated, tag = "15")]
     pub secrets: ::prost::alloc::vec::Vec<SecretInfo>,
+    /// If present, `resources` and `document` hold only what has changed since the snapshot before, in the same call.
+    #[prost(message, optional, tag = "16")]
+    pub difference: ::core::option::Option<Difference>,
+}
+/// What a snapshot takes over from the one before it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Difference {
+    /// Names of resources that are gone. All others stay, unless `resources` has them anew.
+    #[prost(string, repeated, tag = "1")]
+    pub removed: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Bytes at the start and at the end of the document that stay. `document` is what stands between them.
+    #[prost(uint64, tag = "2")]
+    pub same_start: u64,
+    #[prost(uint64, tag = "3")]
+    pub same_end: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SecretInfo {

@@ -1,5 +1,5 @@
 //! Measures how one group at its limits affects the others:
-//! `prove storm --agents 300 --per-group 3 --greedy`.
+//! `prove storm --agents 300 --greedy --rounds 10`.
 
 use std::{
     fs,
@@ -22,29 +22,42 @@ use crate::herd::Herd;
 const GREEDY: &str = "greedy";
 /// The greedy group has the largest allowed number of resources.
 const RESOURCES: usize = 1_000;
-const MEASURED: Duration = Duration::from_secs(10);
+const MEASURED: Duration = Duration::from_secs(3);
+const EDITED_WITHIN: Duration = Duration::from_secs(10);
+const MEMBERS: usize = 3;
 /// Callers of each resource of the other groups. Each opens a new session as soon as its last one has an
 /// answer.
 const CALLERS: usize = 1;
 /// Sessions that the greedy group's callers try to hold open.
 const HELD: usize = 6_000;
 
-/// The other groups' opens per second, and their p99 latency.
-#[derive(Debug, Clone, Copy)]
+/// The other groups' opens in some time.
+#[derive(Debug, Default)]
 struct Served {
-    rate: f64,
-    p99: Duration,
+    took: Vec<Duration>,
+    during: Duration,
 }
 
-/// Measures rounds without and with the load of a greedy group. That group has `members` agents, numbered
+impl Served {
+    fn add(&mut self, more: Self) {
+        self.took.extend(more.took);
+        self.took.sort_unstable();
+        self.during += more.during;
+    }
+
+    fn rate(&self) -> f64 {
+        self.took.len() as f64 / self.during.as_secs_f64()
+    }
+
+    fn p99(&self) -> Duration {
+        self.took.get(self.took.len() * 99 / 100).copied().unwrap_or_default()
+    }
+}
+
+/// Measures rounds without and with the load of a greedy group. That group's agents are numbered
 /// from `first`. `called` are resources of the other groups, whose agents are `others`.
-pub(super) fn compare(
-    site: &Site,
-    (first, members): (usize, usize),
-    (called, others): (&[SocketAddr], &[Herd]),
-    rounds: usize,
-) {
-    let herd = found(site, first, members);
+pub(super) fn compare(site: &Site, first: usize, (called, others): (&[SocketAddr], &[Herd]), rounds: usize) {
+    let herd = found(site, first, MEMBERS);
     // The groups must share only the gateway. So agents run on another CPU than the gateway. There, the
     // greedy group's agents get only the time that the others leave, as if each group had its own machines.
     let last = std::thread::available_parallelism().map_or(0, |cpus| cpus.get() - 1);
@@ -60,6 +73,9 @@ pub(super) fn compare(
     }
     told("chrt", &["--idle", "--all-tasks", "--pid", "0"], herd.id());
     let port = fill(site, GREEDY);
+    let (mut alone, mut beside) = (Served::default(), Served::default());
+    // A machine that others share has slow seconds. These decide the p99 of all rounds together, but not the median round.
+    let (mut rates, mut p99s) = (Vec::new(), Vec::new());
     for round in 1..=rounds {
         let before = measure(called);
         let (held, writes) = (hold_sessions(port), write_config(site, GREEDY));
@@ -67,17 +83,38 @@ pub(super) fn compare(
         let (count, edits) = (held.len(), writes.finish().into_iter().filter_map(Result::ok).sum::<usize>());
         drop(held);
         println!(
-            "round {round}: others alone {:.0} opens/s, p99 {:.1?}; beside {count} sessions, {RESOURCES} resources and {edits} edits of \
-             one group {:.0} opens/s, p99 {:.1?}: {:+.1} %, {:+.1} %",
-            before.rate,
-            before.p99,
-            with.rate,
-            with.p99,
-            (with.rate / before.rate - 1.0) * 100.0,
-            (with.p99.as_secs_f64() / before.p99.as_secs_f64() - 1.0) * 100.0,
+            "round {round}, {count} sessions, {RESOURCES} resources, {edits} edits: {}",
+            compared(&before, &with)
         );
-        hold("sessions end", Duration::from_secs(3), || true);
+        let (rate, p99) = changes(&before, &with);
+        rates.push(rate);
+        p99s.push(p99);
+        alone.add(before);
+        beside.add(with);
+        hold("sessions end", Duration::from_secs(2), || true);
     }
+    println!("all rounds: {}", compared(&alone, &beside));
+    let [rate, p99] = [rates, p99s].map(|mut all| {
+        all.sort_by(f64::total_cmp);
+        all.get(all.len() / 2).copied().unwrap_or_default()
+    });
+    println!("median of the rounds: {rate:+.1} % opens, {p99:+.1} % p99");
+}
+
+/// By how much opens per second and p99 have changed, percent.
+fn changes(alone: &Served, beside: &Served) -> (f64, f64) {
+    ((beside.rate() / alone.rate() - 1.0) * 100.0, (beside.p99().div_duration_f64(alone.p99()) - 1.0) * 100.0)
+}
+
+fn compared(alone: &Served, beside: &Served) -> String {
+    let (rate, p99) = changes(alone, beside);
+    format!(
+        "others alone {:.0} opens/s, p99 {:.1?}; beside it {:.0} opens/s, p99 {:.1?}: {rate:+.1} %, {p99:+.1} %",
+        alone.rate(),
+        alone.p99(),
+        beside.rate(),
+        beside.p99(),
+    )
 }
 
 /// Changes how the system schedules a process.
@@ -138,7 +175,7 @@ fn write_config(site: &Site, group: &str) -> Crew<usize> {
                 name: "r0".to_owned(),
                 description: Some(format!("edit {edits}")),
             };
-            let done = admin.call::<_, Nothing>("Resources/Update", ask, MEASURED);
+            let done = admin.call::<_, Nothing>("Resources/Update", ask, EDITED_WITHIN);
             edits += usize::from(done.is_ok());
         }
         edits
@@ -150,8 +187,9 @@ fn measure(called: &[SocketAddr]) -> Served {
     let begun = Instant::now();
     let calls: Vec<Opens> = called.iter().map(|at| Opens::start(*at, CALLERS, Duration::ZERO)).collect();
     hold("callers open sessions", MEASURED, || true);
-    let mut took: Vec<Duration> = calls.into_iter().flat_map(Opens::finish).map(|open| open.took).collect();
+    let opens = calls.into_iter().flat_map(Opens::finish);
+    let mut took: Vec<_> =
+        opens.map(|open| open.outcome.map(|()| open.took).expect("no open fails")).collect();
     took.sort_unstable();
-    let p99 = took.get(took.len() * 99 / 100).copied().unwrap_or_default();
-    Served { rate: took.len() as f64 / begun.elapsed().as_secs_f64(), p99 }
+    Served { took, during: begun.elapsed() }
 }

@@ -61,7 +61,7 @@ async fn a_watch_tells_the_group_at_once_and_each_change() {
     let member = founder(&site).await;
     let proof = Proof::absent();
     let mut client = client(&member, &proof).await;
-    let mut snapshots = client.watch(v1::WatchRequest {}).await.unwrap().into_inner();
+    let mut snapshots = client.watch(v1::WatchRequest::default()).await.unwrap().into_inner();
     let first = snapshots.next().await.unwrap().unwrap();
     timeout(PATIENCE, proof.given()).await.unwrap();
     assert_eq!(first.member, member.id.to_string());

@@ -29,6 +29,11 @@ pub(super) async fn news(on: &Database) -> Result<u64> {
     Ok(number.unwrap_or_default())
 }
 
+pub(super) async fn news_beside_views(on: &Database) -> Result<u64> {
+    let asked = sql("tell the news", "SELECT number - views AS number FROM news");
+    Ok(asked.one(on, |row| row.number("number")).await?.unwrap_or_default())
+}
+
 pub(super) async fn beat(on: &Database, gateway: &GatewayRecord) -> Result<()> {
     let act = "note that a gateway serves";
     let now = on.clock();

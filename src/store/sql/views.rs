@@ -73,6 +73,7 @@ pub(super) async fn keep(on: &Database, view: &ViewRecord) -> Result<bool> {
         .bind(view.group.to_string())
         .execute(&mut work)
         .await?;
+    sql(act, "UPDATE news SET views = views + 1").execute(&mut work).await?;
     gateways::publish(on, work, act).await?;
     Ok(true)
 }

@@ -16,7 +16,7 @@ use tonic::{Status, Streaming};
 use tracing::warn;
 use warren_store::Store;
 use warren_wire::{
-    convert::{self, Snapshot},
+    convert::{ReportedConfig, Snapshot},
     v1::GroupSnapshot,
 };
 
@@ -30,13 +30,18 @@ const PARTS: u32 = 10;
 const BURST: Duration = Duration::from_millis(200);
 /// Handling a longer report takes as long as opening many sessions.
 const LONG_BYTES: usize = 32 * 1024;
+/// Copying a config for each difference takes as long from this many bytes in all.
+const COPIED_BYTES: usize = 512 * 1024;
+/// Differences that are handled in one turn.
+const DIFFERENCES_MAX: usize = 32;
 /// How long at once an agent may keep a thread busy with outdated snapshots.
 const SKIPS_WITHIN: Duration = Duration::from_millis(20);
 
 /// An agent's reports on its group, one snapshot after the other.
 pub(super) struct Words {
     snapshots: Streaming<GroupSnapshot>,
-    next: Option<GroupSnapshot>,
+    /// The newest snapshot is the last one. It is a difference to those before it.
+    next: Vec<GroupSnapshot>,
     /// Time that decoding `next` took.
     decoded: Duration,
 }
@@ -44,7 +49,7 @@ pub(super) struct Words {
 impl Words {
     /// Waits for the first snapshot.
     pub(super) async fn begin(snapshots: Streaming<GroupSnapshot>) -> Result<Self, Status> {
-        let mut words = Self { snapshots, next: None, decoded: Duration::ZERO };
+        let mut words = Self { snapshots, next: Vec::new(), decoded: Duration::ZERO };
         words.read().await?;
         Ok(words)
     }
@@ -53,11 +58,12 @@ impl Words {
     /// had to wait.
     async fn read(&mut self) -> Result<(), Status> {
         let (next, decoded) = timed(self.snapshots.message()).await;
-        self.next = next?;
+        self.next.extend(next?);
         let began = Instant::now();
-        while self.next.is_some() && began.elapsed() < SKIPS_WITHIN {
+        while (1..DIFFERENCES_MAX).contains(&self.next.len()) && began.elapsed() < SKIPS_WITHIN {
             match self.snapshots.message().now_or_never().transpose()? {
-                Some(Some(newer)) => self.next = Some(newer),
+                Some(Some(newer)) if newer.difference.is_some() => self.next.push(newer),
+                Some(Some(whole)) => self.next = vec![whole],
                 // Nothing newer, or the end of the reports, which the next read finds again.
                 Some(None) | None => break,
             }
@@ -76,13 +82,18 @@ pub(super) async fn listen(
 ) -> Result<(), ControlError> {
     let group = registry.entry(tunnel.group);
     let mut allowance = Allowance { left: BURST, at: Instant::now() };
-    while let Some(wire) = words.next.take() {
+    let mut config = ReportedConfig::default();
+    while let Some(newest) = words.next.pop() {
+        let older = std::mem::take(&mut words.next);
         let turn = group.hearing.turn().await;
         let began = Instant::now();
-        let heard = match wire.encoded_len() > LONG_BYTES {
+        let is_long = older.iter().chain([&newest]).map(Message::encoded_len).sum::<usize>() > LONG_BYTES
+            || config.bytes() * (older.len() + 1) > COPIED_BYTES;
+        let work = || hear(registry, tunnel, &mut config, (older, newest));
+        let heard = match is_long {
             // Other tasks on this thread do not wait for it.
-            true => block_in_place(|| hear(registry, tunnel, wire)),
-            false => hear(registry, tunnel, wire),
+            true => block_in_place(work),
+            false => work(),
         };
         let spent = words.decoded + began.elapsed();
         turn.took(spent);
@@ -94,9 +105,15 @@ pub(super) async fn listen(
     Ok(())
 }
 
-fn hear(registry: &Registry, tunnel: &Tunnel, wire: GroupSnapshot) -> Result<Facts, ControlError> {
-    let snapshot = convert::read_snapshot(&wire)?;
-    drop(wire);
+fn hear(
+    registry: &Registry,
+    tunnel: &Tunnel,
+    config: &mut ReportedConfig,
+    (older, newest): (Vec<GroupSnapshot>, GroupSnapshot),
+) -> Result<Facts, ControlError> {
+    older.into_iter().try_for_each(|wire| config.follow(&wire))?;
+    let snapshot = config.read(&newest)?;
+    drop(newest);
     if snapshot.member != tunnel.agent {
         return Err(ControlError::Impostor(snapshot.member));
     }

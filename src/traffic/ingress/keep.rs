@@ -112,6 +112,10 @@ impl Keeper {
 
     async fn follow(&mut self, shared: &Arc<Shared>, group: GroupId, view: &Snapshot, now: Instant) -> bool {
         let of_group = |key: &&Key| key.0 == group;
+        if shared.lock().keys().filter(of_group).map(|key| &key.1).eq(view.resources.keys()) {
+            self.missing.retain(|key, _| key.0 != group);
+            return false;
+        }
         let listening: BTreeSet<Key> = shared.lock().keys().filter(of_group).cloned().collect();
         let keys = view.resources.keys().map(|resource| (group, resource.clone()));
         let new: Vec<_> = keys.filter(|key| !listening.contains(key) && !shared.is_let_go(key)).collect();

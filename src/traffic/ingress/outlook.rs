@@ -19,7 +19,10 @@ use tokio::{
 use warren_core::{config::WhenDown, id::GroupId};
 
 use super::{Key, Shared};
-use crate::{metrics, registry::Outlook};
+use crate::{
+    metrics,
+    registry::{Group, Outlook},
+};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Ports checked before other tasks get to run: one group may have a thousand.
@@ -31,37 +34,73 @@ pub(super) async fn run(shared: &Arc<Shared>) {
     let mut changes = shared.registry.changes();
     let mut looks = interval(LOOK_EVERY);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut nobody = BTreeMap::new();
+    let mut looked = BTreeMap::new();
     loop {
-        tokio::select! {
+        let all = tokio::select! {
             () = shared.stop.cancelled() => return,
-            _ = looks.tick() => {}
-            Ok(()) = changes.changed() => sleep(SETTLE).await,
-        }
+            _ = looks.tick() => true,
+            Ok(()) = changes.changed() => {
+                sleep(SETTLE).await;
+                false
+            }
+        };
         changes.mark_unchanged();
-        look(shared, &mut nobody, Instant::now()).await;
+        looked = look(shared, looked, all).await;
+        metrics::refusing(looked.values().map(|looked| looked.refusing).sum());
     }
 }
 
-/// Opens and closes ports. `nobody` holds the groups without a member here, and since when.
-pub(super) async fn look(shared: &Shared, nobody: &mut BTreeMap<GroupId, Instant>, now: Instant) {
+/// What the last look at a group's ports found.
+struct Looked {
+    /// The counts of the group's changes and of its ports.
+    at: (u64, usize),
+    refusing: u32,
+    /// Since when the group has no member here.
+    nobody: Option<Instant>,
+}
+
+/// Looks at the groups that have changed, or at `all`. So reports of small groups cost no look at a large one.
+async fn look(
+    shared: &Shared,
+    mut before: BTreeMap<GroupId, Looked>,
+    all: bool,
+) -> BTreeMap<GroupId, Looked> {
     let keys: Vec<Key> = shared.lock().keys().cloned().collect();
-    let (is_alone, patience) = (shared.dispatcher.is_alone(), shared.dispatcher.patience());
-    let mut empty = BTreeMap::new();
-    let mut refusing = 0;
-    for (number, key) in keys.into_iter().enumerate() {
-        if number % TURN == TURN - 1 {
-            yield_now().await;
+    let (mut after, mut checked) = (BTreeMap::new(), 0);
+    for keys in keys.chunk_by(|one, next| one.0 == next.0) {
+        let id = keys[0].0;
+        let group = shared.registry.entry(id);
+        let at = (*group.changes().borrow(), keys.len());
+        let mut last = before.remove(&id);
+        if let Some(same) = last.take_if(|last| !all && last.at == at) {
+            after.insert(id, same);
+            continue;
         }
-        let group = shared.registry.entry(key.0);
+        let since = last.and_then(|last| last.nobody).unwrap_or_else(Instant::now);
+        let mut looked = Looked { at, refusing: 0, nobody: None };
+        for key in keys {
+            checked += 1;
+            if checked % TURN == 0 {
+                yield_now().await;
+            }
+            looked.check(shared, &group, key, since);
+        }
+        after.insert(id, looked);
+    }
+    after
+}
+
+impl Looked {
+    /// Opens or closes one port. If the group has no member here, that is so `since` then.
+    fn check(&mut self, shared: &Shared, group: &Group, key: &Key, since: Instant) {
         let outlook = group.outlook(&key.1);
         let hopeless = match outlook {
             Outlook::Good => false,
             // Another gateway may have members that reach the target.
-            Outlook::Down { everywhere } => is_alone || everywhere,
+            Outlook::Down { everywhere } => shared.dispatcher.is_alone() || everywhere,
             Outlook::Nobody => {
-                let since = *empty.entry(key.0).or_insert_with(|| nobody.get(&key.0).copied().unwrap_or(now));
-                is_alone && now.duration_since(since) > patience
+                self.nobody = Some(since);
+                shared.dispatcher.is_alone() && since.elapsed() > shared.dispatcher.patience()
             }
         };
         let view = group.view();
@@ -71,11 +110,9 @@ pub(super) async fn look(shared: &Shared, nobody: &mut BTreeMap<GroupId, Instant
         // These callers are told the reason instead.
         let answers = resource.is_some_and(|known| known.resource.speaks().is_some());
         let open = !is_closed && (!hopeless || answers || when_down == WhenDown::Accept);
-        refusing += u32::from(!open);
-        if let Some(entry) = shared.lock().get(&key) {
+        self.refusing += u32::from(!open);
+        if let Some(entry) = shared.lock().get(key) {
             entry.open.send_if_modified(|was| std::mem::replace(was, open) != open);
         }
     }
-    *nobody = empty;
-    metrics::refusing(refusing);
 }

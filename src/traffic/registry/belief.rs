@@ -30,34 +30,43 @@ static KEYS: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 pub(super) struct Said {
     pub(super) report: Report,
     pub(super) snapshot: Arc<Snapshot>,
+    /// Digest of the resources and the document.
+    config: u64,
 }
 
 impl Said {
-    pub(super) fn new(snapshot: Snapshot) -> Self {
+    /// `before` is the same agent's last report.
+    pub(super) fn new(snapshot: Snapshot, before: Option<&Self>) -> Self {
+        let is_same = |before: &&Self| {
+            Arc::ptr_eq(&before.snapshot.resources, &snapshot.resources)
+                && Arc::ptr_eq(&before.snapshot.document, &snapshot.document)
+        };
+        let config = before.filter(is_same).map_or_else(|| config(&snapshot), |before| before.config);
         let report = Report {
             epoch: snapshot.epoch,
             applied: snapshot.applied,
-            content: content(&snapshot),
+            content: content(&snapshot, config),
             voters: snapshot.voters(),
             quorum: snapshot.quorum,
         };
-        Self { report, snapshot: Arc::new(snapshot) }
+        Self { report, snapshot: Arc::new(snapshot), config }
     }
 }
 
 /// Digest of everything that the log alone decides. It is equal on members that have applied the same
 /// entries. Verdicts and program versions are left out, since they differ for a moment without any harm.
-fn content(snapshot: &Snapshot) -> u64 {
+fn content(snapshot: &Snapshot, config: u64) -> u64 {
     let mut hasher = KEYS.build_hasher();
-    (snapshot.revision, &snapshot.document).hash(&mut hasher);
-    for (name, known) in &snapshot.resources {
-        (name, &known.resource, known.revision).hash(&mut hasher);
-    }
+    (snapshot.revision, config).hash(&mut hasher);
     for (id, member) in &snapshot.members {
         (id, &member.name, &member.peer_address).hash(&mut hasher);
         (member.intent, member.weight, member.tier, member.role).hash(&mut hasher);
     }
     hasher.finish()
+}
+
+fn config(snapshot: &Snapshot) -> u64 {
+    KEYS.hash_one((&snapshot.document, &snapshot.resources))
 }
 
 /// A view that most voters of a group have reported, for the store.
@@ -73,7 +82,7 @@ impl Group {
     /// Restores what was settled before. Without a view, the founder is believed first.
     pub(super) fn remember(&self, electorate: Electorate, view: Option<Snapshot>) {
         let mut state = self.lock();
-        let view = view.map(|view| (content(&view), Arc::new(view)));
+        let view = view.map(|view| (content(&view, config(&view)), Arc::new(view)));
         state.belief.remember(electorate, view);
         state.believe();
         drop(state);
@@ -118,8 +127,10 @@ impl State {
         };
         let mut view = Snapshot { own: Default::default(), hears: None, ..(**base).clone() };
         (view.vitals, view.trouble, view.ended) = Default::default();
-        for (name, resource) in claimed.into_iter().flat_map(|claimed| &claimed.resources) {
-            view.resources.entry(name.clone()).or_insert_with(|| resource.clone());
+        for (name, resource) in claimed.into_iter().flat_map(|claimed| claimed.resources.iter()) {
+            if !view.resources.contains_key(name) {
+                Arc::make_mut(&mut view.resources).insert(name.clone(), resource.clone());
+            }
         }
         self.tell_now(&mut view);
         if self.view.as_deref() != Some(&view) {

@@ -193,7 +193,7 @@ impl Group {
     pub(super) fn observe(&self, agent: AgentId, snapshot: Snapshot) {
         let mut state = self.lock();
         let Some(member) = state.members.get_mut(&agent) else { return };
-        member.said = Some(Said::new(snapshot));
+        member.said = Some(Said::new(snapshot, member.said.as_ref()));
         state.believe();
         if let Some(view) = state.view.clone() {
             state.balancer.retain_resources(|resource| view.resources.contains_key(resource));

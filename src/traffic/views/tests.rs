@@ -34,3 +34,14 @@ async fn a_restarted_gateway_believes_whom_it_believed_before() {
     let view = registry.group(group()).unwrap().view.clone().unwrap();
     assert_eq!(view.resources.keys().collect::<Vec<_>>(), [&name("db")]);
 }
+
+#[test]
+fn a_view_rests_by_its_size_unless_its_voters_change() {
+    let view = Arc::new(snapshot(1, &[1, 2], &["a", "b", "c"]));
+    let (known, now) = (Electorate { epoch: 1, applied: 1, voters: view.voters() }, Instant::now());
+    let kept = Kept::new(Settled { electorate: known.clone(), content: 0, view }, now);
+    let edited = Electorate { applied: 2, ..known };
+    assert_eq!([2, 3].map(|times| kept.delays(&edited, now + REST_EACH * times)), [true, false]);
+    assert!(!kept.delays(&Electorate { epoch: 2, ..edited.clone() }, now));
+    assert!(!kept.delays(&Electorate { voters: [agent(1)].into(), ..edited }, now));
+}

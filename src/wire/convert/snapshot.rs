@@ -1,6 +1,9 @@
 //! A member's view of its group, as it is sent to a gateway.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use warren_core::{
     config::{RESOURCES_MAX, Resource},
@@ -11,7 +14,7 @@ use warren_core::{
 };
 
 use super::{
-    self as convert, ConvertError, intent, judged, read_agent, read_intent, read_judged, read_resource,
+    self as convert, ConvertError, ReportedConfig, intent, judged, read_agent, read_intent, read_judged,
     read_role, read_vitals, role,
 };
 use crate::v1;
@@ -25,7 +28,7 @@ const TEXT_MAX: usize = 300;
 /// Longest description, detail of a verdict, and trouble, in bytes. What is longer is cut.
 const SENTENCE_MAX: usize = 1_000;
 /// Longest config, in bytes: twice what people can send a gateway.
-const DOCUMENT_MAX: usize = 8 << 20;
+pub(super) const DOCUMENT_MAX: usize = 8 << 20;
 
 /// What a gateway learns from one member.
 #[derive(Debug, Clone, PartialEq)]
@@ -41,12 +44,13 @@ pub struct Snapshot {
     pub epoch: u64,
     /// Why the member takes no part in its group, empty while it does.
     pub trouble: String,
-    pub resources: BTreeMap<Name, SnapshotResource>,
+    /// Shared with the same member's earlier reports, as far as it is unchanged.
+    pub resources: Arc<BTreeMap<Name, Arc<SnapshotResource>>>,
     pub members: BTreeMap<AgentId, SnapshotMember>,
     /// Absent means Up.
     pub verdicts: BTreeMap<(AgentId, Name), Judged>,
     /// The whole config, YAML.
-    pub document: String,
+    pub document: Arc<String>,
     pub own: v1::SelfReport,
     /// As the member reports them.
     pub vitals: Vitals,
@@ -57,7 +61,7 @@ pub struct Snapshot {
     pub secrets: Vec<v1::SecretInfo>,
 }
 
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct SnapshotResource {
     pub resource: Resource,
     pub revision: Revision,
@@ -135,6 +139,7 @@ pub fn snapshot(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnapshot {
             ended: view.ended.iter().map(ToString::to_string).collect(),
         }),
         secrets: state.secrets.iter().map(|(name, sealed)| secret(name, sealed)).collect(),
+        difference: None,
     }
 }
 
@@ -172,7 +177,7 @@ pub fn lasting(view: &Snapshot) -> v1::GroupSnapshot {
         epoch: view.epoch,
         resources: resources.collect(),
         members: members.collect(),
-        document: view.document.clone(),
+        document: view.document.to_string(),
         ..Default::default()
     }
 }
@@ -180,27 +185,27 @@ pub fn lasting(view: &Snapshot) -> v1::GroupSnapshot {
 /// Reads a snapshot; refuses one above the limits of a group. It takes a limited number of verdicts on
 /// resources, the sender's own first, and only verdicts on members and resources in the snapshot.
 pub fn read_snapshot(snapshot: &v1::GroupSnapshot) -> Result<Snapshot, ConvertError> {
-    let bounds = [
-        ("resources", snapshot.resources.len(), RESOURCES_MAX),
-        ("members", snapshot.members.len(), MEMBERS_MAX),
-    ];
-    if let Some((what, found, max)) = bounds.into_iter().find(|(_, found, max)| found > max) {
-        return Err(ConvertError::TooMany { what, found, max });
+    ReportedConfig::default().read(snapshot)
+}
+
+/// Reads all but the config of a snapshot.
+pub(super) fn read_rest(
+    snapshot: &v1::GroupSnapshot,
+    config: &ReportedConfig,
+) -> Result<Snapshot, ConvertError> {
+    let (resources, document) = (config.resources.clone(), config.document.clone());
+    if snapshot.members.len() > MEMBERS_MAX {
+        return Err(ConvertError::TooMany {
+            what: "members",
+            found: snapshot.members.len(),
+            max: MEMBERS_MAX,
+        });
     }
     let long = |member: &v1::Member| {
         [&member.name, &member.peer_address, &member.version].into_iter().any(|text| text.len() > TEXT_MAX)
     };
     if snapshot.members.iter().any(long) {
         return Err(ConvertError::TooLong { what: "a member's name, address or version", max: TEXT_MAX });
-    }
-    if snapshot.document.len() > DOCUMENT_MAX {
-        return Err(ConvertError::TooLong { what: "the config", max: DOCUMENT_MAX });
-    }
-    let mut resources = BTreeMap::new();
-    for resource in &snapshot.resources {
-        let mut read = SnapshotResource { resource: read_resource(resource)?, revision: resource.revision };
-        cut(&mut read.resource.description);
-        resources.insert(resource.name.parse()?, read);
     }
     let mut members = BTreeMap::new();
     for member in &snapshot.members {
@@ -248,7 +253,7 @@ pub fn read_snapshot(snapshot: &v1::GroupSnapshot) -> Result<Snapshot, ConvertEr
         resources,
         members,
         verdicts,
-        document: snapshot.document.clone(),
+        document,
         vitals: read_vitals(&own)?,
         own,
         hears: hears.transpose()?,
@@ -274,7 +279,7 @@ fn read_short(judged: Option<&v1::Judged>) -> Result<Judged, ConvertError> {
 }
 
 /// Cuts `text` to [`SENTENCE_MAX`], and frees the rest.
-fn cut(text: &mut String) {
+pub(super) fn cut(text: &mut String) {
     if text.len() > SENTENCE_MAX {
         text.truncate(text.floor_char_boundary(SENTENCE_MAX));
         text.shrink_to_fit();
@@ -283,8 +288,6 @@ fn cut(text: &mut String) {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use warren_core::state::{Change, Command, GroupState, Proposal, RequestId, VerdictChange};
 
     use super::*;
