@@ -195,7 +195,8 @@ impl Site {
         self.launch_agent_in(&place, name, args)
     }
 
-    fn launch_agent_in(&self, place: &Place, name: &str, args: Vec<String>) -> AgentProcess {
+    /// Like [`Self::launch_agent`], in another place.
+    pub fn launch_agent_in(&self, place: &Place, name: &str, args: Vec<String>) -> AgentProcess {
         let dir = self.path(name);
         let process = Process::start(name, &dir, &args, place);
         AgentProcess { name: name.to_owned(), id: String::new(), process, dir, args, place: place.clone() }

@@ -55,7 +55,7 @@ struct Bench {
     /// How often; medians are told
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// Peers, by comma, of warren rathole chisel ssh stunnel wstunnel frp frp-nomux direct [default: all]
+    /// Peers, by comma, of warren warren-before rathole chisel ssh stunnel wstunnel frp frp-nomux direct [default: all]
     #[arg(long, value_delimiter = ',', value_name = "NAMES")]
     peers: Vec<String>,
     /// Where programs of peers are looked for before the PATH; repeat it for several

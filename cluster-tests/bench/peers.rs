@@ -31,8 +31,9 @@ mod wstunnel;
 pub(crate) const WARREN: &str = "warren";
 
 /// The peers, in the order of the table's columns.
-pub(crate) const PEERS: [Peer; 9] = [
+pub(crate) const PEERS: [Peer; 10] = [
     warren::PEER,
+    warren::BEFORE,
     rathole::PEER,
     chisel::PEER,
     ssh::PEER,

@@ -120,7 +120,7 @@ impl Report<'_> {
         };
         let medians: BTreeMap<_, _> = self.run.contenders.iter().filter_map(median).collect();
         let others = self.run.contenders.iter().map(|contender| contender.peer);
-        let others = others.filter(|peer| peer.encrypted && peer.name != WARREN);
+        let others = others.filter(|peer| peer.encrypted && !peer.name.starts_with(WARREN));
         let best = row.best(others.filter_map(|peer| Some((peer.name, *medians.get(peer.name)?))));
         let warren = medians.get(WARREN).copied();
         let of = |names: &[&str]| {

@@ -11,7 +11,7 @@ pub(crate) fn prove() {
     let address = free_address();
     fs::write(dir.path().join("index.html"), "x".repeat(612)).expect("a page");
     let config = format!(
-        "daemon off; worker_processes 2; pid {0}/pid; error_log {0}/error.log;\n\
+        "daemon off; master_process off; pid {0}/pid; error_log {0}/error.log;\n\
          events {{ worker_connections 1024; }}\n\
          http {{ access_log off; server {{ listen {address}; root {0}; keepalive_requests 1000000; }} }}\n",
         path(dir.path())

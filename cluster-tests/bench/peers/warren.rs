@@ -4,11 +4,12 @@
 use std::{
     env,
     panic::{AssertUnwindSafe, catch_unwind},
+    path::PathBuf,
     process::Command,
     time::Duration,
 };
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context, Result, anyhow};
 use warren_cluster_tests::{Site, eventually, warren_binary};
 
 use super::{Peer, Place, Running, Tool, WARREN};
@@ -29,6 +30,18 @@ pub(super) const PEER: Peer = Peer {
     start,
 };
 
+pub(super) const BEFORE: Peer = Peer {
+    name: "warren-before",
+    how: "the same with the program that WARREN_BEFORE names",
+    encrypted: true,
+    find: |_| {
+        let program =
+            PathBuf::from(env::var_os("WARREN_BEFORE").context("WARREN_BEFORE names no earlier build")?);
+        Ok(Tool { version: version(&program, &["--version"])?, programs: vec![program] })
+    },
+    start,
+};
+
 /// The commit, if it is known. For a binary from `WARREN_BIN` it is not.
 fn built_from() -> String {
     if env::var_os("WARREN_BIN").is_some() {
@@ -41,14 +54,15 @@ fn built_from() -> String {
     commit.map_or_else(|| "commit unknown".into(), |commit| format!("commit {commit}"))
 }
 
-fn start(_: &Tool, place: &Place) -> Result<Running> {
+fn start(tool: &Tool, place: &Place) -> Result<Running> {
     // The harness panics on errors, as in a test.
-    let started = catch_unwind(AssertUnwindSafe(|| site(place)));
+    let started = catch_unwind(AssertUnwindSafe(|| site(tool, place)));
     started.map_err(|panic| anyhow!("{}", text(panic.as_ref())))?
 }
 
-fn site(place: &Place) -> Result<Running> {
-    let mut site = Site::builder().start();
+fn site(tool: &Tool, place: &Place) -> Result<Running> {
+    let program = warren_cluster_tests::Place::running(&tool.programs[0]);
+    let mut site = Site::builder().gateway_in(program.clone()).start();
     let gateway = place.towards(site.listen())?;
     for number in 1..=AGENTS {
         let name = format!("agent-{number}");
@@ -58,7 +72,7 @@ fn site(place: &Place) -> Result<Running> {
         args.extend(["--token".into(), site.token(&[]), "--ca".into(), site.ca()]);
         args.extend(["--gateway".into(), format!("https://{gateway}")]);
         args.extend(["--tunnels".into(), TUNNELS.to_string()]);
-        let mut agent = site.launch_agent(&name, args, &[]);
+        let mut agent = site.launch_agent_in(&program, &name, args);
         agent.process.ready();
         site.agents.push(agent);
     }
