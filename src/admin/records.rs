@@ -124,11 +124,16 @@ impl Records {
     /// Sessions of this gateway, and how many of its callers have one open.
     pub(super) async fn sessions(&self, filter: SessionFilter) -> Result<(Vec<SessionRecord>, usize)> {
         let filter = SessionFilter { within: self.bounds().await?, ..filter };
-        let mut search = self.sessions.search(&filter);
+        Ok(self.search(&filter).await)
+    }
+
+    /// Lets sessions use the thread meanwhile.
+    async fn search(&self, filter: &SessionFilter) -> (Vec<SessionRecord>, usize) {
+        let mut search = self.sessions.search(filter);
         while search.step() {
             yield_now().await;
         }
-        Ok(search.finish())
+        search.finish()
     }
 
     pub(super) async fn session(&self, number: u64) -> Result<Option<SessionRecord>> {
@@ -136,7 +141,9 @@ impl Records {
     }
 
     pub(super) async fn session_of_trace(&self, trace: TraceId) -> Result<Option<SessionRecord>> {
-        self.seen(self.sessions.of_trace(trace)).await
+        // The newest: there are several when another gateway asked this one again.
+        let filter = SessionFilter { trace: Some(trace), ended: true, limit: 1, ..Default::default() };
+        self.seen(self.search(&filter).await.0.pop()).await
     }
 
     async fn seen(&self, session: Option<SessionRecord>) -> Result<Option<SessionRecord>> {

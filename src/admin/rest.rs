@@ -241,6 +241,6 @@ fn show(kind: MessageDescriptor, body: &[u8]) -> Result<(Option<u64>, Vec<u8>), 
     let message =
         DynamicMessage::decode(kind, message).map_err(|error| Status::internal(error.to_string()))?;
     let revision = REVISIONS.iter().find_map(|name| message.get_field_by_name(name)?.as_u64());
-    let shown = json::write(&message).and_then(|shown| serde_json::to_vec(&shown));
+    let shown = json::write(&message);
     Ok((revision, shown.map_err(|error| Status::internal(error.to_string()))?))
 }

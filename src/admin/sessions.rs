@@ -5,6 +5,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use tokio::task::yield_now;
 use tonic::{Code, Request, Response, Status};
 use warren_core::{
     id::{AgentId, GroupId, Name},
@@ -31,6 +32,8 @@ use id::SessionId;
 
 const LIMIT_DEFAULT: usize = 100;
 const LIMIT_MAX: usize = 10_000;
+/// Records that are converted before others may use the thread.
+const AT_ONCE: usize = 500;
 
 #[tonic::async_trait]
 impl Sessions for Services {
@@ -43,11 +46,17 @@ impl Sessions for Services {
         let filter = api.session_filter(&asked).await?;
         let limit = filter.limit;
         let names = api.group_names().await?;
-        let (mut records, open) = api.records.sessions(filter).await.map_err(Problem::from)?;
-        if asked.brief {
-            records.iter_mut().for_each(|record| record.attempts.clear());
+        let (records, open) = api.records.sessions(filter).await.map_err(Problem::from)?;
+        let mut sessions = Vec::with_capacity(records.len());
+        for mut record in records {
+            if asked.brief {
+                record.attempts.clear();
+            }
+            sessions.push(api.context.shown(record, &names));
+            if sessions.len() % AT_ONCE == 0 {
+                yield_now().await;
+            }
         }
-        let sessions = records.into_iter().map(|record| api.context.shown(record, &names)).collect();
         let total_open = u64::try_from(open).unwrap_or(u64::MAX);
         let mut list = ListSessionsResponse { sessions, total_open, missing: Vec::new() };
         if let Some(others) = others {

@@ -37,7 +37,7 @@ pub(super) const REVOKED: &str = "Revoked";
 /// The reason of calls for a group that has no agents.
 pub(super) const NO_AGENTS: &str = "no_agents";
 /// Groups that are judged before others may use the thread. A session must not wait for a list.
-const AT_ONCE: usize = 16;
+const AT_ONCE: usize = 64;
 
 impl Api {
     /// Like [`Self::gather`], with one read of the store for all of the groups.

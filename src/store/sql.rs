@@ -4,7 +4,7 @@
 //! Each statement has a deadline. An unreachable database ([`StoreError::Away`]) is distinguished from one
 //! that refuses.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use async_trait::async_trait;
 use futures_util::future::BoxFuture;
@@ -30,6 +30,7 @@ mod gateways;
 mod groups;
 mod heirs;
 mod listeners;
+mod lists;
 mod migrations;
 mod notices;
 mod postgres;
@@ -45,6 +46,7 @@ mod whole;
 
 use bell::Bell;
 use database::Database;
+use lists::Lists;
 use statement::sql;
 use wal::Wal;
 pub use whole::{Counts, Whole, WholeError};
@@ -54,6 +56,7 @@ pub use whole::{Counts, Whole, WholeError};
 pub struct SqlStore {
     database: Database,
     bell: Bell,
+    lists: Arc<Lists>,
 }
 
 impl SqlStore {
@@ -115,7 +118,7 @@ impl SqlStore {
             true => StoreError::OpenAway { path, source: error },
             false => StoreError::Open { path, source: error.into() },
         })?;
-        Ok(Self { database, bell: Bell::default() })
+        Ok(Self { database, bell: Bell::default(), lists: Arc::default() })
     }
 }
 
@@ -159,7 +162,7 @@ impl Store for SqlStore {
     }
 
     async fn groups(&self) -> Result<Vec<GroupRecord>> {
-        groups::list(&self.database).await
+        self.lists.groups.or_read(&self.database, groups::list(&self.database)).await
     }
 
     async fn group(&self, id: GroupId) -> Result<Option<GroupRecord>> {
@@ -232,7 +235,8 @@ impl Store for SqlStore {
     }
 
     async fn agents(&self, group: Option<GroupId>) -> Result<Vec<AgentRecord>> {
-        agents::list(&self.database, group).await
+        let read = agents::list(&self.database, group);
+        if group.is_some() { read.await } else { self.lists.agents.or_read(&self.database, read).await }
     }
 
     async fn renew_agent(

@@ -106,6 +106,7 @@ on_each_store![
     what_gateways_keep_in_memory_is_news,
     gateways_that_serve_are_listed_and_those_that_stopped_are_not,
     one_gateway_at_a_time_tells_people,
+    lists_show_what_another_process_has_changed,
     what_gateways_see_goes_with_them,
 ];
 
@@ -756,4 +757,18 @@ async fn another_gateways_news_are_heard_at_once() {
     group(&*opened.store, 1).await;
     tokio::time::timeout(std::time::Duration::from_secs(5), bell.changed()).await.unwrap().unwrap();
     assert!(before.elapsed() < std::time::Duration::from_secs(1), "{:?}", before.elapsed());
+}
+
+async fn lists_show_what_another_process_has_changed(opened: Opened) {
+    let (store, other) = (&opened.store, SqlStore::open(&opened.location).await.unwrap());
+    let id = GroupId::from_random(1);
+    let group =
+        GroupRecord { id, name: "site".parse().unwrap(), customer: None, created_s: NOW, generation: 1 };
+    assert!(store.groups().await.unwrap().is_empty());
+    other.create_group(&group).await.unwrap();
+    for _ in 0..2 {
+        assert_eq!(store.groups().await.unwrap()[0].id, id);
+    }
+    other.delete_group(id, NOW).await.unwrap();
+    assert!(store.groups().await.unwrap().is_empty());
 }

@@ -157,11 +157,6 @@ impl SessionLog {
         open.or_else(|| self.newest(&SessionFilter { id: Some(id), ..SessionFilter::default() }))
     }
 
-    /// The newest session of the trace. There are several when another gateway asked this one again.
-    pub fn of_trace(&self, trace: TraceId) -> Option<SessionRecord> {
-        self.newest(&SessionFilter { trace: Some(trace), ..SessionFilter::default() })
-    }
-
     fn newest(&self, filter: &SessionFilter) -> Option<SessionRecord> {
         self.list(&SessionFilter { ended: true, limit: 1, ..filter.clone() }).0.pop()
     }

@@ -31,14 +31,29 @@ pub(super) fn read(kind: &MessageDescriptor, fields: Map<String, Value>) -> Resu
     DynamicMessage::deserialize_with_options(kind.clone(), value, &options).map_err(Problem::invalid)
 }
 
-pub(super) fn write(message: &DynamicMessage) -> Result<Value, serde_json::Error> {
+pub(super) fn write(message: &DynamicMessage) -> Result<Vec<u8>, serde_json::Error> {
     let options = SerializeOptions::new()
         .use_proto_field_name(true)
         .stringify_64_bit_integers(false)
         .skip_default_fields(false);
+    // The long lists have no words to change, and need no tree in between.
+    if !has_enum(&message.descriptor()) {
+        let mut text = serde_json::Serializer::new(Vec::new());
+        message.serialize_with_options(&mut text, &options)?;
+        return Ok(text.into_inner());
+    }
     let mut value = message.serialize_with_options(serde_json::value::Serializer, &options)?;
     rename(&mut value, &message.descriptor(), short);
-    Ok(value)
+    serde_json::to_vec(&value)
+}
+
+/// No message of the API contains itself.
+fn has_enum(kind: &MessageDescriptor) -> bool {
+    kind.fields().any(|field| match field.kind() {
+        Kind::Enum(_) => true,
+        Kind::Message(inner) => has_enum(&inner),
+        _ => false,
+    })
 }
 
 /// The fields in a query such as `group=site&limit=5`.
@@ -117,6 +132,10 @@ mod tests {
         calls::all().into_iter().find(|call| call.name == name).unwrap().input
     }
 
+    fn written(message: &DynamicMessage) -> Value {
+        serde_json::from_slice(&write(message).unwrap()).unwrap()
+    }
+
     fn fields(value: Value) -> Map<String, Value> {
         value.as_object().unwrap().clone()
     }
@@ -127,9 +146,9 @@ mod tests {
         let said = json!({ "agent": "a1", "intent": "draining", "force": true });
         let message = read(&kind, fields(said.clone())).unwrap();
         assert_eq!(message.get_field_by_name("intent").unwrap().as_enum_number(), Some(2));
-        assert_eq!(write(&message).unwrap(), said);
+        assert_eq!(written(&message), said);
         let long = read(&kind, fields(json!({ "intent": "INTENT_DRAINING" }))).unwrap();
-        assert_eq!(write(&long).unwrap(), json!({ "agent": "", "intent": "draining", "force": false }));
+        assert_eq!(written(&long), json!({ "agent": "", "intent": "draining", "force": false }));
         for wrong in [
             json!({ "agnet": "a1" }),
             json!({ "intent": "resting" }),

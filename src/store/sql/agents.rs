@@ -13,10 +13,14 @@ pub(super) async fn get(on: &Database, id: AgentId) -> Result<Option<AgentRecord
 }
 
 pub(super) async fn list(on: &Database, group: Option<GroupId>) -> Result<Vec<AgentRecord>> {
+    // One condition for both would keep the database from its index.
+    let which = if group.is_some() { "a.group_id = $1" } else { "$1 IS NULL" };
     sql(
         "list agents",
-        "SELECT a.* FROM agents a JOIN groups g ON g.id = a.group_id AND g.deleted_s IS NULL \
-         WHERE $1 IS NULL OR a.group_id = $1 ORDER BY a.enrolled_s, a.id",
+        format!(
+            "SELECT a.* FROM agents a JOIN groups g ON g.id = a.group_id AND g.deleted_s IS NULL \
+             WHERE {which} ORDER BY a.enrolled_s, a.id"
+        ),
     )
     .bind(group.map(|group| group.to_string()))
     .all(on, read)

@@ -40,6 +40,10 @@ impl<'a> Search<'a> {
         let log = self.log;
         let log = log.lock();
         self.at = match self.at {
+            // No open session has failed, and their total is known.
+            At::Open(_) if self.filter.failed && self.filter.ended && self.filter.within.is_none() => {
+                At::Ended(log.ended.newest())
+            }
             At::Open(before) => {
                 let mut next = None;
                 for (id, live) in log.open.range(..before).rev().take(PIECE) {

@@ -62,8 +62,9 @@ fn a_guest_is_shown_once_it_is_tried_on_a_member() {
     assert_eq!(log.count()[&wanted().group], OpenSessions { own: 1, guests: 1 });
     guest.end(Outcome::Closed, String::new());
     assert_eq!(log.list(&everything).0.len(), 2);
-    assert_eq!(log.of_trace(TraceId([7; 16])).unwrap().member_name, "a");
-    assert!(log.of_trace(TraceId([8; 16])).is_none());
+    let of_trace = |trace| log.newest(&SessionFilter { trace: Some(trace), ..Default::default() });
+    assert_eq!(of_trace(TraceId([7; 16])).unwrap().member_name, "a");
+    assert!(of_trace(TraceId([8; 16])).is_none());
     drop(own);
 }
 

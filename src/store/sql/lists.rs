@@ -1,0 +1,49 @@
+//! Keeps the lists of all groups and all agents for as long as they do not change.
+//!
+//! SQLite hands its rows over from another thread one by one, and most calls of the API need one of these lists. Triggers
+//! count the changes, so a kept list is never stale, whichever process has written. PostgreSQL is asked each time: all
+//! gateways would wait for each other at such a counter.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use super::{database::Database, statement::sql};
+use crate::{AgentRecord, GroupRecord, Result};
+
+#[derive(Debug, Default)]
+pub(super) struct Lists {
+    pub(super) groups: Kept<GroupRecord>,
+    pub(super) agents: Kept<AgentRecord>,
+}
+
+/// A list, and the edition at which it was read.
+#[derive(Debug)]
+pub(super) struct Kept<T>(Mutex<Option<(u64, Arc<[T]>)>>);
+
+impl<T: Clone> Kept<T> {
+    pub(super) async fn or_read(
+        &self,
+        on: &Database,
+        read: impl Future<Output = Result<Vec<T>>>,
+    ) -> Result<Vec<T>> {
+        if !on.is_sqlite() {
+            return read.await;
+        }
+        // The edition is read first: a change in between only makes the next call read again.
+        let edition =
+            sql("read its edition", "SELECT number FROM edition").one(on, |row| row.number("number")).await?;
+        let kept = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        if let Some((_, list)) = kept.filter(|(of, _)| Some(*of) == edition) {
+            return Ok(list.to_vec());
+        }
+        let list = read.await?;
+        let kept = edition.map(|edition| (edition, list.as_slice().into()));
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = kept;
+        Ok(list)
+    }
+}
+
+impl<T> Default for Kept<T> {
+    fn default() -> Self {
+        Self(Mutex::new(None))
+    }
+}
