@@ -37,7 +37,7 @@ func main() {
 		})))
 	ctx := context.Background()
 
-	made := must(client.GroupsCreateWithResponse(ctx, GroupsCreateJSONRequestBody{Name: "go"}))
+	made := must(client.GroupsCreateWithResponse(ctx, nil, GroupsCreateJSONRequestBody{Name: "go"}))
 	expect(made.StatusCode(), 201)
 	shown := must(client.GroupsShowWithResponse(ctx, made.JSON201.Id))
 	expect(shown.JSON200, made.JSON201)

@@ -1,5 +1,7 @@
 """Texts with a grammar of their own, for schemathesis: what `format` stands for in /v1/openapi.json."""
 
+import uuid
+
 import schemathesis
 from hypothesis import strategies as st
 
@@ -44,3 +46,7 @@ def map_body(context, body):
 def before_call(context, case, kwargs):
     """Bodies of the phase that goes through the document's examples and bounds have not come by `map_body`."""
     map_body(context, case.body)
+    # A key is for one change. With the few that are drawn again and again, most changes would not be tried.
+    key = (case.headers or {}).get("Idempotency-Key")
+    if key and isinstance(key, str):
+        case.headers["Idempotency-Key"] = f"{key}{uuid.uuid4()}"

@@ -4,7 +4,7 @@ use std::{net::IpAddr, time::Duration};
 
 use axum::{
     extract::{Request, State},
-    http::Uri,
+    http::{Uri, request::Parts},
     middleware::Next,
     response::Response,
 };
@@ -19,7 +19,7 @@ use warren_traffic::metrics::refused_call;
 use super::{Door, Requester, audit, clock::now_s, error::Problem, standard, verbs};
 
 /// A call is given up after this, its body included. Longer than any change of a group may take.
-const CALL_MAX: Duration = Duration::from_secs(30);
+pub(super) const CALL_MAX: Duration = Duration::from_secs(30);
 /// What unknown clients get: enough for a slow network.
 const STRANGER_MAX: Duration = Duration::from_secs(10);
 /// The longest bearer token that is checked, in bytes.
@@ -43,11 +43,7 @@ impl Actor {
 /// Lets a request through to the services, or answers it.
 pub(super) async fn guard(State(door): State<Door>, request: Request, next: Next) -> Response {
     let Some(caller) = request.extensions().get::<Requester>().cloned() else {
-        return refuse(Problem::new(
-            Code::Internal,
-            "no_caller",
-            "request came without its caller's address",
-        ));
+        return refuse(no_caller());
     };
     warren_store::audit::called_from(caller.address, judge(door, caller, request, next)).await
 }
@@ -76,6 +72,22 @@ async fn judge(door: Door, caller: Requester, mut request: Request, next: Next) 
         }
         Err(problem) => refuse(problem),
     }
+}
+
+/// Judges a request as the guard would judge a call of `method`, for work that comes before the call. Returns the user and
+/// the token.
+pub(super) async fn identify(
+    door: &Door,
+    head: &Parts,
+    method: &str,
+) -> Result<(UserRecord, String), Problem> {
+    let caller = head.extensions.get::<Requester>().ok_or_else(no_caller)?;
+    let token = bearer(head.headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()));
+    let admitted = within_problem(STRANGER_MAX, admit(door, caller.address.ip(), method, token));
+    let user = warren_store::audit::called_from(caller.address, admitted).await;
+    let user = user.inspect_err(|problem| refused_call(&problem.reason))?;
+    caller.standing.prove();
+    Ok((user, token.unwrap_or_default().to_owned()))
 }
 
 /// `Service/Method`; empty for a path outside this API.
@@ -146,7 +158,11 @@ async fn within_problem<T>(
     timeout(limit, work).await.unwrap_or_else(|_| Err(too_slow()))
 }
 
-fn too_slow() -> Problem {
+fn no_caller() -> Problem {
+    Problem::new(Code::Internal, "no_caller", "request came without its caller's address")
+}
+
+pub(super) fn too_slow() -> Problem {
     Problem::new(Code::DeadlineExceeded, "timeout", "call took too long and was given up")
 }
 

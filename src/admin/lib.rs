@@ -116,9 +116,9 @@ pub fn routes(context: Context) -> Routes {
     let routes = standard::mount(routes, context.drain);
     let pass_on = axum::middleware::from_fn_with_state(door.clone(), elsewhere::pass_on);
     let pages = console::router(&context.config).merge(login::router(&door));
-    let guard = axum::middleware::from_fn_with_state(door, auth::guard);
+    let guard = axum::middleware::from_fn_with_state(door.clone(), auth::guard);
     let grpc = routes.into_axum_router().layer(pass_on).layer(guard);
-    let rest = rest::router(&grpc);
+    let rest = rest::router(&grpc, &door);
     Routes::from(grpc.merge(rest).merge(pages))
 }
 

@@ -22,6 +22,7 @@ use axum::{
         header::{AUTHORIZATION, CONTENT_TYPE, ETAG, IF_MATCH, TE},
         request::Parts,
     },
+    middleware::from_fn_with_state,
     response::{IntoResponse, Response},
     routing::{MethodFilter, any, get, on},
 };
@@ -35,7 +36,7 @@ use tonic::{Code, Status};
 use tower::ServiceExt;
 
 use super::{
-    REQUEST_BYTES_MAX,
+    Door, REQUEST_BYTES_MAX,
     elsewhere::{ANSWER_BYTES_MAX, FRAME_HEAD},
     error::Problem,
 };
@@ -43,8 +44,10 @@ use calls::Call;
 pub(super) use calls::DESCRIPTORS;
 
 mod bounds;
-mod calls;
+pub(super) mod calls;
+mod events;
 mod json;
+mod once;
 mod openapi;
 mod problem;
 
@@ -52,22 +55,21 @@ mod problem;
 const REVISIONS: [&str; 2] = ["config_revision", "revision"];
 /// Answers from this length on, in bytes, are turned into JSON on a thread of their own.
 const LONG: usize = 16 << 10;
+const UNKNOWN_PATH: &str = "unknown_path";
 const EXPECTED_REVISION: &str = "expected_revision";
 
 /// The REST paths. `grpc` answers the calls.
-pub(super) fn router(grpc: &Router) -> Router {
+pub(super) fn router(grpc: &Router, door: &Door) -> Router {
     // Anyone may ask for it: an answer must cost next to nothing.
     let calls = calls::all();
     let described = Bytes::from(openapi::document(&calls).to_string());
     let described = async move || ([(CONTENT_TYPE, "application/json")], described.clone());
-    let mut router = Router::new()
-        .route("/v1/openapi.json", get(described))
-        .route("/v1/", any(unknown))
-        .route("/v1/{*path}", any(unknown));
+    let mut router = Router::new().route("/v1/", any(unknown)).route("/v1/{*path}", any(unknown));
     for call in calls {
         // Every verb in the protocol has a filter, which a test checks.
         let Ok(filter) = MethodFilter::try_from(call.verb.clone()) else { continue };
         let (grpc, path, call) = (grpc.clone(), call.path.clone(), Arc::new(call));
+        let once = from_fn_with_state((door.clone(), call.clone()), once::guard);
         let handler = async move |named: Result<RawPathParams, RawPathParamsRejection>, request: Request| {
             let named = match named {
                 Ok(named) => named.iter().map(|(name, text)| (name.to_owned(), text.to_owned())).collect(),
@@ -75,9 +77,14 @@ pub(super) fn router(grpc: &Router) -> Router {
             };
             answer(call.clone(), grpc.clone(), named, request).await
         };
-        router = router.route(&path, on(filter, handler));
+        router = router.route(&path, on(filter, handler).route_layer(once));
     }
-    router.method_not_allowed_fallback(other_method)
+    // A stream can watch the calls, and nothing else.
+    let events = events::route(door.clone(), router.clone().method_not_allowed_fallback(other_method));
+    router
+        .route(events::PATH, events)
+        .route("/v1/openapi.json", get(described))
+        .method_not_allowed_fallback(other_method)
 }
 
 async fn other_method(request: Request) -> Response {
@@ -88,7 +95,7 @@ async fn other_method(request: Request) -> Response {
 
 async fn unknown(request: Request) -> Response {
     let message = format!("there is no path `{}`: see /v1/openapi.json", request.uri().path());
-    problem::respond(Problem::new(Code::NotFound, "unknown_path", message).into(), false)
+    problem::respond(Problem::new(Code::NotFound, UNKNOWN_PATH, message).into(), false)
 }
 
 async fn answer(call: Arc<Call>, grpc: Router, named: Vec<(String, String)>, request: Request) -> Response {

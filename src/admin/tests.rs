@@ -17,6 +17,9 @@ use site::Site;
 use world::{Client, World};
 
 mod book;
+mod doors;
+mod events;
+mod once;
 mod rest;
 mod scopes;
 mod sessions;

@@ -21,6 +21,7 @@ mod entry;
 mod location;
 mod model;
 mod postgres_url;
+mod repeat;
 mod scope;
 mod sql;
 #[cfg(any(test, feature = "testing"))]
@@ -36,6 +37,7 @@ pub use model::{
 };
 pub use postgres_url::PostgresUrl;
 use postgres_url::Secret;
+pub use repeat::{Repeat, Repeatable};
 pub use scope::{Extent, GroupRef, Scope};
 pub use sql::{Counts, SqlStore, Whole, WholeError};
 pub use user::{FormerToken, UserRecord, UserRole, UserRoleError, UserToken};
@@ -288,6 +290,13 @@ pub trait Store: fmt::Debug + Send + Sync {
     /// The gateways that serve, sorted by id.
     async fn sights(&self) -> Result<Vec<SightRecord>>;
     async fn sight(&self, gateway: GatewayId) -> Result<Option<String>>;
+
+    // ---- idempotency keys
+
+    /// Notes that a change begins, unless its key is known. Of several calls at once, one is the first.
+    async fn begin_once(&self, change: &Repeatable, now_ms: u64) -> Result<Repeat>;
+    /// Keeps the change's answer. Without one, its key is free again.
+    async fn end_once(&self, change: &Repeatable, answer: Option<&str>) -> Result<()>;
 
     // ---- audit
 

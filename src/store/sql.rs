@@ -17,7 +17,7 @@ use super::{
     GatewayRecord, GroupRecord, ListenAt, ListenerRecord, NewAgent, Result, Revocation, SightRecord, Store,
     StoreError, TokenRecord, UserRecord, ViewRecord, VoterRecord,
 };
-use crate::{Right, StoreLocation};
+use crate::{Repeat, Repeatable, Right, StoreLocation};
 
 mod agents;
 mod audit;
@@ -34,6 +34,7 @@ mod lists;
 mod migrations;
 mod notices;
 mod postgres;
+mod repeats;
 mod row;
 mod settings;
 mod sqlite;
@@ -439,6 +440,14 @@ impl Store for SqlStore {
 
     async fn sight(&self, gateway: GatewayId) -> Result<Option<String>> {
         notices::sight(&self.database, gateway).await
+    }
+
+    async fn begin_once(&self, change: &Repeatable, now_ms: u64) -> Result<Repeat> {
+        repeats::begin(&self.database, change, now_ms).await
+    }
+
+    async fn end_once(&self, change: &Repeatable, answer: Option<&str>) -> Result<()> {
+        repeats::end(&self.database, change, answer).await
     }
 
     async fn add_audit(&self, entry: &AuditRecord) -> Result<()> {

@@ -106,6 +106,7 @@ on_each_store![
     what_gateways_keep_in_memory_is_news,
     gateways_that_serve_are_listed_and_those_that_stopped_are_not,
     one_gateway_at_a_time_tells_people,
+    a_key_begins_one_change_in_a_day,
     lists_show_what_another_process_has_changed,
     what_gateways_see_goes_with_them,
 ];
@@ -771,4 +772,20 @@ async fn lists_show_what_another_process_has_changed(opened: Opened) {
     }
     other.delete_group(id, NOW).await.unwrap();
     assert!(store.groups().await.unwrap().is_empty());
+}
+
+async fn a_key_begins_one_change_in_a_day(opened: Opened) {
+    let store = &opened.store;
+    let change = Repeatable { user: UserId::from_random(1), key: [1; 32], request: [2; 32] };
+    let begin =
+        async |change, hours: u64| store.begin_once(&change, (NOW + hours * 3_600) * 1_000).await.unwrap();
+    let both = <[_; 2]>::from(tokio::join!(begin(change, 0), begin(change, 0)));
+    assert!(both.contains(&Repeat::First) && both.contains(&Repeat::Begun), "{both:?}");
+    assert_eq!(begin(Repeatable { request: [3; 32], ..change }, 0).await, Repeat::Other);
+    assert_eq!(begin(Repeatable { user: UserId::from_random(2), ..change }, 0).await, Repeat::First);
+    store.end_once(&change, None).await.unwrap();
+    assert_eq!(begin(change, 0).await, Repeat::First);
+    store.end_once(&change, Some("done")).await.unwrap();
+    assert_eq!(begin(change, 23).await, Repeat::Answered("done".into()));
+    assert_eq!(begin(change, 25).await, Repeat::First);
 }

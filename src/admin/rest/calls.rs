@@ -38,25 +38,25 @@ const NEEDED: [(&str, &[&str]); 13] = [
 
 /// One call, and the request that makes it.
 #[derive(Debug, Clone)]
-pub(super) struct Call {
+pub(crate) struct Call {
     /// `Service/Method`.
-    pub(super) name: String,
+    pub(crate) name: String,
     /// What it does, empty where the name says it.
     pub(super) about: String,
-    pub(super) verb: Method,
+    pub(crate) verb: Method,
     /// Fields of the input stand in braces.
-    pub(super) path: String,
+    pub(crate) path: String,
     /// The other fields come as a JSON body, otherwise as the query.
-    pub(super) takes_body: bool,
+    pub(crate) takes_body: bool,
     /// Fields of the body that must be there.
     pub(super) needed: &'static [&'static str],
-    pub(super) input: MessageDescriptor,
+    pub(crate) input: MessageDescriptor,
     pub(super) output: MessageDescriptor,
     /// Where gRPC has it.
     pub(super) rpc: Uri,
 }
 
-pub(super) fn all() -> Vec<Call> {
+pub(crate) fn all() -> Vec<Call> {
     let services: Vec<_> = POOL.services().collect();
     services.iter().flat_map(|service| service.methods()).filter_map(|method| Call::of(&method)).collect()
 }
@@ -91,7 +91,7 @@ impl Call {
         if self.name.ends_with("/Create") { StatusCode::CREATED } else { StatusCode::OK }
     }
 
-    pub(super) fn is_in_path(&self, field: &str) -> bool {
+    pub(crate) fn is_in_path(&self, field: &str) -> bool {
         self.path
             .split('/')
             .any(|part| part.strip_prefix('{').and_then(|p| p.strip_suffix('}')) == Some(field))

@@ -8,16 +8,22 @@ use serde_json::{Map, Value, json};
 use super::{
     EXPECTED_REVISION, REVISIONS, bounds,
     calls::{Call, comment},
+    events,
     json::{NUMBER_MAX, short},
+    once,
 };
 use crate::verbs;
 
 pub(super) fn document(calls: &[Call]) -> Value {
     let (mut paths, mut schemas) = (BTreeMap::<_, Map<_, _>>::new(), BTreeMap::new());
     for call in calls {
-        paths.entry(&call.path).or_default().insert(call.verb.as_str().to_lowercase(), operation(call));
+        paths
+            .entry(call.path.as_str())
+            .or_default()
+            .insert(call.verb.as_str().to_lowercase(), operation(call));
         define(&call.output, &mut schemas);
     }
+    paths.entry(events::PATH).or_default().insert("get".to_owned(), stream());
     schemas.insert("Problem".to_owned(), problem());
     json!({
         "openapi": "3.1.0",
@@ -49,12 +55,7 @@ fn operation(call: &Call) -> Value {
         "operationId": format!("{}{method}", service.to_lowercase()),
         "tags": [service],
         "description": about.into_iter().flatten().collect::<Vec<_>>().join(" "),
-        "responses": {
-            "default": {
-                "description": "Why it failed.",
-                "content": { "application/problem+json": { "schema": reference("Problem") } },
-            },
-        },
+        "responses": { "default": failure() },
     });
     let rest = || fields().filter(|field| !call.is_in_path(field.name()));
     if call.takes_body {
@@ -86,6 +87,14 @@ fn operation(call: &Call) -> Value {
             "schema": { "type": "string", "pattern": bounds::REVISION },
         }));
     }
+    if !call.verb.is_safe() {
+        parameters.push(json!({
+            "name": once::KEY,
+            "in": "header",
+            "description": "A text that is new for each change, such as a UUID. A repeat of the request gets the first answer, and changes nothing.",
+            "schema": { "type": "string" },
+        }));
+    }
     operation["parameters"] = parameters.into();
     if call.output.fields().len() == 0 {
         operation["responses"]["204"] = json!({ "description": "Done." });
@@ -98,6 +107,35 @@ fn operation(call: &Call) -> Value {
         }
     }
     operation
+}
+
+fn stream() -> Value {
+    json!({
+        "operationId": "eventsWatch",
+        "tags": ["Events"],
+        "description": "Server-sent events with the answers of GET calls: at once, and again when they have changed.",
+        "parameters": [{
+            "name": events::WATCH,
+            "in": "query",
+            "required": true,
+            "description": "Path and query of a call without /v1/, such as groups?troubled=true.",
+            "schema": { "type": "array", "items": { "type": "string" }, "minItems": 1, "maxItems": events::WATCHES_MAX },
+        }],
+        "responses": {
+            "200": {
+                "description": "The data of each event is a JSON object with watch, status and body.",
+                "content": { "text/event-stream": { "schema": { "type": "string" } } },
+            },
+            "default": failure(),
+        },
+    })
+}
+
+fn failure() -> Value {
+    json!({
+        "description": "Why it failed.",
+        "content": { "application/problem+json": { "schema": reference("Problem") } },
+    })
 }
 
 fn parameter(call: &str, field: &FieldDescriptor, place: &str) -> Value {
@@ -209,9 +247,9 @@ mod tests {
         let document = document(&calls);
         let paths = document["paths"].as_object().unwrap();
         let operations: usize = paths.values().map(|path| path.as_object().unwrap().len()).sum();
-        assert_eq!(operations, calls.len());
+        assert_eq!(operations, calls.len() + 1, "and the stream of events");
         let update = &paths["/v1/groups/{group}/resources/{name}"]["patch"];
-        assert_eq!(update["parameters"].as_array().unwrap().len(), 3, "{update}");
+        assert_eq!(update["parameters"].as_array().unwrap().len(), 4, "{update}");
         assert!(update["responses"]["200"]["headers"]["ETag"].is_object());
         let properties = &update["requestBody"]["content"]["application/json"]["schema"]["properties"];
         assert!(properties["target"].is_object() && properties["name"].is_null());

@@ -16,7 +16,7 @@ use super::world::World;
 type Answer = (u16, String, Value);
 
 /// `request` is such as `GET /v1/groups`.
-async fn ask(world: &World, token: &str, request: &str, body: Value) -> Answer {
+pub(super) async fn ask(world: &World, token: &str, request: &str, body: Value) -> Answer {
     let body = if body.is_null() { Body::empty() } else { Body::from(body.to_string()) };
     ask_if(world, token, request, body, "").await
 }

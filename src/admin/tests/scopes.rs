@@ -11,6 +11,7 @@ use warren_traffic::{
 use warren_wire::v1::*;
 
 use super::{
+    doors::By,
     site::Site,
     world::{Answer, World},
 };
@@ -247,7 +248,21 @@ async fn user(world: &World, role: UserRole, (customer, group): (&str, &str)) ->
 }
 
 #[tokio::test]
-async fn what_is_outside_of_a_scope_does_not_exist_for_its_users() {
+async fn scopes_hold_by_grpc() {
+    Box::pin(what_is_outside_of_a_scope_does_not_exist_for_its_users(By::Grpc)).await;
+}
+
+#[tokio::test]
+async fn scopes_hold_by_rest() {
+    Box::pin(what_is_outside_of_a_scope_does_not_exist_for_its_users(By::Rest)).await;
+}
+
+#[tokio::test]
+async fn scopes_hold_in_the_console() {
+    Box::pin(what_is_outside_of_a_scope_does_not_exist_for_its_users(By::Console)).await;
+}
+
+async fn what_is_outside_of_a_scope_does_not_exist_for_its_users(by: By) {
     let there = World::new().await;
     // A second gateway, which passes on what it cannot answer.
     let here = there.beside().await;
@@ -264,7 +279,7 @@ async fn what_is_outside_of_a_scope_does_not_exist_for_its_users() {
     // Tokens that were valid before are looked up, however many calls fail later.
     for (token, _) in &users {
         for world in [&there, &here] {
-            assert_eq!(world.call(token, "Groups/List", Vec::new()).await.reason, "");
+            assert_eq!(by.call(world, token, "Groups/List", Vec::new()).await.reason, "");
         }
     }
     let before = [sibling.kept(&*there.context.store).await, stranger.kept(&*there.context.store).await];
@@ -274,7 +289,7 @@ async fn what_is_outside_of_a_scope_does_not_exist_for_its_users() {
         for ((token, outside), verb) in
             users.iter().flat_map(|user| VERBS.iter().map(move |verb| (user, verb)))
         {
-            let all = world.call(token, verb.method, request(verb.method, &Names::default())).await;
+            let all = by.call(world, token, verb.method, request(verb.method, &Names::default())).await;
             for secret in outside.iter().flat_map(|estate| estate.secrets()) {
                 assert!(!all.told.contains(secret), "{} tells `{secret}`: {all:?}", verb.method);
             }
@@ -285,7 +300,7 @@ async fn what_is_outside_of_a_scope_does_not_exist_for_its_users() {
             for (estate, verb) in
                 outside.iter().flat_map(|estate| VERBS.iter().map(move |verb| (estate, verb)))
             {
-                let ask = |names: &Names| world.call(token, verb.method, request(verb.method, names));
+                let ask = |names: &Names| by.call(world, token, verb.method, request(verb.method, names));
                 for names in [&estate.ids, &estate.names] {
                     let nothing = nothing_like(names);
                     let answer = ask(names).await;
@@ -303,7 +318,7 @@ async fn what_is_outside_of_a_scope_does_not_exist_for_its_users() {
     let (last, first): (Vec<&str>, Vec<&str>) =
         VERBS.iter().map(|verb| verb.method).partition(|method| ends(method));
     for method in first.into_iter().chain(last.into_iter().rev()) {
-        let done = there.call(there.admin_token(), method, request(method, &stranger.names)).await;
+        let done = by.call(&there, there.admin_token(), method, request(method, &stranger.names)).await;
         // A group made here remains, its agent did not wait for approval, no member carries the session, and
         // nobody is told of trouble.
         assert!(

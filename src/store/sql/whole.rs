@@ -201,7 +201,7 @@ static TABLES: [Table; 12] = [
 
 /// Tables with the gateways' short-lived status.
 #[cfg(test)]
-const LEFT_OUT: [&str; 5] = ["edition", "news", "gateways", "teller", "sights"];
+const LEFT_OUT: [&str; 6] = ["edition", "repeats", "news", "gateways", "teller", "sights"];
 
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]

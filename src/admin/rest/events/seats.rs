@@ -1,0 +1,158 @@
+//! Bounds the number of streams, and the work that all of them cause together.
+//!
+//! Looks begin one after the other. The next one waits until the work of those before it is paid for with a pause. Customers
+//! take turns, so one with many streams makes mainly its own ones late.
+
+use std::{
+    collections::BTreeMap,
+    future::poll_fn,
+    pin::pin,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use tokio::{
+    sync::Mutex as Queue,
+    time::{Instant, sleep_until, timeout},
+};
+use tonic::Code;
+use warren_core::id::{CustomerId, GroupId, UserId};
+use warren_store::{Scope, audit::ids};
+
+use crate::error::Problem;
+
+const STREAMS_MAX: usize = 256;
+const OF_PARTY_MAX: usize = 64;
+const OF_USER_MAX: usize = 16;
+/// Streams get this part of one of the threads that carry sessions. The test of scopes would mostly wait.
+const SHARE: u32 = if cfg!(test) { 1 } else { 20 };
+/// The next look begins after this time, also when this one still waits for an agent or another gateway.
+const ALONE_MAX: Duration = Duration::from_millis(50);
+/// A gateway that was frozen in a look has not worked for so long.
+const STEP_MAX: Duration = Duration::from_millis(100);
+
+/// A customer, or a group without one, or those who see everything.
+type Party = (Option<CustomerId>, Option<GroupId>);
+
+#[derive(Debug, Default)]
+pub(super) struct Seats {
+    taken: Mutex<BTreeMap<Party, Row>>,
+    turn: Queue<()>,
+    paid_at: Mutex<Option<Instant>>,
+}
+
+#[derive(Debug, Default)]
+struct Row {
+    /// One for each stream.
+    users: Vec<UserId>,
+    turn: Arc<Queue<()>>,
+}
+
+/// The place of one stream.
+#[derive(Debug)]
+pub(super) struct Seat {
+    seats: Arc<Seats>,
+    party: Party,
+    user: UserId,
+    turn: Arc<Queue<()>>,
+}
+
+impl Seats {
+    pub(super) fn take(self: &Arc<Self>, user: UserId, scope: &Scope) -> Result<Seat, Problem> {
+        let (customer, group) = ids(Some(scope));
+        let party = (customer, group.filter(|_| customer.is_none()));
+        let mut taken = lock(&self.taken);
+        let is_full = |row: &Row| {
+            row.users.len() >= OF_PARTY_MAX
+                || row.users.iter().filter(|other| **other == user).count() >= OF_USER_MAX
+        };
+        if taken.get(&party).is_some_and(is_full)
+            || taken.values().map(|row| row.users.len()).sum::<usize>() >= STREAMS_MAX
+        {
+            let message = "too many streams of events are open: close one, or make the calls yourself";
+            return Err(Problem::new(Code::ResourceExhausted, "rate_limited", message));
+        }
+        let row = taken.entry(party).or_default();
+        row.users.push(user);
+        Ok(Seat { seats: self.clone(), party, user, turn: row.turn.clone() })
+    }
+}
+
+impl Seat {
+    /// Runs `look` when it is its turn.
+    pub(super) async fn in_turn<T>(&self, look: impl Future<Output = T>) -> T {
+        let turn = (self.turn.lock().await, self.seats.turn.lock().await);
+        let paid_at = *lock(&self.seats.paid_at);
+        if let Some(paid_at) = paid_at {
+            sleep_until(paid_at).await;
+        }
+        let mut look = pin!(look);
+        let mut counted = poll_fn(|context| {
+            let begun = Instant::now();
+            let step = look.as_mut().poll(context);
+            let mut paid_at = lock(&self.seats.paid_at);
+            *paid_at = Some(paid_at.unwrap_or(begun).max(begun) + begun.elapsed().min(STEP_MAX) * SHARE);
+            step
+        });
+        if let Ok(seen) = timeout(ALONE_MAX, &mut counted).await {
+            return seen;
+        }
+        drop(turn);
+        counted.await
+    }
+}
+
+impl Drop for Seat {
+    fn drop(&mut self) {
+        let mut taken = lock(&self.seats.taken);
+        if let Some(row) = taken.get_mut(&self.party)
+            && let Some(own) = row.users.iter().position(|user| *user == self.user)
+        {
+            row.users.swap_remove(own);
+        }
+        taken.retain(|_, row| !row.users.is_empty());
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_store::CustomerRef;
+
+    use super::*;
+
+    fn take(seats: &Arc<Seats>, customer: u64, user: u64) -> Option<Seat> {
+        let customer = CustomerRef { id: CustomerId::from_random(customer), name: "acme".parse().ok()? };
+        seats.take(UserId::from_random(user), &Scope::Customer(customer)).ok()
+    }
+
+    #[test]
+    fn no_user_and_no_customer_takes_all_seats() {
+        let seats = Arc::default();
+        let most = |who: fn(u64) -> (u64, u64)| {
+            let taken: Vec<_> =
+                (0..999).map(who).filter_map(|(customer, user)| take(&seats, customer, user)).collect();
+            taken.len()
+        };
+        assert_eq!(
+            [most(|_| (1, 1)), most(|n| (1, n)), most(|n| (n, n))],
+            [OF_USER_MAX, OF_PARTY_MAX, STREAMS_MAX]
+        );
+        assert!(lock(&seats.taken).is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_customer_waits_for_one_look_of_another_however_many_hang() {
+        let (seats, begun) = (Arc::default(), Instant::now());
+        for user in 0..9 {
+            let seat = take(&seats, 1, user).unwrap();
+            tokio::spawn(async move { seat.in_turn(std::future::pending::<()>()).await });
+        }
+        tokio::task::yield_now().await;
+        take(&seats, 2, 9).unwrap().in_turn(async {}).await;
+        assert!(begun.elapsed() < ALONE_MAX * 2);
+    }
+}

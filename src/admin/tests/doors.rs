@@ -1,0 +1,58 @@
+//! The same call by gRPC, as REST, and as the console makes it.
+
+use std::sync::LazyLock;
+
+use prost_reflect::{DynamicMessage, SerializeOptions};
+use serde_json::Value;
+
+use super::{
+    events::Events,
+    rest::ask,
+    world::{Answer, World},
+};
+use crate::rest::calls::{self, Call};
+
+static CALLS: LazyLock<Vec<Call>> = LazyLock::new(calls::all);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum By {
+    Grpc,
+    Rest,
+    /// Reads by a stream of events, and changes by REST.
+    Console,
+}
+
+impl By {
+    pub(super) async fn call(self, world: &World, token: &str, method: &str, message: Vec<u8>) -> Answer {
+        if self == Self::Grpc {
+            return world.call(token, method, message).await;
+        }
+        let call = CALLS.iter().find(|call| call.name == method).unwrap();
+        let (path, body) = as_rest(call, &message);
+        let said = if self == Self::Console && call.verb.is_safe() {
+            Events::open(world, token, &[path.trim_start_matches("/v1/")]).await.next().await["body"].take()
+        } else {
+            ask(world, token, &format!("{} {path}", call.verb), body).await.2
+        };
+        let reason = said["reason"].as_str().filter(|_| said["unsure"].is_boolean());
+        Answer { reason: reason.unwrap_or_default().to_owned(), told: said.to_string() }
+    }
+}
+
+/// Path with query, and body.
+fn as_rest(call: &Call, message: &[u8]) -> (String, Value) {
+    let message = DynamicMessage::decode(call.input.clone(), message).unwrap();
+    let options = SerializeOptions::new().use_proto_field_name(true).skip_default_fields(false);
+    let fields = message.serialize_with_options(serde_json::value::Serializer, &options).unwrap();
+    let mut path = format!("{}?", call.path);
+    for (name, value) in fields.as_object().unwrap() {
+        let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        let text: String = form_urlencoded::byte_serialize(text.as_bytes()).collect();
+        if call.is_in_path(name) {
+            path = path.replace(&format!("{{{name}}}"), &text);
+        } else if !call.takes_body {
+            path += &format!("{name}={text}&");
+        }
+    }
+    (path, if call.takes_body { fields } else { Value::Null })
+}

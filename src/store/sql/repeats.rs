@@ -1,0 +1,45 @@
+//! Idempotency keys, and the answers that they got.
+
+use super::{database::Database, row::Row, statement::sql};
+use crate::{Repeat, Repeatable, Result};
+
+const KEPT_MS: u64 = 24 * 3_600 * 1_000;
+/// Keys of one user. The oldest gives way.
+const KEPT_MAX: u64 = 1_000;
+
+pub(super) async fn begin(on: &Database, change: &Repeatable, now_ms: u64) -> Result<Repeat> {
+    let act = "keep an idempotency key";
+    let of_user = |text: &'static str| sql(act, text).bind(change.user.to_string());
+    let read = |row: &Row| {
+        if row.hash("request")? != change.request {
+            return Ok(Repeat::Other);
+        }
+        Ok(row.get::<Option<String>>("answer")?.map_or(Repeat::Begun, Repeat::Answered))
+    };
+    let mut work = on.begin(act).await?;
+    let old = sql(act, "DELETE FROM repeats WHERE made_ms < $1").bind(now_ms.saturating_sub(KEPT_MS));
+    old.execute(&mut work).await?;
+    let find = of_user("SELECT request, answer FROM repeats WHERE user_id = $1 AND key = $2");
+    let known = find.bind(&change.key).one(&mut work, read).await?;
+    if known.is_none() {
+        let room = of_user(
+            "DELETE FROM repeats WHERE user_id = $1 AND made_ms <= \
+             (SELECT made_ms FROM repeats WHERE user_id = $1 ORDER BY made_ms DESC LIMIT 1 OFFSET $2)",
+        );
+        room.bind(KEPT_MAX - 1).execute(&mut work).await?;
+        let add = of_user("INSERT INTO repeats (user_id, key, request, made_ms) VALUES ($1, $2, $3, $4)");
+        add.bind(&change.key).bind(&change.request).bind(now_ms).execute(&mut work).await?;
+    }
+    work.commit().await?;
+    Ok(known.unwrap_or(Repeat::First))
+}
+
+pub(super) async fn end(on: &Database, change: &Repeatable, answer: Option<&str>) -> Result<()> {
+    let of_key =
+        |text: &'static str| sql("keep an answer", text).bind(change.user.to_string()).bind(&change.key);
+    let end = match answer {
+        Some(answer) => of_key("UPDATE repeats SET answer = $3 WHERE user_id = $1 AND key = $2").bind(answer),
+        None => of_key("DELETE FROM repeats WHERE user_id = $1 AND key = $2"),
+    };
+    end.execute(on).await.map(drop)
+}
