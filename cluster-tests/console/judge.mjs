@@ -7,6 +7,14 @@ import { createRequire } from 'node:module';
 const axe = readFileSync(createRequire(import.meta.url).resolve('axe-core/axe.min.js'), 'utf8');
 
 export async function judge(page, name) {
+  // `WARREN_PICTURES=$PWD/docs/pictures` takes the pictures of the docs anew.
+  if (process.env.WARREN_PICTURES) {
+    await page.emulateMedia({ colorScheme: 'light' });
+    const fullPage = !await page.getByRole('dialog').count();
+    const { y, height } = await page.getByRole('main').boundingBox();
+    const clip = fullPage ? { x: 0, y: 0, width: page.viewportSize().width, height: y + height + await page.evaluate(() => scrollY) } : undefined;
+    await page.screenshot({ path: `${process.env.WARREN_PICTURES}/console-${name}.png`, fullPage, clip });
+  }
   for (const colorScheme of ['light', 'dark']) {
     await page.emulateMedia({ colorScheme });
     await page.evaluate(axe);

@@ -30,7 +30,7 @@ macro_rules! files {
 const INDEX: &str = "index.html";
 
 /// Name and content, the index first.
-const FILES: [(&str, &str); 14] = files![
+const FILES: [(&str, &str); 20] = files![
     "index.html",
     "style.css",
     "icon.svg",
@@ -45,6 +45,12 @@ const FILES: [(&str, &str); 14] = files![
     "callers.js",
     "notifications.js",
     "audit.js",
+    "live.js",
+    "words.js",
+    "languages.js",
+    "connect.js",
+    "reach.js",
+    "secrets.js",
 ];
 
 pub(super) fn router(config: &GatewayConfig) -> Router {
@@ -73,7 +79,10 @@ fn index(told: &[(&str, &str)]) -> String {
         format!("  <meta name=\"warren-{name}\" content=\"{}\">\n</head>", plain(content))
     });
     let (_, index) = FILES[0];
-    told.fold(index.to_owned(), |page, told| page.replacen("</head>", &told, 1))
+    // The browser would find the modules one round trip after the other.
+    let modules = FILES.iter().filter(|(name, _)| name.ends_with(".js"));
+    let modules = modules.map(|(name, _)| format!("  <link rel=\"modulepreload\" href=\"{name}\">\n</head>"));
+    modules.chain(told).fold(index.to_owned(), |page, told| page.replacen("</head>", &told, 1))
 }
 
 /// One of the console's files, for another page that uses it.

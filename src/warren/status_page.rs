@@ -33,6 +33,8 @@ pub(crate) fn router(site: Site) -> Router {
         .route("/", get(async || file("index.html", PAGE, "no-cache")))
         .route("/site.js", get(async || file("site.js", SCRIPT, "no-cache")))
         .route("/dom.js", get(async || part("dom.js")))
+        .route("/words.js", get(async || part("words.js")))
+        .route("/languages.js", get(async || part("languages.js")))
         .route("/style.css", get(async || part("style.css")))
         .route("/icon.svg", get(async || part("icon.svg")))
         .route("/group", get(async |Extension(sight): Extension<Sight>| Json(sight.group())))

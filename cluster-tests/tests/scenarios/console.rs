@@ -1,7 +1,9 @@
 //! The console in a real browser.
 
 use std::{
+    fs,
     io::{BufRead, BufReader},
+    os::unix::fs::PermissionsExt,
     path::Path,
     process::{Command, Stdio},
 };
@@ -13,18 +15,22 @@ use warren_cluster_tests::{
 
 #[test]
 fn people_use_the_console_while_a_member_dies_and_returns() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
-    if !are_here(&[Need::Program("node"), Need::Program("chromium")]) {
-        return;
+    let Some(mut browser) = browser("use.mjs") else { return };
+    let mut site = Site::builder().start();
+    let key = site.path("site.key");
+    fs::write(&key, site.run(&["site-key", "new"]).ok().stdout).unwrap();
+    fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
+    for name in ["agent-1", "agent-2"] {
+        site.add_agent(name, &["--site-key", key.to_str().unwrap()]);
     }
-    if !folder.join("node_modules").exists() {
-        return skip("`npm install` has not been run in cluster-tests/console");
-    }
-    let mut site = Site::with_agents(2);
+    site.wait_for_members(2);
+    let secret = site.path("secret");
+    fs::write(&secret, "hush").unwrap();
+    site.run(&["secrets", "set", "orders-db", "--group", "site", "--from-file", secret.to_str().unwrap()])
+        .ok();
     let gone = site.resource_with("gone", target::refusing(), &["--when-down", "accept"]);
     let token = site.path("gateway/data/admin.token");
-    let mut person = Command::new("node")
-        .arg(folder.join("use.mjs"))
+    let mut person = browser
         .args([&site.url(), token.to_str().unwrap(), &target::echo().to_string(), &gone.to_string()])
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -35,9 +41,40 @@ fn people_use_the_console_while_a_member_dies_and_returns() {
             "kill agent-2" => site.agents[1].process.kill(),
             "start agent-2" => site.agents[1].restart(),
             "renew the token" => drop(site.run(&["users", "renew", "admin"]).ok()),
-            other => panic!("{other}"),
+            // What the page says, but not as a service of this machine.
+            other => {
+                let said = other.strip_prefix("warren agent install ").expect(other);
+                let own = "agent --name by-the-page --peer-listen 127.0.0.1:0 --metrics 127.0.0.1:0";
+                let word = |word| if word == "ca.pem" { site.ca() } else { String::from(word) };
+                let mut args: Vec<_> = own.split(' ').chain(said.split(' ')).map(word).collect();
+                args.push(format!("--data-dir={}", site.path("by-the-page/data").display()));
+                site.agents.push(site.launch_agent("by-the-page", args, &[]));
+            }
         }
     }
     let done = person.wait_with_output().unwrap();
     assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+}
+
+#[test]
+fn the_console_serves_twelve_tabs_and_keeps_strangers_out() {
+    let Some(mut browser) = browser("others.mjs") else { return };
+    let site = Site::with_agents(1);
+    let done = browser.args([site.url(), site.admin_token()]).output().unwrap();
+    assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+}
+
+/// `None` where something is missing for it.
+fn browser(script: &str) -> Option<Command> {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
+    if !are_here(&[Need::Program("node"), Need::Program("chromium")]) {
+        return None;
+    }
+    if !folder.join("node_modules").exists() {
+        skip("`npm install` has not been run in cluster-tests/console");
+        return None;
+    }
+    let mut node = Command::new("node");
+    node.arg(folder.join(script));
+    Some(node)
 }

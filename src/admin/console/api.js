@@ -1,5 +1,7 @@
 // The REST API, with the token of whoever has signed in. The token lives as long as the tab.
 
+import { t } from './words.js';
+
 const KEY = 'warren-token';
 
 export class Problem extends Error {
@@ -33,7 +35,7 @@ export const post = (what, body) => ask('POST', what, body);
 export const put = (what, body, revision) => ask('PUT', what, body, revision);
 export const remove = (what, query = {}) => ask('DELETE', what + search(query));
 
-function search(query) {
+export function search(query) {
   const named = Object.entries(query).filter(([, value]) => value !== '' && value !== undefined);
   return named.length ? `?${new URLSearchParams(named)}` : '';
 }
@@ -47,14 +49,40 @@ async function ask(method, what, body, revision, token = sessionStorage.getItem(
     const signal = AbortSignal.timeout(35_000);
     answer = await fetch(`/v1/${what}`, { method, headers, signal, body: body && JSON.stringify(body) });
   } catch {
-    throw new Problem(0, 'unreachable', 'The gateway does not answer.');
+    throw new Problem(0, 'unreachable', t`The gateway does not answer.`);
   }
   const said = answer.status === 204 ? {} : await answer.json().catch(() => ({}));
-  if (answer.ok) return said;
+  return outcome(answer.status, said, token);
+}
+
+// Tells `hear` each call's answer, as `get` would give it, and again when it changes. The browser's EventSource cannot send a token.
+export async function watch(calls, signal, hear) {
+  const token = sessionStorage.getItem(KEY);
+  const query = new URLSearchParams(calls.map((call) => ['watch', call]));
+  // The browser's cache would have a tab wait for another one with the same address.
+  const answer = await fetch(`/v1/events?${query}`, { headers: { authorization: `Bearer ${token}` }, cache: 'no-store', signal });
+  const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
+  let rest = '';
+  for (let piece = await reader.read(); !piece.done; piece = await reader.read()) {
+    const lines = (rest + piece.value).split('\n');
+    rest = lines.pop();
+    for (const line of lines.filter((one) => one.startsWith('data:'))) {
+      const event = JSON.parse(line.slice('data:'.length));
+      if (event.body.reason === 'too_long') return reader.cancel();
+      const told = outcome(event.status, event.body, token);
+      // Nobody may be left who reads it.
+      told.catch(() => {});
+      if (token === sessionStorage.getItem(KEY)) hear(event.watch, told);
+    }
+  }
+}
+
+async function outcome(status, said, token) {
+  if (status < 300) return said;
   // The token has ended. Asking on would only fill the audit.
-  if (answer.status === 401 && token === sessionStorage.getItem(KEY)) {
+  if (status === 401 && token === sessionStorage.getItem(KEY)) {
     forget();
     dispatchEvent(new Event('signedout'));
   }
-  throw new Problem(answer.status, said.reason ?? '', said.detail ?? `The gateway answers ${answer.status}.`);
+  throw new Problem(status, said.reason ?? '', said.detail ?? t`The gateway answers ${status}.`);
 }

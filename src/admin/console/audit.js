@@ -1,21 +1,23 @@
 // Who changed what.
 
 import { get } from './api.js';
-import { action, ago, badge, live, make, table } from './dom.js';
+import { action, ago, badge, make, table } from './dom.js';
+import { live } from './live.js';
+import { t } from './words.js';
 
 const PAGE = 50;
 
 export function show() {
   const failed = make('input', { type: 'checkbox' });
-  const load = (before) => get('audit', { limit: PAGE, failed: failed.checked, before });
+  const load = (read, before) => read('audit', { limit: PAGE, failed: failed.checked, before });
   const older = make('div', { class: 'parts' });
   let last;
   let newest;
   // Once earlier ones are shown, what is above them stays: there must be no gap.
-  const entries = live(async () => (last ? newest : (newest = await load())), (page) => rows(page.entries), 5000);
-  const more = action('Earlier ones', async () => {
+  const entries = live(async (read) => (last ? newest : (newest = await load(read))), (page) => rows(page.entries));
+  const more = action(t`Earlier ones`, async () => {
     last ??= newest.entries.at(-1)?.id;
-    const { entries: next } = await load(last);
+    const { entries: next } = await load(get, last);
     last = next.at(-1)?.id ?? last;
     older.append(rows(next));
   });
@@ -25,17 +27,17 @@ export function show() {
     return entries.refresh();
   });
   return [
-    make('div', { class: 'row' }, make('h1', {}, 'Audit'), make('label', { class: 'row' }, failed, 'Only what failed')),
+    make('div', { class: 'row' }, make('h1', {}, t`Audit`), make('label', { class: 'row' }, failed, t`Only what failed`)),
     make('section', {}, entries, older, more),
   ];
 }
 
 function rows(entries) {
-  return table('Audit', [
-    ['When', (entry) => ago(entry.at_ms)],
-    ['Who', (entry) => [entry.who, make('div', { class: 'soft' }, entry.address)]],
-    ['What', (entry) => make('code', {}, entry.action)],
-    ['Of', (entry) => [entry.subject, ...entry.changes.map((change) => make('div', { class: 'soft' }, change))]],
-    ['Outcome', (entry) => badge(entry.outcome)],
-  ], entries, 'Nothing.');
+  return table(t`Audit`, [
+    [t`When`, (entry) => ago(entry.at_ms)],
+    [t`Who`, (entry) => [entry.who, make('div', { class: 'soft' }, entry.address)]],
+    [t`What`, (entry) => make('code', {}, entry.action)],
+    [t`Of`, (entry) => [entry.subject, ...entry.changes.map((change) => make('div', { class: 'soft' }, change))]],
+    [t`Outcome`, (entry) => badge(entry.outcome)],
+  ], entries, t`Nothing.`);
 }

@@ -1,32 +1,34 @@
 // Programs and people that may use resources.
 
-import { get, path, post, remove } from './api.js';
-import { action, ago, live, make, table } from './dom.js';
+import { path, post, remove } from './api.js';
+import { action, ago, make, table } from './dom.js';
 import { ask, lines } from './dialog.js';
+import { live } from './live.js';
+import { t } from './words.js';
 
 export function show() {
-  const list = live(() => get('callers'), ({ callers }) => table('Callers', [
-    ['Name', (caller) => caller.name],
-    ['May use', (caller) => caller.allow.join(', ')],
-    ['Made', (caller) => ago(caller.created_s * 1000)],
-    ['Ends', (caller) => (caller.expires_s ? new Date(caller.expires_s * 1000).toLocaleString() : 'never')],
-    ['Actions', (caller) => action('Delete', async () => ask(`Delete ${caller.name}?`, [], 'Delete', async () => {
+  const list = live((read) => read('callers'), ({ callers }) => table(t`Callers`, [
+    [t`Name`, (caller) => caller.name],
+    [t`May use`, (caller) => caller.allow.join(', ')],
+    [t`Made`, (caller) => ago(caller.created_s * 1000)],
+    [t`Ends`, (caller) => (caller.expires_s ? new Date(caller.expires_s * 1000).toLocaleString() : t`never`)],
+    [t`Actions`, (caller) => action(t`Delete`, async () => ask(t`Delete ${caller.name}?`, [], t`Delete`, async () => {
       await remove(path('callers', caller.id));
       await list.refresh();
     }), { about: caller.name })],
-  ], callers, 'No callers yet. A caller gets in from anywhere, with a token for certain resources.'));
-  const add = () => ask('New caller', [
-    ['name', 'Name', 'Such as etl', { required: true }],
-    ['allow', 'May use', 'GROUP/RESOURCE, or GROUP/* for all of a group; several with commas between them', { required: true }],
-    ['hours', 'Ends after hours', 'Leave it empty for one that lasts', { type: 'number', min: 1 }],
-  ], 'Create', async ({ name, allow, hours }) => {
+  ], callers, t`No callers yet. A caller gets in from anywhere, with a token for certain resources.`));
+  const add = () => ask(t`New caller`, [
+    ['name', t`Name`, t`Such as etl`, { required: true }],
+    ['allow', t`May use`, t`GROUP/RESOURCE, or GROUP/* for all of a group; several with commas between them`, { required: true }],
+    ['hours', t`Ends after hours`, t`Leave it empty for one that lasts`, { type: 'number', min: 1 }],
+  ], t`Create`, async ({ name, allow, hours }) => {
     const wanted = { name, allow: allow.split(',').map((one) => one.trim()), expires_in_s: Number(hours) * 3600 };
     const { token } = await post('callers', wanted);
     await list.refresh();
-    return [make('p', {}, `The token of ${name}. It is shown only here:`), lines(token)];
+    return [make('p', {}, t`The token of ${name}. It is shown only here:`), lines(token)];
   });
   return [
-    make('div', { class: 'row' }, make('h1', {}, 'Callers'), action('New caller', async () => add(), { kind: '' })),
+    make('div', { class: 'row' }, make('h1', {}, t`Callers`), action(t`New caller`, async () => add(), { kind: '' })),
     make('section', {}, list),
   ];
 }

@@ -3,11 +3,12 @@
 import { get, post, put } from './api.js';
 import { ago, make } from './dom.js';
 import { close, open } from './dialog.js';
+import { t } from './words.js';
 
 export async function editor(group) {
   const [config, { entries }] = await Promise.all([get(`${group}/config`), get(`${group}/config/history`, { limit: 20 })]);
   const error = make('p', { role: 'alert', class: 'badge bad', hidden: true });
-  const text = make('textarea', { spellcheck: 'false', 'aria-label': 'Config' });
+  const text = make('textarea', { spellcheck: 'false', 'aria-label': t`Config` });
   text.value = config.document;
   // Nobody's change is lost: the gateway refuses this one if the config is no longer the one that is shown.
   const change = (work) => async () => {
@@ -20,9 +21,9 @@ export async function editor(group) {
   const save = change(() => put(`${group}/config`, { document: text.value }, config.revision));
   const back = (revision) => change(() => post(`${group}/config/rollback`, { revision, expected_revision: config.revision }));
   const history = entries.map((entry) => make('details', {},
-    make('summary', {}, `Revision ${entry.revision} by ${entry.author} `, ago(entry.at_ms)),
+    make('summary', {}, t`Revision ${entry.revision} by ${entry.author}`, ' ', ago(entry.at_ms)),
     make('pre', {}, entry.diff.join('\n')),
-    entry.revision === config.revision ? '' : make('button', { type: 'button', class: 'quiet', onclick: back(entry.revision) }, 'Go back to this')));
-  const dialog = open(`Config, revision ${config.revision}`, text, error,
-    make('div', { class: 'row' }, make('button', { type: 'button', onclick: save }, 'Save'), close('Close')), ...history);
+    entry.revision === config.revision ? '' : make('button', { type: 'button', class: 'quiet', onclick: back(entry.revision) }, t`Go back to this`)));
+  const dialog = open(t`Config, revision ${config.revision}`, text, error,
+    make('div', { class: 'row' }, make('button', { type: 'button', onclick: save }, t`Save`), close(t`Close`)), ...history);
 }

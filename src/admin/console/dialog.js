@@ -1,6 +1,7 @@
 // Questions in front of the page.
 
 import { make } from './dom.js';
+import { t } from './words.js';
 
 // Asks for `fields`, which are [name, label, hint, attributes], and does `work` with them. When that fails, it says why and
 // stays open. `work` may return nodes to show instead of the questions.
@@ -9,7 +10,7 @@ export function ask(title, fields, label, work) {
   const inputs = fields.map(([name, text, hint, attributes = {}]) =>
     make('label', {}, text, hint ? make('small', {}, hint) : '', make('input', { name, autocomplete: 'off', ...attributes })));
   const button = make('button', { type: 'submit' }, label);
-  const form = make('form', {}, inputs, error, make('div', { class: 'row' }, button, close('Cancel')));
+  const form = make('form', {}, inputs, error, make('div', { class: 'row' }, button, close(t`Cancel`)));
   const dialog = open(title, form);
   form.addEventListener('submit', async (event) => {
     event.preventDefault();
@@ -17,7 +18,7 @@ export function ask(title, fields, label, work) {
     error.hidden = true;
     try {
       const result = await work(Object.fromEntries(new FormData(form)));
-      if (result) form.replaceWith(...[result].flat(), close('Done'));
+      if (result) form.replaceWith(...[result].flat(), close(t`Done`));
       else dialog.close();
     } catch (problem) {
       error.textContent = problem.message;
@@ -41,6 +42,6 @@ export function close(label) {
 
 // Lines to copy.
 export function lines(text) {
-  const copy = make('button', { type: 'button', class: 'quiet', onclick: () => navigator.clipboard.writeText(text) }, 'Copy');
+  const copy = make('button', { type: 'button', class: 'quiet', onclick: () => navigator.clipboard.writeText(text) }, t`Copy`);
   return make('div', {}, make('pre', {}, text), copy);
 }

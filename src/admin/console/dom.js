@@ -1,5 +1,7 @@
 // What pages are made of. Texts from the gateway only ever become text, never markup.
 
+import { t, translated } from './words.js';
+
 // make('a', { href: '#' }, 'text', …): properties that begin with `on` are handlers.
 export function make(tag, properties = {}, ...children) {
   const node = document.createElement(tag);
@@ -29,14 +31,14 @@ const KINDS = {
 
 export function badge(state) {
   const kind = Object.keys(KINDS).find((name) => KINDS[name].includes(state)) ?? 'bad';
-  return make('span', { class: `badge ${kind}` }, state);
+  return make('span', { class: `badge ${kind}` }, translated(state));
 }
 
 export function ago(ms) {
   if (!ms) return '';
   const seconds = Math.max(0, Math.round((Date.now() - ms) / 1000));
   const [size, unit] = [[86400, 'd'], [3600, 'h'], [60, 'min'], [1, 's']].find(([length]) => seconds >= length) ?? [1, 's'];
-  return make('time', { datetime: new Date(ms).toISOString(), title: new Date(ms).toLocaleString() }, `${Math.floor(seconds / size)} ${unit} ago`);
+  return make('time', { datetime: new Date(ms).toISOString(), title: new Date(ms).toLocaleString() }, t`${Math.floor(seconds / size)} ${translated(unit)} ago`);
 }
 
 export function bytes(count) {
@@ -104,8 +106,8 @@ function become(there, fresh) {
   renew(there, [...fresh.childNodes]);
 }
 
-// Keeps a part of the page up to date while it is on the page and somebody can see it.
-export function live(load, show, every = 2000) {
+// A part of the page, which its `refresh` brings up to date.
+export function part(load, show) {
   const place = make('div', { 'aria-busy': 'true' });
   let newest = 0;
   let failed = false;
@@ -121,12 +123,20 @@ export function live(load, show, every = 2000) {
       renew(place, [show(outcome.data)].flat());
     }
     failed = Boolean(outcome.problem);
+    // Asking on would only fill the audit.
+    place.isRefused = outcome.problem?.status === 403;
     place.removeAttribute('aria-busy');
   };
+  return place;
+}
+
+// A part that asks again and again, while it is on the page and somebody can see it.
+export function polled(load, show, every = 2000) {
+  const place = part(load, show);
   const turn = async () => {
     if (!document.hidden) await place.refresh();
     // The first turn comes before the page has it.
-    setTimeout(() => place.isConnected && turn(), failed ? every * 3 : every);
+    setTimeout(() => place.isConnected && turn(), every);
   };
   turn();
   return place;

@@ -1,8 +1,10 @@
 // Groups, and what is wrong with those in trouble.
 
-import { get, path, post } from './api.js';
-import { action, badge, live, make, table } from './dom.js';
+import { path, post } from './api.js';
+import { action, badge, make, table } from './dom.js';
 import { ask } from './dialog.js';
+import { live } from './live.js';
+import { t } from './words.js';
 
 const PAGE = 50;
 // Shown above, so that nobody has to leaf through all pages for them.
@@ -13,12 +15,12 @@ export function show() {
   const troubled = make('input', { type: 'checkbox' });
   // With what each page up to this one begins.
   let pages = [''];
-  const load = async () => {
+  const load = async (read) => {
     const asked = { search: search.value.trim().toLowerCase(), limit: PAGE };
-    const page = await get('groups', { ...asked, troubled: troubled.checked, after: pages.at(-1) });
+    const page = await read('groups', { ...asked, troubled: troubled.checked, after: pages.at(-1) });
     const isPart = page.next || pages.length > 1;
     const worst = isPart && page.troubled && !troubled.checked
-      ? (await get('groups', { ...asked, troubled: true, limit: TROUBLED_MAX })).groups : [];
+      ? (await read('groups', { ...asked, troubled: true, limit: TROUBLED_MAX })).groups : [];
     return { ...page, worst };
   };
   const list = live(load, ({ groups, next, total, troubled: bad, worst }) => {
@@ -32,12 +34,12 @@ export function show() {
       return button;
     };
     return [
-      make('p', { class: 'soft' }, `${total} ${total === 1 ? 'group' : 'groups'}, ${bad} not healthy`),
-      worst.length ? rows('In trouble', worst) : undefined,
-      rows('Groups', groups),
+      make('p', { class: 'soft' }, total === 1 ? t`1 group, ${bad} not healthy` : t`${total} groups, ${bad} not healthy`),
+      worst.length ? rows(t`In trouble`, worst) : undefined,
+      rows(t`Groups`, groups),
       next || pages.length > 1 ? make('div', { class: 'row' },
-        next ? leaf('Next', [...pages, next]) : undefined,
-        pages.length > 1 ? leaf('Back', pages.slice(0, -1)) : undefined) : undefined,
+        next ? leaf(t`Next`, [...pages, next]) : undefined,
+        pages.length > 1 ? leaf(t`Back`, pages.slice(0, -1)) : undefined) : undefined,
     ].filter(Boolean);
   });
   list.className = 'parts';
@@ -47,26 +49,26 @@ export function show() {
   };
   search.addEventListener('input', anew);
   troubled.addEventListener('change', anew);
-  const add = () => ask('New group', [
-    ['name', 'Name', 'Small letters, digits and - _ . such as site-1', { required: true }],
-    ['customer', 'Customer', 'Leave it empty for a group of your own organisation'],
-  ], 'Create', async (fields) => {
+  const add = () => ask(t`New group`, [
+    ['name', t`Name`, t`Small letters, digits and - _ . such as site-1`, { required: true }],
+    ['customer', t`Customer`, t`Leave it empty for a group of your own organisation`],
+  ], t`Create`, async (fields) => {
     const group = await post('groups', fields);
     location.hash = `#/groups/${path(group.id)}`;
   });
   return [
-    make('div', { class: 'row' }, make('h1', {}, 'Groups'),
-      make('label', { class: 'row' }, 'Find', search), make('label', { class: 'row' }, troubled, 'Only those in trouble'),
-      action('New group', async () => add(), { kind: '' })),
+    make('div', { class: 'row' }, make('h1', {}, t`Groups`),
+      make('label', { class: 'row' }, t`Find`, search), make('label', { class: 'row' }, troubled, t`Only those in trouble`),
+      action(t`New group`, async () => add(), { kind: '' })),
     make('section', {}, list),
   ];
 }
 
 function rows(caption, groups) {
   return table(caption, [
-    ['Group', ({ id, name, customer }) => make('a', { href: `#/groups/${path(id)}` }, customer ? `${customer}/${name}` : name)],
-    ['State', (group) => badge(group.state)],
-    ['Why', (group) => (group.state === 'Healthy' ? '' : group.reason)],
-    ['Agents', (group) => group.agents, 'number'],
-  ], groups, 'No groups. A group is the agents of one site.');
+    [t`Group`, ({ id, name, customer }) => make('a', { href: `#/groups/${path(id)}` }, customer ? `${customer}/${name}` : name)],
+    [t`State`, (group) => badge(group.state)],
+    [t`Why`, (group) => (group.state === 'Healthy' ? '' : group.reason)],
+    [t`Agents`, (group) => group.agents, 'number'],
+  ], groups, t`No groups. A group is the agents of one site.`);
 }

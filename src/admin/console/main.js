@@ -2,6 +2,7 @@
 
 import { isSignedIn, keep, signIn, signOut } from './api.js';
 import { make, notice } from './dom.js';
+import { t } from './words.js';
 import * as audit from './audit.js';
 import * as callers from './callers.js';
 import * as group from './group.js';
@@ -48,11 +49,11 @@ function show() {
 function door() {
   const error = make('p', { role: 'alert', class: 'problem', hidden: !problem }, problem ?? '');
   problem = undefined;
-  const company = login && make('a', { href: login, class: 'button' }, 'Sign in with your company’s login');
+  const company = login && make('a', { href: login, class: 'button' }, t`Sign in with your company’s login`);
   const token = make('input', { name: 'token', type: 'password', required: true, autofocus: !login, autocomplete: 'current-password' });
   const form = make('form', {},
-    make('label', {}, 'Token', make('small', {}, 'The first one is in admin.token, in the gateway’s data directory.'), token),
-    make('button', { type: 'submit', class: login ? 'quiet' : '' }, 'Sign in'));
+    make('label', {}, t`Token`, make('small', {}, t`The first one is in admin.token, in the gateway’s data directory.`), token),
+    make('button', { type: 'submit', class: login ? 'quiet' : '' }, t`Sign in`));
   form.addEventListener('submit', async (event) => {
     event.preventDefault();
     await signIn(token.value).then(show, (failure) => {
@@ -71,6 +72,6 @@ window.addEventListener('hashchange', show);
 window.addEventListener('signedout', () => {
   document.querySelectorAll('dialog').forEach((dialog) => dialog.remove());
   show();
-  notice('Your session has ended. Sign in again.');
+  notice(t`Your session has ended. Sign in again.`);
 });
 show();

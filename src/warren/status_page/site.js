@@ -1,11 +1,12 @@
 // The group as one of its members sees it, for people at the site.
 
-import { ago, badge, live, make, table } from './dom.js';
+import { ago, badge, make, polled, table } from './dom.js';
+import { t } from './words.js';
 
 async function get(what) {
   const signal = AbortSignal.timeout(10_000);
   const answer = await fetch(what, { signal }).catch(() => {
-    throw new Error('The agent does not answer.');
+    throw new Error(t`The agent does not answer.`);
   });
   if (!answer.ok) throw new Error(await answer.text());
   return answer.json();
@@ -13,68 +14,68 @@ async function get(what) {
 
 const colored = (kind, text) => make('span', { class: `badge ${kind}` }, text);
 const section = (title, ...content) => make('section', {}, make('h2', {}, title), ...content);
-const title = make('h1', {}, 'This agent');
+const title = make('h1', {}, t`This agent`);
 
 function cloud({ away, gateways }) {
   const names = make('p', { class: 'soft' }, gateways.join(', '));
-  if (!away) return section('Gateway', make('p', {}, colored('good', 'In touch')), names);
-  return section('Gateway',
-    make('p', {}, colored('bad', 'Out of reach'), ' since ', make('strong', {}, new Date(away.since_ms).toLocaleString()), ', ', ago(away.since_ms), '. Until it is back, nobody outside reaches anything through this agent.'),
+  if (!away) return section(t`Gateway`, make('p', {}, colored('good', t`In touch`)), names);
+  return section(t`Gateway`,
+    make('p', {}, colored('bad', t`Out of reach`), ' ', t`since`, ' ', make('strong', {}, new Date(away.since_ms).toLocaleString()), ', ', ago(away.since_ms), '. ', t`Until it is back, nobody outside reaches anything through this agent.`),
     away.why && make('p', {}, away.why), names);
 }
 
 function group({ quorum, leader, revision, trouble }) {
-  return section('Group',
-    make('p', {}, ...(quorum ? [colored('good', 'Has a majority')] : [colored('warn', 'No majority'), ' The config cannot be changed.'])),
+  return section(t`Group`,
+    make('p', {}, ...(quorum ? [colored('good', t`Has a majority`)] : [colored('warn', t`No majority`), ' ', t`The config cannot be changed.`])),
     trouble && make('p', { class: 'problem' }, trouble),
-    make('p', { class: 'soft' }, `Revision ${revision}`, leader ? `, led by ${leader}` : ', without a leader'));
+    make('p', { class: 'soft' }, leader ? t`Revision ${revision}, led by ${leader}` : t`Revision ${revision}, without a leader`));
 }
 
-const members = (seen) => section('Members', table('Members', [
-  ['Name', (member) => (member.id === seen.member ? make('strong', {}, member.name) : member.name)],
-  ['Status', (member) => [badge(member.status), make('div', { class: 'soft' }, member.reason)]],
-  ['Role', (member) => member.role],
-  ['Version', (member) => member.version],
-], seen.members.toSorted((one, other) => one.name.localeCompare(other.name)), 'This agent has not joined its group yet.'));
+const members = (seen) => section(t`Members`, table(t`Members`, [
+  [t`Name`, (member) => (member.id === seen.member ? make('strong', {}, member.name) : member.name)],
+  [t`Status`, (member) => [badge(member.status), make('div', { class: 'soft' }, member.reason)]],
+  [t`Role`, (member) => member.role],
+  [t`Version`, (member) => member.version],
+], seen.members.toSorted((one, other) => one.name.localeCompare(other.name)), t`This agent has not joined its group yet.`));
 
-const REACHED = { up: ['good', 'Reached'], suspect: ['warn', 'Doubtful'], down: ['bad', 'Not reached'], unknown: ['', 'Not tried yet'] };
+const REACHED = { up: ['good', t`Reached`], suspect: ['warn', t`Doubtful`], down: ['bad', t`Not reached`], unknown: ['', t`Not tried yet`] };
 
-const resources = (seen) => section('Resources, from this machine', table('Resources', [
-  ['Name', (resource) => [resource.name, make('div', { class: 'soft' }, resource.description)]],
-  ['Target', (resource) => make('code', {}, resource.target)],
-  ['Reached', (resource) => [colored(...REACHED[resource.verdict]), make('div', { class: 'soft' }, resource.reason)]],
-], seen.resources, 'The group has no resources yet.'), more(seen.resources, seen.resources_total));
+const resources = (seen) => section(t`Resources, from this machine`, table(t`Resources`, [
+  [t`Name`, (resource) => [resource.name, make('div', { class: 'soft' }, resource.description)]],
+  [t`Target`, (resource) => make('code', {}, resource.target)],
+  [t`Reached`, (resource) => [colored(...REACHED[resource.verdict]), make('div', { class: 'soft' }, resource.reason)]],
+], seen.resources, t`The group has no resources yet.`), more(seen.resources, seen.resources_total));
 
-const sessions = (seen) => section('Sessions through this agent', table('Sessions', [
-  ['Resource', (session) => session.resource],
-  ['Caller', (session) => session.caller_name || session.caller],
-  ['Began', (session) => ago(session.opened_ms)],
-], seen.sessions, 'None at the moment.'), more(seen.sessions, seen.sessions_total));
+const sessions = (seen) => section(t`Sessions through this agent`, table(t`Sessions`, [
+  [t`Resource`, (session) => session.resource],
+  [t`Caller`, (session) => session.caller_name || session.caller],
+  [t`Began`, (session) => ago(session.opened_ms)],
+], seen.sessions, t`None at the moment.`), more(seen.sessions, seen.sessions_total));
 
 function more(shown, total) {
-  return total > shown.length ? make('p', { class: 'soft' }, `and ${total - shown.length} more`) : '';
+  return total > shown.length ? make('p', { class: 'soft' }, t`and ${total - shown.length} more`) : '';
 }
 
 function config({ revision, document: text, history }) {
   return [
-    make('pre', { tabindex: 0, 'aria-label': `Config, revision ${revision}` }, text),
+    make('pre', { tabindex: 0, 'aria-label': t`Config, revision ${revision}` }, text),
     ...history.map((change) => make('details', { 'data-key': change.revision },
-      make('summary', {}, `Revision ${change.revision} by ${change.author} `, ago(change.at_ms)),
+      make('summary', {}, t`Revision ${change.revision} by ${change.author}`, ' ', ago(change.at_ms)),
       make('pre', {}, change.diff.join('\n')))),
   ];
 }
 
-const state = live(() => get('group'), (seen) => {
+const state = polled(() => get('group'), (seen) => {
   const self = seen.members.find((member) => member.id === seen.member);
-  title.textContent = self ? `${seen.group}, seen by ${self.name}` : seen.group;
+  title.textContent = self ? t`${seen.group}, seen by ${self.name}` : seen.group;
   document.title = `${seen.group} · Warren`;
   return [cloud(seen), group(seen), members(seen), resources(seen), sessions(seen)];
 });
 state.className = 'parts';
 
 // It may be long, so it is asked for when somebody wants to see it.
-const settings = make('section', {}, make('h2', {}, 'Config'));
-const show = make('button', { type: 'button', class: 'quiet', onclick: () => show.replaceWith(live(() => get('config'), config, 10_000)) }, 'Show the config and its history');
+const settings = make('section', {}, make('h2', {}, t`Config`));
+const show = make('button', { type: 'button', class: 'quiet', onclick: () => show.replaceWith(polled(() => get('config'), config, 10_000)) }, t`Show the config and its history`);
 settings.append(show);
 
 document.getElementById('page').append(title, state, settings);

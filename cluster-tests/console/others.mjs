@@ -1,0 +1,94 @@
+// The console in many tabs, for a customer, in another language, and under attack: `node others.mjs URL TOKEN`.
+
+import assert from 'node:assert/strict';
+import { once } from 'node:events';
+import { createServer } from 'node:http';
+import { chromium } from 'playwright-core';
+
+const [url, admin] = process.argv.slice(2);
+const PAGES = ['groups', 'groups/site', 'sessions', 'callers', 'notifications', 'audit'];
+const launch = (...args) => chromium.launch({ executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium', args: ['--no-sandbox', ...args] });
+const button = (page, name) => page.getByRole('button', { name, exact: true });
+
+async function person(browser, token, options) {
+  const context = await browser.newContext({ ignoreHTTPSErrors: true, ...options });
+  // Shorter than a stream lasts: a tab that waits for another one's connection fails.
+  context.setDefaultTimeout(25_000);
+  await context.addInitScript((secret) => sessionStorage.setItem('warren-token', secret), token);
+  return context;
+}
+
+async function visit(page, at) {
+  await page.goto('about:blank');
+  await page.goto(`${url}/console/#/${at}`);
+  await page.waitForFunction(() => document.querySelector('h1') && !document.querySelector('[aria-busy]'));
+  return page;
+}
+
+// Each of twelve tabs shows its page, a button in the first works, and all others show what it did.
+for (const [protocol, ...args] of [['h2'], ['http/1.1', '--disable-http2']]) {
+  const browser = await launch(...args);
+  const context = await person(browser, admin);
+  const streams = context.waitForEvent('response', (answer) => answer.url().includes('/v1/events') && answer.ok());
+  const tabs = [];
+  while (tabs.length < 12) tabs.push(await visit(await context.newPage(), 'groups'));
+  await streams;
+  const [first, ...others] = tabs;
+  assert.deepEqual(await first.evaluate(() => [performance.getEntriesByType('navigation')[0].nextHopProtocol, document.hidden]), [protocol, false]);
+  const size = await first.evaluate(() => performance.getEntries().reduce((sum, entry) => sum + (entry.transferSize ?? 0), 0));
+  assert.ok(size < 150_000, `the first view has ${size} bytes`);
+  const name = protocol.replace('/', '-');
+  await button(first, 'New group').click();
+  await first.getByLabel('Name').fill(name);
+  await button(first, 'Create').click();
+  for (const tab of others) await tab.getByRole('link', { name }).waitFor();
+  await browser.close();
+}
+
+const browser = await launch();
+// Without the page's policy, which would hide a fault.
+const page = await (await person(browser, admin, { bypassCSP: true })).newPage();
+const post = (what, data) => page.request.post(`${url}/v1/${what}`, { data, headers: { authorization: `Bearer ${admin}` } });
+
+// No name takes a script. Where it is shown all the same, as in the audit, it is a text.
+const script = '<img src=x onerror="document.title=1">';
+const named = { customers: {}, groups: {}, users: { role: 'viewer' }, callers: { allow: ['site/*'] }, 'groups/site/resources': { target: '127.0.0.1:9' } };
+for (const [what, rest] of Object.entries(named)) assert.equal((await post(what, { name: script, ...rest })).status(), 400, what);
+assert.ok((await post('groups/site/resources', { name: 'vault', target: '127.0.0.1:9', http: 'on', description: script })).ok());
+for (const at of ['audit', `groups/${encodeURIComponent(script)}`, `sessions/${encodeURIComponent(script)}`, 'groups/site']) {
+  await (await visit(page, at)).getByText(script).first().waitFor();
+  assert.equal(await page.locator('[onerror]').count(), 0, at);
+}
+await button(page, 'Connect vault').click();
+await page.getByText(/^curl .* https:.*:\d+\/$/).waitFor();
+
+// Another site can neither show the console, nor change or read anything.
+const site = createServer((_, answer) => answer.setHeader('content-type', 'text/html').end(`<iframe src="${url}/console/"></iframe>`));
+await once(site.listen(0, '127.0.0.1'), 'listening');
+const victim = await visit(await (await person(browser, admin)).newPage(), 'groups');
+await victim.goto(`http://127.0.0.1:${site.address().port}/`);
+assert.match(await victim.frames()[1].evaluate(() => location.href), /^chrome-error:/);
+const send = (options) => victim.evaluate(([to, how]) => fetch(to, how).then(() => {}), [`${url}/v1/groups`, options]);
+await send({ method: 'POST', mode: 'no-cors', credentials: 'include', body: '{"name": "forged"}' }).catch(() => {});
+await assert.rejects(send({ headers: { authorization: `Bearer ${admin}` } }));
+assert.ok((await post('groups', { name: 'forged' })).ok(), 'the name is still free');
+site.close();
+
+// A viewer of one customer finds nothing else on any page.
+await post('customers', { name: 'acme' });
+await post('groups', { name: 'plant', customer: 'acme' });
+assert.ok((await post('callers', { name: 'vault-etl', allow: ['site/vault'] })).ok());
+const { token } = await (await post('users', { name: 'ann', role: 'viewer', customer: 'acme' })).json();
+const ann = await (await person(browser, token)).newPage();
+for (const at of PAGES) assert.doesNotMatch(await (await visit(ann, at)).content(), /vault|forged|agent-1/, at);
+await (await visit(ann, 'groups')).getByText('acme/plant').waitFor();
+
+// In a language that has every text, no English is left in headings, labels and buttons.
+const foreign = await (await person(browser, admin, { locale: 'de-CH' })).newPage();
+const body = 'export const LANGUAGES = { de: new Proxy({}, { get: (_, text) => `«${text}»` }) };';
+await foreign.route('**/languages.js', (route) => route.fulfill({ contentType: 'text/javascript', body }));
+for (const at of PAGES) {
+  const texts = await (await visit(foreign, at)).locator('h1, h2, th, label, button, nav a, p.soft, time, .badge').allTextContents();
+  assert.deepEqual(texts.filter((text) => !/^(«.*»|site|agent-1)$/.test(text)), [], at);
+}
+await browser.close();

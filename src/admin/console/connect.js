@@ -1,0 +1,28 @@
+// Lines to copy, with which a program uses a resource. They go into a shell, so no free text of the config is in them.
+
+import { make } from './dom.js';
+import { close, lines, open } from './dialog.js';
+import { t } from './words.js';
+
+export function connect(status, resource) {
+  // A group's name may be that of another customer's group as well.
+  const name = `${status.group_id}/${resource.name}`;
+  const address = (resource.host || resource.listen).replace(/^(0\.0\.0\.0|\[::\])/, location.hostname);
+  const example = program(resource);
+  open(t`Connect to ${resource.name}`,
+    make('p', {}, t`Programs that reach the gateway’s network use this address:`), lines(address),
+    example ? [make('p', {}, t`For example, with the token of a caller:`), lines(example)] : '',
+    make('p', {}, t`From anywhere else, with the token of a caller:`),
+    lines(`warren connect ${name} --api ${location.origin} --ca ca.pem --token @caller.token`), close(t`Done`));
+}
+
+// The gateway's certificate is for its names, not for the address at which it listens.
+function program(resource) {
+  const own = [location.hostname, resource.listen.split(':').at(-1)];
+  const [host, port = 443] = resource.host && !resource.mysql ? resource.host.split(':') : own;
+  const token = '$(cat caller.token)';
+  if (!port) return '';
+  if (resource.postgres) return `PGPASSWORD=${token} psql "host=${host} port=${port} user=caller sslmode=verify-full sslrootcert=ca.pem"`;
+  if (resource.mysql) return `MYSQL_PWD=${token} mariadb --host=${host} --port=${port} --user=caller --ssl-ca=ca.pem --ssl-verify-server-cert`;
+  return resource.http ? `curl --cacert ca.pem -u caller:${token} https://${host}:${port}/` : '';
+}
