@@ -2,7 +2,8 @@
 
 import { chromium } from 'playwright-core';
 
-const TIMES = 10;
+const TIMES = 5;
+const WINDOW_MS = 1500;
 const [url, token, ...pages] = process.argv.slice(2);
 const browser = await chromium.launch({ executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium', args: ['--no-sandbox'] });
 
@@ -15,10 +16,16 @@ async function view(at) {
   await devtools.send('Network.enable');
   let size = 0;
   devtools.on('Network.loadingFinished', ({ encodedDataLength }) => { size += encodedDataLength; });
-  const begun = performance.now();
+  // By the page's own clock, up to the frame that shows it: the driver's calls are no part of it.
+  await page.addInitScript(() => {
+    globalThis.shown = new Promise((done) => new MutationObserver(() => {
+      if (document.querySelector('h1') && !document.querySelector('[aria-busy]')) requestAnimationFrame(() => setTimeout(() => done(performance.now())));
+    }).observe(document, { subtree: true, childList: true, attributes: true }));
+  });
+  // A new window keeps two cores busy for a while. A person's browser is open already.
+  await page.waitForTimeout(WINDOW_MS);
   await page.goto(`${url}/console/#/${at}`);
-  await page.waitForFunction(() => document.querySelector('h1') && !document.querySelector('[aria-busy]'));
-  const took = performance.now() - begun;
+  const took = await page.evaluate(() => Promise.race([globalThis.shown, new Promise((_, fail) => setTimeout(fail, 30_000, 'not shown'))]));
   await context.close();
   return { took, size };
 }
@@ -28,7 +35,7 @@ for (const page of pages) {
   const views = [];
   for (let time = 0; time < TIMES; time += 1) views.push(await view(at));
   views.sort((one, other) => one.took - other.took);
-  const middle = views[TIMES / 2];
+  const middle = views[Math.floor(TIMES / 2)];
   console.log(`page ${name}: ${middle.took.toFixed(0)} ms in the middle, ${views.at(-1).took.toFixed(0)} ms at most, ${(middle.size / 1000).toFixed(0)} kB`);
 }
 await browser.close();

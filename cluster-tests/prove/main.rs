@@ -65,6 +65,9 @@ fn main() -> ExitCode {
     if args.next_if_eq("fleet").is_some() {
         return fleet::prove(args);
     }
+    if args.next_if_eq(fleet::holder::COMMAND).is_some() {
+        return fleet::holder::run();
+    }
     if args.next_if_eq("storm").is_some() {
         return storm::prove(args);
     }

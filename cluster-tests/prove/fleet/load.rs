@@ -1,0 +1,90 @@
+//! Callers that come and go, and their targets. All share one thread: a thread for each session would use up the machine.
+
+use std::{
+    io,
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
+    runtime::{Builder, Runtime},
+    time::{Instant, sleep_until, timeout},
+};
+
+/// Each caller opens a session this often. One that has waited for longer does not make up for it.
+const EVERY: Duration = Duration::from_millis(50);
+const OPEN_WITHIN: Duration = Duration::from_secs(10);
+
+pub(super) struct Load(Runtime);
+
+impl Load {
+    pub(super) fn new() -> Self {
+        Self(Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime"))
+    }
+
+    /// A target that sends back what it receives.
+    pub(super) fn echo(&self) -> SocketAddr {
+        let listener = self.0.block_on(TcpListener::bind("127.0.0.1:0")).expect("a port is free");
+        let address = listener.local_addr().expect("it is bound");
+        self.0.spawn(async move {
+            while let Ok((socket, _)) = listener.accept().await {
+                let (mut from, mut to) = socket.into_split();
+                tokio::spawn(async move { tokio::io::copy(&mut from, &mut to).await });
+            }
+        });
+        address
+    }
+
+    /// Tries to open `opens` sessions a second while `work` runs. Tells and returns how many it were.
+    pub(super) fn rate(&self, name: &str, ports: &[SocketAddr], opens: u32, work: impl FnOnce()) -> f64 {
+        let (begun, stop) = (Instant::now(), Arc::new(AtomicBool::new(false)));
+        let count = (EVERY * opens).as_secs().max(1) as u32;
+        let start = |(number, port): (u32, &SocketAddr)| {
+            self.0.spawn(call(*port, begun + EVERY * number / count, stop.clone()))
+        };
+        let callers: Vec<_> = (0..count).zip(ports.iter().cycle()).map(start).collect();
+        work();
+        stop.store(true, Relaxed);
+        let lasted = begun.elapsed();
+        let all: Vec<_> = callers
+            .into_iter()
+            .flat_map(|caller| self.0.block_on(caller).expect("a caller does not panic"))
+            .collect();
+        let mut took: Vec<_> = all.iter().flatten().copied().collect();
+        took.sort();
+        let at = |percent: usize| took.get(took.len() * percent / 100).copied().unwrap_or_default();
+        let (rate, failed) = (took.len() as f64 / lasted.as_secs_f64(), all.len() - took.len());
+        println!(
+            "opens {name}: {rate:.0} a second for {lasted:.0?}, p50 {:.1?}, p99 {:.1?}, {failed} failed",
+            at(50),
+            at(99)
+        );
+        rate
+    }
+}
+
+/// How long each session took; `None` for one that failed.
+async fn call(port: SocketAddr, mut due: Instant, stop: Arc<AtomicBool>) -> Vec<Option<Duration>> {
+    let mut took = Vec::new();
+    loop {
+        sleep_until(due).await;
+        if stop.load(Relaxed) {
+            return took;
+        }
+        let begun = Instant::now();
+        took.push(matches!(timeout(OPEN_WITHIN, open(port)).await, Ok(Ok(_))).then(|| begun.elapsed()));
+        due = (due + EVERY).max(Instant::now());
+    }
+}
+
+async fn open(port: SocketAddr) -> io::Result<u64> {
+    let mut socket = TcpStream::connect(port).await?;
+    socket.write_u64(7).await?;
+    socket.read_u64().await
+}
