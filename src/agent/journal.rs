@@ -14,7 +14,7 @@ const BYTES_MAX: usize = 256 << 10;
 /// The longest line that is kept whole, bytes.
 const LINE_MAX: usize = 4_096;
 /// How long after the last wish for it the journal has more than the log.
-const DETAIL_LASTS: Duration = Duration::from_secs(60);
+const DETAIL_LASTS: Duration = Duration::from_secs(600);
 
 /// Takes the log's lines by [`io::Write`], a whole line each time. Cheap to clone.
 #[derive(Debug, Clone)]

@@ -539,7 +539,7 @@ pub struct LogRequest {
     /// At most so many, 1 to 1000.
     #[prost(uint32, tag = "2")]
     pub limit: u32,
-    /// From now on also lines for those who look for a fault, until a minute after the last such request.
+    /// From now on also lines for those who look for a fault, until ten minutes after the last such request.
     #[prost(bool, tag = "3")]
     pub detail: bool,
 }
@@ -3061,7 +3061,7 @@ pub struct AgentLogRequest {
     /// At most so many, up to 1000; 0 for 100.
     #[prost(uint32, tag = "3")]
     pub limit: u32,
-    /// The agent tells more from now on, for those who look for a fault, until a minute after the last such request.
+    /// The agent tells more from now on, for those who look for a fault, until ten minutes after the last such request.
     #[prost(bool, tag = "4")]
     pub detail: bool,
 }

@@ -29,6 +29,8 @@ fn an_agents_log_is_read_from_afar_while_its_site_allows_it() {
         detailed().contains("session ended").then_some(())
     });
     assert!(!site.agents[0].process.log().contains("session ended"));
+    let short = site.run(&["agents", "logs", "agent-1", "--lines", "1000", "--level", "info"]).ok().stdout;
+    assert!(short.contains(" INFO ") && !short.contains(" DEBUG "), "{short}");
 
     fs::write(&file, "show_log: false\n").unwrap();
     site.agents[0].process.hang_up();

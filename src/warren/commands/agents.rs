@@ -5,6 +5,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use tokio::time::sleep;
+use tracing::Level;
 use warren_wire::v1;
 
 use crate::{
@@ -42,6 +43,7 @@ pub(crate) enum Verb {
     ///
     /// The site may keep it to itself by `show_log: false` in the agent's file.
     #[command(
+        alias = "logs",
         after_help = "Examples:\n  warren agents log agent-1 --follow\n  warren agents log agent-1 --follow --debug"
     )]
     Log {
@@ -53,9 +55,12 @@ pub(crate) enum Verb {
         /// Go on with new lines until Ctrl-C
         #[arg(long, short)]
         follow: bool,
-        /// Have the agent tell more, for a minute or as long as --follow runs; its log on site stays as it is
+        /// Have the agent tell more, until ten minutes after this command; its log on site stays as it is
         #[arg(long)]
         debug: bool,
+        /// Of these lines, show only this level and worse: error, warn, info, or debug, which is like --debug
+        #[arg(long, value_name = "LEVEL")]
+        level: Option<Level>,
     },
     /// Let an agent in that waits for it, since its token was made with --approve
     Approve(Which),
@@ -153,11 +158,18 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
             let agent = which.find(&api).await?;
             format.show(&Agent::from(answer(api.agents().show(v1::ShowAgentRequest { agent })).await?))
         }
-        Verb::Log { which, lines, follow, debug } => {
+        Verb::Log { which, lines, follow, debug, level } => {
+            let detail = debug || level >= Some(Level::DEBUG);
             let agent = which.find(&api).await?;
-            let mut request = v1::AgentLogRequest { agent, after: 0, limit: lines, detail: debug };
+            let mut request = v1::AgentLogRequest { agent, after: 0, limit: lines, detail };
             let mut log = answer(api.agents().log(request.clone())).await?;
             loop {
+                if level.is_some() {
+                    // The level follows the time. A line without one is shown.
+                    log.lines.retain(|line| {
+                        line.split_whitespace().nth(1).and_then(|word| word.parse().ok()) <= level
+                    });
+                }
                 if !format.is_for_people() {
                     format.done(&Log { lines: &log.lines, last: log.last }, "")?;
                 } else if !log.lines.is_empty() {
