@@ -304,6 +304,11 @@ impl Lent {
         self.entry.end(outcome, detail);
         drop(self.held);
     }
+
+    /// See [`Entry::asks_for`].
+    pub(crate) fn asks_for(&self, request: String) {
+        self.entry.asks_for(request);
+    }
 }
 
 fn of_relay(end: RelayEnd) -> (Outcome, String) {

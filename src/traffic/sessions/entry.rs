@@ -47,6 +47,11 @@ impl Entry {
         self.note(|live| live.record.caller_name = Some(name));
     }
 
+    /// Notes what the caller asks for, such as `POST /reindex`. The record's detail begins with it, however the session ends.
+    pub(crate) fn asks_for(&self, request: String) {
+        self.note(|live| live.record.detail = request);
+    }
+
     /// The caller has come for whom the session was opened ahead.
     pub(crate) fn taken_by(&self, caller: SocketAddr) {
         self.note(|live| (live.record.caller, live.record.opened) = (caller, SystemTime::now()));
@@ -157,6 +162,8 @@ impl Entry {
         log.own -= usize::from(live.is_own());
         live.count();
         (live.record.bytes_up, live.record.bytes_down) = live.carried();
+        let asked = &live.record.detail;
+        let detail = if detail.starts_with(asked) { detail } else { format!("{asked}: {detail}") };
         (live.record.closed, live.record.outcome, live.record.detail) = (closed, outcome, detail);
         let story = followed.then(|| live.story());
         let line = self.log.lines.of(&live);

@@ -129,3 +129,23 @@ fn a_session_that_nobody_ended_does_not_stay_open() {
     let id = begin(&log).id();
     assert_eq!(log.get(id).unwrap().outcome.as_str(), "stopping");
 }
+
+#[test]
+fn a_request_stands_in_its_record_once_however_it_ends() {
+    let log = SessionLog::default();
+    for (end, detail) in [
+        (Some("POST /reindex 200"), "POST /reindex 200"),
+        (Some("agent lost"), "POST /reindex: agent lost"),
+        (None, "POST /reindex: gateway stopped"),
+    ] {
+        let entry = begin(&log);
+        entry.tries(AgentId::from_random(2), "a".into());
+        entry.asks_for("POST /reindex".into());
+        match end {
+            Some(end) => entry.end(Outcome::Closed, end.into()),
+            None => drop(entry),
+        }
+        let newest = SessionFilter { ended: true, limit: 1, ..Default::default() };
+        assert_eq!(log.list(&newest).0[0].detail, detail);
+    }
+}

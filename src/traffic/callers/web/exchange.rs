@@ -4,7 +4,7 @@ use std::{error::Error, sync::Arc};
 
 use axum::{
     body::Body,
-    http::{HeaderValue, Request, Response, StatusCode, header, request},
+    http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header, request},
 };
 use bytes::Bytes;
 use http_body_util::BodyExt;
@@ -80,9 +80,7 @@ impl Visit {
         let calling = Calling { from: self.from, name: name.unwrap_or_default() };
         let upgrading = wants_upgrade(request.headers()).then(|| on(&mut request));
         let (mut head, body) = request.into_parts();
-        let path = head.uri.path();
-        let mut said = format!("{} {}", head.method, path.strip_prefix(s3::PLACE).unwrap_or(path));
-        said.truncate(said.floor_char_boundary(PATH_MAX));
+        let mut said = asked(&head.method, &head.uri);
         let preface =
             Preface { is_http2: wants_http2(&head), may_repeat: may_repeat(&head) && body.is_end_stream() };
         let is_chunked = !body.is_end_stream() && body.size_hint().exact().is_none();
@@ -173,6 +171,7 @@ impl Visit {
             Some((session, carriage))
         };
         let (mut session, lent) = self.shared.dispatcher.carry_on(&self.wanted, calling, take)?;
+        lent.asks_for(asked(request.method(), request.uri()));
         let answered = async {
             session.sender.ready().await?;
             session.sender.send_request(request).await
@@ -194,7 +193,7 @@ impl Visit {
         calling: &Calling,
         preface: Preface,
     ) -> Result<Answered, Failed> {
-        let leg = Leg::default();
+        let (leg, said) = (Leg::default(), asked(request.method(), request.uri()));
         let lost = |session, error: &hyper::Error| Failed::Lost { session, detail: told(error) };
         let begun = begin(request, leg.clone(), preface.is_http2).await;
         let Begun { answer, sender, client, taker } = begun.map_err(|error| lost(0, &error))?;
@@ -204,6 +203,7 @@ impl Visit {
         };
         let opened = self.shared.dispatcher.request(&leg, self.wanted.clone(), calling.clone(), kind).await;
         let lent = opened.map_err(Failed::NotOpened)?;
+        lent.asks_for(said);
         drop(leg);
         let answered = answer.await;
         let read = match sender {
@@ -357,4 +357,11 @@ const fn status(failure: Failure) -> StatusCode {
         Failure::NoAnswer | Failure::Answered(OpenResult::Timeout) => StatusCode::GATEWAY_TIMEOUT,
         _ => StatusCode::BAD_GATEWAY,
     }
+}
+
+/// A request as its record has it: method and path, without the query.
+fn asked(method: &Method, uri: &Uri) -> String {
+    let mut said = format!("{method} {}", uri.path().strip_prefix(s3::PLACE).unwrap_or(uri.path()));
+    said.truncate(said.floor_char_boundary(PATH_MAX));
+    said
 }
