@@ -22,6 +22,7 @@ use crate::exit::Failure;
 pub(super) struct Settings {
     pub(super) text: String,
     /// Keys whose value changes, with both values. Empty if there were no settings.
+    #[cfg_attr(all(windows, not(test)), expect(dead_code, reason = "only the plan for systemd shows them"))]
     pub(super) changes: Vec<String>,
     /// Those of them that replace a value.
     pub(super) conflicts: Vec<String>,

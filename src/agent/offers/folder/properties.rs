@@ -8,8 +8,6 @@ use dav_server::fs::DavProp;
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 
-use super::look;
-
 /// All properties of one file, in bytes. Some file systems take 4 KiB for all attributes.
 const LENGTH_MAX: usize = 64 << 10;
 const NAME: &str = "user.warren.properties";
@@ -102,7 +100,8 @@ pub(super) mod attribute {
         io::Errno,
     };
 
-    use super::{Dir, LENGTH_MAX, Path, io, look};
+    use super::{Dir, LENGTH_MAX, Path, io};
+    use crate::offers::folder::look;
 
     #[cfg(target_os = "linux")]
     const NONE: Errno = Errno::NODATA;
