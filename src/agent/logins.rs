@@ -12,7 +12,7 @@ use warren_access::{
     account::{Account, Fault, LoginError, Rules, ServerError},
     postgres::{self, First, Startup, StartupError},
     sqlserver::Wish,
-    target::{Judgement, OwnCertificateError, TargetStream},
+    target::{Judgement, OwnCertificate, OwnCertificateError, TargetStream},
 };
 use warren_core::{
     config::{Login, Resource, Speaks, TargetTls},
@@ -199,7 +199,7 @@ impl Logins {
         let secret = &login.password.secret;
         let target = resource.target.to_string();
         let known = (target.clone(), login.user.as_str().to_owned());
-        let mut password = self.secrets.get(secret, false).await?;
+        let mut password = self.password(secret, false).await?;
         let mut is_first = true;
         loop {
             let error = match self.refusals.rests(&known, &password, Instant::now()) {
@@ -226,13 +226,23 @@ impl Logins {
                 }
             };
             // The password may have been changed a moment ago.
-            let newer = self.secrets.get(secret, true).await?;
+            let newer = self.password(secret, true).await?;
             if !std::mem::take(&mut is_first) || newer == password {
                 let user = user_of(login, &password).to_owned();
                 return Err(LoginFailure::Refused { target, user, error });
             }
             password = newer;
             socket = self.targets.dial(&resource.target, within).await?;
+        }
+    }
+
+    /// As [`Secrets::get`]. A resource may name any secret as its password, and no server may get a private key that way.
+    async fn password(&self, name: &Name, afresh: bool) -> Result<Secret, LoginFailure> {
+        let secret = self.secrets.get(name, afresh).await?;
+        if OwnCertificate::has_key(&secret) {
+            Err(LoginFailure::PrivateKey(name.clone()))
+        } else {
+            Ok(secret)
         }
     }
 

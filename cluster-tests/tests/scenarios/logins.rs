@@ -155,6 +155,14 @@ fn a_caller_logs_in_with_its_token_and_the_site_with_its_own_account() {
 }
 
 #[test]
+fn a_private_key_is_no_password() {
+    let key = rcgen::KeyPair::generate().unwrap().serialize_pem();
+    let Some(world) = World::new(&[&key]) else { return };
+    let trials = world.site.run(&["resources", "test", "shop"]);
+    assert!(trials.stdout.contains("holds a private key, which is never sent"), "{trials:?}");
+}
+
+#[test]
 fn a_member_with_a_wrong_password_takes_itself_out() {
     let Some(world) = World::new(&[PASSWORD, "wrong"]) else { return };
     let bad = world.site.agents[1].id.clone();

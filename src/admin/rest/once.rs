@@ -75,7 +75,7 @@ async fn once(
             }
         }
         let answer = Answer::of(next.run(request).await).await?;
-        if answer.body.len() <= KEPT_BYTES_MAX {
+        if answer.body.len() <= KEPT_BYTES_MAX || !answer.may_have_changed() {
             let sealed =
                 seal.seal(PURPOSE, &serde_json::to_vec(&answer).map_err(internal)?).map_err(internal)?;
             if let Err(error) = store.end_once(&change, answer.may_have_changed().then_some(&sealed)).await {

@@ -52,9 +52,9 @@ impl Logins {
         let until = Instant::now() + within;
         let (target, user) = (resource.target.to_string(), login.user.as_str().to_owned());
         let account = (target.clone(), user.clone());
-        let mut password = self.secrets.get(&login.password.secret, false).await?;
+        let mut password = self.password(&login.password.secret, false).await?;
         if let Some(error) = self.refusals.rests(&account, &password, Instant::now()) {
-            let newer = self.secrets.get(&login.password.secret, true).await?;
+            let newer = self.password(&login.password.secret, true).await?;
             if newer == password {
                 return Err(LoginFailure::Refused { target, user, error });
             }
@@ -125,7 +125,7 @@ impl Greeted {
     async fn log_in(self, response: Response, caller: &str) -> Result<Reached, LoginFailure> {
         let Self { logins, resource, login, password, socket, greeting } = self;
         // Another one may have been set while the server waited for the caller.
-        let password = logins.secrets.get(&login.password.secret, false).await.unwrap_or(password);
+        let password = logins.password(&login.password.secret, false).await.unwrap_or(password);
         let Terms { judgement, required, rules } = logins.terms(&socket, &resource, &login).await?;
         let place = (resource.target.host(), judgement.as_ref(), required);
         let work =

@@ -31,7 +31,7 @@ impl Logins {
         let wish = Wish::from_preface(preface).await.ok_or(StartupError::Malformed)?;
         let (secret, user) = (&login.password.secret, login.user.as_str());
         let known = (resource.target.to_string(), user.to_owned());
-        let mut password = self.secrets.get(secret, false).await?;
+        let mut password = self.password(secret, false).await?;
         let (mut socket, mut is_first) = (Some(socket), true);
         loop {
             let error = match self.refusals.rests(&known, &password, Instant::now()) {
@@ -57,7 +57,7 @@ impl Logins {
                 }
             };
             // The password may have been changed a moment ago.
-            let newer = self.secrets.get(secret, true).await?;
+            let newer = self.password(secret, true).await?;
             if !std::mem::take(&mut is_first) || newer == password {
                 let user = user_of(login, &password).to_owned();
                 return Err(LoginFailure::Refused { target: known.0, user, error });

@@ -289,7 +289,8 @@ impl DavFileSystem for Below {
     }
 
     fn create_dir<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, ()> {
-        Box::pin(self.change(path, |dir, path| dir.create_dir(path)))
+        let bounds = self.bounds;
+        Box::pin(self.change(path, move |dir, path| bounds.admit(dir, 0).and_then(|()| dir.create_dir(path))))
     }
 
     fn remove_dir<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, ()> {
@@ -333,7 +334,11 @@ impl DavFileSystem for Below {
         path: &'a DavPath,
         changes: Vec<(bool, DavProp)>,
     ) -> FsFuture<'a, Vec<(StatusCode, DavProp)>> {
-        Box::pin(self.change(path, |dir, path| properties::change(dir, path, changes)))
+        let bounds = self.bounds;
+        Box::pin(self.change(path, move |dir, path| {
+            bounds.admit(dir, 0)?;
+            properties::change(dir, path, changes)
+        }))
     }
 
     fn get_props<'a>(&'a self, path: &'a DavPath, with_content: bool) -> FsFuture<'a, Vec<DavProp>> {

@@ -67,7 +67,8 @@ impl Seats {
                 || row.users.iter().filter(|other| **other == user).count() >= OF_USER_MAX
         };
         if taken.get(&party).is_some_and(is_full)
-            || taken.values().map(|row| row.users.len()).sum::<usize>() >= STREAMS_MAX
+            // Customers cannot keep those out who run the gateway.
+|| party != (None, None) && taken.values().map(|row| row.users.len()).sum::<usize>() >= STREAMS_MAX
         {
             let message = "too many streams of events are open: close one, or make the calls yourself";
             return Err(Problem::new(Code::ResourceExhausted, "rate_limited", message));
@@ -142,6 +143,8 @@ mod tests {
             [OF_USER_MAX, OF_PARTY_MAX, STREAMS_MAX]
         );
         assert!(lock(&seats.taken).is_empty());
+        let _all: Vec<_> = (0..999).filter_map(|n| take(&seats, n, n)).collect();
+        assert!(seats.take(UserId::from_random(1), &Scope::All).is_ok());
     }
 
     #[tokio::test(start_paused = true)]

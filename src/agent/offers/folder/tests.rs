@@ -134,6 +134,16 @@ async fn no_way_to_write_leads_past_the_bounds() {
             assert!(!place.path().join("new").exists());
         }
     }
+    let full = Folder { bounds: Bounds { file_max: None, keep_free: Some(u64::MAX) }, ..free.clone() };
+    for (method, path) in [
+        ("MKCOL", "/new".to_owned()),
+        ("PUT", format!("{key}/")),
+        ("PUT", format!("{key}/a")),
+        ("POST", format!("{key}?uploads")),
+    ] {
+        assert_eq!(status(&full, method, &path, &[], "").await, 507, "{path}");
+        assert!(!place.path().join("new").exists());
+    }
     let enough = Folder { bounds: Bounds { file_max: Some(6), keep_free: Some(1) }, ..free };
     assert_eq!(status(&enough, "POST", &upload, &[], &parts).await, 200);
     assert_eq!(status(&enough, "PUT", "/new", &[], "123456").await, 204);

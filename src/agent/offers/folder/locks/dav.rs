@@ -36,8 +36,11 @@ impl DavLockSystem for Locks {
             until_s: end_of(life),
         };
         let told = told(&lock, path);
+        let (dir, name) = (self.dir.clone(), path.as_rel_ospath().to_owned());
         let grant = move |table: &mut Table| match &lock.owner {
             Some(owner) if owner.len() > OWNER_MAX => Err(LockError::Owner),
+            // A lock on a name that is free makes a file.
+            _ if table.is_in_foreign_folder(&lock) && !dir.exists(name) => Err(LockError::Locked),
             _ => table.grant(lock),
         };
         Box::pin(async move { if self.change(grant).await.is_ok() { Ok(told) } else { Err(told) } })

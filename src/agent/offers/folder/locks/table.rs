@@ -63,6 +63,13 @@ impl Table {
         Ok(())
     }
 
+    /// Whether the folder above `new` is locked, and only by other callers.
+    pub(super) fn is_in_foreign_folder(&self, new: &Lock) -> bool {
+        let Some((_, above)) = new.place.split_last() else { return false };
+        let mut locks = self.locks.iter().filter(|lock| lock.covers(above)).peekable();
+        locks.peek().is_some() && locks.all(|lock| lock.caller != new.caller)
+    }
+
     /// Takes a lock out. Everybody can read its token, so it counts for its own caller only.
     pub(super) fn take(&mut self, place: &[String], caller: &str, token: &str) -> Result<Lock, LockError> {
         let found = self.locks.iter().position(|lock| lock.token == token && lock.covers(place));
@@ -95,6 +102,15 @@ mod tests {
     fn lock(path: &str) -> Lock {
         let place = path.split('/').map(str::to_owned).collect();
         Lock { token: path.into(), place, caller: "ann".into(), until_s: 5_000, ..Lock::default() }
+    }
+
+    #[test]
+    fn a_locked_folder_is_foreign_to_other_callers() {
+        let mut table = Table::default();
+        table.grant(lock("a")).unwrap();
+        let bobs = |path| Lock { caller: "bob".into(), ..lock(path) };
+        let found = [lock("a/x"), bobs("a/x"), bobs("a/b/x")].map(|new| table.is_in_foreign_folder(&new));
+        assert_eq!(found, [false, true, false]);
     }
 
     #[test]

@@ -160,13 +160,16 @@ pub(super) async fn begin(
         return Err(Refused::read_only());
     }
     let (dir, conditions, key_told) = (below.dir.clone(), conditions.clone(), key.to_owned());
-    let locks = below.locks.clone();
+    let (locks, bounds) = (below.locks.clone(), below.bounds);
     let begun = below.work_at(place(key)?.path, move |_, path| {
         if let Err(locked) = locks.admit(path, Change::Content) {
             return Ok(Err(locked.into()));
         }
         if let Err(refused) = conditions.hold(&dir, path) {
             return Ok(Err(refused));
+        }
+        if let Err(full) = bounds.admit(&dir, 0) {
+            return Ok(Err(full.into()));
         }
         let in_the_way = |error: io::Error| match error.kind() {
             io::ErrorKind::NotADirectory | io::ErrorKind::AlreadyExists | io::ErrorKind::IsADirectory => {
@@ -216,7 +219,10 @@ pub(super) async fn put(below: &Below, asked: &Asked, content: Content) -> Answe
             return Err(Refused::argument("a key that ends with a slash is a folder, and has no content"));
         }
         admit(below, &path, Change::Content).await?;
-        below.work_at(path, |dir, path| dir.create_dir_all(path)).await?;
+        let bounds = below.bounds;
+        below
+            .work_at(path, move |dir, path| bounds.admit(dir, 0).and_then(|()| dir.create_dir_all(path)))
+            .await?;
         return Ok(empty(StatusCode::OK));
     }
     let (file, part) = begin(below, &asked.key, &conditions).await?;

@@ -79,8 +79,9 @@ pub(super) async fn begin(below: &Below, asked: &Asked) -> Answered {
     }
     let id = format!("{:032x}", rand::random::<u128>());
     let upload = Upload { key: asked.key.clone(), about: About::of(&asked.headers) };
-    let (dir, folder) = (below.dir.clone(), folder_of(&id)?);
+    let (dir, bounds, folder) = (below.dir.clone(), below.bounds, folder_of(&id)?);
     run(move || {
+        bounds.admit(&dir, 0)?;
         dir.create_dir(&folder)?;
         Ok(dir.write(folder.join(ABOUT), serde_json::to_vec(&upload).map_err(io::Error::from)?)?)
     })
