@@ -5,7 +5,7 @@
 //! settings ─▶ folder ─▶ identity ─▶ for each gateway: way ─▶ name ─▶ tcp ─▶ proxy ─▶ tls ─▶ answer ─▶ clock
 //!                                └▶ the agent that runs: its tunnels, its group, its targets    └▶ the quick start's target
 //! ```
-//! The secrets, folders and commands that the agent's file names are looked at before the agent that runs is asked.
+//! The doctor checks the secrets, folders and commands of the agent's file. Then it asks the running agent.
 //! `verdict` and `running::judge` decide what an observation means, without IO; the rest observes. Nothing
 //! here takes a lock, opens the group's log, makes a tunnel or enrols. So an agent that runs or starts
 //! meanwhile is not disturbed. Only the running agent may use the log, so that agent itself reports members

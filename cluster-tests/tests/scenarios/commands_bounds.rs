@@ -1,4 +1,4 @@
-//! What a command may take, and what is told of it afterwards.
+//! The bounds of a command, and its record.
 
 use std::{fs, time::Duration};
 

@@ -30,7 +30,7 @@ const PARTS: u32 = 10;
 const BURST: Duration = Duration::from_millis(200);
 /// Handling a longer report takes as long as opening many sessions.
 const LONG_BYTES: usize = 32 * 1024;
-/// Copying a config for each difference takes as long from this many bytes in all.
+/// Each difference may copy the config. Copying this many bytes takes as long as a long report.
 const COPIED_BYTES: usize = 512 * 1024;
 /// Differences that are handled in one turn.
 const DIFFERENCES_MAX: usize = 32;

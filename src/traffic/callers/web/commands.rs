@@ -7,7 +7,7 @@ const SESSION: HeaderName = HeaderName::from_static("warren-session");
 /// Most that a record takes of an agent's words, in bytes.
 const RAN_MAX: usize = 128;
 
-/// The agent sends a trailer only when it is asked to.
+/// The agent sends a trailer only when the request asks for one.
 pub(super) fn ask(request: &mut HeaderMap) {
     request.insert(header::TE, HeaderValue::from_static("trailers"));
 }
