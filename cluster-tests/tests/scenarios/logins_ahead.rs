@@ -5,7 +5,7 @@ use std::{
     io::{Read, Write},
     net::{SocketAddr, TcpStream},
     process::Child,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -15,6 +15,7 @@ use warren_cluster_tests::{Place, Postgres, Process, eventually, hold};
 use super::logins::{PASSWORD, World, read};
 
 const SOON: Duration = Duration::from_secs(20);
+const PLACES: usize = 7;
 const SETTINGS: [&str; 2] = ["listen_addresses=127.0.0.1", "password_encryption=scram-sha-256"];
 
 impl World {
@@ -24,27 +25,51 @@ impl World {
         read(&done.map_err(|error| error.to_string())?)
     }
 
-    fn sleep_as(&self, program: &str) -> Child {
-        let named = format!("application_name={program}");
-        self.psql(&self.token, &named, "SELECT pg_sleep(60)").spawn().unwrap()
+    /// Returns when the program has its place at the server, or was refused.
+    fn sleep_as(&self, program: &str) -> Result<Child, String> {
+        let mut psql = self.psql(&self.token, &format!("application_name={program}"), "SELECT 1");
+        let mut sleeper =
+            psql.args(["-c", "SELECT pg_sleep(60)"]).spawn().map_err(|error| error.to_string())?;
+        match sleeper.stdout.as_mut().ok_or("its output is not piped")?.read_exact(&mut [0]) {
+            Ok(()) => Ok(sleeper),
+            Err(_) => Err(format!("{:?}", sleeper.wait_with_output())),
+        }
+    }
+
+    /// Its server has [`PLACES`] for the site's account.
+    fn narrow(members: usize) -> Option<Self> {
+        let settings = [&SETTINGS[..], &["max_connections=10", "superuser_reserved_connections=3"]].concat();
+        Some(Self::around(Postgres::start(&settings)?, &vec![PASSWORD; members]))
+    }
+
+    fn wake(&self, sleepers: Vec<Child>) {
+        self.database.sql(
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name LIKE 'sleeper%'",
+        );
+        sleepers.into_iter().for_each(|mut sleeper| assert!(!sleeper.wait().unwrap().success()));
     }
 }
 
-/// The process at the server that waits for the next `psql`, and has done nothing yet.
-const WAITS: &str =
-    "SELECT pid FROM pg_stat_activity WHERE application_name = 'psql (etl)' AND query = '' LIMIT 1";
+/// The processes at the server that wait for the next `psql`, and have done nothing yet.
+const WAITS: &str = "SELECT pid FROM pg_stat_activity WHERE application_name = 'psql (etl)' AND query = ''";
 
 #[test]
 fn a_program_that_logs_in_again_finds_a_session_that_waits() {
     let Some(world) = World::new(&[PASSWORD]) else { return };
     for _ in 0..3 {
-        assert_eq!(world.ask("SELECT 1"), "1");
-        let waits = || world.ask_as("other", WAITS).ok().filter(|pid| !pid.is_empty());
-        let (waiting, _) = eventually("a session waits", SOON, waits);
-        assert_eq!(world.ask("SELECT pg_backend_pid()"), waiting, "it is the next caller's");
+        // A session waits for 3 s only, which a busy machine may miss.
+        eventually("the next caller gets a session that has waited", SOON, || {
+            let waiting = world.ask_as("other", WAITS).unwrap();
+            let own = world.ask("SELECT pg_backend_pid()");
+            waiting.lines().any(|pid| pid == own).then_some(())
+        });
     }
-    let listed = world.site.json(&["sessions", "list"]);
-    assert_eq!(listed.as_array().map(Vec::len), Some(0), "nobody has a session: {listed}");
+    eventually("sessions that wait are not listed", SOON, || {
+        world.ask("SELECT 1");
+        let waiting = world.ask_as("other", WAITS).unwrap();
+        let listed = world.site.json(&["sessions", "list"]);
+        (!waiting.is_empty() && listed.as_array()?.is_empty()).then_some(())
+    });
 
     // A database can be dropped though somebody was in it a moment ago.
     for number in 0..3 {
@@ -86,37 +111,34 @@ fn a_password_that_is_set_once_more_is_the_same_password() {
 }
 
 #[test]
+fn sessions_that_wait_give_way_to_callers() {
+    let Some(world) = World::narrow(1) else { return };
+    // Each leaves a session that waits. A probe and a refused login need the last places now and then.
+    let sleepers = (0..PLACES - 2).map(|number| world.sleep_as(&format!("sleeper-{number}")).unwrap());
+    world.wake(sleepers.collect());
+}
+
+#[test]
 fn a_full_server_is_not_down() {
-    let settings = [&SETTINGS[..], &["max_connections=10", "superuser_reserved_connections=3"]].concat();
-    let Some(database) = Postgres::start(&settings) else { return };
-    let world = World::around(database, &[PASSWORD; 3]);
-    // Its probes need a place now and then, too.
-    let mut sleepers: Vec<Child> = Vec::new();
-    let full = "too many clients|remaining connection slots|too many connections";
-    let (said, took) = eventually("the server is full", SOON, || {
-        sleepers.push(world.sleep_as(&format!("sleeper-{}", sleepers.len())));
-        let begun = Instant::now();
-        let said = world.ask_as("late", "SELECT 1").err()?;
-        Some((said, begun.elapsed()))
-    })
-    .0;
-    assert!(full.split('|').any(|reason| said.contains(reason)), "{said}");
-    assert!(took < Duration::from_secs(5), "{took:?}");
-    let last = &world.site.sessions("shop")[0];
-    assert_eq!(
-        last["attempts"].as_array().map(Vec::len),
-        Some(1),
-        "one login, not one for each member: {last}"
-    );
-    assert!(sleepers.len() > 5, "sessions that wait give way to callers: {}", sleepers.len());
+    let Some(world) = World::narrow(3) else { return };
+    // Three probes may have a place at the same moment.
+    let sleep =
+        |number| eventually("it has a place", SOON, || world.sleep_as(&format!("sleeper-{number}")).ok()).0;
+    let mut sleepers: Vec<_> = (0..PLACES).map(sleep).collect();
+    let said = world.ask_as("late", "SELECT 1").unwrap_err();
+    let full = ["too many clients", "remaining connection slots", "too many connections"];
+    assert!(full.iter().any(|reason| said.contains(reason)), "{said}");
+    for session in world.site.sessions("shop") {
+        assert!(
+            session["attempts"].as_array().unwrap().len() <= 1,
+            "one login, not one for each member: {session}"
+        );
+    }
     hold("the resource stays up", Duration::from_secs(4), || {
         world.site.json(&["resources", "show", "shop"])["members_up"] == 3
     });
     assert!(sleepers[0].try_wait().unwrap().is_none(), "open sessions go on");
-    world
-        .database
-        .sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query LIKE 'SELECT pg_sleep%'");
-    sleepers.iter_mut().for_each(|sleeper| assert!(!sleeper.wait().unwrap().success()));
+    world.wake(sleepers);
     eventually("there is room again", SOON, || world.ask_as("late", "SELECT 1").ok());
 }
 

@@ -1,7 +1,13 @@
 //! The agent's side: the server's greeting, TLS, and the login with the site's account.
 
+use std::time::Duration;
+
 use bytes::Bytes;
-use tokio::{io::AsyncWriteExt, net::TcpStream};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+    time::timeout,
+};
 
 use super::{CLEAR, ED25519, Greeting, NATIVE, PACKET_MAX, Response, SHA2, flag, packet, proof};
 use crate::{
@@ -9,6 +15,9 @@ use crate::{
     parts::Parts,
     target::{self, Judgement, TargetStream},
 };
+
+/// How long a server may take to close after a goodbye.
+const CLOSES_WITHIN: Duration = Duration::from_millis(250);
 
 /// Reads the server's greeting.
 pub async fn greeted(socket: &mut TcpStream) -> Result<Greeting, LoginError> {
@@ -83,6 +92,8 @@ pub async fn leave(mut stream: TargetStream) {
     // The server closes, whether it has read this or not.
     let _ = say(&mut stream, 0, &[1]).await;
     let _ = stream.shutdown().await;
+    // Only then is the place at the server free for a caller.
+    let _ = timeout(CLOSES_WITHIN, stream.read(&mut [0])).await;
 }
 
 async fn say(stream: &mut TargetStream, number: u8, payload: &[u8]) -> std::io::Result<()> {

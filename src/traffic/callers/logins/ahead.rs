@@ -19,7 +19,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use futures_util::FutureExt;
+use futures_util::{FutureExt, future::join_all};
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
@@ -42,6 +42,8 @@ use crate::{
 
 /// How long servers may take for their first words.
 const SPEAKS_WITHIN: Duration = Duration::from_secs(5);
+/// How long a server may take to close a session that is given back.
+const CLOSES_WITHIN: Duration = Duration::from_secs(2);
 /// Longest first words, bytes.
 const WORDS_MAX: usize = 32 << 10;
 /// Longest wish for which a session waits, bytes.
@@ -135,11 +137,15 @@ impl Waiting {
         self.call.agent().recv_bytes().now_or_never().is_some()
     }
 
+    /// Returns when the server has closed the connection: only then is its place free.
     async fn give_back(mut self) {
         if self.speaks == Protocol::Postgres {
             // Servers log connections that just break off.
             let _ = self.call.agent().send_bytes(Bytes::from_static(&TERMINATE)).await;
         }
+        let agent = self.call.agent();
+        agent.finish();
+        let _ = timeout(CLOSES_WITHIN, async { while let Ok(Some(_)) = agent.recv_bytes().await {} }).await;
         self.call.finish();
     }
 }
@@ -159,21 +165,23 @@ impl Ahead {
         self.lock().each_max = each_max;
     }
 
-    /// Gives all waiting sessions of the resource back, for a caller that its server has no place for. Says whether there were
-    /// any.
+    /// Whether sessions take places at the resource's server: they wait, or are being opened.
+    pub(super) fn takes_places(&self, wanted: &Wanted) -> bool {
+        self.lock().keeps(wanted)
+    }
+
+    /// Gives all these sessions back, for a caller that the server has no place for. Waits until their places are free, 2 s at
+    /// most. Says whether there were any.
     pub(super) async fn make_room(&self, wanted: &Wanted) -> bool {
-        let waiting = self.lock().clear(wanted);
-        let made = !waiting.is_empty();
-        for waiting in waiting {
-            waiting.give_back().await;
-        }
-        made
+        let shelves = self.lock().close(wanted);
+        let _ = timeout(CLOSES_WITHIN, join_all(shelves.iter().map(watch::Sender::closed))).await;
+        !shelves.is_empty()
     }
 }
 
 impl Shared {
     /// The session that waits for this caller, if there is one and its member is still well.
-    pub(super) async fn take_ahead(&self, next: &Next) -> Option<Waiting> {
+    pub(super) fn take_ahead(&self, next: &Next) -> Option<Waiting> {
         let wanted = next.wanted();
         loop {
             let mut waiting = self.ahead.lock().take(&next.key)?;
@@ -182,7 +190,7 @@ impl Shared {
                 self.dispatcher.give(&waiting.call, &wanted, next.calling.from);
                 return Some(waiting);
             }
-            waiting.give_back().await;
+            self.tasks.spawn(waiting.give_back());
         }
     }
 
@@ -191,16 +199,16 @@ impl Shared {
         // Such a server hears the caller's own address and port.
         let tells_address = |resource: &Resource| resource.proxy_protocol;
         if self.dispatcher.with_resource(&next.wanted(), tells_address) == Some(false)
-            && self.ahead.lock().asked(&next.key, was_ready, Instant::now())
+            && let Some(closed) = self.ahead.lock().asked(&next.key, was_ready, Instant::now())
         {
             let shared = self.clone();
-            self.tasks.spawn(async move { shared.keep(next).await });
+            self.tasks.spawn(async move { shared.keep(next, closed).await });
         }
     }
 
-    async fn keep(&self, next: Next) {
+    async fn keep(&self, next: Next, mut closed: watch::Receiver<bool>) {
         let (wanted, key) = (next.wanted(), &next.key);
-        loop {
+        while !*closed.borrow() {
             let Some((waiting, mut changes)) = self.open_ahead(&next).await else { break };
             let (member, revision) = (waiting.call.member(), waiting.revision);
             let mut told = self.ahead.lock().put(key, waiting);
@@ -211,6 +219,7 @@ impl Shared {
                 taken = &mut told => Some(taken.is_ok()),
                 () = sleep(next.speaks.waits()) => None,
                 () = changed => None,
+                _ = closed.changed() => None,
                 () = self.draining.cancelled() => None,
             };
             let unused = self.ahead.lock().withdraw(key, &mut told);

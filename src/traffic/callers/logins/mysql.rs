@@ -190,16 +190,18 @@ impl Shared {
         wanted: &Wanted,
         calling: Calling,
     ) -> Result<(Call, Greeting, bool), Refusal> {
-        let waiting = self.take_ahead(&Next::mysql(wanted, calling.from)).await;
+        let waiting = self.take_ahead(&Next::mysql(wanted, calling.from));
         if let Some(Waiting { call, said, .. }) = waiting
             && let Some(greeting) = Greeting::parse(&said)
         {
             call.is_of(calling.name);
             return Ok((call, greeting, true));
         }
+        // They may be gone when the refusal arrives.
+        let took_places = self.ahead.takes_places(wanted);
         let mut greeted = self.greeted(wanted.clone(), calling.clone()).await;
         if greeted.as_ref().is_err_and(|refusal| refusal.code == TOO_MANY)
-            && self.ahead.make_room(wanted).await
+            && (self.ahead.make_room(wanted).await || took_places)
         {
             greeted = self.greeted(wanted.clone(), calling).await;
         }

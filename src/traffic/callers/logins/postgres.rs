@@ -26,14 +26,16 @@ impl Shared {
     ) -> Result<(Call, Bytes), Refusal> {
         let next = Next::postgres(&wanted, who, from, startup);
         if let Some(next) = &next
-            && let Some(Waiting { call, said, .. }) = self.take_ahead(next).await
+            && let Some(Waiting { call, said, .. }) = self.take_ahead(next)
         {
             self.prepare(next.clone(), true);
             return Ok((call, said));
         }
+        // They may be gone when the refusal arrives.
+        let took_places = self.ahead.takes_places(&wanted);
         let (call, said) = self.log_in_now(who, startup, from, &wanted).await?;
         let is_full = Answer::read(&said) == Answer::Refused(TOO_MANY.to_owned());
-        if is_full && self.ahead.make_room(&wanted).await {
+        if is_full && (self.ahead.make_room(&wanted).await || took_places) {
             call.finish();
             return self.log_in_now(who, startup, from, &wanted).await;
         }

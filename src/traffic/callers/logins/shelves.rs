@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use warren_core::id::{GroupId, Name};
 
 use crate::sessions::Wanted;
@@ -30,11 +30,13 @@ struct Shelf<T> {
     ready: Vec<Ready<T>>,
     keepers: usize,
     asked: Instant,
+    /// True when its keepers must leave. Each keeper holds a receiver until it has left.
+    closed: watch::Sender<bool>,
 }
 
 struct Ready<T> {
     thing: T,
-    /// Tells the keeper that somebody took the thing. Dropped when it was given back.
+    /// Tells the keeper that somebody took the thing.
     taken: oneshot::Sender<()>,
 }
 
@@ -52,18 +54,25 @@ impl<T> Shelves<T> {
         Some(thing)
     }
 
-    /// Notes that somebody asked. Gives whether another keeper shall begin, since nothing was ready.
-    pub(super) fn asked(&mut self, key: &Key, was_ready: bool, now: Instant) -> bool {
-        let new = || Shelf { ready: Vec::new(), keepers: 0, asked: now };
+    /// Notes that somebody asked. If another keeper shall begin, since nothing was ready, gives what tells it to leave.
+    pub(super) fn asked(
+        &mut self,
+        key: &Key,
+        was_ready: bool,
+        now: Instant,
+    ) -> Option<watch::Receiver<bool>> {
+        let new = || Shelf { ready: Vec::new(), keepers: 0, asked: now, closed: watch::Sender::new(false) };
         let shelf = self.all.entry(key.clone()).or_insert_with(new);
         shelf.asked = now;
-        let more = !was_ready && shelf.keepers < self.each_max && self.keepers < ALL_MAX;
+        let more =
+            !was_ready && !*shelf.closed.borrow() && shelf.keepers < self.each_max && self.keepers < ALL_MAX;
         shelf.keepers += usize::from(more);
         self.keepers += usize::from(more);
+        let closed = more.then(|| shelf.closed.subscribe());
         if shelf.keepers == 0 {
             self.all.remove(key);
         }
-        more
+        closed
     }
 
     pub(super) fn put(&mut self, key: &Key, thing: T) -> oneshot::Receiver<()> {
@@ -82,11 +91,21 @@ impl<T> Shelves<T> {
         Some(ready.remove(place).thing)
     }
 
-    /// Takes all things of a resource, whose keepers then leave.
-    pub(super) fn clear(&mut self, wanted: &Wanted) -> Vec<T> {
-        let is_of = |key: &Key| key.0 == wanted.group && key.1 == wanted.resource;
-        let shelves = self.all.iter_mut().filter(|(key, _)| is_of(key));
-        shelves.flat_map(|(_, shelf)| shelf.ready.drain(..).map(|ready| ready.thing)).collect()
+    /// Whether the resource has a keeper, whose thing may be ready or not.
+    pub(super) fn keeps(&self, wanted: &Wanted) -> bool {
+        self.of(wanted).next().is_some()
+    }
+
+    /// Tells all keepers of a resource to leave. They have left when the senders have no receivers.
+    pub(super) fn close(&self, wanted: &Wanted) -> Vec<watch::Sender<bool>> {
+        let shelves: Vec<_> = self.of(wanted).map(|shelf| shelf.closed.clone()).collect();
+        shelves.iter().for_each(|closed| closed.send_modify(|closed| *closed = true));
+        shelves
+    }
+
+    fn of(&self, wanted: &Wanted) -> impl Iterator<Item = &Shelf<T>> {
+        let from = self.all.range((wanted.group, wanted.resource.clone(), Vec::new())..);
+        from.take_while(|(key, _)| key.0 == wanted.group && key.1 == wanted.resource).map(|(_, shelf)| shelf)
     }
 
     /// Whether a keeper for whose thing nobody came goes on. The last one does, for a while. Another one has left.
@@ -128,11 +147,11 @@ mod tests {
     #[test]
     fn as_many_are_ready_as_were_missing_and_fewer_when_nobody_asks() {
         let (mut shelves, key, now) = (Shelves::<u8>::default(), key(), Instant::now());
-        assert!(!shelves.asked(&key, false, now) && shelves.all.is_empty(), "it can be turned off");
+        assert!(shelves.asked(&key, false, now).is_none() && shelves.all.is_empty(), "it can be turned off");
         shelves.each_max = 8;
-        let begun = (0..20).filter(|_| shelves.asked(&key, false, now)).count();
+        let begun = (0..20).filter_map(|_| shelves.asked(&key, false, now)).count();
         assert_eq!(begun, 8);
-        assert!(!shelves.asked(&key, true, now));
+        assert!(shelves.asked(&key, true, now).is_none());
         for _ in 1..8 {
             assert!(!shelves.goes_on(&key, now));
         }
@@ -145,14 +164,26 @@ mod tests {
     fn a_thing_is_given_once() {
         let (mut shelves, key, now) = (Shelves::default(), key(), Instant::now());
         shelves.each_max = 8;
-        (0..3).for_each(|_| assert!(shelves.asked(&key, false, now)));
+        (0..3).for_each(|_| assert!(shelves.asked(&key, false, now).is_some()));
         let [mut first, mut second, mut third] = [1, 2, 3].map(|thing| shelves.put(&key, thing));
         assert_eq!(shelves.withdraw(&key, &mut first), Some(1));
         assert_eq!(shelves.take(&key), Some(3));
         assert_eq!(shelves.withdraw(&key, &mut third), None);
         assert_eq!(third.try_recv(), Ok(()), "its keeper makes another one");
-        assert_eq!(shelves.clear(&wanted()), [2]);
-        assert_eq!(second.try_recv(), Err(oneshot::error::TryRecvError::Closed), "its keeper leaves");
+        assert_eq!(shelves.withdraw(&key, &mut second), Some(2));
         assert_eq!(shelves.take(&key), None);
+    }
+
+    #[test]
+    fn a_keeper_is_told_to_leave_though_its_thing_is_not_ready() {
+        let (mut shelves, key, now) = (Shelves::<u8>::default(), key(), Instant::now());
+        shelves.each_max = 8;
+        let other = (key.0, "shop-2".parse().unwrap(), Vec::new());
+        let [own, others] = [&key, &other].map(|key| shelves.asked(key, false, now).unwrap());
+        assert_eq!(shelves.close(&wanted()).len(), 1);
+        assert!(*own.borrow() && !*others.borrow());
+        assert!(shelves.asked(&key, false, now).is_none() && shelves.keeps(&wanted()));
+        shelves.leave(&key);
+        assert!(!shelves.keeps(&wanted()) && shelves.asked(&key, false, now).is_some());
     }
 }
