@@ -10,17 +10,18 @@ use thiserror::Error;
 use tokio::time::sleep;
 use tracing::warn;
 use warren_core::{id::GroupId, state::HISTORY_MAX};
-use warren_store::{AuditFilter, AuditRecord, Store, StoreError, audit, clock::now_ms};
+use warren_store::{Store, StoreError, audit, clock::now_ms};
 use warren_traffic::registry::{ProposeError, Registry};
 use warren_wire::v1::HistoryEntry;
+
+mod asked;
+
+use asked::Asked;
 
 /// A change has its entry in the audit well within this time.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 /// How far back the audit is searched for a gateway's request.
 const LOOK_BACK_MS: u64 = 86_400_000;
-/// These nearly always explain all new revisions. Only otherwise are the history and more entries read.
-const ENTRIES_FIRST: u32 = 300;
-const ENTRIES_MAX: u32 = 10_000;
 /// The outcome of a change that a member may make by itself.
 const OK: &str = "ok";
 /// Prefix of the author when a member asks in its own name.
@@ -69,21 +70,19 @@ async fn look(registry: &Registry, store: &dyn Store, group: GroupId, to: u64) -
     }
     // The revision is the members' own claim, so the number of entries is limited.
     let revisions = from.max(to.saturating_sub(HISTORY_MAX as u64)) + 1..=to;
-    let newest = |count| AuditFilter { group: Some(group), since_ms, ..AuditFilter::newest(count) };
-    let latest = store.audit(&newest(ENTRIES_FIRST)).await?;
-    if revisions.clone().all(|revision| unasked(revision, None, &latest).is_none()) {
+    let asked = Asked::read(store, group, since_ms, revisions.clone()).await?;
+    if asked.has_all() {
         store.account(group, from, to).await?;
         return Ok(());
     }
     let history = registry.history(group, 0).await?;
-    let audit = store.audit(&newest(ENTRIES_MAX)).await?;
     // Only one of several gateways writes the entries.
     if !store.account(group, from, to).await? {
         return Ok(());
     }
     for revision in revisions {
         let made = history.iter().find(|entry| entry.revision == revision);
-        if let Some((who, outcome)) = unasked(revision, made, &audit) {
+        if let Some((who, outcome)) = unasked(revision, made, &asked) {
             if outcome != OK {
                 warn!(%group, revision, who, outcome, "a group's config was changed, and no gateway asked for it");
             }
@@ -96,14 +95,9 @@ async fn look(registry: &Registry, store: &dyn Store, group: GroupId, to: u64) -
 }
 
 /// The author of `revision`, and the outcome to record; `None` when a gateway asked for it.
-fn unasked(revision: u64, made: Option<&HistoryEntry>, audit: &[AuditRecord]) -> Option<(String, String)> {
-    let made_it = audit::made(revision);
+fn unasked(revision: u64, made: Option<&HistoryEntry>, asked: &Asked) -> Option<(String, String)> {
     let author = made.map_or("", |made| made.author.as_str());
-    let asked = |entry: &AuditRecord| {
-        let has = |line: &str| entry.changes.iter().any(|change| change == line);
-        has(&made_it) || entry.who == author && has(audit::UNSURE)
-    };
-    if audit.iter().any(asked) {
+    if asked.explains(revision, author) {
         return None;
     }
     let through = made.map_or("", |made| made.through.as_str());
@@ -122,6 +116,8 @@ fn unasked(revision: u64, made: Option<&HistoryEntry>, audit: &[AuditRecord]) ->
 
 #[cfg(test)]
 mod tests {
+    use warren_store::AuditRecord;
+
     use super::*;
 
     #[test]
@@ -139,7 +135,11 @@ mod tests {
         };
         let audit =
             [entry("ann", "+ revision 6"), entry("bob", "+ revision 70"), entry("eve", audit::UNSURE)];
-        let told = |made: Option<&HistoryEntry>, audit: &[AuditRecord]| unasked(7, made, audit);
+        let told = |made: Option<&HistoryEntry>, audit: &[AuditRecord]| {
+            let mut asked = Asked::new(7..=7);
+            audit.iter().for_each(|entry| asked.note(entry));
+            unasked(7, made, &asked)
+        };
         assert_eq!(told(Some(&made("ann", "agt-1")), &[entry("ann", "+ revision 7")]), None);
         assert_eq!(told(Some(&made("eve", "agt-1")), &audit), None, "it may have been hers");
         let (who, outcome) = told(Some(&made("ann", "agt-1")), &audit).unwrap();

@@ -20,13 +20,19 @@ pub const AUDIT_LOST_TOTAL: &str = "warren_gateway_audit_lost_total";
 /// Longer texts are cut: subjects and outcomes contain what callers typed, and there are many entries.
 const FIELD_BYTES_MAX: usize = 1_024;
 const CHANGES_BYTES_MAX: usize = 4_096;
+const MADE: &str = "+ revision ";
 
 /// Marks a change that got no answer: it may have been made.
 pub const UNSURE: &str = "? may have been made";
 
 /// The line in the audit that names the new revision of a config.
 pub fn made(revision: u64) -> String {
-    format!("+ revision {revision}")
+    format!("{MADE}{revision}")
+}
+
+/// The revision in a line of [`made`].
+pub fn revision_in(line: &str) -> Option<u64> {
+    line.strip_prefix(MADE)?.parse().ok()
 }
 
 tokio::task_local! {
