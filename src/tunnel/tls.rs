@@ -29,6 +29,7 @@ use tokio::{
 
 mod direct;
 mod handshake;
+mod lent;
 mod library;
 mod outgoing;
 mod plain;
@@ -37,6 +38,7 @@ mod records;
 mod tests;
 
 pub use handshake::Handshake;
+use lent::Lent;
 use outgoing::Outgoing;
 use plain::Plain;
 use records::{Records, Step};
@@ -54,6 +56,7 @@ pub struct TlsStream {
     keys: Keys,
     /// Received ciphertext that is not deciphered yet. Once all is deciphered, less than a record is left.
     incoming: BytesMut,
+    lent: Lent,
     /// Plaintext for which a reader had no room.
     plain: Plain,
     outgoing: Outgoing,
@@ -164,7 +167,9 @@ impl TlsStream {
         while self.plain.is_empty() && !self.ended {
             ready!(self.poll_more(cx, None))?;
         }
+        let first = pieces.len();
         self.plain.move_to(pieces);
+        self.lent.limit(&mut pieces[first..]);
         Poll::Ready(Ok(()))
     }
 
@@ -195,6 +200,7 @@ impl TlsStream {
             records,
             keys,
             incoming,
+            lent: Lent::default(),
             plain: Plain::default(),
             outgoing: Outgoing::default(),
             room: READ_MIN,
@@ -226,16 +232,17 @@ impl TlsStream {
 
     /// Reads ciphertext from the socket; returns the count, 0 at the end.
     fn poll_receive(&mut self, cx: &mut Context<'_>, wanted: usize) -> Poll<io::Result<usize>> {
+        self.lent.collect();
         if self.incoming.is_empty() && self.socket.poll_read_ready(cx)?.is_pending() {
             // An idle connection holds no buffer.
-            self.incoming = BytesMut::new();
+            self.lent.renew(&mut self.incoming, 0);
             return Poll::Pending;
         }
         let room = self.room.min(wanted.max(READ_MIN));
         // Readers may still hold the front of the buffer. Its rest is used while that is worth a system call.
         let left = self.incoming.capacity() - self.incoming.len();
         if !self.incoming.try_reclaim(room) && left < room / 2 {
-            self.incoming.reserve(room);
+            self.lent.renew(&mut self.incoming, room);
         }
         let room = room.min(self.incoming.capacity() - self.incoming.len());
         let mut bytes = (&mut self.incoming).limit(room);
@@ -271,7 +278,7 @@ impl TlsStream {
         let step = self.records.decipher(&mut self.incoming, out, &mut self.plain, &mut self.outgoing)?;
         if self.incoming.is_empty() && self.incoming.capacity() > 2 * self.room {
             // After a peak, a small buffer is enough.
-            self.incoming = BytesMut::new();
+            self.lent.renew(&mut self.incoming, 0);
         }
         self.ended |= step == Step::Ended;
         Ok(step)
@@ -320,6 +327,14 @@ impl TlsStream {
             return Poll::Ready(Err(error));
         }
         Poll::Ready(Ok(taken))
+    }
+}
+
+impl Drop for TlsStream {
+    /// Readers may hold pieces of the last buffer, too.
+    fn drop(&mut self) {
+        self.plain = Plain::default();
+        self.lent.renew(&mut self.incoming, 0);
     }
 }
 

@@ -67,6 +67,7 @@ impl Handshake {
     pub fn over(self, socket: TcpStream) -> TlsStream {
         let Self { records, incoming, plain, outgoing } = self;
         TlsStream {
+            lent: super::Lent::default(),
             socket,
             records,
             keys: Keys::Fixed,

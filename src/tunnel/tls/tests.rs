@@ -223,3 +223,29 @@ async fn keys_are_taken_after_a_write_in_tls_13_where_the_config_allows_it() {
         }
     }
 }
+
+#[tokio::test]
+async fn small_pieces_that_wait_keep_only_so_many_buffers() {
+    let (server, client) = configs();
+    let (server, client) = pair(server, client).await;
+    let (mut server, mut client) = (server.unwrap(), client.unwrap());
+    server.avoid_copies();
+    server.write_all(b"hello").await.unwrap();
+    let sent = pattern(16_000);
+    let mut carry = async |server: &mut TlsStream| {
+        let mut pieces = Vec::new();
+        client.write_all(&sent).await.unwrap();
+        std::future::poll_fn(|cx| server.poll_pieces(cx, &mut pieces)).await.unwrap();
+        assert_eq!(pieces.concat(), sent);
+        pieces[0].split_to(4_096).freeze()
+    };
+    let mut waiting = Vec::new();
+    for _ in 0..10 * lent::LENT_MAX {
+        waiting.push(carry(&mut server).await);
+    }
+    assert!((lent::LENT_MAX..=lent::LENT_MAX + 1).contains(&server.lent.count()), "{}", server.lent.count());
+    assert!(waiting.pop().unwrap().is_unique(), "the last one is a copy");
+    waiting.clear();
+    assert!(!carry(&mut server).await.is_unique(), "it lends again");
+    assert_eq!(server.lent.count(), 0);
+}

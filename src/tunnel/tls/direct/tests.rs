@@ -2,6 +2,7 @@
 
 use std::io::IoSlice;
 
+use proptest::{collection::vec, prelude::*};
 use rustls::{CipherSuite, client::UnbufferedClientConnection, server::UnbufferedServerConnection};
 
 use super::*;
@@ -197,4 +198,37 @@ fn what_the_protocol_forbids_is_an_error() {
     refused(&[(22, &[24, 0]), (22, &[0, 1, 2])], InvalidMessage::InvalidKeyUpdate.into());
     refused(&[(22, &[24, 0, 0, 1, 0, 24])], PeerMisbehaved::KeyEpochWithPendingFragment.into());
     refused(&[(22, &[24]), (23, b"a")], PeerMisbehaved::MessageInterleavedWithHandshakeMessage.into());
+}
+
+/// A record's type and content: mostly data, else bytes that mean something in alerts and handshake messages.
+fn any_record() -> impl Strategy<Value = (u8, Vec<u8>)> {
+    let telling = || prop::sample::select(vec![0_u8, 0, 0, 1, 2, 4, 21, 22, 23, 24, 90]);
+    prop_oneof![4 => (Just(23), vec(any::<u8>(), 0..40)), 1 => (telling(), vec(telling(), 0..9))]
+}
+
+proptest! {
+    /// `PROPTEST_CASES` sets how many peers are played.
+    #[test]
+    fn a_peer_with_the_key_gets_no_byte_through_that_it_has_not_sealed_as_data(
+        records in vec(any_record(), 1..20),
+        cut in 1..200_usize,
+        is_client: bool,
+    ) {
+        let (mut client, mut server) = pair(SUITES[0]);
+        client.hear(&server.sent()).unwrap();
+        let (mut own, mut peer) = if is_client { (client, server) } else { (server, client) };
+        own.direct();
+        let (mut state, mut is_honest) = (Ok(Step::Open), true);
+        for (kind, content) in records {
+            let before = state.clone();
+            peer.seal(&[(kind, &content)]).chunks(cut).for_each(|piece| state = own.hear(piece));
+            let mut inner = [content, vec![kind]].concat();
+            while inner.pop_if(|byte| *byte == 0).is_some() {}
+            let is_data = inner.pop() == Some(23);
+            is_honest &= is_data;
+            prop_assert!(before == Ok(Step::Open) || state == before, "an end and an error stay");
+            prop_assert!(!is_honest || state == Ok(Step::Open));
+            prop_assert_eq!(own.heard(), if is_data && state == Ok(Step::Open) { inner } else { Vec::new() });
+        }
+    }
 }
