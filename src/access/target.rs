@@ -256,6 +256,12 @@ impl OverSocket for TargetStream {
             Self::Packets(stream) => stream.socket(),
         }
     }
+
+    fn avoid_copies(&mut self) {
+        if let Self::Tls(stream) = self {
+            stream.avoid_copies();
+        }
+    }
 }
 
 impl AsyncRead for TargetStream {
@@ -275,6 +281,23 @@ impl AsyncWrite for TargetStream {
             Self::Tls(stream) => Pin::new(stream).poll_write(cx, bytes),
             Self::Packets(stream) => Pin::new(stream).poll_write(cx, bytes),
         }
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        match self.get_mut() {
+            Self::Plain(stream) => Pin::new(stream).poll_write_vectored(cx, slices),
+            Self::Tls(stream) => Pin::new(stream).poll_write_vectored(cx, slices),
+            Self::Packets(stream) => Pin::new(stream).poll_write_vectored(cx, slices),
+        }
+    }
+
+    /// Otherwise hyper copies each upload into a buffer of its own first.
+    fn is_write_vectored(&self) -> bool {
+        true
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -18,6 +18,7 @@ use warren_core::{
     destination::Target,
     id::Name,
 };
+use warren_tunnel::splice::OverSocket;
 use zeroize::Zeroizing;
 
 use crate::{
@@ -241,8 +242,9 @@ impl Applications {
                 Line::begin(connected.map_err(LoginFailure::NotOffered)?, false).await
             }
             None => {
-                let stream = self.connect(application, within).await?;
+                let mut stream = self.connect(application, within).await?;
                 let end_point = stream.end_point();
+                stream.avoid_copies();
                 let line = Line::begin(stream, application.key.is_http2).await;
                 line.map(|line| line.ending_at(end_point))
             }

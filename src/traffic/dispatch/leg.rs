@@ -111,18 +111,35 @@ impl AsyncRead for Leg {
 
 impl AsyncWrite for Leg {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[io::IoSlice::new(bytes)])
+    }
+
+    /// Otherwise hyper copies each upload into a buffer of its own first.
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
         let mut state = self.lock();
         if state.session.is_none() && state.length < EARLY_MAX {
-            let count = bytes.len().min(EARLY_MAX - state.length);
+            let mut early = Vec::new();
+            for slice in slices {
+                early.extend_from_slice(&slice[..slice.len().min(EARLY_MAX - state.length - early.len())]);
+            }
+            let count = early.len();
             state.length += count;
-            state.said.push_back(Bytes::copy_from_slice(&bytes[..count]));
+            state.said.push_back(early.into());
             if let Some(opener) = state.opener.take() {
                 opener.wake();
             }
             return Poll::Ready(Ok(count));
         }
         let session = ready!(state.poll_session(cx))?;
-        Pin::new(session).poll_write(cx, bytes)
+        Pin::new(session).poll_write_vectored(cx, slices)
     }
 
     /// Pending until the session is open, so that the client comes back and sends what is left.
