@@ -9,7 +9,10 @@ use std::{
     fs::TryLockError,
     io::{self, Read, Write},
     path::Path,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::{Duration, SystemTime},
 };
 
@@ -28,6 +31,7 @@ use super::{
 const TABLE: &str = "table";
 const TURN: &str = "turn";
 const TABLE_BYTES_MAX: usize = 1 << 20;
+const TELL_EVERY_S: u64 = 60;
 const WITHIN: Duration = Duration::from_secs(8);
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
@@ -48,7 +52,15 @@ pub(super) fn read(dir: &Dir) -> Result<Table, LockError> {
         text => text.or_else(|_| read())?,
     };
     // A broken table would else keep all writers out for ever.
-    let mut table: Table = serde_json::from_slice(&text).unwrap_or_default();
+    let mut table: Table = serde_json::from_slice(&text).unwrap_or_else(|error| {
+        // Each request reads the table.
+        static TOLD_S: AtomicU64 = AtomicU64::new(0);
+        if now_s().abs_diff(TOLD_S.load(Relaxed)) >= TELL_EVERY_S {
+            TOLD_S.store(now_s(), Relaxed);
+            tracing::warn!(%error, "a folder's table of locks is damaged: its locks are lost");
+        }
+        Table::default()
+    });
     table.expire(now_s());
     Ok(table)
 }
