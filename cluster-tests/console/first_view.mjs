@@ -2,7 +2,7 @@
 
 import { chromium } from 'playwright-core';
 
-const TIMES = 5;
+const TIMES = Number(process.env.TIMES ?? 5);
 const WINDOW_MS = 1500;
 const [url, token, ...pages] = process.argv.slice(2);
 const browser = await chromium.launch({ executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium', args: ['--no-sandbox'] });
@@ -12,10 +12,6 @@ async function view(at) {
   const context = await browser.newContext({ ignoreHTTPSErrors: true });
   await context.addInitScript((secret) => sessionStorage.setItem('warren-token', secret), token);
   const page = await context.newPage();
-  const devtools = await context.newCDPSession(page);
-  await devtools.send('Network.enable');
-  let size = 0;
-  devtools.on('Network.loadingFinished', ({ encodedDataLength }) => { size += encodedDataLength; });
   // By the page's own clock, up to the frame that shows it: the driver's calls are no part of it.
   await page.addInitScript(() => {
     globalThis.shown = new Promise((done) => new MutationObserver(() => {
@@ -26,6 +22,7 @@ async function view(at) {
   await page.waitForTimeout(WINDOW_MS);
   await page.goto(`${url}/console/#/${at}`);
   const took = await page.evaluate(() => Promise.race([globalThis.shown, new Promise((_, fail) => setTimeout(fail, 30_000, 'not shown'))]));
+  const size = await page.evaluate(() => performance.getEntries().reduce((sum, entry) => sum + (entry.transferSize ?? 0), 0));
   await context.close();
   return { took, size };
 }

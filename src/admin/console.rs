@@ -79,10 +79,7 @@ fn index(told: &[(&str, &str)]) -> String {
         format!("  <meta name=\"warren-{name}\" content=\"{}\">\n</head>", plain(content))
     });
     let (_, index) = FILES[0];
-    // The browser would find the modules one round trip after the other.
-    let modules = FILES.iter().filter(|(name, _)| name.ends_with(".js"));
-    let modules = modules.map(|(name, _)| format!("  <link rel=\"modulepreload\" href=\"{name}\">\n</head>"));
-    modules.chain(told).fold(index.to_owned(), |page, told| page.replacen("</head>", &told, 1))
+    told.fold(index.to_owned(), |page, told| page.replacen("</head>", &told, 1))
 }
 
 /// One of the console's files, for another page that uses it.

@@ -38,8 +38,13 @@ export function ago(ms) {
   if (!ms) return '';
   const seconds = Math.max(0, Math.round((Date.now() - ms) / 1000));
   const [size, unit] = [[86400, 'd'], [3600, 'h'], [60, 'min'], [1, 's']].find(([length]) => seconds >= length) ?? [1, 's'];
-  return make('time', { datetime: new Date(ms).toISOString(), title: new Date(ms).toLocaleString() }, t`${Math.floor(seconds / size)} ${translated(unit)} ago`);
+  return make('time', { datetime: new Date(ms).toISOString() }, t`${Math.floor(seconds / size)} ${translated(unit)} ago`);
 }
+
+// A time in the reader's own format is slow to make, so it waits for the pointer.
+document.addEventListener('pointerover', ({ target }) => {
+  if (target.nodeName === 'TIME') target.title = new Date(target.dateTime).toLocaleString();
+});
 
 export function bytes(count) {
   const units = ['B', 'kB', 'MB', 'GB', 'TB'];
@@ -101,7 +106,7 @@ function become(there, fresh) {
     return;
   }
   for (const { name, value } of fresh.attributes) if (there.getAttribute(name) !== value) there.setAttribute(name, value);
-  for (const { name } of [...there.attributes]) if (name !== 'disabled' && !fresh.hasAttribute(name)) there.removeAttribute(name);
+  for (const { name } of [...there.attributes]) if (!['disabled', 'title'].includes(name) && !fresh.hasAttribute(name)) there.removeAttribute(name);
   if (fresh.work) there.work = fresh.work;
   renew(there, [...fresh.childNodes]);
 }

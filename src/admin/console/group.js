@@ -3,10 +3,7 @@
 import { get, path, post, put, remove } from './api.js';
 import { action, ago, badge, make, table } from './dom.js';
 import { ask, close, lines, open } from './dialog.js';
-import { editor } from './config.js';
-import { connect } from './connect.js';
 import { reach } from './reach.js';
-import { secrets } from './secrets.js';
 import { sessionTable } from './sessions.js';
 import { live } from './live.js';
 import { t } from './words.js';
@@ -25,8 +22,8 @@ export function show(id) {
     make('div', { class: 'row' }, title,
       action(t`Add an agent`, () => addAgent(id), { kind: '' }),
       action(t`Add a resource`, async () => addResource(own, () => state.refresh()), { kind: '' }),
-      action(t`Config`, () => editor(own)),
-      action(t`Secrets`, () => secrets(id))),
+      action(t`Config`, async () => (await import('./config.js')).editor(own)),
+      action(t`Secrets`, async () => (await import('./secrets.js')).secrets(id))),
     state,
     make('section', {}, make('h2', {}, t`Latest sessions`), sessions),
   ];
@@ -90,7 +87,7 @@ function resources(own, status, refresh) {
       badgeOf(resource), ...resource.troubles.map((trouble) => make('div', { class: 'soft' }, trouble)),
     ]],
     [t`Actions`, (resource) => make('div', { class: 'row' },
-      action(t`Connect`, async () => connect(status, resource), { about: resource.name }),
+      action(t`Connect`, async () => (await import('./connect.js')).connect(status, resource), { about: resource.name }),
       action(t`Test`, async () => test(own, resource), { about: resource.name }),
       action(t`Delete`, async () => discard(own, resource, refresh), { about: resource.name }))],
   ], status.resources, t`No resources yet. A resource is one address behind the firewall.`));

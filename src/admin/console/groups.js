@@ -17,11 +17,12 @@ export function show() {
   let pages = [''];
   const load = async (read) => {
     const asked = { search: search.value.trim().toLowerCase(), limit: PAGE };
-    const page = await read('groups', { ...asked, troubled: troubled.checked, after: pages.at(-1) });
+    const [page, worst] = await Promise.all([
+      read('groups', { ...asked, troubled: troubled.checked, after: pages.at(-1) }),
+      read('groups', { ...asked, troubled: true, limit: TROUBLED_MAX }),
+    ]);
     const isPart = page.next || pages.length > 1;
-    const worst = isPart && page.troubled && !troubled.checked
-      ? (await read('groups', { ...asked, troubled: true, limit: TROUBLED_MAX })).groups : [];
-    return { ...page, worst };
+    return { ...page, worst: isPart && !troubled.checked ? worst.groups : [] };
   };
   const list = live(load, ({ groups, next, total, troubled: bad, worst }) => {
     const leaf = (label, to) => {

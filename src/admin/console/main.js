@@ -3,12 +3,15 @@
 import { isSignedIn, keep, signIn, signOut } from './api.js';
 import { make, notice } from './dom.js';
 import { t } from './words.js';
-import * as audit from './audit.js';
-import * as callers from './callers.js';
-import * as group from './group.js';
-import * as groups from './groups.js';
-import * as notifications from './notifications.js';
-import * as sessions from './sessions.js';
+
+// The modules that each page needs, its own first. Each file takes the browser some milliseconds, so a first view loads no others.
+const PAGES = new Map([
+  ['groups', ['groups']], ['group', ['group', 'reach', 'sessions']], ['sessions', ['sessions']],
+  ['callers', ['callers']], ['notifications', ['notifications']], ['audit', ['audit']],
+]);
+const DIALOGS = ['config', 'connect', 'secrets'];
+// The rest follows soon: later the gateway may be away, or of another version.
+const REST_AFTER_MS = 1000;
 
 const page = document.getElementById('page');
 const header = document.getElementById('top');
@@ -26,22 +29,27 @@ if (session) keep(session);
 // The address holds the login's answer, which is of no use any more.
 if (location.pathname !== '/console/') history.replaceState(null, '', '/console/');
 
-// By the address behind the #: `#/groups/site-1`.
-function chosen([name, argument]) {
-  if (name === 'groups' && argument) return group.show(argument);
-  return ({ groups, sessions, callers, notifications, audit }[name] ?? groups).show(argument);
-}
+const load = (modules) => Promise.all(modules.map((name) => import(`./${name}.js`)));
+let shown = 0;
 
-function show() {
+// By the address behind the #: `#/groups/site-1`.
+async function show() {
+  shown += 1;
+  const own = shown;
   notice('');
   header.hidden = !isSignedIn();
   if (!isSignedIn()) return page.replaceChildren(door());
-  const parts = location.hash.split('/').slice(1).map(decodeURIComponent);
+  const [name, argument] = location.hash.split('/').slice(1).map(decodeURIComponent);
   for (const link of header.querySelectorAll('nav a')) {
-    if (link.hash.slice(2) === (parts[0] || 'groups')) link.setAttribute('aria-current', 'page');
+    if (link.hash.slice(2) === (name || 'groups')) link.setAttribute('aria-current', 'page');
     else link.removeAttribute('aria-current');
   }
-  page.replaceChildren(...[chosen(parts)].flat());
+  page.replaceChildren();
+  const [chosen] = await load(PAGES.get(name === 'groups' && argument ? 'group' : name) ?? ['groups']).catch(() => []);
+  // Somebody has gone to another page meanwhile.
+  if (own !== shown) return;
+  if (!chosen) return notice(t`The gateway did not send this page. Reload it.`);
+  page.replaceChildren(...[chosen.show(argument)].flat());
   document.title = `${page.querySelector('h1').textContent} · Warren`;
   page.focus();
 }
@@ -75,3 +83,5 @@ window.addEventListener('signedout', () => {
   notice(t`Your session has ended. Sign in again.`);
 });
 show();
+// A page that is missing says so when it is opened.
+setTimeout(() => load([...PAGES.values(), DIALOGS].flat()).catch(() => {}), REST_AFTER_MS);
