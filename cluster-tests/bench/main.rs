@@ -19,6 +19,7 @@ mod quiet;
 mod relay;
 mod report;
 mod rounds;
+mod servers;
 mod stats;
 mod target;
 mod tools;
@@ -50,7 +51,7 @@ struct Cli {
 
 #[derive(Args, Debug)]
 struct Bench {
-    /// What to measure, of bulk1 bulk16 rr1 rr64 opens busy paced slow idle far [default: all]
+    /// What to measure, of bulk1 bulk16 rr1 rr64 opens busy paced slow idle far http postgres [default: all]
     rows: Vec<String>,
     /// How often; medians are told
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]

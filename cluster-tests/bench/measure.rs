@@ -1,6 +1,9 @@
 //! One function for each group of rows: which loads it runs, and which figures it takes from them.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Resource, getrlimit};
@@ -9,8 +12,9 @@ use warren_cluster_tests::hold;
 
 use crate::{
     child::{Load, load},
-    peers::Running,
+    peers::{Place, Running},
     plan::FAR,
+    servers::PORTION,
     usage,
 };
 
@@ -39,6 +43,7 @@ const FDS_PER_SESSION: u64 = 2;
 /// A running peer, and how long it is measured.
 pub(crate) struct Bed<'a> {
     pub(crate) running: &'a Running,
+    pub(crate) place: &'a Place,
     pub(crate) scale: &'a Scale,
 }
 
@@ -126,6 +131,19 @@ pub(crate) fn bulk_many(bed: &Bed<'_>) -> Result<Sample> {
     let (up, down) = (bed.bulk("up", 16)?, bed.bulk("down", 16)?);
     let values = vec![number(&up, "/mb_s")?, number(&down, "/mb_s")?];
     Ok(Sample { values, detail: json!({"up": up, "down": down}) })
+}
+
+pub(crate) fn downloads(bed: &Bed<'_>) -> Result<Sample> {
+    let server = bed.place.server.as_ref().context("no real server runs")?;
+    let portions = 16 * (2.0 * bed.scale.bulk_seconds) as usize;
+    let gigabytes = (portions * PORTION) as f64 / 1e9;
+    let fetch = |clients| -> Result<_> {
+        let (before, begun) = (bed.cpu_seconds(), Instant::now());
+        server.fetch(bed.running.entry, &bed.running.password, clients, portions / clients)?;
+        Ok((gigabytes * 1e3 / begun.elapsed().as_secs_f64(), (bed.cpu_seconds() - before) / gigabytes))
+    };
+    let ((one, cpu), (many, _)) = (fetch(1)?, fetch(16)?);
+    Ok(Sample { values: vec![one, many, cpu], detail: json!({"gigabytes": gigabytes}) })
 }
 
 pub(crate) fn round_trips_one(bed: &Bed<'_>) -> Result<Sample> {

@@ -14,6 +14,7 @@ use warren_cluster_tests::{Site, hold};
 
 use crate::{
     child::{Child, Part},
+    servers::{PASSWORD, Server},
     tools::{self, Tools},
     wire::Request,
 };
@@ -71,6 +72,8 @@ pub(crate) struct Place {
     pub(crate) dir: TempDir,
     pub(crate) openssl: Option<PathBuf>,
     target: Part,
+    /// Takes the place of `target`.
+    pub(crate) server: Option<Server>,
     delay: Option<Duration>,
     relays: RefCell<Vec<Part>>,
 }
@@ -79,6 +82,8 @@ pub(crate) struct Place {
 pub(crate) struct Running {
     /// Where callers connect.
     pub(crate) entry: SocketAddr,
+    /// With which callers log in at a database.
+    pub(crate) password: String,
     /// Processes of the side to which callers connect.
     pub(crate) server: Vec<u32>,
     /// Processes of the side beside the target.
@@ -102,13 +107,14 @@ impl Place {
             dir: tempfile::Builder::new().prefix("warren-bench-").tempdir()?,
             openssl: tools.find("openssl").ok(),
             target: Part::start(&["target".to_owned()])?,
+            server: None,
             delay,
             relays: RefCell::default(),
         })
     }
 
     pub(crate) fn target(&self) -> SocketAddr {
-        self.target.address
+        self.server.as_ref().map_or(self.target.address, |server| server.address)
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -144,22 +150,27 @@ impl Place {
 impl Running {
     /// A peer with one server and one client, each a process with its descendants. Waits until a session
     /// works.
-    fn pair(entry: SocketAddr, server: Child, client: Child) -> Result<Self> {
+    fn pair(place: &Place, entry: SocketAddr, server: Child, client: Child) -> Result<Self> {
         let mut running = Self {
             entry,
+            password: PASSWORD.into(),
             server: vec![server.id()],
             client: vec![client.id()],
             children: vec![client, server],
             _site: None,
         };
-        running.wait()?;
+        running.wait(place)?;
         Ok(running)
     }
 
     /// Waits until a session has carried a round trip.
-    fn wait(&mut self) -> Result<()> {
+    fn wait(&mut self, place: &Place) -> Result<()> {
         let start = Instant::now();
-        while let Err(error) = first_round_trip(self.entry) {
+        let first = || match &place.server {
+            Some(server) => server.fetch(self.entry, &self.password, 1, 1),
+            None => Ok(first_round_trip(self.entry)?),
+        };
+        while let Err(error) = first() {
             self.children.iter_mut().try_for_each(Child::check)?;
             let late = start.elapsed() > START_MAX;
             ensure!(!late, "no session works after {START_MAX:?}: {error}");
@@ -178,12 +189,12 @@ fn first_round_trip(entry: SocketAddr) -> std::io::Result<()> {
 }
 
 /// An address on loopback that is free now.
-fn free_address() -> Result<SocketAddr> {
+pub(crate) fn free_address() -> Result<SocketAddr> {
     Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?)
 }
 
 /// Waits until the server listens, because its client may try only once.
-fn wait_for(server: &mut Child, address: SocketAddr) -> Result<()> {
+pub(crate) fn wait_for(server: &mut Child, address: SocketAddr) -> Result<()> {
     let start = Instant::now();
     while let Err(error) = TcpStream::connect(address) {
         server.check()?;

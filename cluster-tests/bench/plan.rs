@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use crate::measure::{self, Bed, Sample};
+use crate::{
+    measure::{self, Bed, Sample},
+    servers::Protocol,
+};
 
 /// The delay of each direction between the two sides of a tunnel.
 pub(crate) const FAR: Duration = Duration::from_millis(25);
@@ -26,6 +29,8 @@ pub(crate) enum Setting {
     Fresh,
     /// [`FAR`] of delay in each direction between the two sides.
     Far,
+    /// Like `Near`, with a real server as the target.
+    Before(Protocol),
 }
 
 #[derive(Debug)]
@@ -58,14 +63,14 @@ use Wanted::{Of, OfBest, Value};
 
 const FRP: &[&str] = &["frp", "frp-nomux"];
 
-pub(crate) const GROUPS: [Group; 10] = [
+pub(crate) const GROUPS: [Group; 12] = [
     Group {
         name: "bulk1",
         setting: Setting::Near,
         rows: &[
-            row("bulk 1 up", "MB/s", More, Some(OfBest(1.1))),
-            row("bulk 1 down", "MB/s", More, Some(OfBest(1.1))),
-            row("CPU, both ends", "s/GB", Less, Some(OfBest(1.0))),
+            row("bulk 1 up", "MB/s", More, Some(OfBest(1.3))),
+            row("bulk 1 down", "MB/s", More, Some(OfBest(1.3))),
+            row("CPU, both ends", "s/GB", Less, Some(OfBest(0.7))),
         ],
         measure: measure::bulk_one,
     },
@@ -142,6 +147,26 @@ pub(crate) const GROUPS: [Group; 10] = [
             row("far: one open", "round trips", Less, Some(Value(1.2))),
         ],
         measure: measure::far,
+    },
+    Group {
+        name: "http",
+        setting: Setting::Before(Protocol::Http),
+        rows: &[
+            row("http: 1 down", "MB/s", More, Some(OfBest(1.3))),
+            row("http: 16 down", "MB/s", More, Some(OfBest(1.2))),
+            row("http: CPU, both ends", "s/GB", Less, Some(OfBest(0.7))),
+        ],
+        measure: measure::downloads,
+    },
+    Group {
+        name: "postgres",
+        setting: Setting::Before(Protocol::Postgres),
+        rows: &[
+            row("postgres: 1 down", "MB/s", More, Some(OfBest(1.3))),
+            row("postgres: 16 down", "MB/s", More, Some(OfBest(1.2))),
+            row("postgres: CPU, both ends", "s/GB", Less, Some(OfBest(0.7))),
+        ],
+        measure: measure::downloads,
     },
 ];
 

@@ -14,6 +14,7 @@ use crate::{
     peers::{Peer, Place, Running, Tool},
     plan::{FAR, Group, Setting},
     quiet::{self, Others},
+    servers::{Protocol, Server},
     tools::Tools,
 };
 
@@ -54,7 +55,13 @@ impl Run<'_> {
             for contender in self.contenders {
                 let start = Instant::now();
                 eprintln!("round {round} of {}: {}", self.rounds, contender.peer.name);
-                for setting in [Setting::Near, Setting::Fresh, Setting::Far] {
+                for setting in [
+                    Setting::Near,
+                    Setting::Fresh,
+                    Setting::Far,
+                    Setting::Before(Protocol::Http),
+                    Setting::Before(Protocol::Postgres),
+                ] {
                     self.in_setting(round, contender, setting, &mut results);
                 }
                 eprintln!("  {:.0} s", start.elapsed().as_secs_f64());
@@ -72,7 +79,7 @@ impl Run<'_> {
                 None => self.start(contender, setting),
             };
             let measured = running.and_then(|running| {
-                let (sample, others) = self.measure(group, &running.0)?;
+                let (sample, others) = self.measure(group, &running)?;
                 Ok((sample, others, running))
             });
             match measured {
@@ -94,19 +101,22 @@ impl Run<'_> {
     }
 
     fn try_start(&self, contender: &Contender, setting: Setting) -> Result<Started> {
-        let place = Place::new(self.tools, (setting == Setting::Far).then_some(FAR))?;
+        let mut place = Place::new(self.tools, (setting == Setting::Far).then_some(FAR))?;
+        if let Setting::Before(protocol) = setting {
+            place.server = Some(Server::start(protocol, self.tools, &place)?);
+        }
         let running = (contender.peer.start)(&contender.tool, &place)?;
         Ok((running, place))
     }
 
     /// The sample with the least disturbance from other programs, and the CPUs that these used meanwhile.
-    fn measure(&self, group: &Group, running: &Running) -> Result<(Sample, f64)> {
+    fn measure(&self, group: &Group, (running, place): &Started) -> Result<(Sample, f64)> {
         let deadline = Instant::now() + self.wait_quiet;
         let mut best: Option<(Sample, f64)> = None;
         loop {
             quiet::wait(deadline);
             let watched = Others::watch();
-            let sample = (group.measure)(&Bed { running, scale: &self.scale });
+            let sample = (group.measure)(&Bed { running, place, scale: &self.scale });
             let others = watched.cpus();
             let sample = sample.with_context(|| format!("others had {others:.2} CPUs"))?;
             if best.as_ref().is_none_or(|(_, least)| others < *least) {

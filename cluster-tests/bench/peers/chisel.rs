@@ -54,5 +54,5 @@ fn start(tool: &Tool, place: &Place) -> Result<Running> {
     wait_for(&mut server, listen)?;
     let url = format!("http://{}", place.towards(listen)?);
     let remote = format!("R:{entry}:{}", place.target());
-    Running::pair(entry, server, end("client", &["--auth", "bench:bench", &url, &remote])?)
+    Running::pair(place, entry, server, end("client", &["--auth", "bench:bench", &url, &remote])?)
 }

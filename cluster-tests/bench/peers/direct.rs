@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 
-use super::{Peer, Place, Running, Tool};
+use super::{PASSWORD, Peer, Place, Running, Tool};
 
 pub(super) const PEER: Peer = Peer {
     name: "direct",
@@ -14,8 +14,14 @@ pub(super) const PEER: Peer = Peer {
 
 fn start(_: &Tool, place: &Place) -> Result<Running> {
     let entry = place.towards(place.target())?;
-    let mut running =
-        Running { entry, server: Vec::new(), client: Vec::new(), children: Vec::new(), _site: None };
-    running.wait()?;
+    let mut running = Running {
+        entry,
+        password: PASSWORD.into(),
+        server: Vec::new(),
+        client: Vec::new(),
+        children: Vec::new(),
+        _site: None,
+    };
+    running.wait(place)?;
     Ok(running)
 }

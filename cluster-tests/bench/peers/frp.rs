@@ -85,5 +85,5 @@ fn start(tool: &Tool, place: &Place, mux: bool) -> Result<Running> {
     };
     let mut frps = end(0, "frps", &server)?;
     wait_for(&mut frps, listen)?;
-    Running::pair(entry, frps, end(1, "frpc", &client)?)
+    Running::pair(place, entry, frps, end(1, "frpc", &client)?)
 }

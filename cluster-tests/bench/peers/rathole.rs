@@ -84,5 +84,5 @@ fn start(tool: &Tool, place: &Place) -> Result<Running> {
     };
     let mut server = end("server", &server)?;
     wait_for(&mut server, listen)?;
-    Running::pair(entry, server, end("client", &client)?)
+    Running::pair(place, entry, server, end("client", &client)?)
 }

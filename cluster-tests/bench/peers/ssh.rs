@@ -59,7 +59,7 @@ fn start(tool: &Tool, place: &Place) -> Result<Running> {
     }
     command.args(["-o", &format!("UserKnownHostsFile={}", file("known_hosts"))]);
     command.arg(format!("{}@127.0.0.1", user()?));
-    Running::pair(entry, server, Child::start("ssh", &mut command, place.path())?)
+    Running::pair(place, entry, server, Child::start("ssh", &mut command, place.path())?)
 }
 
 /// The user who runs the bench. An sshd without root rights accepts no other user.

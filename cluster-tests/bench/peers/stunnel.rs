@@ -52,5 +52,5 @@ fn start(tool: &Tool, place: &Place) -> Result<Running> {
     };
     let mut far = end("stunnel-far", &far)?;
     wait_for(&mut far, listen)?;
-    Running::pair(entry, end("stunnel-near", &near)?, far)
+    Running::pair(place, entry, end("stunnel-near", &near)?, far)
 }

@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Context, Result, anyhow};
 use warren_cluster_tests::{Site, eventually, warren_binary};
 
-use super::{Peer, Place, Running, Tool, WARREN};
+use super::{PASSWORD, Peer, Place, Running, Tool, WARREN};
 use crate::tools::version;
 
 const AGENTS: usize = 3;
@@ -72,6 +72,10 @@ fn site(tool: &Tool, place: &Place) -> Result<Running> {
         args.extend(["--token".into(), site.token(&[]), "--ca".into(), site.ca()]);
         args.extend(["--gateway".into(), format!("https://{gateway}")]);
         args.extend(["--tunnels".into(), TUNNELS.to_string()]);
+        if place.server.is_some() {
+            let secrets = format!("secrets: {{bench: 'file:{}'}}", place.write("password", PASSWORD)?);
+            args.extend(["--config".into(), place.write(&format!("{name}.yaml"), &secrets)?]);
+        }
         let mut agent = site.launch_agent_in(&program, &name, args);
         agent.process.ready();
         site.agents.push(agent);
@@ -82,11 +86,18 @@ fn site(tool: &Tool, place: &Place) -> Result<Running> {
         let members = status["members"].as_array()?;
         members.iter().all(|member| member["tunnels"] == TUNNELS).then_some(())
     });
-    let entry = site.resource("bench", place.target());
+    let (entry, password) = match place.server.as_ref().map(|server| &server.resource) {
+        None => (site.resource("bench", place.target()), String::new()),
+        Some([flag, value]) => {
+            let entry = site.resource_with("bench", place.target(), &[flag, value]);
+            let caller = site.json(&["callers", "create", "bench", "--allow", "site/bench"]);
+            (entry, caller["token"].as_str().context("the caller has no token")?.to_owned())
+        }
+    };
     let server = vec![site.gateway.id()];
     let client = site.agents.iter().map(|agent| agent.process.id()).collect();
-    let mut running = Running { entry, server, client, children: Vec::new(), _site: Some(site) };
-    running.wait()?;
+    let mut running = Running { entry, password, server, client, children: Vec::new(), _site: Some(site) };
+    running.wait(place)?;
     Ok(running)
 }
 

@@ -33,5 +33,5 @@ fn start(tool: &Tool, place: &Place) -> Result<Running> {
     wait_for(&mut server, listen)?;
     let remote = format!("tcp://{entry}:{}", place.target());
     let url = format!("wss://{}", place.towards(listen)?);
-    Running::pair(entry, server, end("client", &["-R", &remote, &url])?)
+    Running::pair(place, entry, server, end("client", &["-R", &remote, &url])?)
 }
