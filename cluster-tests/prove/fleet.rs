@@ -51,6 +51,9 @@ struct Args {
     /// How often each call is made
     #[arg(long, default_value_t = 200)]
     times: usize,
+    /// Calls a second at most. Calls without a pause take a core of their own
+    #[arg(long, default_value_t = 20)]
+    pace: u32,
     /// Calls to measure instead of the usual ones, such as `groups?limit=50`
     #[arg(long = "call")]
     calls: Vec<String>,
@@ -80,14 +83,20 @@ pub(crate) fn prove(args: impl Iterator<Item = String>) -> ExitCode {
     load.rate(&format!("beside {TABS} streams of events"), &ports, args.opens, wait);
     let beside = load.rate("beside the streams and these calls", &ports, args.opens, || {
         for call in &calls {
-            slowest = slowest.max(people::measure(&site, &admin, call, args.times));
+            slowest = slowest.max(people::measure(&site, &admin, call, args.times, args.pace));
         }
         print!("a viewer of one group, ");
-        slowest = slowest.max(people::measure(&site, &viewer, "sessions?all=true&brief=true", args.times));
+        slowest = slowest.max(people::measure(
+            &site,
+            &viewer,
+            "sessions?all=true&brief=true",
+            args.times,
+            args.pace,
+        ));
     });
     load.rate("beside the streams and whole lists", &ports, args.opens, || {
         for call in people::WHOLE {
-            people::measure(&site, &admin, call, args.times.div_ceil(2));
+            people::measure(&site, &admin, call, args.times.div_ceil(2), args.pace);
         }
     });
     assert!(tabs.iter_mut().all(Tab::is_open), "a stream of events has ended");

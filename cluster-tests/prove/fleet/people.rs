@@ -58,11 +58,11 @@ pub(super) fn usual(group: &str, session: &str) -> Vec<String> {
 
 /// Makes a call many times over one connection, as curl does. Tells the times and the size of the answer.
 /// Returns the milliseconds within which 99 of 100 were answered.
-pub(super) fn measure(site: &Site, token: &str, call: &str, times: usize) -> f64 {
+pub(super) fn measure(site: &Site, token: &str, call: &str, times: usize, pace: u32) -> f64 {
     // What follows the # is not sent, and makes curl ask again.
     let url = format!("{}/v1/{call}#[1-{times}]", site.url());
     let mut curl = curl(site, token);
-    curl.args(["--output", "/dev/null"]);
+    curl.args(["--output", "/dev/null", "--rate", &format!("{pace}/s")]);
     let done = curl.args(["--write-out", "%{http_code} %{time_total} %{size_download}\n", &url]).output();
     let done = done.expect("curl runs");
     let (mut took, mut size) = (Vec::new(), 0);
