@@ -38,9 +38,9 @@ pub(crate) fn prove() {
         let killed = Instant::now();
         caller::open_echo(echo).expect("the first open after a kill succeeds");
         opens.push(killed.elapsed());
-        let target = target::refusing().to_string();
-        let name = format!("after-{round}");
-        site.run(&["resources", "create", &name, "--group", GROUP, "--target", &target]).ok();
+        // The answer to a new resource would wait for the members' first check of it, 3 s at most.
+        let words = format!("after {round}");
+        site.run(&["resources", "update", "echo", "--group", GROUP, "--description", &words]).ok();
         writes.push(killed.elapsed());
         site.agents[leader].restart();
         site.agents[leader].process.ready();
