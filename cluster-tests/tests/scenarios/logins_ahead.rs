@@ -5,7 +5,7 @@ use std::{
     io::{Read, Write},
     net::{SocketAddr, TcpStream},
     process::Child,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -113,8 +113,8 @@ fn a_password_that_is_set_once_more_is_the_same_password() {
 #[test]
 fn sessions_that_wait_give_way_to_callers() {
     let Some(world) = World::narrow(1) else { return };
-    // Each leaves a session that waits. A probe and a refused login need the last places now and then.
-    let sleepers = (0..PLACES - 2).map(|number| world.sleep_as(&format!("sleeper-{number}")).unwrap());
+    // Each leaves a session that waits. The member's probe needs the last place now and then.
+    let sleepers = (1..PLACES).map(|number| world.sleep_as(&format!("sleeper-{number}")).unwrap());
     world.wake(sleepers.collect());
 }
 
@@ -125,12 +125,15 @@ fn a_full_server_is_not_down() {
     let sleep =
         |number| eventually("it has a place", SOON, || world.sleep_as(&format!("sleeper-{number}")).ok()).0;
     let mut sleepers: Vec<_> = (0..PLACES).map(sleep).collect();
+    let begun = Instant::now();
     let said = world.ask_as("late", "SELECT 1").unwrap_err();
+    assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
     let full = ["too many clients", "remaining connection slots", "too many connections"];
     assert!(full.iter().any(|reason| said.contains(reason)), "{said}");
     for session in world.site.sessions("shop") {
-        assert!(
-            session["attempts"].as_array().unwrap().len() <= 1,
+        assert_eq!(
+            session["attempts"].as_array().map(Vec::len),
+            Some(1),
             "one login, not one for each member: {session}"
         );
     }
