@@ -92,7 +92,7 @@ pub async fn leave(mut stream: TargetStream) {
     // The server closes, whether it has read this or not.
     let _ = say(&mut stream, 0, &[1]).await;
     let _ = stream.shutdown().await;
-    // Only then is the place at the server free for a caller.
+    // The place at the server is free only when the server has closed.
     let _ = timeout(CLOSES_WITHIN, stream.read(&mut [0])).await;
 }
 

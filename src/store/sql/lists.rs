@@ -1,7 +1,7 @@
 //! Keeps the lists of all groups and all agents for as long as they do not change.
 //!
 //! SQLite hands its rows over from another thread one by one, and most calls of the API need one of these lists. Triggers
-//! count the changes, so a kept list is never stale, whichever process has written. PostgreSQL is asked each time: all
+//! count the changes of every process. So a kept list is never stale. With PostgreSQL the store keeps no list: all
 //! gateways would wait for each other at such a counter.
 
 use std::sync::{Arc, Mutex, PoisonError};

@@ -197,7 +197,7 @@ impl Shared {
             call.is_of(calling.name);
             return Ok((call, greeting, true));
         }
-        // They may be gone when the refusal arrives.
+        // Waiting sessions may be gone when the refusal arrives.
         let took_places = self.ahead.takes_places(wanted);
         let mut greeted = self.greeted(wanted.clone(), calling.clone()).await;
         if greeted.as_ref().is_err_and(|refusal| refusal.code == TOO_MANY)

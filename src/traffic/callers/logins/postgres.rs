@@ -31,7 +31,7 @@ impl Shared {
             self.prepare(next.clone(), true);
             return Ok((call, said));
         }
-        // They may be gone when the refusal arrives.
+        // Waiting sessions may be gone when the refusal arrives.
         let took_places = self.ahead.takes_places(&wanted);
         let (call, said) = self.log_in_now(who, startup, from, &wanted).await?;
         let is_full = Answer::read(&said) == Answer::Refused(TOO_MANY.to_owned());

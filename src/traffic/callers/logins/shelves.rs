@@ -54,7 +54,7 @@ impl<T> Shelves<T> {
         Some(thing)
     }
 
-    /// Notes that somebody asked. If another keeper shall begin, since nothing was ready, gives what tells it to leave.
+    /// Notes that somebody asked. `Some` means that another keeper shall begin. The receiver tells that keeper when to leave.
     pub(super) fn asked(
         &mut self,
         key: &Key,
