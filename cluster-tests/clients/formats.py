@@ -1,5 +1,7 @@
 """Texts with a grammar of their own, for schemathesis: what `format` stands for in /v1/openapi.json."""
 
+import json
+import pathlib
 import uuid
 
 import schemathesis
@@ -21,6 +23,7 @@ FORMATS = {
     "sqlserver": logins,
     "http": st.sampled_from(["on", "tls=on", "host=shop.corp"]),
     "right": st.builds("{}/{}".format, st.one_of(st.just("site-1"), names), st.one_of(st.just("*"), names)),
+    "cursor": st.one_of(st.just(""), st.builds("gwy-0k3v9m2xqd.{}.{}".format, ports, ports)),
     "config": st.one_of(
         st.just("{}"),
         st.builds("resources:\n  {}:\n    target: {}\n".format, names, targets),
@@ -29,6 +32,8 @@ FORMATS = {
 for name, strategy in FORMATS.items():
     schemathesis.openapi.format(name, strategy)
 
+# The fuzzer's own user is among these.
+SPARED = {user[field] for user in json.loads(pathlib.Path("users.json").read_text())["users"] for field in ("id", "name")}
 PROTOCOLS = ("postgres", "mysql", "sqlserver", "http")
 
 
@@ -46,6 +51,8 @@ def map_body(context, body):
 def before_call(context, case, kwargs):
     """Bodies of the phase that goes through the document's examples and bounds have not come by `map_body`."""
     map_body(context, case.body)
+    if case.method.upper() != "GET" and str((case.path_parameters or {}).get("user")) in SPARED:
+        case.path_parameters["user"] = "nobody"
     # A key is for one change. With the few that are drawn again and again, most changes would not be tried.
     key = (case.headers or {}).get("Idempotency-Key")
     if key and isinstance(key, str):

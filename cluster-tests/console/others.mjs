@@ -3,6 +3,7 @@
 import assert from 'node:assert/strict';
 import { once } from 'node:events';
 import { createServer } from 'node:http';
+import { connect } from 'node:net';
 import { chromium } from 'playwright-core';
 
 const [url, admin] = process.argv.slice(2);
@@ -61,6 +62,22 @@ for (const at of ['audit', `groups/${encodeURIComponent(script)}`, `sessions/${e
 }
 await button(page, 'Connect vault').click();
 await page.getByText(/^curl .* https:.*:\d+\/$/).waitFor();
+
+// Long lists have pages, there and back.
+for (let number = 0; number < 50; number += 1) await post('groups', { name: `more-${number}` });
+const { listen } = await (await post('groups/site/resources', { name: 'gone', target: '127.0.0.1:9', probe: 'off' })).json();
+const knock = () => new Promise((done) => connect(listen.split(':').at(-1), '127.0.0.1').on('error', () => {}).on('close', done).resume());
+await Promise.all(Array.from({ length: 51 }, knock));
+for (const name of ['Groups', 'Sessions']) {
+  const links = (await visit(page, name.toLowerCase())).getByRole('table', { name, exact: true }).getByRole('link');
+  const first = await links.allTextContents();
+  await button(page, 'Next').click();
+  await button(page, 'Back').waitFor();
+  const second = await links.allTextContents();
+  assert.ok(first.length === 50 && second.length && !second.some((text) => first.includes(text)), `${first} then ${second}`);
+  await button(page, 'Back').click();
+  await links.nth(49).waitFor();
+}
 
 // Another site can neither show the console, nor change or read anything.
 const site = createServer((_, answer) => answer.setHeader('content-type', 'text/html').end(`<iframe src="${url}/console/"></iframe>`));

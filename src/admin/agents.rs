@@ -15,15 +15,10 @@ use warren_wire::{
 };
 
 use super::{
-    Api, Services,
-    auth::Actor,
-    clock::now_s,
-    elsewhere,
-    error::Problem,
-    everywhere::Asked,
-    page::{self, count, group_key},
-    status::{Gathered, REVOKED},
+    Api, Services, auth::Actor, clock::now_s, elsewhere, error::Problem, everywhere::Asked, status::Gathered,
 };
+
+mod list;
 
 #[tonic::async_trait]
 impl Agents for Services {
@@ -34,27 +29,7 @@ impl Agents for Services {
         let api = self.api(&request)?;
         // For one group, `elsewhere::pass_on` has asked the other gateways already.
         let asked = Asked::of(&request).filter(|_| request.get_ref().group.is_empty());
-        let request = request.into_inner();
-        let groups = match request.group.as_str() {
-            "" => api.records.groups().await.map_err(Problem::from)?,
-            text => vec![api.find_group(text).await?],
-        };
-        let unseen = groups.iter().filter(|group| api.is_unseen(group.id)).map(GroupRecord::label).collect();
-        let mut agents = Vec::new();
-        for gathered in api.gather_all(groups).await? {
-            agents.extend(gathered.agents.iter().map(|agent| shown(&gathered, agent)));
-        }
-        let mut list = ListAgentsResponse { agents, ..Default::default() };
-        let whole = ListAgentsRequest { group: request.group, ..Default::default() };
-        api.complete(asked, &whole, unseen, &mut list).await;
-        list.agents.retain(|agent| {
-            agent.name.contains(&request.search) && !(request.not_revoked && agent.status == REVOKED)
-        });
-        list.total = count(&list.agents);
-        list.next = page::cut(&mut list.agents, request.limit, &request.after, |agent| {
-            format!("{}/{}/{}", group_key(&agent.group), agent.name, agent.id)
-        });
-        Ok(Response::new(list))
+        Ok(Response::new(api.list_agents(asked, request.into_inner()).await?))
     }
 
     async fn show(&self, request: Request<ShowAgentRequest>) -> Result<Response<Agent>, Status> {

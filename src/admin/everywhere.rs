@@ -53,7 +53,7 @@ pub(super) struct Untold {
 }
 
 impl Untold {
-    fn new(why: impl Into<String>) -> Self {
+    pub(super) fn new(why: impl Into<String>) -> Self {
         Self { reason: None, why: why.into() }
     }
 

@@ -62,10 +62,11 @@ impl Api {
             let agent = self.records.agent(id).await?;
             return agent.ok_or_else(|| Problem::unknown("agent", text));
         }
-        let mut agents = self.records.agents().await?;
+        let agents = self.records.agents().await?;
         // The machine may write its name differently, for example in capitals.
         let name = Name::slug(text).ok();
-        agents.retain(|agent| Some(&agent.name) == name.as_ref() && agent.revoked_s.is_none());
+        let is_named = |agent: &&AgentRecord| Some(&agent.name) == name.as_ref() && agent.revoked_s.is_none();
+        let mut agents: Vec<_> = agents.iter().filter(is_named).cloned().collect();
         match agents.len() {
             0 => Err(Problem::unknown("agent", text)),
             1 => Ok(agents.remove(0)),

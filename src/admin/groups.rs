@@ -1,6 +1,6 @@
 use rand::Rng;
 use tonic::{Code, Request, Response, Status};
-use warren_core::{id::GroupId, status::GroupHealth};
+use warren_core::id::GroupId;
 use warren_store::{CustomerRef, GroupRecord, Scope};
 use warren_tunnel::CloseReason;
 use warren_wire::v1::{
@@ -8,14 +8,11 @@ use warren_wire::v1::{
     ListGroupsRequest, ListGroupsResponse, ShowGroupRequest, groups_server::Groups,
 };
 
-use super::{
-    Api, Services,
-    clock::now_s,
-    error::Problem,
-    everywhere::Asked,
-    page::{self, count},
-    status::Gathered,
-};
+use super::{Api, Services, clock::now_s, error::Problem, everywhere::Asked, status::Gathered};
+
+mod list;
+
+use list::Row;
 
 /// The generation of a group's first tokens.
 const FIRST_GENERATION: u32 = 1;
@@ -54,32 +51,7 @@ impl Groups for Services {
         request: Request<ListGroupsRequest>,
     ) -> Result<Response<ListGroupsResponse>, Status> {
         let (api, asked) = (self.api(&request)?, Asked::of(&request));
-        let request = request.into_inner();
-        let customer = match request.customer.as_str() {
-            "" => None,
-            text => Some(api.find_customer(text).await?.id),
-        };
-        let mut groups = api.records.groups().await.map_err(Problem::from)?;
-        groups.retain(|group| {
-            customer.is_none_or(|id| group.is_of(id)) && group.label().contains(&request.search)
-        });
-        let unseen = groups.iter().map(|group| group.id).filter(|id| api.is_unseen(*id));
-        let unseen = unseen.map(|id| id.to_string()).collect();
-        let groups = api.gather_all(groups).await?.iter().map(shown).collect();
-        let mut list = ListGroupsResponse { groups, ..Default::default() };
-        // Other gateways know other groups in trouble, so pages are cut here.
-        let whole = ListGroupsRequest { troubled: false, limit: 0, after: String::new(), ..request.clone() };
-        api.complete(asked, &whole, unseen, &mut list).await;
-        let is_troubled = |group: &Group| group.state != GroupHealth::Healthy.as_str();
-        list.total = count(&list.groups);
-        list.troubled = count(list.groups.iter().filter(|group| is_troubled(group)));
-        if request.troubled {
-            list.groups.retain(is_troubled);
-        }
-        list.next = page::cut(&mut list.groups, request.limit, &request.after, |group| {
-            format!("{}/{}", group.customer, group.name)
-        });
-        Ok(Response::new(list))
+        Ok(Response::new(api.list_groups(asked, request.into_inner()).await?))
     }
 
     async fn show(&self, request: Request<ShowGroupRequest>) -> Result<Response<Group>, Status> {
@@ -129,15 +101,5 @@ impl Api {
 }
 
 fn shown(gathered: &Gathered) -> Group {
-    let group = &gathered.group;
-    let agents = gathered.agents.iter().filter(|agent| agent.revoked_s.is_none()).count();
-    Group {
-        id: group.id.to_string(),
-        name: group.name.to_string(),
-        customer: group.customer.as_ref().map(|customer| customer.name.to_string()).unwrap_or_default(),
-        created_s: group.created_s,
-        state: gathered.standing.judgement.group.status.as_str().to_owned(),
-        agents: u32::try_from(agents).unwrap_or(u32::MAX),
-        reason: gathered.standing.judgement.group.why.to_string(),
-    }
+    Row::from(gathered).shown()
 }

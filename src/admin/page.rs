@@ -2,6 +2,8 @@
 //!
 //! A page ends with a key, not with a position: entries that come and go meanwhile neither repeat nor hide others.
 
+use warren_store::GroupRecord;
+
 /// The entries after the key `after`, sorted by their keys, and at most `limit` of them (0 for all). Returns with what the
 /// next page begins, which is empty after the last one.
 pub(super) fn cut<T>(all: &mut Vec<T>, limit: u32, after: &str, key: impl Fn(&T) -> String) -> String {
@@ -24,6 +26,11 @@ pub(super) fn count(all: impl IntoIterator) -> u32 {
 /// Groups of no customer come first.
 pub(super) fn group_key(label: &str) -> String {
     if label.contains('/') { label.to_owned() } else { format!("/{label}") }
+}
+
+/// The [`group_key`] of the group's label.
+pub(super) fn key_of(group: &GroupRecord) -> String {
+    [group.customer.as_ref().map_or("", |customer| customer.name.as_str()), "/", group.name.as_str()].concat()
 }
 
 #[cfg(test)]

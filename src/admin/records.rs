@@ -61,12 +61,10 @@ impl Records {
     }
 
     /// The agents of all groups in the scope.
-    pub(super) async fn agents(&self) -> Result<Vec<AgentRecord>> {
-        let mut agents = self.store.agents(None).await?;
-        if let Some(groups) = self.bounds().await? {
-            agents.retain(|agent| groups.contains(&agent.group));
-        }
-        Ok(agents)
+    pub(super) async fn agents(&self) -> Result<Arc<[AgentRecord]>> {
+        let agents = self.store.all_agents().await?;
+        let Some(groups) = self.bounds().await? else { return Ok(agents) };
+        Ok(agents.iter().filter(|agent| groups.contains(&agent.group)).cloned().collect())
     }
 
     pub(super) async fn agent(&self, id: AgentId) -> Result<Option<AgentRecord>> {

@@ -11,7 +11,7 @@ use warren_core::{
     id::{AgentId, GroupId, Name},
     trace::TraceId,
 };
-use warren_traffic::sessions::SessionFilter;
+use warren_traffic::sessions::{CalledBy, SessionFilter};
 use warren_wire::v1::{
     EndSessionRequest, EndSessionResponse, ListSessionsRequest, ListSessionsResponse, Session,
     ShowSessionRequest, sessions_server::Sessions,
@@ -21,19 +21,21 @@ use super::{
     Api, Services,
     auth::Actor,
     error::Problem,
-    everywhere::{Asked, Missing},
+    everywhere::{Asked, Missing, Untold},
 };
 
 mod all;
 mod convert;
+mod cursor;
 mod id;
 
+use cursor::Cursor;
 use id::SessionId;
 
 const LIMIT_DEFAULT: usize = 100;
-const LIMIT_MAX: usize = 10_000;
+const LIMIT_MAX: usize = 1_000;
 /// Records that are converted before others may use the thread.
-const AT_ONCE: usize = 500;
+const AT_ONCE: usize = 200;
 
 #[tonic::async_trait]
 impl Sessions for Services {
@@ -43,7 +45,9 @@ impl Sessions for Services {
     ) -> Result<Response<ListSessionsResponse>, Status> {
         let (api, others) = (self.api(&request)?, Asked::of(&request));
         let asked = request.into_inner();
-        let filter = api.session_filter(&asked).await?;
+        let mut cursor: Cursor = asked.after.parse()?;
+        let filter =
+            SessionFilter { after: cursor.at(api.context.gateway), ..api.session_filter(&asked).await? };
         let limit = filter.limit;
         let names = api.group_names().await?;
         let (records, open) = api.records.sessions(filter).await.map_err(Problem::from)?;
@@ -58,11 +62,24 @@ impl Sessions for Services {
             }
         }
         let total_open = u64::try_from(open).unwrap_or(u64::MAX);
-        let mut list = ListSessionsResponse { sessions, total_open, missing: Vec::new() };
+        let mut list = ListSessionsResponse { sessions, total_open, ..Default::default() };
         if let Some(others) = others {
-            let hear = |gateway, theirs| all::join(&mut list, gateway, theirs, limit);
-            let missing = api.ask_every(&others, &asked, hear).await?;
+            let mut earlier = Missing::new();
+            let hear = |gateway, mut theirs: ListSessionsResponse| {
+                if cursor.at(gateway).is_some() && all::knows_no_pages(&theirs, limit) {
+                    earlier.insert(gateway, Untold::new("its release lists one page only"));
+                } else {
+                    cursor.drop_listed(gateway, &mut theirs.sessions);
+                    all::join(&mut list, gateway, theirs, limit);
+                }
+            };
+            let mut missing = api.ask_every(&others, &asked, hear).await?;
+            missing.extend(earlier);
             list.missing = all::told(missing);
+        }
+        if list.sessions.len() == limit {
+            cursor.pass(&list.sessions);
+            list.next = cursor.to_string();
         }
         Ok(Response::new(list))
     }
@@ -152,7 +169,7 @@ impl Api {
                 text => Some(text.parse()?),
             },
             member: self.member_filter(&asked.member).await?,
-            caller: Some(asked.caller.clone()).filter(|caller| !caller.is_empty()),
+            caller: (!asked.caller.is_empty()).then(|| CalledBy::new(&asked.caller)),
             failed: asked.failed,
             since: (asked.since_ms > 0)
                 .then(|| SystemTime::UNIX_EPOCH + Duration::from_millis(asked.since_ms)),

@@ -45,9 +45,20 @@ impl Api {
         if let [group] = groups.as_slice() {
             return Ok(vec![self.gather(group.clone()).await?]);
         }
-        let mut agents = BTreeMap::<_, Vec<_>>::new();
-        for agent in self.records.agents().await? {
-            agents.entry(agent.group).or_default().push(agent);
+        Ok(self.gather_among(groups, &self.records.agents().await?).await)
+    }
+
+    /// Like [`Self::gather_all`], for a caller that has read the agents already.
+    pub(super) async fn gather_among(
+        &self,
+        groups: Vec<GroupRecord>,
+        known: &[AgentRecord],
+    ) -> Vec<Gathered> {
+        let mut agents: BTreeMap<_, _> = groups.iter().map(|group| (group.id, Vec::new())).collect();
+        for agent in known {
+            if let Some(own) = agents.get_mut(&agent.group) {
+                own.push(agent.clone());
+            }
         }
         let mut all = Vec::with_capacity(groups.len());
         for group in groups {
@@ -57,7 +68,7 @@ impl Api {
             let own = agents.remove(&group.id).unwrap_or_default();
             all.push(self.gather_with(group, own));
         }
-        Ok(all)
+        all
     }
 
     pub(super) async fn gather(&self, group: GroupRecord) -> Result<Gathered, Problem> {

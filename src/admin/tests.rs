@@ -17,9 +17,11 @@ use site::Site;
 use world::{Client, World};
 
 mod book;
+mod declared;
 mod doors;
 mod events;
 mod once;
+mod pages;
 mod rest;
 mod scopes;
 mod sessions;

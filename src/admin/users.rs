@@ -7,8 +7,8 @@ use warren_identity::secret;
 use warren_store::{CustomerRef, Scope, UserRecord, UserToken};
 use warren_wire::v1::{
     CreateUserRequest, CreateUserResponse, DeleteUserRequest, DeleteUserResponse, ListUsersRequest,
-    ListUsersResponse, RenewUserRequest, RenewUserResponse, SignOutRequest, SignOutResponse, User,
-    users_server::Users,
+    ListUsersResponse, RenewUserRequest, RenewUserResponse, ShowUserRequest, SignOutRequest, SignOutResponse,
+    User, users_server::Users,
 };
 
 use super::{
@@ -58,6 +58,11 @@ impl Users for Services {
         let users = self.api(&request)?.records.users().await.map_err(Problem::from)?;
         let now_s = now_s();
         Ok(Response::new(ListUsersResponse { users: users.iter().map(|user| shown(user, now_s)).collect() }))
+    }
+
+    async fn show(&self, request: Request<ShowUserRequest>) -> Result<Response<User>, Status> {
+        let user = self.api(&request)?.find_user(&request.get_ref().user).await?;
+        Ok(Response::new(shown(&user, now_s())))
     }
 
     async fn renew(&self, request: Request<RenewUserRequest>) -> Result<Response<RenewUserResponse>, Status> {

@@ -32,7 +32,7 @@ pub(super) enum Subject {
     AgentItself,
 }
 
-pub(super) static VERBS: [Verb; 52] = [
+pub(super) static VERBS: [Verb; 53] = [
     admin("Customers/Create").not_below(Extent::All),
     viewer("Customers/List"),
     viewer("Customers/Show"),
@@ -70,6 +70,7 @@ pub(super) static VERBS: [Verb; 52] = [
     operator("Sessions/End").wide(),
     admin("Users/Create"),
     viewer("Users/List"),
+    viewer("Users/Show"),
     admin("Users/Renew"),
     admin("Users/Delete"),
     viewer("Users/SignOut"),

@@ -7,7 +7,7 @@
 //! Several gateways may share one store. So a single statement decides each thing that may happen only once:
 //! the use of a token, the founder of a group, the first value of a setting.
 
-use std::{collections::BTreeMap, fmt};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use async_trait::async_trait;
 use thiserror::Error;
@@ -169,6 +169,8 @@ pub trait Store: fmt::Debug + Send + Sync {
     async fn agent(&self, id: AgentId) -> Result<Option<AgentRecord>>;
     /// The agents of one group, or of all existing groups, in order of enrolment, with revoked ones.
     async fn agents(&self, group: Option<GroupId>) -> Result<Vec<AgentRecord>>;
+    /// Like [`Self::agents`] of all groups, without a copy for each caller.
+    async fn all_agents(&self) -> Result<Arc<[AgentRecord]>>;
     /// Records a new certificate; `false` if the agent is revoked, not yet approved, or unknown. `generation`
     /// is that of the authority that issued the certificate.
     async fn renew_agent(&self, id: AgentId, serial: &str, not_after_s: u64, generation: u64)

@@ -163,7 +163,7 @@ impl Store for SqlStore {
     }
 
     async fn groups(&self) -> Result<Vec<GroupRecord>> {
-        self.lists.groups.or_read(&self.database, groups::list(&self.database)).await
+        Ok(self.lists.groups.or_read(&self.database, groups::list(&self.database)).await?.to_vec())
     }
 
     async fn group(&self, id: GroupId) -> Result<Option<GroupRecord>> {
@@ -236,8 +236,14 @@ impl Store for SqlStore {
     }
 
     async fn agents(&self, group: Option<GroupId>) -> Result<Vec<AgentRecord>> {
-        let read = agents::list(&self.database, group);
-        if group.is_some() { read.await } else { self.lists.agents.or_read(&self.database, read).await }
+        match group {
+            Some(_) => agents::list(&self.database, group).await,
+            None => Ok(self.all_agents().await?.to_vec()),
+        }
+    }
+
+    async fn all_agents(&self) -> Result<Arc<[AgentRecord]>> {
+        self.lists.agents.or_read(&self.database, agents::list(&self.database, None)).await
     }
 
     async fn renew_agent(

@@ -43,7 +43,7 @@ use crate::{
     metrics::{self, SessionMeters},
     neighbours::Neighbours,
     registry::{Asked, Chosen, Lease, Registry},
-    sessions::{Attempt, Entry, Failure, Outcome, SessionFilter, SessionLog, Wanted},
+    sessions::{Attempt, CalledBy, Entry, Failure, Outcome, SessionFilter, SessionLog, Wanted},
     shares::Share,
 };
 
@@ -230,8 +230,11 @@ impl Dispatcher {
 
     /// Resources of PostgreSQL with a login that have an open session from this address, `max` at most.
     pub(crate) fn logged_in_from(&self, from: IpAddr, max: usize) -> Vec<Wanted> {
-        let filter =
-            SessionFilter { caller: Some(from.to_string()), limit: SESSIONS_LOOKED_AT, ..Default::default() };
+        let filter = SessionFilter {
+            caller: Some(CalledBy::new(&from.to_string())),
+            limit: SESSIONS_LOOKED_AT,
+            ..Default::default()
+        };
         let (records, _) = self.shared.sessions.list(&filter);
         let mut all: Vec<Wanted> = Vec::new();
         for record in records {

@@ -20,6 +20,7 @@ use tokio::sync::watch;
 use warren_core::{
     belief::Electorate,
     id::{AgentId, GroupId, Name},
+    status::GroupJudged,
 };
 use warren_identity::{PeerIdentity, TokenKey};
 use warren_store::{GroupRecord, Scope};
@@ -126,6 +127,11 @@ impl Registry {
     /// Whether the group has agents, connected here or in the store when it was last read.
     pub(crate) fn has_agents(&self, group: GroupId) -> bool {
         self.has_tunnels(group) || self.entry(group).stand(|stand| !stand.enrolled.is_empty())
+    }
+
+    /// The group's latest status. `None` if that is over 2 s old, or was judged with another number of `enrolled` agents.
+    pub fn judged_lately(&self, group: GroupId, enrolled: usize, now_ms: u64) -> Option<GroupJudged> {
+        self.known(group)?.stand(|stand| stand.lately(enrolled, now_ms))
     }
 
     /// The status of the group and its members, and since when.

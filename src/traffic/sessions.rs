@@ -5,7 +5,7 @@
 //! went wrong with another.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     net::SocketAddr,
     path::Path,
     sync::{
@@ -16,8 +16,8 @@ use std::{
 };
 
 use warren_core::{
-    id::{AgentId, GroupId, Name},
-    trace::{SpanId, TraceId},
+    id::{GroupId, Name},
+    trace::SpanId,
 };
 
 use crate::{metrics::SessionMeters, spans::Spans};
@@ -25,6 +25,7 @@ use crate::{metrics::SessionMeters, spans::Spans};
 mod appender;
 mod ended;
 mod entry;
+mod filter;
 mod kept;
 mod lines;
 mod live;
@@ -35,6 +36,7 @@ mod search;
 use appender::Appender;
 use ended::Ended;
 pub use entry::Entry;
+pub use filter::{CalledBy, Mark, SessionFilter};
 pub use lines::Lines;
 use live::Live;
 pub use outcome::{Failure, Outcome};
@@ -45,48 +47,6 @@ pub use search::Search;
 pub const CLOSED_MAX: usize = 10_000;
 /// How many failed sessions are remembered.
 pub const FAILED_MAX: usize = 10_000;
-
-/// Selects sessions; `None` means any.
-#[derive(Debug, Clone, Default)]
-pub struct SessionFilter {
-    pub group: Option<GroupId>,
-    pub resource: Option<Name>,
-    pub member: Option<AgentId>,
-    /// The caller's name, as its token has it, or its address.
-    pub caller: Option<String>,
-    /// Only sessions that were never open, or were cut.
-    pub failed: bool,
-    /// Only sessions that began since.
-    pub since: Option<SystemTime>,
-    /// Only the session with this id.
-    pub id: Option<u64>,
-    /// Only sessions of this trace.
-    pub trace: Option<TraceId>,
-    /// Only sessions of these groups.
-    pub within: Option<BTreeSet<GroupId>>,
-    /// Also sessions that have ended.
-    pub ended: bool,
-    /// At most this many.
-    pub limit: usize,
-}
-
-impl SessionFilter {
-    fn takes(&self, record: &SessionRecord) -> bool {
-        self.is_bound_to(record.group)
-            && self.id.is_none_or(|id| id == record.id)
-            && self.trace.is_none_or(|trace| trace.0 == record.trace)
-            && self.group.is_none_or(|group| group == record.group)
-            && self.resource.as_ref().is_none_or(|resource| *resource == record.resource)
-            && self.member.is_none_or(|member| record.member == Some(member))
-            && self.caller.as_ref().is_none_or(|caller| record.is_by(caller))
-            && self.since.is_none_or(|since| record.opened >= since)
-            && (!self.failed || record.outcome.is_failure())
-    }
-
-    fn is_bound_to(&self, group: GroupId) -> bool {
-        self.within.as_ref().is_none_or(|groups| groups.contains(&group))
-    }
-}
 
 /// The sessions of this gateway process.
 #[derive(Debug, Clone, Default)]
@@ -104,9 +64,26 @@ pub struct SessionLog {
 struct Log {
     last: u64,
     open: BTreeMap<u64, Live>,
-    /// How many of the open ones are of callers of this gateway.
-    own: usize,
+    /// Of the open ones. A group without any is left out.
+    counts: BTreeMap<GroupId, OpenSessions>,
     ended: Ended,
+}
+
+impl Log {
+    fn enter(&mut self, live: Live) {
+        *self.counts.entry(live.group).or_default().like(&live) += 1;
+        self.open.insert(live.record.id, live);
+    }
+
+    fn leave(&mut self, id: u64) -> Option<Live> {
+        let live = self.open.remove(&id)?;
+        let left = self.counts.entry(live.group).or_default();
+        *left.like(&live) -= 1;
+        if *left == OpenSessions::default() {
+            self.counts.remove(&live.group);
+        }
+        Some(live)
+    }
 }
 
 impl SessionLog {
@@ -169,17 +146,15 @@ impl SessionLog {
     /// Adds the bytes that open sessions have carried since the last call to the metrics. Returns how many
     /// open sessions each group has.
     pub fn count(&self) -> BTreeMap<GroupId, OpenSessions> {
-        let (mut counted, mut from) = (BTreeMap::<_, OpenSessions>::new(), Some(0));
+        let mut from = Some(0);
         // In pieces, as `Search` does.
         while let Some(first) = from.take() {
             for (id, live) in self.lock().open.range_mut(first..).take(search::PIECE) {
                 live.count();
-                let open = counted.entry(live.record.group).or_default();
-                *if live.is_own() { &mut open.own } else { &mut open.guests } += 1;
                 from = Some(id + 1);
             }
         }
-        counted
+        self.lock().counts.clone()
     }
 
     /// Whether some sessions are told of in spans.
@@ -254,7 +229,16 @@ impl SessionLog {
             attempts: Vec::new(),
             trace,
         });
-        let live = Live { record, meters, meter: None, label, asked, before: (0, 0), counted: (0, 0) };
+        let live = Live {
+            record,
+            group: wanted.group,
+            meters,
+            meter: None,
+            label,
+            asked,
+            before: (0, 0),
+            counted: (0, 0),
+        };
         let draft = Mutex::new(Some(live));
         Entry { log: self.clone(), id, trace, draft, is_ahead: false, by_caller: false.into() }
     }
@@ -294,6 +278,13 @@ pub struct OpenSessions {
     pub(crate) own: usize,
     /// Of callers that connected to another one.
     pub(crate) guests: usize,
+}
+
+impl OpenSessions {
+    /// The count of such sessions.
+    fn like(&mut self, live: &Live) -> &mut usize {
+        if live.is_own() { &mut self.own } else { &mut self.guests }
+    }
 }
 
 #[cfg(test)]

@@ -3526,6 +3526,7 @@ pub struct ListSessionsRequest {
     /// Also those that have ended, as far as the ring remembers them.
     #[prost(bool, tag = "4")]
     pub all: bool,
+    /// 100 for 0. An answer has 1,000 at most.
     #[prost(uint32, tag = "5")]
     pub limit: u32,
     /// Name or address.
@@ -3540,6 +3541,9 @@ pub struct ListSessionsRequest {
     /// Without `attempts`, which are most of the answer.
     #[prost(bool, tag = "9")]
     pub brief: bool,
+    /// `next` of the page before.
+    #[prost(string, tag = "10")]
+    pub after: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListSessionsResponse {
@@ -3552,6 +3556,9 @@ pub struct ListSessionsResponse {
     /// Gateways whose sessions are missing here.
     #[prost(message, repeated, tag = "3")]
     pub missing: ::prost::alloc::vec::Vec<Unheard>,
+    /// For `after`. Empty unless this page is full.
+    #[prost(string, tag = "4")]
+    pub next: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Unheard {
@@ -3793,6 +3800,11 @@ pub struct ListUsersRequest {}
 pub struct ListUsersResponse {
     #[prost(message, repeated, tag = "1")]
     pub users: ::prost::alloc::vec::Vec<User>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShowUserRequest {
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteUserRequest {
@@ -8067,6 +8079,24 @@ pub mod users_client {
             req.extensions_mut().insert(GrpcMethod::new("warren.v1.Users", "List"));
             self.inner.unary(req, path, codec).await
         }
+        pub async fn show(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ShowUserRequest>,
+        ) -> std::result::Result<tonic::Response<super::User>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/warren.v1.Users/Show");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("warren.v1.Users", "Show"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Gives the user another bearer token.
         pub async fn renew(
             &mut self,
@@ -8162,6 +8192,10 @@ pub mod users_server {
             tonic::Response<super::ListUsersResponse>,
             tonic::Status,
         >;
+        async fn show(
+            &self,
+            request: tonic::Request<super::ShowUserRequest>,
+        ) -> std::result::Result<tonic::Response<super::User>, tonic::Status>;
         /// Gives the user another bearer token.
         async fn renew(
             &self,
@@ -8330,6 +8364,49 @@ pub mod users_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Users/Show" => {
+                    #[allow(non_camel_case_types)]
+                    struct ShowSvc<T: Users>(pub Arc<T>);
+                    impl<T: Users> tonic::server::UnaryService<super::ShowUserRequest>
+                    for ShowSvc<T> {
+                        type Response = super::User;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ShowUserRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Users>::show(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ShowSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

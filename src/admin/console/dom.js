@@ -73,6 +73,26 @@ export function action(label, work, { kind = 'quiet', about } = {}) {
   return button;
 }
 
+// Leafs through a list whose answers have a `next`.
+export function pager(refresh) {
+  // With what each page up to this one begins.
+  let pages = [''];
+  const go = (to) => {
+    pages = to;
+    return refresh();
+  };
+  const leaf = (label, to) => {
+    const button = action(label, () => go(to));
+    // Without a key, one button would become the other under somebody's pointer.
+    button.dataset.key = label;
+    return button;
+  };
+  const buttons = (next) => (next || pages.length > 1) && make('div', { class: 'row' },
+    next ? leaf(t`Next`, [...pages, next]) : undefined,
+    pages.length > 1 ? leaf(t`Back`, pages.slice(0, -1)) : undefined);
+  return { after: () => pages.at(-1), first: () => go(['']), buttons };
+}
+
 // Makes `place` contain `nodes`, and changes only what differs: whoever reads, selects or presses something there is not disturbed.
 // Rows are known by their keys.
 function renew(place, nodes) {

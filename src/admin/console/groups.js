@@ -1,7 +1,7 @@
 // Groups, and what is wrong with those in trouble.
 
 import { path, post } from './api.js';
-import { action, badge, make, table } from './dom.js';
+import { action, badge, make, pager, table } from './dom.js';
 import { ask } from './dialog.js';
 import { live } from './live.js';
 import { t } from './words.js';
@@ -13,43 +13,27 @@ const TROUBLED_MAX = 20;
 export function show() {
   const search = make('input', { type: 'search' });
   const troubled = make('input', { type: 'checkbox' });
-  // With what each page up to this one begins.
-  let pages = [''];
+  const pages = pager(() => list.refresh());
   const load = async (read) => {
     const asked = { search: search.value.trim().toLowerCase(), limit: PAGE };
     const [page, worst] = await Promise.all([
-      read('groups', { ...asked, troubled: troubled.checked, after: pages.at(-1) }),
+      read('groups', { ...asked, troubled: troubled.checked, after: pages.after() }),
       read('groups', { ...asked, troubled: true, limit: TROUBLED_MAX }),
     ]);
-    const isPart = page.next || pages.length > 1;
+    const isPart = page.next || pages.after();
     return { ...page, worst: isPart && !troubled.checked ? worst.groups : [] };
   };
   const list = live(load, ({ groups, next, total, troubled: bad, worst }) => {
-    const leaf = (label, to) => {
-      const button = action(label, () => {
-        pages = to;
-        return list.refresh();
-      });
-      // Without a key, one button would become the other under somebody's pointer.
-      button.dataset.key = label;
-      return button;
-    };
     return [
       make('p', { class: 'soft' }, total === 1 ? t`1 group, ${bad} not healthy` : t`${total} groups, ${bad} not healthy`),
       worst.length ? rows(t`In trouble`, worst) : undefined,
       rows(t`Groups`, groups),
-      next || pages.length > 1 ? make('div', { class: 'row' },
-        next ? leaf(t`Next`, [...pages, next]) : undefined,
-        pages.length > 1 ? leaf(t`Back`, pages.slice(0, -1)) : undefined) : undefined,
+      pages.buttons(next),
     ].filter(Boolean);
   });
   list.className = 'parts';
-  const anew = () => {
-    pages = [''];
-    return list.refresh();
-  };
-  search.addEventListener('input', anew);
-  troubled.addEventListener('change', anew);
+  search.addEventListener('input', pages.first);
+  troubled.addEventListener('change', pages.first);
   const add = () => ask(t`New group`, [
     ['name', t`Name`, t`Small letters, digits and - _ . such as site-1`, { required: true }],
     ['customer', t`Customer`, t`Leave it empty for a group of your own organisation`],

@@ -1,11 +1,11 @@
 // Who is connected to what, and how the member was chosen.
 
 import { path, remove } from './api.js';
-import { action, ago, badge, bytes, make, table } from './dom.js';
+import { action, ago, badge, bytes, make, pager, table } from './dom.js';
 import { live } from './live.js';
 import { t } from './words.js';
 
-const SHOWN_MAX = 100;
+const PAGE = 50;
 
 export function show(id) {
   return id ? one(id) : list();
@@ -13,8 +13,11 @@ export function show(id) {
 
 function list() {
   const failed = make('input', { type: 'checkbox', id: 'failed' });
-  const sessions = live((read) => read('sessions', { all: true, limit: SHOWN_MAX, failed: failed.checked, brief: true }), all);
-  failed.addEventListener('change', () => sessions.refresh());
+  const pages = pager(() => sessions.refresh());
+  const load = (read) => read('sessions', { all: true, limit: PAGE, failed: failed.checked, brief: true, after: pages.after() });
+  const sessions = live(load, (page) => [...all(page), pages.buttons(page.next)].filter(Boolean));
+  sessions.className = 'parts';
+  failed.addEventListener('change', pages.first);
   return [
     make('div', { class: 'row' }, make('h1', {}, t`Sessions`), make('label', { class: 'row' }, failed, t`Only those that failed`)),
     make('section', {}, sessions),

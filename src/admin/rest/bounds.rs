@@ -43,6 +43,7 @@ pub(super) fn of(call: &str, field: &str) -> Value {
         ("Users", "overlap_s") => json!({ "maximum": users::OVERLAP_MAX.as_secs() }),
         ("Users", "role") => words(&UserRole::ALL.map(UserRole::as_str)),
         ("Sessions", "resource") => json!({ "pattern": NAME_OR_NONE }),
+        ("Sessions", "after") => json!({ "format": "cursor" }),
         ("Config", "document") => json!({ "format": "config" }),
         ("Secrets", "sealed") => json!({ "format": "sealed" }),
         _ => json!({}),

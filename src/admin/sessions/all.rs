@@ -1,6 +1,6 @@
 //! Combines what several gateways know about sessions.
 
-use std::cmp::Reverse;
+use std::{cmp::Reverse, iter, mem};
 
 use tonic::Code;
 use warren_core::id::GatewayId;
@@ -20,13 +20,23 @@ pub(super) fn join(
     theirs: ListSessionsResponse,
     limit: usize,
 ) {
-    list.sessions.extend(theirs.sessions.into_iter().map(|session| named(session, gateway)));
     list.total_open = list.total_open.saturating_add(theirs.total_open);
-    list.sessions.sort_by_key(|session| match session.closed_ms {
+    let mut ours = mem::take(&mut list.sessions).into_iter().peekable();
+    let mut theirs = theirs.sessions.into_iter().map(|session| named(session, gateway)).peekable();
+    let key = |session: &Session| match session.closed_ms {
         0 => (false, Reverse(session.opened_ms)),
         closed => (true, Reverse(closed)),
+    };
+    // Not sorted anew: the next page relies on each gateway's own order.
+    let merged = iter::from_fn(|| {
+        theirs.next_if(|other| ours.peek().is_none_or(|own| key(other) < key(own))).or_else(|| ours.next())
     });
-    list.sessions.truncate(limit);
+    list.sessions = merged.take(limit).collect();
+}
+
+/// A gateway of an earlier release fills each page with the same sessions.
+pub(super) fn knows_no_pages(theirs: &ListSessionsResponse, limit: usize) -> bool {
+    theirs.sessions.len() >= limit && theirs.next.is_empty()
 }
 
 /// Returns the more useful of two records of one trace: one that was tried on a member, then the newer.
@@ -68,7 +78,7 @@ mod tests {
     }
 
     fn list(sessions: Vec<Session>, total_open: u64) -> ListSessionsResponse {
-        ListSessionsResponse { sessions, total_open, missing: Vec::new() }
+        ListSessionsResponse { sessions, total_open, ..Default::default() }
     }
 
     #[test]

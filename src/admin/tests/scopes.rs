@@ -204,6 +204,7 @@ fn request(method: &str, names: &Names) -> Vec<u8> {
             CreateUserRequest { name, role, group: or(group, "-"), ..Default::default() }.encode_to_vec()
         }
         "Users/List" => ListUsersRequest {}.encode_to_vec(),
+        "Users/Show" => ShowUserRequest { user }.encode_to_vec(),
         "Users/Renew" => RenewUserRequest { user, ..Default::default() }.encode_to_vec(),
         "Users/Delete" => DeleteUserRequest { user }.encode_to_vec(),
         "Users/SignOut" => SignOutRequest {}.encode_to_vec(),

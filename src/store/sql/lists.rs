@@ -19,24 +19,24 @@ pub(super) struct Lists {
 #[derive(Debug)]
 pub(super) struct Kept<T>(Mutex<Option<(u64, Arc<[T]>)>>);
 
-impl<T: Clone> Kept<T> {
+impl<T> Kept<T> {
     pub(super) async fn or_read(
         &self,
         on: &Database,
         read: impl Future<Output = Result<Vec<T>>>,
-    ) -> Result<Vec<T>> {
+    ) -> Result<Arc<[T]>> {
         if !on.is_sqlite() {
-            return read.await;
+            return read.await.map(Arc::from);
         }
         // The edition is read first: a change in between only makes the next call read again.
         let edition =
             sql("read its edition", "SELECT number FROM edition").one(on, |row| row.number("number")).await?;
         let kept = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if let Some((_, list)) = kept.filter(|(of, _)| Some(*of) == edition) {
-            return Ok(list.to_vec());
+            return Ok(list);
         }
-        let list = read.await?;
-        let kept = edition.map(|edition| (edition, list.as_slice().into()));
+        let list: Arc<[T]> = read.await?.into();
+        let kept = edition.map(|edition| (edition, list.clone()));
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = kept;
         Ok(list)
     }

@@ -15,6 +15,9 @@ use warren_wire::convert::Snapshot;
 
 use super::{GroupObserved, MemberObserved, observed::count};
 
+/// A gateway judges each group once a second.
+const LATELY_MS: u64 = 2_000;
+
 type Members = BTreeMap<AgentId, MemberObserved>;
 
 /// The status of a group and of each of its agents.
@@ -159,12 +162,20 @@ pub(super) struct Stand {
     /// Agents that are enrolled and not revoked, and their names, as the store had them when it was last
     /// read.
     pub(super) enrolled: BTreeMap<AgentId, Name>,
+    /// The latest judgement, its time, and how many agents were enrolled for it.
+    latest: Option<(GroupJudged, u64, usize)>,
     group: Since<GroupHealth>,
     members: BTreeMap<AgentId, Since<MemberStatus>>,
 }
 
 impl Stand {
+    pub(super) fn lately(&self, enrolled: usize, now_ms: u64) -> Option<GroupJudged> {
+        let (judged, at_ms, counted) = self.latest?;
+        (counted == enrolled && now_ms.abs_diff(at_ms) <= LATELY_MS).then_some(judged)
+    }
+
     pub(super) fn note(&mut self, judgement: Judgement, now_ms: u64) -> Standing {
+        self.latest = Some((judgement.group, now_ms, self.enrolled.len()));
         self.members.retain(|id, _| judgement.members.contains_key(id));
         let since_ms = self.group.note(&judgement.group.status, now_ms);
         let members = judgement.members.iter().map(|(id, judged)| {
@@ -270,6 +281,15 @@ mod tests {
         assert_eq!(at(true, 20), (10, 10, 10));
         assert_eq!(at(false, 30), (30, 30, 10));
         assert_eq!(at(false, 40), (30, 30, 10));
+    }
+
+    #[test]
+    fn a_judgement_is_used_again_while_it_is_young_and_of_as_many_agents() {
+        let mut stand = Stand::default();
+        assert_eq!(stand.lately(0, 0), None);
+        let judged = stand.note(judge(None, &[]), 5_000).judgement.group;
+        assert_eq!(stand.lately(0, 7_000), Some(judged));
+        assert_eq!([stand.lately(0, 7_001), stand.lately(0, 0), stand.lately(1, 5_000)], [None; 3]);
     }
 
     #[test]

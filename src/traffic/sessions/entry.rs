@@ -148,9 +148,7 @@ impl Entry {
     pub(super) fn show(&self) {
         let draft = self.draft.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(live) = draft {
-            let mut log = self.log.lock();
-            log.own += usize::from(live.is_own());
-            log.open.insert(self.id, live);
+            self.log.lock().enter(live);
         }
     }
 
@@ -158,8 +156,7 @@ impl Entry {
         let closed = Some(SystemTime::now());
         let followed = self.log.spans.follows(self.trace);
         let mut log = self.log.lock();
-        let Some(mut live) = log.open.remove(&self.id) else { return };
-        log.own -= usize::from(live.is_own());
+        let Some(mut live) = log.leave(self.id) else { return };
         live.count();
         (live.record.bytes_up, live.record.bytes_down) = live.carried();
         let asked = &live.record.detail;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use warren_core::trace::SpanId;
+use warren_core::{id::GroupId, trace::SpanId};
 use warren_tunnel::Meter;
 
 use super::{Attempt, SessionRecord};
@@ -13,6 +13,8 @@ use crate::{metrics::SessionMeters, spans::Story};
 pub(super) struct Live {
     /// On the heap, so that it moves to the ended ones without a copy.
     pub(super) record: Box<SessionRecord>,
+    /// As in the record. A search passes over other groups' sessions without reading theirs.
+    pub(super) group: GroupId,
     /// Absent for a caller of another gateway, which counts the session.
     pub(super) meters: Option<Arc<SessionMeters>>,
     pub(super) meter: Option<Arc<Meter>>,
@@ -57,7 +59,7 @@ impl Live {
 
     pub(super) fn count(&mut self) {
         let (now, before) = (self.carried(), self.counted);
-        if let Some(meters) = &self.meters {
+        if let Some(meters) = self.meters.as_ref().filter(|_| now != before) {
             meters.carried(now.0.saturating_sub(before.0), now.1.saturating_sub(before.1));
         }
         self.counted = now;

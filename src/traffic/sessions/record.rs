@@ -1,7 +1,7 @@
 //! What is known of one session.
 
 use std::{
-    net::{IpAddr, SocketAddr},
+    net::SocketAddr,
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -68,13 +68,4 @@ fn word<'de, D: Deserializer<'de>>(from: D) -> Result<Word, D::Error> {
     let text = String::deserialize(from)?;
     let known = Outcome::ends().get(text.as_str()).copied();
     Ok(known.unwrap_or(if text == "ok" { "ok" } else { "other" }))
-}
-
-impl SessionRecord {
-    /// Whether `caller` is the caller's name or address.
-    pub(super) fn is_by(&self, caller: &str) -> bool {
-        self.caller_name.as_deref() == Some(caller)
-            || caller.parse().is_ok_and(|ip: IpAddr| ip == self.caller.ip())
-            || caller.parse().is_ok_and(|address: SocketAddr| address == self.caller)
-    }
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{SessionFilter, SessionLog, SessionRecord, ended::Place};
+use super::{Log, SessionFilter, SessionLog, SessionRecord, ended::Place};
 
 /// Records that are looked at before the lock is given up.
 pub(super) const PIECE: usize = 1_000;
@@ -17,8 +17,6 @@ pub struct Search<'a> {
     found: Vec<SessionRecord>,
     /// Open sessions among those found. One that ends meanwhile must not be found again.
     open: BTreeSet<u64>,
-    /// Open sessions of the gateway's own callers, in the groups that the filter is bound to.
-    own: usize,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -31,65 +29,80 @@ enum At {
 
 impl<'a> Search<'a> {
     pub(super) fn new(log: &'a SessionLog, filter: &'a SessionFilter) -> Self {
-        let (at, found, open) = (At::Open(u64::MAX), Vec::new(), BTreeSet::new());
-        Self { log, filter, at, found, open, own: 0 }
+        let is_behind_open = filter.after.is_some_and(|mark| mark.closed_ms > 0);
+        let now = log.lock();
+        // No open session has failed.
+        let at = if !is_behind_open
+            && !filter.failed
+            && now.counts.keys().any(|group| filter.takes_from(*group))
+        {
+            At::Open(filter.after.map_or(u64::MAX, |mark| mark.id))
+        } else {
+            At::after_the_open(&now, filter)
+        };
+        Self { log, filter, at, found: Vec::new(), open: BTreeSet::new() }
     }
 
     /// Looks at some more sessions. False once there is nothing more to look at.
     pub fn step(&mut self) -> bool {
         let log = self.log;
-        let log = log.lock();
         self.at = match self.at {
-            // No open session has failed, and their total is known.
-            At::Open(_) if self.filter.failed && self.filter.ended && self.filter.within.is_none() => {
-                At::Ended(log.ended.newest())
-            }
-            At::Open(before) => {
-                let mut next = None;
-                for (id, live) in log.open.range(..before).rev().take(PIECE) {
-                    next = Some(*id);
-                    self.own += usize::from(live.is_own() && self.filter.is_bound_to(live.record.group));
-                    if self.found.len() < self.filter.limit && self.filter.takes(&live.record) {
-                        self.found.push(live.now());
-                        self.open.insert(*id);
-                    }
-                }
-                let is_full = self.found.len() >= self.filter.limit;
-                match next {
-                    // The total is known without a look at each.
-                    _ if is_full && self.filter.within.is_none() => At::Done,
-                    Some(next) => At::Open(next),
-                    None if self.filter.ended && !is_full => At::Ended(log.ended.newest()),
-                    None => At::Done,
-                }
-            }
-            At::Ended(mut place) => {
-                let mut looked = 0;
-                loop {
-                    let Some(record) = log.ended.older(&mut place) else { break At::Done };
-                    if self.filter.takes(record) && !self.open.contains(&record.id) {
-                        self.found.push(record.clone());
-                    }
-                    looked += 1;
-                    if self.found.len() >= self.filter.limit {
-                        break At::Done;
-                    }
-                    if looked == PIECE {
-                        break At::Ended(place);
-                    }
-                }
-            }
-            At::Done => return false,
+            At::Open(before) => self.among_open(&log.lock(), before),
+            At::Ended(place) => self.among_ended(&log.lock(), place),
+            At::Done => At::Done,
         };
-        if self.filter.within.is_none() {
-            self.own = log.own;
-        }
         !matches!(self.at, At::Done)
     }
 
     /// What was found, and how many of the gateway's own callers have a session open.
     pub fn finish(mut self) -> (Vec<SessionRecord>, usize) {
         while self.step() {}
-        (self.found, self.own)
+        let log = self.log.lock();
+        let bound = log.counts.iter().filter(|(group, _)| self.filter.is_bound_to(**group));
+        (self.found, bound.map(|(_, open)| open.own).sum())
+    }
+
+    fn among_open(&mut self, log: &Log, before: u64) -> At {
+        let mut next = None;
+        for (id, live) in log.open.range(..before).rev().take(PIECE) {
+            if self.is_full() {
+                return At::Done;
+            }
+            next = Some(*id);
+            if self.filter.takes_from(live.group) && self.filter.takes(&live.record) {
+                self.found.push(live.now());
+                self.open.insert(*id);
+            }
+        }
+        next.map_or_else(|| At::after_the_open(log, self.filter), At::Open)
+    }
+
+    fn among_ended(&mut self, log: &Log, mut place: Place) -> At {
+        if self.filter.failed {
+            place = place.among_failed();
+        }
+        for _ in 0..PIECE {
+            let Some(record) = log.ended.older(&mut place).filter(|_| !self.is_full()) else {
+                return At::Done;
+            };
+            if self.filter.takes(record) && !self.open.contains(&record.id) {
+                self.found.push(record.clone());
+            }
+        }
+        At::Ended(place)
+    }
+
+    fn is_full(&self) -> bool {
+        self.found.len() >= self.filter.limit
+    }
+}
+
+impl At {
+    fn after_the_open(log: &Log, filter: &SessionFilter) -> Self {
+        match filter.after {
+            _ if !filter.ended => Self::Done,
+            Some(mark) if mark.closed_ms > 0 => Self::Ended(log.ended.behind(mark)),
+            _ => Self::Ended(log.ended.newest()),
+        }
     }
 }

@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use warren_core::balance::Rule;
+use warren_core::{balance::Rule, id::AgentId, trace::TraceId};
 
 use super::*;
 
@@ -148,4 +148,35 @@ fn a_request_stands_in_its_record_once_however_it_ends() {
         let newest = SessionFilter { ended: true, limit: 1, ..Default::default() };
         assert_eq!(log.list(&newest).0[0].detail, detail);
     }
+}
+
+#[test]
+fn a_list_goes_on_behind_a_session_that_has_ended_or_is_forgotten() {
+    let log = SessionLog::default();
+    let ids = |id, closed_ms| {
+        let filter = SessionFilter {
+            after: Some(Mark { id, closed_ms }),
+            ended: true,
+            limit: 9,
+            ..Default::default()
+        };
+        log.list(&filter).0.iter().map(|record| record.id).collect::<Vec<_>>()
+    };
+    let open = [begin(&log), begin(&log)];
+    let failed = Outcome::NotOpened(Failure::NoMember);
+    // The clock was set back before the last one.
+    for (id, outcome, ms) in
+        [(3, failed, 10), (4, Outcome::Closed, 30), (5, Outcome::Closed, 30), (6, Outcome::Closed, 25)]
+    {
+        let closed = Some(SystemTime::UNIX_EPOCH + Duration::from_millis(ms));
+        let record = SessionRecord { id, outcome, closed, ..log.get(1).unwrap() };
+        log.lock().ended.add(Box::new(record));
+    }
+    assert_eq!(ids(2, 0), [1, 6, 5, 4, 3]);
+    assert_eq!(ids(5, 30), [4, 3]);
+    assert_eq!(ids(99, 20), [3], "a forgotten one has its place by its time");
+    assert!(ids(3, 10).is_empty());
+    drop(open);
+    assert_eq!(ids(2, 0), [2, 1, 6, 5, 4, 3], "those that end meanwhile are not lost");
+    assert!(log.count().is_empty());
 }

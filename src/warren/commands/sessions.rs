@@ -14,6 +14,7 @@ use crate::{
 };
 
 mod follow;
+pub(crate) mod pages;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
@@ -79,11 +80,12 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
                 limit,
                 // Tables count the tries.
                 brief: false,
+                after: String::new(),
             };
             if follow {
                 return follow::run(sessions, request, format).await;
             }
-            let found = answer(sessions.list(request)).await?;
+            let found = pages::list(&mut sessions, request).await?;
             if format.is_for_people() {
                 talk(format_args!("{} open, {} shown", found.total_open, found.sessions.len()));
             }

@@ -16,7 +16,7 @@ use super::{
     report::{Report, Sessions, millis, unix_ms},
     site::{GROUP, MEMBERS, Site, WEB},
 };
-use crate::client::answer;
+use crate::{client::answer, commands::sessions::pages};
 
 /// How often the gateway's records are fetched while callers call.
 const LOOK: Duration = Duration::from_millis(100);
@@ -204,7 +204,7 @@ async fn returned(
 async fn look(site: &Site, ledger: &Ledger) -> anyhow::Result<()> {
     let request =
         v1::ListSessionsRequest { group: GROUP.into(), all: true, limit: RECORDS, ..Default::default() };
-    ledger.record(answer(site.api.sessions().list(request)).await?.sessions);
+    ledger.record(pages::list(&mut site.api.sessions(), request).await?.sessions);
     Ok(())
 }
 

@@ -6,8 +6,9 @@ use jiff::Timestamp;
 use tokio::time::sleep;
 use warren_wire::v1;
 
+use super::pages;
 use crate::{
-    client::{Service, answer},
+    client::Service,
     output::{Format, Row, print},
     views::Session,
 };
@@ -30,10 +31,11 @@ pub(super) async fn run(
     }
     loop {
         // Open sessions first, so that the limit never hides one behind others that have ended.
-        let open = answer(sessions.list(v1::ListSessionsRequest { all: false, ..request.clone() })).await?;
+        let open =
+            pages::list(&mut sessions, v1::ListSessionsRequest { all: false, ..request.clone() }).await?;
         let since = request.since_ms.max(millis(begun - CLOCKS_DIFFER_BY));
         let all = v1::ListSessionsRequest { all: true, since_ms: since, ..request.clone() };
-        let all = answer(sessions.list(all)).await?;
+        let all = pages::list(&mut sessions, all).await?;
         let known: Vec<_> = open.sessions.into_iter().chain(all.sessions).collect();
         for session in known.iter().rev() {
             let before = printed.insert(session.id.clone(), session.outcome.clone());

@@ -1,0 +1,33 @@
+//! What tools need that keep a declared state, such as Terraform and Ansible.
+
+use serde_json::{Value, json};
+
+use super::{rest::ask, world::World};
+
+#[tokio::test]
+async fn what_is_written_is_read_by_its_name_at_once_at_any_gateway() {
+    let there = World::new().await;
+    let (here, _site) = (there.beside().await, there.site("site").await);
+    for (kind, fields) in [
+        ("customers", json!({ "name": "it" })),
+        ("groups", json!({ "name": "it" })),
+        ("users", json!({ "name": "it", "role": "viewer" })),
+        ("callers", json!({ "name": "it", "allow": ["site/*"] })),
+        ("groups/site/resources", json!({ "name": "it", "target": "db.corp:5432", "policy": "sticky" })),
+    ] {
+        for (writer, reader) in [(&here, &there), (&there, &here)] {
+            let token = there.admin_token();
+            let create = async || ask(writer, token, &format!("POST /v1/{kind}"), fields.clone()).await.0;
+            let delete = async || ask(writer, token, &format!("DELETE /v1/{kind}/it"), Value::Null).await.0;
+            let read = async || ask(reader, token, &format!("GET /v1/{kind}/it"), Value::Null).await;
+            assert_eq!(create().await, 201, "{kind}");
+            let (_, _, found) = read().await;
+            for (field, value) in fields.as_object().unwrap() {
+                assert_eq!(&found[field], value, "{kind}: {found}");
+            }
+            assert_eq!(create().await, 409, "{kind}");
+            assert!(matches!(delete().await, 200 | 204), "{kind}");
+            assert_eq!((read().await.0, delete().await), (404, 404), "{kind}");
+        }
+    }
+}

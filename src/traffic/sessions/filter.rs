@@ -1,0 +1,88 @@
+//! Which sessions somebody asks for.
+
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+    time::SystemTime,
+};
+
+use warren_core::{
+    id::{AgentId, GroupId, Name},
+    trace::TraceId,
+};
+
+use super::SessionRecord;
+
+/// Selects sessions; `None` means any.
+#[derive(Debug, Clone, Default)]
+pub struct SessionFilter {
+    pub group: Option<GroupId>,
+    pub resource: Option<Name>,
+    pub member: Option<AgentId>,
+    pub caller: Option<CalledBy>,
+    /// Only sessions that were never open, or were cut.
+    pub failed: bool,
+    /// Only sessions that began since.
+    pub since: Option<SystemTime>,
+    /// Only the session with this id.
+    pub id: Option<u64>,
+    /// Only sessions of this trace.
+    pub trace: Option<TraceId>,
+    /// Only sessions of these groups.
+    pub within: Option<BTreeSet<GroupId>>,
+    /// Also sessions that have ended.
+    pub ended: bool,
+    /// Only sessions that come behind this one in the list.
+    pub after: Option<Mark>,
+    /// At most this many.
+    pub limit: usize,
+}
+
+impl SessionFilter {
+    pub(super) fn takes(&self, record: &SessionRecord) -> bool {
+        self.takes_from(record.group)
+            && self.id.is_none_or(|id| id == record.id)
+            && self.trace.is_none_or(|trace| trace.0 == record.trace)
+            && self.resource.as_ref().is_none_or(|resource| *resource == record.resource)
+            && self.member.is_none_or(|member| record.member == Some(member))
+            && self.caller.as_ref().is_none_or(|caller| caller.fits(record))
+            && self.since.is_none_or(|since| record.opened >= since)
+            && (!self.failed || record.outcome.is_failure())
+    }
+
+    pub(super) fn takes_from(&self, group: GroupId) -> bool {
+        self.group.is_none_or(|wanted| wanted == group) && self.is_bound_to(group)
+    }
+
+    pub(super) fn is_bound_to(&self, group: GroupId) -> bool {
+        self.within.as_ref().is_none_or(|groups| groups.contains(&group))
+    }
+}
+
+/// A session's place in the list. It stays a place when the session ends or is forgotten.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Mark {
+    pub id: u64,
+    /// When the session ended, in milliseconds since the Unix epoch; 0 if it was open.
+    pub closed_ms: u64,
+}
+
+/// A caller's name, as its token has it, or its address with or without the port.
+#[derive(Debug, Clone)]
+pub struct CalledBy {
+    name: String,
+    ip: Option<IpAddr>,
+    address: Option<SocketAddr>,
+}
+
+impl CalledBy {
+    pub fn new(text: &str) -> Self {
+        Self { name: text.to_owned(), ip: text.parse().ok(), address: text.parse().ok() }
+    }
+
+    fn fits(&self, record: &SessionRecord) -> bool {
+        record.caller_name.as_deref() == Some(&self.name)
+            || self.ip == Some(record.caller.ip())
+            || self.address == Some(record.caller)
+    }
+}
