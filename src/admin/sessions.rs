@@ -66,7 +66,9 @@ impl Sessions for Services {
         if let Some(others) = others {
             let mut earlier = Missing::new();
             let hear = |gateway, mut theirs: ListSessionsResponse| {
-                if cursor.at(gateway).is_some() && all::knows_no_pages(&theirs, limit) {
+                if cursor.at(gateway).is_some()
+                    && all::knows_no_pages(&theirs, limit.max(asked.limit as usize))
+                {
                     earlier.insert(gateway, Untold::new("its release lists one page only"));
                 } else {
                     cursor.drop_listed(gateway, &mut theirs.sessions);

@@ -26,11 +26,14 @@ impl Cursor {
 
     /// A gateway of an earlier release answers with its first page each time. Leaves out what was listed of it.
     pub(super) fn drop_listed(&self, gateway: GatewayId, page: &mut Vec<Session>) {
-        if let Some(last) =
-            self.at(gateway).and_then(|at| page.iter().position(|session| mark(session) == Some(at)))
-        {
+        let Some(at) = self.at(gateway) else { return };
+        if let Some(last) = page.iter().position(|session| mark(session) == Some(at)) {
             page.drain(..=last);
         }
+        // The marked session may have ended since.
+        page.retain(|session| {
+            mark(session).is_none_or(|own| own.closed_ms > 0 || at.closed_ms == 0 && own.id < at.id)
+        });
     }
 }
 
@@ -74,5 +77,8 @@ mod tests {
         cursor.pass(&page[..2]);
         cursor.to_string().parse::<Cursor>().unwrap().drop_listed(gateway, &mut page);
         assert_eq!(page, [session("1")]);
+        page.insert(0, session("3"));
+        cursor.drop_listed(gateway, &mut page);
+        assert_eq!(page, [session("1")], "also without the marked one");
     }
 }

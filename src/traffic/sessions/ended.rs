@@ -1,11 +1,8 @@
 //! The sessions that have ended, as far as they are remembered.
 
-use std::{
-    collections::VecDeque,
-    time::{Duration, UNIX_EPOCH},
-};
+use std::collections::VecDeque;
 
-use super::{CLOSED_MAX, FAILED_MAX, Mark, SessionRecord};
+use super::{CLOSED_MAX, FAILED_MAX, SessionRecord};
 
 #[derive(Debug, Default)]
 pub(super) struct Ended {
@@ -47,21 +44,6 @@ impl Ended {
     /// Behind the newest.
     pub(super) fn newest(&self) -> Place {
         Place { closed: self.closed.end(), failed: self.failed.end() }
-    }
-
-    /// Where a list goes on that has ended with `mark`. The time counts only once that session is forgotten: a clock may be set back.
-    pub(super) fn behind(&self, mark: Mark) -> Place {
-        let (mut place, mut by_time) = (self.newest(), self.newest());
-        let ended = UNIX_EPOCH.checked_add(Duration::from_millis(mark.closed_ms));
-        while let Some(record) = self.older(&mut place) {
-            if record.id == mark.id {
-                return place;
-            }
-            if record.closed >= ended {
-                by_time = place;
-            }
-        }
-        by_time
     }
 
     /// The newest session before `place`, which moves in front of it.

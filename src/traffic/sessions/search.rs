@@ -1,9 +1,9 @@
 //! Looks through the sessions in pieces. Every session that opens or ends needs the log's lock, so nobody may hold it for as
 //! long as it takes to look at all of them.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::UNIX_EPOCH};
 
-use super::{Log, SessionFilter, SessionLog, SessionRecord, ended::Place};
+use super::{Log, Mark, SessionFilter, SessionLog, SessionRecord, ended::Place};
 
 /// Records that are looked at before the lock is given up.
 pub(super) const PIECE: usize = 1_000;
@@ -23,6 +23,12 @@ pub struct Search<'a> {
 enum At {
     /// Open sessions with lower ids than this.
     Open(u64),
+    /// Looks for the ended session behind which the list goes on. `by_time` is its place in case that it is forgotten.
+    Seeking {
+        mark: Mark,
+        place: Place,
+        by_time: Place,
+    },
     Ended(Place),
     Done,
 }
@@ -49,6 +55,7 @@ impl<'a> Search<'a> {
         self.at = match self.at {
             At::Open(before) => self.among_open(&log.lock(), before),
             At::Ended(place) => self.among_ended(&log.lock(), place),
+            At::Seeking { mark, place, by_time } => At::seek(&log.lock(), mark, place, by_time),
             At::Done => At::Done,
         };
         !matches!(self.at, At::Done)
@@ -98,10 +105,28 @@ impl<'a> Search<'a> {
 }
 
 impl At {
+    /// The time alone would mislead after a clock was set back.
+    fn seek(log: &Log, mark: Mark, mut place: Place, mut by_time: Place) -> Self {
+        for _ in 0..PIECE {
+            let Some(record) = log.ended.older(&mut place) else { return Self::Ended(by_time) };
+            let closed = record.closed.and_then(|closed| closed.duration_since(UNIX_EPOCH).ok());
+            let order = closed.unwrap_or_default().as_millis().cmp(&mark.closed_ms.into());
+            if order.is_eq() && record.id == mark.id {
+                return Self::Ended(place);
+            }
+            if order.is_gt() {
+                by_time = place;
+            }
+        }
+        Self::Seeking { mark, place, by_time }
+    }
+
     fn after_the_open(log: &Log, filter: &SessionFilter) -> Self {
         match filter.after {
             _ if !filter.ended => Self::Done,
-            Some(mark) if mark.closed_ms > 0 => Self::Ended(log.ended.behind(mark)),
+            Some(mark) if mark.closed_ms > 0 => {
+                Self::Seeking { mark, place: log.ended.newest(), by_time: log.ended.newest() }
+            }
             _ => Self::Ended(log.ended.newest()),
         }
     }

@@ -175,6 +175,8 @@ fn a_list_goes_on_behind_a_session_that_has_ended_or_is_forgotten() {
     assert_eq!(ids(2, 0), [1, 6, 5, 4, 3]);
     assert_eq!(ids(5, 30), [4, 3]);
     assert_eq!(ids(99, 20), [3], "a forgotten one has its place by its time");
+    assert_eq!(ids(99, 10), [3], "one of the same millisecond is not lost");
+    assert_eq!(ids(5, 1), ids(99, 1), "a guess tells nothing about a session");
     assert!(ids(3, 10).is_empty());
     drop(open);
     assert_eq!(ids(2, 0), [2, 1, 6, 5, 4, 3], "those that end meanwhile are not lost");

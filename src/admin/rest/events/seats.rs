@@ -68,7 +68,7 @@ impl Seats {
         };
         if taken.get(&party).is_some_and(is_full)
             // Customers cannot keep those out who run the gateway.
-|| party != (None, None) && taken.values().map(|row| row.users.len()).sum::<usize>() >= STREAMS_MAX
+            || party != (None, None) && taken.values().map(|row| row.users.len()).sum::<usize>() >= STREAMS_MAX
         {
             let message = "too many streams of events are open: close one, or make the calls yourself";
             return Err(Problem::new(Code::ResourceExhausted, "rate_limited", message));
