@@ -19,6 +19,7 @@ await page.getByText('In touch').waitFor();
 const row = (text) => page.getByRole('row').filter({ hasText: text });
 await row('echo').getByText('Reached', { exact: true }).waitFor();
 await row('gone').getByText(/Doubtful|Not reached/).waitFor();
+await row('gone').getByText('agent-2').waitFor();
 await row('agent-2').getByText('Active').waitFor();
 
 // One of the two carries the session that somebody holds open.

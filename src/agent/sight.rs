@@ -25,6 +25,7 @@ use crate::{
 
 /// The page shows at most so many resources, and at most so many sessions.
 const SHOWN_MAX: usize = 500;
+const MISSED_MAX: usize = 20;
 const HISTORY_MAX: usize = 20;
 
 /// Reads a running agent. Cheap to clone.
@@ -81,6 +82,8 @@ struct SeenResource {
     /// `up`, `suspect` or `down`; `unknown` before the first look.
     verdict: &'static str,
     reason: String,
+    /// Other members that last told the group that they do not reach it, the first ones.
+    missed_by: Vec<String>,
 }
 
 /// The config and its latest changes.
@@ -157,12 +160,15 @@ impl Sight {
         let resources = view.state.config.resources.iter().take(SHOWN_MAX);
         let seen = resources.map(|(name, resource)| {
             let found = findings.verdicts.get(name);
+            let others = view.state.members.iter().filter(|(id, _)| **id != view.me);
+            let missed = others.filter(|(id, _)| view.state.resource_verdict(**id, name) != Verdict::Up);
             SeenResource {
                 name: name.to_string(),
                 description: resource.description.clone(),
                 target: resource.target.to_string(),
                 verdict: found.map_or("unknown", |(verdict, _)| verdict.as_str()),
                 reason: found.map(|(_, reason)| reason.clone()).unwrap_or_default(),
+                missed_by: missed.take(MISSED_MAX).map(|(_, member)| member.name.clone()).collect(),
             }
         });
         seen.collect()

@@ -44,6 +44,7 @@ const resources = (seen) => section(t`Resources, from this machine`, table(t`Res
   [t`Name`, (resource) => [resource.name, make('div', { class: 'soft' }, resource.description)]],
   [t`Target`, (resource) => make('code', {}, resource.target)],
   [t`Reached`, (resource) => [colored(...REACHED[resource.verdict]), make('div', { class: 'soft' }, resource.reason)]],
+  [t`Others that do not reach it`, (resource) => resource.missed_by.join(', ')],
 ], seen.resources, t`The group has no resources yet.`), more(seen.resources, seen.resources_total));
 
 const sessions = (seen) => section(t`Sessions through this agent`, table(t`Sessions`, [
