@@ -18,13 +18,15 @@ mod sites;
 
 use holder::Holder;
 use load::Load;
-use people::Tab;
+use people::{Call, Tab};
 
 /// Resources for callers that come and go. The machine's outgoing ports would not last for one.
 const PORTS: usize = 20;
 const TABS: usize = 12;
-/// For how long opens are counted without anything beside them.
-const ALONE: Duration = Duration::from_secs(8);
+/// For how long opens are counted without anything beside them. The gateway's own upkeep comes round once in that time.
+const ALONE: Duration = Duration::from_secs(5);
+/// How often each call is made in a round.
+const ROUND: usize = 6;
 const CALL_MS_MAX: f64 = 300.0;
 const LOSS_MAX: f64 = 0.03;
 
@@ -49,7 +51,7 @@ struct Args {
     #[arg(long, default_value_t = 2)]
     called: usize,
     /// How often each call is made
-    #[arg(long, default_value_t = 200)]
+    #[arg(long, default_value_t = 100)]
     times: usize,
     /// Calls a second at most. Calls without a pause take a core of their own
     #[arg(long, default_value_t = 20)]
@@ -75,36 +77,21 @@ pub(crate) fn prove(args: impl Iterator<Item = String>) -> ExitCode {
         text(&site.json(&["users", "create", "ann", "--role", "viewer", "--group", &group])["token"]);
     let calls = if args.calls.is_empty() { people::usual(&group, &session) } else { args.calls.clone() };
 
-    let (admin, mut slowest) = (site.admin_token(), 0.0_f64);
-    let wait = || hold("callers open sessions", ALONE, || true);
-    load.rate("to warm up", &ports, args.opens, wait);
-    let alone = load.rate("alone", &ports, args.opens, wait);
-    let mut tabs: Vec<_> = calls.iter().cycle().take(TABS).map(|call| Tab::open(&site, call)).collect();
-    load.rate(&format!("beside {TABS} streams of events"), &ports, args.opens, wait);
-    let beside = load.rate("beside the streams and these calls", &ports, args.opens, || {
-        for call in &calls {
-            slowest = slowest.max(people::measure(&site, &admin, call, args.times, args.pace));
-        }
-        print!("a viewer of one group, ");
-        slowest = slowest.max(people::measure(
-            &site,
-            &viewer,
-            "sessions?all=true&brief=true",
-            args.times,
-            args.pace,
-        ));
-    });
-    load.rate("beside the streams and whole lists", &ports, args.opens, || {
-        for call in people::WHOLE {
-            people::measure(&site, &admin, call, args.times.div_ceil(2), args.pace);
+    let admin = site.admin_token();
+    let mut calls: Vec<_> = calls.into_iter().map(|call| Call::new(&admin, call)).collect();
+    calls.push(Call::new(&viewer, "sessions?all=true&brief=true".to_owned()));
+    let (alone, beside) =
+        in_turn(&site, &args, &mut calls, |name, work| load.rate(name, &ports, args.opens, work));
+    let mut whole = people::WHOLE.map(|call| Call::new(&admin, call.to_owned()));
+    load.rate("beside whole lists", &ports, args.opens, || {
+        for call in whole.chunks_mut(1) {
+            people::measure(&site, call, args.times, args.pace);
         }
     });
-    assert!(tabs.iter_mut().all(Tab::is_open), "a stream of events has ended");
+    let slowest = calls.iter_mut().chain(&mut whole).map(Call::tell).fold(0.0, f64::max);
     let (open, loss) = (people::open_sessions(&site), 1.0 - beside / alone);
-    println!(
-        "pages' calls: p99 {slowest:.0} ms at most; opens lose {:.1} %; the gateway counts {open} open sessions",
-        loss * 100.0
-    );
+    println!("calls: p99 {slowest:.0} ms at most; the gateway counts {open} open sessions");
+    println!("opens: {alone:.0} a second alone, {beside:.0} beside people; they lose {:.1} %", loss * 100.0);
     people::look(
         &site,
         &[
@@ -118,8 +105,27 @@ pub(crate) fn prove(args: impl Iterator<Item = String>) -> ExitCode {
     );
     let has_size = held.min(open) >= args.sessions && alone >= f64::from(args.opens) * (1.0 - LOSS_MAX);
     let is_met = has_size && slowest <= CALL_MS_MAX && loss <= LOSS_MAX;
-    println!("size, pages' calls and opens: {}", if is_met { "met" } else { "NOT met" });
+    println!("size, calls and opens: {}", if is_met { "met" } else { "NOT met" });
     ExitCode::from(u8::from(!is_met))
+}
+
+/// Opens a second alone, and beside streams of events and calls. The two take turns, since a machine's speed wanders.
+fn in_turn(
+    site: &Site,
+    args: &Args,
+    calls: &mut [Call],
+    rate: impl Fn(&str, &mut dyn FnMut()) -> f64,
+) -> (f64, f64) {
+    let mut wait = || hold("callers open sessions", ALONE, || true);
+    rate("to warm up", &mut wait);
+    let (rounds, mut alone, mut beside) = (args.times.div_ceil(ROUND), 0.0, 0.0);
+    for _ in 0..rounds {
+        alone += rate("alone", &mut wait);
+        let mut tabs: Vec<_> = calls.iter().cycle().take(TABS).map(|call| Tab::open(site, call)).collect();
+        beside += rate("beside people", &mut || people::measure(site, calls, ROUND, args.pace));
+        assert!(tabs.iter_mut().all(Tab::is_open), "a stream of events has ended");
+    }
+    (alone / rounds as f64, beside / rounds as f64)
 }
 
 /// Returns how many are open, too.

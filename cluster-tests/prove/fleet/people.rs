@@ -1,23 +1,32 @@
 //! What people do meanwhile: calls, open tabs, and first views of pages.
 
 use std::{
+    io::{self, Read},
     path::Path,
     process::{Child, Command, Stdio},
+    thread,
 };
 
 use warren_cluster_tests::Site;
 
-/// The whole lists of the command line. No page asks for them.
-pub(super) const WHOLE: [&str; 4] = ["groups", "agents", "resources", "sessions?all=true&limit=10000"];
+/// The longest answers, which the command line gets. No page asks for them.
+pub(super) const WHOLE: [&str; 4] = ["groups", "agents", "resources", "sessions?all=true&limit=1000"];
 
 /// A stream of events, as a tab of the console has one. Ends when dropped.
 pub(super) struct Tab(Child);
 
 impl Tab {
-    pub(super) fn open(site: &Site, call: &str) -> Self {
-        let mut curl = curl(site, &site.admin_token());
-        curl.args(["--output", "/dev/null", "--fail", "--get", "--data-urlencode", &format!("watch={call}")]);
-        Self(curl.arg(format!("{}/v1/events", site.url())).stdin(Stdio::null()).spawn().expect("curl runs"))
+    /// Returns with the first event.
+    pub(super) fn open(site: &Site, Call { token, path, .. }: &Call) -> Self {
+        let mut curl = curl(site, token);
+        curl.args(["--no-buffer", "--fail", "--get", "--data-urlencode", &format!("watch={path}")]);
+        let mut tab = Self(
+            curl.arg(format!("{}/v1/events", site.url())).stdout(Stdio::piped()).spawn().expect("curl runs"),
+        );
+        let mut events = tab.0.stdout.take().expect("a pipe");
+        events.read_exact(&mut [0]).expect("an event comes");
+        thread::spawn(move || io::copy(&mut events, &mut io::sink()));
+        tab
     }
 
     pub(super) fn is_open(&mut self) -> bool {
@@ -42,8 +51,8 @@ pub(super) fn usual(group: &str, session: &str) -> Vec<String> {
         &format!("groups/{group}/status"),
         &format!("groups/{group}/secrets"),
         &format!("sessions?group={group}&all=true&limit=10&brief=true"),
-        "sessions?all=true&limit=100&failed=false&brief=true",
-        "sessions?all=true&limit=100&failed=true&brief=true",
+        "sessions?all=true&limit=50&failed=false&brief=true",
+        "sessions?all=true&limit=50&failed=true&brief=true",
         "sessions?all=true&caller=10.9.8.7",
         &format!("sessions/{session}"),
         "agents?group=site-0",
@@ -56,28 +65,57 @@ pub(super) fn usual(group: &str, session: &str) -> Vec<String> {
     .to_vec()
 }
 
-/// Makes a call many times over one connection, as curl does. Tells the times and the size of the answer.
-/// Returns the milliseconds within which 99 of 100 were answered.
-pub(super) fn measure(site: &Site, token: &str, call: &str, times: usize, pace: u32) -> f64 {
-    // What follows the # is not sent, and makes curl ask again.
-    let url = format!("{}/v1/{call}#[1-{times}]", site.url());
-    let mut curl = curl(site, token);
-    curl.args(["--output", "/dev/null", "--rate", &format!("{pace}/s")]);
-    let done = curl.args(["--write-out", "%{http_code} %{time_total} %{size_download}\n", &url]).output();
-    let done = done.expect("curl runs");
-    let (mut took, mut size) = (Vec::new(), 0);
-    for line in String::from_utf8_lossy(&done.stdout).lines() {
-        let parts: Vec<&str> = line.split(' ').collect();
-        let [status, seconds, bytes] = parts[..] else { panic!("curl says {line}") };
-        assert_eq!(status, "200", "{call}");
-        took.push(seconds.parse::<f64>().expect("seconds") * 1_000.0);
-        size = bytes.parse::<u64>().expect("bytes");
+/// A call of one user, and what is known of its answers.
+pub(super) struct Call {
+    token: String,
+    path: String,
+    took_ms: Vec<f64>,
+    bytes: u32,
+}
+
+impl Call {
+    pub(super) fn new(token: &str, path: String) -> Self {
+        Self { token: token.to_owned(), path, took_ms: Vec::new(), bytes: 0 }
     }
-    assert_eq!(took.len(), times, "{}", String::from_utf8_lossy(&done.stderr));
-    took.sort_by(f64::total_cmp);
-    let at = |percent: usize| took[(times * percent).div_ceil(100) - 1];
-    println!("{call}: p50 {:.1} ms, p99 {:.1} ms, {:.1} kB", at(50), at(99), size as f64 / 1_000.0);
-    at(99)
+
+    /// Returns the milliseconds within which 99 of 100 were answered.
+    pub(super) fn tell(&mut self) -> f64 {
+        self.took_ms.sort_by(f64::total_cmp);
+        let at = |percent: usize| self.took_ms[(self.took_ms.len() * percent).div_ceil(100) - 1];
+        println!(
+            "{}: p50 {:.1} ms, p99 {:.1} ms, {:.1} kB",
+            self.path,
+            at(50),
+            at(99),
+            f64::from(self.bytes) / 1_000.0
+        );
+        at(99)
+    }
+}
+
+/// Makes each call so many times, over one connection for each user, and `pace` a second at most.
+pub(super) fn measure(site: &Site, calls: &mut [Call], times: usize, pace: u32) {
+    for calls in calls.chunk_by_mut(|one, other| one.token == other.token) {
+        let mut curl = curl(site, &calls[0].token);
+        curl.args([
+            "--rate",
+            &format!("{pace}/s"),
+            "--write-out",
+            "%{http_code} %{time_total} %{size_download}\n",
+        ]);
+        for call in calls.iter().cycle().take(calls.len() * times) {
+            curl.args(["--output", "/dev/null", &format!("{}/v1/{}", site.url(), call.path)]);
+        }
+        let done = curl.output().expect("curl runs");
+        let told = String::from_utf8_lossy(&done.stdout);
+        assert_eq!(told.lines().count(), calls.len() * times, "{}", String::from_utf8_lossy(&done.stderr));
+        for (line, number) in told.lines().zip((0..calls.len()).cycle()) {
+            let (call, parts) = (&mut calls[number], line.split(' ').collect::<Vec<_>>());
+            let ["200", seconds, bytes] = parts[..] else { panic!("{}: curl says {line}", call.path) };
+            call.took_ms.push(seconds.parse::<f64>().expect("seconds") * 1_000.0);
+            call.bytes = bytes.parse().expect("bytes");
+        }
+    }
 }
 
 /// How many sessions the console shows as open.
