@@ -10,6 +10,7 @@ use std::{
 };
 
 use ::metrics::{Counter, Gauge, Histogram};
+use futures_util::FutureExt;
 use tokio::{
     net::TcpStream,
     sync::{Semaphore, watch},
@@ -144,26 +145,32 @@ impl Sessions {
                 });
             }
             SessionKind::Resource => {
-                tokio::spawn(self.clone().carry(incoming, gateway));
+                // The future that opens a session is large. The box is dropped once the session is open.
+                let opening = Box::pin(self.clone().begin(incoming, gateway));
+                tokio::spawn(async move {
+                    if let Some(carrying) = opening.await {
+                        carrying.await;
+                    }
+                });
             }
         }
     }
 
-    async fn carry(self, incoming: Incoming, gateway: u64) {
+    /// Answers the request. Returns what carries the session, if it was opened.
+    async fn begin(self, incoming: Incoming, gateway: u64) -> Option<impl Future<Output = ()>> {
         let id = incoming.session();
         let trace = TraceId(incoming.request().trace);
         let followed = Followed::new(&self.0.tracer, incoming.request(), (gateway, id));
-        let told = tracing::enabled!(tracing::Level::DEBUG).then(|| incoming.request().clone());
-        // The future that opens a session is large. The box is dropped once the session is open.
+        let told = tracing::enabled!(tracing::Level::DEBUG).then(|| Box::new(incoming.request().clone()));
         let opened = tokio::select! {
-            opened = Box::pin(self.open(&incoming, followed.as_deref())) => opened,
+            opened = self.open(&incoming, followed.as_deref()) => opened,
             () = incoming.cancelled() => {
                 tracing::debug!(session = id, %trace, "caller gone before its target was reached");
                 opens("cancelled").increment(1);
                 if let Some(followed) = followed {
                     followed.ended(&End::cancelled());
                 }
-                return;
+                return None;
             }
         };
         let (seat, reached) = match opened {
@@ -176,19 +183,26 @@ impl Sessions {
                     followed.ended(&End::refused(result, &detail));
                 }
                 incoming.refuse(result, &detail);
-                return;
+                return None;
             }
         };
         self.0.meters.opened.increment(1);
         let entry = self.0.open.enter(incoming.request());
-        let report = reached.carry(incoming.accept()).await;
-        drop((seat, entry));
-        if let Some(request) = told {
-            tell_end(id, &request, &report);
-        }
-        if let Some(followed) = followed {
-            followed.ended(&End::of(&report));
-        }
+        let carrying = match (reached, incoming.accept()) {
+            // Most sessions are such. They need not have the size of all other kinds.
+            (Target::Socket(socket), session) => splice(session, socket, ResetReason::TargetReset),
+            (reached, session) => reached.carry(session).boxed(),
+        };
+        Some(async move {
+            let report = carrying.await;
+            drop((seat, entry));
+            if let Some(request) = told {
+                tell_end(id, &request, &report);
+            }
+            if let Some(followed) = followed {
+                followed.ended(&End::of(&report));
+            }
+        })
     }
 
     async fn open(&self, incoming: &Incoming, followed: Option<&Followed>) -> Result<(Seat, Target), No> {

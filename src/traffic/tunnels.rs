@@ -253,7 +253,7 @@ impl Shared {
             }
         };
         let (handle, driver) = self.bundles.join(identity.agent.number(), greeted);
-        let driver = self.tasks.spawn(driver);
+        let driver = self.tasks.spawn(driver.into_task());
         self.attend(handle, identity).await;
         // The driver ends when its last frame is sent, or at its own deadline.
         drop(driver.await);

@@ -47,6 +47,7 @@ mod timeouts;
 mod transmit;
 
 pub use bundle::{Bundle, TunnelKey};
+pub(crate) use config::PACKET;
 pub use config::{Config, Liveness, Role};
 use entry::{Entry, Lane, SessionPhase};
 pub use event::{Event, NotSent, ProtocolError, Received, Refusal};

@@ -12,6 +12,7 @@ use std::{
 };
 
 use bytes::{Buf, Bytes, BytesMut};
+use futures_util::future::BoxFuture;
 use socket2::SockRef;
 use tokio::{
     io::{AsyncReadExt, Interest},
@@ -23,6 +24,7 @@ use tokio::{
 use crate::{
     connection::{SessionError, SessionStream},
     frame::ResetReason,
+    machine::PACKET,
 };
 
 mod doubt;
@@ -33,9 +35,9 @@ pub use stream::{OverSocket, splice_stream};
 
 /// Buffer size for one read: starts small, adapts to what the socket gives.
 const READ_MIN: usize = 8 * 1024;
-const READ_MAX: usize = 128 * 1024;
+const READ_MAX: usize = 2 * PACKET;
 /// Most bytes and pieces in one write.
-const WRITE_MAX: usize = 256 * 1024;
+const WRITE_MAX: usize = 4 * PACKET;
 const PIECES_MAX: usize = 32;
 /// Bytes copied before other tasks get their turn.
 const TURN_MAX: usize = 64 * 1024;
@@ -73,11 +75,18 @@ pub enum SpliceEnd {
 /// Copies both ways until each direction has ended. A normal end is passed on as an end, and a reset as a
 /// reset. Anything else that closes the socket resets it, even when this process is killed
 /// ([`RESETS_WHEN_KILLED`]). `on_socket_loss` is the reason that the peer gets when the socket breaks.
-pub async fn splice(
+///
+/// The future is boxed, so that its code is made once and with this crate's optimization.
+#[inline(never)]
+pub fn splice(
     session: SessionStream,
-    mut socket: TcpStream,
+    socket: TcpStream,
     on_socket_loss: ResetReason,
-) -> SpliceReport {
+) -> BoxFuture<'static, SpliceReport> {
+    Box::pin(run(session, socket, on_socket_loss))
+}
+
+async fn run(session: SessionStream, mut socket: TcpStream, on_socket_loss: ResetReason) -> SpliceReport {
     let meter = session.meter();
     if RESETS_WHEN_KILLED {
         reset_on_close(&socket, session.id());
@@ -112,6 +121,7 @@ const fn is_of_a_socket(reason: ResetReason) -> bool {
     matches!(reason, ResetReason::TargetReset | ResetReason::CallerGone)
 }
 
+/// What only the end of a session needs is boxed: an idle session has no room for it.
 async fn carry(session: &SessionStream, socket: &mut TcpStream) -> SpliceEnd {
     let (ended, broke) = (Notify::new(), AtomicBool::new(false));
     let (read, write) = socket.split();
@@ -121,7 +131,7 @@ async fn carry(session: &SessionStream, socket: &mut TcpStream) -> SpliceEnd {
     // it.
     let mut silent = pin!(async {
         ended.notified().await;
-        broken(write.as_ref()).await
+        Box::pin(broken(write.as_ref())).await
     });
     let mut cut = pin!(session.cut());
     let (mut read_all, mut written_all) = (false, false);
@@ -145,7 +155,7 @@ async fn carry(session: &SessionStream, socket: &mut TcpStream) -> SpliceEnd {
                     if !read_all {
                         // The socket takes nothing more. Bytes that it sent before, such as a reason, can
                         // still be read.
-                        let _ = timeout(SETTLE_WITHIN, from).await;
+                        let _ = Box::pin(timeout(SETTLE_WITHIN, from)).await;
                     }
                     return SpliceEnd::Socket(error);
                 }
@@ -156,7 +166,7 @@ async fn carry(session: &SessionStream, socket: &mut TcpStream) -> SpliceEnd {
         };
         if !written_all && cut.by_peer && is_of_a_socket(cut.reason) {
             // All bytes from before the cut are here. Some may still have to be written to the socket.
-            let _ = timeout(SETTLE_WITHIN, to).await;
+            let _ = Box::pin(timeout(SETTLE_WITHIN, to)).await;
         }
         return SpliceEnd::Session(cut);
     }

@@ -72,7 +72,7 @@ impl Tunnel {
         };
         let gateway = greeted.peer.place;
         let (handle, driver) = bundles.join(gateway, greeted.over_tls());
-        let driving = tokio::spawn(driver);
+        let driving = tokio::spawn(driver.into_task());
         if handle.ready().await.is_ok() {
             self.tunnels.lock().insert(self.epoch, handle.clone());
             self.say(Event::Connected).await;

@@ -62,7 +62,7 @@ impl Shared {
         // Identifies one process of one caller. Another caller cannot claim to be the same.
         let place = self.keys.hash_one((who.token_hash, greeted.peer.place));
         let (handle, driver) = self.bundles.join(place, greeted);
-        let driving = self.tasks.spawn(driver);
+        let driving = self.tasks.spawn(driver.into_task());
         self.lock().insert(number, (who.token_hash, handle.clone()));
         if self.draining.is_cancelled() {
             // The drain may have missed this tunnel.

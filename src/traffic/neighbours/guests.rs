@@ -221,7 +221,7 @@ impl Shared {
             Err(error) => return debug!(%gateway, error = &error as &dyn Error, "no tunnel"),
         };
         let (handle, driver) = self.bundles.join(gateway.number(), greeted);
-        let driving = self.tasks.spawn(driver);
+        let driving = self.tasks.spawn(driver.into_task());
         self.lock().insert(epoch, handle.clone());
         if self.draining.is_cancelled() {
             // The drain may have missed this tunnel.

@@ -162,7 +162,7 @@ impl Dialer {
     /// Dials and serves one tunnel.
     async fn serve(&self, gateway: GatewayId, address: &str) -> Result<Closed, Box<dyn Error + Send + Sync>> {
         let (handle, driver) = self.dial(gateway, address).await?;
-        let driving = tokio::spawn(driver);
+        let driving = tokio::spawn(driver.into_task());
         if let Err(error) = check_echo(&handle, ECHO_WITHIN).await {
             handle.close(CloseReason::NotAlive, "does not carry data");
             drop(driving.await);

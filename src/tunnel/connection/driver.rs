@@ -7,6 +7,7 @@ use std::{
     task::{Context, Poll},
 };
 
+use futures_util::future::BoxFuture;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     time::{Instant, Sleep, sleep_until},
@@ -20,14 +21,15 @@ use super::{
 };
 use crate::{
     frame::{CloseReason, Frame},
-    machine::{ProtocolError, Role, Tunnel},
+    machine::{PACKET, ProtocolError, Role, Tunnel},
     metrics::{self, Traffic},
+    tls::TlsStream,
 };
 
 /// Bytes read, and written, before other tasks get their turn.
 const TURN_MAX: usize = 64 * 1024;
 /// Bytes in one batch: all that is ever queued in front of the stream.
-const BATCH_MAX: usize = 128 * 1024;
+const BATCH_MAX: usize = 2 * PACKET;
 
 /// Moves bytes between the stream and the machine until the tunnel ends, then resolves to the reason. Spawn
 /// this future, or poll it together with others. Dropping it ends the tunnel at once.
@@ -94,6 +96,14 @@ enum Phase {
         until: Instant,
     },
     Done,
+}
+
+impl Driver<TlsStream> {
+    /// The same future, with its code made once and with this crate's optimization.
+    #[inline(never)]
+    pub fn into_task(self) -> BoxFuture<'static, Closed> {
+        Box::pin(self)
+    }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {

@@ -25,6 +25,13 @@ pub(super) fn now() -> Instant {
     tokio::time::Instant::now().into_std()
 }
 
+/// Keeps the task's waker in `place`. Most times it is there already.
+pub(super) fn register(place: &mut Option<Waker>, cx: &Context<'_>) {
+    if !place.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
+        *place = Some(cx.waker().clone());
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Shared {
     state: Mutex<State>,
@@ -44,7 +51,7 @@ pub(super) struct Port {
 pub(super) struct State {
     pub(super) bundle: Bundle,
     pub(super) slots: HashMap<u64, Slot, BuildHasherDefault<IdHasher>>,
-    pub(super) ends: HashMap<TunnelKey, End>,
+    pub(super) ends: HashMap<TunnelKey, End, BuildHasherDefault<IdHasher>>,
     /// A task runs that expires parked sessions.
     pub(super) kept: bool,
 }
@@ -88,7 +95,7 @@ impl Port {
 
 impl Shared {
     pub(super) fn new(bundle: Bundle) -> Arc<Self> {
-        let state = State { bundle, slots: HashMap::default(), ends: HashMap::new(), kept: false };
+        let state = State { bundle, slots: HashMap::default(), ends: HashMap::default(), kept: false };
         Arc::new(Self { state: Mutex::new(state) })
     }
 
@@ -159,10 +166,7 @@ impl Shared {
 impl State {
     /// Registers the driver to be woken.
     pub(super) fn park(&mut self, key: TunnelKey, cx: &Context<'_>) {
-        let driver = &mut self.ends.entry(key).or_default().driver;
-        if !driver.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
-            *driver = Some(cx.waker().clone());
-        }
+        register(&mut self.ends.entry(key).or_default().driver, cx);
     }
 
     /// Stores when the driver wakes by itself, and its byte counts. Returns that time.
@@ -180,11 +184,13 @@ impl State {
     fn driver_to_wake(&mut self, key: TunnelKey) -> Option<Waker> {
         let tunnel = self.bundle.tunnel(key)?;
         let end = self.ends.get_mut(&key)?;
-        let sooner = match (tunnel.poll_timeout(), end.armed) {
+        // A driver that is woken already needs no look at its timers.
+        end.driver.as_ref()?;
+        let sooner = || match (tunnel.poll_timeout(), end.armed) {
             (Some(next), Some(armed)) => next < armed,
             (next, armed) => next.is_some() && armed.is_none(),
         };
-        if tunnel.has_transmit() || tunnel.has_events() || sooner { end.driver.take() } else { None }
+        if tunnel.has_transmit() || tunnel.has_events() || sooner() { end.driver.take() } else { None }
     }
 
     /// Collects the drivers of other tunnels that were changed.
@@ -308,7 +314,7 @@ impl State {
         match &slot.error {
             Some(error) => Poll::Ready(Err(error.clone())),
             None => {
-                slot.reader = Some(cx.waker().clone());
+                register(&mut slot.reader, cx);
                 Poll::Pending
             }
         }

@@ -18,7 +18,7 @@ use tokio::{
 
 use super::{
     Meter,
-    shared::{Shared, State, now},
+    shared::{Shared, State, now, register},
 };
 use crate::{
     frame::ResetReason,
@@ -214,12 +214,12 @@ impl SessionStream {
     pub async fn cut(&self) -> SessionError {
         poll_fn(|cx| {
             let mut state = self.shared.lock();
-            let outlives = state.bundle.outlives(self.session);
-            let slot = state.slots.entry(self.session).or_default();
-            match slot.error.clone() {
-                Some(error) if !outlives => Poll::Ready(error),
+            let State { slots, bundle, .. } = &mut *state;
+            let slot = slots.entry(self.session).or_default();
+            match &slot.error {
+                Some(error) if !bundle.outlives(self.session) => Poll::Ready(error.clone()),
                 _ => {
-                    slot.watcher = Some(cx.waker().clone());
+                    register(&mut slot.watcher, cx);
                     Poll::Pending
                 }
             }
@@ -237,7 +237,7 @@ impl SessionStream {
         match sent {
             Ok(0) => {
                 let slot = state.slots.entry(self.session).or_default();
-                slot.writer = Some(cx.waker().clone());
+                register(&mut slot.writer, cx);
                 Poll::Pending
             }
             Ok(count) => {

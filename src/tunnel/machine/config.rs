@@ -2,6 +2,10 @@
 
 use std::time::Duration;
 
+/// Payload bytes that fit one packet of the kernel, with the headers of frames and TLS records. Such a packet has a little less
+/// than 64 KiB. So a write of a power of two leaves a tiny packet over, which takes the whole way through TCP, too.
+pub(crate) const PACKET: usize = 63 * 1024;
+
 /// Which side of the tunnel this is. Only the gateway opens sessions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
@@ -22,7 +26,7 @@ pub enum Liveness {
 /// Limits and times. Both sides are tested with the defaults.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Bytes that a new session may receive before credit. Default 256 KiB.
+    /// Bytes that a new session may receive before credit. Default 252 KiB.
     pub window_initial: u32,
     /// Where a session's window stops growing. Default 32 MiB: 640 MB/s over a round trip of 50 ms.
     pub window_max: u32,
@@ -34,7 +38,7 @@ pub struct Config {
     pub sessions_max: usize,
     /// Most opens without an answer at once; an open beyond it is answered busy. Default 1,024.
     pub pending_opens_max: usize,
-    /// Most unsent bytes that a session accepts from its writer. Default 256 KiB.
+    /// Most unsent bytes that a session accepts from its writer. Default 252 KiB.
     pub send_queue_max: usize,
     /// Most answers that may wait while the peer does not read. Beyond it the tunnel closes. Default 32,768.
     pub control_queue_max: usize,
@@ -65,13 +69,13 @@ pub struct Config {
 impl Default for Config {
     fn default() -> Self {
         Self {
-            window_initial: 256 << 10,
+            window_initial: 4 * PACKET as u32,
             window_max: 32 << 20,
             max_frame: 64 << 10,
             budget: 128 << 20,
             sessions_max: 16_384,
             pending_opens_max: 1024,
-            send_queue_max: 256 << 10,
+            send_queue_max: 4 * PACKET,
             control_queue_max: 32_768,
             premature_resets_max: 10_000,
             premature_resets_window: Duration::from_secs(10),

@@ -14,12 +14,14 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 
-use super::{CreditDue, Lane, Phase, SessionPhase, Tunnel, operations::SPARSE_MAX};
+use super::{CreditDue, Lane, PACKET, Phase, SessionPhase, Tunnel, operations::SPARSE_MAX};
 use crate::frame::{Frame, OpenResult, encode, encode_data_header};
 
 const BATCH_FRAMES: usize = 64;
 /// Bulk sessions share a batch evenly, but each sends this many bytes at least. The peer pays a system call for each share.
-const QUANTUM_MIN: usize = 16 * 1024;
+const QUANTUM_MIN: usize = PACKET / 4;
+/// Shares are as large as lets each bulk session have one within so many batches.
+const ROUND_BATCHES: usize = 4;
 const FRAMES_PER_SESSION: u8 = 2;
 /// Most answers to pings that wait. Only a peer that does not wait for answers causes more.
 const PONGS_MAX: usize = 16;
@@ -210,8 +212,10 @@ impl Tunnel {
 
     fn transmit_bulk(&mut self, max_bytes: usize, max_frames: usize, out: &mut Vec<Bytes>) {
         let (mut bytes, mut frames, mut passed) = (0, 0, 0);
-        let share = max_bytes.div_ceil(self.lanes.bulk.len().max(1)).next_multiple_of(QUANTUM_MIN);
-        while bytes < max_bytes && frames < max_frames && passed < self.lanes.bulk.len() {
+        let shares = self.lanes.bulk.len().div_ceil(ROUND_BATCHES).max(2);
+        let share = max_bytes.div_ceil(shares).max(QUANTUM_MIN).min(max_bytes);
+        // Nobody loses its turn for less than half a share.
+        while bytes + share / 2 < max_bytes && frames < max_frames && passed < self.lanes.bulk.len() {
             let Some(id) = self.lanes.bulk.pop_front() else { return };
             let batch = self.lanes.batch;
             let Some(entry) = self.sessions.get_mut(&id) else { continue };
@@ -225,7 +229,7 @@ impl Tunnel {
             }
             // Alone, a session need not leave room for others.
             let quantum = if self.lanes.bulk.is_empty() { usize::MAX } else { share };
-            bytes += self.transmit_session(id, quantum, out);
+            bytes += self.transmit_session(id, quantum.min(max_bytes - bytes), out);
             frames += 1;
             self.schedule(id, Lane::Bulk);
         }

@@ -42,7 +42,7 @@ fn a_slow_reader_stalls_only_itself() {
         moved += pair.gateway.read(2, pair.now).len();
     }
     assert!(moved > 20 << 20, "{moved}");
-    assert!(pair.gateway.budget.held() <= 256 << 10, "the stalled session holds its window at most");
+    assert!(pair.gateway.budget.held() <= 252 << 10, "the stalled session holds its window at most");
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn a_writer_that_waits_is_called_when_there_is_room() {
         }
         pair.settle();
     }
-    assert_eq!(total, (256 << 10) + (256 << 10), "window and queue");
+    assert_eq!(total, (252 << 10) + (252 << 10), "window and queue");
     assert_eq!(pair.gateway.events(), []);
     pair.agent.read(1, pair.now);
     pair.settle();
@@ -95,14 +95,24 @@ fn control_goes_before_all_data() {
 }
 
 #[test]
-fn bulk_sessions_share_each_batch_evenly() {
+fn bulk_sessions_get_even_shares_within_four_batches() {
+    for (sessions, batches, share) in [(4, 2, 64 << 10), (16, 4, 32 << 10), (32, 4, 16 << 10)] {
+        let mut pair = Pair::new();
+        (1..=sessions).for_each(|id| pair.open(id));
+        (1..=sessions).for_each(|id| assert_eq!(pair.gateway.send(id, vec![0; 128 << 10]), 128 << 10));
+        let frames: Vec<_> = (0..batches).flat_map(|_| pair.gateway.batch(pair.now)).collect();
+        assert_eq!(by_session(&frames).into_values().collect::<Vec<_>>(), vec![share; sessions as usize]);
+        assert_eq!(frames.len() as u64, sessions, "each share is one frame");
+    }
+}
+
+#[test]
+fn a_batch_has_no_more_payload_than_was_asked_for() {
     let mut pair = Pair::new();
-    (1..=4).for_each(|id| pair.open(id));
-    (1..=4).for_each(|id| assert_eq!(pair.gateway.send(id, vec![0; 128 << 10]), 128 << 10));
-    let frames = pair.gateway.batch(pair.now);
-    let shares = by_session(&frames);
-    assert_eq!(shares.into_values().collect::<Vec<_>>(), [32 << 10; 4]);
-    assert_eq!(frames.len(), 4, "each share is one frame");
+    pair.open(1);
+    pair.gateway.send(1, vec![0; 200_000]);
+    let length = pair.gateway.tunnel.poll_transmit(pair.now, 100_000, &mut Vec::new());
+    assert!((100_000..100_100).contains(&length), "{length} bytes with the headers");
 }
 
 #[test]
@@ -169,7 +179,7 @@ fn windows_grow_with_the_distance() {
         largest = largest.max(pair.gateway.read(1, pair.now).len());
     }
     let grown = pair.gateway.budget.grown();
-    assert_eq!(grown, (4 << 20) - (256 << 10), "up to the cap");
+    assert_eq!(grown, (4 << 20) - (252 << 10), "up to the cap");
 }
 
 #[test]
@@ -196,9 +206,9 @@ fn a_spent_budget_answers_busy_and_recovers() {
     pair.open(1);
     pair.open(2);
     for id in [1, 2] {
-        pair.gateway.send(id, vec![0; 128 << 10]);
+        pair.gateway.send(id, vec![0; 126 << 10]);
         pair.settle();
-        pair.gateway.send(id, vec![0; 128 << 10]);
+        pair.gateway.send(id, vec![0; 126 << 10]);
         pair.settle();
     }
     pair.gateway.tunnel.open(3, OpenRequest::resource("db"), pair.now).unwrap();

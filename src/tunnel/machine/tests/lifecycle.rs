@@ -16,7 +16,7 @@ fn both_ends_become_ready() {
     let mut pair = Pair::strangers(Config::default(), Config::default());
     pair.settle();
     for end in [&mut pair.gateway, &mut pair.agent] {
-        assert!(matches!(end.events().as_slice(), [Event::Ready { peer }] if peer.window == 256 << 10));
+        assert!(matches!(end.events().as_slice(), [Event::Ready { peer }] if peer.window == 252 << 10));
         assert!(end.tunnel.rtt().is_some(), "the first ping leaves at once");
     }
 }

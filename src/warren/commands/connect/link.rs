@@ -180,7 +180,7 @@ impl Dialer {
         // The URL leads to one gateway, or to several that do not know each other's sessions. Their boot
         // numbers tell them apart.
         let (handle, driver) = self.bundles.join(1, greeted.over_tls());
-        self.drivers.spawn(driver);
+        self.drivers.spawn(driver.into_task());
         Ok(handle)
     }
 
