@@ -20,8 +20,6 @@ use crate::frame::{Frame, OpenResult, encode, encode_data_header};
 const BATCH_FRAMES: usize = 64;
 /// Bulk sessions share a batch evenly, but each sends this many bytes at least. The peer pays a system call for each share.
 const QUANTUM_MIN: usize = PACKET / 4;
-/// Shares are as large as lets each bulk session have one within so many batches.
-const ROUND_BATCHES: usize = 4;
 const FRAMES_PER_SESSION: u8 = 2;
 /// Most answers to pings that wait. Only a peer that does not wait for answers causes more.
 const PONGS_MAX: usize = 16;
@@ -212,7 +210,7 @@ impl Tunnel {
 
     fn transmit_bulk(&mut self, max_bytes: usize, max_frames: usize, out: &mut Vec<Bytes>) {
         let (mut bytes, mut frames, mut passed) = (0, 0, 0);
-        let shares = self.lanes.bulk.len().div_ceil(ROUND_BATCHES).max(2);
+        let shares = self.lanes.bulk.len().max(2);
         let share = max_bytes.div_ceil(shares).max(QUANTUM_MIN).min(max_bytes);
         // Nobody loses its turn for less than half a share.
         while bytes + share / 2 < max_bytes && frames < max_frames && passed < self.lanes.bulk.len() {

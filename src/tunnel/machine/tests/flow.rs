@@ -95,15 +95,14 @@ fn control_goes_before_all_data() {
 }
 
 #[test]
-fn bulk_sessions_get_even_shares_within_four_batches() {
-    for (sessions, batches, share) in [(4, 2, 64 << 10), (16, 4, 32 << 10), (32, 4, 16 << 10)] {
-        let mut pair = Pair::new();
-        (1..=sessions).for_each(|id| pair.open(id));
-        (1..=sessions).for_each(|id| assert_eq!(pair.gateway.send(id, vec![0; 128 << 10]), 128 << 10));
-        let frames: Vec<_> = (0..batches).flat_map(|_| pair.gateway.batch(pair.now)).collect();
-        assert_eq!(by_session(&frames).into_values().collect::<Vec<_>>(), vec![share; sessions as usize]);
-        assert_eq!(frames.len() as u64, sessions, "each share is one frame");
-    }
+fn bulk_sessions_share_each_batch_evenly() {
+    let mut pair = Pair::new();
+    (1..=4).for_each(|id| pair.open(id));
+    (1..=4).for_each(|id| assert_eq!(pair.gateway.send(id, vec![0; 128 << 10]), 128 << 10));
+    let frames = pair.gateway.batch(pair.now);
+    let shares = by_session(&frames);
+    assert_eq!(shares.into_values().collect::<Vec<_>>(), [32 << 10; 4]);
+    assert_eq!(frames.len(), 4, "each share is one frame");
 }
 
 #[test]
