@@ -59,7 +59,7 @@ impl Live {
 
     pub(super) fn count(&mut self) {
         let (now, before) = (self.carried(), self.counted);
-        if let Some(meters) = self.meters.as_ref().filter(|_| now != before) {
+        if let Some(meters) = &self.meters {
             meters.carried(now.0.saturating_sub(before.0), now.1.saturating_sub(before.1));
         }
         self.counted = now;
