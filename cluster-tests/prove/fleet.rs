@@ -51,7 +51,7 @@ struct Args {
     #[arg(long, default_value_t = 2)]
     called: usize,
     /// How often each call is made
-    #[arg(long, default_value_t = 100)]
+    #[arg(long, default_value_t = 200)]
     times: usize,
     /// Calls a second at most. Calls without a pause take a core of their own
     #[arg(long, default_value_t = 20)]
