@@ -1,6 +1,6 @@
 //! Finds the records for what people type: an id or a name. The error is clear when a name fits several.
 //!
-//! Only records in the user's scope are searched, so a name that is unique there is enough.
+//! Only records in the user's scope are searched.
 
 use warren_core::id::{AgentId, GroupId, Name, TokenId};
 use warren_store::{
@@ -10,6 +10,8 @@ use warren_store::{
 use warren_traffic::views;
 
 use super::{Api, error::Problem};
+
+mod named;
 
 impl Api {
     pub(super) async fn find_customer(&self, text: &str) -> Result<CustomerRecord, Problem> {
@@ -31,6 +33,11 @@ impl Api {
             views::catch_up(registry, self.records.within(&Scope::from(&group))?, group.id).await?;
         }
         Ok(group)
+    }
+
+    /// Like [`Self::find_group`], for what cannot be undone: a bare name does not reach into a customer.
+    pub(super) async fn find_group_strictly(&self, text: &str) -> Result<GroupRecord, Problem> {
+        named::pick(vec![self.find_group(text).await?], text, self.records.scope())
     }
 
     async fn search_group(&self, text: &str) -> Result<GroupRecord, Problem> {
@@ -87,47 +94,17 @@ impl Api {
         Ok((token, group))
     }
 
-    /// By id, by `SCOPE/NAME` (`NAME` of one without a scope), or by name where only one caller has it.
+    /// See [`named::pick`].
     pub(super) async fn find_caller(&self, text: &str) -> Result<CallerRecord, Problem> {
-        let mut callers = self.records.callers().await?;
-        let is_named = |caller: &CallerRecord| caller.id.to_string() == text || caller.label() == text;
-        if callers.iter().filter(|caller| is_named(caller)).count() == 1 {
-            callers.retain(is_named);
-        } else {
-            callers.retain(|caller| is_named(caller) || caller.name.as_str() == text);
-        }
-        match callers.len() {
-            0 => Err(Problem::unknown("caller", text)),
-            1 => {
-                self.notes.about(callers[0].scope.clone());
-                Ok(callers.remove(0))
-            }
-            _ => {
-                let names = callers.iter().map(|caller| format!("{} ({})", caller.label(), caller.id));
-                Err(Problem::ambiguous("caller", text, &names.collect::<Vec<_>>()))
-            }
-        }
+        let caller = named::pick(self.records.callers().await?, text, self.records.scope())?;
+        self.notes.about(caller.scope.clone());
+        Ok(caller)
     }
 
-    /// By id, by `SCOPE/NAME` (`NAME` of one without a scope), or by name where only one user has it.
+    /// See [`named::pick`].
     pub(super) async fn find_user(&self, text: &str) -> Result<UserRecord, Problem> {
-        let mut users = self.records.users().await?;
-        let is_named = |user: &UserRecord| user.id.to_string() == text || user.label() == text;
-        if users.iter().filter(|user| is_named(user)).count() == 1 {
-            users.retain(is_named);
-        } else {
-            users.retain(|user| is_named(user) || user.called() == text);
-        }
-        match users.len() {
-            0 => Err(Problem::unknown("user", text)),
-            1 => {
-                self.notes.about(users[0].scope.clone());
-                Ok(users.remove(0))
-            }
-            _ => {
-                let names = users.iter().map(|user| format!("{} ({})", user.label(), user.id));
-                Err(Problem::ambiguous("user", text, &names.collect::<Vec<_>>()))
-            }
-        }
+        let user = named::pick(self.records.users().await?, text, self.records.scope())?;
+        self.notes.about(user.scope.clone());
+        Ok(user)
     }
 }

@@ -77,7 +77,7 @@ impl Groups for Services {
 
 impl Api {
     async fn delete_group(&self, asked: DeleteGroupRequest) -> Result<DeleteGroupResponse, Problem> {
-        let group = self.find_group(&asked.group).await?;
+        let group = self.find_group_strictly(&asked.group).await?;
         let store = self.records.within(&Scope::from(&group))?;
         let agents = store.agents(Some(group.id)).await?;
         let live = agents.iter().filter(|agent| agent.revoked_s.is_none()).count();

@@ -165,7 +165,11 @@ impl Names {
             }
             Self::Users => {
                 let users = answer(api.users().list(v1::ListUsersRequest {})).await?.users;
-                users.into_iter().map(|user| (user.name, user.role)).collect()
+                let whole = |user: v1::User| match user.customer + &user.group {
+                    scope if scope.is_empty() => (user.name, user.role),
+                    scope => (format!("{scope}/{}", user.name), user.role),
+                };
+                users.into_iter().map(whole).collect()
             }
             Self::Secrets => {
                 let secrets = answer(api.secrets().list(v1::ListSecretsRequest { group })).await?.secrets;

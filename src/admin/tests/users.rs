@@ -64,10 +64,16 @@ async fn an_admin_makes_and_ends_users_of_its_own_scope_only() {
         let unknown = ann.users().delete(DeleteUserRequest { user: user.into() }).await.unwrap_err();
         assert_eq!(reason(&unknown), (Code::NotFound, "unknown_user"));
     }
-    let two = ann.users().delete(DeleteUserRequest { user: "bob".into() }).await.unwrap_err();
-    assert_eq!(reason(&two), (Code::InvalidArgument, "ambiguous_user"));
-    ann.users().delete(DeleteUserRequest { user: "acme/site/bob".into() }).await.unwrap();
     ann.users().delete(DeleteUserRequest { user: "bob".into() }).await.unwrap();
+    let again = ann.users().delete(DeleteUserRequest { user: "bob".into() }).await.unwrap_err();
+    assert_eq!(reason(&again), (Code::NotFound, "unknown_user"));
+    ann.users().delete(DeleteUserRequest { user: "acme/site/bob".into() }).await.unwrap();
+
+    // A group without a customer may have a customer's name.
+    add_group(&chief, "zulu", "").await;
+    create(&chief, asked("zoe", "", "zulu")).await.unwrap();
+    let two = chief.users().delete(DeleteUserRequest { user: "zulu/zoe".into() }).await.unwrap_err();
+    assert_eq!(reason(&two), (Code::InvalidArgument, "ambiguous_user"));
 }
 
 #[tokio::test]

@@ -24,7 +24,7 @@ pub(crate) enum Verb {
     List,
     /// Show one
     Show {
-        /// Id or name
+        /// Id or name; a customer's as acme/etl
         caller: String,
     },
     /// Change what a caller may use; its token stays
@@ -32,7 +32,7 @@ pub(crate) enum Verb {
         after_help = "Example:\n  warren callers update etl --allow site-1/orders --allow site-1/stock"
     )]
     Update {
-        /// Id or name
+        /// Id or name; a customer's as acme/etl
         caller: String,
         /// All that it may use from now on. If that is less than before, its sessions end, and it can connect again
         #[arg(long, required = true, value_name = "GROUP/RESOURCE")]
@@ -40,7 +40,7 @@ pub(crate) enum Verb {
     },
     /// Give a caller another token; the one before and its sessions end within a second
     Rotate {
-        /// Id or name
+        /// Id or name; a customer's as acme/etl
         caller: String,
         /// How long it is good, such as 15m or 1h; as long as the one before without this
         #[arg(long, value_name = "TIME", value_parser = lifetime)]
@@ -48,7 +48,7 @@ pub(crate) enum Verb {
     },
     /// Delete a caller; its sessions end within a second
     Delete {
-        /// Id or name
+        /// Id or name; a customer's as acme/etl
         caller: String,
     },
 }

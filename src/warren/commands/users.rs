@@ -36,7 +36,7 @@ pub(crate) enum Verb {
     List,
     /// Give a user another token, which is shown this once; the one before ends
     Renew {
-        /// Id or name
+        /// Id or name; a customer's as acme/ann
         user: String,
         /// How long the new token is good [default: as long as the one before was to be]
         #[arg(long, value_name = "TIME", value_parser = lifetime)]
@@ -47,7 +47,7 @@ pub(crate) enum Verb {
     },
     /// Delete a user; its token ends at once
     Delete {
-        /// Id or name
+        /// Id or name; a customer's as acme/ann
         user: String,
     },
 }
