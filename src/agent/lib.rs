@@ -65,6 +65,7 @@ pub use journal::Journal;
 pub use recover::{RecoverError, Remains};
 pub use sight::{Seen, SeenConfig, Sight};
 pub use uplink::REVOKED;
+pub use vitals::open_files;
 
 /// Version of this program, as other members and gateways see it.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -18,9 +18,11 @@ use warren_core::{
     vitals::{Vital, Vitals as Judged},
 };
 
+mod files;
 #[cfg_attr(windows, path = "vitals/unknown.rs")]
 mod machine;
 
+pub use files::open_files;
 pub(crate) use machine::{disk, resident_bytes};
 
 /// Time between two measurements.

@@ -30,9 +30,8 @@ fn cpu_ticks(stat: &str) -> Option<(u64, u64)> {
 
 pub(super) fn files() -> Option<(u64, u64)> {
     let limit = getrlimit(Resource::Nofile).current?;
-    let open = match fs::read_dir("/proc/self/fd") {
-        // The listing itself keeps one file open.
-        Ok(open) => u64::try_from(open.count()).ok()?.saturating_sub(1),
+    let open = match super::open_files() {
+        Ok(open) => open,
         // No file is left for the listing.
         Err(error) if Errno::from_io_error(&error) == Some(Errno::MFILE) => limit,
         Err(_) => return None,

@@ -11,8 +11,7 @@ pub(super) fn usage() -> Usage {
     let ticks = rustix::param::clock_ticks_per_second();
     Usage {
         resident_bytes: resident_pages(&statm).map(|pages| pages * rustix::param::page_size() as u64),
-        // Listing the folder opens one more file.
-        open_fds: fs::read_dir("/proc/self/fd").ok().map(|entries| entries.count() as u64 - 1),
+        open_fds: warren_agent::open_files().ok(),
         cpu_seconds: cpu_ticks(&stat).map(|used| used as f64 / ticks as f64),
         started_s: start_ticks(&stat)
             .zip(boot_seconds(&system))
