@@ -24,6 +24,12 @@ const USAGE: &str = "usage: herd GATEWAY CA TOKENS DATA_DIR FIRST COUNT
   FIRST     number of the first agent
   COUNT     how many";
 const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// So many agents share one thread. A second one would cost them more wakeups than it gains.
+const FEW: usize = 10;
+
+/// That of the real program.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 struct Args {
     gateway: String,
@@ -36,7 +42,8 @@ struct Args {
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let args = Args::read()?;
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    let threads = if args.count <= FEW { 1 } else { 2 };
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
     runtime.block_on(run(args))
 }
 
