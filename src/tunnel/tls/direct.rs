@@ -1,7 +1,7 @@
-//! The records of TLS 1.3 after the handshake, without a copy.
+//! The records of TLS 1.3 after the handshake, without the copies of rustls.
 //!
 //! rustls 0.23 copies each byte twice on its way out, and twice on its way in. Its interface for TLS in the kernel gives out the keys
-//! instead, and derives each next one. This module takes the kernel's part: it has aws-lc encipher from a session's buffer into that
+//! instead, and derives each next one. This module takes the kernel's part: it has a library encipher from a session's buffer into that
 //! of the socket, and decipher in place. It does no input or output. Source: RFC 8446, sections 4.6, 5 and 6.
 
 use bytes::BytesMut;
@@ -16,6 +16,7 @@ use super::{
     records::{RECORD, Step},
 };
 
+mod cipher;
 mod key;
 #[cfg(test)]
 mod tests;

@@ -7,7 +7,7 @@ const KEPT: usize = 8 * 1024;
 
 thread_local! {
     /// A large buffer that no connection needs now. A socket mostly takes all bytes at once. So all connections of a thread use the
-    /// same buffer, which stays in the processor's cache. It never holds plaintext.
+    /// same buffer, which stays in the processor's cache. Only sealed records stay in it.
     static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 

@@ -1,12 +1,13 @@
 //! Protects the records of one direction (RFC 8446, sections 5.2 to 5.4).
 
-use aws_lc_rs::aead::{self, Aad, LessSafeKey, UnboundKey};
+use aws_lc_rs::aead;
 use bytes::{Buf, BytesMut};
 use rustls::{
     ConnectionTrafficSecrets, ContentType, Error, PeerMisbehaved,
     crypto::cipher::{Iv, Nonce, make_tls13_aad},
 };
 
+use super::cipher::{self, Cipher, Context};
 use crate::tls::{Outgoing, records::RECORD};
 
 /// Type, version and length in front of each record, bytes.
@@ -16,7 +17,7 @@ const TAG: usize = 16;
 const SEALED_MAX: usize = RECORD + 256;
 
 pub(super) struct Key {
-    key: LessSafeKey,
+    cipher: Box<dyn Cipher>,
     iv: Iv,
     /// The number of the next record. Each number makes one nonce.
     sequence: u64,
@@ -31,8 +32,7 @@ impl Key {
             ConnectionTrafficSecrets::Chacha20Poly1305 { key, iv } => (&aead::CHACHA20_POLY1305, key, iv),
             _ => return Err(unknown()),
         };
-        let key = UnboundKey::new(algorithm, key.as_ref()).map_err(|_| unknown())?;
-        Ok(Self { key: LessSafeKey::new(key), iv, sequence })
+        Ok(Self { cipher: cipher::fastest(algorithm, key.as_ref()).ok_or_else(unknown)?, iv, sequence })
     }
 
     /// Records that this key has protected.
@@ -40,7 +40,7 @@ impl Key {
         self.sequence
     }
 
-    /// Appends one record. `plain` has at most [`RECORD`] bytes, and the cipher reads them where they are.
+    /// Appends one record. `plain` has at most [`RECORD`] bytes.
     pub(super) fn seal(
         &mut self,
         kind: ContentType,
@@ -51,10 +51,12 @@ impl Key {
         let (header, nonce) = (make_tls13_aad(length), self.nonce().ok_or(Error::EncryptError)?);
         outgoing.put(HEADER + length, |room| {
             room[..HEADER].copy_from_slice(&header);
-            let (body, end) = room[HEADER..HEADER + length].split_at_mut(plain.len());
-            self.key
-                .seal_out_of_place_scatter(nonce, Aad::from(header), plain, body, &[kind.into()], end)
-                .map_err(|_| Error::EncryptError)?;
+            self.cipher.seal(
+                Context { nonce, header },
+                plain,
+                kind.into(),
+                &mut room[HEADER..HEADER + length],
+            )?;
             Ok(HEADER + length)
         })
     }
@@ -74,8 +76,7 @@ impl Key {
         }
         incoming.advance(HEADER);
         let (mut record, nonce) = (incoming.split_to(length), self.nonce().ok_or(Error::DecryptError)?);
-        let inner =
-            self.key.open_in_place(nonce, Aad::from(header), &mut record).map_err(|_| Error::DecryptError)?;
+        let inner = self.cipher.open(Context { nonce, header }, &mut record)?;
         if inner.len() > RECORD + 1 {
             return Err(Error::PeerSentOversizedRecord);
         }
@@ -88,9 +89,9 @@ impl Key {
     }
 
     /// `None` when the numbers are used up.
-    fn nonce(&mut self) -> Option<aead::Nonce> {
+    fn nonce(&mut self) -> Option<[u8; 12]> {
         let nonce = Nonce::new(&self.iv, self.sequence);
         self.sequence = self.sequence.checked_add(1)?;
-        Some(aead::Nonce::assume_unique_for_key(nonce.0))
+        Some(nonce.0)
     }
 }
