@@ -37,7 +37,8 @@ impl Api {
 
     /// Like [`Self::find_group`], for what cannot be undone: a bare name does not reach into a customer.
     pub(super) async fn find_group_strictly(&self, text: &str) -> Result<GroupRecord, Problem> {
-        named::pick(vec![self.find_group(text).await?], text, self.records.scope())
+        let group = named::pick(self.records.groups().await?, text, self.records.scope())?;
+        self.find_group(&group.id.to_string()).await
     }
 
     async fn search_group(&self, text: &str) -> Result<GroupRecord, Problem> {

@@ -1,4 +1,4 @@
-//! Names that mean the same, whatever else exists. A call that is repeated must not find a namesake of what it has deleted.
+//! Names that count from the scope of who asks. A call that is repeated must not find a namesake of what it has deleted.
 
 use warren_store::{CallerRecord, GroupRecord, Scope, UserRecord};
 

@@ -38,12 +38,15 @@ async fn to_ensure_that_a_name_is_absent_spares_the_namesake_of_a_customer() {
     let call = async |line: &str, body| ask(&world, world.admin_token(), line, body).await;
     call("POST /v1/customers", json!({ "name": "acme" })).await;
     call("POST /v1/groups", json!({ "name": "site", "customer": "acme" })).await;
-    for (kind, fields) in [
+    for (kind, mut fields) in [
         ("groups", json!({ "name": "it", "customer": "acme" })),
         ("users", json!({ "name": "it", "customer": "acme", "role": "viewer" })),
         ("callers", json!({ "name": "it", "customer": "acme", "allow": ["site/*"] })),
     ] {
+        assert_eq!(call(&format!("POST /v1/{kind}"), fields.clone()).await.0, 201, "{kind}");
+        fields["customer"] = json!("");
         assert_eq!(call(&format!("POST /v1/{kind}"), fields).await.0, 201, "{kind}");
+        assert_eq!(call(&format!("DELETE /v1/{kind}/it"), Value::Null).await.0, 204, "{kind}");
         let (status, _, problem) = call(&format!("DELETE /v1/{kind}/it"), Value::Null).await;
         assert_eq!(status, 404, "{kind}");
         assert!(problem.to_string().contains("if you mean acme/it"), "{problem}");

@@ -41,7 +41,7 @@ pub(crate) enum Verb {
     },
     /// Delete a group: revokes its agents and tokens, closes its listeners
     Delete {
-        /// Id or name
+        /// Id or name; a customer's as acme/site-1
         group: String,
         /// Also when it has agents
         #[arg(long)]
