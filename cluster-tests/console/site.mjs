@@ -17,9 +17,9 @@ await page.goto(own);
 await page.getByRole('heading', { name: 'site, seen by agent-1' }).waitFor();
 await page.getByText('In touch').waitFor();
 const row = (text) => page.getByRole('row').filter({ hasText: text });
-await row('echo').getByText('Reached', { exact: true }).waitFor();
-await row('gone').getByText(/Doubtful|Not reached/).waitFor();
-await row('gone').getByText('agent-2').waitFor();
+const reach = page.getByRole('table', { name: 'Who reaches what' }).getByRole('row');
+await reach.filter({ hasText: 'echo' }).getByText('Reached', { exact: true }).nth(1).waitFor();
+await reach.filter({ hasText: 'gone' }).getByText(/Doubtful|Not reached/).nth(1).waitFor();
 await row('agent-2').getByText('Active').waitFor();
 
 // One of the two carries the session that somebody holds open.
@@ -28,6 +28,11 @@ assert.equal(await count(own) + await count(other), 1);
 
 console.log('kill the gateway');
 await page.getByText('Out of reach').waitFor();
+// At least one of the two was tried for the session that failed.
+const tried = await browser.newPage();
+await tried.goto((await (await fetch(`${own}group`)).json()).failed.length ? own : other);
+await tried.getByLabel('Only sessions that failed').check();
+await tried.getByRole('table', { name: 'Sessions' }).getByText('refused the connection').first().waitFor();
 await page.getByRole('button', { name: 'Show the config and its history' }).click();
 await page.getByText(/^resources:/).waitFor();
 await page.getByText(/^Revision 2 by/).click();
@@ -35,6 +40,7 @@ await page.getByText(/gone/).last().waitFor();
 console.log('kill agent-2');
 await row('agent-2').getByText('No response').waitFor();
 await page.getByText('No majority').waitFor();
+await reach.filter({ hasText: 'echo' }).getByText('Not known').waitFor();
 
 // The judge is a script from elsewhere, which the policy forbids.
 const judged = await (await browser.newContext({ bypassCSP: true })).newPage();

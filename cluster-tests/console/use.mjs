@@ -9,11 +9,12 @@ import { judge as judgePage } from './judge.mjs';
 
 const [url, tokenFile, echo, gone] = process.argv.slice(2);
 const browser = await chromium.launch({ executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium', args: ['--no-sandbox'] });
-// The gateway's own root is not in the browser. The page's policy forbids scripts from elsewhere, and the judge is one.
-const context = await browser.newContext({ ignoreHTTPSErrors: true, bypassCSP: true });
+// The gateway's own root is not in the browser.
+const context = await browser.newContext({ ignoreHTTPSErrors: true });
 const page = await context.newPage();
 const errors = [];
 page.on('pageerror', (error) => errors.push(error.message));
+page.on('console', (message) => /Content Security Policy/.test(message.text()) && errors.push(message.text()));
 page.setDefaultTimeout(30_000);
 
 const button = (name) => page.getByRole('button', { name, exact: true });
@@ -112,6 +113,10 @@ await page.unroute('**/status');
 await row('agent-2').getByRole('button', { name: 'Log' }).click();
 await page.getByText(/member of the group/).waitFor();
 await judge('log');
+await button('More detail').click();
+await page.getByText('The agent tells more for ten minutes.').waitFor();
+await page.getByLabel('Only warnings and errors').check();
+await page.getByText(/member of the group/).waitFor({ state: 'detached' });
 await button('Done').click();
 await row('agent-2').getByRole('button', { name: 'Drain' }).click();
 await row('agent-2').getByText('Draining').waitFor();

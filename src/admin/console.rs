@@ -30,7 +30,7 @@ macro_rules! files {
 const INDEX: &str = "index.html";
 
 /// Name and content, the index first.
-const FILES: [(&str, &str); 20] = files![
+const FILES: [(&str, &str); 21] = files![
     "index.html",
     "style.css",
     "icon.svg",
@@ -49,7 +49,8 @@ const FILES: [(&str, &str); 20] = files![
     "words.js",
     "languages.js",
     "connect.js",
-    "reach.js",
+    "tables.js",
+    "log.js",
     "secrets.js",
 ];
 

@@ -43,7 +43,7 @@ use crate::{
 
 mod open;
 
-pub(crate) use open::Carried;
+pub(crate) use open::Latest;
 use open::Open;
 
 /// How long a session waits for a config change that its gateway has seen and this member has not.
@@ -113,8 +113,8 @@ impl Sessions {
         self.0.carried.subscribe()
     }
 
-    /// Open sessions to targets, the newest first, at most `max`.
-    pub(crate) fn newest(&self, max: usize) -> Vec<Carried> {
+    /// Sessions to targets: at most `max` open ones, and the latest that have ended.
+    pub(crate) fn newest(&self, max: usize) -> Latest {
         self.0.open.newest(max)
     }
 
@@ -170,6 +170,7 @@ impl Sessions {
                 if let Some(followed) = followed {
                     followed.ended(&End::cancelled());
                 }
+                self.0.open.refused(incoming.request(), End::cancelled());
                 return None;
             }
         };
@@ -179,23 +180,26 @@ impl Sessions {
                 let resource = &*incoming.request().name;
                 tracing::debug!(session = id, resource, %trace, %result, detail, "session not opened");
                 opens(result.as_str()).increment(1);
+                let end = End::refused(result, &detail);
                 if let Some(followed) = followed {
-                    followed.ended(&End::refused(result, &detail));
+                    followed.ended(&end);
                 }
+                self.0.open.refused(incoming.request(), end);
                 incoming.refuse(result, &detail);
                 return None;
             }
         };
         self.0.meters.opened.increment(1);
-        let entry = self.0.open.enter(incoming.request());
-        let carrying = match (reached, incoming.accept()) {
+        let (entry, session) = self.0.open.accept(incoming);
+        let carrying = match reached {
             // Most sessions are such. They need not have the size of all other kinds.
-            (Target::Socket(socket), session) => splice(session, socket, ResetReason::TargetReset),
-            (reached, session) => reached.carry(session).boxed(),
+            Target::Socket(socket) => splice(session, socket, ResetReason::TargetReset),
+            reached => reached.carry(session).boxed(),
         };
         Some(async move {
             let report = carrying.await;
-            drop((seat, entry));
+            drop(seat);
+            entry.ended(End::of(&report));
             if let Some(request) = told {
                 tell_end(id, &request, &report);
             }

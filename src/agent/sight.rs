@@ -1,6 +1,7 @@
 //! What this member knows of its group, for people at the site. It needs no gateway and no majority.
 
 use std::{
+    collections::BTreeMap,
     sync::Arc,
     time::{SystemTime, UNIX_EPOCH},
 };
@@ -19,13 +20,13 @@ use crate::{
     agent::Ready,
     config::{GatewayUrl, StatusPage},
     probes::Findings,
-    sessions::{Carried, Sessions},
+    sessions::{Latest, Sessions},
     uplink::Away,
 };
 
 /// The page shows at most so many resources, and at most so many sessions.
 const SHOWN_MAX: usize = 500;
-const MISSED_MAX: usize = 20;
+const OTHERS_MAX: usize = 20;
 const HISTORY_MAX: usize = 20;
 
 /// Reads a running agent. Cheap to clone.
@@ -58,9 +59,11 @@ pub struct Seen {
     /// The first ones, by name.
     resources: Vec<SeenResource>,
     resources_total: usize,
-    /// Those that this member carries, newest first.
-    sessions: Vec<Carried>,
+    #[serde(flatten)]
+    sessions: Latest,
     sessions_total: usize,
+    /// Their names.
+    secrets: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -70,20 +73,25 @@ struct SeenMember {
     status: &'static str,
     reason: String,
     role: &'static str,
+    weight: u16,
     version: String,
 }
 
-/// A resource, and whether this member reaches it.
+/// A resource, and who reaches it.
 #[derive(Debug, Serialize)]
 struct SeenResource {
     name: String,
     description: String,
     target: String,
-    /// `up`, `suspect` or `down`; `unknown` before the first look.
+    /// By the ids of members: this one once it has looked, and the first others as they last told the group.
+    verdicts: BTreeMap<String, SeenVerdict>,
+}
+
+#[derive(Debug, Serialize)]
+struct SeenVerdict {
+    /// `up`, `suspect` or `down`.
     verdict: &'static str,
-    reason: String,
-    /// Other members that last told the group that they do not reach it, the first ones.
-    missed_by: Vec<String>,
+    detail: String,
 }
 
 /// The config and its latest changes.
@@ -134,13 +142,22 @@ impl Sight {
                         view.roles.get(id).map_or("none", |role| role.as_str())
                     };
                     let (id, name, version) = (id.to_string(), member.name.clone(), member.version.clone());
-                    SeenMember { id, name, status: status.as_str(), reason, role, version }
+                    SeenMember {
+                        id,
+                        name,
+                        status: status.as_str(),
+                        reason,
+                        role,
+                        weight: member.weight,
+                        version,
+                    }
                 })
                 .collect(),
             resources: self.resources(&view),
             resources_total: state.config.resources.len(),
             sessions,
             sessions_total: *self.sessions.carried().borrow(),
+            secrets: state.secrets.keys().map(ToString::to_string).collect(),
         }
     }
 
@@ -159,16 +176,19 @@ impl Sight {
         let findings = self.findings.borrow();
         let resources = view.state.config.resources.iter().take(SHOWN_MAX);
         let seen = resources.map(|(name, resource)| {
-            let found = findings.verdicts.get(name);
-            let others = view.state.members.iter().filter(|(id, _)| **id != view.me);
-            let missed = others.filter(|(id, _)| view.state.resource_verdict(**id, name) != Verdict::Up);
+            let own = findings.verdicts.get(name).map(|found| (&view.me, found.clone()));
+            let others = view.state.members.keys().filter(|id| **id != view.me).take(OTHERS_MAX).map(|id| {
+                let told = view.state.resource_verdicts.get(id).and_then(|all| all.get(name));
+                (id, told.map_or((Verdict::Up, String::new()), |told| (told.verdict, told.detail.clone())))
+            });
+            let verdicts = others.chain(own).map(|(id, (verdict, detail))| {
+                (id.to_string(), SeenVerdict { verdict: verdict.as_str(), detail })
+            });
             SeenResource {
                 name: name.to_string(),
                 description: resource.description.clone(),
                 target: resource.target.to_string(),
-                verdict: found.map_or("unknown", |(verdict, _)| verdict.as_str()),
-                reason: found.map(|(_, reason)| reason.clone()).unwrap_or_default(),
-                missed_by: missed.take(MISSED_MAX).map(|(_, member)| member.name.clone()).collect(),
+                verdicts: verdicts.collect(),
             }
         });
         seen.collect()

@@ -10,7 +10,7 @@ use warren_core::{
     trace::{Kind, Span, SpanId, TraceId, Tracer, Value},
 };
 use warren_tunnel::{
-    OpenRequest, OpenResult, ResetReason,
+    Meter, OpenRequest, OpenResult, ResetReason,
     splice::{SpliceEnd, SpliceReport},
 };
 
@@ -42,11 +42,13 @@ pub(crate) struct Dial {
 }
 
 /// How a session ended.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default, serde::Serialize)]
 pub(crate) struct End {
     outcome: &'static str,
-    detail: String,
+    pub(crate) detail: String,
+    #[serde(rename = "bytes_up")]
     up: u64,
+    #[serde(rename = "bytes_down")]
     down: u64,
 }
 
@@ -89,7 +91,7 @@ impl Followed {
             attributes.push(("client.address", caller.ip().to_string().into()));
             attributes.push(("client.port", u64::from(caller.port()).into()));
         }
-        let is_well = [CLOSED, CANCELLED, ResetReason::CallerGone.as_str()].contains(&end.outcome);
+        let is_well = !end.is_failure();
         let failure = failure(is_well, end.outcome, &end.detail, &mut attributes);
         Span {
             trace: self.trace(),
@@ -153,6 +155,16 @@ impl End {
     /// For a session that never was.
     pub(crate) fn refused(result: OpenResult, detail: &str) -> Self {
         Self { outcome: result.as_str(), detail: detail.to_owned(), ..Self::default() }
+    }
+
+    /// For a session that is still open.
+    pub(crate) fn not_yet(meter: &Meter) -> Self {
+        Self { outcome: "open", up: meter.received(), down: meter.sent(), ..Self::default() }
+    }
+
+    /// A caller that leaves is no failure.
+    pub(crate) fn is_failure(&self) -> bool {
+        ![CLOSED, CANCELLED, ResetReason::CallerGone.as_str()].contains(&self.outcome)
     }
 
     pub(crate) fn cancelled() -> Self {

@@ -33,6 +33,7 @@ pub(crate) fn router(site: Site) -> Router {
         .route("/", get(async || file("index.html", PAGE, "no-cache")))
         .route("/site.js", get(async || file("site.js", SCRIPT, "no-cache")))
         .route("/dom.js", get(async || part("dom.js")))
+        .route("/tables.js", get(async || part("tables.js")))
         .route("/words.js", get(async || part("words.js")))
         .route("/languages.js", get(async || part("languages.js")))
         .route("/style.css", get(async || part("style.css")))

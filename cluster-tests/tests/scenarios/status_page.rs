@@ -29,7 +29,8 @@ fn people_at_the_site_see_their_group_while_the_gateway_is_gone() {
     }
     site.wait_for_members(2);
     let echo = site.resource("echo", target::echo());
-    site.resource("gone", target::refusing());
+    let gone = site.resource_with("gone", target::refusing(), &["--when-down", "accept"]);
+    assert!(caller::open_echo(gone).is_err());
     let _held = caller::open_echo(echo).unwrap();
     let pages = [0, 1].map(|number| format!("http://{}/", site.agents[number].process.address("metrics")));
     let mut person = Command::new("node")

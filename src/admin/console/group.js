@@ -1,9 +1,9 @@
 // One group: its members, resources and sessions as they are now.
 
-import { get, path, post, put, remove } from './api.js';
+import { path, post, put, remove } from './api.js';
 import { action, ago, badge, make, table } from './dom.js';
 import { ask, close, lines, open } from './dialog.js';
-import { reach } from './reach.js';
+import { reach } from './tables.js';
 import { sessionTable } from './sessions.js';
 import { live } from './live.js';
 import { t } from './words.js';
@@ -14,7 +14,7 @@ export function show(id) {
   const load = async (read) => Object.assign({}, ...await Promise.all([read(`${own}/status`), read(own)]));
   const state = live(load, (status) => {
     title.textContent = status.customer ? `${status.customer}/${status.name}` : status.name;
-    return [head(status), members(status, () => state.refresh()), resources(own, status, () => state.refresh()), ...reach(status)];
+    return [head(status), members(status, () => state.refresh()), resources(own, status, () => state.refresh()), ...reach(status, judge)];
   });
   state.className = 'parts';
   const sessions = live((read) => read('sessions', { group: id, all: true, limit: 10, brief: true }), ({ sessions: latest }) => sessionTable(latest));
@@ -52,30 +52,8 @@ function members(status, refresh) {
       isOut(member)
         ? action(t`Enable`, intend(member, 'enabled'), { about: member.name })
         : action(t`Drain`, intend(member, 'draining'), { about: member.name }),
-      action(t`Log`, () => log(member), { about: member.name }))],
+      action(t`Log`, async () => (await import('./log.js')).log(member), { about: member.name }))],
   ], status.members, t`No agent has joined yet. Add one: it takes one command.`));
-}
-
-// New lines come at the end while it is open.
-async function log(member) {
-  const own = `${path('agents', member.id)}/log`;
-  let lines = [];
-  let after;
-  const more = async () => {
-    const from = after;
-    const answer = await get(own, { after, limit: 1000 });
-    if (from !== after) return;
-    lines = lines.concat(answer.lines).slice(-2000);
-    after = answer.last;
-  };
-  // The last line tells that there are new ones.
-  const load = async (read) => {
-    if ((await read(own, { limit: 1 })).last !== after) await more();
-    return lines;
-  };
-  // A site that keeps its log says so here.
-  await more();
-  open(t`Log of ${member.name}`, live(load, (all) => make('pre', { tabindex: 0 }, all.join('\n'))), close(t`Done`));
 }
 
 function resources(own, status, refresh) {
@@ -91,6 +69,13 @@ function resources(own, status, refresh) {
       action(t`Test`, async () => test(own, resource), { about: resource.name }),
       action(t`Delete`, async () => discard(own, resource, refresh), { about: resource.name }))],
   ], status.resources, t`No resources yet. A resource is one address behind the firewall.`));
+}
+
+// The group tells of troubles only. Their absence means nothing for a member that is away, or that may not have looked yet.
+function judge(member, resource) {
+  const judged = member.troubles.find((trouble) => trouble.resource === resource.name)?.judged;
+  const isKnown = member.tunnels > 0 && member.status !== 'No response' && (judged || !resource.members_looking);
+  return isKnown ? judged ?? { verdict: 'up' } : { detail: judged?.detail };
 }
 
 function badgeOf({ members_up: up, members: all }) {

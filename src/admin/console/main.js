@@ -6,7 +6,7 @@ import { t } from './words.js';
 
 // The modules that each page needs, its own first. Each file takes the browser some milliseconds, so a first view loads no others.
 const PAGES = new Map([
-  ['groups', ['groups']], ['group', ['group', 'reach', 'sessions']], ['sessions', ['sessions']],
+  ['groups', ['groups']], ['group', ['group', 'sessions']], ['sessions', ['sessions']],
   ['callers', ['callers']], ['notifications', ['notifications']], ['audit', ['audit']],
 ]);
 const DIALOGS = ['config', 'connect', 'secrets'];

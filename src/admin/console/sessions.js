@@ -3,6 +3,7 @@
 import { path, remove } from './api.js';
 import { action, ago, badge, bytes, make, pager, table } from './dom.js';
 import { live } from './live.js';
+import { sessionRows } from './tables.js';
 import { t } from './words.js';
 
 const PAGE = 50;
@@ -29,19 +30,8 @@ function all({ sessions, total_open: open, missing }) {
   return [make('p', { class: 'soft' }, t`${open} open now`), ...unheard, sessionTable(sessions)];
 }
 
-export function sessionTable(sessions) {
-  return table(t`Sessions`, [
-    // Numbers begin anew with the gateway. Traces do not.
-    [t`Session`, (session) => make('a', { href: `#/sessions/${path(session.trace)}` }, session.id)],
-    [t`Resource`, (session) => session.resource],
-    [t`Caller`, (session) => session.caller_name || session.caller],
-    [t`Member`, (session) => session.member_name],
-    [t`Began`, (session) => ago(session.opened_ms)],
-    [t`Sent`, (session) => bytes(session.bytes_up), 'number'],
-    [t`Received`, (session) => bytes(session.bytes_down), 'number'],
-    [t`Outcome`, (session) => [badge(session.outcome), make('div', { class: 'soft' }, session.detail)]],
-  ], sessions, t`No sessions.`);
-}
+// Numbers begin anew with the gateway. Traces do not.
+export const sessionTable = (sessions) => sessionRows(sessions, (session) => make('a', { href: `#/sessions/${path(session.trace)}` }, session.id));
 
 function one(id) {
   const load = async (read) => {

@@ -1,26 +1,47 @@
-//! Which sessions are open, for people.
+//! Which sessions are open, and how the latest ones ended, for people.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, VecDeque},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use serde::Serialize;
-use warren_core::trace::TraceId;
-use warren_tunnel::OpenRequest;
+use warren_core::{text::cut_short, trace::TraceId};
+use warren_tunnel::{Incoming, Meter, OpenRequest, SessionStream, frame::DETAIL_MAX};
 
-use crate::sight::now_ms;
+use crate::{sight::now_ms, spans::End};
 
-/// One open session.
+/// Ended sessions that are remembered. As many failed ones are kept apart, so that a busy resource does not hide them.
+const ENDED_MAX: usize = 50;
+
+/// Each list has the newest first.
+#[derive(Debug, Serialize)]
+pub(crate) struct Latest {
+    /// Open ones.
+    sessions: Vec<Shown>,
+    ended: Vec<Shown>,
+    failed: Vec<Shown>,
+}
+
 #[derive(Debug, Clone, Serialize)]
-pub(crate) struct Carried {
+struct Shown {
+    id: u64,
+    #[serde(flatten)]
+    asked: Asked,
+    #[serde(flatten)]
+    end: End,
+}
+
+#[derive(Debug, Clone, Serialize)]
+struct Asked {
     resource: Box<str>,
     /// Address, as the gateway tells it.
     caller: Box<str>,
     caller_name: Box<str>,
     /// Milliseconds since the Unix epoch.
     opened_ms: u64,
-    trace: Box<str>,
+    #[serde(serialize_with = "as_text")]
+    trace: TraceId,
 }
 
 /// As many as the agent carries. Cheap to clone.
@@ -30,7 +51,9 @@ pub(super) struct Open(Arc<Mutex<Book>>);
 #[derive(Debug, Default)]
 struct Book {
     last: u64,
-    sessions: BTreeMap<u64, Carried>,
+    sessions: BTreeMap<u64, (Asked, Arc<Meter>)>,
+    ended: VecDeque<Shown>,
+    failed: VecDeque<Shown>,
 }
 
 /// The session is open for as long as this lives.
@@ -41,24 +64,33 @@ pub(super) struct Entry {
 }
 
 impl Open {
-    pub(super) fn enter(&self, request: &OpenRequest) -> Entry {
-        let carried = Carried {
-            resource: request.name.as_str().into(),
-            caller: request.caller.as_str().into(),
-            caller_name: request.caller_name.as_str().into(),
-            opened_ms: now_ms(),
-            trace: TraceId(request.trace).to_string().into(),
-        };
-        let mut book = self.book();
-        book.last += 1;
-        let number = book.last;
-        book.sessions.insert(number, carried);
-        Entry { open: self.clone(), number }
+    /// Accepts the session, and lists it.
+    pub(super) fn accept(&self, incoming: Incoming) -> (Entry, SessionStream) {
+        let (asked, session) = (Asked::by(incoming.request()), incoming.accept());
+        let (meter, mut book) = (session.meter(), self.book());
+        let number = book.next();
+        book.sessions.insert(number, (asked, meter));
+        (Entry { open: self.clone(), number }, session)
     }
 
-    /// The newest first, at most `max`.
-    pub(super) fn newest(&self, max: usize) -> Vec<Carried> {
-        self.book().sessions.values().rev().take(max).cloned().collect()
+    /// Remembers a session that never was open.
+    pub(super) fn refused(&self, request: &OpenRequest, end: End) {
+        let mut book = self.book();
+        let id = book.next();
+        book.remember(Shown { id, asked: Asked::by(request), end });
+    }
+
+    /// With at most `max` open ones.
+    pub(super) fn newest(&self, max: usize) -> Latest {
+        let book = self.book();
+        let open = book.sessions.iter().rev().take(max);
+        let open =
+            open.map(|(&id, (asked, meter))| Shown { id, asked: asked.clone(), end: End::not_yet(meter) });
+        Latest {
+            sessions: open.collect(),
+            ended: book.ended.clone().into(),
+            failed: book.failed.clone().into(),
+        }
     }
 
     fn book(&self) -> MutexGuard<'_, Book> {
@@ -66,8 +98,68 @@ impl Open {
     }
 }
 
+impl Entry {
+    pub(super) fn ended(self, end: End) {
+        let mut book = self.open.book();
+        if let Some((asked, _)) = book.sessions.remove(&self.number) {
+            book.remember(Shown { id: self.number, asked, end });
+        }
+    }
+}
+
 impl Drop for Entry {
     fn drop(&mut self) {
         self.open.book().sessions.remove(&self.number);
+    }
+}
+
+impl Book {
+    const fn next(&mut self) -> u64 {
+        self.last += 1;
+        self.last
+    }
+
+    fn remember(&mut self, mut shown: Shown) {
+        shown.end.detail = cut_short(&shown.end.detail, DETAIL_MAX).into_owned();
+        if shown.end.is_failure() {
+            self.failed.push_front(shown.clone());
+            self.failed.truncate(ENDED_MAX);
+        }
+        self.ended.push_front(shown);
+        self.ended.truncate(ENDED_MAX);
+    }
+}
+
+impl Asked {
+    fn by(request: &OpenRequest) -> Self {
+        Self {
+            resource: request.name.as_str().into(),
+            caller: request.caller.as_str().into(),
+            caller_name: request.caller_name.as_str().into(),
+            opened_ms: now_ms(),
+            trace: TraceId(request.trace),
+        }
+    }
+}
+
+fn as_text<S: serde::Serializer>(trace: &TraceId, to: S) -> Result<S::Ok, S::Error> {
+    to.collect_str(trace)
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_tunnel::OpenResult;
+
+    use super::*;
+
+    #[test]
+    fn a_failure_outlasts_many_other_ends_and_both_lists_are_bounded() {
+        let (open, request) = (Open::default(), OpenRequest::echo());
+        for end in [End::refused(OpenResult::Busy, &"x".repeat(9_000)), End::cancelled()] {
+            (0..=ENDED_MAX).for_each(|_| open.refused(&request, end.clone()));
+        }
+        let Latest { ended, failed, .. } = open.newest(1);
+        assert_eq!((ended.len(), ended[0].id, failed.len(), failed[0].id), (ENDED_MAX, 102, ENDED_MAX, 51));
+        assert!(failed[0].end.detail.len() < 2 * DETAIL_MAX);
     }
 }

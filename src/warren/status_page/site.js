@@ -1,6 +1,7 @@
 // The group as one of its members sees it, for people at the site.
 
 import { ago, badge, make, polled, table } from './dom.js';
+import { reach, sessionRows, verdict } from './tables.js';
 import { t } from './words.js';
 
 async function get(what) {
@@ -35,23 +36,34 @@ const members = (seen) => section(t`Members`, table(t`Members`, [
   [t`Name`, (member) => (member.id === seen.member ? make('strong', {}, member.name) : member.name)],
   [t`Status`, (member) => [badge(member.status), make('div', { class: 'soft' }, member.reason)]],
   [t`Role`, (member) => member.role],
+  [t`Weight`, (member) => member.weight, 'number'],
   [t`Version`, (member) => member.version],
-], seen.members.toSorted((one, other) => one.name.localeCompare(other.name)), t`This agent has not joined its group yet.`));
+], seen.members, t`This agent has not joined its group yet.`));
 
-const REACHED = { up: ['good', t`Reached`], suspect: ['warn', t`Doubtful`], down: ['bad', t`Not reached`], unknown: ['', t`Not tried yet`] };
+// What a member has said before it fell silent may be old.
+function whoReaches(seen) {
+  const isTrouble = (judged) => judged.verdict !== 'up';
+  const all = seen.resources.map((resource) => ({ ...resource, troubles: Object.values(resource.verdicts).filter(isTrouble) }));
+  return reach({ ...seen, resources: all }, (member, resource) => (member.status === 'No response' ? undefined : resource.verdicts[member.id]));
+}
 
 const resources = (seen) => section(t`Resources, from this machine`, table(t`Resources`, [
   [t`Name`, (resource) => [resource.name, make('div', { class: 'soft' }, resource.description)]],
   [t`Target`, (resource) => make('code', {}, resource.target)],
-  [t`Reached`, (resource) => [colored(...REACHED[resource.verdict]), make('div', { class: 'soft' }, resource.reason)]],
-  [t`Others that do not reach it`, (resource) => resource.missed_by.join(', ')],
+  [t`Reached`, (resource) => verdict(resource.verdicts[seen.member])],
 ], seen.resources, t`The group has no resources yet.`), more(seen.resources, seen.resources_total));
 
-const sessions = (seen) => section(t`Sessions through this agent`, table(t`Sessions`, [
-  [t`Resource`, (session) => session.resource],
-  [t`Caller`, (session) => session.caller_name || session.caller],
-  [t`Began`, (session) => ago(session.opened_ms)],
-], seen.sessions, t`None at the moment.`), more(seen.sessions, seen.sessions_total));
+const failed = make('input', { type: 'checkbox', onchange: () => state.refresh() });
+
+function sessions(seen, self) {
+  const shown = failed.checked ? seen.failed : [...seen.sessions, ...seen.ended];
+  // A session that was tried twice has one trace, which so is no key for a row.
+  const rows = shown.map(({ trace, ...session }) => ({ ...session, name: trace, member_name: self?.name }));
+  return section(t`Sessions through this agent`, make('p', { class: 'soft' }, t`${seen.sessions_total} open now`),
+    sessionRows(rows, ({ name }) => make('code', { title: name }, name.slice(0, 8))));
+}
+
+const secrets = ({ secrets: names }) => section(t`Names of secrets`, make('p', {}, names.join(', ') || t`No secrets yet.`));
 
 function more(shown, total) {
   return total > shown.length ? make('p', { class: 'soft' }, t`and ${total - shown.length} more`) : '';
@@ -67,10 +79,11 @@ function config({ revision, document: text, history }) {
 }
 
 const state = polled(() => get('group'), (seen) => {
+  seen.members.sort((one, other) => one.name.localeCompare(other.name));
   const self = seen.members.find((member) => member.id === seen.member);
   title.textContent = self ? t`${seen.group}, seen by ${self.name}` : seen.group;
   document.title = `${seen.group} · Warren`;
-  return [cloud(seen), group(seen), members(seen), resources(seen), sessions(seen)];
+  return [cloud(seen), group(seen), members(seen), resources(seen), ...whoReaches(seen), sessions(seen, self), secrets(seen)];
 });
 state.className = 'parts';
 
@@ -79,4 +92,4 @@ const settings = make('section', {}, make('h2', {}, t`Config`));
 const show = make('button', { type: 'button', class: 'quiet', onclick: () => show.replaceWith(polled(() => get('config'), config, 10_000)) }, t`Show the config and its history`);
 settings.append(show);
 
-document.getElementById('page').append(title, state, settings);
+document.getElementById('page').append(make('div', { class: 'row' }, title, make('label', { class: 'row' }, failed, t`Only sessions that failed`)), state, settings);
