@@ -55,6 +55,9 @@ const post = (what, data) => page.request.post(`${url}/v1/${what}`, { data, head
 const script = '<img src=x onerror="document.title=1">';
 const named = { customers: {}, groups: {}, users: { role: 'viewer' }, callers: { allow: ['site/*'] }, 'groups/site/resources': { target: '127.0.0.1:9' } };
 for (const [what, rest] of Object.entries(named)) assert.equal((await post(what, { name: script, ...rest })).status(), 400, what);
+const secret = `${url}/v1/groups/site/secrets/${encodeURIComponent(script)}`;
+const refused = await page.request.put(secret, { data: { sealed: 'x' }, headers: { authorization: `Bearer ${admin}` } });
+assert.match(await refused.text(), /is not a name/);
 assert.ok((await post('groups/site/resources', { name: 'vault', target: '127.0.0.1:9', http: 'on', description: script })).ok());
 for (const at of ['audit', `groups/${encodeURIComponent(script)}`, `sessions/${encodeURIComponent(script)}`, 'groups/site']) {
   await (await visit(page, at)).getByText(script).first().waitFor();
@@ -78,6 +81,12 @@ for (const name of ['Groups', 'Sessions']) {
   await button(page, 'Back').click();
   await links.nth(49).waitFor();
 }
+for (let number = 10; number <= 60; number += 1) await post('callers', { name: `etl-${number}`, allow: ['site/gone'] });
+await button(await visit(page, 'callers'), 'Next').click();
+await button(page, 'Delete etl-60').waitFor();
+await page.getByLabel('Find').fill('etl-3');
+await button(page, 'Delete etl-30').waitFor();
+assert.equal(await page.locator('tbody tr').count(), 10);
 
 // Another site can neither show the console, nor change or read anything.
 const site = createServer((_, answer) => answer.setHeader('content-type', 'text/html').end(`<iframe src="${url}/console/"></iframe>`));

@@ -19,6 +19,7 @@ use super::{
     Api, Services,
     clock::{moment, now_s},
     error::Problem,
+    page,
 };
 
 pub(super) const LIFETIME_MAX: Duration = Duration::from_secs(3_650 * 86_400);
@@ -109,9 +110,14 @@ impl Callers for Services {
     ) -> Result<Response<ListCallersResponse>, Status> {
         let api = self.api(&request)?;
         let groups = api.records.groups().await.map_err(Problem::from)?;
-        let callers = api.records.callers().await.map_err(Problem::from)?;
+        let (asked, mut callers) = (request.get_ref(), api.records.callers().await.map_err(Problem::from)?);
+        callers.retain(|caller| caller.label().contains(&asked.search));
+        let total = page::count(&callers);
+        let next = page::cut(&mut callers, asked.limit, &asked.after, |caller| {
+            page::key_in(&caller.scope, &caller.name)
+        });
         let callers = callers.iter().map(|caller| shown(caller, &groups)).collect();
-        Ok(Response::new(ListCallersResponse { callers }))
+        Ok(Response::new(ListCallersResponse { callers, next, total }))
     }
 
     async fn show(&self, request: Request<ShowCallerRequest>) -> Result<Response<Caller>, Status> {

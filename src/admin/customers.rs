@@ -7,7 +7,7 @@ use warren_wire::v1::{
     ListCustomersResponse, ShowCustomerRequest, customers_server::Customers,
 };
 
-use super::{Api, Services, clock::now_s, error::Problem};
+use super::{Api, Services, clock::now_s, error::Problem, page};
 
 #[tonic::async_trait]
 impl Customers for Services {
@@ -28,9 +28,11 @@ impl Customers for Services {
     ) -> Result<Response<ListCustomersResponse>, Status> {
         let api = self.api(&request)?;
         let groups = api.records.groups().await.map_err(Problem::from)?;
-        let customers = api.records.customers().await.map_err(Problem::from)?;
+        let mut customers = api.records.customers().await.map_err(Problem::from)?;
+        let (asked, total) = (request.get_ref(), page::count(&customers));
+        let next = page::cut(&mut customers, asked.limit, &asked.after, |customer| customer.name.to_string());
         let customers = customers.into_iter().map(|customer| shown(customer, &groups)).collect();
-        Ok(Response::new(ListCustomersResponse { customers }))
+        Ok(Response::new(ListCustomersResponse { customers, next, total }))
     }
 
     async fn show(&self, request: Request<ShowCustomerRequest>) -> Result<Response<Customer>, Status> {

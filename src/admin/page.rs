@@ -2,7 +2,8 @@
 //!
 //! A page ends with a key, not with a position: entries that come and go meanwhile neither repeat nor hide others.
 
-use warren_store::GroupRecord;
+use warren_core::id::Name;
+use warren_store::{GroupRecord, Scope};
 
 /// The entries after the key `after`, sorted by their keys, and at most `limit` of them (0 for all). Returns with what the
 /// next page begins, which is empty after the last one.
@@ -31,6 +32,16 @@ pub(super) fn group_key(label: &str) -> String {
 /// The [`group_key`] of the group's label.
 pub(super) fn key_of(group: &GroupRecord) -> String {
     [group.customer.as_ref().map_or("", |customer| customer.name.as_str()), "/", group.name.as_str()].concat()
+}
+
+/// Sorts by customer, group and name. The comma comes before every character of a name.
+pub(super) fn key_in(scope: &Scope, name: &Name) -> String {
+    let (customer, group) = match scope {
+        Scope::All => (None, ""),
+        Scope::Customer(customer) => (Some(customer), ""),
+        Scope::Group(group) => (group.customer.as_ref(), group.name.as_str()),
+    };
+    format!("{},{group},{name}", customer.map_or("", |customer| customer.name.as_str()))
 }
 
 #[cfg(test)]

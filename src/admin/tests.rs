@@ -76,7 +76,7 @@ async fn nobody_gets_in_without_a_token_and_a_role() {
     assert_eq!(reason(&gone), (Code::Unauthenticated, "bad_token"));
     let last = admin.users().delete(DeleteUserRequest { user: "admin".into() }).await.unwrap_err();
     assert_eq!(reason(&last), (Code::FailedPrecondition, "last_admin"));
-    assert_eq!(admin.users().list(ListUsersRequest {}).await.unwrap().into_inner().users.len(), 1);
+    assert_eq!(admin.users().list(ListUsersRequest::default()).await.unwrap().into_inner().users.len(), 1);
 }
 
 #[tokio::test]
@@ -186,8 +186,13 @@ async fn tokens_are_made_for_their_owner_only_and_end_in_every_way() {
     assert_eq!(rotated.into_inner().generation, 2);
     let second = admin.tokens().create(asked).await.unwrap().into_inner().info.unwrap();
     admin.tokens().revoke(RevokeTokenRequest { id: second.id.clone() }).await.unwrap();
-    let list =
-        admin.tokens().list(ListTokensRequest { group: "site".into() }).await.unwrap().into_inner().tokens;
+    let list = admin
+        .tokens()
+        .list(ListTokensRequest { group: "site".into(), ..Default::default() })
+        .await
+        .unwrap()
+        .into_inner()
+        .tokens;
     let mut states: Vec<_> = list.iter().map(|token| (token.id.as_str(), token.state.as_str())).collect();
     let mut expected = [(first.id.as_str(), "rotated"), (second.id.as_str(), "revoked")];
     states.sort_unstable();

@@ -16,6 +16,7 @@ use super::{
     Api, Services,
     clock::{moment, now_s},
     error::Problem,
+    page,
 };
 
 pub(super) const LIFETIME_MAX: Duration = Duration::from_secs(365 * 86_400);
@@ -45,7 +46,12 @@ impl Tokens for Services {
             let group = groups.iter().find(|group| group.id == token.group)?;
             Some(shown(token, group, now_s))
         });
-        Ok(Response::new(ListTokensResponse { tokens: tokens.collect() }))
+        let mut tokens: Vec<_> = tokens.collect();
+        let (asked, total) = (request.get_ref(), page::count(&tokens));
+        // The newest first.
+        let key = |token: &Token| format!("{:016x},{}", u64::MAX - token.created_s, token.id);
+        let next = page::cut(&mut tokens, asked.limit, &asked.after, key);
+        Ok(Response::new(ListTokensResponse { tokens, next, total }))
     }
 
     async fn rotate(

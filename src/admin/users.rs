@@ -16,6 +16,7 @@ use super::{
     auth::{self, Actor},
     clock::{moment, now_s},
     error::Problem,
+    page,
 };
 
 pub(super) const LIFETIME_MAX: Duration = Duration::from_secs(3_650 * 86_400);
@@ -55,9 +56,12 @@ impl Users for Services {
     }
 
     async fn list(&self, request: Request<ListUsersRequest>) -> Result<Response<ListUsersResponse>, Status> {
-        let users = self.api(&request)?.records.users().await.map_err(Problem::from)?;
-        let now_s = now_s();
-        Ok(Response::new(ListUsersResponse { users: users.iter().map(|user| shown(user, now_s)).collect() }))
+        let mut users = self.api(&request)?.records.users().await.map_err(Problem::from)?;
+        let (asked, total, now_s) = (request.get_ref(), page::count(&users), now_s());
+        let next =
+            page::cut(&mut users, asked.limit, &asked.after, |user| page::key_in(&user.scope, &user.name));
+        let users = users.iter().map(|user| shown(user, now_s)).collect();
+        Ok(Response::new(ListUsersResponse { users, next, total }))
     }
 
     async fn show(&self, request: Request<ShowUserRequest>) -> Result<Response<User>, Status> {

@@ -122,7 +122,8 @@ impl Names {
         Ok(match self {
             Self::Contexts => Vec::new(),
             Self::Customers => {
-                let customers = answer(api.customers().list(v1::ListCustomersRequest {})).await?.customers;
+                let customers =
+                    answer(api.customers().list(v1::ListCustomersRequest::default())).await?.customers;
                 customers.into_iter().map(|customer| (customer.name, String::new())).collect()
             }
             Self::Groups => {
@@ -160,11 +161,11 @@ impl Names {
                     .collect()
             }
             Self::Callers => {
-                let callers = answer(api.callers().list(v1::ListCallersRequest {})).await?.callers;
+                let callers = answer(api.callers().list(v1::ListCallersRequest::default())).await?.callers;
                 callers.into_iter().map(|caller| (caller.name, caller.allow.join(", "))).collect()
             }
             Self::Users => {
-                let users = answer(api.users().list(v1::ListUsersRequest {})).await?.users;
+                let users = answer(api.users().list(v1::ListUsersRequest::default())).await?.users;
                 let whole = |user: v1::User| match user.customer + &user.group {
                     scope if scope.is_empty() => (user.name, user.role),
                     scope => (format!("{scope}/{}", user.name), user.role),

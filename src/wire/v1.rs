@@ -2778,12 +2778,24 @@ pub struct CreateCustomerRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListCustomersRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListCustomersRequest {
+    /// At most so many; 0 for all.
+    #[prost(uint32, tag = "1")]
+    pub limit: u32,
+    /// `next` of the answer before.
+    #[prost(string, tag = "2")]
+    pub after: ::prost::alloc::string::String,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListCustomersResponse {
     #[prost(message, repeated, tag = "1")]
     pub customers: ::prost::alloc::vec::Vec<Customer>,
+    /// As of groups.
+    #[prost(string, tag = "2")]
+    pub next: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "3")]
+    pub total: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShowCustomerRequest {
@@ -3372,11 +3384,22 @@ pub struct CreateTokenResponse {
 pub struct ListTokensRequest {
     #[prost(string, tag = "1")]
     pub group: ::prost::alloc::string::String,
+    /// At most so many; 0 for all.
+    #[prost(uint32, tag = "2")]
+    pub limit: u32,
+    /// `next` of the answer before.
+    #[prost(string, tag = "3")]
+    pub after: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListTokensResponse {
     #[prost(message, repeated, tag = "1")]
     pub tokens: ::prost::alloc::vec::Vec<Token>,
+    /// As of groups.
+    #[prost(string, tag = "2")]
+    pub next: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "3")]
+    pub total: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RotateTokensRequest {
@@ -3735,12 +3758,27 @@ pub struct RotateCallerRequest {
     #[prost(uint64, optional, tag = "2")]
     pub expires_in_s: ::core::option::Option<u64>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListCallersRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListCallersRequest {
+    /// Only those with this in their name.
+    #[prost(string, tag = "1")]
+    pub search: ::prost::alloc::string::String,
+    /// At most so many; 0 for all.
+    #[prost(uint32, tag = "2")]
+    pub limit: u32,
+    /// `next` of the answer before.
+    #[prost(string, tag = "3")]
+    pub after: ::prost::alloc::string::String,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListCallersResponse {
     #[prost(message, repeated, tag = "1")]
     pub callers: ::prost::alloc::vec::Vec<Caller>,
+    /// As of groups.
+    #[prost(string, tag = "2")]
+    pub next: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "3")]
+    pub total: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShowCallerRequest {
@@ -3794,12 +3832,24 @@ pub struct RenewUserResponse {
     #[prost(string, tag = "2")]
     pub token: ::prost::alloc::string::String,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListUsersRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListUsersRequest {
+    /// At most so many; 0 for all.
+    #[prost(uint32, tag = "1")]
+    pub limit: u32,
+    /// `next` of the answer before.
+    #[prost(string, tag = "2")]
+    pub after: ::prost::alloc::string::String,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListUsersResponse {
     #[prost(message, repeated, tag = "1")]
     pub users: ::prost::alloc::vec::Vec<User>,
+    /// As of groups.
+    #[prost(string, tag = "2")]
+    pub next: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "3")]
+    pub total: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShowUserRequest {

@@ -56,7 +56,7 @@ pub(super) fn usual(group: &str, session: &str) -> Vec<String> {
         "sessions?all=true&caller=10.9.8.7",
         &format!("sessions/{session}"),
         "agents?group=site-0",
-        "callers",
+        "callers?limit=50",
         "notifications",
         "audit?limit=50&failed=false",
         "agents?limit=100",

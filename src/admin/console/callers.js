@@ -1,13 +1,19 @@
 // Programs and people that may use resources.
 
 import { path, post, remove } from './api.js';
-import { action, ago, make, table } from './dom.js';
+import { action, ago, make, pager, table } from './dom.js';
 import { ask, lines } from './dialog.js';
 import { live } from './live.js';
 import { t } from './words.js';
 
+const PAGE = 50;
+
 export function show() {
-  const list = live((read) => read('callers'), ({ callers }) => table(t`Callers`, [
+  const search = make('input', { type: 'search' });
+  const pages = pager(() => list.refresh());
+  search.addEventListener('input', pages.first);
+  const load = (read) => read('callers', { search: search.value.trim().toLowerCase(), limit: PAGE, after: pages.after() });
+  const list = live(load, ({ callers, next }) => [table(t`Callers`, [
     [t`Name`, (caller) => caller.name],
     [t`May use`, (caller) => caller.allow.join(', ')],
     [t`Made`, (caller) => ago(caller.created_s * 1000)],
@@ -16,7 +22,8 @@ export function show() {
       await remove(path('callers', caller.id));
       await list.refresh();
     }), { about: caller.name })],
-  ], callers, t`No callers yet. A caller gets in from anywhere, with a token for certain resources.`));
+  ], callers, t`No callers. A caller gets in from anywhere, with a token for certain resources.`), pages.buttons(next)].filter(Boolean));
+  list.className = 'parts';
   const add = () => ask(t`New caller`, [
     ['name', t`Name`, t`Such as etl`, { required: true }],
     ['allow', t`May use`, t`GROUP/RESOURCE, or GROUP/* for all of a group; several with commas between them`, { required: true }],
@@ -28,7 +35,8 @@ export function show() {
     return [make('p', {}, t`The token of ${name}. It is shown only here:`), lines(token)];
   });
   return [
-    make('div', { class: 'row' }, make('h1', {}, t`Callers`), action(t`New caller`, async () => add(), { kind: '' })),
+    make('div', { class: 'row' }, make('h1', {}, t`Callers`), make('label', { class: 'row' }, t`Find`, search),
+      action(t`New caller`, async () => add(), { kind: '' })),
     make('section', {}, list),
   ];
 }

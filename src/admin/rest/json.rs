@@ -171,7 +171,7 @@ mod tests {
         for wrong in ["limit=many", "failed=1", "limit=1&limit=2", "colour=red"] {
             assert!(read(wrong).is_err(), "{wrong}");
         }
-        let error = query(&input("Users/List"), "a=1").unwrap_err();
+        let error = query(&input("Notifications/List"), "a=1").unwrap_err();
         assert_eq!(error.message, "there is no parameter `a` here, known are: none");
     }
 }

@@ -45,7 +45,9 @@ async fn a_stream_tells_what_changes_until_its_token_ends() {
     let mut events = Events::open(&world, ann["token"].as_str().unwrap(), &["callers", "groups/site"]).await;
     let first = [events.next().await, events.next().await];
     assert!(
-        first.contains(&json!({ "watch": "callers", "status": 200, "body": { "callers": [] } })),
+        first.contains(
+            &json!({ "watch": "callers", "status": 200, "body": { "callers": [], "next": "", "total": 0 } })
+        ),
         "{first:?}"
     );
     let made = ask("POST /v1/groups", json!({ "name": "site" })).await;

@@ -97,3 +97,28 @@ async fn sessions_of_two_gateways() {
     assert_eq!([first, second].map(|page| page["sessions"].as_array().unwrap().len()), [1_000, 4]);
     assert_eq!(ask(&here, here.admin_token(), "GET /v1/sessions?after=7", Value::Null).await.0, 400);
 }
+
+#[tokio::test]
+async fn customers_and_their_namesakes_among_tokens_callers_and_users() {
+    let world = World::new().await;
+    for name in ["a", "a-1", "b"] {
+        for (kind, fields) in [
+            ("customers", json!({ "name": name })),
+            ("groups", json!({ "name": name })),
+            ("groups", json!({ "name": "site", "customer": name })),
+            ("tokens", json!({ "group": format!("{name}/site") })),
+            ("callers", json!({ "name": "etl", "customer": name, "allow": [format!("{name}/site/*")] })),
+            ("users", json!({ "name": "ann", "role": "viewer", "customer": name })),
+            ("users", json!({ "name": "ann", "role": "viewer", "group": name })),
+        ] {
+            let (status, _, body) =
+                ask(&world, world.admin_token(), &format!("POST /v1/{kind}"), fields).await;
+            assert_eq!(status, 201, "{body}");
+        }
+    }
+    for (call, count) in
+        [("customers?", 3), ("tokens?", 3), ("callers?", 3), ("callers?search=a", 2), ("users?", 7)]
+    {
+        pages_agree(&world, call, count).await;
+    }
+}

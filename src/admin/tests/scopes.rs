@@ -148,7 +148,7 @@ fn request(method: &str, names: &Names) -> Vec<u8> {
     match method {
         // A name that is not in use.
         "Customers/Create" => CreateCustomerRequest { name: format!("{customer}-2") }.encode_to_vec(),
-        "Customers/List" => ListCustomersRequest {}.encode_to_vec(),
+        "Customers/List" => ListCustomersRequest::default().encode_to_vec(),
         "Customers/Show" => ShowCustomerRequest { customer }.encode_to_vec(),
         "Customers/Delete" => DeleteCustomerRequest { customer }.encode_to_vec(),
         "Groups/Create" => {
@@ -186,7 +186,7 @@ fn request(method: &str, names: &Names) -> Vec<u8> {
         }
         "Resources/Test" => TestResourceRequest { group, name: resource }.encode_to_vec(),
         "Tokens/Create" => CreateTokenRequest { group, ..Default::default() }.encode_to_vec(),
-        "Tokens/List" => ListTokensRequest { group }.encode_to_vec(),
+        "Tokens/List" => ListTokensRequest { group, ..Default::default() }.encode_to_vec(),
         "Tokens/Rotate" => RotateTokensRequest { group }.encode_to_vec(),
         "Tokens/Revoke" => RevokeTokenRequest { id: token }.encode_to_vec(),
         "Config/Get" => GetConfigRequest { group, revision: None }.encode_to_vec(),
@@ -203,7 +203,7 @@ fn request(method: &str, names: &Names) -> Vec<u8> {
             let (name, role) = ("eve".into(), "admin".into());
             CreateUserRequest { name, role, group: or(group, "-"), ..Default::default() }.encode_to_vec()
         }
-        "Users/List" => ListUsersRequest {}.encode_to_vec(),
+        "Users/List" => ListUsersRequest::default().encode_to_vec(),
         "Users/Show" => ShowUserRequest { user }.encode_to_vec(),
         "Users/Renew" => RenewUserRequest { user, ..Default::default() }.encode_to_vec(),
         "Users/Delete" => DeleteUserRequest { user }.encode_to_vec(),
@@ -212,7 +212,7 @@ fn request(method: &str, names: &Names) -> Vec<u8> {
             let allow = vec![format!("{group}/{resource}")];
             CreateCallerRequest { name: "eve".into(), allow, ..Default::default() }.encode_to_vec()
         }
-        "Callers/List" => ListCallersRequest {}.encode_to_vec(),
+        "Callers/List" => ListCallersRequest::default().encode_to_vec(),
         "Callers/Show" => ShowCallerRequest { caller }.encode_to_vec(),
         "Callers/Update" => {
             UpdateCallerRequest { caller, allow: vec![format!("{group}/{resource}")] }.encode_to_vec()

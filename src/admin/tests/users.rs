@@ -47,7 +47,7 @@ async fn an_admin_makes_and_ends_users_of_its_own_scope_only() {
     let shown = |client: &Client| {
         let mut users = client.users();
         async move {
-            let users = users.list(ListUsersRequest {}).await.unwrap().into_inner().users;
+            let users = users.list(ListUsersRequest::default()).await.unwrap().into_inner().users;
             users.into_iter().map(|user| (user.name, user.customer, user.group)).collect::<Vec<_>>()
         }
     };

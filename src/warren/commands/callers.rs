@@ -89,7 +89,7 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
             told(answer(callers.rotate(v1::RotateCallerRequest { caller, expires_in_s })).await?, format)
         }
         Verb::List => {
-            let found = answer(callers.list(v1::ListCallersRequest {})).await?;
+            let found = answer(callers.list(v1::ListCallersRequest::default())).await?;
             format.show(&found.callers.into_iter().map(Caller::from).collect::<List<_>>())
         }
         Verb::Show { caller } => {

@@ -39,7 +39,7 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
             format.show(&Customer::from(made))
         }
         Verb::List => {
-            let found = answer(customers.list(v1::ListCustomersRequest {})).await?;
+            let found = answer(customers.list(v1::ListCustomersRequest::default())).await?;
             format.show(&found.customers.into_iter().map(Customer::from).collect::<List<_>>())
         }
         Verb::Show { customer } => {

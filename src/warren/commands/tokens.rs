@@ -79,7 +79,7 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
     match noun.verb {
         Verb::Create(args) => create(&api, args, format).await,
         Verb::List { group } => {
-            let request = v1::ListTokensRequest { group: group.unwrap_or_default() };
+            let request = v1::ListTokensRequest { group: group.unwrap_or_default(), ..Default::default() };
             let found = answer(api.tokens().list(request)).await?;
             format.show(&found.tokens.into_iter().map(Token::from).collect::<List<_>>())
         }

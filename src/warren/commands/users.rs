@@ -87,7 +87,7 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
             hand_over(created.user, created.token, format)
         }
         Verb::List => {
-            let found = answer(users.list(v1::ListUsersRequest {})).await?;
+            let found = answer(users.list(v1::ListUsersRequest::default())).await?;
             format.show(&found.users.into_iter().map(User::from).collect::<List<_>>())
         }
         Verb::Renew { user, expires, overlap } => {
