@@ -47,6 +47,9 @@ struct Args {
     /// Sessions a second that callers open meanwhile
     #[arg(long, default_value_t = 5000)]
     opens: u32,
+    /// Callers and targets send their ends along with their bytes. That saves packets on a machine that cannot reach --opens otherwise
+    #[arg(long)]
+    brief: bool,
     /// Groups that get these callers
     #[arg(long, default_value_t = 2)]
     called: usize,
@@ -63,7 +66,7 @@ struct Args {
 
 pub(crate) fn prove(args: impl Iterator<Item = String>) -> ExitCode {
     let args = Args::parse_from(["prove fleet".to_owned()].into_iter().chain(args));
-    let ((site, _herds), load) = (sites::start(&args), Load::new());
+    let ((site, _herds), load) = (sites::start(&args), Load::new(args.brief));
     let port = |number| {
         let (group, name) = (format!("site-{}", number % args.called), format!("echo-{number}"));
         sites::resource(&site, &group, &name, &load.echo().to_string())

@@ -10,9 +10,10 @@ use std::{
     time::Duration,
 };
 
+use socket2::SockRef;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpListener, TcpStream},
+    net::{TcpListener, TcpSocket},
     runtime::{Builder, Runtime},
     time::{Instant, sleep_until, timeout},
 };
@@ -21,18 +22,26 @@ use tokio::{
 const EVERY: Duration = Duration::from_millis(50);
 const OPEN_WITHIN: Duration = Duration::from_secs(10);
 
-pub(super) struct Load(Runtime);
+pub(super) struct Load {
+    runtime: Runtime,
+    is_brief: bool,
+}
 
 impl Load {
-    pub(super) fn new() -> Self {
-        Self(Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime"))
+    /// A brief session sends its end along with its bytes, at both sides.
+    pub(super) fn new(is_brief: bool) -> Self {
+        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime");
+        Self { runtime, is_brief }
     }
 
     /// A target that sends back what it receives.
     pub(super) fn echo(&self) -> SocketAddr {
-        let listener = self.0.block_on(TcpListener::bind("127.0.0.1:0")).expect("a port is free");
+        let listener = self.runtime.block_on(TcpListener::bind("127.0.0.1:0")).expect("a port is free");
         let address = listener.local_addr().expect("it is bound");
-        self.0.spawn(async move {
+        if self.is_brief {
+            save_packets(&SockRef::from(&listener)).expect("the socket takes its options");
+        }
+        self.runtime.spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
                 let (mut from, mut to) = socket.into_split();
                 tokio::spawn(async move { tokio::io::copy(&mut from, &mut to).await });
@@ -46,7 +55,7 @@ impl Load {
         let (begun, stop) = (Instant::now(), Arc::new(AtomicBool::new(false)));
         let count = (EVERY * opens).as_secs().max(1) as u32;
         let start = |(number, port): (u32, &SocketAddr)| {
-            self.0.spawn(call(*port, begun + EVERY * number / count, stop.clone()))
+            self.runtime.spawn(call(*port, self.is_brief, begun + EVERY * number / count, stop.clone()))
         };
         let callers: Vec<_> = (0..count).zip(ports.iter().cycle()).map(start).collect();
         work();
@@ -54,7 +63,7 @@ impl Load {
         let lasted = begun.elapsed();
         let all: Vec<_> = callers
             .into_iter()
-            .flat_map(|caller| self.0.block_on(caller).expect("a caller does not panic"))
+            .flat_map(|caller| self.runtime.block_on(caller).expect("a caller does not panic"))
             .collect();
         let mut took: Vec<_> = all.iter().flatten().copied().collect();
         took.sort();
@@ -70,7 +79,12 @@ impl Load {
 }
 
 /// How long each session took; `None` for one that failed.
-async fn call(port: SocketAddr, mut due: Instant, stop: Arc<AtomicBool>) -> Vec<Option<Duration>> {
+async fn call(
+    port: SocketAddr,
+    is_brief: bool,
+    mut due: Instant,
+    stop: Arc<AtomicBool>,
+) -> Vec<Option<Duration>> {
     let mut took = Vec::new();
     loop {
         sleep_until(due).await;
@@ -78,13 +92,34 @@ async fn call(port: SocketAddr, mut due: Instant, stop: Arc<AtomicBool>) -> Vec<
             return took;
         }
         let begun = Instant::now();
-        took.push(matches!(timeout(OPEN_WITHIN, open(port)).await, Ok(Ok(_))).then(|| begun.elapsed()));
+        took.push(
+            matches!(timeout(OPEN_WITHIN, open(port, is_brief)).await, Ok(Ok(_))).then(|| begun.elapsed()),
+        );
         due = (due + EVERY).max(Instant::now());
     }
 }
 
-async fn open(port: SocketAddr) -> io::Result<u64> {
-    let mut socket = TcpStream::connect(port).await?;
+async fn open(port: SocketAddr, is_brief: bool) -> io::Result<u64> {
+    let socket = TcpSocket::new_v4()?;
+    if is_brief {
+        save_packets(&SockRef::from(&socket))?;
+    }
+    let mut socket = socket.connect(port).await?;
     socket.write_u64(7).await?;
+    if is_brief {
+        socket.shutdown().await?;
+    }
     socket.read_u64().await
+}
+
+/// Acknowledgements wait for bytes, and bytes for the end. Connections inherit this from their listener.
+#[cfg(target_os = "linux")]
+fn save_packets(socket: &SockRef<'_>) -> io::Result<()> {
+    socket.set_tcp_quickack(false)?;
+    socket.set_tcp_cork(true)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn save_packets(_: &SockRef<'_>) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
 }
