@@ -125,7 +125,9 @@ pub(super) async fn fetch(mut line: Line, account: &OAuth, secret: &[u8]) -> Res
         .body(Full::new(Bytes::from(form)).map_err(|never| match never {}).boxed_unsync())
         .map_err(|error| error.to_string())?;
     let response = line.send(request).await.map_err(|error| error.to_string())?;
-    let (answer, life) = read(response).await?;
+    let plain = Zeroizing::new(String::from_utf8_lossy(secret).into_owned());
+    let sent = encoded(secret);
+    let (answer, life) = read(response, &[login.trim_start_matches("Basic "), &sent, &plain]).await?;
     let since = Instant::now();
     let until = since.checked_add(life).unwrap_or(since);
     Ok(Kept { answer, secret: Zeroizing::new(secret.to_vec()), since, until })
@@ -134,6 +136,7 @@ pub(super) async fn fetch(mut line: Line, account: &OAuth, secret: &[u8]) -> Res
 /// The server's answer, and how long it counts.
 async fn read(
     response: Response<Incoming>,
+    secrets: &[&str],
 ) -> Result<(Result<Arc<Zeroizing<String>>, String>, Duration), String> {
     let status = response.status();
     let body = Limited::new(response.into_body(), ANSWER_MAX).collect().await;
@@ -154,9 +157,27 @@ async fn read(
         }
         None => {
             let told = [error, error_description].into_iter().flatten().collect::<Vec<_>>().join(": ");
-            let told: String = told.chars().filter(|letter| !letter.is_control()).take(TOLD_MAX).collect();
+            let told = fit_to_show(told, secrets);
             let told = format!("it answered {status} {told}");
             if status.is_client_error() { Ok((Err(told), REFUSED_RESTS)) } else { Err(told) }
         }
+    }
+}
+
+/// A server's words go to callers, logs and pages. They may repeat what the server was sent.
+fn fit_to_show(told: String, secrets: &[&str]) -> String {
+    let secrets = secrets.iter().filter(|secret| !secret.is_empty());
+    let told = secrets.fold(told, |told, secret| told.replace(secret, "***"));
+    told.chars().filter(|letter| !letter.is_control()).take(TOLD_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_secret_is_hidden_also_where_the_text_is_cut() {
+        let long = "x".repeat(TOLD_MAX - 3);
+        assert_eq!(fit_to_show(format!("{long}hush"), &["", "hush"]), format!("{long}***"));
     }
 }
