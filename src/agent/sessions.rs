@@ -1,7 +1,7 @@
 //! Serves what gateways request over the tunnels: sessions to targets, the control rpc, the echo.
 
 use std::{
-    fmt,
+    fmt, io,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -353,13 +353,14 @@ impl Target {
                 join(session, stream).await
             }
             Self::LoggedIn(Reached::Refused(error)) => {
-                let _ = session.send_bytes(error.raw).await;
-                end(session).await
+                let _ = session.send_bytes(error.raw.clone()).await;
+                end_refused(session, error.to_string()).await
             }
             Self::LoggedIn(Reached::Cancelled) => end(session).await,
             Self::Greeted(greeted) => match Box::pin(greeted.finish(&mut session)).await {
-                Some(stream) => join(session, stream).await,
-                None => end(session).await,
+                Ok(Some(stream)) => join(session, stream).await,
+                Ok(None) => end(session).await,
+                Err(why) => end_refused(session, why).await,
             },
             Self::Application(exchange) => Box::pin(exchange.serve(session)).await,
         }
@@ -382,6 +383,12 @@ async fn end(session: SessionStream) -> SpliceReport {
     let rest = async { while let Ok(Some(_)) = session.recv_bytes().await {} };
     let _ = timeout(ANSWERED_WITHIN, rest).await;
     SpliceReport { to_socket: 0, from_socket: meter.sent(), end: SpliceEnd::Finished }
+}
+
+/// For a caller that has been told why there was no login.
+async fn end_refused(session: SessionStream, why: String) -> SpliceReport {
+    let refusal = io::Error::new(io::ErrorKind::ConnectionRefused, why);
+    SpliceReport { end: SpliceEnd::Socket(refusal), ..end(session).await }
 }
 
 /// One place of the sessions that may be open at once.

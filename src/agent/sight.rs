@@ -83,7 +83,7 @@ struct SeenResource {
     name: String,
     description: String,
     target: String,
-    /// By the ids of members: this one once it has looked, and the first others as they last told the group.
+    /// By the ids of members: this one once it has looked, and some others, those with troubles first.
     verdicts: BTreeMap<String, SeenVerdict>,
 }
 
@@ -177,13 +177,19 @@ impl Sight {
         let resources = view.state.config.resources.iter().take(SHOWN_MAX);
         let seen = resources.map(|(name, resource)| {
             let own = findings.verdicts.get(name).map(|found| (&view.me, found.clone()));
-            let others = view.state.members.keys().filter(|id| **id != view.me).take(OTHERS_MAX).map(|id| {
-                let told = view.state.resource_verdicts.get(id).and_then(|all| all.get(name));
-                (id, told.map_or((Verdict::Up, String::new()), |told| (told.verdict, told.detail.clone())))
-            });
-            let verdicts = others.chain(own).map(|(id, (verdict, detail))| {
-                (id.to_string(), SeenVerdict { verdict: verdict.as_str(), detail })
-            });
+            let others = view.state.members.keys().filter(|id| **id != view.me);
+            let told = |id| view.state.resource_verdicts.get(id)?.get(name);
+            let troubled = others
+                .clone()
+                .filter_map(|id| told(id).map(|told| (id, (told.verdict, told.detail.clone()))));
+            // Members tell of troubles only, and need a majority for it.
+            let silent = others
+                .filter(|id| view.quorum && told(id).is_none())
+                .map(|id| (id, (Verdict::Up, String::new())));
+            let verdicts =
+                troubled.chain(silent).take(OTHERS_MAX).chain(own).map(|(id, (verdict, detail))| {
+                    (id.to_string(), SeenVerdict { verdict: verdict.as_str(), detail })
+                });
             SeenResource {
                 name: name.to_string(),
                 description: resource.description.clone(),

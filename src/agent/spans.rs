@@ -147,6 +147,9 @@ impl End {
         let (outcome, detail) = match &report.end {
             SpliceEnd::Finished => (CLOSED, String::new()),
             SpliceEnd::Session(cut) => (cut.reason.as_str(), cut.detail.clone()),
+            SpliceEnd::Socket(error) if error.kind() == std::io::ErrorKind::ConnectionRefused => {
+                (OpenResult::Refused.as_str(), error.to_string())
+            }
             SpliceEnd::Socket(error) => (ResetReason::TargetReset.as_str(), error.to_string()),
         };
         Self { outcome, detail, up: report.to_socket, down: report.from_socket }

@@ -35,8 +35,8 @@ impl World {
             let secret = site.path(&format!("secret-{number}"));
             fs::write(&secret, format!("{password}\n")).unwrap();
             let file = site.path(&format!("agent-{number}.yaml"));
-            let interval = "probe: {interval: 1s, timeout: 1s}";
-            let mut text = format!("secrets: {{shop: 'file:{}'}}\n{interval}\n", secret.display());
+            let rest = "probe: {interval: 1s, timeout: 1s}\nstatus_page: local";
+            let mut text = format!("secrets: {{shop: 'file:{}'}}\n{rest}\n", secret.display());
             if is_mysql() {
                 // It asks for the password itself when it has not seen the account for a while.
                 text += &format!("clear_passwords: ['127.0.0.1:{}']\n", database.port());
@@ -76,7 +76,8 @@ fn read(output: &Output) -> Result<String, String> {
 
 #[test]
 fn a_caller_logs_in_to_mariadb_with_its_token() {
-    let Some(world) = World::new(&[PASSWORD]) else { return };
+    let Some(mut world) = World::new(&[PASSWORD]) else { return };
+    let page = format!("http://{}/group", world.site.agents[0].process.address("metrics"));
     let who = "SELECT CONCAT_WS(' ', SUBSTRING_INDEX(CURRENT_USER(), '@', 1), DATABASE())";
     assert_eq!(world.ask(&world.token, &[], who).unwrap(), "app shop");
     let cipher = world.ask(&world.token, &[], "SHOW STATUS LIKE 'Ssl_cipher'").unwrap();
@@ -92,6 +93,11 @@ fn a_caller_logs_in_to_mariadb_with_its_token() {
     assert!(told.contains("takes logins over TLS only"), "{told}");
     let told = refused(&world.token, &["--database=nowhere"]);
     assert!(told.contains("ERROR 1044") || told.contains("ERROR 1049"), "{told}");
+    eventually("the page of the agent tells of the refusal", SOON, || {
+        let seen = Command::new("curl").args(["--silent", "--noproxy", "*", &page]).output().unwrap();
+        let last = &serde_json::from_slice::<serde_json::Value>(&seen.stdout).unwrap()["failed"][0];
+        (last["outcome"] == "refused" && last["detail"].to_string().contains("nowhere")).then_some(())
+    });
 
     // Ctrl-C logs in once more, and names the connection that it means.
     let mut sleeper = world.client(&world.token, &[], "SELECT SLEEP(60)").spawn().unwrap();

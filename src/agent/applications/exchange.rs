@@ -9,6 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use http_body_util::{BodyExt, Empty, Full};
 use hyper::{
     Request, Response, StatusCode,
@@ -137,6 +138,10 @@ impl Exchange {
 
     async fn finish(&self, mut session: SessionStream, read: Bytes, served: hyper::Result<()>) -> SpliceEnd {
         if let Err(error) = served {
+            // The target is not to blame for a caller that has left.
+            if let Some(cut) = session.cut().now_or_never() {
+                return SpliceEnd::Session(cut);
+            }
             let (reason, detail) = (ResetReason::TargetReset, error.to_string());
             session.reset(reason, &detail);
             return SpliceEnd::Session(SessionError { reason, detail, by_peer: false });

@@ -74,7 +74,8 @@ impl Logins {
 
 impl Greeted {
     /// Shows the greeting to the gateway, and logs in as its caller asks. `None` when the caller has got its answer.
-    pub(crate) async fn finish(self, session: &mut SessionStream) -> Option<TargetStream> {
+    /// The error says why there was no login. The caller has been told then.
+    pub(crate) async fn finish(self, session: &mut SessionStream) -> Result<Option<TargetStream>, String> {
         let greeting = mysql::write(0, &self.greeting.to_payload());
         let asked = async {
             session.write_all(&greeting).await.ok()?;
@@ -85,20 +86,20 @@ impl Greeted {
         let Ok(Some((caller, response))) = timeout(CALLER_WITHIN, asked).await else {
             // Servers count connections that break off, and shut the agent out after some.
             let _ = self.look().await;
-            return None;
+            return Ok(None);
         };
         let resource = self.resource.target.to_string();
         let (stream, told) = match self.log_in(response, &caller).await {
-            Ok(Reached::LoggedIn { stream, told }) => (Some(stream), told),
-            Ok(Reached::Refused(error)) => (None, error.raw),
-            Ok(Reached::Cancelled) => (None, Bytes::new()),
+            Ok(Reached::LoggedIn { stream, told }) => (Ok(Some(stream)), told),
+            Ok(Reached::Refused(error)) => (Err(error.to_string()), error.raw),
+            Ok(Reached::Cancelled) => (Ok(None), Bytes::new()),
             Err(failure) => {
                 tracing::warn!(
                     target = resource,
                     error = &failure as &dyn std::error::Error,
                     "no login at the target"
                 );
-                (None, mysql::error(&Refusal::new("57P03", failure.to_string())).into())
+                (Err(failure.to_string()), mysql::error(&Refusal::new("57P03", failure.to_string())).into())
             }
         };
         // If this fails, so does what follows.

@@ -63,7 +63,7 @@ function sessions(seen, self) {
     sessionRows(rows, ({ name }) => make('code', { title: name }, name.slice(0, 8))));
 }
 
-const secrets = ({ secrets: names }) => section(t`Names of secrets`, make('p', {}, names.join(', ') || t`No secrets yet.`));
+const secrets = ({ secrets: names }) => section(t`Secrets that the group keeps`, make('p', {}, names.join(', ') || t`None.`));
 
 function more(shown, total) {
   return total > shown.length ? make('p', { class: 'soft' }, t`and ${total - shown.length} more`) : '';
