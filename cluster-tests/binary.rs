@@ -53,14 +53,28 @@ pub(crate) fn warren_in(place: &Place) -> Command {
     command
 }
 
+/// A command that runs cargo in this workspace, as from the user's shell.
+///
+/// Cargo describes the package to each program that it runs, in variables. ring's build script watches the same
+/// variables. A cargo that inherited them would build ring again, and every crate above it.
+pub fn cargo() -> Command {
+    let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    cargo.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));
+    for (name, _) in env::vars_os() {
+        if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|start| name.to_string_lossy().starts_with(start)) {
+            cargo.env_remove(name);
+        }
+    }
+    cargo
+}
+
 /// Builds the binary. `cargo test` builds a package's binary only for the tests of that package, so this
 /// package must do it. The test target `world` makes cargo choose the same features as
 /// `cargo test --workspace`; otherwise all dependent crates would be built twice.
 fn build() -> PathBuf {
-    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let release = !cfg!(debug_assertions);
-    let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    cargo.current_dir(&workspace).args(["build", "--quiet", "--workspace", "--bin", "warren"]);
+    let mut cargo = cargo();
+    cargo.args(["build", "--quiet", "--workspace", "--bin", "warren"]);
     cargo.args(if release { ["--release"; 1].as_slice() } else { &["--test", "world"] });
     let status = cargo.status().expect("cargo runs, it runs this test");
     assert!(status.success(), "cargo build of the warren binary failed");
@@ -70,4 +84,29 @@ fn build() -> PathBuf {
     let dir = executable.parent().expect("a program stands in a folder");
     let profile = if dir.ends_with("deps") { dir.parent().expect("deps stands in a profile") } else { dir };
     profile.join("warren")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    /// Looks at every build script, so that it also notices the next library that watches such a variable.
+    #[test]
+    fn a_second_cargo_inherits_no_variable_that_makes_it_build_again() {
+        let (executable, cargo) = (env::current_exe().unwrap(), cargo());
+        let scripts = fs::read_dir(executable.ancestors().nth(2).unwrap().join("build")).unwrap();
+        let outputs =
+            scripts.filter_map(|script| fs::read_to_string(script.unwrap().path().join("output")).ok());
+        let outputs: String = outputs.collect();
+        let watched: Vec<_> =
+            outputs.lines().filter_map(|line| line.split_once(":rerun-if-env-changed=")).collect();
+        assert!(!watched.is_empty());
+        for (_, name) in watched {
+            let is_of_cargo = name.starts_with("CARGO_") || name == "OUT_DIR";
+            let is_removed = cargo.get_envs().any(|(removed, _)| removed == name);
+            assert!(!is_of_cargo || is_removed || env::var_os(name).is_none(), "{name} is inherited");
+        }
+    }
 }

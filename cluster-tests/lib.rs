@@ -40,7 +40,7 @@ pub mod tools;
 pub mod tunnel;
 mod wait;
 
-pub use binary::{warren, warren_binary};
+pub use binary::{cargo, warren, warren_binary};
 pub use clock::Clock;
 pub use kubernetes::Kubernetes;
 pub use mariadb::{MariaDb, is_mysql};

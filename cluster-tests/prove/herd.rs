@@ -114,15 +114,8 @@ fn binary() -> PathBuf {
     }
     let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let release = !cfg!(debug_assertions);
-    let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    cargo.current_dir(&workspace).args([
-        "build",
-        "--quiet",
-        "--package",
-        "warren-agent",
-        "--example",
-        "herd",
-    ]);
+    let mut cargo = warren_cluster_tests::cargo();
+    cargo.args(["build", "--quiet", "--package", "warren-agent", "--example", "herd"]);
     if release {
         cargo.arg("--release");
     }
