@@ -18,6 +18,7 @@ use tokio::{
     io::{AsyncReadExt, Interest},
     net::{TcpStream, tcp::ReadHalf},
     sync::Notify,
+    task::coop::consume_budget,
     time::{sleep, timeout},
 };
 
@@ -202,7 +203,11 @@ async fn from_socket(
         let mut buffer = BytesMut::with_capacity(room);
         loop {
             let free = buffer.capacity();
-            let Poll::Ready(read) = read_now(&mut socket, &mut buffer).await else { break };
+            let Poll::Ready(read) = read_now(&mut socket, &mut buffer).await else {
+                // The socket was empty, or this task has used up its turn. Waiting for a readable socket does not end a turn.
+                consume_budget().await;
+                break;
+            };
             match read {
                 Ok(0) => return finish(),
                 Ok(count) => {

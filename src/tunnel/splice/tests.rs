@@ -1,7 +1,10 @@
+use std::{sync::mpsc, thread};
+
 use bytes::Bytes;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, duplex},
     net::TcpListener,
+    runtime::Builder,
     task::JoinHandle,
 };
 
@@ -18,7 +21,8 @@ struct Path {
     session: u64,
 }
 
-async fn path() -> Path {
+/// Both ends of a session, and the agent's tunnel.
+async fn session() -> (SessionStream, SessionStream, Handle) {
     let (left, right) = duplex(256 * 1024);
     let budget = Budget::default();
     let start =
@@ -29,7 +33,12 @@ async fn path() -> Path {
     tokio::spawn(driver);
     let accept = async { agent.accept().await.unwrap().accept() };
     let (near, far) = tokio::join!(gateway.open(OpenRequest::resource("db")), accept);
-    let (near, session) = (near.unwrap(), far.id());
+    (near.unwrap(), far, agent)
+}
+
+async fn path() -> Path {
+    let (near, far, agent) = session().await;
+    let session = far.id();
     let (caller, ingress) = connected().await;
     let (egress, target) = connected().await;
     let near = tokio::spawn(splice(near, ingress, ResetReason::CallerGone));
@@ -180,4 +189,33 @@ async fn the_last_words_of_a_target_reach_a_caller_who_still_speaks() {
         assert_eq!(end.unwrap_err().kind(), io::ErrorKind::ConnectionReset, "a part is not the whole");
         speaks.await.unwrap();
     }
+}
+
+/// tokio runs a woken task with what is left of the turn of the task that woke it. The runtime has a thread of its own here, since a
+/// task that never yields would keep every deadline from firing.
+#[test]
+fn a_splice_yields_when_its_turn_ends_between_two_reads() {
+    let carries = async {
+        let (near, far, _agent) = session().await;
+        let (mut caller, ingress) = connected().await;
+        let mut spliced = splice(near, ingress, ResetReason::CallerGone);
+        tokio::spawn(poll_fn(move |cx| {
+            // A turn has 128 steps.
+            (0..127).for_each(|_| assert!(pin!(consume_budget()).poll(cx).is_ready()));
+            spliced.as_mut().poll(cx)
+        }));
+        // Long enough for the splice to have no doubt that the socket is empty.
+        sleep(Duration::from_millis(200)).await;
+        caller.write_all(&noise(4 * READ_MIN)).await.unwrap();
+        let mut count = 0;
+        while count < 4 * READ_MIN {
+            count += far.recv_bytes().await.unwrap().unwrap().len();
+        }
+    };
+    let (done, is_done) = mpsc::channel();
+    thread::spawn(move || {
+        Builder::new_current_thread().enable_all().build().unwrap().block_on(carries);
+        done.send(())
+    });
+    is_done.recv_timeout(Duration::from_secs(20)).expect("the splice holds its thread");
 }
