@@ -199,36 +199,40 @@ async fn from_socket(
                 continue;
             }
         }
+        if room > READ_MIN {
+            wait_for_turn(session, socket.as_ref()).await;
+        }
         // Allocated when there is something to read, so that an idle session holds no buffer.
         let mut buffer = BytesMut::with_capacity(room);
-        loop {
-            let free = buffer.capacity();
-            let Poll::Ready(read) = read_now(&mut socket, &mut buffer).await else {
-                // The socket was empty, or this task has used up its turn. Waiting for a readable socket does not end a turn.
-                consume_budget().await;
-                break;
-            };
-            match read {
-                Ok(0) => return finish(),
-                Ok(count) => {
-                    if count == free {
-                        room = (room * 2).min(READ_MAX);
-                    } else if count < room / 4 {
-                        room = (room / 2).max(READ_MIN);
-                    }
-                    session.send_bytes(buffer.split().freeze()).await.map_err(of_session)?;
-                    if count < free {
-                        // The socket is most likely empty. The buffer is not kept until more bytes arrive.
-                        doubt.raise();
-                        break;
-                    }
-                    if buffer.capacity() < room / 4 {
-                        buffer.reserve(room);
-                    }
-                }
-                Err(error) => return Err(SpliceEnd::Socket(error)),
+        let Poll::Ready(read) = read_now(&mut socket, &mut buffer).await else {
+            // The socket was empty, or this task has used up its turn. Waiting for a readable socket does not end a turn.
+            consume_budget().await;
+            continue;
+        };
+        let count = read.map_err(SpliceEnd::Socket)?;
+        if count == 0 {
+            return finish();
+        }
+        if count == room {
+            room = (room * 2).min(READ_MAX);
+        } else {
+            // The socket is most likely empty.
+            doubt.raise();
+            if count < room / 4 {
+                room = (room / 2).max(READ_MIN);
             }
         }
+        session.send_bytes(buffer.freeze()).await.map_err(of_session)?;
+    }
+}
+
+/// Waits until the bytes of the last read are sent. So those of the next one are enciphered while they are in the processor's cache,
+/// and what cannot be sent yet stays in the kernel. A broken socket does not wait: it reports its reset only after its last bytes.
+async fn wait_for_turn(session: &SessionStream, socket: &TcpStream) {
+    tokio::select! {
+        biased;
+        () = session.backlog_sent() => {}
+        _ = socket.ready(Interest::ERROR) => {}
     }
 }
 

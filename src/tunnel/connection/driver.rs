@@ -197,7 +197,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     /// stream is not full.
     fn write(&mut self, cx: &mut Context<'_>) -> bool {
         let mut turn = 0;
-        while turn < TURN_MAX && self.phase != Phase::Done {
+        while self.phase != Phase::Done {
+            // An idle driver runs right after the session that wakes it, while that session's bytes are in the cache. So it
+            // asks for another turn only if there is more to send.
+            if turn >= TURN_MAX && (self.wire.has_batch() || self.has_transmit()) {
+                return true;
+            }
             if !self.wire.has_batch() && !self.fill() {
                 if let Poll::Ready(Err(error)) = self.wire.poll_flush(cx) {
                     self.lose(&format!("cannot write: {error}"));
@@ -214,7 +219,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
                 Poll::Pending => return false,
             }
         }
-        self.phase != Phase::Done
+        false
+    }
+
+    fn has_transmit(&self) -> bool {
+        self.shared.lock().bundle.tunnel(self.port.key).is_some_and(Tunnel::has_transmit)
     }
 
     /// Makes the next batch; false when there is nothing to send, or when the peer has closed the connection.

@@ -171,6 +171,19 @@ impl SessionStream {
         })
     }
 
+    /// Waits until all queued bytes are sent, or the session is cut. Counts as the session's one writer.
+    pub(crate) async fn backlog_sent(&self) {
+        poll_fn(|cx| {
+            let mut state = self.shared.lock();
+            if !state.bundle.has_backlog(self.session) {
+                return Poll::Ready(());
+            }
+            register(&mut state.slots.entry(self.session).or_default().writer, cx);
+            Poll::Pending
+        })
+        .await;
+    }
+
     /// Queued or sent bytes that the peer's application has not read yet.
     pub fn unacknowledged(&self) -> u64 {
         self.shared.lock().bundle.unacknowledged(self.session)

@@ -142,6 +142,12 @@ impl Entry {
         Ok(room)
     }
 
+    /// Whether queued bytes wait to be sent.
+    pub(super) fn has_backlog(&mut self) -> bool {
+        self.writer_waits = self.check_sending().is_ok() && self.session.queued() > 0;
+        self.writer_waits
+    }
+
     /// Queues the first bytes of `bytes`, as many as there is room for. Returns their count.
     pub(super) fn send(&mut self, bytes: &mut Bytes, config: &Config) -> Result<usize, NotSent> {
         self.check_sending()?;

@@ -19,7 +19,7 @@ pub enum Event {
     Opened { session: u64, result: OpenResult, detail: String },
     /// `recv` found nothing before, and would find something now.
     Readable { session: u64 },
-    /// `send` found no room before, and would find some now.
+    /// `send` found no room before, or `has_backlog` was true. `send` would find room now.
     Writable { session: u64 },
     /// Gateway: the session continues on this tunnel.
     Resumed { session: u64 },

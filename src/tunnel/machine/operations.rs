@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::{Drain, Event, Lane, NotSent, Phase, Received, Refusal, Role, SessionPhase, Tunnel};
+use super::{Drain, Entry, Event, Lane, NotSent, Phase, Received, Refusal, Role, SessionPhase, Tunnel};
 use crate::{
     frame::{CloseReason, Frame, NAME_MAX, OpenRequest, OpenResult, PREFACE_MAX, ResetReason, SessionKind},
     session::CreditDue,
@@ -83,6 +83,12 @@ impl Tunnel {
     pub fn send_room(&mut self, id: u64) -> Result<usize, NotSent> {
         let entry = self.sessions.get_mut(&id).ok_or(NotSent::Gone)?;
         entry.send_room(&self.config)
+    }
+
+    /// Whether bytes taken by [`send`](Self::send) still wait to be sent; false for an unknown session. When true,
+    /// [`Event::Writable`] follows. Some may still wait then.
+    pub fn has_backlog(&mut self, id: u64) -> bool {
+        self.sessions.get_mut(&id).is_some_and(Entry::has_backlog)
     }
 
     /// Bytes taken by [`send`](Self::send) that the peer's application has not read yet; 0 for an unknown

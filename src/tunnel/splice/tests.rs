@@ -1,4 +1,7 @@
-use std::{sync::mpsc, thread};
+use std::{
+    sync::{Arc, mpsc},
+    thread,
+};
 
 use bytes::Bytes;
 use tokio::{
@@ -9,7 +12,10 @@ use tokio::{
 };
 
 use super::*;
-use crate::{Budget, Config, Handle, Hello, OpenRequest, Role, run};
+use crate::{Budget, Config, Handle, Hello, Meter, OpenRequest, Role, run};
+
+/// The first window of a session, bytes.
+const WINDOW: u64 = 4 * PACKET as u64;
 
 /// caller ─ splice ─ session ─ splice ─ target
 struct Path {
@@ -189,6 +195,38 @@ async fn the_last_words_of_a_target_reach_a_caller_who_still_speaks() {
         assert_eq!(end.unwrap_err().kind(), io::ErrorKind::ConnectionReset, "a part is not the whole");
         speaks.await.unwrap();
     }
+}
+
+/// A caller that has sent until its socket is full, to a peer that reads nothing.
+async fn stalled() -> (TcpStream, Arc<Meter>, JoinHandle<SpliceReport>, impl Sized) {
+    let (near, far, agent) = session().await;
+    let ((mut caller, ingress), meter) = (connected().await, near.meter());
+    let near = tokio::spawn(splice(near, ingress, ResetReason::CallerGone));
+    let block = noise(1 << 20);
+    while timeout(Duration::from_millis(200), caller.write_all(&block)).await.is_ok()
+        || meter.sent() <= WINDOW
+    {}
+    (caller, meter, near, (far, agent))
+}
+
+#[tokio::test]
+async fn a_stalled_session_reads_once_beyond_its_window() {
+    let (_caller, meter, _, _peer) = stalled().await;
+    assert!(meter.sent() <= WINDOW + READ_MAX as u64, "{}", meter.sent());
+}
+
+#[tokio::test]
+async fn a_stalled_session_reads_on_when_its_socket_breaks() {
+    let (caller, meter, _, _peer) = stalled().await;
+    let before = meter.sent();
+    caller.set_zero_linger().unwrap();
+    drop(caller);
+    let reads_on = async {
+        while meter.sent() == before {
+            sleep(SETTLE_POLL).await;
+        }
+    };
+    timeout(Duration::from_secs(10), reads_on).await.expect("it still waits for its turn");
 }
 
 /// tokio runs a woken task with what is left of the turn of the task that woke it. The runtime has a thread of its own here, since a

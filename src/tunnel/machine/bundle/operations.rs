@@ -65,6 +65,14 @@ impl Bundle {
         self.parked.get_mut(id).map_or(Err(NotSent::Gone), |entry| entry.send_room(config))
     }
 
+    /// See [`Tunnel::has_backlog`].
+    pub fn has_backlog(&mut self, id: u64) -> bool {
+        if let Some(tunnel) = self.homes.get(&id).and_then(|key| self.tunnels.get_mut(key)) {
+            return tunnel.has_backlog(id);
+        }
+        self.parked.get_mut(id).is_some_and(|entry| entry.has_backlog())
+    }
+
     /// See [`Tunnel::send`].
     pub fn send(&mut self, id: u64, bytes: &mut Bytes) -> Result<usize, NotSent> {
         if let Some(tunnel) = self.homes.get(&id).and_then(|key| self.tunnels.get_mut(key)) {

@@ -67,6 +67,23 @@ fn a_writer_that_waits_is_called_when_there_is_room() {
 }
 
 #[test]
+fn a_writer_that_waits_for_its_backlog_is_called_when_that_is_sent() {
+    let mut pair = Pair::new();
+    pair.open(1);
+    assert!(!pair.gateway.tunnel.has_backlog(1));
+    pair.gateway.send(1, vec![0; 252 << 10]);
+    pair.settle();
+    pair.gateway.send(1, vec![0; 1000]);
+    assert!(pair.gateway.tunnel.has_backlog(1), "the window is used up");
+    pair.settle();
+    assert_eq!(pair.gateway.events(), []);
+    pair.agent.read(1, pair.now);
+    pair.settle();
+    assert_eq!(pair.gateway.events(), [Event::Writable { session: 1 }]);
+    assert!(!pair.gateway.tunnel.has_backlog(1));
+}
+
+#[test]
 fn a_keystroke_goes_before_the_bulk() {
     let mut pair = Pair::new();
     (1..=5).for_each(|id| pair.open(id));
