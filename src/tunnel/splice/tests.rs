@@ -198,26 +198,29 @@ async fn the_last_words_of_a_target_reach_a_caller_who_still_speaks() {
 }
 
 /// A caller that has sent until its socket is full, to a peer that reads nothing.
-async fn stalled() -> (TcpStream, Arc<Meter>, JoinHandle<SpliceReport>, impl Sized) {
+async fn stalled() -> (TcpStream, Arc<Meter>, impl Sized) {
     let (near, far, agent) = session().await;
     let ((mut caller, ingress), meter) = (connected().await, near.meter());
-    let near = tokio::spawn(splice(near, ingress, ResetReason::CallerGone));
+    tokio::spawn(splice(near, ingress, ResetReason::CallerGone));
     let block = noise(1 << 20);
-    while timeout(Duration::from_millis(200), caller.write_all(&block)).await.is_ok()
-        || meter.sent() <= WINDOW
-    {}
-    (caller, meter, near, (far, agent))
+    let fill = async {
+        while timeout(Duration::from_millis(200), caller.write_all(&block)).await.is_ok()
+            || meter.sent() <= WINDOW
+        {}
+    };
+    timeout(Duration::from_secs(30), fill).await.expect("the session fills its window and stalls");
+    (caller, meter, (far, agent))
 }
 
 #[tokio::test]
 async fn a_stalled_session_reads_once_beyond_its_window() {
-    let (_caller, meter, _, _peer) = stalled().await;
+    let (_caller, meter, _peer) = stalled().await;
     assert!(meter.sent() <= WINDOW + READ_MAX as u64, "{}", meter.sent());
 }
 
 #[tokio::test]
 async fn a_stalled_session_reads_on_when_its_socket_breaks() {
-    let (caller, meter, _, _peer) = stalled().await;
+    let (caller, meter, _peer) = stalled().await;
     let before = meter.sent();
     caller.set_zero_linger().unwrap();
     drop(caller);
