@@ -75,7 +75,7 @@ fn build() -> PathBuf {
     let release = !cfg!(debug_assertions);
     let mut cargo = cargo();
     cargo.args(["build", "--quiet", "--workspace", "--bin", "warren"]);
-    cargo.args(if release { ["--release"; 1].as_slice() } else { &["--test", "world"] });
+    cargo.args(if release { ["--release"; 1].as_slice() } else { &["--profile=test", "--test", "world"] });
     let status = cargo.status().expect("cargo runs, it runs this test");
     assert!(status.success(), "cargo build of the warren binary failed");
     // A test's program is in <target>/<profile>/deps, this package's other programs are in
