@@ -4,7 +4,7 @@
 # One would guess that `--target A --target B` gives what two calls give. Cargo chooses the features once for all targets of a call.
 # So a feature that only Windows asks for is on for Linux, too. Here it changes the order of keys in JSON.
 #
-# It is met by scripts that build a whole release in one call: nobody gets the same bytes by building one target of it.
+# Scripts that build a whole release in one call meet it. A build of one target alone may then give other bytes.
 # Seen: alone {"a":2,"z":1}, beside Windows {"z":1,"a":2}.
 # Fails when this output changes. Runs on Linux; the part for Windows need not compile.
 set -euo pipefail
