@@ -34,7 +34,7 @@ server.on('request', provider.callback());
 
 const url = await tell(`issuer ${issuer}`);
 const browser = await chromium.launch({ executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium', args: ['--no-sandbox'] });
-const company = /company’s login/;
+const sso = 'Sign in with SSO';
 
 // Each person has a browser of their own.
 async function signIn(name) {
@@ -42,7 +42,7 @@ async function signIn(name) {
   const page = await context.newPage();
   page.setDefaultTimeout(30_000);
   await page.goto(url);
-  await page.getByRole('link', { name: company }).click();
+  await page.getByRole('link', { name: sso }).click();
   await page.locator('[name=login]').fill(name);
   await page.locator('[name=password]').fill('any');
   await page.locator('[type=submit]').click();
@@ -59,10 +59,10 @@ await ann.getByRole('heading', { name: 'Groups' }).waitFor();
 assert.equal(new URL(ann.url()).search, '');
 assert.deepEqual(await ann.context().cookies(url), []);
 await ann.getByRole('link', { name: 'Callers', exact: true }).click();
-await ann.getByRole('button', { name: 'New caller' }).click();
+await ann.getByRole('button', { name: 'Create caller' }).click();
 await ann.getByLabel('Name').fill('etl');
-await ann.getByLabel('May use').fill('site/*');
-await ann.getByRole('button', { name: 'Create' }).click();
+await ann.getByLabel('Allowed resources').fill('site/*');
+await ann.getByRole('button', { name: 'Create', exact: true }).click();
 await ann.getByText('wrn_').waitFor();
 await ann.getByRole('button', { name: 'Done' }).click();
 
@@ -76,17 +76,17 @@ const token = await ann.evaluate(() => sessionStorage.getItem('warren-token'));
 const ask = () => ann.evaluate((kept) => fetch('/v1/groups', { headers: { authorization: `Bearer ${kept}` } }).then(({ status }) => status), token);
 assert.equal(await ask(), 200);
 await ann.getByRole('button', { name: 'Sign out' }).click();
-await ann.getByRole('link', { name: company }).waitFor();
+await ann.getByRole('link', { name: sso }).waitFor();
 while (await ask() !== 401);
-await ann.getByRole('link', { name: company }).click();
+await ann.getByRole('link', { name: sso }).click();
 await ann.getByRole('heading', { name: 'Groups' }).waitFor();
 
 await tell('end the session');
-await ann.getByText('Your session has ended').waitFor();
-await ann.getByRole('link', { name: company }).waitFor();
+await ann.getByText('Your session has expired').waitFor();
+await ann.getByRole('link', { name: sso }).waitFor();
 
 await tell('take a wrong secret');
-await ann.getByRole('link', { name: company }).click();
+await ann.getByRole('link', { name: sso }).click();
 await ann.getByText('check `oidc.client_id` and `oidc.client_secret_file`').waitFor();
 await browser.close();
 server.closeAllConnections();

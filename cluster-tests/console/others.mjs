@@ -39,7 +39,7 @@ for (const [protocol, ...args] of [['h2'], ['http/1.1', '--disable-http2']]) {
   const size = await first.evaluate(() => performance.getEntries().reduce((sum, entry) => sum + (entry.transferSize ?? 0), 0));
   assert.ok(size < 150_000, `the first view has ${size} bytes`);
   const name = protocol.replace('/', '-');
-  await button(first, 'New group').click();
+  await button(first, 'Create group').click();
   await first.getByLabel('Name').fill(name);
   await button(first, 'Create').click();
   for (const tab of others) await tab.getByRole('link', { name }).waitFor();
@@ -75,16 +75,16 @@ for (const name of ['Groups', 'Sessions']) {
   const links = (await visit(page, name.toLowerCase())).getByRole('table', { name, exact: true }).getByRole('link');
   const first = await links.allTextContents();
   await button(page, 'Next').click();
-  await button(page, 'Back').waitFor();
+  await button(page, 'Previous').waitFor();
   const second = await links.allTextContents();
   assert.ok(first.length === 50 && second.length && !second.some((text) => first.includes(text)), `${first} then ${second}`);
-  await button(page, 'Back').click();
+  await button(page, 'Previous').click();
   await links.nth(49).waitFor();
 }
 for (let number = 10; number <= 60; number += 1) await post('callers', { name: `etl-${number}`, allow: ['site/gone'] });
 await button(await visit(page, 'callers'), 'Next').click();
 await button(page, 'Delete etl-60').waitFor();
-await page.getByLabel('Find').fill('etl-3');
+await page.getByLabel('Search').fill('etl-3');
 await button(page, 'Delete etl-30').waitFor();
 assert.equal(await page.locator('tbody tr').count(), 10);
 

@@ -17,9 +17,9 @@ await page.goto(own);
 await page.getByRole('heading', { name: 'site, seen by agent-1' }).waitFor();
 await page.getByText('In touch').waitFor();
 const row = (text) => page.getByRole('row').filter({ hasText: text });
-const reach = page.getByRole('table', { name: 'Who reaches what' }).getByRole('row');
-await reach.filter({ hasText: 'echo' }).getByText('Reached', { exact: true }).nth(1).waitFor();
-await reach.filter({ hasText: 'gone' }).getByText(/Doubtful|Not reached/).nth(1).waitFor();
+const reach = page.getByRole('table', { name: 'Resource health by agent' }).getByRole('row');
+await reach.filter({ hasText: 'echo' }).getByText('Reachable', { exact: true }).nth(1).waitFor();
+await reach.filter({ hasText: 'gone' }).getByText(/Unstable|Unreachable/).nth(1).waitFor();
 await row('agent-2').getByText('Active').waitFor();
 
 // One of the two carries the session that somebody holds open.
@@ -40,7 +40,7 @@ await page.getByText(/gone/).last().waitFor();
 console.log('kill agent-2');
 await row('agent-2').getByText('No response').waitFor();
 await page.getByText('No majority').waitFor();
-await reach.filter({ hasText: 'echo' }).getByText('Not known').waitFor();
+await reach.filter({ hasText: 'echo' }).getByText('Unknown').waitFor();
 
 // The judge is a script from elsewhere, which the policy forbids.
 const judged = await (await browser.newContext({ bypassCSP: true })).newPage();

@@ -49,7 +49,7 @@ async function ask(method, what, body, revision, token = sessionStorage.getItem(
     const signal = AbortSignal.timeout(35_000);
     answer = await fetch(`/v1/${what}`, { method, headers, signal, body: body && JSON.stringify(body) });
   } catch {
-    throw new Problem(0, 'unreachable', t`The gateway does not answer.`);
+    throw new Problem(0, 'unreachable', t`Cannot reach the gateway.`);
   }
   const said = answer.status === 204 ? {} : await answer.json().catch(() => ({}));
   return outcome(answer.status, said, token);
@@ -84,5 +84,5 @@ async function outcome(status, said, token) {
     forget();
     dispatchEvent(new Event('signedout'));
   }
-  throw new Problem(status, said.reason ?? '', said.detail ?? t`The gateway answers ${status}.`);
+  throw new Problem(status, said.reason ?? '', said.detail ?? t`The gateway returned HTTP ${status}.`);
 }

@@ -15,7 +15,7 @@ export function show() {
   let newest;
   // Once earlier ones are shown, what is above them stays: there must be no gap.
   const entries = live(async (read) => (last ? newest : (newest = await load(read))), (page) => rows(page.entries));
-  const more = action(t`Earlier ones`, async () => {
+  const more = action(t`Load more`, async () => {
     last ??= newest.entries.at(-1)?.id;
     const { entries: next } = await load(get, last);
     last = next.at(-1)?.id ?? last;
@@ -27,17 +27,17 @@ export function show() {
     return entries.refresh();
   });
   return [
-    make('div', { class: 'row' }, make('h1', {}, t`Audit`), make('label', { class: 'row' }, failed, t`Only what failed`)),
+    make('div', { class: 'row' }, make('h1', {}, t`Audit log`), make('label', { class: 'row' }, failed, t`Failed only`)),
     make('section', {}, entries, older, more),
   ];
 }
 
 function rows(entries) {
-  return table(t`Audit`, [
-    [t`When`, (entry) => ago(entry.at_ms)],
-    [t`Who`, (entry) => [entry.who, make('div', { class: 'soft' }, entry.address)]],
-    [t`What`, (entry) => make('code', {}, entry.action)],
-    [t`Of`, (entry) => [entry.subject, ...entry.changes.map((change) => make('div', { class: 'soft' }, change))]],
-    [t`Outcome`, (entry) => badge(entry.outcome)],
-  ], entries, t`Nothing.`);
+  return table(t`Audit log`, [
+    [t`Time`, (entry) => ago(entry.at_ms)],
+    [t`Actor`, (entry) => [entry.who, make('div', { class: 'soft' }, entry.address)]],
+    [t`Action`, (entry) => make('code', {}, entry.action)],
+    [t`Target`, (entry) => [entry.subject, ...entry.changes.map((change) => make('div', { class: 'soft' }, change))]],
+    [t`Result`, (entry) => badge(entry.outcome, entry.outcome === 'ok' ? 'OK' : entry.outcome)],
+  ], entries, t`No entries to show.`);
 }

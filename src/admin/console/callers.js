@@ -15,28 +15,28 @@ export function show() {
   const load = (read) => read('callers', { search: search.value.trim().toLowerCase(), limit: PAGE, after: pages.after() });
   const list = live(load, ({ callers, next }) => [table(t`Callers`, [
     [t`Name`, (caller) => caller.name],
-    [t`May use`, (caller) => caller.allow.join(', ')],
-    [t`Made`, (caller) => ago(caller.created_s * 1000)],
-    [t`Ends`, (caller) => (caller.expires_s ? new Date(caller.expires_s * 1000).toLocaleString() : t`never`)],
-    [t`Actions`, (caller) => action(t`Delete`, async () => ask(t`Delete ${caller.name}?`, [], t`Delete`, async () => {
+    [t`Allowed resources`, (caller) => caller.allow.join(', ')],
+    [t`Created`, (caller) => ago(caller.created_s * 1000)],
+    [t`Expires`, (caller) => (caller.expires_s ? new Date(caller.expires_s * 1000).toLocaleString() : t`Never`)],
+    [t`Actions`, (caller) => action(t`Delete`, async () => ask(t`Delete caller ${caller.name}?`, [], t`Delete`, async () => {
       await remove(path('callers', caller.id));
       await list.refresh();
     }), { about: caller.name })],
-  ], callers, t`No callers. A caller gets in from anywhere, with a token for certain resources.`), pages.buttons(next)].filter(Boolean));
+  ], callers, t`No callers found. A caller is an application or user that connects to resources with a token.`), pages.buttons(next)].filter(Boolean));
   list.className = 'parts';
-  const add = () => ask(t`New caller`, [
-    ['name', t`Name`, t`Such as etl`, { required: true }],
-    ['allow', t`May use`, t`GROUP/RESOURCE, or GROUP/* for all of a group; several with commas between them`, { required: true }],
-    ['hours', t`Ends after hours`, t`Leave it empty for one that lasts`, { type: 'number', min: 1 }],
+  const add = () => ask(t`Create caller`, [
+    ['name', t`Name`, t`For example, etl`, { required: true }],
+    ['allow', t`Allowed resources`, t`A comma-separated list of GROUP/RESOURCE. Use GROUP/* for all resources in a group.`, { required: true }],
+    ['hours', t`Expires in (hours)`, t`Leave blank for no expiration.`, { type: 'number', min: 1 }],
   ], t`Create`, async ({ name, allow, hours }) => {
     const wanted = { name, allow: allow.split(',').map((one) => one.trim()), expires_in_s: Number(hours) * 3600 };
     const { token } = await post('callers', wanted);
     await list.refresh();
-    return [make('p', {}, t`The token of ${name}. It is shown only here:`), lines(token)];
+    return [make('p', {}, t`Copy the token for ${name} now. It will not be shown again.`), lines(token)];
   });
   return [
-    make('div', { class: 'row' }, make('h1', {}, t`Callers`), make('label', { class: 'row' }, t`Find`, search),
-      action(t`New caller`, async () => add(), { kind: '' })),
+    make('div', { class: 'row' }, make('h1', {}, t`Callers`), make('label', { class: 'row' }, t`Search`, search),
+      action(t`Create caller`, async () => add(), { kind: '' })),
     make('section', {}, list),
   ];
 }

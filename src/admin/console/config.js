@@ -8,7 +8,7 @@ import { t } from './words.js';
 export async function editor(group) {
   const [config, { entries }] = await Promise.all([get(`${group}/config`), get(`${group}/config/history`, { limit: 20 })]);
   const error = make('p', { role: 'alert', class: 'badge bad', hidden: true });
-  const text = make('textarea', { spellcheck: 'false', 'aria-label': t`Config` });
+  const text = make('textarea', { spellcheck: 'false', 'aria-label': t`Configuration` });
   text.value = config.document;
   // Nobody's change is lost: the gateway refuses this one if the config is no longer the one that is shown.
   const change = (work) => async () => {
@@ -23,7 +23,7 @@ export async function editor(group) {
   const history = entries.map((entry) => make('details', {},
     make('summary', {}, t`Revision ${entry.revision} by ${entry.author}`, ' ', ago(entry.at_ms)),
     make('pre', {}, entry.diff.join('\n')),
-    entry.revision === config.revision ? '' : make('button', { type: 'button', class: 'quiet', onclick: back(entry.revision) }, t`Go back to this`)));
-  const dialog = open(t`Config, revision ${config.revision}`, text, error,
+    entry.revision === config.revision ? '' : make('button', { type: 'button', class: 'quiet', onclick: back(entry.revision) }, t`Roll back to this revision`)));
+  const dialog = open(t`Configuration (revision ${config.revision})`, text, error,
     make('div', { class: 'row' }, make('button', { type: 'button', onclick: save }, t`Save`), close(t`Close`)), ...history);
 }

@@ -10,9 +10,9 @@ export function connect(status, resource) {
   const address = (resource.host || resource.listen).replace(/^(0\.0\.0\.0|\[::\])/, location.hostname);
   const example = program(resource);
   open(t`Connect to ${resource.name}`,
-    make('p', {}, t`Programs that reach the gateway’s network use this address:`), lines(address),
-    example ? [make('p', {}, t`For example, with the token of a caller:`), lines(example)] : '',
-    make('p', {}, t`From anywhere else, with the token of a caller:`),
+    make('p', {}, t`Clients with network access to this endpoint can connect directly:`), lines(address),
+    example ? [make('p', {}, t`For example, with a caller token saved in caller.token:`), lines(example)] : '',
+    make('p', {}, t`From other networks, use a caller token to forward a local port:`),
     lines(`warren connect ${name} --api ${location.origin} --ca ca.pem --token @caller.token`), close(t`Done`));
 }
 

@@ -29,16 +29,16 @@ const KINDS = {
   warn: ['At risk', 'Degraded', 'Draining', 'Disabled', 'Awaiting setup', 'Awaiting approval'],
 };
 
-export function badge(state) {
+export function badge(state, label = state) {
   const kind = Object.keys(KINDS).find((name) => KINDS[name].includes(state)) ?? 'bad';
-  return make('span', { class: `badge ${kind}` }, translated(state));
+  return make('span', { class: `badge ${kind}` }, translated(label));
 }
 
 export function ago(ms) {
   if (!ms) return '';
   const seconds = Math.max(0, Math.round((Date.now() - ms) / 1000));
-  const [size, unit] = [[86400, 'd'], [3600, 'h'], [60, 'min'], [1, 's']].find(([length]) => seconds >= length) ?? [1, 's'];
-  return make('time', { datetime: new Date(ms).toISOString() }, t`${Math.floor(seconds / size)} ${translated(unit)} ago`);
+  const [size, unit] = [[86400, 'd'], [3600, 'h'], [60, 'm'], [1, 's']].find(([length]) => seconds >= length) ?? [1, 's'];
+  return make('time', { datetime: new Date(ms).toISOString() }, t`${Math.floor(seconds / size)}${translated(unit)} ago`);
 }
 
 // A time in the reader's own format is slow to make, so it waits for the pointer.
@@ -50,6 +50,10 @@ export function bytes(count) {
   const units = ['B', 'kB', 'MB', 'GB', 'TB'];
   const step = count ? Math.min(Math.floor(Math.log10(count) / 3), units.length - 1) : 0;
   return `${(count / 1000 ** step).toFixed(step ? 1 : 0)} ${units[step]}`;
+}
+
+export function setTitle(text) {
+  document.title = `${text} · Warren`;
 }
 
 export function notice(text) {
@@ -89,7 +93,7 @@ export function pager(refresh) {
   };
   const buttons = (next) => (next || pages.length > 1) && make('div', { class: 'row' },
     next ? leaf(t`Next`, [...pages, next]) : undefined,
-    pages.length > 1 ? leaf(t`Back`, pages.slice(0, -1)) : undefined);
+    pages.length > 1 ? leaf(t`Previous`, pages.slice(0, -1)) : undefined);
   return { after: () => pages.at(-1), first: () => go(['']), buttons };
 }
 

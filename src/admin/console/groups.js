@@ -25,8 +25,8 @@ export function show() {
   };
   const list = live(load, ({ groups, next, total, troubled: bad, worst }) => {
     return [
-      make('p', { class: 'soft' }, total === 1 ? t`1 group, ${bad} not healthy` : t`${total} groups, ${bad} not healthy`),
-      worst.length ? rows(t`In trouble`, worst) : undefined,
+      make('p', { class: 'soft' }, total === 1 ? t`1 group, ${bad} unhealthy` : t`${total} groups, ${bad} unhealthy`),
+      worst.length ? rows(t`Unhealthy groups`, worst) : undefined,
       rows(t`Groups`, groups),
       pages.buttons(next),
     ].filter(Boolean);
@@ -34,17 +34,17 @@ export function show() {
   list.className = 'parts';
   search.addEventListener('input', pages.first);
   troubled.addEventListener('change', pages.first);
-  const add = () => ask(t`New group`, [
-    ['name', t`Name`, t`Small letters, digits and - _ . such as site-1`, { required: true }],
-    ['customer', t`Customer`, t`Leave it empty for a group of your own organisation`],
+  const add = () => ask(t`Create group`, [
+    ['name', t`Name`, t`Lowercase letters, digits, hyphens, underscores and periods. For example, site-1`, { required: true }],
+    ['customer', t`Customer`, t`Leave blank if the group belongs to your own organization.`],
   ], t`Create`, async (fields) => {
     const group = await post('groups', fields);
     location.hash = `#/groups/${path(group.id)}`;
   });
   return [
     make('div', { class: 'row' }, make('h1', {}, t`Groups`),
-      make('label', { class: 'row' }, t`Find`, search), make('label', { class: 'row' }, troubled, t`Only those in trouble`),
-      action(t`New group`, async () => add(), { kind: '' })),
+      make('label', { class: 'row' }, t`Search`, search), make('label', { class: 'row' }, troubled, t`Unhealthy only`),
+      action(t`Create group`, async () => add(), { kind: '' })),
     make('section', {}, list),
   ];
 }
@@ -52,8 +52,8 @@ export function show() {
 function rows(caption, groups) {
   return table(caption, [
     [t`Group`, ({ id, name, customer }) => make('a', { href: `#/groups/${path(id)}` }, customer ? `${customer}/${name}` : name)],
-    [t`State`, (group) => badge(group.state)],
-    [t`Why`, (group) => (group.state === 'Healthy' ? '' : group.reason)],
+    [t`Status`, (group) => badge(group.state)],
+    [t`Details`, (group) => (group.state === 'Healthy' ? '' : group.reason)],
     [t`Agents`, (group) => group.agents, 'number'],
-  ], groups, t`No groups. A group is the agents of one site.`);
+  ], groups, t`No groups found. A group is a set of agents that serve the same site.`);
 }

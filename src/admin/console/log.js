@@ -32,10 +32,10 @@ export async function log(member) {
   const text = live(load, (all) => make('pre', { tabindex: 0 }, all.filter((line) => !troubles.checked || !CALM.test(line)).join('\n')));
   const said = make('p', { role: 'status', class: 'soft' });
   const detail = async () => {
-    said.textContent = await get(own, { limit: 1, detail: true }).then(() => t`The agent tells more for ten minutes.`, (problem) => problem.message);
+    said.textContent = await get(own, { limit: 1, detail: true }).then(() => t`Debug logging is enabled for 10 minutes.`, (problem) => problem.message);
   };
-  open(t`Log of ${member.name}`,
-    make('div', { class: 'row' }, make('button', { type: 'button', class: 'quiet', onclick: detail }, t`More detail`),
-      make('label', { class: 'row' }, troubles, t`Only warnings and errors`)),
+  open(t`Logs for ${member.name}`,
+    make('div', { class: 'row' }, make('button', { type: 'button', class: 'quiet', onclick: detail }, t`Enable debug logging`),
+      make('label', { class: 'row' }, troubles, t`Warnings and errors only`)),
     said, text, close(t`Done`));
 }

@@ -1,7 +1,7 @@
 // Which page is shown, and who has signed in.
 
 import { isSignedIn, keep, signIn, signOut } from './api.js';
-import { make, notice } from './dom.js';
+import { make, notice, setTitle } from './dom.js';
 import { t } from './words.js';
 
 // The modules that each page needs, its own first. Each file takes the browser some milliseconds, so a first view loads no others.
@@ -38,7 +38,10 @@ async function show() {
   const own = shown;
   notice('');
   header.hidden = !isSignedIn();
-  if (!isSignedIn()) return page.replaceChildren(door());
+  if (!isSignedIn()) {
+    setTitle(t`Sign in`);
+    return page.replaceChildren(door());
+  }
   const [name, argument] = location.hash.split('/').slice(1).map(decodeURIComponent);
   for (const link of header.querySelectorAll('nav a')) {
     if (link.hash.slice(2) === (name || 'groups')) link.setAttribute('aria-current', 'page');
@@ -48,19 +51,19 @@ async function show() {
   const [chosen] = await load(PAGES.get(name === 'groups' && argument ? 'group' : name) ?? ['groups']).catch(() => []);
   // Somebody has gone to another page meanwhile.
   if (own !== shown) return;
-  if (!chosen) return notice(t`The gateway did not send this page. Reload it.`);
+  if (!chosen) return notice(t`Failed to load this page. Reload to try again.`);
   page.replaceChildren(...[chosen.show(argument)].flat());
-  document.title = `${page.querySelector('h1').textContent} · Warren`;
+  setTitle(page.querySelector('h1').textContent);
   page.focus();
 }
 
 function door() {
   const error = make('p', { role: 'alert', class: 'problem', hidden: !problem }, problem ?? '');
   problem = undefined;
-  const company = login && make('a', { href: login, class: 'button' }, t`Sign in with your company’s login`);
+  const company = login && make('a', { href: login, class: 'button' }, t`Sign in with SSO`);
   const token = make('input', { name: 'token', type: 'password', required: true, autofocus: !login, autocomplete: 'current-password' });
   const form = make('form', {},
-    make('label', {}, t`Token`, make('small', {}, t`The first one is in admin.token, in the gateway’s data directory.`), token),
+    make('label', {}, t`Token`, make('small', {}, t`The initial admin token is in the admin.token file in the gateway’s data directory.`), token),
     make('button', { type: 'submit', class: login ? 'quiet' : '' }, t`Sign in`));
   form.addEventListener('submit', async (event) => {
     event.preventDefault();
@@ -80,7 +83,7 @@ window.addEventListener('hashchange', show);
 window.addEventListener('signedout', () => {
   document.querySelectorAll('dialog').forEach((dialog) => dialog.remove());
   show();
-  notice(t`Your session has ended. Sign in again.`);
+  notice(t`Your session has expired. Sign in again.`);
 });
 show();
 // A page that is missing says so when it is opened.

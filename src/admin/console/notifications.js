@@ -8,14 +8,14 @@ import { t } from './words.js';
 export function show() {
   const list = live((read) => read('notifications'), ({ receivers }) => table(t`Receivers`, [
     [t`Name`, (receiver) => receiver.name],
-    [t`To`, (receiver) => [receiver.place, make('div', { class: 'soft' }, receiver.way)]],
-    [t`Last sent`, (receiver) => (receiver.last_sent_ms ? ago(receiver.last_sent_ms) : t`never`)],
-    [t`Waiting`, (receiver) => receiver.waiting],
+    [t`Destination`, (receiver) => [receiver.place, make('div', { class: 'soft' }, receiver.way)]],
+    [t`Last sent`, (receiver) => (receiver.last_sent_ms ? ago(receiver.last_sent_ms) : t`Never`)],
+    [t`Pending`, (receiver) => receiver.waiting],
     [t`Last error`, (receiver) => (receiver.last_error ? badge(receiver.last_error) : '')],
-    [t`Actions`, (receiver) => action(t`Send a test`, async () => {
+    [t`Actions`, (receiver) => action(t`Send test`, async () => {
       const { refused } = await post(`${path('notifications', receiver.name)}/test`, {});
-      notice(refused ? t`${receiver.name} took it, but not all of it: ${refused}` : t`${receiver.name} has taken a test message.`);
+      notice(refused ? t`Test notification sent to ${receiver.name}, with errors: ${refused}` : t`Test notification sent to ${receiver.name}.`);
     }, { about: receiver.name })],
-  ], receivers, t`Nobody is told of trouble yet. Name webhooks and mail addresses under notify in the gateway’s file.`));
+  ], receivers, t`No receivers configured. To get alerts, add webhooks or email recipients to the “notify” section of the gateway’s config file.`));
   return [make('div', { class: 'row' }, make('h1', {}, t`Notifications`)), make('section', {}, list)];
 }

@@ -7,12 +7,12 @@ import { t } from './words.js';
 
 export async function secrets(group) {
   const { secrets: all, group_id: id } = await get(path('groups', group, 'secrets'));
-  open(t`Secrets`, table(t`Names of secrets`, [
+  open(t`Secrets`, table(t`Secrets`, [
     [t`Name`, (secret) => secret.name],
-    [t`Set by`, (secret) => secret.author],
-    [t`When`, (secret) => ago(secret.set_s * 1000)],
-    [t`For the site key`, (secret) => make('code', {}, secret.sealed_for)],
+    [t`Updated by`, (secret) => secret.author],
+    [t`Last updated`, (secret) => ago(secret.set_s * 1000)],
+    [t`Site key`, (secret) => make('code', {}, secret.sealed_for)],
   ], all, t`No secrets yet.`),
-  make('p', {}, t`The command line seals a secret on your machine, so that only the site can read it:`),
+  make('p', {}, t`To add or update a secret, run this command. It encrypts the value locally, so only this site’s agents can read it.`),
   lines(`warren secrets set NAME --group ${id}`), close(t`Done`));
 }

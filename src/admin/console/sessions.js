@@ -1,12 +1,37 @@
 // Who is connected to what, and how the member was chosen.
 
 import { path, remove } from './api.js';
-import { action, ago, badge, bytes, make, pager, table } from './dom.js';
+import { action, ago, bytes, make, pager, setTitle, table } from './dom.js';
 import { live } from './live.js';
-import { sessionRows } from './tables.js';
-import { t } from './words.js';
+import { codeLabel, outcomeBadge, outcomeLabel, sessionRows } from './tables.js';
+import { t, translated } from './words.js';
 
 const PAGE = 50;
+
+// Why an agent was selected, by routing rule.
+const RULES = {
+  p2c: 'better of two random agents',
+  'round-robin': 'round robin',
+  'least-sessions': 'fewest sessions',
+  sticky: 'session affinity',
+  only: 'only eligible agent',
+  panic: 'last resort, no healthy agents',
+};
+
+// Why an agent was skipped, by reason code.
+const EXCLUSIONS = {
+  no_tunnel: 'not connected',
+  suspect: 'not responding',
+  behind: 'configuration out of date',
+  down: 'health check failing',
+  ejected: 'ejected after repeated failures',
+  unreachable: 'cannot reach the target',
+  flapping: 'unstable connection',
+  exhausted: 'low on memory or file descriptors',
+  standby: 'standby tier',
+  not_member: 'has not joined the group',
+  tried: 'already tried',
+};
 
 export function show(id) {
   return id ? one(id) : list();
@@ -20,14 +45,14 @@ function list() {
   sessions.className = 'parts';
   failed.addEventListener('change', pages.first);
   return [
-    make('div', { class: 'row' }, make('h1', {}, t`Sessions`), make('label', { class: 'row' }, failed, t`Only those that failed`)),
+    make('div', { class: 'row' }, make('h1', {}, t`Sessions`), make('label', { class: 'row' }, failed, t`Failed only`)),
     make('section', {}, sessions),
   ];
 }
 
 function all({ sessions, total_open: open, missing }) {
-  const unheard = missing.map(({ gateway, why }) => make('p', { class: 'badge warn' }, t`${gateway} is missing: ${why}`));
-  return [make('p', { class: 'soft' }, t`${open} open now`), ...unheard, sessionTable(sessions)];
+  const unheard = missing.map(({ gateway, why }) => make('p', { class: 'badge warn' }, t`Sessions from gateway ${gateway} are unavailable: ${why}`));
+  return [make('p', { class: 'soft' }, open === 1 ? t`1 open session` : t`${open} open sessions`), ...unheard, sessionTable(sessions)];
 }
 
 // Numbers begin anew with the gateway. Traces do not.
@@ -42,6 +67,7 @@ function one(id) {
   const title = make('h1', {}, t`Session`);
   const record = live(load, ({ session, names }) => {
     title.textContent = t`Session ${session.id}`;
+    setTitle(title.textContent);
     return parts(id, session, names);
   });
   record.className = 'parts';
@@ -51,22 +77,27 @@ function one(id) {
 function parts(id, session, names) {
   const [caller, resource] = [session.caller_name || session.caller, `${session.group}/${session.resource}`];
   return [
-    make('section', {}, make('div', { class: 'row' }, badge(session.outcome), make('span', {}, session.detail), ago(session.opened_ms),
-      session.closed_ms ? '' : action(t`End it`, () => remove(path('sessions', id)))),
-    make('p', {}, session.member_name ? t`${caller} to ${resource} through ${session.member_name}.` : t`${caller} to ${resource}.`,
+    make('section', {}, make('div', { class: 'row' }, outcomeBadge(session.outcome), make('span', {}, session.detail), ago(session.opened_ms),
+      session.closed_ms ? '' : action(t`Terminate session`, () => remove(path('sessions', id)))),
+    make('p', {}, session.member_name ? t`From ${caller} to ${resource} via ${session.member_name}.` : t`From ${caller} to ${resource}.`,
       ' ', t`${bytes(session.bytes_up)} sent, ${bytes(session.bytes_down)} received.`)),
     ...session.attempts.map((tried, number) => attempt(tried, number, names)),
   ];
 }
 
+function decision({ chosen, rule }, candidate) {
+  if (candidate.member === chosen) return t`Selected: ${translated(codeLabel(RULES, rule))}`;
+  return candidate.excluded ? t`Skipped: ${translated(codeLabel(EXCLUSIONS, candidate.excluded))}` : t`Eligible`;
+}
+
 function attempt(tried, number, names) {
   const name = (member) => make(member === tried.chosen ? 'strong' : 'span', {}, names[member] ?? member);
   return make('section', {},
-    make('h2', {}, t`Attempt ${number + 1}: ${tried.result} after ${(tried.took_us / 1000).toFixed(1)} ms`),
+    make('h2', {}, t`Attempt ${number + 1}: ${translated(outcomeLabel(tried.result))} (${(tried.took_us / 1000).toFixed(1)} ms)`),
     table(t`Attempt ${number + 1}`, [
-      [t`Member`, (candidate) => name(candidate.member)],
-      [t`Score, lower is better`, (candidate) => candidate.score.toFixed(3), 'number'],
+      [t`Agent`, (candidate) => name(candidate.member)],
+      [t`Score (lower is better)`, (candidate) => candidate.score.toFixed(3), 'number'],
       [t`Sessions`, (candidate) => candidate.sessions, 'number'],
-      [t`Left out`, (candidate) => candidate.excluded || (candidate.member === tried.chosen ? t`chosen by ${tried.rule}` : '')],
-    ], tried.candidates, t`There was no member to try.`));
+      [t`Routing decision`, (candidate) => decision(tried, candidate)],
+    ], tried.candidates, t`No agents were available.`));
 }

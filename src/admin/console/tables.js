@@ -4,7 +4,40 @@ import { ago, badge, bytes, make, table } from './dom.js';
 import { t } from './words.js';
 
 const ROWS_MAX = 50;
-const VERDICTS = { up: ['good', t`Reached`], suspect: ['warn', t`Doubtful`], down: ['bad', t`Not reached`] };
+const VERDICTS = { up: ['good', t`Reachable`], suspect: ['warn', t`Unstable`], down: ['bad', t`Unreachable`] };
+
+// Labels for session outcomes and connection results. A code that reads well as it is needs no entry.
+const OUTCOMES = {
+  ok: 'Connected',
+  caller_gone: 'Client disconnected',
+  target_reset: 'Reset by target',
+  peer_restarted: 'Agent restarted',
+  revoked: 'Access revoked',
+  ended: 'Terminated',
+  draining: 'Agent draining',
+  refused: 'Connection refused',
+  timeout: 'Connection timed out',
+  unreachable: 'Target unreachable',
+  dns: 'DNS lookup failed',
+  denied: 'Denied by egress policy',
+  login: 'Database login failed',
+  busy: 'Agent at capacity',
+  no_answer: 'Agent not responding',
+  no_member: 'No agent available',
+  no_tunnel: 'Agent not connected',
+  caller_denied: 'Source address not allowed',
+  gateway_full: 'Session limit reached',
+  stopping: 'Gateway shutting down',
+  unknown: 'Could not be resumed',
+  overflow: 'Buffer limit exceeded',
+  internal: 'Internal error',
+  other: 'Unknown error',
+};
+
+// Falls back to the code itself, with spaces: a newer gateway or agent may report codes that are not listed.
+export const codeLabel = (labels, code) => (Object.hasOwn(labels, code) ? labels[code] : code.replaceAll('_', ' '));
+export const outcomeLabel = (code) => codeLabel(OUTCOMES, code).replace(/^./, (first) => first.toUpperCase());
+export const outcomeBadge = (code) => badge(code, outcomeLabel(code));
 
 // `name` gives a session's first cell.
 export function sessionRows(sessions, name) {
@@ -12,12 +45,12 @@ export function sessionRows(sessions, name) {
     [t`Session`, name],
     [t`Resource`, (session) => session.resource],
     [t`Caller`, (session) => session.caller_name || session.caller],
-    [t`Member`, (session) => session.member_name],
-    [t`Began`, (session) => ago(session.opened_ms)],
+    [t`Agent`, (session) => session.member_name],
+    [t`Started`, (session) => ago(session.opened_ms)],
     [t`Sent`, (session) => bytes(session.bytes_up), 'number'],
     [t`Received`, (session) => bytes(session.bytes_down), 'number'],
-    [t`Outcome`, (session) => [badge(session.outcome), make('div', { class: 'soft' }, session.detail)]],
-  ], sessions, t`No sessions.`);
+    [t`Status`, (session) => [outcomeBadge(session.outcome), make('div', { class: 'soft' }, session.detail)]],
+  ], sessions, t`No sessions to show.`);
 }
 
 // Which member reaches which resource, those with most troubles first. `judge` gives a `verdict` and its `detail`, or nothing.
@@ -25,12 +58,12 @@ export function reach({ members, resources }, judge) {
   if (!members.length || !resources.length) return [];
   const rows = resources.toSorted((one, other) => other.troubles.length - one.troubles.length).slice(0, ROWS_MAX);
   const columns = members.map((member) => [member.name || member.id, (resource) => verdict(judge(member, resource))]);
-  return [make('section', {}, make('h2', {}, t`Who reaches what`),
-    table(t`Who reaches what`, [[t`Resource`, (resource) => resource.name], ...columns], rows),
-    rows.length < resources.length ? make('p', { class: 'soft' }, t`and ${resources.length - rows.length} more`) : '')];
+  return [make('section', {}, make('h2', {}, t`Resource health by agent`),
+    table(t`Resource health by agent`, [[t`Resource`, (resource) => resource.name], ...columns], rows),
+    rows.length < resources.length ? make('p', { class: 'soft' }, t`Showing ${rows.length} of ${resources.length} resources`) : '')];
 }
 
 export function verdict(judged) {
-  const [kind, text] = VERDICTS[judged?.verdict] ?? ['', t`Not known`];
+  const [kind, text] = VERDICTS[judged?.verdict] ?? ['', t`Unknown`];
   return [make('span', { class: `badge ${kind}` }, text), make('div', { class: 'soft' }, judged?.detail)];
 }

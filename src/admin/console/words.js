@@ -18,4 +18,4 @@ export function t(parts, ...values) {
 
 document.documentElement.lang = language;
 for (const node of document.querySelectorAll('header :is(nav a, button, span)')) node.textContent = translated(node.textContent);
-document.querySelector('nav')?.setAttribute('aria-label', t`Pages`);
+document.querySelector('nav')?.setAttribute('aria-label', t`Main`);
