@@ -84,7 +84,7 @@ fn is_well(world: &mut World, admin: &Rpc) -> Result<(), String> {
         let address = agent.process.address("metrics");
         let (_, text) = http::get(address, "/metrics").map_err(|error| format!("{}: {error}", agent.name))?;
         leaders += http::sum(&text, "warren_raft_is_leader", "");
-        applied.push(http::sum(&text, "warren_group_revision", ""));
+        applied.push(http::sum(&text, "warren_group_config_revision", ""));
     }
     if leaders != 1.0 {
         return Err(format!("{leaders} members lead"));

@@ -51,7 +51,7 @@ func main() {
 	changed := must(client.ResourcesUpdateWithResponse(ctx, "site", "go", revision, ResourcesUpdateJSONRequestBody{Description: text("changed")}))
 	expect(changed.JSON200.Description, "changed")
 	stale := must(client.ResourcesUpdateWithResponse(ctx, "site", "go", revision, ResourcesUpdateJSONRequestBody{Policy: text("sticky")}))
-	expect([]any{stale.StatusCode(), stale.ApplicationproblemJSONDefault.Reason}, []any{412, "stale"})
+	expect([]any{stale.StatusCode(), stale.ApplicationproblemJSONDefault.Reason}, []any{412, "revision_conflict"})
 
 	missing := must(client.GroupsShowWithResponse(ctx, "nowhere")).ApplicationproblemJSONDefault
 	expect([]any{missing.Status, missing.Reason}, []any{404, "unknown_group"})

@@ -21,7 +21,7 @@ with AuthenticatedClient(base_url=url, token=token, verify_ssl=ssl.create_defaul
     changed = resources_update.sync("site", "python", client=client, body=change, if_match=known)
     assert changed.description == "changed", changed
     stale = resources_update.sync_detailed("site", "python", client=client, body=ResourcesUpdateBody(policy="sticky"), if_match=known)
-    assert (stale.status_code, stale.parsed.reason) == (412, "stale"), stale
+    assert (stale.status_code, stale.parsed.reason) == (412, "revision_conflict"), stale
 
     missing = groups_show.sync("nowhere", client=client)
     assert isinstance(missing, Problem) and (missing.status, missing.reason) == (404, "unknown_group"), missing

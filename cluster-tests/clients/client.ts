@@ -20,7 +20,7 @@ const params = { path: at, header: { 'If-Match': shown.response.headers.get('eta
 const changed = await client.PATCH('/v1/groups/{group}/resources/{name}', { params, body: { description: 'changed' } });
 assert.equal(changed.data?.description, 'changed');
 const stale = await client.PATCH('/v1/groups/{group}/resources/{name}', { params, body: { policy: 'sticky' } });
-assert.deepEqual([stale.response.status, stale.error?.reason], [412, 'stale']);
+assert.deepEqual([stale.response.status, stale.error?.reason], [412, 'revision_conflict']);
 
 const { error } = await client.GET('/v1/groups/{group}', { params: { path: { group: 'nowhere' } } });
 assert.deepEqual([error?.status, error?.reason], [404, 'unknown_group']);

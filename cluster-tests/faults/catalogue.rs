@@ -164,7 +164,7 @@ pub const ROWS: [Row; 43] = [
         promised: "nobody is taken for another; all in touch < 10 s",
         shown: Here(
             suite(NOTHING, group::swapped_addresses),
-            "`group`: `calls_of_others_or_for_others_are_refused`, `a_group_cannot_be_founded_over_another`; `other_group`",
+            "`group`: `calls_of_others_or_for_others_are_refused`, `a_group_cannot_be_founded_over_another`; `group_mismatch`",
         ),
     },
     Row {
@@ -337,7 +337,7 @@ pub const ROWS: [Row; 43] = [
         made: "certificates made by hand",
         promised: "refused",
         shown: By(
-            "`identity`: `filler_in_the_chain_changes_nothing`, `another_member_than_the_one_dialled_is_refused`; `other_group`",
+            "`identity`: `filler_in_the_chain_changes_nothing`, `another_member_than_the_one_dialled_is_refused`; `group_mismatch`",
         ),
     },
     Row {

@@ -59,7 +59,7 @@ pub(super) fn full(seen: &mut Seen) {
 
 /// The total time that a member has waited for writes to its log.
 fn appending(metrics: SocketAddr) -> Duration {
-    Duration::from_secs_f64(http::sum(&http::metrics(metrics), "warren_raft_append_seconds_sum", ""))
+    Duration::from_secs_f64(http::sum(&http::metrics(metrics), "warren_raft_append_duration_seconds_sum", ""))
 }
 
 /// Row 10.

@@ -69,10 +69,10 @@ pub(super) fn said(metrics: SocketAddr) -> Option<Said> {
     (status == 200).then(|| Said {
         term: whole("warren_raft_term"),
         leads: whole("warren_raft_is_leader") == 1,
-        quorum: whole("warren_group_quorum") == 1,
-        revision: whole("warren_group_revision"),
+        quorum: whole("warren_group_has_quorum") == 1,
+        revision: whole("warren_group_config_revision"),
         stood: whole("warren_raft_elections_total"),
-        stopped: whole("warren_group_log_stopped") == 1,
+        stopped: whole("warren_raft_stopped") == 1,
     })
 }
 

@@ -211,8 +211,12 @@ fn read_failure(failure: &Failure) -> Outcome {
         Failure::NotSent(_) => Outcome::Refused,
         Failure::Silence(_) => Outcome::Unknown,
         Failure::Said { reason, message } => match reason.as_str() {
-            "stale" => actual(message).map_or(Outcome::Unknown, |actual| Outcome::Stale { actual }),
-            "timeout" | "unreachable" | "transport" | "stopped" | "no_outcome" => Outcome::Unknown,
+            "revision_conflict" => {
+                actual(message).map_or(Outcome::Unknown, |actual| Outcome::Stale { actual })
+            }
+            "timeout" | "unreachable" | "transport" | "stopped" | "invalid_agent_response" => {
+                Outcome::Unknown
+            }
             _ if message.contains("may still be") => Outcome::Unknown,
             _ => Outcome::Refused,
         },

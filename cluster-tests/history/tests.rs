@@ -109,7 +109,7 @@ fn a_write_made_twice_shows() {
         entry(4, 5, Op::Read, seen(2, 1)),
     ]);
     unsound(&[entry(0, 1, write(None, 1), written(1)), entry(2, 3, write(None, 2), written(3))]);
-    // The write was made and its answer lost. The repeated request got "stale" because of its own revision.
+    // The write was made and its answer lost. The repeated request got "revision_conflict" because of its own revision.
     unsound(&[
         entry(0, 1, write(Some(0), 1), Outcome::Stale { actual: 1 }),
         entry(2, 3, Op::Read, seen(1, 1)),

@@ -8,9 +8,9 @@ groups:
     rules:
       - alert: WarrenGroupDown
         expr: |
-          max by (group) (sum by (group, job, instance) (warren_gateway_members{status=~"active|degraded"})) == 0
+          max by (group) (sum by (group, job, instance) (warren_gateway_agents{status=~"active|degraded"})) == 0
           and on (group)
-          max by (group) (sum by (group, job, instance) (warren_gateway_members{status!="awaiting_setup"})) > 0
+          max by (group) (sum by (group, job, instance) (warren_gateway_agents{status!="awaiting_setup"})) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -22,19 +22,19 @@ groups:
       - alert: WarrenGroupAtRisk
         expr: |
           (
-            count by (group) (max by (group, member) (warren_gateway_member_serving) == 1) == 1
+            count by (group) (max by (group, agent) (warren_gateway_agent_serving) == 1) == 1
             and on (group)
-            max by (group) (sum by (group, job, instance) (warren_gateway_members{status!="awaiting_setup"})) > 1
+            max by (group) (sum by (group, job, instance) (warren_gateway_agents{status!="awaiting_setup"})) > 1
           )
           or
           (
             max by (group) (
-              (warren_group_members{verdict="up"} - ignoring (verdict) floor(warren_group_voters / 2))
+              (warren_group_members{health="up"} - ignoring (health) floor(warren_group_voters / 2))
               * on (job, instance) group_left (group) warren_agent_info
             ) <= 1
             and on (group)
             min by (group) (
-              sum without (verdict) (warren_group_members{verdict!="up"})
+              sum without (health) (warren_group_members{health!="up"})
               * on (job, instance) group_left (group) warren_agent_info
             ) > 0
           )
@@ -48,7 +48,7 @@ groups:
 
       - alert: WarrenGroupNoQuorum
         expr: |
-          max by (group) (warren_group_quorum * on (job, instance) group_left (group) warren_agent_info) == 0
+          max by (group) (warren_group_has_quorum * on (job, instance) group_left (group) warren_agent_info) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -59,7 +59,7 @@ groups:
 
       - alert: WarrenResourceUnreachable
         expr: |
-          max by (group, resource) (warren_agent_probe_up * on (job, instance) group_left (group) warren_agent_info) == 0
+          max by (group, resource) (warren_agent_resource_health * on (job, instance) group_left (group) warren_agent_info) == 0
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -71,24 +71,24 @@ groups:
   - name: warren-members
     rules:
       - alert: WarrenMemberNoResponse
-        expr: max by (group, member) (warren_gateway_member_serving) == 0
+        expr: max by (group, agent) (warren_gateway_agent_serving) == 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.member }} of {{ $labels.group }} does not respond"
+          summary: "{{ $labels.agent }} of {{ $labels.group }} does not respond"
           description: None of its tunnels carries data to any gateway. The others take its sessions.
           runbook: See why by `warren groups status {{ $labels.group }}`; look at the agent's log and its way out to the gateway.
           page: docs/alerts.md#warrenmembernoresponse
 
       - alert: WarrenMemberCutOff
         expr: |
-          (warren_group_quorum * on (job, instance) group_left (group, member) warren_agent_info) == 0
+          (warren_group_has_quorum * on (job, instance) group_left (group, agent) warren_agent_info) == 0
           and on (group)
-          max by (group) (warren_group_quorum * on (job, instance) group_left (group) warren_agent_info) == 1
+          max by (group) (warren_group_has_quorum * on (job, instance) group_left (group) warren_agent_info) == 1
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.member }} of {{ $labels.group }} is not in touch with its group"
+          summary: "{{ $labels.agent }} of {{ $labels.group }} is not in touch with its group"
           description: It carries sessions with the configuration that it last had; the others have a majority without it.
           runbook: Let it reach the other members' peer port (7400), and them its own.
           page: docs/alerts.md#warrenmembercutoff
@@ -96,25 +96,25 @@ groups:
       - alert: WarrenConfigLag
         expr: |
           (
-            max by (group) (warren_group_revision * on (job, instance) group_left (group) warren_agent_info)
+            max by (group) (warren_group_config_revision * on (job, instance) group_left (group) warren_agent_info)
             - on (group) group_right ()
-            (warren_group_revision * on (job, instance) group_left (group, member) warren_agent_info)
+            (warren_group_config_revision * on (job, instance) group_left (group, agent) warren_agent_info)
           ) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.member }} of {{ $labels.group }} is {{ $value }} revisions behind"
+          summary: "{{ $labels.agent }} of {{ $labels.group }} is {{ $value }} revisions behind"
           description: It serves no resource that is newer than what it has applied.
           runbook: It gets the configuration from the other members; see that it reaches them and that its log runs.
           page: docs/alerts.md#warrenconfiglag
 
       - alert: WarrenLogStopped
         expr: |
-          (warren_group_log_stopped * on (job, instance) group_left (group, member) warren_agent_info) == 1
+          (warren_raft_stopped * on (job, instance) group_left (group, agent) warren_agent_info) == 1
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.member }} of {{ $labels.group }} takes no part in its group"
+          summary: "{{ $labels.agent }} of {{ $labels.group }} takes no part in its group"
           description: Its disk is full or has failed, or the group was recovered without it. Sessions go on.
           runbook: Its log says which. Free space, or mend the disk and restart it, or enrol it anew.
           page: docs/alerts.md#warrenlogstopped
@@ -134,13 +134,13 @@ groups:
       - alert: WarrenSlowDisk
         expr: |
           (
-            histogram_quantile(0.99, rate(warren_raft_append_seconds_bucket[10m]))
-            * on (job, instance) group_left (group, member) warren_agent_info
+            histogram_quantile(0.99, rate(warren_raft_append_duration_seconds_bucket[10m]))
+            * on (job, instance) group_left (group, agent) warren_agent_info
           ) > 0.1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.member }} of {{ $labels.group }} takes {{ $value | humanizeDuration }} to write its log"
+          summary: "{{ $labels.agent }} of {{ $labels.group }} takes {{ $value | humanizeDuration }} to write its log"
           description: Slow appends delay edits and make elections.
           runbook: Give the data folder a faster disk, or start the members with `--profile slow-disk`.
           page: docs/alerts.md#warrenslowdisk
@@ -149,18 +149,18 @@ groups:
     rules:
       - alert: WarrenAgentWithoutTunnel
         expr: |
-          (warren_agent_tunnels * on (job, instance) group_left (group, member) warren_agent_info) == 0
+          (warren_agent_tunnels * on (job, instance) group_left (group, agent) warren_agent_info) == 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.member }} of {{ $labels.group }} has no verified tunnel"
+          summary: "{{ $labels.agent }} of {{ $labels.group }} has no verified tunnel"
           description: The agent runs, and no gateway has carried data through a tunnel of it.
           runbook: Its log says why; `warren_agent_reconnects_total` by `reason` counts it.
           page: docs/alerts.md#warrenagentwithouttunnel
 
       - alert: WarrenTunnelsUnverified
         expr: |
-          sum by (job, instance) (rate(warren_gateway_rejected_total{reason="unverified"}[5m])) > 0
+          sum by (job, instance) (rate(warren_gateway_rejected_total{reason="tunnel_unverified"}[5m])) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -174,29 +174,29 @@ groups:
       # What callers were refused, not by their target's doing, as a share of what they asked for. A counter that
       # begins with its first failure has no rate yet, and a group that opens nothing has no histogram yet.
       - record: group:warren_opens_failed:rate5m
-        expr: sum by (group) (rate(warren_gateway_sessions_total{result=~"no_member|no_answer|busy|gateway_full|unknown_resource|internal"}[5m]))
+        expr: sum by (group) (rate(warren_gateway_sessions_total{result=~"no_agent_available|agent_timeout|busy|session_limit|unknown_resource|internal"}[5m]))
       - record: group:warren_opens_failed:rate30m
-        expr: sum by (group) (rate(warren_gateway_sessions_total{result=~"no_member|no_answer|busy|gateway_full|unknown_resource|internal"}[30m]))
+        expr: sum by (group) (rate(warren_gateway_sessions_total{result=~"no_agent_available|agent_timeout|busy|session_limit|unknown_resource|internal"}[30m]))
       - record: group:warren_opens_failed:rate1h
-        expr: sum by (group) (rate(warren_gateway_sessions_total{result=~"no_member|no_answer|busy|gateway_full|unknown_resource|internal"}[1h]))
+        expr: sum by (group) (rate(warren_gateway_sessions_total{result=~"no_agent_available|agent_timeout|busy|session_limit|unknown_resource|internal"}[1h]))
       - record: group:warren_opens_failed:rate6h
-        expr: sum by (group) (rate(warren_gateway_sessions_total{result=~"no_member|no_answer|busy|gateway_full|unknown_resource|internal"}[6h]))
+        expr: sum by (group) (rate(warren_gateway_sessions_total{result=~"no_agent_available|agent_timeout|busy|session_limit|unknown_resource|internal"}[6h]))
       - record: group:warren_opens_failed:ratio_rate5m
         expr: |
           group:warren_opens_failed:rate5m
-          / (group:warren_opens_failed:rate5m + (sum by (group) (rate(warren_gateway_open_seconds_count[5m])) or group:warren_opens_failed:rate5m * 0))
+          / (group:warren_opens_failed:rate5m + (sum by (group) (rate(warren_gateway_session_open_duration_seconds_count[5m])) or group:warren_opens_failed:rate5m * 0))
       - record: group:warren_opens_failed:ratio_rate30m
         expr: |
           group:warren_opens_failed:rate30m
-          / (group:warren_opens_failed:rate30m + (sum by (group) (rate(warren_gateway_open_seconds_count[30m])) or group:warren_opens_failed:rate30m * 0))
+          / (group:warren_opens_failed:rate30m + (sum by (group) (rate(warren_gateway_session_open_duration_seconds_count[30m])) or group:warren_opens_failed:rate30m * 0))
       - record: group:warren_opens_failed:ratio_rate1h
         expr: |
           group:warren_opens_failed:rate1h
-          / (group:warren_opens_failed:rate1h + (sum by (group) (rate(warren_gateway_open_seconds_count[1h])) or group:warren_opens_failed:rate1h * 0))
+          / (group:warren_opens_failed:rate1h + (sum by (group) (rate(warren_gateway_session_open_duration_seconds_count[1h])) or group:warren_opens_failed:rate1h * 0))
       - record: group:warren_opens_failed:ratio_rate6h
         expr: |
           group:warren_opens_failed:rate6h
-          / (group:warren_opens_failed:rate6h + (sum by (group) (rate(warren_gateway_open_seconds_count[6h])) or group:warren_opens_failed:rate6h * 0))
+          / (group:warren_opens_failed:rate6h + (sum by (group) (rate(warren_gateway_session_open_duration_seconds_count[6h])) or group:warren_opens_failed:rate6h * 0))
 
       # 99.9 % of opens succeed: at 14.4 times the allowed rate a month's budget is spent in two days, at 6 times in five.
       - alert: WarrenOpensFailingFast
@@ -225,12 +225,12 @@ groups:
 
       - alert: WarrenTargetsFailing
         expr: |
-          sum by (group) (rate(warren_gateway_sessions_total{result=~"refused|timeout|unreachable|dns|denied"}[5m]))
+          sum by (group) (rate(warren_gateway_sessions_total{result=~"refused|timeout|unreachable|dns_failed|denied"}[5m]))
           / (
-            sum by (group) (rate(warren_gateway_sessions_total{result=~"refused|timeout|unreachable|dns|denied"}[5m]))
+            sum by (group) (rate(warren_gateway_sessions_total{result=~"refused|timeout|unreachable|dns_failed|denied"}[5m]))
             + (
-              sum by (group) (rate(warren_gateway_open_seconds_count[5m]))
-              or sum by (group) (rate(warren_gateway_sessions_total{result=~"refused|timeout|unreachable|dns|denied"}[5m])) * 0
+              sum by (group) (rate(warren_gateway_session_open_duration_seconds_count[5m]))
+              or sum by (group) (rate(warren_gateway_sessions_total{result=~"refused|timeout|unreachable|dns_failed|denied"}[5m])) * 0
             )
           ) > 0.05
         for: 5m
@@ -266,9 +266,9 @@ groups:
       # Agents have certificates of 7 days and renew them at half of that; a gateway's holds 90 days, the root ten years.
       - alert: WarrenCertificateExpiring
         expr: |
-          (warren_agent_certificate_expiry_timestamp_seconds * on (job, instance) group_left (group, member) warren_agent_info) - time() < 2 * 86400
+          (warren_agent_certificate_expiry_timestamp_seconds * on (job, instance) group_left (group, agent) warren_agent_info) - time() < 2 * 86400
           or warren_gateway_certificate_expiry_timestamp_seconds{certificate="gateway"} - time() < 14 * 86400
-          or warren_gateway_certificate_expiry_timestamp_seconds{certificate="authority"} - time() < 90 * 86400
+          or warren_gateway_certificate_expiry_timestamp_seconds{certificate="ca"} - time() < 90 * 86400
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -279,7 +279,7 @@ groups:
 
       - alert: WarrenCertificateEnds
         expr: |
-          (warren_agent_certificate_expiry_timestamp_seconds * on (job, instance) group_left (group, member) warren_agent_info) - time() < 6 * 3600
+          (warren_agent_certificate_expiry_timestamp_seconds * on (job, instance) group_left (group, agent) warren_agent_info) - time() < 6 * 3600
           or warren_gateway_certificate_expiry_timestamp_seconds - time() < 86400
         labels: {severity: critical}
         annotations:
@@ -289,7 +289,7 @@ groups:
           page: docs/alerts.md#warrencertificateends
 
       - alert: WarrenIdentityCopied
-        expr: max by (group) (warren_gateway_copied_agents) > 0
+        expr: max by (group) (warren_gateway_cloned_agents) > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} agents of {{ $labels.group }} share their identity with somebody else"
@@ -298,7 +298,7 @@ groups:
           page: docs/alerts.md#warrenidentitycopied
 
       - alert: WarrenAuditIncomplete
-        expr: sum by (job, instance, reason) (increase(warren_gateway_audit_lost_total{reason=~"store|crowded"}[1h])) > 0
+        expr: sum by (job, instance, reason) (increase(warren_gateway_audit_entries_dropped_total{reason=~"store_unavailable|evicted"}[1h])) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanize }} entries of the audit were lost by {{ $labels.instance }} within an hour"
@@ -307,7 +307,7 @@ groups:
           page: docs/alerts.md#warrenauditincomplete
 
       - alert: WarrenSessionLinesLost
-        expr: sum by (job, instance, result) (increase(warren_gateway_session_lines_total{result=~"dropped|failed"}[1h])) > 0
+        expr: sum by (job, instance, result) (increase(warren_gateway_access_log_entries_total{result=~"dropped|failed"}[1h])) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanize }} lines of sessions were lost by {{ $labels.instance }} within an hour"
@@ -317,8 +317,8 @@ groups:
 
       - alert: WarrenNotificationsFail
         expr: |
-          sum by (receiver) (increase(warren_gateway_notifications_total{result=~"failed|given_up"}[30m])) > 0
-          and max by (receiver) (warren_gateway_notifications_waiting) > 0
+          sum by (receiver) (increase(warren_gateway_notifications_total{result=~"failed|dropped"}[30m])) > 0
+          and max by (receiver) (warren_gateway_notifications_pending) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -328,7 +328,7 @@ groups:
           page: docs/alerts.md#warrennotificationsfail
 
       - alert: WarrenDiskNearlyFull
-        expr: warren_data_available_bytes / warren_data_size_bytes < 0.1
+        expr: warren_data_dir_available_bytes / warren_data_dir_size_bytes < 0.1
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -104,7 +104,7 @@ function table({ panel, frames }: Props): DataFrame {
   const known = keys.filter((key) => !excludeByName[key] && key !== '__name__');
   const rows = new Map<string, Record<string, unknown>>();
   frames.forEach(({ series }, number) => series.forEach(({ labels, samples }) => {
-    const id = labels.id ?? labels.member ?? `${labels.group} ${labels.instance}`;
+    const id = labels.id ?? labels.agent ?? `${labels.group} ${labels.instance}`;
     const value = samples.at(-1)?.[1];
     if (value !== undefined) {
       rows.set(id, { ...rows.get(id), ...labels, [`Value #${'ABCDEFGH'[number]}`]: value });
@@ -112,7 +112,7 @@ function table({ panel, frames }: Props): DataFrame {
   }));
   const names = [...known, ...frames.map((_, number) => `Value #${'ABCDEFGH'[number]}`)]
     .filter((name) => !hidden.has(name)).sort((a, b) => (indexByName[a] ?? 99) - (indexByName[b] ?? 99));
-  const all = [...rows.values()].sort((a, b) => String(a.member ?? a.group).localeCompare(String(b.member ?? b.group)));
+  const all = [...rows.values()].sort((a, b) => String(a.agent ?? a.group).localeCompare(String(b.agent ?? b.group)));
   return toDataFrame({
     fields: names.map((name) => {
       const shown = renameByName[name] ?? name;

@@ -15,7 +15,7 @@ pub mod mcp;
 /// The path of the tools for AI agents. No command can have this name.
 pub const MCP: &str = "mcp";
 /// Tells the gateway which command ran and how it ended. It is a trailer of an answer that comes in lines.
-pub const RAN: HeaderName = HeaderName::from_static("warren-ran");
+pub const RAN: HeaderName = HeaderName::from_static("warren-command-result");
 /// The longest value of a parameter, in bytes.
 pub const VALUE_MAX: usize = 32 << 10;
 

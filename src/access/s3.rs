@@ -73,10 +73,10 @@ pub fn escaped(text: &str) -> String {
 /// The code for a request that the gateway refuses, or that reaches no agent.
 pub fn code_of(status: StatusCode, reason: &str) -> &'static str {
     match (reason, status) {
-        ("no_token" | "bad_token", _) => "InvalidAccessKeyId",
+        ("missing_token" | "invalid_token", _) => "InvalidAccessKeyId",
         ("token_expired", _) => "ExpiredToken",
         ("bad_signature", _) => "SignatureDoesNotMatch",
-        ("clock", _) => "RequestTimeTooSkewed",
+        ("clock_skew", _) => "RequestTimeTooSkewed",
         (_, StatusCode::TOO_MANY_REQUESTS) => "SlowDown",
         (_, status) if status.is_server_error() => "ServiceUnavailable",
         _ => "AccessDenied",

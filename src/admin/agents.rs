@@ -79,7 +79,7 @@ impl Agents for Services {
         let work = |api: Api, actor: Actor, asked: SetAgentWeightRequest| async move {
             if asked.weight == 0 || asked.weight > WEIGHT_MAX.into() {
                 let message = format!("weight {} is out of bounds, expected 1 to {WEIGHT_MAX}", asked.weight);
-                return Err(Problem::new(Code::InvalidArgument, "weight", message));
+                return Err(Problem::new(Code::InvalidArgument, "invalid_weight", message));
             }
             let (agent, group) = api.find_member(&asked.agent).await?;
             api.note_member(
@@ -102,7 +102,7 @@ impl Agents for Services {
         let work = |api: Api, actor: Actor, asked: SetAgentTierRequest| async move {
             if asked.tier > TIER_MAX.into() {
                 let message = format!("tier {} is out of bounds, expected 0 to {TIER_MAX}", asked.tier);
-                return Err(Problem::new(Code::InvalidArgument, "tier", message));
+                return Err(Problem::new(Code::InvalidArgument, "invalid_tier", message));
             }
             let (agent, group) = api.find_member(&asked.agent).await?;
             api.note_member(&agent, ("tier", |member| member.tier.to_string()), &asked.tier.to_string());
@@ -143,9 +143,10 @@ impl Agents for Services {
             let now = api.records.agent(agent.id).await?.unwrap_or(agent);
             let (reason, message) = match now {
                 AgentRecord { id, revoked_s: Some(_), .. } => ("revoked", format!("{id} was revoked")),
-                AgentRecord { id, approved_s: None, .. } => {
-                    ("not_waiting", format!("{id} does not wait to be approved, its token let it in"))
-                }
+                AgentRecord { id, approved_s: None, .. } => (
+                    "not_pending_approval",
+                    format!("{id} does not wait to be approved, its token let it in"),
+                ),
                 // Approved before; a second approval changes nothing.
                 AgentRecord { .. } => return Ok(ApproveAgentResponse {}),
             };
@@ -185,7 +186,7 @@ impl Api {
         let command = Command::Remove(RemoveMember { member: agent.id.to_string() });
         let membership_pending = match self.propose(&group, actor, command).await {
             Ok(_) => String::new(),
-            Err(problem) if problem.reason == "unknown_member" => String::new(),
+            Err(problem) if problem.reason == "agent_not_in_group" => String::new(),
             Err(problem) => problem.message,
         };
         Ok(RevokeAgentResponse { membership_pending })
@@ -204,7 +205,7 @@ impl Api {
              (--force if that is meant)",
             agent.name, agent.id
         );
-        Err(Problem::new(Code::FailedPrecondition, "last_healthy_member", message))
+        Err(Problem::new(Code::FailedPrecondition, "last_healthy_agent", message))
     }
 
     /// Notes a member's old and new value for the audit.
@@ -230,7 +231,7 @@ impl Api {
     async fn group_of(&self, agent: &AgentRecord) -> Result<GroupRecord, Problem> {
         let group = self.records.group(agent.group).await?.ok_or_else(|| {
             let message = format!("group of {} was deleted, and the agent revoked with it", agent.id);
-            Problem::new(Code::NotFound, "group_gone", message)
+            Problem::new(Code::NotFound, "group_deleted", message)
         })?;
         self.notes.about(Scope::from(&group));
         Ok(group)

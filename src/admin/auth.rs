@@ -98,9 +98,10 @@ pub(super) fn method_of(uri: &Uri) -> &str {
 async fn admit(door: &Door, from: IpAddr, method: &str, bearer: Option<&str>) -> Result<UserRecord, Problem> {
     let Some(bearer) = bearer else {
         let message = "this call needs `authorization: Bearer TOKEN`";
-        return Err(Problem::new(Code::Unauthenticated, "no_token", message));
+        return Err(Problem::new(Code::Unauthenticated, "missing_token", message));
     };
-    let unknown = || Problem::new(Code::Unauthenticated, "bad_token", "token is not known to this gateway");
+    let unknown =
+        || Problem::new(Code::Unauthenticated, "invalid_token", "token is not known to this gateway");
     if bearer.len() > BEARER_BYTES_MAX || !bearer.starts_with(secret::PREFIX) {
         return Err(unknown());
     }
@@ -115,7 +116,7 @@ async fn admit(door: &Door, from: IpAddr, method: &str, bearer: Option<&str>) ->
         if store.caller_by_token(&hash).await?.is_some() {
             door.failed(from);
             let message = "this is a caller's token, which is for `warren connect` only: use a user's";
-            return Err(Problem::new(Code::PermissionDenied, "callers_token", message));
+            return Err(Problem::new(Code::PermissionDenied, "caller_token_not_allowed", message));
         }
         door.forgets(&hash);
         door.failed(from);
@@ -132,7 +133,7 @@ async fn admit(door: &Door, from: IpAddr, method: &str, bearer: Option<&str>) ->
     door.knows(hash);
     let Some(verb) = verbs::find(method) else {
         let message = format!("this gateway has no call `{method}`");
-        return Err(Problem::new(Code::Unimplemented, "unknown_call", message));
+        return Err(Problem::new(Code::Unimplemented, "unknown_method", message));
     };
     let Some(refusal) = verb.refusal(&user) else { return Ok(user) };
     debug!(user = user.label(), method, "permission denied");
@@ -159,7 +160,7 @@ async fn within_problem<T>(
 }
 
 fn no_caller() -> Problem {
-    Problem::new(Code::Internal, "no_caller", "request came without its caller's address")
+    Problem::new(Code::Internal, "missing_remote_address", "request came without its caller's address")
 }
 
 pub(super) fn too_slow() -> Problem {

@@ -47,7 +47,7 @@ impl Api {
             }
             registry.begin_drill(group.id, agent.id, out, time).map_err(|other| {
                 let message = format!("{other} is out for a drill already: one member at a time");
-                Problem::new(Code::FailedPrecondition, "drill_runs", message)
+                Problem::new(Code::FailedPrecondition, "drill_in_progress", message)
             })?;
         }
         let request = DrillAgentRequest { agent: agent.id.to_string(), ..asked };
@@ -81,7 +81,7 @@ impl Api {
             "callers' open sessions would end: by this gateway's tunnel.resume_within a member may be cut for {} s at most",
             most.as_secs()
         );
-        Err(Problem::new(Code::FailedPrecondition, "sessions_would_end", message))
+        Err(Problem::new(Code::FailedPrecondition, "active_sessions", message))
     }
 
     /// Nothing may become unreachable by a drill.
@@ -96,7 +96,7 @@ impl Api {
             );
             return Err(Problem::new(Code::FailedPrecondition, "not_serving", message));
         }
-        let refused = |message| Err(Problem::new(Code::FailedPrecondition, "last_healthy_member", message));
+        let refused = |message| Err(Problem::new(Code::FailedPrecondition, "last_healthy_agent", message));
         let others = gathered.agents.iter().map(|other| other.id).filter(|id| *id != agent.id);
         let others: Vec<_> = others.filter(|id| gathered.serves(*id)).collect();
         if others.is_empty() {

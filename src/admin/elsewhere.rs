@@ -44,8 +44,8 @@ use super::{
 };
 
 /// Marks a call that another gateway has passed on.
-const PASSED_ON: HeaderName = HeaderName::from_static("warren-passed-on");
-pub(super) const NO_MEMBER: &str = "no_member";
+const PASSED_ON: HeaderName = HeaderName::from_static("warren-forwarded");
+pub(super) const NO_MEMBER: &str = "no_agent_available";
 /// Length and flag in front of a message.
 pub(super) const FRAME_HEAD: usize = 5;
 pub(super) const ANSWER_BYTES_MAX: usize = 16 << 20;

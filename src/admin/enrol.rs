@@ -95,7 +95,7 @@ impl EnrolmentService {
             (Err(_), Some(expired)) => return Err(expired),
             (Err(refusal), None) => {
                 let problem = refusal_problem(refusal);
-                self.write_refusal(&who, "enrol", newcomer.name.as_str(), &problem).await;
+                self.write_refusal(&who, "enroll", newcomer.name.as_str(), &problem).await;
                 return Err(problem);
             }
         };
@@ -103,7 +103,7 @@ impl EnrolmentService {
             let subject = format!("{} {} from {}", enrolled.agent, newcomer.name, from.ip());
             if !enrolled.again {
                 info!(agent = %enrolled.agent, group = enrolled.group.label(), name = %newcomer.name, %from, "agent waits to be approved");
-                audit::write(&*self.store, &who, "agents.enrol", &subject, "waits to be approved").await;
+                audit::write(&*self.store, &who, "agents.enroll", &subject, "waits to be approved").await;
             }
             return Err(awaiting(enrolled.agent, &enrolled.group));
         }
@@ -111,7 +111,7 @@ impl EnrolmentService {
         let (issued, bundle) = self.issue(&request, enrolled.group.id, enrolled.agent).await?;
         let (agent, group) = (enrolled.agent, enrolled.group);
         info!(%agent, group = group.label(), name = %newcomer.name, %from, again = enrolled.again, "agent enrolled");
-        audit::write(&*self.store, &who, "agents.enrol", &format!("{agent} {}", newcomer.name), "ok").await;
+        audit::write(&*self.store, &who, "agents.enroll", &format!("{agent} {}", newcomer.name), "ok").await;
         Ok(EnrolResponse {
             agent_id: agent.to_string(),
             group_id: group.id.to_string(),
@@ -139,7 +139,7 @@ impl EnrolmentService {
         let (agent, identity) = self.known(caller).await?;
         let request = AgentRequest::parse(&asked.csr).map_err(request_problem)?;
         if agent.copied_s.is_some() {
-            return Err(Problem::new(Code::PermissionDenied, "copied", holders::advice(agent.id)));
+            return Err(Problem::new(Code::PermissionDenied, "identity_cloned", holders::advice(agent.id)));
         }
         let (issued, bundle) = self.issue(&request.after(&identity.serial), agent.group, agent.id).await?;
         debug!(agent = %agent.id, serial = issued.serial, "certificate renewed");
@@ -176,7 +176,8 @@ impl EnrolmentService {
         if found {
             info!(agent = %agent.id, group = %agent.group, "agent founds its group");
             let subject = format!("{} {}", agent.group, agent.id);
-            audit::write(&*self.store, &format!("agent {}", agent.id), "groups.found", &subject, "ok").await;
+            audit::write(&*self.store, &format!("agent {}", agent.id), "groups.bootstrap", &subject, "ok")
+                .await;
         }
         let others = self.store.agents(Some(agent.group)).await?.into_iter().filter(|other| {
             other.id != agent.id && other.revoked_s.is_none() && !other.peer_address.is_empty()
@@ -269,7 +270,7 @@ impl Enrolment for EnrolmentService {
     async fn enrol(&self, request: Request<EnrolRequest>) -> Result<Response<EnrolResponse>, Status> {
         let caller = caller(&request)?;
         let done = Self::enrol(self, request.into_inner(), caller.address).await;
-        self.told("enrol", &caller, done).await
+        self.told("enroll", &caller, done).await
     }
 
     async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<RenewResponse>, Status> {
@@ -291,7 +292,7 @@ impl Enrolment for EnrolmentService {
     ) -> Result<Response<IntroduceResponse>, Status> {
         let caller = caller(&request)?;
         let done = Self::introduce(self, request.into_inner(), &caller).await;
-        self.told("introduce", &caller, done).await
+        self.told("discover", &caller, done).await
     }
 
     async fn leave(&self, request: Request<LeaveRequest>) -> Result<Response<LeaveResponse>, Status> {
@@ -302,7 +303,9 @@ impl Enrolment for EnrolmentService {
 }
 
 fn caller<T>(request: &Request<T>) -> Result<Requester, Problem> {
-    let missing = || Problem::new(Code::Internal, "no_caller", "request came without its caller's address");
+    let missing = || {
+        Problem::new(Code::Internal, "missing_remote_address", "request came without its caller's address")
+    };
     request.extensions().get().cloned().ok_or_else(missing)
 }
 
@@ -327,7 +330,7 @@ fn request_problem(error: AuthorityError) -> Problem {
             tracing::error!(error = causes(&other), "cannot issue a certificate");
             Problem::new(
                 Code::Unavailable,
-                "authority_failed",
+                "signing_failed",
                 "gateway cannot issue certificates, its log says why",
             )
         }
@@ -337,14 +340,14 @@ fn request_problem(error: AuthorityError) -> Problem {
 fn refusal_problem(refusal: EnrolRefusal) -> Problem {
     let reason = match refusal {
         EnrolRefusal::UnknownToken => "token_unknown",
-        EnrolRefusal::GroupGone => "group_gone",
+        EnrolRefusal::GroupGone => "group_deleted",
         EnrolRefusal::Revoked => "token_revoked",
         EnrolRefusal::Rotated => "token_rotated",
         EnrolRefusal::Expired => "token_expired",
-        EnrolRefusal::UsedUp => "token_used_up",
+        EnrolRefusal::UsedUp => "token_exhausted",
         EnrolRefusal::AgentRevoked => "revoked",
-        EnrolRefusal::AgentCopied(_) => "copied",
-        EnrolRefusal::TooManyWait(_) => "too_many_wait",
+        EnrolRefusal::AgentCopied(_) => "identity_cloned",
+        EnrolRefusal::TooManyWait(_) => "too_many_pending",
     };
     Problem::new(Code::PermissionDenied, reason, refusal.to_string())
 }

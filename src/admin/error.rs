@@ -56,10 +56,10 @@ impl Problem {
     /// The group refused the change.
     pub(crate) fn refused(refused: v1::Refused) -> Self {
         let code = match refused.reason.as_str() {
-            "stale" => Code::Aborted,
+            "revision_conflict" => Code::Aborted,
             "resource_exists" => Code::AlreadyExists,
-            "unknown_resource" | "unknown_member" | "unknown_revision" => Code::NotFound,
-            "weight" | "tier" | "invalid" => Code::InvalidArgument,
+            "unknown_resource" | "agent_not_in_group" | "unknown_revision" => Code::NotFound,
+            "invalid_weight" | "invalid_tier" | "invalid" => Code::InvalidArgument,
             _ => Code::FailedPrecondition,
         };
         Self::new(code, refused.reason, refused.message)
@@ -109,7 +109,7 @@ impl From<StoreError> for Problem {
                 error!(error = causes(&failed), "store does not answer");
                 Self::new(
                     Code::Unavailable,
-                    "store_away",
+                    "store_unavailable",
                     "gateway's store does not answer at the moment: sessions go on, whatever needs the store must wait",
                 )
             }
@@ -170,10 +170,11 @@ mod tests {
 
     #[test]
     fn a_status_carries_its_reason() {
-        let refused = v1::Refused { reason: "stale".into(), message: "revision is 2, not 1".into() };
+        let refused =
+            v1::Refused { reason: "revision_conflict".into(), message: "revision is 2, not 1".into() };
         let status = Status::from(Problem::refused(refused));
         assert_eq!(status.code(), Code::Aborted);
-        assert_eq!(status.metadata().get(REASON).unwrap(), "stale");
+        assert_eq!(status.metadata().get(REASON).unwrap(), "revision_conflict");
         assert_eq!(status.message(), "revision is 2, not 1");
     }
 
@@ -205,7 +206,7 @@ mod tests {
         let act = "list groups";
         let failed = StoreError::Database { act, source: sqlx::Error::PoolTimedOut };
         let away = StoreError::Away { act, source: "pool of 10.0.0.1".into() };
-        for (error, reason) in [(failed, "store_failed"), (away, "store_away")] {
+        for (error, reason) in [(failed, "store_failed"), (away, "store_unavailable")] {
             let problem = Problem::from(error);
             assert_eq!((problem.code, problem.reason.as_ref()), (Code::Unavailable, reason));
             assert!(!problem.message.contains("pool"));

@@ -22,10 +22,14 @@ impl Api {
             return Err(Problem::new(Code::Unavailable, "no_tunnel", message));
         };
         let answer = answer.map_err(|status| match status.code() {
-            Code::PermissionDenied => Problem::new(Code::PermissionDenied, "log_kept", status.message()),
-            Code::Unimplemented => {
-                Problem::new(Code::FailedPrecondition, "old_agent", "the agent's version cannot show its log")
+            Code::PermissionDenied => {
+                Problem::new(Code::PermissionDenied, "remote_logs_disabled", status.message())
             }
+            Code::Unimplemented => Problem::new(
+                Code::FailedPrecondition,
+                "agent_too_old",
+                "the agent's version cannot show its log",
+            ),
             _ => Problem::new(Code::Unavailable, "unreachable", status.message()),
         })?;
         let lines =

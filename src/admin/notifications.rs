@@ -28,7 +28,7 @@ impl Notifications for Services {
             let refused = api.context.receivers.test(&asked.receiver).await.map_err(|error| {
                 let (code, reason) = match error {
                     TestError::Unknown { .. } => (Code::NotFound, "unknown_receiver"),
-                    TestError::NotTaken { .. } => (Code::FailedPrecondition, "not_taken"),
+                    TestError::NotTaken { .. } => (Code::FailedPrecondition, "delivery_failed"),
                 };
                 Problem::new(code, reason, error.to_string())
             })?;

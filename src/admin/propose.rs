@@ -40,7 +40,7 @@ pub(crate) async fn propose(
         Some(Outcome::Revision(revision)) => Ok(revision),
         Some(Outcome::Refused(refused)) => Err(Problem::refused(refused)),
         Some(Outcome::Failed(failed)) => Err(Problem::failed(failed)),
-        None => Err(Problem::new(Code::Internal, "no_outcome", "member's answer says nothing")),
+        None => Err(Problem::new(Code::Internal, "invalid_agent_response", "member's answer says nothing")),
     }
 }
 
@@ -56,7 +56,7 @@ impl Api {
         loop {
             match propose(&self.context.registry, group.id, &author, command.clone()).await {
                 // A group that was just founded needs a moment to learn which level all its members support.
-                Err(problem) if problem.reason == "level" && Instant::now() < until => {
+                Err(problem) if problem.reason == "feature_level_too_low" && Instant::now() < until => {
                     sleep(RAISED_POLL).await
                 }
                 Err(problem) => return Err(self.explained(group, problem).await),

@@ -277,7 +277,9 @@ impl Api {
             match self.change_config(&group, actor, Some(expected), Change::Put(resource)).await {
                 Ok(_) => break,
                 Err(problem)
-                    if problem.reason == "stale" && asked.expected_revision.is_none() && left > 0 =>
+                    if problem.reason == "revision_conflict"
+                        && asked.expected_revision.is_none()
+                        && left > 0 =>
                 {
                     sleep(UPDATE_PAUSE).await;
                 }

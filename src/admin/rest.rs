@@ -187,7 +187,7 @@ impl Asked {
             {
                 let message =
                     "`if-match` has one revision, and `expected_revision` another: one of them is stale";
-                return Err(Problem::new(Code::Aborted, "stale", message));
+                return Err(Problem::new(Code::Aborted, "revision_conflict", message));
             }
         }
         let message = json::read(&call.input, fields)?.encode_to_vec();

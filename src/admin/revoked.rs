@@ -72,7 +72,7 @@ impl Leavers {
                 audit::write(&*self.store, AUTHOR, "agents.remove", &member.to_string(), "ok").await;
                 true
             }
-            Err(problem) if problem.reason == "unknown_member" => true,
+            Err(problem) if problem.reason == "agent_not_in_group" => true,
             Err(problem) => {
                 warn!(
                     %group,

@@ -58,10 +58,10 @@ async fn nobody_gets_in_without_a_token_and_a_role() {
     let world = World::new().await;
     let asked = ListGroupsRequest::default;
     let denied = world.client("").groups().list(asked()).await.unwrap_err();
-    assert_eq!(reason(&denied), (Code::Unauthenticated, "no_token"));
+    assert_eq!(reason(&denied), (Code::Unauthenticated, "missing_token"));
     for bad in ["wrn_guess", "guess"] {
         let denied = world.client(bad).groups().list(asked()).await.unwrap_err();
-        assert_eq!(reason(&denied), (Code::Unauthenticated, "bad_token"));
+        assert_eq!(reason(&denied), (Code::Unauthenticated, "invalid_token"));
     }
     let admin = world.admin();
     let viewer = CreateUserRequest { name: "vera".into(), role: "viewer".into(), ..Default::default() };
@@ -73,7 +73,7 @@ async fn nobody_gets_in_without_a_token_and_a_role() {
     assert_eq!(denied.message(), "`groups create` needs the role admin, `vera` is viewer");
     admin.users().delete(DeleteUserRequest { user: "vera".into() }).await.unwrap();
     let gone = viewer.groups().list(asked()).await.unwrap_err();
-    assert_eq!(reason(&gone), (Code::Unauthenticated, "bad_token"));
+    assert_eq!(reason(&gone), (Code::Unauthenticated, "invalid_token"));
     let last = admin.users().delete(DeleteUserRequest { user: "admin".into() }).await.unwrap_err();
     assert_eq!(reason(&last), (Code::FailedPrecondition, "last_admin"));
     assert_eq!(admin.users().list(ListUsersRequest::default()).await.unwrap().into_inner().users.len(), 1);
@@ -244,7 +244,7 @@ async fn a_resource_lives_from_create_to_delete() {
     assert_eq!(updated.listen, made.listen);
     let stale = DeleteResourceRequest { group: "site".into(), name: "db".into(), expected_revision: Some(1) };
     let refused = admin.resources().delete(stale.clone()).await.unwrap_err();
-    assert_eq!(reason(&refused), (Code::Aborted, "stale"));
+    assert_eq!(reason(&refused), (Code::Aborted, "revision_conflict"));
     admin.resources().delete(DeleteResourceRequest { expected_revision: Some(2), ..stale }).await.unwrap();
     assert!(admin.resources().list(list).await.unwrap().into_inner().resources.is_empty());
     assert!(world.context.store.listeners().await.unwrap().is_empty());
@@ -281,7 +281,7 @@ async fn what_the_group_refuses_leaves_no_port_behind() {
     let site = world.site("site").await;
     let stale = CreateResourceRequest { expected_revision: Some(7), ..create("") };
     let refused = admin.resources().create(stale).await.unwrap_err();
-    assert_eq!(reason(&refused), (Code::Aborted, "stale"));
+    assert_eq!(reason(&refused), (Code::Aborted, "revision_conflict"));
     site.lose_quorum();
     let failed = admin.resources().create(create("")).await.unwrap_err();
     assert_eq!(reason(&failed), (Code::FailedPrecondition, "no_quorum"));
@@ -318,7 +318,7 @@ async fn config_is_set_read_and_rolled_back() {
     let document = "resources: {db: {target: 'db:1'}}";
     assert_eq!(admin.config().set(set(document, Some(0))).await.unwrap().into_inner().revision, 1);
     let stale = admin.config().set(set("resources: {}", Some(0))).await.unwrap_err();
-    assert_eq!(reason(&stale), (Code::Aborted, "stale"));
+    assert_eq!(reason(&stale), (Code::Aborted, "revision_conflict"));
     assert_eq!(admin.config().set(set("resources: {}", Some(1))).await.unwrap().into_inner().revision, 2);
     let get = |revision| GetConfigRequest { group: "site".into(), revision };
     let first = admin.config().get(get(Some(1))).await.unwrap().into_inner();
@@ -340,7 +340,7 @@ async fn status_shows_members_by_what_the_gateway_sees() {
     let status = GroupStatusRequest { group: "site".into() };
     let shown = admin.groups().status(status.clone()).await.unwrap().into_inner();
     assert_eq!((shown.leader.as_str(), shown.quorum), (site.agent.to_string().as_str(), true));
-    assert_eq!((shown.state.as_str(), shown.why.as_str()), ("At risk", "one_member"));
+    assert_eq!((shown.state.as_str(), shown.why.as_str()), ("At risk", "single_agent"));
     let again = admin.groups().status(status.clone()).await.unwrap().into_inner();
     assert!(shown.since_ms > 0 && again.since_ms == shown.since_ms, "a state keeps its time");
     let members: Vec<_> = shown
@@ -358,16 +358,16 @@ async fn status_shows_members_by_what_the_gateway_sees() {
     let drain =
         SetAgentIntentRequest { agent: "first".into(), intent: Intent::Draining.into(), force: false };
     let refused = admin.agents().set_intent(drain.clone()).await.unwrap_err();
-    assert_eq!(reason(&refused), (Code::FailedPrecondition, "last_healthy_member"));
+    assert_eq!(reason(&refused), (Code::FailedPrecondition, "last_healthy_agent"));
     admin.agents().set_intent(SetAgentIntentRequest { force: true, ..drain }).await.unwrap();
     let weight = SetAgentWeightRequest { agent: site.agent.to_string(), weight: 7 };
     admin.agents().set_weight(weight.clone()).await.unwrap();
     let bad = admin.agents().set_weight(SetAgentWeightRequest { weight: 1_001, ..weight }).await.unwrap_err();
-    assert_eq!(reason(&bad), (Code::InvalidArgument, "weight"));
+    assert_eq!(reason(&bad), (Code::InvalidArgument, "invalid_weight"));
     let tier = SetAgentTierRequest { agent: site.agent.to_string(), tier: 2 };
     admin.agents().set_tier(tier.clone()).await.unwrap();
     let bad = admin.agents().set_tier(SetAgentTierRequest { tier: 10, ..tier }).await.unwrap_err();
-    assert_eq!(reason(&bad), (Code::InvalidArgument, "tier"));
+    assert_eq!(reason(&bad), (Code::InvalidArgument, "invalid_tier"));
     let agents = admin
         .agents()
         .list(ListAgentsRequest { group: "site".into(), ..Default::default() })
@@ -418,7 +418,7 @@ async fn a_call_about_agents_that_are_elsewhere_is_answered_there() {
         force: false,
     };
     let refused = admin.agents().set_intent(drain).await.unwrap_err();
-    assert_eq!(reason(&refused), (Code::FailedPrecondition, "last_healthy_member"), "refusals come back");
+    assert_eq!(reason(&refused), (Code::FailedPrecondition, "last_healthy_agent"), "refusals come back");
     let viewer = CreateUserRequest { name: "vera".into(), role: "viewer".into(), ..Default::default() };
     let made = admin.users().create(viewer).await.unwrap().into_inner();
     let denied = here.client(&made.token).resources().create(create("")).await.unwrap_err();
@@ -429,7 +429,7 @@ async fn a_call_about_agents_that_are_elsewhere_is_answered_there() {
     until("its tunnel is gone", || !there.context.registry.has_tunnels(site.group)).await;
     let config = GetConfigRequest { group: "site".into(), revision: None };
     let nobody = admin.config().get(config).await.unwrap_err();
-    assert_eq!(reason(&nobody), (Code::Unavailable, "no_member"));
+    assert_eq!(reason(&nobody), (Code::Unavailable, "no_agent_available"));
     assert!(nobody.message().contains("or to another one"), "{}", nobody.message());
     let told = admin.groups().status(status()).await.unwrap().into_inner();
     assert_eq!((told.state.as_str(), told.members[0].tunnels), ("Down", 0));
@@ -443,7 +443,7 @@ async fn a_drill_counts_also_where_the_member_has_no_tunnel() {
     let second = there.enrol("site", "second").await;
     let drill = |agent: &str| DrillAgentRequest { agent: agent.into(), seconds: 10, cut: true };
     let refused = here.admin().agents().drill(drill("first")).await.unwrap_err();
-    assert_eq!(reason(&refused), (Code::FailedPrecondition, "last_healthy_member"), "by the one that has it");
+    assert_eq!(reason(&refused), (Code::FailedPrecondition, "last_healthy_agent"), "by the one that has it");
     let refused = here.admin().agents().drill(drill("second")).await.unwrap_err();
     assert_eq!(reason(&refused), (Code::FailedPrecondition, "not_serving"), "no gateway has it");
     let begin = |agent| {
@@ -454,7 +454,7 @@ async fn a_drill_counts_also_where_the_member_has_no_tunnel() {
     there.context.registry.end_drill(site.group, site.agent);
 
     let mut asked = tonic::Request::new(drill("second"));
-    asked.metadata_mut().insert("warren-passed-on", "1".parse().unwrap());
+    asked.metadata_mut().insert("warren-forwarded", "1".parse().unwrap());
     let answer = there.admin().agents().drill(asked).await.unwrap().into_inner();
     assert!(!answer.had_tunnel);
     assert_eq!(begin(site.agent), Err(second), "it would not be let in here");

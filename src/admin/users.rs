@@ -78,7 +78,7 @@ impl Users for Services {
             if user.person.is_some() {
                 let message =
                     format!("`{}` signs in with the company's login and has no token", user.label());
-                return Err(Problem::new(Code::FailedPrecondition, "no_token_of_its_own", message));
+                return Err(Problem::new(Code::FailedPrecondition, "sso_user", message));
             }
             api.notes.was(format_args!("token {}", end(&user)));
             let before = user.token.expires_s.map(|ends_s| ends_s.saturating_sub(user.token.created_s));

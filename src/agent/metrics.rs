@@ -7,74 +7,74 @@ pub const TUNNELS: &str = "warren_agent_tunnels";
 pub const SESSIONS: &str = "warren_agent_sessions";
 pub const SESSIONS_TOTAL: &str = "warren_agent_sessions_total";
 pub const REQUESTS_TOTAL: &str = "warren_agent_requests_total";
-pub const DIAL_SECONDS: &str = "warren_agent_dial_seconds";
-pub const PROBE_UP: &str = "warren_agent_probe_up";
+pub const DIAL_DURATION: &str = "warren_agent_dial_duration_seconds";
+pub const RESOURCE_HEALTH: &str = "warren_agent_resource_health";
 pub const RECONNECTS_TOTAL: &str = "warren_agent_reconnects_total";
 pub const CERTIFICATE_EXPIRY: &str = "warren_agent_certificate_expiry_timestamp_seconds";
-pub const DENIED_TOTAL: &str = "warren_agent_denied_total";
-pub const PEERS_REFUSED_TOTAL: &str = "warren_agent_peers_refused_total";
+pub const EGRESS_DENIED_TOTAL: &str = "warren_agent_egress_denied_total";
+pub const PEER_CONNECTIONS_REJECTED_TOTAL: &str = "warren_agent_peer_connections_rejected_total";
 
 /// All metrics of this crate.
 pub const CATALOGUE: &[Metric] = &[
     Metric {
         name: INFO,
         kind: Kind::Gauge,
-        labels: &["group", "member", "id"],
-        help: "One, with the agent's group, name and id as labels, by which its other metrics find their group.",
+        labels: &["group", "agent", "id"],
+        help: "Group, name and ID of the agent, for joining with other agent metrics. The value is always 1.",
     },
+    Metric { name: TUNNELS, kind: Kind::Gauge, labels: &[], help: "Number of verified tunnels to gateways." },
     Metric {
-        name: TUNNELS,
+        name: SESSIONS,
         kind: Kind::Gauge,
         labels: &[],
-        help: "Tunnels that a gateway has verified by carrying data through them.",
+        help: "Number of active sessions on this agent.",
     },
-    Metric { name: SESSIONS, kind: Kind::Gauge, labels: &[], help: "Sessions that the agent carries now." },
     Metric {
         name: SESSIONS_TOTAL,
         kind: Kind::Counter,
         labels: &["result"],
-        help: "Sessions that the agent was asked for, by what came of the open.",
+        help: "Session requests received by this agent, by result.",
     },
     Metric {
         name: REQUESTS_TOTAL,
         kind: Kind::Counter,
         labels: &["resource", "status"],
-        help: "Requests to applications, folders and commands that this agent has answered, by the class of their status (2xx, 5xx).",
+        help: "Requests to HTTP, folder and command resources, by status class (such as 2xx or 5xx).",
     },
     Metric {
-        name: DIAL_SECONDS,
+        name: DIAL_DURATION,
         kind: Kind::Histogram,
         labels: &[],
-        help: "Time from a session's open to a connected target, name resolution included.",
+        help: "Time to connect to a target, including DNS resolution, in seconds.",
     },
     Metric {
-        name: PROBE_UP,
+        name: RESOURCE_HEALTH,
         kind: Kind::Gauge,
         labels: &["resource"],
-        help: "Whether this agent judges the resource Up (1), Suspect (0.5) or Down (0).",
+        help: "Resource health as seen by this agent: 1 (up), 0.5 (suspect) or 0 (down).",
     },
     Metric {
         name: RECONNECTS_TOTAL,
         kind: Kind::Counter,
         labels: &["reason"],
-        help: "Tunnels that ended or did not come up, by reason.",
+        help: "Tunnel disconnects and failed connection attempts, by reason.",
     },
     Metric {
         name: CERTIFICATE_EXPIRY,
         kind: Kind::Gauge,
         labels: &[],
-        help: "End of the agent's certificate, seconds since the Unix epoch.",
+        help: "Expiration time of the agent certificate, in seconds since the Unix epoch.",
     },
     Metric {
-        name: DENIED_TOTAL,
+        name: EGRESS_DENIED_TOTAL,
         kind: Kind::Counter,
-        labels: &["list"],
-        help: "Sessions, probes and addresses of members denied, by whose rule (group, site).",
+        labels: &["policy"],
+        help: "Sessions, health checks and peer connections denied by an egress policy, by policy: group (the group's destinations) or site (the agent's config file).",
     },
     Metric {
-        name: PEERS_REFUSED_TOTAL,
+        name: PEER_CONNECTIONS_REJECTED_TOTAL,
         kind: Kind::Counter,
         labels: &["reason"],
-        help: "Connections to the peer port that were refused, by reason.",
+        help: "Connections rejected on the peer port, by reason.",
     },
 ];

@@ -105,7 +105,7 @@ impl Probes {
             let view = self.view.borrow_and_update().clone();
             for gone in self.board.follow(&view, Instant::now()) {
                 // A gauge cannot be removed, so it is set to NaN.
-                ::metrics::gauge!(metrics::PROBE_UP, "resource" => gone.to_string()).set(f64::NAN);
+                ::metrics::gauge!(metrics::RESOURCE_HEALTH, "resource" => gone.to_string()).set(f64::NAN);
             }
             drop(view);
             self.board.forgive(Instant::now());
@@ -176,7 +176,7 @@ impl Probes {
                 Verdict::Suspect => 0.5,
                 Verdict::Down => 0.0,
             };
-            ::metrics::gauge!(metrics::PROBE_UP, "resource" => name.to_string()).set(shown);
+            ::metrics::gauge!(metrics::RESOURCE_HEALTH, "resource" => name.to_string()).set(shown);
         }
     }
 }

@@ -359,6 +359,6 @@ mod tests {
         assert_eq!(gateway.confirmed(), 1);
         gateway.mark_copied();
         let refused = renewal.renew().await.unwrap_err();
-        assert!(refused.refused && refused.why.contains("copied"), "{refused:?}");
+        assert!(refused.refused && refused.why.contains("identity_cloned"), "{refused:?}");
     }
 }

@@ -440,7 +440,7 @@ impl Meters {
     fn new() -> Self {
         Self {
             carried: ::metrics::gauge!(metrics::SESSIONS),
-            dial: ::metrics::histogram!(metrics::DIAL_SECONDS),
+            dial: ::metrics::histogram!(metrics::DIAL_DURATION),
             opened: opens(OpenResult::Ok.as_str()),
         }
     }

@@ -82,10 +82,10 @@ impl Followed {
 
     fn session(&self, end: &End, now: SystemTime) -> Span {
         let mut attributes: Vec<(&'static str, Value)> = vec![
-            ("warren.resource", self.request.name.as_str().into()),
-            ("warren.outcome", end.outcome.into()),
-            ("warren.bytes.up", end.up.into()),
-            ("warren.bytes.down", end.down.into()),
+            ("warren.resource.name", self.request.name.as_str().into()),
+            ("warren.session.outcome", end.outcome.into()),
+            ("warren.session.bytes_to_target", end.up.into()),
+            ("warren.session.bytes_to_caller", end.down.into()),
         ];
         if let Ok(caller) = self.request.caller.parse::<SocketAddr>() {
             attributes.push(("client.address", caller.ip().to_string().into()));
@@ -109,7 +109,7 @@ impl Followed {
 
     fn dial(&self, dial: &Dial) -> Span {
         let mut attributes: Vec<(&'static str, Value)> = vec![
-            ("warren.resource", self.request.name.as_str().into()),
+            ("warren.resource.name", self.request.name.as_str().into()),
             ("warren.result", dial.result.as_str().into()),
         ];
         if let Some(target) = &dial.target {
@@ -183,7 +183,7 @@ fn failure(
     attributes: &mut Vec<(&'static str, Value)>,
 ) -> Option<String> {
     if !detail.is_empty() {
-        attributes.push(("warren.detail", detail.into()));
+        attributes.push(("warren.message", detail.into()));
     }
     (!is_well).then(|| {
         attributes.push(("error.type", word.into()));
@@ -235,7 +235,7 @@ mod tests {
         assert_eq!(told(&dial, "server.address"), Some("db.corp".into()));
         assert_eq!(told(&dial, "network.peer.address"), Some("10.9.9.9".into()));
         assert_eq!(told(&session, "client.address"), Some("10.1.2.3".into()));
-        assert_eq!(told(&session, "warren.bytes.down"), Some(9_u64.into()));
+        assert_eq!(told(&session, "warren.session.bytes_to_caller"), Some(9_u64.into()));
     }
 
     #[test]
@@ -245,7 +245,7 @@ mod tests {
         assert_eq!(failure(End::cancelled()), None);
         assert_eq!(failure(End::refused(OpenResult::Denied, "by the site")), Some("by the site".into()));
         assert_eq!(failure(End { outcome: "tunnel_lost", ..End::default() }), Some("tunnel_lost".into()));
-        assert_eq!(failure(End { outcome: "caller_gone", ..End::default() }), None);
+        assert_eq!(failure(End { outcome: "caller_disconnected", ..End::default() }), None);
     }
 
     #[test]

@@ -134,7 +134,7 @@ impl Targets {
         };
         let places = timeout_at(until, self.places(target)).await.map_err(silent).flatten();
         if let Err(DialFailure::Denied { list, .. }) = &places {
-            ::metrics::counter!(metrics::DENIED_TOTAL, "list" => list.as_str()).increment(1);
+            ::metrics::counter!(metrics::EGRESS_DENIED_TOTAL, "policy" => list.as_str()).increment(1);
         }
         let connecting = connect_first_by(places?, connect);
         let connected = timeout_at(until.min(Instant::now() + within), connecting).await;

@@ -77,11 +77,11 @@ pub const SLOW_START_SHARE: f64 = 0.1;
 #[serde(rename_all = "kebab-case")]
 pub enum Rule {
     /// Only one member could be used.
-    Only,
+    OnlyCandidate,
     /// The rules excluded every member, so all members with a tunnel are used.
     Panic,
     /// No usable member: no tunnel, taken out, or already tried.
-    Nobody,
+    NoCandidate,
     #[serde(untagged)]
     Policy(Policy),
 }
@@ -90,9 +90,9 @@ impl Rule {
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Policy(policy) => policy.as_str(),
-            Self::Only => "only",
+            Self::OnlyCandidate => "only-candidate",
             Self::Panic => "panic",
-            Self::Nobody => "nobody",
+            Self::NoCandidate => "no-candidate",
         }
     }
 }

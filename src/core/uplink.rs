@@ -89,7 +89,7 @@ impl Ending {
             Self::Unauthorized => "unauthorized",
             Self::Revoked => "revoked",
             Self::Fenced => "fenced",
-            Self::Protocol => "protocol",
+            Self::Protocol => "protocol_error",
             Self::VersionMismatch => "version_mismatch",
             Self::ProxyRefused => "proxy_refused",
         }

@@ -92,8 +92,8 @@ impl Fenced {
     /// A word for metrics.
     pub(crate) const fn reason(&self) -> &'static str {
         match self {
-            Self::Past { .. } => "earlier_epoch",
-            Self::Claimed { .. } => "later_epoch",
+            Self::Past { .. } => "stale_epoch",
+            Self::Claimed { .. } => "newer_epoch",
             Self::LogLost(_) => "log_lost",
         }
     }

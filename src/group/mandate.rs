@@ -206,7 +206,7 @@ mod tests {
             (verdict(ME, None), Err("not_permitted")),
             (put("new", "h:1", 3), Ok(())),
             (put("db", "h:2", 3), Ok(())),
-            (put("db", "h:2", 2), Err("stale")),
+            (put("db", "h:2", 2), Err("revision_conflict")),
             (put("web", "h:2", 3), Err("not_permitted")),
             (put("app", "h:2", 3), Err("not_permitted")),
             (json!({ "weight": { "member": ME, "weight": 5 } }), Err("not_permitted")),

@@ -17,107 +17,107 @@ pub const RAFT_LEADER_CHANGES_TOTAL: &str = "warren_raft_leader_changes_total";
 /// Elections that this member started.
 pub const RAFT_ELECTIONS_TOTAL: &str = "warren_raft_elections_total";
 /// Time to make log entries durable.
-pub const RAFT_APPEND_SECONDS: &str = "warren_raft_append_seconds";
+pub const RAFT_APPEND_DURATION: &str = "warren_raft_append_duration_seconds";
 /// Revision of the config.
-pub const GROUP_REVISION: &str = "warren_group_revision";
+pub const GROUP_REVISION: &str = "warren_group_config_revision";
 /// Number of voters.
 pub const GROUP_VOTERS: &str = "warren_group_voters";
 /// Members by verdict.
 pub const GROUP_MEMBERS: &str = "warren_group_members";
 /// Whether a majority is in touch.
-pub const GROUP_QUORUM: &str = "warren_group_quorum";
+pub const GROUP_QUORUM: &str = "warren_group_has_quorum";
 /// Whether this member has stopped taking part.
-pub const GROUP_LOG_STOPPED: &str = "warren_group_log_stopped";
+pub const RAFT_STOPPED: &str = "warren_raft_stopped";
 /// Calls of other agents that this member refused, by reason.
-pub const GROUP_CALLS_REFUSED_TOTAL: &str = "warren_group_calls_refused_total";
+pub const GROUP_PEER_REQUESTS_REJECTED_TOTAL: &str = "warren_group_peer_requests_rejected_total";
 /// Proposals made through this member, by result.
 pub const GROUP_PROPOSALS_TOTAL: &str = "warren_group_proposals_total";
 
 /// All metrics of this crate.
 pub const CATALOGUE: &[Metric] = &[
-    Metric {
-        name: RAFT_TERM,
-        kind: Kind::Gauge,
-        labels: &[],
-        help: "Term of this member's log; each election raises it.",
-    },
+    Metric { name: RAFT_TERM, kind: Kind::Gauge, labels: &[], help: "Current Raft term of this member." },
     Metric {
         name: RAFT_IS_LEADER,
         kind: Kind::Gauge,
         labels: &[],
-        help: "1 when this member leads its group, else 0.",
+        help: "Whether this member is the Raft leader (1) or not (0).",
     },
     Metric {
         name: RAFT_LAST_LOG_INDEX,
         kind: Kind::Gauge,
         labels: &[],
-        help: "Index of the last entry in this member's log.",
+        help: "Index of the last entry in this member's Raft log.",
     },
     Metric {
         name: RAFT_COMMITTED_INDEX,
         kind: Kind::Gauge,
         labels: &[],
-        help: "Index of the last entry that this member knows to be committed.",
+        help: "Highest Raft log index that this member knows to be committed.",
     },
     Metric {
         name: RAFT_APPLIED_INDEX,
         kind: Kind::Gauge,
         labels: &[],
-        help: "Index of the last entry that this member has applied.",
+        help: "Highest Raft log index that this member has applied.",
     },
     Metric {
         name: RAFT_LEADER_CHANGES_TOTAL,
         kind: Kind::Counter,
         labels: &[],
-        help: "Times that this member learned of another leader.",
+        help: "Leader changes observed by this member.",
     },
     Metric {
         name: RAFT_ELECTIONS_TOTAL,
         kind: Kind::Counter,
         labels: &[],
-        help: "Elections that this member started: a majority told it that they see no leader, or nobody has led for long.",
+        help: "Elections started by this member.",
     },
     Metric {
-        name: RAFT_APPEND_SECONDS,
+        name: RAFT_APPEND_DURATION,
         kind: Kind::Histogram,
         labels: &[],
-        help: "Time from handing log entries to the disk until they are durable, fsync included.",
+        help: "Time to write Raft log entries to disk, including fsync, in seconds.",
     },
     Metric {
         name: GROUP_REVISION,
         kind: Kind::Gauge,
         labels: &[],
-        help: "Revision of the group's config that this member has applied.",
+        help: "Latest group config revision applied by this agent.",
     },
-    Metric { name: GROUP_VOTERS, kind: Kind::Gauge, labels: &[], help: "Members with a vote." },
+    Metric {
+        name: GROUP_VOTERS,
+        kind: Kind::Gauge,
+        labels: &[],
+        help: "Number of voters in the Raft group.",
+    },
     Metric {
         name: GROUP_MEMBERS,
         kind: Kind::Gauge,
-        labels: &["verdict"],
-        help: "Members by how their peers judge them: up, suspect, down.",
+        labels: &["health"],
+        help: "Number of Raft members by health, as reported by their peers: up, suspect or down.",
     },
     Metric {
         name: GROUP_QUORUM,
         kind: Kind::Gauge,
         labels: &[],
-        help: "1 when a majority of the voters is in touch as far as this member can tell, else 0.",
+        help: "Whether the group has quorum (1) or not (0), as seen by this member.",
     },
     Metric {
-        name: GROUP_LOG_STOPPED,
+        name: RAFT_STOPPED,
         kind: Kind::Gauge,
         labels: &[],
-        help: "1 while this member takes no part in its group: its disk is full or failed, or the group was recovered without it; its log says which.",
+        help: "Whether Raft has stopped on this member (1) or not (0). It stops if the disk is full or fails, or if the group was recovered without this member.",
     },
     Metric {
         name: GROUP_PROPOSALS_TOTAL,
         kind: Kind::Counter,
         labels: &["result"],
-        help: "Proposals asked of this member: applied, refused, or why there was no answer.",
+        help: "Raft proposals submitted through this member, by result: applied, refused or an error code.",
     },
     Metric {
-        name: GROUP_CALLS_REFUSED_TOTAL,
+        name: GROUP_PEER_REQUESTS_REJECTED_TOTAL,
         kind: Kind::Counter,
         labels: &["reason"],
-        help: "Calls of other agents that this member refused: revoked, not_a_member, no_vote, later_epoch, earlier_epoch, log_lost, misaddressed.",
+        help: "Requests from other agents that this agent rejected, by reason: revoked, not_a_member, not_a_voter, newer_epoch, stale_epoch, log_lost or misaddressed.",
     },
 ];

@@ -25,7 +25,7 @@ use crate::{
     error::ProposeError,
     fence::{self, Call, Fenced, Mark},
     member::{Member, Standing},
-    metrics::GROUP_CALLS_REFUSED_TOTAL,
+    metrics::GROUP_PEER_REQUESTS_REJECTED_TOTAL,
     network::{CHUNK, SnapshotHead},
     options::Caller,
     propose::{self, Ask, Asker, Denied, Told, write_denied},
@@ -119,7 +119,7 @@ impl PeerService {
         if trust::may_lead(&self.member, caller) {
             return Ok(());
         }
-        Err(refused("no_vote", format!("{caller} has no vote in this group, by what this member knows")))
+        Err(refused("not_a_voter", format!("{caller} has no vote in this group, by what this member knows")))
     }
 
     /// Refuses an implausible term, and a vote for another member than the caller: nobody speaks for a leader.
@@ -381,7 +381,7 @@ fn refused(reason: &'static str, told: String) -> Status {
 }
 
 fn count(reason: &'static str) {
-    metrics::counter!(GROUP_CALLS_REFUSED_TOTAL, "reason" => reason).increment(1);
+    metrics::counter!(GROUP_PEER_REQUESTS_REJECTED_TOTAL, "reason" => reason).increment(1);
 }
 
 fn check(

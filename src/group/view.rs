@@ -15,8 +15,8 @@ use warren_core::{
 use crate::{
     member::{Member, Standing},
     metrics::{
-        GROUP_LOG_STOPPED, GROUP_MEMBERS, GROUP_QUORUM, GROUP_REVISION, GROUP_VOTERS, RAFT_APPLIED_INDEX,
-        RAFT_COMMITTED_INDEX, RAFT_IS_LEADER, RAFT_LAST_LOG_INDEX, RAFT_LEADER_CHANGES_TOTAL, RAFT_TERM,
+        GROUP_MEMBERS, GROUP_QUORUM, GROUP_REVISION, GROUP_VOTERS, RAFT_APPLIED_INDEX, RAFT_COMMITTED_INDEX,
+        RAFT_IS_LEADER, RAFT_LAST_LOG_INDEX, RAFT_LEADER_CHANGES_TOTAL, RAFT_STOPPED, RAFT_TERM,
     },
     raft::{Metrics, Roster, StoredMembership, agent},
     store::Current,
@@ -158,12 +158,12 @@ fn gauges(view: &GroupView) {
     metrics::gauge!(RAFT_COMMITTED_INDEX).set(view.committed as f64);
     metrics::gauge!(RAFT_APPLIED_INDEX).set(view.applied as f64);
     metrics::gauge!(GROUP_REVISION).set(view.state.revision as f64);
-    metrics::gauge!(GROUP_LOG_STOPPED).set(if view.trouble.is_empty() { 0.0 } else { 1.0 });
+    metrics::gauge!(RAFT_STOPPED).set(if view.trouble.is_empty() { 0.0 } else { 1.0 });
     metrics::gauge!(GROUP_QUORUM).set(if view.quorum { 1.0 } else { 0.0 });
     let voters = view.roles.values().filter(|role| **role == Role::Voter).count();
     metrics::gauge!(GROUP_VOTERS).set(voters as f64);
     for verdict in [Verdict::Up, Verdict::Suspect, Verdict::Down] {
         let members = view.state.members.values().filter(|member| member.verdict.verdict == verdict).count();
-        metrics::gauge!(GROUP_MEMBERS, "verdict" => verdict.as_str()).set(members as f64);
+        metrics::gauge!(GROUP_MEMBERS, "health" => verdict.as_str()).set(members as f64);
     }
 }

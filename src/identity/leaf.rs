@@ -44,7 +44,7 @@ impl IdentityError {
             Self::Ambiguous { .. } => "ambiguous_identity",
             Self::Expired { .. } => "cert_expired",
             Self::NotYetValid { .. } => "cert_not_yet_valid",
-            Self::OtherGroup { .. } => "other_group",
+            Self::OtherGroup { .. } => "group_mismatch",
         }
     }
 }

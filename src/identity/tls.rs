@@ -203,7 +203,7 @@ pub fn failure_reason(error: &io::Error) -> &'static str {
         Some(rustls::Error::InvalidCertificate(verdict)) => verdict_reason(verdict),
         Some(rustls::Error::AlertReceived(alert)) => alert_reason(*alert),
         Some(rustls::Error::NoCertificatesPresented) => "no_certificate",
-        Some(rustls::Error::NoApplicationProtocol) => "no_protocol",
+        Some(rustls::Error::NoApplicationProtocol) => "alpn_mismatch",
         Some(_) => "tls",
         None if error.kind() == io::ErrorKind::TimedOut => "timeout",
         None => "io",
@@ -215,7 +215,9 @@ fn verdict_reason(verdict: &CertificateError) -> &'static str {
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => "cert_expired",
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => "cert_not_yet_valid",
         CertificateError::UnknownIssuer | CertificateError::BadSignature => "unknown_issuer",
-        CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => "wrong_name",
+        CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
+            "hostname_mismatch"
+        }
         CertificateError::Other(other) => {
             other.0.downcast_ref::<IdentityError>().map_or("bad_certificate", IdentityError::reason)
         }
@@ -228,7 +230,7 @@ fn alert_reason(alert: AlertDescription) -> &'static str {
         AlertDescription::CertificateExpired => "cert_expired",
         AlertDescription::UnknownCA => "unknown_issuer",
         AlertDescription::CertificateRequired => "no_certificate",
-        AlertDescription::NoApplicationProtocol => "no_protocol",
+        AlertDescription::NoApplicationProtocol => "alpn_mismatch",
         AlertDescription::BadCertificate
         | AlertDescription::CertificateUnknown
         | AlertDescription::AccessDenied

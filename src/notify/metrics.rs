@@ -8,7 +8,7 @@ use crate::outbox::Then;
 /// Messages to people, by receiver and how each try ended.
 pub const NOTIFICATIONS_TOTAL: &str = "warren_gateway_notifications_total";
 /// Groups with news that a receiver has not got.
-pub const NOTIFICATIONS_WAITING: &str = "warren_gateway_notifications_waiting";
+pub const NOTIFICATIONS_PENDING: &str = "warren_gateway_notifications_pending";
 
 /// All metrics of this crate.
 pub const CATALOGUE: &[Metric] = &[
@@ -16,13 +16,13 @@ pub const CATALOGUE: &[Metric] = &[
         name: NOTIFICATIONS_TOTAL,
         kind: Kind::Counter,
         labels: &["receiver", "result"],
-        help: "Messages to people about trouble: sent, failed (tried again later) or given_up.",
+        help: "Notification delivery attempts, by result: sent, failed (will be retried) or dropped.",
     },
     Metric {
-        name: NOTIFICATIONS_WAITING,
+        name: NOTIFICATIONS_PENDING,
         kind: Kind::Gauge,
         labels: &["receiver"],
-        help: "Groups with news that a receiver has not got yet, at the gateway that tells people.",
+        help: "Number of groups with alerts not yet delivered to the receiver. Reported by the gateway that sends notifications.",
     },
 ];
 
@@ -30,11 +30,11 @@ pub(crate) fn tried(receiver: &str, then: Then) {
     let result = match then {
         Then::Done => "sent",
         Then::Again => "failed",
-        Then::GivenUp => "given_up",
+        Then::GivenUp => "dropped",
     };
     counter!(NOTIFICATIONS_TOTAL, "receiver" => receiver.to_owned(), "result" => result).increment(1);
 }
 
 pub(crate) fn waiting(receiver: &str, groups: usize) {
-    gauge!(NOTIFICATIONS_WAITING, "receiver" => receiver.to_owned()).set(groups as f64);
+    gauge!(NOTIFICATIONS_PENDING, "receiver" => receiver.to_owned()).set(groups as f64);
 }

@@ -16,7 +16,7 @@ mod keep;
 pub use keep::keep;
 
 /// Counts entries missing from the audit.
-pub const AUDIT_LOST_TOTAL: &str = "warren_gateway_audit_lost_total";
+pub const AUDIT_ENTRIES_DROPPED_TOTAL: &str = "warren_gateway_audit_entries_dropped_total";
 /// Longer texts are cut: subjects and outcomes contain what callers typed, and there are many entries.
 const FIELD_BYTES_MAX: usize = 1_024;
 const CHANGES_BYTES_MAX: usize = 4_096;
@@ -143,9 +143,9 @@ impl AuditLost {
 
 pub fn audit_lost(reason: AuditLost, entries: u64) {
     let reason = match reason {
-        AuditLost::Limited => "limited",
-        AuditLost::Store => "store",
-        AuditLost::Crowded => "crowded",
+        AuditLost::Limited => "rate_limited",
+        AuditLost::Store => "store_unavailable",
+        AuditLost::Crowded => "evicted",
     };
-    counter!(AUDIT_LOST_TOTAL, "reason" => reason).increment(entries);
+    counter!(AUDIT_ENTRIES_DROPPED_TOTAL, "reason" => reason).increment(entries);
 }

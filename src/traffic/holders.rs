@@ -70,7 +70,8 @@ pub async fn note(
                 if agent.copied_s.is_none() && store.mark_copied(agent.id, now_s).await? {
                     warn!(member = %agent.id, group = %agent.group, name = %agent.name, serial, held = agent.held, "{}", advice(agent.id));
                     let subject = format!("{} {}", agent.id, agent.name);
-                    audit::write(store, "gateway", "agents.copied", &subject, &advice(agent.id)).await;
+                    audit::write(store, "gateway", "agents.clone-detected", &subject, &advice(agent.id))
+                        .await;
                 }
                 agent.copied_s = agent.copied_s.or(Some(now_s));
                 break;
@@ -165,7 +166,7 @@ mod tests {
             assert_eq!(come(&other, NOW + WEEK + 7_200).await, noticed);
             let audit = store.audit(&AuditFilter::newest(9)).await.unwrap();
             let [told] = &audit[..] else { panic!("told {} times", audit.len()) };
-            assert_eq!(told.action, "agents.copied");
+            assert_eq!(told.action, "agents.clone-detected");
             assert!(told.outcome.contains(&format!("warren agents revoke {id}")), "{}", told.outcome);
         }
     }

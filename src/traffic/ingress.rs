@@ -94,10 +94,10 @@ impl IngressError {
             Self::Address { .. } => "bad_address",
             Self::InUse { .. } | Self::Ours { .. } => "address_in_use",
             Self::Listening { .. } => "listening",
-            Self::Resting { .. } => "address_rests",
-            Self::NoPort { .. } | Self::NoShare { .. } => "no_port",
-            Self::Bind { .. } | Self::NotHere { .. } => "cannot_listen",
-            Self::Store(_) => "store",
+            Self::Resting { .. } => "address_quarantined",
+            Self::NoPort { .. } | Self::NoShare { .. } => "no_port_available",
+            Self::Bind { .. } | Self::NotHere { .. } => "listen_failed",
+            Self::Store(_) => "store_unavailable",
             Self::Stopping => "stopping",
         }
     }

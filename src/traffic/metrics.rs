@@ -23,41 +23,41 @@ use crate::{
 /// Verified tunnels.
 pub const TUNNELS: &str = "warren_gateway_tunnels";
 /// Members by status.
-pub const MEMBERS: &str = "warren_gateway_members";
+pub const AGENTS: &str = "warren_gateway_agents";
 /// Whether each member takes sessions.
-pub const MEMBER_SERVING: &str = "warren_gateway_member_serving";
+pub const AGENT_SERVING: &str = "warren_gateway_agent_serving";
 /// The group's state.
 pub const GROUP_STATE: &str = "warren_gateway_group_state";
 /// Why the group is in its state.
 pub const GROUP_REASON: &str = "warren_gateway_group_reason";
 /// Since when it is.
-pub const GROUP_STATE_SINCE: &str = "warren_gateway_group_state_since_timestamp_seconds";
+pub const GROUP_STATE_CHANGE: &str = "warren_gateway_group_state_change_timestamp_seconds";
 /// Sessions open or being opened.
 pub const SESSIONS: &str = "warren_gateway_sessions";
 /// Sessions carried for other gateways.
-pub const GUESTS: &str = "warren_gateway_guests";
+pub const PEER_SESSIONS: &str = "warren_gateway_peer_sessions";
 /// Sessions that ended, by how.
 pub const SESSIONS_TOTAL: &str = "warren_gateway_sessions_total";
 /// From the caller's connection to the target's acceptance.
-pub const OPEN_SECONDS: &str = "warren_gateway_open_seconds";
+pub const SESSION_OPEN_DURATION: &str = "warren_gateway_session_open_duration_seconds";
 /// Bytes of sessions.
 pub const SESSION_BYTES_TOTAL: &str = "warren_gateway_session_bytes_total";
 /// Opens tried again on another member.
 pub const RETRIES_TOTAL: &str = "warren_gateway_retries_total";
 /// Callers that were passed on to another gateway.
-pub const PASSED_ON_TOTAL: &str = "warren_gateway_passed_on_total";
+pub const FORWARDED_TOTAL: &str = "warren_gateway_forwarded_total";
 /// Tunnels to other gateways.
-pub const NEIGHBOURS: &str = "warren_gateway_neighbours";
+pub const PEERS: &str = "warren_gateway_peers";
 /// Connections, tunnels and calls that were turned away.
 pub const REJECTED_TOTAL: &str = "warren_gateway_rejected_total";
 /// Lines of ended sessions.
-pub const SESSION_LINES_TOTAL: &str = "warren_gateway_session_lines_total";
+pub const ACCESS_LOG_ENTRIES_TOTAL: &str = "warren_gateway_access_log_entries_total";
 /// Calls of agents about their identities.
-pub const ENROLMENT_CALLS_TOTAL: &str = "warren_gateway_enrolment_calls_total";
+pub const ENROLLMENT_REQUESTS_TOTAL: &str = "warren_gateway_enrollment_requests_total";
 /// Agents whose identity was copied.
-pub const COPIED_AGENTS: &str = "warren_gateway_copied_agents";
+pub const CLONED_AGENTS: &str = "warren_gateway_cloned_agents";
 /// Ports that refuse callers.
-pub const PORTS_REFUSING: &str = "warren_gateway_ports_refusing";
+pub const UNAVAILABLE_LISTENERS: &str = "warren_gateway_unavailable_listeners";
 /// Config revision.
 pub const CONFIG_REVISION: &str = "warren_gateway_config_revision";
 /// End of certificates.
@@ -72,126 +72,116 @@ pub(crate) const CLOSED: &str = "closed";
 /// All metrics of this crate.
 pub const CATALOGUE: &[Metric] = &[
     metric(
-        PORTS_REFUSING,
+        UNAVAILABLE_LISTENERS,
         Kind::Gauge,
         &[],
-        "Ports that refuse callers, since no member reaches the target or no member is there.",
+        "Number of resource listeners that are refusing connections because no agent can reach the target.",
     ),
-    metric(TUNNELS, Kind::Gauge, &["group"], "Tunnels to this gateway that are verified and alive."),
-    metric(MEMBERS, Kind::Gauge, &["group", "status"], "Agents known to this gateway, by their status."),
+    metric(TUNNELS, Kind::Gauge, &["group"], "Number of live, verified tunnels to this gateway."),
+    metric(AGENTS, Kind::Gauge, &["group", "status"], "Number of agents known to this gateway, by status."),
     metric(
-        MEMBER_SERVING,
+        AGENT_SERVING,
         Kind::Gauge,
-        &["group", "member"],
-        "1 for a member that takes sessions of this gateway, 0 for one that does not respond here; absent when people took it out, or it is stopping. It may keep its tunnels to others: ask for the maximum over all gateways.",
+        &["group", "agent"],
+        "Whether the agent accepts sessions from this gateway (1) or is not responding (0). Absent while the agent is draining, disabled or stopping. With multiple gateways, use the maximum.",
     ),
     metric(
         GROUP_STATE,
         Kind::Gauge,
         &["group", "state"],
-        "1 for the state that the group is in: awaiting_setup, healthy, at_risk, degraded or down; 0 for the others.",
+        "Group state: 1 for the current state (awaiting_setup, healthy, at_risk, degraded or down) and 0 for the others.",
     ),
     metric(
         GROUP_REASON,
         Kind::Gauge,
         &["group", "reason"],
-        "1 for the reason why the group is in its state, such as quorum_thin; 0 for the others.",
+        "Reason for the group state, such as quorum_at_risk: 1 for the current reason and 0 for the others.",
     ),
     metric(
-        GROUP_STATE_SINCE,
+        GROUP_STATE_CHANGE,
         Kind::Gauge,
         &["group"],
-        "When the group came into its state, as this gateway saw it, seconds since the Unix epoch.",
+        "Time of the last group state change seen by this gateway, in seconds since the Unix epoch.",
     ),
     metric(
         SESSIONS,
         Kind::Gauge,
         &["group"],
-        "Sessions that are open or being opened, of callers that came to this gateway.",
+        "Number of open or opening sessions from callers connected to this gateway.",
     ),
     metric(
-        GUESTS,
+        PEER_SESSIONS,
         Kind::Gauge,
         &["group"],
-        "Sessions carried for callers that came to another gateway, which counts all else of them.",
+        "Number of active sessions forwarded to this gateway by peer gateways.",
     ),
+    metric(SESSIONS_TOTAL, Kind::Counter, &["group", "result"], "Completed and failed sessions, by result."),
     metric(
-        SESSIONS_TOTAL,
-        Kind::Counter,
-        &["group", "result"],
-        "Sessions that have ended, by how they ended or why they were never open.",
-    ),
-    metric(
-        OPEN_SECONDS,
+        SESSION_OPEN_DURATION,
         Kind::Histogram,
         &["group"],
-        "Time from a caller's connection until its target was reached, retries included.",
+        "Time from accepting a caller's connection to connecting to the target, including retries, in seconds.",
     ),
     metric(
         SESSION_BYTES_TOTAL,
         Kind::Counter,
         &["group", "direction"],
-        "Bytes carried from callers to targets (up) and back (down).",
+        "Session bytes transferred, by direction: to_target or to_caller.",
     ),
     metric(
         RETRIES_TOTAL,
         Kind::Counter,
         &["reason"],
-        "Opens that were tried again on another member, by what went wrong before.",
+        "Connection attempts retried on another agent, by the reason the previous attempt failed.",
     ),
     metric(
-        PASSED_ON_TOTAL,
+        FORWARDED_TOTAL,
         Kind::Counter,
         &["result"],
-        "Callers that other gateways were asked to carry because no member here could: ok when one did, else what the last one said.",
+        "Sessions forwarded to peer gateways because no agent was available on this gateway, by result.",
     ),
-    metric(
-        NEIGHBOURS,
-        Kind::Gauge,
-        &[],
-        "Other gateways on the same store that sessions can be passed on to.",
-    ),
+    metric(PEERS, Kind::Gauge, &[], "Number of peer gateways available for session forwarding."),
     metric(
         REJECTED_TOTAL,
         Kind::Counter,
         &["reason"],
-        "Connections, tunnels and calls of strangers that were turned away, by reason.",
+        "Rejected connections, tunnels and requests, by reason.",
     ),
     metric(
-        warren_store::audit::AUDIT_LOST_TOTAL,
+        warren_store::audit::AUDIT_ENTRIES_DROPPED_TOTAL,
         Kind::Counter,
         &["reason"],
-        "Entries that the audit does not have: limited (failed calls of one address, above 5 a second), store (it could not be written), crowded (deleted before their time, since there were too many).",
+        "Audit entries dropped, by reason: rate_limited (over 5 failed requests per second from one address), store_unavailable (write failed) or evicted (audit log full).",
     ),
     metric(
-        SESSION_LINES_TOTAL,
+        ACCESS_LOG_ENTRIES_TOTAL,
         Kind::Counter,
         &["result"],
-        "Lines for the file of session_log and for that of failed sessions: written, dropped because too many waited for the disk, or failed because it did not take them.",
+        "Entries for the access log and the failed session log, by result: written, dropped (queue full) or failed (write error).",
     ),
     metric(
-        ENROLMENT_CALLS_TOTAL,
+        ENROLLMENT_REQUESTS_TOTAL,
         Kind::Counter,
-        &["call", "result"],
-        "Calls of agents about their identities (enrol, renew, confirm, introduce, leave): ok, or why they were refused.",
+        &["method", "result"],
+        "Enrollment API requests from agents, by method (enroll, renew, confirm, discover or leave) and result.",
     ),
     metric(
-        COPIED_AGENTS,
+        CLONED_AGENTS,
         Kind::Gauge,
         &["group"],
-        "Agents whose identity somebody else has, too, and that are not revoked yet.",
+        "Number of unrevoked agents whose identity is in use on more than one host.",
     ),
     metric(
         CONFIG_REVISION,
         Kind::Gauge,
         &["group"],
-        "Config revision of the group, as most of its voters report it.",
+        "Group config revision reported by most of the group's voters.",
     ),
     metric(
         CERTIFICATE_EXPIRY,
         Kind::Gauge,
         &["certificate"],
-        "End of the authority's root and of the gateway's own certificate, seconds since the Unix epoch.",
+        "Expiration time of the CA certificate (ca) and the gateway certificate (gateway), in seconds since the Unix epoch.",
     ),
 ];
 
@@ -234,20 +224,20 @@ impl Rejected {
             Self::HandshakeEvicted => "handshake_evicted",
             Self::HandshakeTimeout => "handshake_timeout",
             Self::HandshakeFailed(reason) | Self::Identity(reason) => reason,
-            Self::Silent => "silent",
-            Self::Stranger => "stranger",
-            Self::ConnectionsFull => "connections_full",
-            Self::HeadTooLarge => "head_too_large",
+            Self::Silent => "request_timeout",
+            Self::Stranger => "unauthenticated",
+            Self::ConnectionsFull => "connection_limit",
+            Self::HeadTooLarge => "headers_too_large",
             Self::RequestTooLarge => "request_too_large",
             Self::UnknownPath => "unknown_path",
             Self::Revoked => "revoked",
             Self::UnknownAgent => "unknown_agent",
             Self::UnknownGateway => "unknown_gateway",
-            Self::TunnelsFull => "tunnels_full",
+            Self::TunnelsFull => "tunnel_limit",
             Self::Stopping => "stopping",
-            Self::Store => "store",
-            Self::Upgrade => "upgrade",
-            Self::Unverified => "unverified",
+            Self::Store => "store_unavailable",
+            Self::Upgrade => "invalid_upgrade",
+            Self::Unverified => "tunnel_unverified",
             Self::VersionMismatch => "version_mismatch",
             Self::NotAdmitted(refused) => refused.as_str(),
         }
@@ -281,16 +271,16 @@ pub(crate) fn session_lines(result: LineResult, lines: u64) {
         LineResult::Dropped => "dropped",
         LineResult::Failed => "failed",
     };
-    counter!(SESSION_LINES_TOTAL, "result" => result).increment(lines);
+    counter!(ACCESS_LOG_ENTRIES_TOTAL, "result" => result).increment(lines);
 }
 
 /// Counts an agent's call about its identity; `result` is `ok`, or the reason of the refusal.
 pub fn enrolment_call(call: &'static str, result: &str) {
-    counter!(ENROLMENT_CALLS_TOTAL, "call" => call, "result" => result.to_owned()).increment(1);
+    counter!(ENROLLMENT_REQUESTS_TOTAL, "method" => call, "result" => result.to_owned()).increment(1);
 }
 
 pub fn copied_agents(group: &str, count: usize) {
-    gauge!(COPIED_AGENTS, "group" => group.to_owned()).set(count as f64);
+    gauge!(CLONED_AGENTS, "group" => group.to_owned()).set(count as f64);
 }
 
 pub(crate) fn retried(reason: &'static str) {
@@ -298,15 +288,15 @@ pub(crate) fn retried(reason: &'static str) {
 }
 
 pub(crate) fn passed_on(result: &'static str) {
-    counter!(PASSED_ON_TOTAL, "result" => result).increment(1);
+    counter!(FORWARDED_TOTAL, "result" => result).increment(1);
 }
 
 pub(crate) fn refusing(count: u32) {
-    gauge!(PORTS_REFUSING).set(f64::from(count));
+    gauge!(UNAVAILABLE_LISTENERS).set(f64::from(count));
 }
 
 pub(crate) fn neighbours(count: usize) {
-    gauge!(NEIGHBOURS).set(count as f64);
+    gauge!(PEERS).set(count as f64);
 }
 
 /// The metrics of one group's sessions, looked up once instead of for each session.
@@ -329,10 +319,10 @@ impl SessionMeters {
             counter!(SESSIONS_TOTAL, "group" => group(), "result" => result).increment(0);
         }
         Arc::new(Self {
-            opened: histogram!(OPEN_SECONDS, "group" => group()),
+            opened: histogram!(SESSION_OPEN_DURATION, "group" => group()),
             closed: counter!(SESSIONS_TOTAL, "group" => group(), "result" => CLOSED),
-            up: bytes("up"),
-            down: bytes("down"),
+            up: bytes("to_target"),
+            down: bytes("to_caller"),
             label,
         })
     }
@@ -381,7 +371,7 @@ pub fn show_group(
     let alive = tunnels.filter(|tunnel| tunnel.liveness == Liveness::Alive).count();
     gauge!(TUNNELS, "group" => label()).set(alive as f64);
     gauge!(SESSIONS, "group" => label()).set(open.own as f64);
-    gauge!(GUESTS, "group" => label()).set(open.guests as f64);
+    gauge!(PEER_SESSIONS, "group" => label()).set(open.guests as f64);
     if let Some(view) = &observed.view {
         gauge!(CONFIG_REVISION, "group" => label()).set(view.revision as f64);
     }
@@ -390,7 +380,7 @@ pub fn show_group(
         *members.entry(judged.status).or_default() += 1;
     }
     for (status, count) in members {
-        gauge!(MEMBERS, "group" => label(), "status" => status.label()).set(f64::from(count));
+        gauge!(AGENTS, "group" => label(), "status" => status.label()).set(f64::from(count));
     }
     let is = |is: bool| if is { 1.0 } else { 0.0 };
     let judged = standing.judgement.group;
@@ -400,10 +390,10 @@ pub fn show_group(
     for reason in Why::WORDS {
         gauge!(GROUP_REASON, "group" => label(), "reason" => reason).set(is(reason == judged.why.as_str()));
     }
-    gauge!(GROUP_STATE_SINCE, "group" => label()).set(standing.since_ms as f64 / 1e3);
+    gauge!(GROUP_STATE_CHANGE, "group" => label()).set(standing.since_ms as f64 / 1e3);
     let serving = serving(observed, standing, names);
     for (member, serves) in &serving {
-        gauge!(MEMBER_SERVING, "group" => label(), "member" => member.clone()).set(is(*serves));
+        gauge!(AGENT_SERVING, "group" => label(), "agent" => member.clone()).set(is(*serves));
     }
     serving.into_keys().collect()
 }
@@ -431,18 +421,18 @@ fn serving(
 /// Removes the metric of members that are gone, or that should not serve any more.
 pub fn clear_members<'a>(label: &str, members: impl Iterator<Item = &'a String>) {
     for member in members {
-        gauge!(MEMBER_SERVING, "group" => label.to_owned(), "member" => member.clone()).set(f64::NAN);
+        gauge!(AGENT_SERVING, "group" => label.to_owned(), "agent" => member.clone()).set(f64::NAN);
     }
 }
 
 /// Removes the metrics of a group that is gone. A gauge cannot be deleted, but one that is not a number is
 /// left out.
 pub fn clear_group(label: &str) {
-    for name in [TUNNELS, SESSIONS, GUESTS, CONFIG_REVISION, GROUP_STATE_SINCE, COPIED_AGENTS] {
+    for name in [TUNNELS, SESSIONS, PEER_SESSIONS, CONFIG_REVISION, GROUP_STATE_CHANGE, CLONED_AGENTS] {
         gauge!(name, "group" => label.to_owned()).set(f64::NAN);
     }
     for status in MemberStatus::ALL {
-        gauge!(MEMBERS, "group" => label.to_owned(), "status" => status.label()).set(f64::NAN);
+        gauge!(AGENTS, "group" => label.to_owned(), "status" => status.label()).set(f64::NAN);
     }
     for state in GroupHealth::ALL {
         gauge!(GROUP_STATE, "group" => label.to_owned(), "state" => state.label()).set(f64::NAN);

@@ -76,23 +76,23 @@ impl Story {
     fn session(&self, gateway: Option<GatewayId>) -> Span {
         let record = &self.record;
         let mut attributes: Vec<(&'static str, Value)> = vec![
-            ("warren.group", (&*self.group).into()),
+            ("warren.group.name", (&*self.group).into()),
             ("warren.group.id", record.group.to_string().into()),
-            ("warren.resource", record.resource.as_str().into()),
-            ("warren.session", record.id.into()),
-            ("warren.outcome", record.outcome.as_str().into()),
-            ("warren.bytes.up", record.bytes_up.into()),
-            ("warren.bytes.down", record.bytes_down.into()),
-            ("warren.tries", (record.attempts.len() as u64).into()),
+            ("warren.resource.name", record.resource.as_str().into()),
+            ("warren.session.id", record.id.into()),
+            ("warren.session.outcome", record.outcome.as_str().into()),
+            ("warren.session.bytes_to_target", record.bytes_up.into()),
+            ("warren.session.bytes_to_caller", record.bytes_down.into()),
+            ("warren.session.attempts", (record.attempts.len() as u64).into()),
             ("client.address", record.caller.ip().to_string().into()),
             ("client.port", u64::from(record.caller.port()).into()),
         ];
         let optional = [
-            ("warren.gateway", gateway.map(|gateway| gateway.to_string())),
-            ("warren.member.id", record.member.map(|member| member.to_string())),
-            ("warren.member", Some(record.member_name.clone())),
-            ("warren.caller", record.caller_name.as_deref().map(str::to_owned)),
-            ("warren.detail", Some(record.detail.clone())),
+            ("warren.gateway.id", gateway.map(|gateway| gateway.to_string())),
+            ("warren.agent.id", record.member.map(|member| member.to_string())),
+            ("warren.agent.name", Some(record.member_name.clone())),
+            ("warren.caller.name", record.caller_name.as_deref().map(str::to_owned)),
+            ("warren.message", Some(record.detail.clone())),
         ];
         let told = optional.into_iter().filter_map(|(key, text)| Some((key, text?)));
         attributes.extend(told.filter(|(_, text)| !text.is_empty()).map(|(key, text)| (key, text.into())));
@@ -127,9 +127,9 @@ impl Story {
         };
         let start = self.record.opened + attempt.after;
         let mut attributes: Vec<(&'static str, Value)> = vec![
-            ("warren.member.id", attempt.chosen.to_string().into()),
-            ("warren.rule", attempt.rule.as_str().into()),
-            ("warren.candidates", (attempt.candidates.len() as u64).into()),
+            ("warren.agent.id", attempt.chosen.to_string().into()),
+            ("warren.routing.rule", attempt.rule.as_str().into()),
+            ("warren.routing.candidates", (attempt.candidates.len() as u64).into()),
             ("warren.result", attempt.result.into()),
         ];
         let failure = failure(attempt.result, &mut attributes);
@@ -166,14 +166,14 @@ impl PassedOn {
             None => SpanId::not_asked(trace, gateway, record, nanos(self.start)),
         };
         let mut attributes: Vec<(&'static str, Value)> =
-            vec![("warren.gateway", self.to.to_string().into()), ("warren.result", self.result.into())];
+            vec![("warren.gateway.id", self.to.to_string().into()), ("warren.result", self.result.into())];
         let failure = failure(self.result, &mut attributes);
         Span {
             trace,
             id,
             // Only callers that connected to this gateway are passed on.
             parent: Some(SpanId::root(trace)),
-            name: "pass_on",
+            name: "forward",
             kind: Kind::Client,
             start: self.start,
             end: self.start + self.took,

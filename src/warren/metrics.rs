@@ -13,55 +13,55 @@ pub(crate) const OPEN_FDS: &str = "process_open_fds";
 pub(crate) const CPU_SECONDS_TOTAL: &str = "process_cpu_seconds_total";
 pub(crate) const START_TIME_SECONDS: &str = "process_start_time_seconds";
 pub(crate) const BUILD_INFO: &str = "warren_build_info";
-pub(crate) const DATA_AVAILABLE_BYTES: &str = "warren_data_available_bytes";
+pub(crate) const DATA_AVAILABLE_BYTES: &str = "warren_data_dir_available_bytes";
 pub(crate) const OTLP_SPANS_TOTAL: &str = "warren_otlp_spans_total";
-pub(crate) const DATA_SIZE_BYTES: &str = "warren_data_size_bytes";
-pub(crate) const LOG_LINES_LOST_TOTAL: &str = "warren_log_lines_lost_total";
+pub(crate) const DATA_SIZE_BYTES: &str = "warren_data_dir_size_bytes";
+pub(crate) const LOG_LINES_DROPPED_TOTAL: &str = "warren_log_lines_dropped_total";
 
 pub(crate) const CATALOGUE: &[Metric] = &[
-    Metric { name: RESIDENT_BYTES, kind: Kind::Gauge, labels: &[], help: "Resident memory of the process." },
-    Metric { name: OPEN_FDS, kind: Kind::Gauge, labels: &[], help: "Open file descriptors." },
+    Metric { name: RESIDENT_BYTES, kind: Kind::Gauge, labels: &[], help: "Resident memory size in bytes." },
+    Metric { name: OPEN_FDS, kind: Kind::Gauge, labels: &[], help: "Number of open file descriptors." },
     Metric {
         name: CPU_SECONDS_TOTAL,
         kind: Kind::Counter,
         labels: &[],
-        help: "CPU time used since the start, user and system.",
+        help: "Total user and system CPU time in seconds.",
     },
     Metric {
         name: START_TIME_SECONDS,
         kind: Kind::Gauge,
         labels: &[],
-        help: "When the process began, seconds since the Unix epoch.",
+        help: "Start time of the process in seconds since the Unix epoch.",
     },
     Metric {
         name: BUILD_INFO,
         kind: Kind::Gauge,
         labels: &["version"],
-        help: "One, with the version as a label.",
+        help: "Build information. The value is always 1.",
     },
     Metric {
         name: DATA_AVAILABLE_BYTES,
         kind: Kind::Gauge,
         labels: &[],
-        help: "Bytes that this process may still write to the file system of its data folder.",
+        help: "Available space on the file system that holds the data directory, in bytes.",
     },
     Metric {
         name: DATA_SIZE_BYTES,
         kind: Kind::Gauge,
         labels: &[],
-        help: "Size of the file system of the data folder.",
+        help: "Total size of the file system that holds the data directory, in bytes.",
     },
     Metric {
-        name: LOG_LINES_LOST_TOTAL,
+        name: LOG_LINES_DROPPED_TOTAL,
         kind: Kind::Counter,
         labels: &[],
-        help: "Log lines that were lost because nobody read them in time.",
+        help: "Log lines dropped because the log output was blocked.",
     },
     Metric {
         name: OTLP_SPANS_TOTAL,
         kind: Kind::Counter,
         labels: &["result"],
-        help: "Spans for the collector, with --otlp: exported, dropped because too many waited, failed because it was away or refused the message, or rejected by it one by one.",
+        help: "Spans by OTLP export result: exported, dropped (queue full), failed (export request failed) or rejected (by the collector).",
     },
 ];
 
@@ -91,7 +91,7 @@ pub(crate) fn describe_all() {
 
 /// Log lines that were lost since the start.
 pub(crate) fn record_lost_lines(count: usize) {
-    counter!(LOG_LINES_LOST_TOTAL).absolute(count as u64);
+    counter!(LOG_LINES_DROPPED_TOTAL).absolute(count as u64);
 }
 
 /// Updates the gauges from /proc and from the data folder's file system. Called for each scrape. Returns the

@@ -223,7 +223,7 @@ mod tests {
     fn a_gauge_that_is_not_set_any_more_is_forgotten_and_a_counter_is_not() {
         let recorder = forgetting(Duration::from_millis(1)).build_recorder();
         ::metrics::with_local_recorder(&recorder, || {
-            ::metrics::gauge!("warren_x", "member" => "gone").set(1.0);
+            ::metrics::gauge!("warren_x", "agent" => "gone").set(1.0);
             ::metrics::counter!("warren_y_total").increment(1);
         });
         let first = recorder.handle().render();

@@ -33,7 +33,7 @@ impl Run {
 
     pub(super) fn drain(&self) {
         self.site.run(&["agents", "drain", "agent-2"]).ok();
-        let draining = "warren_gateway_members{status=\"draining\"} > 0";
+        let draining = "warren_gateway_agents{status=\"draining\"} > 0";
         self.prometheus.wait_for("the drain is seen", draining, SLOW);
         self.site.run(&["agents", "enable", "agent-2"]).ok();
         self.site.wait_for_members(3);
@@ -191,7 +191,8 @@ impl Run {
         let there = SocketAddr::from(([127, 0, 0, 2], self.echo.port()));
         let (mut held, _) =
             eventually("the other gateway passes callers on", SLOW, || caller::open_echo(there).ok()).0;
-        let passing = "sum(rate(warren_gateway_passed_on_total[10s])) > 0 and sum(warren_gateway_guests) > 0";
+        let passing =
+            "sum(rate(warren_gateway_forwarded_total[10s])) > 0 and sum(warren_gateway_peer_sessions) > 0";
         eventually("it is scraped", SLOW, || {
             caller::open_echo(there).expect("it is passed on");
             caller::round_trip(&mut held, b"it goes on").expect("it is passed on");

@@ -61,7 +61,7 @@ pub(crate) fn queries(board: &Path, range: &str) -> Vec<Query> {
 
 fn filled(expr: &str, range: &str) -> String {
     let all = [("$__rate_interval", "10s"), ("$__range", range), ("${customer}", "(.+/)?")];
-    let named = ["$group", "$member", "$gateway"].map(|name| (name, ".*"));
+    let named = ["$group", "$agent", "$gateway"].map(|name| (name, ".*"));
     all.into_iter().chain(named).fold(expr.to_owned(), |expr, (name, value)| expr.replace(name, value))
 }
 

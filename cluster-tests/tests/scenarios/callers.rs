@@ -49,7 +49,7 @@ fn a_caller_uses_what_it_may_by_name_and_nothing_else() {
     let id = newest()["id"].as_str().unwrap().to_owned();
     site.run(&["sessions", "end", &id]).ok();
     caller::wait_for_end(&mut unwanted, SOON).unwrap();
-    assert_eq!(site.json(&["sessions", "show", &id])["outcome"], "ended");
+    assert_eq!(site.json(&["sessions", "show", &id])["outcome"], "terminated");
     assert_eq!(site.run(&["sessions", "end", &id]).code, 3, "it has ended already");
 
     // Connects by a server's private name, and tries one that the caller may not use.

@@ -48,16 +48,16 @@ fn all_is_well_beside_a_running_agent_which_feels_nothing() {
         told.then_some(report)
     });
     assert_eq!(report["ok"], true, "{report}");
-    for name in ["settings", "folder", "identity", "roots", "way", "tcp", "tls", "answer", "agent", "peers"] {
+    for name in ["config", "data-dir", "identity", "ca", "route", "tcp", "tls", "gateway", "agent", "peers"] {
         assert_eq!(check(&report, name)["status"], "ok", "{report}");
     }
     let of = check(&report, "target");
-    assert_eq!((&of["of"], &of["status"]), (&"echo".into(), &"ok".into()), "{report}");
-    assert!(check(&report, "identity")["seen"].as_str().unwrap().contains(&site.agents[0].id), "{report}");
-    assert!(check(&report, "tls")["ms"].as_f64() > Some(0.0), "{report}");
+    assert_eq!((&of["subject"], &of["status"]), (&"echo".into(), &"ok".into()), "{report}");
+    assert!(check(&report, "identity")["message"].as_str().unwrap().contains(&site.agents[0].id), "{report}");
+    assert!(check(&report, "tls")["duration_ms"].as_f64() > Some(0.0), "{report}");
 
     let people = doctor(&mut site, &[&url], &ca, &[]).ok();
-    let answer = format!("ok       answer of {url}: the gateway takes this agent's certificate");
+    let answer = format!("ok       gateway of {url}: the gateway takes this agent's certificate");
     assert!(people.stdout.contains(&answer), "{people:?}");
     // The command left no files in the data folder, and neither made nor displaced a tunnel.
     assert_eq!(listed(&site.agents[0].data()), before);
@@ -83,8 +83,8 @@ fn a_root_of_another_gateway_is_named() {
     let report = json(&answer);
     let tls = check(&report, "tls");
     assert_eq!(tls["status"], "failed", "{report}");
-    assert!(tls["seen"].as_str().unwrap().contains("Warren gateway authority"), "{report}");
-    assert!(tls["advice"].as_str().unwrap().contains("--ca"), "{report}");
+    assert!(tls["message"].as_str().unwrap().contains("Warren gateway authority"), "{report}");
+    assert!(tls["hint"].as_str().unwrap().contains("--ca"), "{report}");
     assert!(!data.exists() && !answer.stdout.contains("eyJ"), "{answer:?}");
 
     let known = doctor(&mut site, &[&url], &ca, &["--output", "json"]).ok();
@@ -115,7 +115,7 @@ fn a_revoked_agent_and_a_target_that_refuses_are_named() {
         report["checks"].as_array()?.iter().any(down).then_some(answer)
     });
     assert_eq!(answer.code, 1, "{answer:?}");
-    assert_eq!(check(&json(&answer), "target")["of"], "refusing");
+    assert_eq!(check(&json(&answer), "target")["subject"], "refusing");
 
     // Before the agent's first start, with only the settings of the quick start.
     let quick = target::refusing();
@@ -128,7 +128,7 @@ fn a_revoked_agent_and_a_target_that_refuses_are_named() {
     site.run(&["agents", "revoke", &id, "--force"]).ok();
     let (answer, _) = eventually("the gateway says no", Duration::from_secs(10), || {
         let answer = doctor(&mut site, &[&url], &ca, &[]);
-        answer.stdout.contains("failed   answer of").then_some(answer)
+        answer.stdout.contains("failed   gateway of").then_some(answer)
     });
     assert!(answer.code == 1 && answer.stdout.contains("403"), "{answer:?}");
     assert!(answer.stdout.contains("enrol it with a new token"), "{answer:?}");
@@ -141,7 +141,7 @@ fn wrong_settings_are_told_all_at_once() {
     let answer = Answer::from(answer.output().unwrap());
     assert_eq!(answer.code, 2, "{answer:?}");
     let report = json(&answer);
-    let seen = check(&report, "settings")["seen"].as_str().unwrap();
+    let seen = check(&report, "config")["message"].as_str().unwrap();
     assert!(seen.contains("http://x") && seen.contains("peer_listen"), "{report}");
 
     let (reader, nobody) = std::io::pipe().unwrap();

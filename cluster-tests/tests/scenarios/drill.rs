@@ -65,7 +65,7 @@ fn a_member_comes_back_whatever_becomes_of_the_command() {
         "it is out, also without the command"
     );
     let other = site.run(&["drill", GROUP, "--agent", &site.agents[1].name]);
-    assert!(other.code == 3 && other.stderr.contains("last_healthy_member"), "{other:?}");
+    assert!(other.code == 3 && other.stderr.contains("last_healthy_agent"), "{other:?}");
     returns(&site);
 
     let stopped = begin(&site, &["--time", "5m"]);
@@ -76,6 +76,6 @@ fn a_member_comes_back_whatever_becomes_of_the_command() {
     returns(&site);
 
     let too_long = site.run(&["drill", GROUP, "--cut", "--time", "1m"]);
-    assert!(too_long.code == 3 && too_long.stderr.contains("sessions_would_end"), "{too_long:?}");
+    assert!(too_long.code == 3 && too_long.stderr.contains("active_sessions"), "{too_long:?}");
     assert_eq!(site.run(&["drill", GROUP, "--resource", "nothing"]).code, 2);
 }

@@ -175,7 +175,7 @@ fn a_member_with_a_wrong_password_takes_itself_out() {
     assert!(told.contains("agent-1") && told.contains("refuses the site's account `app`"), "{told}");
     let trials = world.site.json(&["resources", "test", "shop"]);
     let results = [0, 1].map(|number| trials[number]["result"].as_str().unwrap());
-    assert!(results.contains(&"ok") && results.contains(&"login"), "{trials}");
+    assert!(results.contains(&"ok") && results.contains(&"login_failed"), "{trials}");
     let before = world.site.spread("shop");
     (0..6).for_each(|_| assert_eq!(world.ask("SELECT 1"), "1"));
     let after = world.site.spread("shop");

@@ -33,7 +33,8 @@ fn a_certificate_of_another_group_is_refused_by_peers() {
     assert!(error.to_string().contains("alert"), "in the handshake: {error}");
     eventually("the refusal is counted", Duration::from_secs(5), || {
         let text = http::metrics(metrics);
-        (http::sum(&text, "warren_agent_peers_refused_total", "other_group") == 1.0).then_some(())
+        (http::sum(&text, "warren_agent_peer_connections_rejected_total", "group_mismatch") == 1.0)
+            .then_some(())
     });
 
     // The agent appears only in its own group.

@@ -27,7 +27,7 @@ fn gateway_and_agent_show_what_the_readme_says() {
         let text = http::metrics(gateway);
         let ended = |result| http::sum(&text, "warren_gateway_sessions_total", result);
         let revision = http::sum(&text, "warren_gateway_config_revision", "site");
-        (ended("closed") + ended("caller_gone") >= 1.0 && ended("refused") >= 1.0 && revision == 2.0)
+        (ended("closed") + ended("caller_disconnected") >= 1.0 && ended("refused") >= 1.0 && revision == 2.0)
             .then_some(())
     });
 
@@ -39,15 +39,15 @@ fn gateway_and_agent_show_what_the_readme_says() {
         }
         assert!(http::sum(text, "process_resident_memory_bytes", "") > 1e6, "{text}");
         assert_eq!(http::sum(text, "warren_build_info", "version"), 1.0, "{text}");
-        assert!(http::sum(text, "warren_data_available_bytes", "") > 0.0, "{text}");
+        assert!(http::sum(text, "warren_data_dir_available_bytes", "") > 0.0, "{text}");
         assert!(http::sum(text, "warren_tunnel_frames_total", "in") > 0.0, "{text}");
     }
     for name in [
         "warren_gateway_tunnels",
-        "warren_gateway_members",
+        "warren_gateway_agents",
         "warren_gateway_sessions",
         "warren_gateway_sessions_total",
-        "warren_gateway_open_seconds",
+        "warren_gateway_session_open_duration_seconds",
         "warren_gateway_session_bytes_total",
         "warren_gateway_config_revision",
         "warren_gateway_certificate_expiry_timestamp_seconds",
@@ -62,30 +62,30 @@ fn gateway_and_agent_show_what_the_readme_says() {
         "warren_agent_tunnels",
         "warren_agent_sessions",
         "warren_agent_sessions_total",
-        "warren_agent_dial_seconds",
-        "warren_agent_probe_up",
+        "warren_agent_dial_duration_seconds",
+        "warren_agent_resource_health",
         "warren_agent_certificate_expiry_timestamp_seconds",
         "warren_raft_term",
         "warren_raft_is_leader",
         "warren_raft_committed_index",
         "warren_raft_applied_index",
-        "warren_group_revision",
+        "warren_group_config_revision",
         "warren_group_voters",
-        "warren_group_quorum",
+        "warren_group_has_quorum",
     ] {
         assert!(http::names(&shown[1]).contains(&name), "{name} of the agent");
     }
     assert_eq!(http::sum(&shown[0], "warren_gateway_tunnels", "site"), 2.0);
-    assert_eq!(http::sum(&shown[0], "warren_gateway_members", "status=\"active\""), 1.0, "{}", shown[0]);
+    assert_eq!(http::sum(&shown[0], "warren_gateway_agents", "status=\"active\""), 1.0, "{}", shown[0]);
     assert_eq!(http::sum(&shown[1], "warren_agent_tunnels", ""), 2.0);
     assert_eq!(
-        http::sum(&shown[1], "warren_agent_info", "group=\"site\",member=\"agent-1\""),
+        http::sum(&shown[1], "warren_agent_info", "group=\"site\",agent=\"agent-1\""),
         1.0,
         "{}",
         shown[1]
     );
     assert_eq!(http::sum(&shown[1], "warren_raft_is_leader", ""), 1.0);
-    assert_eq!(http::sum(&shown[1], "warren_group_revision", ""), 2.0);
+    assert_eq!(http::sum(&shown[1], "warren_group_config_revision", ""), 2.0);
     for address in [gateway, agent] {
         for path in ["/livez", "/readyz"] {
             assert_eq!(http::get(address, path).unwrap().0, 200, "{path}");

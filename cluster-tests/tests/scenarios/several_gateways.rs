@@ -72,7 +72,7 @@ impl World {
         let gateways = gateways.chain(self.others.iter_mut().map(|other| &mut other.process));
         let count = |gateway: &mut Process| {
             let metrics = http::metrics(gateway.address("metrics"));
-            http::sum(&metrics, "warren_gateway_passed_on_total", "result=\"ok\"")
+            http::sum(&metrics, "warren_gateway_forwarded_total", "result=\"ok\"")
         };
         gateways.map(count).sum()
     }

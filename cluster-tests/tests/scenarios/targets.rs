@@ -31,7 +31,7 @@ fn each_way_a_target_fails_has_its_own_result() {
     let cases = [
         ("refusing", target::refusing().to_string(), "refused"),
         ("hole", hole.to_string(), "timeout"),
-        ("nowhere", "no-such-host.invalid:80".to_owned(), "dns"),
+        ("nowhere", "no-such-host.invalid:80".to_owned(), "dns_failed"),
         ("vetoed", "127.0.0.66:80".to_owned(), "denied"),
     ];
     let cases_count = cases.len();

@@ -78,13 +78,19 @@ fn one_session_is_one_trace_from_the_caller_to_the_target() {
     let kinds = [root, attempt, carried, dial].map(|span| span.kind);
     assert_eq!(kinds, [SpanKind::Server, SpanKind::Client, SpanKind::Server, SpanKind::Client]);
     assert!(spans.iter().all(|span| span.start_ns <= span.end_ns && !span.is_error), "{spans:#?}");
-    assert_eq!(root.attributes["warren.resource"], "echo");
+    assert_eq!(root.attributes["warren.resource.name"], "echo");
     // "are you there?" and "twelve bytes".
-    assert_eq!((&*root.attributes["warren.bytes.up"], &*carried.attributes["warren.bytes.up"]), ("26", "26"));
-    assert_eq!(root.attributes["warren.member.id"], site.agents[0].id);
+    assert_eq!(
+        (
+            &*root.attributes["warren.session.bytes_to_target"],
+            &*carried.attributes["warren.session.bytes_to_target"]
+        ),
+        ("26", "26")
+    );
+    assert_eq!(root.attributes["warren.agent.id"], site.agents[0].id);
     assert_eq!(carried.resource["service.instance.id"], site.agents[0].id);
     assert_eq!(
-        (&*carried.resource["warren.group"], &*carried.resource["warren.member"]),
+        (&*carried.resource["warren.group.name"], &*carried.resource["warren.agent.name"]),
         ("site", "agent-1")
     );
     assert_eq!(dial.attributes["server.address"], "127.0.0.1");
@@ -206,7 +212,7 @@ fn a_collector_with_a_root_and_a_token_of_its_own_gets_spans_of_those_who_have_b
         collector
             .spans()
             .iter()
-            .all(|span| span.resource.get("warren.member").is_none_or(|name| name == "agent-1"))
+            .all(|span| span.resource.get("warren.agent.name").is_none_or(|name| name == "agent-1"))
     );
 
     for process in [&site.gateway, &site.agents[0].process] {
@@ -253,7 +259,7 @@ fn a_caller_that_is_passed_on_is_one_trace() {
         ("warren-agent", "dial"),
         ("warren-agent", "session"),
         ("warren-gateway", "attempt"),
-        ("warren-gateway", "pass_on"),
+        ("warren-gateway", "forward"),
         ("warren-gateway", "session"),
         ("warren-gateway", "session"),
     ];
@@ -264,7 +270,7 @@ fn a_caller_that_is_passed_on_is_one_trace() {
         way.push(parent);
     }
     let names: Vec<_> = way.iter().map(|span| span.name.as_str()).collect();
-    assert_eq!(names, ["dial", "session", "attempt", "session", "pass_on", "session"]);
+    assert_eq!(names, ["dial", "session", "attempt", "session", "forward", "session"]);
     let gateways: BTreeSet<_> = way[2..].iter().map(|span| &span.resource["service.instance.id"]).collect();
     assert_eq!(gateways.len(), 2, "{spans:#?}");
     assert_eq!(way[5].parent, "");

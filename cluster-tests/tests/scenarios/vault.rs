@@ -247,8 +247,8 @@ fn the_doctor_names_each_secret_that_cannot_be_read() {
         let report =
             Answer::from(doctor.arg("--data-dir").arg(&folder).output().unwrap()).try_json().unwrap();
         move |name: &str| {
-            let check = report["checks"].as_array().unwrap().iter().find(|check| check["of"] == name);
-            check.map(|check| format!("{}: {}", check["status"], check["seen"])).unwrap_or_default()
+            let check = report["checks"].as_array().unwrap().iter().find(|check| check["subject"] == name);
+            check.map(|check| format!("{}: {}", check["status"], check["message"])).unwrap_or_default()
         }
     };
     let told = look(&vault);

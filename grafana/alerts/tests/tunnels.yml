@@ -5,32 +5,32 @@ tests:
   # An agent runs and has no tunnel for ten minutes.
   - interval: 30s
     input_series:
-      - {series: 'warren_agent_info{job="warren-agent", instance="a1", group="site", member="agent-1", id="1"}', values: '1x120'}
+      - {series: 'warren_agent_info{job="warren-agent", instance="a1", group="site", agent="agent-1", id="1"}', values: '1x120'}
       - {series: 'warren_agent_tunnels{job="warren-agent", instance="a1"}', values: '2x9 0x19 2x60'}
     promql_expr_test:
-      - expr: count by (alertname, group, member, resource) (ALERTS{alertstate="firing"})
+      - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 4m30s
         exp_samples: []
-      - expr: count by (alertname, group, member, resource) (ALERTS{alertstate="firing"})
+      - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 7m
         exp_samples:
-          - {labels: '{alertname="WarrenAgentWithoutTunnel", group="site", member="agent-1"}', value: 1}
-      - expr: count by (alertname, group, member, resource) (ALERTS{alertstate="firing"})
+          - {labels: '{alertname="WarrenAgentWithoutTunnel", group="site", agent="agent-1"}', value: 1}
+      - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 16m
         exp_samples: []
   # Tunnels come up and carry nothing, one each minute; then they do.
   - interval: 30s
     input_series:
-      - {series: 'warren_gateway_rejected_total{job="warren-gateway", instance="gw", reason="unverified"}', values: '0x9 0+0.5x29 15x60'}
+      - {series: 'warren_gateway_rejected_total{job="warren-gateway", instance="gw", reason="tunnel_unverified"}', values: '0x9 0+0.5x29 15x60'}
       - {series: 'warren_gateway_rejected_total{job="warren-gateway", instance="gw", reason="stranger"}', values: '0+9x120'}
     promql_expr_test:
-      - expr: count by (alertname, group, member, resource) (ALERTS{alertstate="firing"})
+      - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 4m30s
         exp_samples: []
-      - expr: count by (alertname, group, member, resource) (ALERTS{alertstate="firing"})
+      - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 12m
         exp_samples:
           - {labels: '{alertname="WarrenTunnelsUnverified"}', value: 1}
-      - expr: count by (alertname, group, member, resource) (ALERTS{alertstate="firing"})
+      - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 30m
         exp_samples: []

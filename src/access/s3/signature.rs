@@ -71,7 +71,7 @@ impl SignatureError {
     /// A stable identifier, for metrics and programs.
     pub const fn reason(&self) -> &'static str {
         match self {
-            Self::Skewed(_) => "clock",
+            Self::Skewed(_) => "clock_skew",
             Self::Expired(_) => "url_expired",
             Self::Version2 | Self::Unreadable(_) | Self::NotSigned(_) | Self::Wrong => "bad_signature",
         }

@@ -68,7 +68,7 @@ export async function watch(calls, signal, hear) {
     rest = lines.pop();
     for (const line of lines.filter((one) => one.startsWith('data:'))) {
       const event = JSON.parse(line.slice('data:'.length));
-      if (event.body.reason === 'too_long') return reader.cancel();
+      if (event.body.reason === 'response_too_large') return reader.cancel();
       const told = outcome(event.status, event.body, token);
       // Nobody may be left who reads it.
       told.catch(() => {});

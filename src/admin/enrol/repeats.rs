@@ -43,11 +43,11 @@ mod tests {
         let (mut repeats, start) = (Repeats::default(), Instant::now());
         assert!(repeats.is_news("a", "renew", "revoked", start));
         assert!(!repeats.is_news("a", "renew", "revoked", start + AGAIN_AFTER / 2));
-        assert!(repeats.is_news("a", "introduce", "revoked", start));
+        assert!(repeats.is_news("a", "discover", "revoked", start));
         assert!(repeats.is_news("a", "renew", "revoked", start + AGAIN_AFTER));
         let flood =
             (0..2 * REMEMBERED_MAX as u64).filter(|n| repeats.is_news(&n.to_string(), "leave", "x", start));
         assert!(flood.count() < REMEMBERED_MAX);
-        assert!(repeats.is_news("a", "renew", "copied", start + 3 * AGAIN_AFTER), "that passes");
+        assert!(repeats.is_news("a", "renew", "identity_cloned", start + 3 * AGAIN_AFTER), "that passes");
     }
 }

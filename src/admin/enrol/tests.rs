@@ -59,7 +59,7 @@ async fn a_lost_answer_can_be_asked_for_again() {
     let again = world.enrol_with(&token, "a", &key).await.unwrap();
     assert_eq!(first.agent_id, again.agent_id);
     let used_up = world.enrol_with(&token, "a", &self::key()).await.unwrap_err();
-    assert_eq!(reason(&used_up), (Code::PermissionDenied, "token_used_up"));
+    assert_eq!(reason(&used_up), (Code::PermissionDenied, "token_exhausted"));
 }
 
 #[tokio::test]
@@ -163,16 +163,16 @@ async fn a_copied_identity_gets_no_other_certificate_and_people_see_it() {
     assert!(store.hold(agent, &owner.serial, &owner.serial, long_ago).await.unwrap());
     for holder in [&thief, &owner, &thief] {
         let refused = renew(holder).await.unwrap_err();
-        assert_eq!(reason(&refused), (Code::PermissionDenied, "copied"));
+        assert_eq!(reason(&refused), (Code::PermissionDenied, "identity_cloned"));
         assert!(refused.message().contains(&format!("warren agents revoke {agent}")));
     }
     let again = world.enrol_with(&token, "a", &own).await.unwrap_err();
-    assert_eq!(reason(&again), (Code::PermissionDenied, "copied"), "the key is in other hands");
+    assert_eq!(reason(&again), (Code::PermissionDenied, "identity_cloned"), "the key is in other hands");
     let asked = ShowAgentRequest { agent: agent.to_string() };
     assert!(world.admin().agents().show(asked).await.unwrap().into_inner().copied_s > 0);
     let audit = store.audit(&AuditFilter::newest(100)).await.unwrap();
     let count = |action: &str| audit.iter().filter(|entry| entry.action == action).count();
-    assert_eq!((count("agents.copied"), count("agents.renew")), (1, 1), "{audit:?}");
+    assert_eq!((count("agents.clone-detected"), count("agents.renew")), (1, 1), "{audit:?}");
 }
 
 #[tokio::test]
@@ -207,7 +207,7 @@ async fn an_agent_gets_nothing_before_people_have_approved_it() {
     assert_eq!(reason(&approve(&second.id).await.unwrap_err()), (Code::FailedPrecondition, "revoked"));
     let never_waited = world.enrol_with(&world.token("site", 0).await, "b", &key()).await.unwrap().agent_id;
     let refused = approve(&never_waited).await.unwrap_err();
-    assert_eq!(reason(&refused), (Code::FailedPrecondition, "not_waiting"));
+    assert_eq!(reason(&refused), (Code::FailedPrecondition, "not_pending_approval"));
     let mut states: Vec<_> = list().await.into_iter().map(|agent| agent.status).collect();
     states.sort();
     assert_eq!(states, ["Awaiting setup", "Awaiting setup", "Revoked"]);

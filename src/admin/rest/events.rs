@@ -154,8 +154,11 @@ impl Watcher {
         if let Ok(body) = to_bytes(answer.into_body(), EVENT_BYTES_MAX).await {
             return (status, body);
         }
-        let long =
-            Problem::new(Code::OutOfRange, "too_long", "answer is too long for an event: give a `limit`");
+        let long = Problem::new(
+            Code::OutOfRange,
+            "response_too_large",
+            "answer is too long for an event: give a `limit`",
+        );
         let answer = problem::respond(long.into(), false);
         (answer.status(), to_bytes(answer.into_body(), EVENT_BYTES_MAX).await.unwrap_or_default())
     }

@@ -67,11 +67,14 @@ async fn once(
             Repeat::Answered(sealed) => return replay(&seal, &sealed),
             Repeat::Other => {
                 let message = "this idempotency key came with another request or token: use a new key";
-                return Err(Problem::new(Code::AlreadyExists, "key_reused", message));
+                return Err(Problem::new(Code::AlreadyExists, "idempotency_key_reused", message));
             }
             Repeat::Begun => {
                 let message = "the change with this idempotency key has begun, and no answer is kept: ask again, or look at what is there";
-                return Err(Problem { unsure: true, ..Problem::new(Code::Aborted, "key_in_use", message) });
+                return Err(Problem {
+                    unsure: true,
+                    ..Problem::new(Code::Aborted, "idempotency_key_in_use", message)
+                });
             }
         }
         let answer = Answer::of(next.run(request).await).await?;

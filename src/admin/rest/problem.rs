@@ -17,13 +17,13 @@ use crate::error::UNSURE;
 const PROBLEM: HeaderValue = HeaderValue::from_static("application/problem+json");
 
 /// The reason of a request with the wrong method.
-pub(super) const METHOD: &str = "method";
+pub(super) const METHOD: &str = "method_not_allowed";
 
 /// `is_conditional`: the request was for a certain revision only.
 pub(super) fn respond(status: Status, is_conditional: bool) -> Response {
     let reason = status.metadata().get(REASON).and_then(|reason| reason.to_str().ok()).unwrap_or_default();
     let code = match status.code() {
-        _ if reason == "stale" && is_conditional => StatusCode::PRECONDITION_FAILED,
+        _ if reason == "revision_conflict" && is_conditional => StatusCode::PRECONDITION_FAILED,
         _ if reason == METHOD => StatusCode::METHOD_NOT_ALLOWED,
         // It passes, unlike what else forbids a change.
         _ if reason == "no_quorum" => StatusCode::SERVICE_UNAVAILABLE,

@@ -51,7 +51,7 @@ async fn an_entry_tells_from_where_by_whom_and_what_was_before() {
     ];
     assert_eq!(changes, expected);
 
-    let enrolled = ListAuditRequest { action: "agents.enrol".into(), ..newest(1) };
+    let enrolled = ListAuditRequest { action: "agents.enroll".into(), ..newest(1) };
     let enrolled = entries(&admin, enrolled).await.remove(0);
     assert!(enrolled.who_id.starts_with("tok-") && enrolled.who == format!("token {}", enrolled.who_id));
     assert_eq!(enrolled.address, "192.0.2.1:4711");

@@ -61,7 +61,7 @@ async fn a_resource_lives_from_post_to_delete() {
     let (status, newer, _) = ask_if(&world, world.admin_token(), &patch, change("sticky"), &tag).await;
     assert_eq!((status, newer != tag), (200, true));
     let (status, _, stale) = ask_if(&world, world.admin_token(), &patch, change("p2c"), &tag).await;
-    assert_eq!((status, stale["reason"].as_str()), (412, Some("stale")));
+    assert_eq!((status, stale["reason"].as_str()), (412, Some("revision_conflict")));
     assert_eq!(ask_if(&world, world.admin_token(), &patch, change("p2c"), "latest").await.0, 400);
     assert_eq!(ask(&get, Value::Null).await.2["policy"], "sticky");
 
@@ -81,8 +81,8 @@ async fn what_is_wrong_is_said_in_one_form() {
     assert_eq!(status, 201);
     let viewer = made["token"].as_str().unwrap();
     for (token, request, body, status, reason) in [
-        ("", "GET /v1/groups", json!(null), 401, "no_token"),
-        ("wrn_guess", "GET /v1/groups", json!(null), 401, "bad_token"),
+        ("", "GET /v1/groups", json!(null), 401, "missing_token"),
+        ("wrn_guess", "GET /v1/groups", json!(null), 401, "invalid_token"),
         (viewer, "POST /v1/groups", json!({ "name": "site" }), 403, "permission_denied"),
         (admin, "POST /v1/groups", json!({ "nmae": "site" }), 400, "invalid"),
         (admin, "POST /v1/groups", json!(["site"]), 400, "invalid"),
@@ -95,7 +95,7 @@ async fn what_is_wrong_is_said_in_one_form() {
         (admin, "PUT /v1/agents/a1/tier", json!({}), 400, "invalid"),
         (admin, "GET /v1/groups/%FF", json!(null), 400, "invalid"),
         (admin, "GET /v1/", json!(null), 404, "unknown_path"),
-        (admin, "PUT /v1/groups", json!({}), 405, "method"),
+        (admin, "PUT /v1/groups", json!({}), 405, "method_not_allowed"),
         (admin, "PUT /v1/agents/a1/weight", json!({ "agent": "a2", "weight": 5 }), 400, "invalid"),
     ] {
         let (code, _, problem) = ask(&world, token, request, body).await;

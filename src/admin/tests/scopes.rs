@@ -323,7 +323,7 @@ async fn what_is_outside_of_a_scope_does_not_exist_for_its_users(by: By) {
         // A group made here remains, its agent did not wait for approval, no member carries the session, and
         // nobody is told of trouble.
         assert!(
-            ["", "customer_in_use", "not_waiting", "unknown_session", "unknown_receiver"]
+            ["", "customer_in_use", "not_pending_approval", "unknown_session", "unknown_receiver"]
                 .contains(&&*done.reason),
             "{method}: {done:?}"
         );

@@ -103,7 +103,7 @@ async fn a_token_ends_when_it_was_said_and_a_renewed_one_at_once_or_later() {
     groups(&third.token).await.unwrap();
     let (ended, told) = groups(&second.token).await.unwrap_err();
     assert_eq!((ended.as_str(), told.as_str()), ("token_expired", "token of `ann` has ended"));
-    assert_eq!(groups(&token).await.unwrap_err().0, "bad_token");
+    assert_eq!(groups(&token).await.unwrap_err().0, "invalid_token");
     let failed = ListAuditRequest { failed: true, ..newest(9) };
     let failed = admin.audit().list(failed).await.unwrap().into_inner().entries;
     let told: Vec<_> = failed.iter().map(|entry| [&*entry.who, &entry.action, &entry.outcome]).collect();
@@ -141,5 +141,5 @@ async fn a_person_who_signed_in_has_a_session_that_ends_and_no_other_token() {
     assert_eq!(reason(&late), (Code::Unauthenticated, "token_expired"));
     let renew = RenewUserRequest { user: "login.example:p1".into(), ..Default::default() };
     let renewed = world.admin().users().renew(renew).await.unwrap_err();
-    assert_eq!(reason(&renewed), (Code::FailedPrecondition, "no_token_of_its_own"));
+    assert_eq!(reason(&renewed), (Code::FailedPrecondition, "sso_user"));
 }

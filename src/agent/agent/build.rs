@@ -190,7 +190,7 @@ pub(super) async fn build(
 /// Monitoring must also see an agent that has no tunnel yet, and its group.
 fn tell_metrics(facts: &Ready, name: &str) {
     let labels =
-        [("group", facts.group_name.clone()), ("member", name.to_owned()), ("id", facts.id.to_string())];
+        [("group", facts.group_name.clone()), ("agent", name.to_owned()), ("id", facts.id.to_string())];
     ::metrics::gauge!(metrics::INFO, &labels).set(1.0);
     ::metrics::gauge!(metrics::TUNNELS).set(0.0);
 }

@@ -91,7 +91,7 @@ async fn answers_to_proposals_are_typed() {
     let again = client.propose(put(1, None)).await.unwrap().into_inner().outcome;
     assert_eq!(again, Some(Outcome::Revision(1)), "the same request is applied once");
     let stale = client.propose(put(2, Some(9))).await.unwrap().into_inner().outcome;
-    assert!(matches!(stale, Some(Outcome::Refused(refused)) if refused.reason == "stale"));
+    assert!(matches!(stale, Some(Outcome::Refused(refused)) if refused.reason == "revision_conflict"));
     let garbled = v1::ProposeRequest { ask: (&b"x"[..]).into(), ..put(3, None) };
     assert_eq!(client.propose(garbled).await.unwrap_err().code(), Code::InvalidArgument);
 

@@ -5,8 +5,7 @@ use std::{fmt, time::Duration};
 use serde::{Serialize, Serializer};
 
 /// What is checked, in this order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Hop {
     /// The file, flags and environment.
     Settings,
@@ -63,15 +62,20 @@ pub enum Status {
 pub struct Check {
     pub name: Hop,
     /// What was checked: a gateway's URL, a target.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "subject", skip_serializing_if = "Option::is_none")]
     pub of: Option<String>,
     pub status: Status,
+    #[serde(rename = "message")]
     pub seen: String,
     /// How long the check took, milliseconds.
-    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "milliseconds")]
+    #[serde(
+        rename = "duration_ms",
+        skip_serializing_if = "Option::is_none",
+        serialize_with = "milliseconds"
+    )]
     pub ms: Option<Duration>,
     /// What to do; always present after a failure.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "hint", skip_serializing_if = "Option::is_none")]
     pub advice: Option<String>,
     /// It failed because a gateway cannot be reached.
     #[serde(skip)]
@@ -173,25 +177,31 @@ impl Check {
 impl Hop {
     pub const fn as_str(self) -> &'static str {
         match self {
-            Self::Settings => "settings",
-            Self::Folder => "folder",
-            Self::Space => "space",
-            Self::Sync => "sync",
+            Self::Settings => "config",
+            Self::Folder => "data-dir",
+            Self::Space => "disk-space",
+            Self::Sync => "disk-latency",
             Self::Identity => "identity",
-            Self::Roots => "roots",
-            Self::Way => "way",
-            Self::Name => "name",
+            Self::Roots => "ca",
+            Self::Way => "route",
+            Self::Name => "dns",
             Self::Tcp => "tcp",
             Self::Proxy => "proxy",
             Self::Tls => "tls",
-            Self::Answer => "answer",
+            Self::Answer => "gateway",
             Self::Clock => "clock",
             Self::Secret => "secret",
-            Self::Offer => "offer",
+            Self::Offer => "local-resource",
             Self::Agent => "agent",
             Self::Peers => "peers",
             Self::Target => "target",
         }
+    }
+}
+
+impl Serialize for Hop {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.as_str())
     }
 }
 
@@ -244,7 +254,7 @@ mod tests {
     fn programs_read_the_words_that_people_see() {
         let check = Check::ok(Hop::Tcp, "x").of("https://gw:443").took(Duration::from_micros(1_260));
         let text = serde_json::to_string(&Report::new(vec![check])).unwrap();
-        let expected = r#"{"checks":[{"name":"tcp","of":"https://gw:443","status":"ok","seen":"x","ms":1.3}],"ok":true}"#;
+        let expected = r#"{"checks":[{"name":"tcp","subject":"https://gw:443","status":"ok","message":"x","duration_ms":1.3}],"ok":true}"#;
         assert_eq!(text, expected);
         for hop in [Hop::Settings, Hop::Target] {
             assert_eq!(serde_json::to_value(hop).unwrap(), hop.as_str());

@@ -90,7 +90,8 @@ pub(super) fn judge(told: &Told, own: AgentId) -> Vec<Check> {
         return vec![Check::warn(Hop::Agent, seen).advise("give each agent a --metrics of its own")];
     }
     let mut checks = vec![agent(told, samples), peers(samples)];
-    checks.extend(samples.all(metrics::PROBE_UP, "resource").filter_map(|(name, up)| target(name, up)));
+    checks
+        .extend(samples.all(metrics::RESOURCE_HEALTH, "resource").filter_map(|(name, up)| target(name, up)));
     checks
 }
 
@@ -110,14 +111,14 @@ fn agent(told: &Told, samples: Samples<'_>) -> Check {
 
 fn peers(samples: Samples<'_>) -> Check {
     let of = |verdict| {
-        let found = samples.all(group::GROUP_MEMBERS, "verdict").find(|(name, _)| *name == verdict);
+        let found = samples.all(group::GROUP_MEMBERS, "health").find(|(name, _)| *name == verdict);
         found.map_or(0.0, |(_, count)| count)
     };
     let (up, suspect, down) = (of("up"), of("suspect"), of("down"));
     let seen = format!("members as the running agent sees them: {up} up, {suspect} suspect, {down} down");
     let way = "see that the members run, and reach each other's peer ports (7400 by default) and addresses \
                (--peer-advertise)";
-    if samples.value(group::GROUP_LOG_STOPPED) == Some(1.0) {
+    if samples.value(group::RAFT_STOPPED) == Some(1.0) {
         let seen = format!("it takes no part in its group; {seen}");
         return Check::failed(
             Hop::Peers,

@@ -129,7 +129,7 @@ impl Way {
     }
 
     fn denied(&self, peer: AgentId, address: &str, denial: &Denial) -> io::Error {
-        ::metrics::counter!(metrics::DENIED_TOTAL, "list" => List::Site.as_str()).increment(1);
+        ::metrics::counter!(metrics::EGRESS_DENIED_TOTAL, "policy" => List::Site.as_str()).increment(1);
         let rule = match denial {
             Denial::Denied(pattern) | Denial::Credentials(pattern) => pattern.to_string(),
             Denial::NotListed => "not on an allow list".to_owned(),

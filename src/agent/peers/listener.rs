@@ -116,7 +116,7 @@ impl Listener {
                 && let Some(oldest) = handshakes.pop_front()
             {
                 oldest.abort();
-                refused("too_many", from, "too many handshakes at once, the oldest is cut");
+                refused("handshake_evicted", from, "too many handshakes at once, the oldest is cut");
             }
             let (acceptor, ready) = (TlsAcceptor::from(self.tls.clone()), ready.clone());
             let (group, places, stop) = (self.group_id, self.places.clone(), stop.clone());
@@ -151,7 +151,7 @@ async fn shake(
 }
 
 fn refused(reason: &'static str, from: SocketAddr, detail: &str) {
-    ::metrics::counter!(metrics::PEERS_REFUSED_TOTAL, "reason" => reason).increment(1);
+    ::metrics::counter!(metrics::PEER_CONNECTIONS_REJECTED_TOTAL, "reason" => reason).increment(1);
     tracing::debug!(%from, reason, detail, "peer refused");
 }
 

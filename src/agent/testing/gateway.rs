@@ -160,7 +160,7 @@ async fn tunnel(State(facts): State<Arc<Facts>>, mut request: Request) -> Respon
     }
     let (response, upgrading) = match upgrade::upgrade(&mut request) {
         Ok(begun) => begun,
-        Err(error) => return refused(400, "upgrade", &error.to_string()),
+        Err(error) => return refused(400, "invalid_upgrade", &error.to_string()),
     };
     tokio::spawn(async move {
         let upgraded = upgrading.stream::<tokio_rustls::server::TlsStream<TcpStream>>().await.unwrap();
@@ -237,7 +237,7 @@ impl v1::enrolment_server::Enrolment for Enrolment {
         let agent = known(&request)?;
         if self.0.seen.lock().unwrap().copied {
             let mut status = Status::permission_denied("identity was copied");
-            status.metadata_mut().insert("warren-reason", "copied".parse().unwrap());
+            status.metadata_mut().insert("warren-reason", "identity_cloned".parse().unwrap());
             return Err(status);
         }
         self.0.seen.lock().unwrap().renewed += 1;

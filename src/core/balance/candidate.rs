@@ -48,11 +48,11 @@ pub enum Exclusion {
     /// An operator or the agent itself is draining it.
     Draining,
     Disabled,
-    NotMember,
+    NotJoined,
     /// Its tunnels have been silent for a while.
     Suspect,
     /// It has not yet applied the revision that the resource needs.
-    Behind,
+    StaleConfig,
     /// It reports that it cannot reach the resource.
     Down,
     /// Opens on it kept failing, and it is still ejected or on trial with one session.
@@ -60,13 +60,13 @@ pub enum Exclusion {
     /// This gateway's sessions could not reach the resource through it, but could through other members.
     Unreachable,
     /// Its tunnels keep breaking.
-    Unsteady,
+    Flapping,
     /// It has almost no file descriptors or memory left.
-    Exhausted,
+    Overloaded,
     /// An earlier tier has members that can take the session.
     Standby,
     /// This session has already tried it.
-    Tried,
+    AlreadyTried,
 }
 
 impl Exclusion {
@@ -75,16 +75,16 @@ impl Exclusion {
             Self::NoTunnel => "no_tunnel",
             Self::Draining => "draining",
             Self::Disabled => "disabled",
-            Self::NotMember => "not_member",
+            Self::NotJoined => "not_joined",
             Self::Suspect => "suspect",
-            Self::Behind => "behind",
+            Self::StaleConfig => "stale_config",
             Self::Down => "down",
             Self::Ejected => "ejected",
             Self::Unreachable => "unreachable",
-            Self::Unsteady => "unsteady",
-            Self::Exhausted => "exhausted",
+            Self::Flapping => "flapping",
+            Self::Overloaded => "overloaded",
             Self::Standby => "standby",
-            Self::Tried => "tried",
+            Self::AlreadyTried => "already_tried",
         }
     }
 
@@ -93,18 +93,18 @@ impl Exclusion {
     pub(super) const fn yields(self) -> bool {
         match self {
             Self::Suspect
-            | Self::Behind
+            | Self::StaleConfig
             | Self::Down
             | Self::Ejected
             | Self::Unreachable
-            | Self::Unsteady
-            | Self::Exhausted => true,
+            | Self::Flapping
+            | Self::Overloaded => true,
             Self::NoTunnel
             | Self::Draining
             | Self::Disabled
-            | Self::NotMember
+            | Self::NotJoined
             | Self::Standby
-            | Self::Tried => false,
+            | Self::AlreadyTried => false,
         }
     }
 }

@@ -65,8 +65,8 @@ pub(super) fn order(
     let fitting = scores.into_iter().zip(&records).filter(|(_, record)| fits(record.excluded));
     let mut scored: Vec<Scored> = fitting.map(|(scored, _)| scored).collect();
     rule = match scored.len() {
-        0 => Rule::Nobody,
-        1 if rule != Rule::Panic => Rule::Only,
+        0 => Rule::NoCandidate,
+        1 if rule != Rule::Panic => Rule::OnlyCandidate,
         _ => rule,
     };
     let mut random = Random(random);
@@ -91,21 +91,21 @@ fn exclusion(
     let track = balancer.tracks.get(&candidate.agent);
     let reasons = [
         (candidate.tunnels == Tunnels::None, Exclusion::NoTunnel),
-        (!candidate.member, Exclusion::NotMember),
+        (!candidate.member, Exclusion::NotJoined),
         (candidate.intent == Intent::Disabled, Exclusion::Disabled),
         (candidate.intent == Intent::Draining, Exclusion::Draining),
         (candidate.tunnels == Tunnels::Draining, Exclusion::Draining),
-        (wanted.tried.contains(&candidate.agent), Exclusion::Tried),
+        (wanted.tried.contains(&candidate.agent), Exclusion::AlreadyTried),
         (candidate.tunnels == Tunnels::Suspect, Exclusion::Suspect),
-        (candidate.revision < wanted.revision, Exclusion::Behind),
+        (candidate.revision < wanted.revision, Exclusion::StaleConfig),
         (candidate.verdict == Verdict::Down, Exclusion::Down),
         (track.is_some_and(|track| track.breaker().holds(now)), Exclusion::Ejected),
-        (track.is_some_and(|track| track.is_held_back(now)), Exclusion::Unsteady),
+        (track.is_some_and(|track| track.is_held_back(now)), Exclusion::Flapping),
         (
             balancer.paths.holds(wanted.resource, wanted.revision, candidate.agent, now),
             Exclusion::Unreachable,
         ),
-        (candidate.exhausted, Exclusion::Exhausted),
+        (candidate.exhausted, Exclusion::Overloaded),
     ];
     reasons.into_iter().find(|(applies, _)| *applies).map(|(_, exclusion)| exclusion)
 }

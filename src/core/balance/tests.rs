@@ -89,15 +89,19 @@ fn each_rule_excludes_and_says_why() {
         (Candidate { tunnels: Tunnels::Draining, ..candidate(2) }, Exclusion::Draining),
         (Candidate { intent: Intent::Draining, ..candidate(2) }, Exclusion::Draining),
         (Candidate { intent: Intent::Disabled, ..candidate(2) }, Exclusion::Disabled),
-        (Candidate { revision: 0, ..candidate(2) }, Exclusion::Behind),
+        (Candidate { revision: 0, ..candidate(2) }, Exclusion::StaleConfig),
         (Candidate { verdict: Verdict::Down, ..candidate(2) }, Exclusion::Down),
-        (Candidate { member: false, ..candidate(2) }, Exclusion::NotMember),
-        (Candidate { exhausted: true, ..candidate(2) }, Exclusion::Exhausted),
+        (Candidate { member: false, ..candidate(2) }, Exclusion::NotJoined),
+        (Candidate { exhausted: true, ..candidate(2) }, Exclusion::Overloaded),
         (Candidate { tier: 1, ..candidate(2) }, Exclusion::Standby),
     ];
     for (other, reason) in all {
         let plan = Bench::of(2).order(Policy::P2c, &[candidate(1), other], &[]);
-        assert_eq!((plan.choices.as_slice(), plan.rule), (&[agent(1)][..], Rule::Only), "{reason:?}");
+        assert_eq!(
+            (plan.choices.as_slice(), plan.rule),
+            (&[agent(1)][..], Rule::OnlyCandidate),
+            "{reason:?}"
+        );
         assert_eq!(excluded(&plan, 2), Some(reason));
     }
 }
@@ -117,7 +121,7 @@ fn panic_mode_tries_all_that_people_did_not_take_out() {
     choices.sort();
     assert_eq!((choices, plan.rule), (vec![agent(1), agent(2)], Rule::Panic));
     let plan = bench.order(Policy::P2c, &candidates[2..], &[]);
-    assert_eq!((plan.choices, plan.rule), (vec![], Rule::Nobody));
+    assert_eq!((plan.choices, plan.rule), (vec![], Rule::NoCandidate));
 }
 
 #[test]
@@ -276,7 +280,7 @@ fn a_later_tier_is_for_when_nobody_of_the_first_is_left() {
     assert_eq!(plan.choices, [agent(3)], "a retry may go there");
     let down = |number| Candidate { verdict: Verdict::Down, ..candidate(number) };
     let plan = bench.order(Policy::P2c, &[down(1), down(2), standby], &[]);
-    assert_eq!((plan.choices.as_slice(), plan.rule), (&[agent(3)][..], Rule::Only));
+    assert_eq!((plan.choices.as_slice(), plan.rule), (&[agent(3)][..], Rule::OnlyCandidate));
 }
 
 #[test]
@@ -289,7 +293,7 @@ fn a_member_that_comes_and_goes_is_held_back() {
         assert_eq!(excluded(&bench.order(Policy::P2c, &members, &[]), 1), None);
     }
     bench.flap(1);
-    assert_eq!(excluded(&bench.order(Policy::P2c, &members, &[]), 1), Some(Exclusion::Unsteady));
+    assert_eq!(excluded(&bench.order(Policy::P2c, &members, &[]), 1), Some(Exclusion::Flapping));
     (0..5).for_each(|_| bench.flap(2));
     assert_eq!(excluded(&bench.order(Policy::P2c, &members, &[]), 2), None, "half of the group stays");
     bench.now += Duration::from_secs(61);

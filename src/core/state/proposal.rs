@@ -164,26 +164,26 @@ impl Refusal {
     /// Stable word for programs and metrics.
     pub const fn reason(&self) -> &'static str {
         match self {
-            Self::Stale { .. } => "stale",
+            Self::Stale { .. } => "revision_conflict",
             Self::ResourceExists(_) => "resource_exists",
             Self::UnknownResource(_) => "unknown_resource",
-            Self::UnknownMember(_) => "unknown_member",
-            Self::Departed(_) => "departed",
+            Self::UnknownMember(_) => "agent_not_in_group",
+            Self::Departed(_) => "agent_removed",
             Self::UnknownRevision(_) => "unknown_revision",
-            Self::LastHealthyMember(_) => "last_healthy_member",
-            Self::LastToReach { .. } => "last_to_reach",
-            Self::Weight(_) => "weight",
-            Self::Tier(_) => "tier",
+            Self::LastHealthyMember(_) => "last_healthy_agent",
+            Self::LastToReach { .. } => "last_agent_for_resource",
+            Self::Weight(_) => "invalid_weight",
+            Self::Tier(_) => "invalid_tier",
             Self::TooManyResources(_) => "too_many_resources",
             Self::UnknownSecret(_) => "unknown_secret",
             Self::TooManySecrets(_) => "too_many_secrets",
             Self::SecretTooLong(_) => "secret_too_long",
             Self::NotPermitted(_) => "not_permitted",
-            Self::TooManyMembers(_) => "too_many_members",
-            Self::NotAsked => "not_asked",
-            Self::Late => "late",
-            Self::Level { .. } => "level",
-            Self::Outdated { .. } => "outdated",
+            Self::TooManyMembers(_) => "too_many_agents",
+            Self::NotAsked => "bad_gateway_signature",
+            Self::Late => "request_expired",
+            Self::Level { .. } => "feature_level_too_low",
+            Self::Outdated { .. } => "agent_too_old",
         }
     }
 }

@@ -73,22 +73,22 @@ macro_rules! whys {
 
 whys! {
     /// No agent has joined yet.
-    NobodyJoined: AwaitingSetup "nobody_joined",
+    NobodyJoined: AwaitingSetup "no_agents_joined",
     /// Agents are enrolled, and none has a tunnel.
     NoTunnel: Down "no_tunnel",
-    NoMembers: Down "no_members",
-    NobodyServes { members }: Down "nobody_serves",
+    NoMembers: Down "group_empty",
+    NobodyServes { members }: Down "no_agents_serving",
     NoQuorum: Degraded "no_quorum",
     /// No serving member reaches these resources.
-    ResourcesLost { resources }: Degraded "resources_lost",
-    OneMember: AtRisk "one_member",
-    OneServes { members }: AtRisk "one_serves",
+    ResourcesLost { resources }: Degraded "resources_unreachable",
+    OneMember: AtRisk "single_agent",
+    OneServes { members }: AtRisk "one_agent_serving",
     /// If one more voter is lost, edits are refused.
-    QuorumThin { in_touch, voters }: AtRisk "quorum_thin",
+    QuorumThin { in_touch, voters }: AtRisk "quorum_at_risk",
     /// Only one serving member reaches these resources.
-    ResourcesThin { resources }: AtRisk "resources_thin",
-    SomeServe { serving, members }: Healthy "some_serve",
-    AllServe: Healthy "all_serve",
+    ResourcesThin { resources }: AtRisk "resources_at_risk",
+    SomeServe { serving, members }: Healthy "some_agents_serving",
+    AllServe: Healthy "all_agents_serving",
 }
 
 /// For people; empty when there is nothing to say.

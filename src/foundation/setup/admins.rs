@@ -57,7 +57,7 @@ pub async fn new_admin_token(config: &GatewayConfig) -> Result<PathBuf, SetupErr
     let token_path = config.data_dir.join(TOKEN_FILE);
     let user = admin(write_token(&token_path)?);
     store.replace_user(&user).await?;
-    audit::write(&store, HOLDER, "users.new-token", NAME, "ok").await;
+    audit::write(&store, HOLDER, "users.reset-token", NAME, "ok").await;
     store.close().await;
     Ok(token_path)
 }

@@ -62,7 +62,7 @@ async fn a_lost_admin_token_is_replaced_beside_a_gateway_that_runs() {
     let user = who(&read()).await.unwrap();
     assert_eq!(UserRecord { token: was[0].token, ..user }, was[0]);
     let entry = running.store.audit(&AuditFilter::newest(1)).await.unwrap().remove(0);
-    assert_eq!((entry.action.as_str(), entry.subject.as_str()), ("users.new-token", "admin"));
+    assert_eq!((entry.action.as_str(), entry.subject.as_str()), ("users.reset-token", "admin"));
     // This also works after the user was deleted.
     let other = UserRecord { name: "ann".parse().unwrap(), ..was[0].clone() };
     let token = UserToken { hash: [9; 32], ..other.token };

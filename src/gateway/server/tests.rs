@@ -219,7 +219,7 @@ async fn what_nobody_here_would_ask_is_refused_and_counted() {
     };
     assert_eq!(ask("GET /nothing HTTP/1.1\r\nhost: localhost\r\n\r\n".to_owned()).await, "HTTP/1.1 404");
     ask(format!("GET / HTTP/1.1\r\nx: {}\r\n\r\n", "x".repeat(20_000))).await;
-    for reason in ["request_too_large", "unknown_path", "head_too_large"] {
+    for reason in ["request_too_large", "unknown_path", "headers_too_large"] {
         let counted = format!("warren_gateway_rejected_total{{reason=\"{reason}\"}} 1");
         until(reason, || recorder.handle().render().contains(&counted)).await;
     }

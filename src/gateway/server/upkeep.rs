@@ -202,7 +202,7 @@ async fn show(parts: &Parts, shown: &mut BTreeMap<GroupId, Shown>) {
         metrics::clear_group(label);
         metrics::clear_members(label, members.iter());
     }
-    metrics::certificate("authority", parts.foundation.authority.current().root().validity().not_after);
+    metrics::certificate("ca", parts.foundation.authority.current().root().validity().not_after);
     if let Ok(validity) = parts.certificate.key.validity() {
         metrics::certificate("gateway", validity.not_after);
     }

@@ -15,7 +15,7 @@ use openraft::storage::LogFlushed;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
 use super::disk::{Disk, DiskError, Step};
-use crate::{metrics::RAFT_APPEND_SECONDS, pace::Pace, raft::Types};
+use crate::{metrics::RAFT_APPEND_DURATION, pace::Pace, raft::Types};
 
 /// Most jobs in the queue. When it is full, further callers wait, and this slows Raft down.
 const QUEUE_MAX: usize = 1_024;
@@ -282,7 +282,7 @@ impl Desk {
         busy.since = None;
         busy.pace.wrote(took, Instant::now());
         drop(busy);
-        metrics::histogram!(RAFT_APPEND_SECONDS).record(took);
+        metrics::histogram!(RAFT_APPEND_DURATION).record(took);
         self.committed = None;
         if let Err(error) = written {
             let error = Arc::new(error);

@@ -153,5 +153,5 @@ fn another_group_is_refused() {
     let identity = PeerIdentity::from_leaf(&ours(), noon()).unwrap();
     assert!(identity.expect_group(group()).is_ok());
     let error = identity.expect_group(GroupId::from_random(5)).unwrap_err();
-    assert_eq!(error.reason(), "other_group");
+    assert_eq!(error.reason(), "group_mismatch");
 }

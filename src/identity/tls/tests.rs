@@ -239,7 +239,7 @@ async fn a_gateways_certificate_does_not_pass_for_an_agents_nor_the_reverse() {
     assert_eq!(reason(&server), "not_an_agent");
     let posing = gateway_server(world.agent(site(), 7), world.trust.clone(), ALPN).unwrap();
     let (_, client) = to_gateway(&posing, &world.client(None)).await;
-    assert_eq!(reason(&client), "wrong_name");
+    assert_eq!(reason(&client), "hostname_mismatch");
 }
 
 #[tokio::test]
@@ -255,12 +255,12 @@ async fn members_meet_members_of_their_own_group_only() {
     // `other` expects its own group and refuses the server. With that check turned off, the server refuses
     // the client.
     let (_, connected) = meet(&server, &world.peer_client(other, other), addressee.clone()).await;
-    assert_eq!(reason(&connected), "other_group");
+    assert_eq!(reason(&connected), "group_mismatch");
     let (accepted, connected) = meet(&server, &world.peer_client(other, site()), addressee.clone()).await;
-    assert_eq!(reason(&accepted), "other_group");
+    assert_eq!(reason(&accepted), "group_mismatch");
     assert!(connected.is_err());
     let (accepted, connected) = meet(&server, &world.client(None), addressee.clone()).await;
-    assert_eq!((reason(&accepted), reason(&connected)), ("no_protocol", "no_protocol"));
+    assert_eq!((reason(&accepted), reason(&connected)), ("alpn_mismatch", "alpn_mismatch"));
     let nobody = agent_client(world.trust.clone(), None, &["h2"]).unwrap();
     let (accepted, connected) = meet(&server, &nobody, addressee).await;
     assert_eq!(reason(&accepted), "no_certificate");
@@ -273,7 +273,7 @@ async fn another_member_than_the_one_dialled_is_refused() {
     let client = world.peer_client(site(), site());
     let (_, connected) =
         meet(&world.peer_server(3), &client, agent_server_name(AgentId::from_random(4))).await;
-    assert_eq!(reason(&connected), "wrong_name");
+    assert_eq!(reason(&connected), "hostname_mismatch");
 }
 
 #[tokio::test]
@@ -411,7 +411,7 @@ async fn gateways_know_each_other_by_their_ids() {
     assert_eq!(identity(&server), Err(IdentityError::NotAnAgent));
     client.unwrap();
     let (_, client) = meet(&world.gateway_server(), &neighbour, name(2)).await;
-    assert_eq!(reason(&client), "wrong_name", "another one than the one meant");
+    assert_eq!(reason(&client), "hostname_mismatch", "another one than the one meant");
 
     // An agent's own port, and a gateway of another authority.
     let member = agent_server_name(AgentId::from_random(7));

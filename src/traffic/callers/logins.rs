@@ -100,7 +100,7 @@ impl Callers {
     /// Takes a caller that logs in, at the port of a resource or, without `wanted`, at the gateway's own. Returns at once.
     pub(crate) fn log_in(&self, socket: TcpStream, from: SocketAddr, wanted: Option<Wanted>) {
         let shared = self.shared.clone();
-        let Ok(share) = shared.login_shares.take(from.ip()) else { return refused_call("logins_full") };
+        let Ok(share) = shared.login_shares.take(from.ip()) else { return refused_call("login_limit") };
         let place = shared.logins.take();
         self.shared.tasks.spawn(async move {
             // Futures that greet are large. Their boxes are dropped once the session is open.
@@ -184,7 +184,7 @@ impl Shared {
                 None
             }
             Err(error) => {
-                refused_call("login");
+                refused_call("login_protocol_error");
                 debug!(%from, error = &error as &dyn std::error::Error, "no login");
                 None
             }
@@ -369,7 +369,7 @@ impl Shared {
     /// resource, so it goes to those that have a session from the same address. Servers ignore keys that are not theirs.
     async fn pass_cancel(&self, packet: bytes::Bytes, from: SocketAddr, port: Option<&Wanted>) {
         if !self.cancels.lock().unwrap_or_else(PoisonError::into_inner).admit(from.ip(), Instant::now()) {
-            return refused_call("cancel_limited");
+            return refused_call("cancel_rate_limited");
         }
         // Anybody can send one. Only who has a session here can mean it; or a session at another gateway, if there is one.
         let mut all = self.dispatcher.logged_in_from(from.ip(), CANCELS_MAX);
@@ -391,7 +391,7 @@ impl Shared {
 
 /// For a caller that does not log in as it should. Counts it.
 fn malformed(error: &FrontError) -> Refusal {
-    refused_call("login");
+    refused_call("login_protocol_error");
     errors::malformed(error)
 }
 

@@ -93,7 +93,7 @@ impl Callers {
             // Browsers use one connection for all hosts of a certificate, and come back on another one after this answer.
             Some(_) => ends::refused(
                 StatusCode::MISDIRECTED_REQUEST,
-                "other_host",
+                "host_mismatch",
                 "this connection is for another host",
             ),
             None => {
@@ -124,7 +124,7 @@ impl Callers {
     /// Takes a caller that came by a name. Returns at once.
     pub(crate) fn take_named(&self, stream: TlsStream, from: std::net::SocketAddr, named: Named) {
         let shared = self.shared.clone();
-        let Ok(share) = shared.login_shares.take(from.ip()) else { return refused_call("logins_full") };
+        let Ok(share) = shared.login_shares.take(from.ip()) else { return refused_call("login_limit") };
         let place = shared.logins.take();
         self.shared.tasks.spawn(async move {
             match named.speaks {

@@ -67,23 +67,23 @@ impl Refused {
     /// A stable identifier, for metrics and programs.
     pub(super) const fn reason(&self) -> &'static str {
         match self {
-            Self::NoToken => "no_token",
-            Self::UnknownToken | Self::WrongProof => "bad_token",
-            Self::Registration | Self::NotAToken | Self::AccessKey => "bad_token",
+            Self::NoToken => "missing_token",
+            Self::UnknownToken | Self::WrongProof => "invalid_token",
+            Self::Registration | Self::NotAToken | Self::AccessKey => "invalid_token",
             Self::Signature(error) => error.reason(),
             Self::NoHost { .. } => "unknown_resource",
-            Self::NoLogin { .. } => "no_login",
-            Self::Version => "http_version",
+            Self::NoLogin { .. } => "not_a_database",
+            Self::Version => "unsupported_http_version",
             Self::Ended { .. } => "token_expired",
             Self::Viewer { .. } => "permission_denied",
             Self::TooMany => "rate_limited",
-            Self::NoRight { .. } | Self::NoRights { .. } => "no_right",
+            Self::NoRight { .. } | Self::NoRights { .. } => "resource_not_allowed",
             Self::Ambiguous { .. } | Self::Database { .. } => "ambiguous_resource",
             Self::NotOpened { failure, .. } => failure.as_str(),
             Self::Stopping => "stopping",
-            Self::Full => "tunnels_full",
-            Self::Store(_) => "store",
-            Self::Upgrade(_) => "upgrade",
+            Self::Full => "tunnel_limit",
+            Self::Store(_) => "store_unavailable",
+            Self::Upgrade(_) => "invalid_upgrade",
         }
     }
 

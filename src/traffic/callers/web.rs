@@ -127,7 +127,9 @@ impl Shared {
         wanted: Wanted,
         (mut place, share): (Place, Share<IpAddr>),
     ) {
-        let Ok(stays) = self.visitors.take(network(from.ip())) else { return refused_call("visitors_full") };
+        let Ok(stays) = self.visitors.take(network(from.ip())) else {
+            return refused_call("http_connection_limit");
+        };
         let greeted = tokio::select! {
             greeted = timeout(HANDSHAKE_WITHIN, self.greet_web(socket)) => greeted,
             () = place.lost() => return refused_call("login_evicted"),
@@ -143,7 +145,7 @@ impl Shared {
                 Arc::new(visit(false)).serve(door, Some((place, share))).await;
             }
             Ok(Err(error)) => {
-                refused_call("handshake");
+                refused_call("handshake_failed");
                 debug!(%from, error = &error as &dyn Error, "no TLS with a caller");
             }
             Err(_) => refused_call("login_timeout"),
@@ -158,7 +160,9 @@ impl Shared {
         named: Named,
         places: (Place, Share<IpAddr>),
     ) {
-        let Ok(stays) = self.visitors.take(network(from.ip())) else { return refused_call("visitors_full") };
+        let Ok(stays) = self.visitors.take(network(from.ip())) else {
+            return refused_call("http_connection_limit");
+        };
         limit_unsent(stream.socket());
         let mut visit = Visit::new(&self, named.wanted, from, true, None);
         visit.name = Some(named.host);
@@ -315,7 +319,7 @@ impl Visit {
         if let Some(name) = self.name.as_deref().filter(|name| !is_for(name, &host)) {
             // Browsers use one connection for all hosts of a certificate, and come back on another one after this answer.
             let text = format!("this connection is for {name}");
-            return ends::refused(StatusCode::MISDIRECTED_REQUEST, "other_host", &text);
+            return ends::refused(StatusCode::MISDIRECTED_REQUEST, "host_mismatch", &text);
         }
         if aim.wants_token && !self.is_tls && !self.is_known {
             return over_tls(&request, &host);
@@ -327,10 +331,10 @@ impl Visit {
             return ends::refused(StatusCode::FORBIDDEN, "caller_denied", text);
         }
         if self.is_known && !aim.is_own_host {
-            refused_call("foreign_host");
+            refused_call("host_not_allowed");
             let text =
                 "use 127.0.0.1, localhost or the application's own name: any web page could use another name";
-            return ends::refused(StatusCode::MISDIRECTED_REQUEST, "foreign_host", text);
+            return ends::refused(StatusCode::MISDIRECTED_REQUEST, "host_not_allowed", text);
         }
         let has_login = request.headers().contains_key(header::AUTHORIZATION);
         let is_s3 = is_signed && aim.is_folder;
@@ -363,20 +367,20 @@ impl Visit {
             !is_by_signature && shown.as_ref().is_none_or(|shown| shown.is_kept_by_browsers);
         let changes = !request.method().is_safe() || request.headers().contains_key(header::UPGRADE);
         if is_from_browser && changes && aim.faces.is_foreign(request.headers()) {
-            refused_call("foreign_origin");
+            refused_call("origin_not_allowed");
             let text =
                 "a page of another site may not send this request; programs show their token as a bearer";
-            return ends::refused(StatusCode::FORBIDDEN, "foreign_origin", text);
+            return ends::refused(StatusCode::FORBIDDEN, "origin_not_allowed", text);
         }
         if matches!(*request.method(), Method::CONNECT | Method::TRACE) {
             return ends::refused(
                 StatusCode::METHOD_NOT_ALLOWED,
-                "method",
+                "method_not_allowed",
                 "this is an application, and no proxy",
             );
         }
         if is_s3 && !s3::hand_over(&mut request, &self.wanted.resource) {
-            return ends::refused(StatusCode::URI_TOO_LONG, "long_address", "the address is too long");
+            return ends::refused(StatusCode::URI_TOO_LONG, "uri_too_long", "the address is too long");
         }
         let mut response = self.exchange(request, aim, known).await;
         if is_s3 {
@@ -453,15 +457,15 @@ fn host_of<B>(request: &Request<B>) -> String {
 
 /// A token is never taken in clear text. A browser that was given no scheme comes back over TLS.
 fn over_tls<B>(request: &Request<B>, host: &str) -> Response<Body> {
-    refused_call("no_tls");
+    refused_call("tls_required");
     let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
     let text = "this port takes tokens, and only over TLS: use https://";
     let is_plain_look = matches!(*request.method(), Method::GET | Method::HEAD) && !host.is_empty();
     let Some(Ok(place)) = is_plain_look.then(|| HeaderValue::from_str(&format!("https://{host}{path}")))
     else {
-        return ends::refused(StatusCode::FORBIDDEN, "no_tls", text);
+        return ends::refused(StatusCode::FORBIDDEN, "tls_required", text);
     };
-    let mut response = ends::refused(StatusCode::TEMPORARY_REDIRECT, "no_tls", text);
+    let mut response = ends::refused(StatusCode::TEMPORARY_REDIRECT, "tls_required", text);
     response.headers_mut().insert(header::LOCATION, place);
     response
 }

@@ -78,7 +78,7 @@ async fn a_caller_is_carried_and_recorded() {
     let record = bench.record().await;
     assert_eq!((record.outcome, record.bytes_up, record.bytes_down), (Outcome::Closed, 5, 5));
     assert_eq!((record.member, record.member_name.as_str()), (Some(agent(1)), "a1"));
-    assert_eq!((record.attempts[0].rule.as_str(), results(&record)), ("only", vec!["ok"]));
+    assert_eq!((record.attempts[0].rule.as_str(), results(&record)), ("only-candidate", vec!["ok"]));
     let in_flight = bench.registry.group(group()).unwrap().members[&agent(1)].sessions;
     assert_eq!(in_flight, 0);
 }
@@ -208,7 +208,7 @@ async fn a_caller_waits_a_while_for_a_member() {
 async fn with_nobody_there_the_caller_is_reset_after_the_wait() {
     let bench = Bench::new();
     assert!(say(bench.call().await, "hello").await.is_err());
-    assert_eq!(bench.record().await.outcome.as_str(), "no_member");
+    assert_eq!(bench.record().await.outcome.as_str(), "no_agent_available");
     let (bench, _members) = Bench::of(&[echoing]).await;
     let (near, accepted) = caller().await;
     let from = accepted.peer_addr().unwrap();
@@ -276,5 +276,5 @@ async fn a_caller_above_the_limit_is_reset_at_once() {
     };
     let _first = bench.call().await;
     assert!(say(bench.call().await, "hello").await.is_err());
-    assert_eq!(bench.sessions.get(2).unwrap().outcome.as_str(), "gateway_full");
+    assert_eq!(bench.sessions.get(2).unwrap().outcome.as_str(), "session_limit");
 }

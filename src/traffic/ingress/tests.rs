@@ -227,8 +227,8 @@ async fn mistakes_are_named() {
     };
     assert_eq!(refused("db", Some("db.corp:5432")), "bad_address");
     assert_eq!(refused("db", Some(&format!("127.0.0.1:{port}"))), "address_in_use");
-    assert_eq!(refused("db", None), "no_port");
-    assert_eq!(refused("db", Some("127.0.0.1:0")), "no_port");
+    assert_eq!(refused("db", None), "no_port_available");
+    assert_eq!(refused("db", Some("127.0.0.1:0")), "no_port_available");
     drop(squatter);
     assert_eq!(bench.commit("db", Some("127.0.0.1:0")).await.port(), port);
     assert_eq!(refused("db", Some("127.0.0.2:0")), "listening");
@@ -306,7 +306,7 @@ async fn a_port_that_was_another_groups_rests_until_a_time_that_is_told() {
     };
     let before = tomorrow();
     let refused = bench.ingress.reserve_share(other, &name("db"), Some(&address)).unwrap_err();
-    assert_eq!(refused.reason(), "address_rests");
+    assert_eq!(refused.reason(), "address_quarantined");
     let told = |day: &str| refused.to_string().contains(&format!("until {day}T"));
     assert!(told(&before) || told(&tomorrow()), "{refused}");
 }

@@ -218,7 +218,7 @@ async fn a_caller_for_whom_nobody_has_a_member_is_passed_on_once_and_reset_in_th
     there.dials(&here).await;
     assert!(say(here.call().await.0, b"hello").await.is_err());
     let record = here.record(1).await;
-    assert_eq!(record.outcome.as_str(), "no_member");
+    assert_eq!(record.outcome.as_str(), "no_agent_available");
     let answer = format!("{}: it answered busy: no agent of the group has a tunnel here", there.id);
     assert!(record.detail.ends_with(&answer), "{}", record.detail);
     assert!(here.sessions.get(2).is_none(), "it did not come back");
@@ -314,7 +314,7 @@ async fn whoever_is_no_gateway_on_this_store_is_refused() {
         Ok(()),
         "it was let in before the store went away"
     );
-    assert_eq!(here.guests.lets_in(&identity(3, 60)).await, Err("store"));
+    assert_eq!(here.guests.lets_in(&identity(3, 60)).await, Err("store_unavailable"));
 }
 
 #[test]

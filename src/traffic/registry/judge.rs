@@ -263,9 +263,9 @@ mod tests {
             }
             judge(Some(&observed(view, [(true, None); 3])), &[]).group.why.as_str()
         };
-        assert_eq!(of(&[1]), "all_serve");
-        assert_eq!(of(&[1, 2]), "resources_thin");
-        assert_eq!(of(&[1, 2, 3]), "resources_lost");
+        assert_eq!(of(&[1]), "all_agents_serving");
+        assert_eq!(of(&[1, 2]), "resources_at_risk");
+        assert_eq!(of(&[1, 2, 3]), "resources_unreachable");
     }
 
     #[test]

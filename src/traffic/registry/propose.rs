@@ -45,7 +45,7 @@ impl ProposeError {
     /// A stable identifier of the error, for programs.
     pub const fn reason(&self) -> &'static str {
         match self {
-            Self::NoMember => "no_member",
+            Self::NoMember => "no_agent_available",
             Self::TimedOut { .. } => "timeout",
             Self::Unreachable { .. } => "unreachable",
         }

@@ -115,7 +115,9 @@ mod tests {
 
     #[test]
     fn a_record_reads_back_whole() {
-        let rules = [Rule::Only, Rule::Panic, Rule::Nobody].into_iter().chain(Policy::ALL.map(Rule::Policy));
+        let rules = [Rule::OnlyCandidate, Rule::Panic, Rule::NoCandidate]
+            .into_iter()
+            .chain(Policy::ALL.map(Rule::Policy));
         let outcomes = [
             Outcome::Cut(ResetReason::Revoked),
             Outcome::NotOpened(Failure::Answered(OpenResult::Timeout)),
@@ -136,7 +138,7 @@ mod tests {
         let ids = |now| open(&path, now).0.iter().map(|record| record.id).collect::<Vec<_>>();
         let add = async |id| {
             let appender = open(&path, SystemTime::now()).1.unwrap();
-            appender.add(Box::new(record(id, Outcome::NotOpened(Failure::NoMember), Rule::Only)));
+            appender.add(Box::new(record(id, Outcome::NotOpened(Failure::NoMember), Rule::OnlyCandidate)));
             appender.flush().await;
         };
         add(1).await;

@@ -96,7 +96,7 @@ impl Lines {
                 resource = %line.resource,
                 caller = %line.caller,
                 caller_name = line.caller_name.as_deref(),
-                member = line.member.map(tracing::field::display),
+                agent = line.member.map(tracing::field::display),
                 opened = %time(line.opened),
                 bytes_up = line.bytes_up,
                 bytes_down = line.bytes_down,
@@ -125,8 +125,8 @@ impl Line {
             resource: &'a Name,
             caller: SocketAddr,
             caller_name: Option<&'a str>,
-            member: Option<AgentId>,
-            member_name: &'a str,
+            agent: Option<AgentId>,
+            agent_name: &'a str,
             opened: Timestamp,
             closed: Timestamp,
             bytes_up: u64,
@@ -142,8 +142,8 @@ impl Line {
             resource: &self.resource,
             caller: self.caller,
             caller_name: self.caller_name.as_deref(),
-            member: self.member,
-            member_name: &self.member_name,
+            agent: self.member,
+            agent_name: &self.member_name,
             opened: time(self.opened),
             closed: time(self.closed),
             bytes_up: self.bytes_up,
@@ -220,7 +220,7 @@ mod tests {
         assert!(
             line["opened"].as_str().unwrap().ends_with('Z')
                 && line["bytes_up"] == 0
-                && line["member"].is_null()
+                && line["agent"].is_null()
         );
         assert_eq!(read(&path)[0]["resource"], "ssh");
     }

@@ -49,12 +49,12 @@ impl Failure {
             Self::Answered(OpenResult::Unknown) => "unknown_resource",
             Self::Answered(result) => result.as_str(),
             Self::TunnelLost => "tunnel_lost",
-            Self::NoAnswer => "no_answer",
-            Self::NoMember => "no_member",
+            Self::NoAnswer => "agent_timeout",
+            Self::NoMember => "no_agent_available",
             Self::UnknownResource => "unknown_resource",
-            Self::CallerGone => "caller_gone",
+            Self::CallerGone => "caller_disconnected",
             Self::CallerDenied => "caller_denied",
-            Self::GatewayFull => "gateway_full",
+            Self::GatewayFull => "session_limit",
             Self::Stopping => "stopping",
         }
     }
@@ -125,7 +125,10 @@ mod tests {
         let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/observe.md");
         let page = std::fs::read_to_string(page).unwrap();
         let ends = Outcome::ends();
-        assert!(ends.contains("closed") && ends.contains("no_member") && !ends.contains("ok"), "{ends:?}");
+        assert!(
+            ends.contains("closed") && ends.contains("no_agent_available") && !ends.contains("ok"),
+            "{ends:?}"
+        );
         for end in ends {
             assert!(page.contains(&format!("`{end}`")), "docs/observe.md does not explain {end}");
         }

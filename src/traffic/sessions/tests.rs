@@ -22,7 +22,7 @@ fn attempt() -> Attempt {
     Attempt {
         candidates,
         chosen,
-        rule: Rule::Only,
+        rule: Rule::OnlyCandidate,
         result: "ok",
         after: Duration::ZERO,
         took: Duration::ZERO,

@@ -18,7 +18,7 @@ fn attempt(result: &'static str, after_ms: u64, number: Option<u64>) -> Attempt 
     Attempt {
         candidates: Vec::new(),
         chosen: AgentId::from_random(9),
-        rule: Rule::Only,
+        rule: Rule::OnlyCandidate,
         result,
         after: Duration::from_millis(after_ms),
         took: Duration::from_millis(2),
@@ -58,10 +58,10 @@ fn attempts_are_parts_of_the_session_one_after_the_other() {
     let session = story.session(Some(gateway()));
     assert_eq!((session.id, session.parent), (SpanId::root(TRACE), None));
     assert_eq!(session.end - Duration::from_secs(1), session.start);
-    assert_eq!(told(&session, "warren.group"), Some(&"acme/site".into()));
-    assert_eq!(told(&session, "warren.gateway"), Some(&gateway().to_string().into()));
+    assert_eq!(told(&session, "warren.group.name"), Some(&"acme/site".into()));
+    assert_eq!(told(&session, "warren.gateway.id"), Some(&gateway().to_string().into()));
     assert_eq!(told(&session, "client.address"), Some(&"10.1.2.3".into()));
-    assert_eq!(told(&session, "warren.bytes.down"), Some(&7_u64.into()));
+    assert_eq!(told(&session, "warren.session.bytes_to_caller"), Some(&7_u64.into()));
     let spans: Vec<_> = story
         .record
         .attempts
@@ -109,7 +109,7 @@ fn only_what_is_somebodys_trouble_is_an_error() {
     assert_eq!(failure(Outcome::Cut(ResetReason::CallerGone)), None);
     assert_eq!(failure(Outcome::NotOpened(Failure::CallerGone)), None);
     assert_eq!(failure(Outcome::Cut(ResetReason::TunnelLost)).as_deref(), Some("tunnel_lost"));
-    assert_eq!(failure(Outcome::NotOpened(Failure::NoMember)).as_deref(), Some("no_member"));
+    assert_eq!(failure(Outcome::NotOpened(Failure::NoMember)).as_deref(), Some("no_agent_available"));
 }
 
 /// Keeps the names of all spans.

@@ -99,8 +99,8 @@ async fn one_group_leaves_tunnels_to_others() {
         response.headers()["warren-reason"].to_str().unwrap().to_owned()
     };
     let room = &tunnels.shared.room;
-    assert_eq!(reason().await, "upgrade", "there is room, and the request asks for no tunnel");
+    assert_eq!(reason().await, "invalid_upgrade", "there is room, and the request asks for no tunnel");
     let held: Vec<_> = std::iter::from_fn(|| room.take(group()).ok()).collect();
-    assert_eq!((held.len(), reason().await), (5, "tunnels_full".into()));
+    assert_eq!((held.len(), reason().await), (5, "tunnel_limit".into()));
     room.take(GroupId::from_random(2)).unwrap();
 }

@@ -72,16 +72,16 @@ impl DialError {
     /// Name for metrics.
     pub fn as_str(&self) -> &'static str {
         match self {
-            Self::Url { .. } => "url",
-            Self::Dns { .. } => "dns",
+            Self::Url { .. } => "invalid_url",
+            Self::Dns { .. } => "dns_failed",
             Self::Refused { .. } => "refused",
-            Self::Connect { .. } => "connect",
+            Self::Connect { .. } => "connect_failed",
             Self::Proxy(error) => error.failure.as_str(),
             Self::Timeout { .. } => "timeout",
-            Self::Tls { .. } => "tls",
+            Self::Tls { .. } => "tls_failed",
             Self::Rejected { .. } => "rejected",
             Self::NotAGateway { .. } => "not_a_gateway",
-            Self::Upgrade(_) => "upgrade",
+            Self::Upgrade(_) => "upgrade_failed",
         }
     }
 

@@ -108,7 +108,7 @@ codes! {
         /// The target did not answer in time.
         Timeout = 2 "timeout",
         /// The target's name did not resolve.
-        Dns = 3 "dns",
+        Dns = 3 "dns_failed",
         /// The site's config or veto forbids it.
         Denied = 4 "denied",
         /// A limit of the member is reached; another member may have room.
@@ -121,7 +121,7 @@ codes! {
         Unreachable = 8 "unreachable",
         Internal = 9 "internal",
         /// The target refused the site's account, or the member has no password for it.
-        Login = 10 "login",
+        Login = 10 "login_failed",
     }
 }
 
@@ -129,7 +129,7 @@ codes! {
     /// Why a session was cut.
     pub open enum ResetReason {
         /// The caller closed or reset its connection.
-        CallerGone = 0 "caller_gone",
+        CallerGone = 0 "caller_disconnected",
         /// The target closed or reset its connection.
         TargetReset = 1 "target_reset",
         /// The session's tunnel broke.
@@ -148,7 +148,7 @@ codes! {
         /// The peer's process has restarted and does not know the session.
         PeerRestarted = 9 "peer_restarted",
         /// An authorized user ended it.
-        Ended = 10 "ended",
+        Ended = 10 "terminated",
     }
 }
 
@@ -166,7 +166,7 @@ codes! {
         /// The two sides have no protocol version in common.
         VersionMismatch = 4 "version_mismatch",
         /// The peer was silent for too long, or the connection broke.
-        NotAlive = 5 "not_alive",
+        NotAlive = 5 "connection_lost",
         /// The agent already has the most tunnels allowed to this gateway.
         Duplicate = 6 "duplicate",
         /// One side wants a new connection; the sessions continue there.
@@ -197,11 +197,11 @@ codes! {
         /// The agent does not have the session (any more).
         Unknown = 1 "unknown",
         /// The agent has the session, but has not answered its open yet.
-        Unanswered = 2 "unanswered",
+        Unanswered = 2 "pending",
         /// The session ended normally: all was received and read.
-        Over = 3 "over",
+        Over = 3 "finished",
         /// The open was lost with the tunnel, or refused before the application saw it. No byte can have
         /// reached a target.
-        Unheard = 4 "unheard",
+        Unheard = 4 "not_received",
     }
 }

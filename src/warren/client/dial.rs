@@ -103,7 +103,7 @@ fn advice(error: &io::Error) -> &'static str {
         "unknown_issuer" => {
             "its certificate is not signed by a root that is trusted here, check --ca or WARREN_CA"
         }
-        "wrong_name" => "its certificate is for another name, check the host in --api or WARREN_API",
+        "hostname_mismatch" => "its certificate is for another name, check the host in --api or WARREN_API",
         "cert_expired" | "cert_not_yet_valid" => {
             "its certificate is not valid at this time, check both clocks"
         }

@@ -114,7 +114,10 @@ mod tests {
             kind: Kind::Server,
             start: UNIX_EPOCH + Duration::from_nanos(1_000_000_001),
             end: UNIX_EPOCH + Duration::from_secs(2),
-            attributes: vec![("warren.resource", "db".into()), ("warren.bytes.up", u64::MAX.into())],
+            attributes: vec![
+                ("warren.resource.name", "db".into()),
+                ("warren.session.bytes_to_target", u64::MAX.into()),
+            ],
             failure: Some("away".into()),
         };
         let message = message(&span, "");
@@ -145,10 +148,10 @@ mod tests {
 
     #[test]
     fn the_resource_says_who_it_is() {
-        let resource = Resource::new("warren-agent", "agt-1").with("warren.group", "site-1");
+        let resource = Resource::new("warren-agent", "agt-1").with("warren.group.name", "site-1");
         let request = request(&resource, Sample::ALL, &[]);
         let told = request.resource_spans[0].resource.as_ref().unwrap();
         let keys: Vec<_> = told.attributes.iter().map(|attribute| attribute.key.as_str()).collect();
-        assert_eq!(keys, ["service.name", "service.version", "service.instance.id", "warren.group"]);
+        assert_eq!(keys, ["service.name", "service.version", "service.instance.id", "warren.group.name"]);
     }
 }

@@ -161,9 +161,9 @@ async fn keep(path: &Path, facts: &Facts, mut state: watch::Receiver<Serves>) {
 /// The resource that the spans belong to.
 fn resource(facts: &Ready, member: &str) -> Resource {
     Resource::new("warren-agent", &facts.id.to_string())
-        .with("warren.group", &facts.group_name)
+        .with("warren.group.name", &facts.group_name)
         .with("warren.group.id", &facts.group.to_string())
-        .with("warren.member", member)
+        .with("warren.agent.name", member)
 }
 
 impl Facts {

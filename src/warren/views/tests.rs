@@ -215,12 +215,12 @@ fn sessions_in_lists() {
         resource: "db".into(),
         caller: "127.0.0.1:9".into(),
         bytes_up: 2_048,
-        outcome: "no_member".into(),
+        outcome: "no_agent_available".into(),
         ..Default::default()
     });
     assert_eq!(
         table(session),
-        "ID  RESOURCE  CALLER       MEMBER  OPENED  UP       DOWN  OUTCOME    TRIES\n\
-         7   site/db   127.0.0.1:9  -       -       2.0 KiB  0 B   no_member  0\n"
+        "ID  RESOURCE  CALLER       MEMBER  OPENED  UP       DOWN  OUTCOME             TRIES\n\
+         7   site/db   127.0.0.1:9  -       -       2.0 KiB  0 B   no_agent_available  0\n"
     );
 }

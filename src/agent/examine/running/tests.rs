@@ -5,7 +5,7 @@ const OWN: u64 = 7;
 
 fn told(status: u16, metrics: &str) -> Vec<(Hop, Status)> {
     let id = AgentId::from_random(OWN);
-    let info = format!("warren_agent_info{{group=\"a/site\",member=\"an \\\"odd\\\" one\",id=\"{id}\"}} 1\n");
+    let info = format!("warren_agent_info{{group=\"a/site\",agent=\"an \\\"odd\\\" one\",id=\"{id}\"}} 1\n");
     let told = Told { status, ready: "not ready: draining\n".into(), metrics: info + metrics };
     judge(&told, id).into_iter().map(|check| (check.name, check.status)).collect()
 }
@@ -14,12 +14,12 @@ const WELL: &str = "\
 # TYPE warren_agent_tunnels gauge
 warren_agent_tunnels 2
 warren_agent_tunnels_of_another_name 0
-warren_group_members{verdict=\"up\"} 3
-warren_group_members{verdict=\"down\"} 0
-warren_group_quorum 1
-warren_group_log_stopped 0
-warren_agent_probe_up{resource=\"db\"} 1
-warren_agent_probe_up{resource=\"gone\"} NaN
+warren_group_members{health=\"up\"} 3
+warren_group_members{health=\"down\"} 0
+warren_group_has_quorum 1
+warren_raft_stopped 0
+warren_agent_resource_health{resource=\"db\"} 1
+warren_agent_resource_health{resource=\"gone\"} NaN
 ";
 
 #[test]

@@ -163,13 +163,13 @@ fn a_gateways_answer_is_told_from_that_of_others() {
         let greeting = Greeting { status, reason, text: "why\u{1b}[31m".into(), date: None };
         answer(&gateway(), Ok(&greeting), enrolled)
     };
-    assert_eq!(judged(400, Some("upgrade"), true).status, Status::Ok);
+    assert_eq!(judged(400, Some("invalid_upgrade"), true).status, Status::Ok);
     assert_eq!(judged(401, Some("no_certificate"), false).status, Status::Ok);
     for (status, reason, enrolled, said) in [
         (401, Some("no_certificate"), true, "exempted"),
         (403, Some("revoked"), true, "new token"),
         (503, Some("stopping"), true, "takes no tunnel now"),
-        (400, Some("upgrade"), false, "log"),
+        (400, Some("invalid_upgrade"), false, "log"),
         (404, None, true, "no gateway answers so"),
         (200, None, false, "load balancer"),
     ] {

@@ -57,7 +57,7 @@ impl Shared {
         (mut place, share): Places,
     ) {
         let Some(mut room) = self.greetings.take(from.ip()) else {
-            refused_call("logins_full");
+            refused_call("login_limit");
             return refuse_at_once(&mut socket, &errors::full()).await;
         };
         let calling = Calling { from, name: "".into() };
@@ -96,7 +96,7 @@ impl Shared {
             Ok(Talked::Answered) => call.finish(),
             Ok(Talked::Denied(detail)) => call.deny(detail),
             Err(error) => {
-                refused_call("login");
+                refused_call("login_protocol_error");
                 debug!(%from, error = &error as &dyn std::error::Error, "no login");
                 call.deny(error.to_string());
             }
@@ -177,7 +177,7 @@ impl Shared {
                 return Some(call);
             }
             Ok(Ok(false)) => {}
-            Ok(Err(_)) => refused_call("login"),
+            Ok(Err(_)) => refused_call("login_protocol_error"),
             Err(_) => refused_call("login_timeout"),
         }
         call.finish();

@@ -125,7 +125,7 @@ impl Shared {
             }
             Err(error @ (FrontError::Io(_) | FrontError::Foreign)) => return not_heard(&error, from),
             Err(error) => {
-                refused_call("login");
+                refused_call("login_protocol_error");
                 (errors::no_password(&error), true)
             }
         };
@@ -211,7 +211,7 @@ impl Shared {
 }
 
 fn not_heard<T>(error: &FrontError, from: SocketAddr) -> Option<T> {
-    refused_call("login");
+    refused_call("login_protocol_error");
     debug!(%from, error = error as &dyn std::error::Error, "no login");
     None
 }

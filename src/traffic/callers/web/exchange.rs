@@ -333,7 +333,7 @@ impl Failed {
             Self::NotOpened(NotOpened { failure, session, .. }) => {
                 (status(*failure), failure.as_str(), *session)
             }
-            Self::Lost { session, .. } => (StatusCode::BAD_GATEWAY, "no_answer", *session),
+            Self::Lost { session, .. } => (StatusCode::BAD_GATEWAY, "no_response", *session),
         };
         let text = format!(
             "no answer from {} to {said}: {} (session {session})",

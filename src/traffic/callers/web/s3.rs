@@ -51,7 +51,7 @@ pub(super) fn unless_old(response: Response<Body>) -> Response<Body> {
         return response;
     }
     let text = "the agent is too old for S3: update it to the gateway's version";
-    ends::refused(StatusCode::SERVICE_UNAVAILABLE, "old_agent", text)
+    ends::refused(StatusCode::SERVICE_UNAVAILABLE, "agent_too_old", text)
 }
 
 /// An answer of the gateway itself, as programs of S3 read it. Others stay as they are.
@@ -88,10 +88,10 @@ mod tests {
     #[tokio::test]
     async fn refusals_are_told_in_the_words_of_s3_and_answers_of_agents_stay() {
         for (status, reason, code, told_status) in [
-            (StatusCode::SERVICE_UNAVAILABLE, "no_member", "ServiceUnavailable", 503),
-            (StatusCode::UNAUTHORIZED, "bad_token", "InvalidAccessKeyId", 403),
+            (StatusCode::SERVICE_UNAVAILABLE, "no_agent_available", "ServiceUnavailable", 503),
+            (StatusCode::UNAUTHORIZED, "invalid_token", "InvalidAccessKeyId", 403),
             (StatusCode::UNAUTHORIZED, "token_expired", "ExpiredToken", 400),
-            (StatusCode::FORBIDDEN, "no_right", "AccessDenied", 403),
+            (StatusCode::FORBIDDEN, "resource_not_allowed", "AccessDenied", 403),
         ] {
             let answer = told(ends::refused(status, reason, "a <reason>"), "/drop/a").await;
             assert_eq!(answer.status().as_u16(), told_status);

@@ -58,14 +58,14 @@ impl ProxyFailure {
             Self::Unreachable => "proxy_unreachable",
             Self::PasswordFile { .. } => "proxy_password_file",
             Self::Credentials { .. } | Self::NoCredentials { .. } | Self::Scheme { .. } => {
-                "proxy_credentials"
+                "proxy_auth_failed"
             }
             Self::Forbidden { .. } => "proxy_forbidden",
-            Self::Target { .. } => "proxy_target",
-            Self::Answer { .. } | Self::NotAProxy { .. } | Self::TooLong { .. } => "proxy_answer",
+            Self::Target { .. } => "proxy_connect_failed",
+            Self::Answer { .. } | Self::NotAProxy { .. } | Self::TooLong { .. } => "proxy_invalid_response",
             Self::Closed | Self::Broken => "proxy_closed",
             Self::Silent { .. } => "proxy_timeout",
-            Self::Unspeakable { .. } => "url",
+            Self::Unspeakable { .. } => "invalid_url",
         }
     }
 

@@ -94,17 +94,17 @@ async fn each_refusal_is_told_in_its_own_words() {
     let cases: [(&'static [&'static [u8]], &str, &str); 12] = [
         (
             &[b"HTTP/1.0 401 Unauthorized\r\nWWW-Authenticate: Basic realm=x\r\n\r\n"],
-            "proxy_credentials",
+            "proxy_auth_failed",
             "refused our user name or password (401)",
         ),
         (
             &[b"HTTP/1.1 407 Proxy Authentication Required\r\nProxy-Authenticate: Basic realm=\"x\"\r\n\r\n<html>"],
-            "proxy_credentials",
+            "proxy_auth_failed",
             "refused our user name or password (407)",
         ),
         (
             &[b"HTTP/1.1 407 No\r\nProxy-Authenticate: Negotiate\r\nproxy-authenticate: NTLM x\r\n\r\n"],
-            "proxy_credentials",
+            "proxy_auth_failed",
             "asks for authentication by Negotiate, NTLM, only Basic is known here (407)",
         ),
         (
@@ -114,20 +114,20 @@ async fn each_refusal_is_told_in_its_own_words() {
         ),
         (
             &[b"HTTP/1.1 502 Bad Gateway\r\n\r\n"],
-            "proxy_target",
+            "proxy_connect_failed",
             "cannot reach gw.example:443 (502 Bad Gateway)",
         ),
         (
             &[b"HTTP/1.1 504 \x1b[31mred\r\n\r\n"],
-            "proxy_answer",
+            "proxy_invalid_response",
             "does not speak HTTP, check its url",
         ),
-        (&[b"HTTP/1.1 405\r\n\r\n"], "proxy_answer", "does not do what it was asked (405)"),
-        (&[b"SSH-2.0-OpenSSH_9.2\r\n"], "proxy_answer", "does not speak HTTP, check its url"),
-        (&[b"HTTP/1.1 two\r\n\r\n"], "proxy_answer", "does not speak HTTP, check its url"),
+        (&[b"HTTP/1.1 405\r\n\r\n"], "proxy_invalid_response", "does not do what it was asked (405)"),
+        (&[b"SSH-2.0-OpenSSH_9.2\r\n"], "proxy_invalid_response", "does not speak HTTP, check its url"),
+        (&[b"HTTP/1.1 two\r\n\r\n"], "proxy_invalid_response", "does not speak HTTP, check its url"),
         (&[b"HTTP/1.1 200 OK\r\n"], "proxy_closed", "closed the connection"),
         (&[], "proxy_closed", "closed the connection"),
-        (&[&[5, 0]], "proxy_answer", "does not speak HTTP, check its url"),
+        (&[&[5, 0]], "proxy_invalid_response", "does not speak HTTP, check its url"),
     ];
     for (answer, label, words) in cases {
         let (place, _) = answering(answer).await;

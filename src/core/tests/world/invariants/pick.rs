@@ -46,7 +46,7 @@ pub(crate) fn planned(world: &World, session: u64, plan: &Plan) -> Result<(), St
             ));
         }
     }
-    if plan.choices.is_empty() != (plan.rule == Rule::Nobody) {
+    if plan.choices.is_empty() != (plan.rule == Rule::NoCandidate) {
         return Err(format!("{:?} with {} choices", plan.rule, plan.choices.len()));
     }
     Ok(())
