@@ -114,7 +114,7 @@ impl Desk {
             }
             let looked = self.look(now_ms()).await;
             if let Some(error) = looked.as_ref().err().filter(|_| !failed) {
-                warn!(error = error as &dyn Error, "people are not told of trouble while the store is away");
+                warn!(error = error as &dyn Error, "store unavailable, notifications paused");
             }
             failed = looked.is_err();
         }
@@ -188,7 +188,7 @@ impl Desk {
         }
         if self.turn.is_none() {
             let kept = self.store.notices().await?;
-            info!("this gateway tells people when something is wrong");
+            info!("notifier lease acquired, this gateway now sends notifications");
             self.turn = Some(Turn::resume(&kept, &self.receivers));
         }
         if let Some(turn) = &mut self.turn {
@@ -199,7 +199,7 @@ impl Desk {
 
     fn lose_turn(&mut self) {
         if self.turn.take().is_some() {
-            info!("this gateway has lost the turn to tell people when something is wrong");
+            info!("notifier lease lost");
             self.sends.abort_all();
         }
     }
@@ -212,7 +212,7 @@ impl Desk {
         let mut is_whole = true;
         for sight in serving.into_iter().filter(|sight| sight.gateway != self.gateway) {
             let Some(made_ms) = sight.made_ms else {
-                debug!(gateway = %sight.gateway, "a gateway does not say what it sees");
+                debug!(gateway = %sight.gateway, "waiting for health report from peer gateway");
                 is_whole = false;
                 continue;
             };
@@ -249,9 +249,9 @@ impl Desk {
         for group in news {
             info!(
                 group = group.label,
-                new = group.news.new.len(),
-                over = group.news.over.len(),
-                "people are told"
+                firing = group.news.new.len(),
+                resolved = group.news.over.len(),
+                "alert state changed"
             );
             for receiver in self.receivers.of(&group) {
                 turn.outboxes.entry(receiver.clone()).or_default().add(group.clone(), now_ms);
@@ -308,13 +308,13 @@ impl Desk {
         turn.busy.remove(name);
         let Some(outbox) = turn.outboxes.get_mut(name) else { return };
         let then = outbox.tried(outcome, now_ms(), rand::rng().random());
-        let why = outbox.last_error.as_str();
+        let error = outbox.last_error.as_str();
         match then {
-            Then::Done if why.is_empty() => debug!(receiver = %name, "message sent"),
-            Then::Done => warn!(receiver = %name, why, "message sent, but not to all"),
-            Then::Again => warn!(receiver = %name, why, "message not sent, it is tried again"),
+            Then::Done if error.is_empty() => debug!(receiver = %name, "notification sent"),
+            Then::Done => warn!(receiver = %name, error, "notification rejected for some recipients"),
+            Then::Again => warn!(receiver = %name, error, "notification failed, retrying"),
             Then::GivenUp => {
-                warn!(receiver = %name, why, "message given up: people were not told of trouble")
+                warn!(receiver = %name, error, "notification failed, giving up")
             }
         }
         metrics::tried(name.as_str(), then);

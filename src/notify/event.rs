@@ -16,9 +16,9 @@ pub(crate) fn cloud_event(message: &Message, source: &str) -> Value {
     let kind = match message {
         Message { is_test: true, .. } => "warren.test",
         _ if message.groups.iter().all(|group| group.news.new.is_empty()) && message.left_out == 0 => {
-            "warren.over"
+            "warren.alert.resolved"
         }
-        _ => "warren.trouble",
+        _ => "warren.alert.firing",
     };
     let mut event = json!({
         "specversion": "1.0",
@@ -31,7 +31,7 @@ pub(crate) fn cloud_event(message: &Message, source: &str) -> Value {
             "summary": text::subject(message),
             "text": text::body(message, source),
             "groups": message.groups.iter().map(group).collect::<Vec<_>>(),
-            "groups_left_out": message.left_out,
+            "omitted_groups": message.left_out,
         },
     });
     if let ([group], 0) = (&message.groups[..], message.left_out) {
@@ -52,23 +52,23 @@ fn group(group: &GroupNews) -> Value {
     json!({
         "group": group.label,
         "group_id": group.id,
-        "new": list(&news.new),
-        "over": list(&news.over),
-        "still": list(&news.still),
+        "firing": list(&news.new),
+        "resolved": list(&news.over),
+        "still_firing": list(&news.still),
     })
 }
 
 fn trouble(told: &Told) -> Value {
     let trouble = &told.trouble;
     let mut shown = json!({
-        "what": trouble.what,
+        "type": trouble.what,
         "id": trouble.id,
         "name": trouble.name,
-        "reason": trouble.reason,
-        "since": time(told.since_ms),
+        "message": trouble.reason,
+        "start_time": time(told.since_ms),
     });
     if let Some(over) = told.over_ms {
-        shown["over"] = json!(time(over));
+        shown["end_time"] = json!(time(over));
     }
     shown
 }

@@ -41,12 +41,12 @@ pub(crate) async fn send(
     };
     let mut connection = match connect(mail, ca).await {
         Ok(connection) => connection,
-        Err(why) => return failed(format!("{place}: {why}")),
+        Err(why) => return failed(format!("failed to connect to mail server {place}: {why}")),
     };
     let outcome = hand_over(&mut connection, mail, &to, &letter).await;
     // The server has taken it, or not; how the connection ends changes nothing.
     drop(connection.quit().await);
-    outcome.unwrap_or_else(|why| failed(format!("{place}: {why}")))
+    outcome.unwrap_or_else(|why| failed(format!("failed to send email through {place}: {why}")))
 }
 
 async fn hand_over(
@@ -62,7 +62,7 @@ async fn hand_over(
         match connection.command(Rcpt::new(address(to)?, Vec::new())).await {
             Ok(_) => taken += 1,
             Err(error) if error.is_permanent() => {
-                refused.push(format!("{} is refused: {}", to.as_str(), told(error)))
+                refused.push(format!("recipient {} was rejected: {}", to.as_str(), told(error)))
             }
             Err(error) if error.is_transient() => later.push((text_of(to), told(error))),
             Err(error) => return Err(told(error)),
@@ -79,7 +79,7 @@ async fn hand_over(
             refused => Outcome::Taken { refused },
         });
     }
-    let why = later.iter().map(|(to, why)| format!("{to} is not taken yet: {why}")).chain(refused);
+    let why = later.iter().map(|(to, why)| format!("recipient {to} was deferred: {why}")).chain(refused);
     let why = why.collect::<Vec<_>>().join("; ");
     Ok(Outcome::Failed { why, left: later.into_iter().map(|(to, _)| to).collect(), wait: None })
 }
@@ -140,7 +140,7 @@ fn letter(mail: &Mail, message: &Message, source: &str) -> Result<Vec<u8>, Strin
 }
 
 fn address(of: &MailAddress) -> Result<Address, String> {
-    of.as_str().parse().map_err(|error| format!("`{}`: {error}", of.as_str()))
+    of.as_str().parse().map_err(|error| format!("invalid email address `{}`: {error}", of.as_str()))
 }
 
 fn domain(of: &MailAddress) -> &str {
@@ -156,5 +156,5 @@ fn told(error: impl Display) -> String {
 }
 
 fn read(file: &Path) -> Result<String, String> {
-    fs::read_to_string(file).map_err(|error| format!("cannot read `{}`: {error}", file.display()))
+    fs::read_to_string(file).map_err(|error| format!("failed to read {}: {error}", file.display()))
 }

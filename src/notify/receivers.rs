@@ -33,7 +33,7 @@ pub struct Receivers {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct State {
     pub name: Name,
-    /// `webhook` or `mail`.
+    /// `webhook` or `email`.
     pub way: &'static str,
     /// A host, or mail addresses.
     pub place: String,
@@ -47,9 +47,9 @@ pub struct State {
 /// Why a test message did not arrive.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum TestError {
-    #[error("there is no receiver `{name}` in this gateway's file, under notify: it has {known}")]
+    #[error("receiver `{name}` not found (configured receivers: {known})")]
     Unknown { name: String, known: String },
-    #[error("test message to {name} was not taken: {why}")]
+    #[error("failed to send test notification to `{name}`: {why}")]
     NotTaken { name: Name, why: String },
 }
 
@@ -79,7 +79,7 @@ impl Receivers {
                 Way::Webhook(hook) => ("webhook", webhook::place(hook)),
                 Way::Mail(mail) => {
                     let to: Vec<_> = mail.to.iter().map(|to| to.as_str()).collect();
-                    ("mail", to.join(", "))
+                    ("email", to.join(", "))
                 }
             };
             State {
@@ -121,7 +121,7 @@ impl Receivers {
 
     async fn send(&self, name: &Name, message: &Message, left: &[String], within: Duration) -> Outcome {
         let Some(receiver) = self.all.iter().find(|receiver| receiver.name == *name) else {
-            return Outcome::Refused { why: "it is not in this gateway's file any more".to_owned() };
+            return Outcome::Refused { why: "receiver is no longer configured".to_owned() };
         };
         let ca = receiver.ca.as_deref();
         let sent = async {
@@ -131,7 +131,7 @@ impl Receivers {
             }
         };
         timeout(within, sent).await.unwrap_or_else(|_| Outcome::Failed {
-            why: format!("no answer within {} s", within.as_secs()),
+            why: format!("timed out after {}s", within.as_secs()),
             left: left.to_vec(),
             wait: None,
         })

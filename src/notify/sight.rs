@@ -114,16 +114,16 @@ impl Look<'_> {
         let is_here = seen.is_some_and(|seen| !seen.tunnels.is_empty());
         match judged {
             Some(Judged { status: MemberStatus::Degraded, reason }) => {
-                Some(self.about(What::MemberUnwell, id, reason.clone()))
+                Some(self.about(What::AgentDegraded, id, reason.clone()))
             }
             Some(Judged { status: MemberStatus::NoResponse, reason }) => {
                 let expected = seen.is_some_and(|seen| seen.stopped || seen.drilled);
-                Some(Trouble { expected, ..self.about(What::MemberLost, id, reason.clone()) })
+                Some(Trouble { expected, ..self.about(What::AgentNotResponding, id, reason.clone()) })
             }
             // Nobody has judged it yet: it was a member before this gateway started.
             _ if !is_here && self.group.members.is_empty() => {
-                let reason = "no tunnel to this gateway since it started";
-                Some(self.about(What::MemberLost, id, reason.to_owned()))
+                let reason = "has not connected since the gateway started";
+                Some(self.about(What::AgentNotResponding, id, reason.to_owned()))
             }
             _ => None,
         }
@@ -144,7 +144,7 @@ impl Look<'_> {
         };
         if serving.is_empty() {
             // People may have taken out all members.
-            let lost = || members.iter().filter(|trouble| trouble.what == What::MemberLost);
+            let lost = || members.iter().filter(|trouble| trouble.what == What::AgentNotResponding);
             let expected = lost().all(|trouble| trouble.expected);
             return lost().next().map(|_| about(What::GroupDown, expected)).into_iter().collect();
         }
@@ -178,7 +178,11 @@ impl Look<'_> {
         let ends_s = member.snapshot.as_ref()?.own.certificate_expires_s;
         let is_near = ends_s > 0 && ends_s < now_s + left_s;
         is_near.then(|| {
-            self.about(What::Certificate, id, format!("it ends at {}", crate::text::time(ends_s * 1_000)))
+            self.about(
+                What::CertificateExpiring,
+                id,
+                format!("valid until {}", crate::text::time(ends_s * 1_000)),
+            )
         })
     }
 }

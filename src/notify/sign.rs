@@ -10,9 +10,7 @@ const LENGTHS: std::ops::RangeInclusive<usize> = 24..=64;
 
 /// The secret itself is in no error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[error(
-    "not a webhook's secret, expected whsec_ and 24 to 64 bytes in base64: echo whsec_$(openssl rand -base64 32)"
-)]
+#[error("expected `whsec_` followed by 24 to 64 base64-encoded bytes")]
 pub(crate) struct SecretError;
 
 pub(crate) struct Signer(hmac::Key);

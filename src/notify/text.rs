@@ -16,10 +16,10 @@ const LINES_MAX: usize = 20;
 /// Troubles of one group in a message.
 const TROUBLES_MAX: usize = 10;
 
-/// One line, such as `site-1: agent-2 does not respond`.
+/// One line, such as `site-1: agent-2 is not responding`.
 pub(crate) fn subject(message: &Message) -> String {
     if message.is_test {
-        return "Test message: nothing is wrong".to_owned();
+        return "Test notification".to_owned();
     }
     let groups = message.groups.len() + message.left_out;
     match &message.groups[..] {
@@ -27,9 +27,9 @@ pub(crate) fn subject(message: &Message) -> String {
         _ => {
             let begun = message.groups.iter().filter(|group| !group.news.new.is_empty()).count();
             match begun {
-                0 => format!("trouble is over in {groups} groups"),
-                _ if begun + message.left_out == groups => format!("{groups} groups are in trouble"),
-                _ => format!("{begun} groups are in trouble, and news of {} others", groups - begun),
+                0 => format!("alerts resolved in {groups} groups"),
+                _ if begun + message.left_out == groups => format!("alerts firing in {groups} groups"),
+                _ => format!("alerts changed in {groups} groups ({begun} firing)"),
             }
         }
     }
@@ -39,7 +39,7 @@ pub(crate) fn subject(message: &Message) -> String {
 pub(crate) fn body(message: &Message, console: &str) -> String {
     if message.is_test {
         return format!(
-            "Somebody has tried whether messages of Warren arrive here. They do.\n\nConsole: {console}/console/\n"
+            "This is a test notification from Warren. No action is needed.\n\nConsole: {console}/console/\n"
         );
     }
     let mut text = String::new();
@@ -63,7 +63,7 @@ pub(crate) fn body(message: &Message, console: &str) -> String {
         if count > LINES_MAX {
             let _ = writeln!(text, "  and {} more", count - LINES_MAX);
         }
-        let _ = writeln!(text, "\nWhat to do: warren groups list\nConsole: {console}/console/");
+        let _ = writeln!(text, "\nNext step: Run `warren groups list`.\nConsole: {console}/console/");
     }
     text
 }
@@ -85,7 +85,7 @@ fn headline(group: &GroupNews) -> String {
     };
     let Some(first) = told.iter().max_by_key(|told| told.trouble.what) else { return String::new() };
     let more = told.len() - 1;
-    let more = if more > 0 { format!(", and {more} more") } else { String::new() };
+    let more = if more > 0 { format!(" (+{more} more)") } else { String::new() };
     format!("{}{more}", line(first))
 }
 
@@ -106,18 +106,18 @@ fn whole(text: &mut String, group: &GroupNews, console: &str) {
         }
         text.push('\n');
     };
-    let since = |told: &Told| format!("{}, since {}", told.trouble, time(told.since_ms));
-    lines(&format!("In trouble: {}", group.label), &news.new, &since);
+    let since = |told: &Told| format!("{} (since {})", told.trouble, time(told.since_ms));
+    lines(&format!("Firing: {}", group.label), &news.new, &since);
     let over = |told: &Told| {
         let over = told.over_ms.unwrap_or(told.since_ms);
-        format!("{}, since {} (trouble began at {})", told.trouble.over(), time(over), time(told.since_ms))
+        format!("{} (fired from {} to {})", told.trouble.over(), time(told.since_ms), time(over))
     };
-    lines(&format!("Over: {}", group.label), &news.over, &over);
-    lines(&format!("Still in trouble: {}", group.label), &news.still, &since);
+    lines(&format!("Resolved: {}", group.label), &news.over, &over);
+    lines(&format!("Still firing: {}", group.label), &news.still, &since);
     let open = || news.new.iter().chain(&news.still);
     if let Some(worst) = open().max_by_key(|told| told.trouble.what) {
-        let _ = writeln!(text, "What callers notice: {}", noticed(worst));
-        let _ = writeln!(text, "What to do: {}", advice(worst, &group.label));
+        let _ = writeln!(text, "Impact: {}", noticed(worst));
+        let _ = writeln!(text, "Next step: {}", advice(worst, &group.label));
     }
     let page = if group.id.is_empty() { String::new() } else { format!("#/groups/{}", group.id) };
     let _ = writeln!(text, "Console: {console}/console/{page}\n");
@@ -126,31 +126,33 @@ fn whole(text: &mut String, group: &GroupNews, console: &str) {
 fn noticed(told: &Told) -> String {
     let name = &told.trouble.name;
     match told.trouble.what {
-        What::GroupDown => "they get no connection to any resource of this group".to_owned(),
-        What::ResourceDown => format!("they get no connection to {name}"),
-        What::NoQuorum => "nothing. Changes of the group's config are refused".to_owned(),
-        What::MemberLost => {
-            format!("sessions on {name} have ended or will. New ones go to the other members")
+        What::GroupDown => "Callers cannot connect to any resource in this group.".to_owned(),
+        What::ResourceDown => format!("Callers cannot connect to {name}."),
+        What::NoQuorum => "Config changes are rejected. Sessions are not affected.".to_owned(),
+        What::AgentNotResponding => {
+            format!("Sessions on {name} are interrupted. New sessions are routed to the other agents.")
         }
-        What::MemberUnwell => "nothing, as long as other members can take their sessions".to_owned(),
-        What::Certificate => "nothing yet. Connections fail when it has ended".to_owned(),
+        What::AgentDegraded => "None, as long as other agents are healthy.".to_owned(),
+        What::CertificateExpiring => {
+            "None yet. Connections will fail when the certificate expires.".to_owned()
+        }
     }
 }
 
 fn advice(told: &Told, group: &str) -> String {
-    let status = format!("warren groups status {group}");
+    let status = format!("Run `warren groups status {group}`");
     let name = &told.trouble.name;
     match told.trouble.what {
-        What::GroupDown | What::MemberLost => {
-            format!("{status}; on the agent's machine: systemctl status warren-agent, warren doctor")
+        What::GroupDown | What::AgentNotResponding => {
+            format!("{status}. On the agent's host, run `systemctl status warren-agent` and `warren doctor`.")
         }
-        What::ResourceDown => format!("warren resources test {name} --group {group}"),
-        What::NoQuorum => format!("{status}; bring the members back that do not respond"),
-        What::MemberUnwell => format!("{status}; warren agents log {name}"),
-        What::Certificate if group == crate::GATEWAYS => {
-            "renew the files that caller_cert and caller_key name; the gateway's log tells why its own was not renewed".to_owned()
+        What::ResourceDown => format!("Run `warren resources test {name} --group {group}`."),
+        What::NoQuorum => format!("{status} and restore the agents that are not responding."),
+        What::AgentDegraded => format!("{status} and `warren agents log {name}`."),
+        What::CertificateExpiring if group == crate::GATEWAYS => {
+            "For the caller certificate, replace the `caller_cert` and `caller_key` files. For the gateway certificate, check the gateway's log for renewal errors. For the CA certificate, rotate the CA.".to_owned()
         }
-        What::Certificate => format!("warren agents log {name}"),
+        What::CertificateExpiring => format!("Run `warren agents log {name}` and look for renewal errors."),
     }
 }
 

@@ -19,11 +19,11 @@ const STOPPED_MS: u64 = 300 * SECOND;
 #[serde(rename_all = "snake_case")]
 pub enum What {
     /// A certificate is near its end, and was not renewed.
-    Certificate,
+    CertificateExpiring,
     /// A member carries sessions, and something is wrong with it.
-    MemberUnwell,
+    AgentDegraded,
     /// A member does not respond.
-    MemberLost,
+    AgentNotResponding,
     NoQuorum,
     /// No serving member reaches a resource's target.
     ResourceDown,
@@ -48,9 +48,9 @@ pub struct Trouble {
 impl What {
     pub const fn as_str(self) -> &'static str {
         match self {
-            Self::Certificate => "certificate",
-            Self::MemberUnwell => "member_unwell",
-            Self::MemberLost => "member_lost",
+            Self::CertificateExpiring => "certificate_expiring",
+            Self::AgentDegraded => "agent_degraded",
+            Self::AgentNotResponding => "agent_not_responding",
             Self::NoQuorum => "no_quorum",
             Self::ResourceDown => "resource_down",
             Self::GroupDown => "group_down",
@@ -61,9 +61,9 @@ impl What {
     /// process, an election.
     const fn patience_ms(self) -> u64 {
         match self {
-            Self::MemberLost | Self::GroupDown | Self::ResourceDown => 5 * SECOND,
+            Self::AgentNotResponding | Self::GroupDown | Self::ResourceDown => 5 * SECOND,
             Self::NoQuorum => 15 * SECOND,
-            Self::MemberUnwell | Self::Certificate => 60 * SECOND,
+            Self::AgentDegraded | Self::CertificateExpiring => 60 * SECOND,
         }
     }
 }
@@ -79,9 +79,9 @@ impl Trouble {
         let lifetime = validity.not_after.duration_since(validity.not_before).unwrap_or_default();
         let left = validity.not_after.duration_since(now).unwrap_or_default();
         let ends_ms = validity.not_after.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-        let reason = format!("it ends at {}", text::time(u64::try_from(ends_ms).unwrap_or(u64::MAX)));
+        let reason = format!("valid until {}", text::time(u64::try_from(ends_ms).unwrap_or(u64::MAX)));
         let is_near = left < most.min(lifetime / 4);
-        is_near.then_some(Self { what: What::Certificate, id, name, reason, expected: false })
+        is_near.then_some(Self { what: What::CertificateExpiring, id, name, reason, expected: false })
     }
 
     /// The same for the same thing, whatever the reason.
@@ -96,9 +96,11 @@ impl Trouble {
     /// Whether nobody can tell if `other` goes on while this lasts.
     pub(crate) fn hides(&self, other: &Self) -> bool {
         match self.what {
-            What::GroupDown => matches!(other.what, What::ResourceDown | What::NoQuorum | What::MemberUnwell),
-            What::MemberLost => {
-                other.id == self.id && matches!(other.what, What::MemberUnwell | What::Certificate)
+            What::GroupDown => {
+                matches!(other.what, What::ResourceDown | What::NoQuorum | What::AgentDegraded)
+            }
+            What::AgentNotResponding => {
+                other.id == self.id && matches!(other.what, What::AgentDegraded | What::CertificateExpiring)
             }
             _ => false,
         }
@@ -108,12 +110,12 @@ impl Trouble {
     pub(crate) fn over(&self) -> String {
         let name = &self.name;
         match self.what {
-            What::Certificate => format!("certificate of {name} is no longer near its end"),
-            What::MemberUnwell => format!("{name} is no longer unwell"),
-            What::MemberLost => format!("{name} is no longer missing"),
-            What::NoQuorum => "members have a quorum again, config changes are taken".to_owned(),
-            What::ResourceDown => format!("resource {name} is no longer down"),
-            What::GroupDown => "members take sessions again".to_owned(),
+            What::CertificateExpiring => format!("certificate for {name} was renewed"),
+            What::AgentDegraded => format!("{name} is healthy again"),
+            What::AgentNotResponding => format!("{name} is responding again"),
+            What::NoQuorum => "quorum is restored".to_owned(),
+            What::ResourceDown => format!("resource {name} is reachable again"),
+            What::GroupDown => "group is accepting sessions again".to_owned(),
         }
     }
 }
@@ -122,13 +124,15 @@ impl fmt::Display for Trouble {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = &self.name;
         match self.what {
-            What::Certificate => write!(f, "certificate of {name} is near its end")?,
-            What::MemberUnwell => write!(f, "{name} is not well")?,
-            What::MemberLost if self.expected => write!(f, "{name} was stopped and has not come back")?,
-            What::MemberLost => write!(f, "{name} does not respond")?,
-            What::NoQuorum => write!(f, "members have no quorum")?,
-            What::ResourceDown => write!(f, "resource {name} is reached by no member")?,
-            What::GroupDown => write!(f, "no member takes sessions")?,
+            What::CertificateExpiring => write!(f, "certificate for {name} expires soon")?,
+            What::AgentDegraded => write!(f, "{name} is degraded")?,
+            What::AgentNotResponding if self.expected => {
+                write!(f, "{name} was stopped and has not restarted")?
+            }
+            What::AgentNotResponding => write!(f, "{name} is not responding")?,
+            What::NoQuorum => write!(f, "quorum is lost")?,
+            What::ResourceDown => write!(f, "resource {name} is unreachable from all agents")?,
+            What::GroupDown => write!(f, "group is down")?,
         }
         if self.reason.is_empty() { Ok(()) } else { write!(f, ": {}", self.reason) }
     }

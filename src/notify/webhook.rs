@@ -31,19 +31,19 @@ use crate::{
 /// Why a message was not taken. The URL's path is in no text.
 #[derive(Debug, Error)]
 pub(crate) enum WebhookError {
-    #[error("cannot read `{path}`: {source}")]
+    #[error("failed to read {path}: {source}")]
     Read { path: String, source: io::Error },
-    #[error("`{path}`: {source}")]
+    #[error("invalid webhook secret in {path}: {source}")]
     Secret { path: String, source: SecretError },
-    #[error("`{path}` holds no URL of a webhook")]
+    #[error("{path} does not contain a valid webhook URL")]
     Url { path: String },
-    #[error("no roots to trust: {0}")]
+    #[error("failed to load CA certificates: {0}")]
     Roots(String),
-    #[error("{place} is not reached: {source}")]
+    #[error("failed to connect to {place}: {source}")]
     Connect { place: String, source: io::Error },
-    #[error("{place} did not answer: {source}")]
+    #[error("request to {place} failed: {source}")]
     Http { place: String, source: hyper::Error },
-    #[error("{place} answered {status}{}", if *.is_redirect { ", and redirects are not followed" } else { "" })]
+    #[error("{place} returned HTTP {status}{}", if *.is_redirect { " (redirects are not followed)" } else { "" })]
     Status { place: String, status: u16, is_redirect: bool, wait: Option<Duration> },
 }
 

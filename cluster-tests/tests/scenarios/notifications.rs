@@ -19,12 +19,12 @@ fn wait(hook: &Hook, number: usize, within: Duration) -> Posted {
     eventually(&what, within, || hook.posted().into_iter().nth(number - 1)).0
 }
 
-/// Names of the members that the message has under `new` or `over`.
+/// Names of the members that the message has under `firing` or `resolved`.
 fn members(message: &Posted, list: &str) -> Vec<String> {
     let groups = message.json()["data"]["groups"].clone();
     let groups = groups.as_array().unwrap().clone();
     let troubles = groups.iter().flat_map(|group| group[list].as_array().unwrap().clone());
-    let lost = troubles.filter(|trouble| trouble["what"] == "member_lost");
+    let lost = troubles.filter(|trouble| trouble["type"] == "agent_not_responding");
     lost.map(|trouble| trouble["name"].as_str().unwrap().to_owned()).collect()
 }
 
@@ -62,12 +62,16 @@ fn a_killed_agent_is_told_once_by_webhook_and_mail_and_so_is_its_return() {
     println!("webhook after {:?}, mail after {:?}", took[0], took[1]);
     assert!(took.iter().all(|took| *took < TOLD_WITHIN), "{took:?}");
     let event = message.json();
-    assert_eq!((&event["type"], &event["subject"]), (&"warren.trouble".into(), &"site".into()), "{event}");
-    assert_eq!(members(&message, "new"), ["agent-2"], "{event}");
+    assert_eq!(
+        (&event["type"], &event["subject"]),
+        (&"warren.alert.firing".into(), &"site".into()),
+        "{event}"
+    );
+    assert_eq!(members(&message, "firing"), ["agent-2"], "{event}");
     assert_eq!(event["id"], message.headers["webhook-id"]);
     assert!(message.headers["webhook-signature"].starts_with("v1,"));
     assert_eq!(letter.to, ["ann@x", "bob@x"], "one wrong address keeps nobody else from it");
-    assert!(letter.text.contains("agent-2 does not respond"), "{}", letter.text);
+    assert!(letter.text.contains("agent-2 is not responding"), "{}", letter.text);
 
     // The third try is taken.
     wait(&weak, 3, SOON);
@@ -80,12 +84,15 @@ fn a_killed_agent_is_told_once_by_webhook_and_mail_and_so_is_its_return() {
 
     let listed = site.json(&["notifications", "list"]);
     let of = |name: &str| listed.as_array().unwrap().iter().find(|one| one["name"] == name).unwrap().clone();
-    assert!(of("mail")["last_error"].as_str().unwrap().contains("gone@x is refused"), "{listed}");
+    assert!(of("mail")["last_error"].as_str().unwrap().contains("recipient gone@x was rejected"), "{listed}");
     assert_eq!((&of("hangs")["waiting"], &of("ops")["waiting"]), (&1.into(), &0.into()), "{listed}");
 
     site.agents[1].restart();
     let message = wait(&ops, 2, SOON);
-    assert_eq!((message.json()["type"].as_str(), members(&message, "over").len()), (Some("warren.over"), 1));
+    assert_eq!(
+        (message.json()["type"].as_str(), members(&message, "resolved").len()),
+        (Some("warren.alert.resolved"), 1)
+    );
     eventually("a mail that it is over", SOON, || mailbox.letters().get(1).cloned());
 
     // A gateway that starts again has told all that there is, and an agent that is stopped is expected back.
@@ -122,13 +129,13 @@ fn of_two_gateways_one_tells_and_the_other_goes_on_after_it() {
     hold("nothing is wrong", QUIET, || hook.posted().is_empty());
 
     site.agents[1].process.kill();
-    assert_eq!(members(&wait(&hook, 1, TOLD_WITHIN), "new"), ["agent-2"]);
+    assert_eq!(members(&wait(&hook, 1, TOLD_WITHIN), "firing"), ["agent-2"]);
     hold("both gateways see it, one tells", QUIET, || hook.posted().len() == 1);
 
     // Whichever had the turn, the end is told once.
     site.kill_gateway();
     site.agents[1].restart();
     let message = wait(&hook, 2, SOON);
-    assert_eq!(members(&message, "over"), ["agent-2"], "{}", message.text);
+    assert_eq!(members(&message, "resolved"), ["agent-2"], "{}", message.text);
     hold("no word twice", QUIET, || hook.posted().len() == 2);
 }

@@ -23,12 +23,8 @@ fn certificates(parts: &Parts) -> Vec<Trouble> {
     let (now, gateway) = (SystemTime::now(), parts.record.id);
     let root = parts.foundation.authority.current().root().validity();
     // All gateways have the same, which is told once.
-    let root = Trouble::certificate(
-        ("authority".to_owned(), "the gateways' own authority".to_owned()),
-        root,
-        AUTHORITY_LEFT,
-        now,
-    );
+    let root =
+        Trouble::certificate(("ca".to_owned(), "the gateway CA".to_owned()), root, AUTHORITY_LEFT, now);
     let of = |id: String, name: String, validity| {
         Trouble::certificate((id, name), validity, CERTIFICATE_LEFT, now)
     };
@@ -36,6 +32,6 @@ fn certificates(parts: &Parts) -> Vec<Trouble> {
     let own = own.and_then(|own| of(gateway.to_string(), format!("gateway {}", parts.record.url), own));
     let callers = parts.caller_certificate.as_ref().and_then(|callers| callers.key.validity().ok());
     let callers = callers
-        .and_then(|own| of(format!("{gateway}/callers"), format!("{} for callers", parts.record.url), own));
+        .and_then(|own| of(format!("{gateway}/callers"), format!("callers of {}", parts.record.url), own));
     [root, own, callers].into_iter().flatten().collect()
 }

@@ -4,7 +4,7 @@ use crate::{Trouble, What, watch::Watch};
 /// News of a group that loses a member, and those of its return.
 fn lost_and_back(group: &str) -> [GroupNews; 2] {
     let trouble = Trouble {
-        what: What::MemberLost,
+        what: What::AgentNotResponding,
         id: "a".into(),
         name: "a".into(),
         reason: String::new(),

@@ -77,7 +77,7 @@ fn here(seen: Seen) -> Vec<Trouble> {
 fn a_member_without_a_tunnel_is_lost_unless_people_took_it_out() {
     let mut scene = Scene::new();
     scene.here = vec![1, 2];
-    assert_eq!(keys(&here(scene.look(1))), ["member_lost a3"]);
+    assert_eq!(keys(&here(scene.look(1))), ["agent_not_responding a3"]);
     scene.stopped = vec![3];
     assert!(here(scene.look(1))[0].expected, "it took its leave");
     for intent in [Intent::Draining, Intent::Disabled] {
@@ -95,7 +95,10 @@ fn a_group_without_members_is_down_and_one_that_people_took_out_is_not() {
     let mut scene = Scene::new();
     scene.here = Vec::new();
     let Seen::NotHere(troubles) = scene.look(1) else { panic!() };
-    assert_eq!(keys(&troubles), ["member_lost a1", "member_lost a2", "member_lost a3", "group_down site"]);
+    assert_eq!(
+        keys(&troubles),
+        ["agent_not_responding a1", "agent_not_responding a2", "agent_not_responding a3", "group_down site"]
+    );
     scene.view.members.values_mut().for_each(|member| member.intent = Intent::Disabled);
     assert_eq!(scene.look(1), Seen::Unknown);
 }
@@ -122,7 +125,7 @@ fn after_a_restart_members_have_time_to_come_back() {
     assert_eq!(scene.look(1_000), Seen::Unknown);
     scene.here = vec![1];
     assert_eq!(scene.look(2_000), Seen::Unknown);
-    assert_eq!(keys(&here(scene.look(LATER_MS))), ["member_lost a2", "member_lost a3"]);
+    assert_eq!(keys(&here(scene.look(LATER_MS))), ["agent_not_responding a2", "agent_not_responding a3"]);
     scene.eyes = Eyes::new(0, 400);
     scene.here = Vec::new();
     let Seen::NotHere(troubles) = scene.look(LATER_MS) else { panic!("nobody came") };
@@ -136,14 +139,14 @@ fn a_certificate_that_is_not_renewed_in_time_is_told() {
     assert_eq!(here(scene.look(1_000_000)), []);
     scene.view.own.certificate_expires_s = 1_099;
     let troubles = here(scene.look(1_000_000));
-    assert_eq!(keys(&troubles)[0], "certificate a1");
-    assert_eq!(troubles[0].reason, "it ends at 1970-01-01 00:18:19 UTC");
+    assert_eq!(keys(&troubles)[0], "certificate_expiring a1");
+    assert_eq!(troubles[0].reason, "valid until 1970-01-01 00:18:19 UTC");
 }
 
 #[test]
 fn gateways_agree_on_what_all_of_them_see() {
     let lost = |id: &str, expected| Trouble {
-        what: What::MemberLost,
+        what: What::AgentNotResponding,
         id: id.into(),
         name: id.into(),
         reason: String::new(),

@@ -23,36 +23,30 @@ fn message(groups: Vec<GroupNews>) -> Message {
 
 #[test]
 fn a_message_says_what_since_when_what_callers_notice_and_what_to_do() {
-    let [begun, ended] = news(
-        "acme/site",
-        &[trouble(What::MemberLost, "agent-2", "its process has ended, say 2 of 2 members")],
-    );
+    let [begun, ended] = news("acme/site", &[trouble(What::AgentNotResponding, "agent-2", "process exited")]);
     let begun = message(vec![begun]);
-    assert_eq!(
-        subject(&begun),
-        "acme/site: agent-2 does not respond: its process has ended, say 2 of 2 members"
-    );
+    assert_eq!(subject(&begun), "acme/site: agent-2 is not responding: process exited");
     assert_eq!(
         body(&begun, URL),
-        "In trouble: acme/site\n  \
-         - agent-2 does not respond: its process has ended, say 2 of 2 members, since 1970-01-01 00:00:00 UTC\n\n\
-         What callers notice: sessions on agent-2 have ended or will. New ones go to the other members\n\
-         What to do: warren groups status acme/site; on the agent's machine: systemctl status warren-agent, warren doctor\n\
+        "Firing: acme/site\n  \
+         - agent-2 is not responding: process exited (since 1970-01-01 00:00:00 UTC)\n\n\
+         Impact: Sessions on agent-2 are interrupted. New sessions are routed to the other agents.\n\
+         Next step: Run `warren groups status acme/site`. On the agent's host, run `systemctl status warren-agent` and `warren doctor`.\n\
          Console: https://gateway.example.com/console/#/groups/grp-1\n\n"
     );
     let ended = message(vec![ended]);
-    assert_eq!(subject(&ended), "acme/site: agent-2 is no longer missing");
+    assert_eq!(subject(&ended), "acme/site: agent-2 is responding again");
     assert!(body(&ended, URL).starts_with(
-        "Over: acme/site\n  - agent-2 is no longer missing, since 1970-01-01 00:10:00 UTC (trouble began at 1970-01-01 00:00:00 UTC)\n"
+        "Resolved: acme/site\n  - agent-2 is responding again (fired from 1970-01-01 00:00:00 UTC to 1970-01-01 00:10:00 UTC)\n"
     ));
 }
 
 #[test]
 fn the_worst_comes_first() {
-    let troubles = [trouble(What::MemberLost, "a", ""), trouble(What::GroupDown, "site", "")];
+    let troubles = [trouble(What::AgentNotResponding, "a", ""), trouble(What::GroupDown, "site", "")];
     let message = message(vec![news("site", &troubles)[0].clone()]);
-    assert_eq!(subject(&message), "site: no member takes sessions, and 1 more");
-    assert!(body(&message, URL).contains("no connection to any resource"));
+    assert_eq!(subject(&message), "site: group is down (+1 more)");
+    assert!(body(&message, URL).contains("cannot connect to any resource"));
 }
 
 #[test]
@@ -60,11 +54,8 @@ fn many_groups_are_named_up_to_a_number() {
     let group = |number| news(&format!("site-{number:03}"), &[trouble(What::GroupDown, "g", "")])[0].clone();
     let mut message = message((0..200).map(group).collect());
     message.left_out = 50;
-    assert_eq!(subject(&message), "250 groups are in trouble");
+    assert_eq!(subject(&message), "alerts firing in 250 groups");
     let body = body(&message, URL);
-    assert!(
-        body.starts_with("250 groups are in trouble.\n\n  site-000: no member takes sessions\n"),
-        "{body}"
-    );
-    assert!(body.contains("  site-019: no member takes sessions\n  and 230 more\n"), "{body}");
+    assert!(body.starts_with("Alerts firing in 250 groups.\n\n  site-000: group is down\n"), "{body}");
+    assert!(body.contains("  site-019: group is down\n  and 230 more\n"), "{body}");
 }

@@ -6,7 +6,7 @@ fn trouble(what: What, id: &str) -> Trouble {
 }
 
 fn lost(id: &str) -> Trouble {
-    trouble(What::MemberLost, id)
+    trouble(What::AgentNotResponding, id)
 }
 
 fn ids(told: &[Told]) -> Vec<&str> {
@@ -48,14 +48,14 @@ fn an_agent_that_took_its_leave_has_minutes_to_come_back() {
     let stopped = Trouble { expected: true, ..lost("a") };
     let told = run(&mut watch, (0, 400), &[stopped]);
     let [(300, News { new, .. })] = &told[..] else { panic!("{told:?}") };
-    assert_eq!(new[0].trouble.to_string(), "a was stopped and has not come back");
+    assert_eq!(new[0].trouble.to_string(), "a was stopped and has not restarted");
 }
 
 #[test]
 fn what_belongs_together_is_told_together() {
     let mut watch = Watch::default();
     assert_eq!(run(&mut watch, (0, 3), &[lost("a")]), []);
-    let down = [lost("a"), lost("b"), trouble(What::GroupDown, "g"), trouble(What::MemberUnwell, "c")];
+    let down = [lost("a"), lost("b"), trouble(What::GroupDown, "g"), trouble(What::AgentDegraded, "c")];
     let told = run(&mut watch, (3, 50), &down);
     let [(5, News { new, .. })] = &told[..] else { panic!("{told:?}") };
     assert_eq!(ids(new), ["a", "b", "g"]);
