@@ -17,12 +17,13 @@ use tracing::{debug, info, warn};
 use warren_core::id::{GatewayId, GroupId, Name};
 use warren_store::{Store, StoreError, clock::now_ms};
 use warren_traffic::registry::Registry;
+use warren_wire::convert::Snapshot;
 
 use crate::{
     GATEWAYS, Receivers, Trouble, metrics,
     outbox::{GroupNews, Message, Outbox, Outcome, Then},
     receivers::{key, message_id, outboxes},
-    sight::{Eyes, Seen, Sight, agreed},
+    sight::{Eyes, Seen, Sight, agreed, resolution},
     watch::Watch,
 };
 
@@ -66,10 +67,12 @@ struct Turn {
 }
 
 /// What this gateway sees: what others may know, and groups without a tunnel here.
+#[derive(Default)]
 struct Look {
     sight: Sight,
     not_here: BTreeMap<GroupId, Vec<Trouble>>,
     labels: BTreeMap<GroupId, String>,
+    views: BTreeMap<GroupId, Arc<Snapshot>>,
 }
 
 impl Desk {
@@ -144,7 +147,7 @@ impl Desk {
     }
 
     fn see(&mut self, now_ms: u64) -> Look {
-        let mut look = Look { sight: Sight::default(), not_here: BTreeMap::new(), labels: BTreeMap::new() };
+        let mut look = Look::default();
         for group in self.registry.named_groups() {
             let standing = self.registry.standing(group.group, now_ms);
             let names = self.registry.names(group.group);
@@ -155,6 +158,7 @@ impl Desk {
                 Seen::NotHere(troubles) => drop(look.not_here.insert(group.group, troubles)),
             }
             look.labels.insert(group.group, group.label.to_string());
+            look.views.extend(group.view.clone().map(|view| (group.group, view)));
         }
         look.sight.own = (self.own)();
         look
@@ -231,7 +235,7 @@ impl Desk {
 
     /// Finds what is news, for each receiver.
     fn note(&mut self, look: Look, now_ms: u64) {
-        let Look { sight, mut not_here, labels } = look;
+        let Look { sight, mut not_here, labels, views } = look;
         let Some(turn) = &mut self.turn else { return };
         let sights = || self.others.values().map(|(_, other)| other).chain([&sight]);
         let mut news = Vec::new();
@@ -239,7 +243,13 @@ impl Desk {
             let here = agreed(sights().filter_map(|sight| sight.groups.get(group)));
             // Neither here nor elsewhere; unknown while this gateway has just started.
             let Some(troubles) = here.or_else(|| not_here.remove(group)) else { continue };
-            news.extend(turn.look((group.to_string(), label), &troubles, now_ms));
+            let Some(mut update) = turn.look((group.to_string(), label), &troubles, now_ms) else { continue };
+            if let Some(view) = views.get(group) {
+                for alert in &mut update.news.over {
+                    alert.resolution = resolution(&alert.trouble, view, |id| self.registry.is_revoked(id));
+                }
+            }
+            news.push(update);
         }
         let own: BTreeMap<String, Trouble> =
             sights().flat_map(|sight| &sight.own).map(|trouble| (trouble.key(), trouble.clone())).collect();

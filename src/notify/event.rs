@@ -69,6 +69,7 @@ fn trouble(told: &Told) -> Value {
     });
     if let Some(over) = told.over_ms {
         shown["end_time"] = json!(time(over));
+        shown["resolution"] = json!(told.resolution);
     }
     shown
 }

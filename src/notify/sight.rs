@@ -15,7 +15,7 @@ use warren_core::{
 use warren_traffic::registry::{GroupObserved, Standing};
 use warren_wire::convert::Snapshot;
 
-use crate::{Trouble, What};
+use crate::{Trouble, What, trouble::Resolution};
 
 /// After the start of a gateway its agents may take this long to come back.
 const RETURN_MS: u64 = 60_000;
@@ -184,6 +184,30 @@ impl Look<'_> {
                 format!("valid until {}", crate::text::time(ends_s * 1_000)),
             )
         })
+    }
+}
+
+/// Determines why `alert` stopped firing. An alert also ends when its resource or agent is no longer monitored,
+/// which must not be reported as a recovery.
+pub(crate) fn resolution(
+    alert: &Trouble,
+    view: &Snapshot,
+    is_revoked: impl Fn(AgentId) -> bool,
+) -> Resolution {
+    match alert.what {
+        What::GroupDown | What::NoQuorum => Resolution::Recovered,
+        What::ResourceDown => {
+            let exists = view.resources.keys().any(|name| name.as_str() == alert.id);
+            if exists { Resolution::Recovered } else { Resolution::Deleted }
+        }
+        What::AgentNotResponding | What::AgentDegraded | What::CertificateExpiring => {
+            let id = alert.id.parse::<AgentId>().ok().filter(|id| !is_revoked(*id));
+            match id.and_then(|id| view.members.get(&id)) {
+                None => Resolution::Removed,
+                Some(agent) if agent.intent == Intent::Enabled => Resolution::Recovered,
+                Some(_) => Resolution::OutOfService,
+            }
+        }
     }
 }
 

@@ -81,7 +81,7 @@ fn headline(group: &GroupNews) -> String {
     let news = &group.news;
     let (told, line): (_, fn(&Told) -> String) = match news.new.is_empty() {
         false => (&news.new, |told| told.trouble.to_string()),
-        true => (&news.over, |told| told.trouble.over()),
+        true => (&news.over, |told| told.trouble.describe_resolution(told.resolution)),
     };
     let Some(first) = told.iter().max_by_key(|told| told.trouble.what) else { return String::new() };
     let more = told.len() - 1;
@@ -110,7 +110,12 @@ fn whole(text: &mut String, group: &GroupNews, console: &str) {
     lines(&format!("Firing: {}", group.label), &news.new, &since);
     let over = |told: &Told| {
         let over = told.over_ms.unwrap_or(told.since_ms);
-        format!("{} (fired from {} to {})", told.trouble.over(), time(told.since_ms), time(over))
+        format!(
+            "{} (fired from {} to {})",
+            told.trouble.describe_resolution(told.resolution),
+            time(told.since_ms),
+            time(over)
+        )
     };
     lines(&format!("Resolved: {}", group.label), &news.over, &over);
     lines(&format!("Still firing: {}", group.label), &news.still, &since);

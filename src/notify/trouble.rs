@@ -45,6 +45,20 @@ pub struct Trouble {
     pub expected: bool,
 }
 
+/// Why an alert stopped firing.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Resolution {
+    #[default]
+    Recovered,
+    /// The resource was deleted.
+    Deleted,
+    /// The agent was revoked or left its group.
+    Removed,
+    /// An operator drained or disabled the agent.
+    OutOfService,
+}
+
 impl What {
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -106,8 +120,18 @@ impl Trouble {
         }
     }
 
-    /// Once it is over; also right when people have removed what had it.
-    pub(crate) fn over(&self) -> String {
+    /// Describes how the alert ended.
+    pub(crate) fn describe_resolution(&self, resolution: Resolution) -> String {
+        let name = &self.name;
+        match resolution {
+            Resolution::Recovered => self.describe_recovery(),
+            Resolution::Deleted => format!("resource {name} was deleted"),
+            Resolution::Removed => format!("{name} was removed from the group"),
+            Resolution::OutOfService => format!("{name} was taken out of service"),
+        }
+    }
+
+    fn describe_recovery(&self) -> String {
         let name = &self.name;
         match self.what {
             What::CertificateExpiring => format!("certificate for {name} was renewed"),

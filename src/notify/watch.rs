@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Trouble;
+use crate::{Trouble, trouble::Resolution};
 
 /// How long a thing must be well before its trouble is over. Doubles each time that it comes back soon.
 const CALM_MS: u64 = 10_000;
@@ -42,6 +42,9 @@ pub(crate) struct Told {
     pub since_ms: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub over_ms: Option<u64>,
+    /// Why the alert ended. Only meaningful in [`News::over`].
+    #[serde(default)]
+    pub resolution: Resolution,
     /// How often it has come back.
     #[serde(default)]
     again: u32,
@@ -152,7 +155,14 @@ impl Watch {
         let key = trouble.key();
         let since_ms = self.seen.get(&key).copied().unwrap_or(now_ms);
         let again = self.told.get(&key).map_or(0, |before| before.again + 1);
-        let told = Told { trouble, since_ms, over_ms: None, again, well_ms: None };
+        let told = Told {
+            trouble,
+            since_ms,
+            over_ms: None,
+            resolution: Resolution::default(),
+            again,
+            well_ms: None,
+        };
         self.told.insert(key, told.clone());
         told
     }

@@ -3,8 +3,9 @@
 use std::time::{Duration, Instant};
 
 use warren_cluster_tests::{
-    OtherGateway, Postgres, Site, eventually, hold,
+    GROUP, OtherGateway, Postgres, Site, eventually, hold,
     inbox::{Hook, Mailbox, Posted},
+    target,
 };
 
 /// From the death of an agent to the message.
@@ -138,4 +139,28 @@ fn of_two_gateways_one_tells_and_the_other_goes_on_after_it() {
     let message = wait(&hook, 2, SOON);
     assert_eq!(members(&message, "resolved"), ["agent-2"], "{}", message.text);
     hold("no word twice", QUIET, || hook.posted().len() == 2);
+}
+
+#[test]
+fn deleting_an_unreachable_resource_is_reported_as_a_deletion() {
+    let hook = Hook::start(&[]);
+    let file = format!("notify: [{{name: ops, webhook: {{url: '{}'}}}}]\n", hook.url());
+    let mut site = Site::builder().gateway_file(&file).start();
+    site.add_agent("agent-1", &[]);
+    site.wait_for_members(1);
+    site.resource("typo", target::refusing());
+    let alert = |list: &str| {
+        let find = || {
+            let events = hook.posted().into_iter().map(|posted| posted.json());
+            let mut alerts =
+                events.filter_map(|event| event["data"]["groups"][0][list].as_array().cloned()).flatten();
+            alerts.find(|alert| alert["type"] == "resource_down" && alert["name"] == "typo")
+        };
+        eventually(list, SOON, find).0
+    };
+    alert("firing");
+
+    site.run(&["resources", "delete", "typo", "--group", GROUP]).ok();
+    assert_eq!(alert("resolved")["resolution"], "deleted");
+    assert!(hook.posted().iter().any(|posted| posted.text.contains("resource typo was deleted")));
 }

@@ -157,3 +157,29 @@ fn gateways_agree_on_what_all_of_them_see() {
     assert_eq!(agreed([&one, &Vec::new()].into_iter()), Some(Vec::new()), "one of them is well");
     assert_eq!(agreed(std::iter::empty()), None);
 }
+
+#[test]
+fn deleted_resource_is_not_reported_as_recovered() {
+    let mut scene = Scene::new();
+    let down = || Said { verdict: Verdict::Down, ..Said::default() };
+    scene.view.verdicts = [1, 2, 3].map(|number| ((agent(number), name("db")), down())).into();
+    let alert = here(scene.look(1)).remove(0);
+    assert_eq!(resolution(&alert, &scene.view, |_| false), Resolution::Recovered);
+    Arc::make_mut(&mut scene.view.resources).remove(&name("db"));
+    assert_eq!(here(scene.look(1)), []);
+    let ended = resolution(&alert, &scene.view, |_| false);
+    assert_eq!(alert.describe_resolution(ended), "resource db was deleted");
+}
+
+#[test]
+fn removed_or_disabled_agent_is_not_reported_as_recovered() {
+    let mut scene = Scene::new();
+    scene.here = vec![1, 2];
+    let alert = here(scene.look(1)).remove(0);
+    assert_eq!(resolution(&alert, &scene.view, |_| false), Resolution::Recovered);
+    assert_eq!(resolution(&alert, &scene.view, |id| id == agent(3)), Resolution::Removed);
+    scene.view.members.get_mut(&agent(3)).unwrap().intent = Intent::Disabled;
+    assert_eq!(resolution(&alert, &scene.view, |_| false), Resolution::OutOfService);
+    scene.view.members.remove(&agent(3));
+    assert_eq!(resolution(&alert, &scene.view, |_| false), Resolution::Removed);
+}
