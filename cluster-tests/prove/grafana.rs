@@ -260,7 +260,7 @@ fn strs(words: &[String]) -> Vec<&str> {
 
 fn firing(alert: &str) -> String {
     // For disks, only the one that the test fills counts.
-    let instance = if alert == "WarrenDiskNearlyFull" { "agent-4" } else { ".*" };
+    let instance = if alert == "WarrenDiskSpaceLow" { "agent-4" } else { ".*" };
     format!("ALERTS{{alertname=\"{alert}\", alertstate=\"firing\", instance=~\"{instance}\"}}")
 }
 

@@ -1,8 +1,7 @@
-# Alerts of a fleet of gateways and groups. What each means and what to do stands in docs/alerts.md under its name.
+# Prometheus alerting rules for Warren. Each alert has a runbook in docs/alerts.md, and `grafana/check` tests that it fires.
 #
-# An agent's metrics do not say which group they are of: they are joined with warren_agent_info, which does. Whatever is
-# seen by several gateways is taken from the one that sees most: an agent keeps tunnels to some of them only.
-# `grafana/check` proves that each fires and resolves.
+# Agent metrics have no group label, so the rules join them with warren_agent_info. An agent may be connected to only some of
+# the gateways, so the rules take the maximum across gateways.
 groups:
   - name: warren-groups
     rules:
@@ -14,10 +13,10 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: No member of {{ $labels.group }} takes sessions
-          description: Callers of every resource of {{ $labels.group }} are refused.
-          runbook: See who is left and why with `warren groups status {{ $labels.group }}`; start the agents, or enable those that people took out.
-          page: docs/alerts.md#warrengroupdown
+          summary: Group {{ $labels.group }} is down
+          description: No agent in the group is accepting sessions, so all of its resources are unavailable.
+          runbook: Run `warren groups status {{ $labels.group }}`. Start any stopped agents, and enable any that are drained or disabled.
+          docs: docs/alerts.md#warrengroupdown
 
       - alert: WarrenGroupAtRisk
         expr: |
@@ -41,10 +40,10 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: One more loss ends sessions or edits of {{ $labels.group }}
-          description: Members are missing, and what is left of {{ $labels.group }} stands on one of them.
-          runbook: Bring back who is missing by `warren groups status {{ $labels.group }}`, or enrol another agent.
-          page: docs/alerts.md#warrengroupatrisk
+          summary: Group {{ $labels.group }} has lost redundancy
+          description: One more agent failure will take the group down or cause it to lose quorum.
+          runbook: Run `warren groups status {{ $labels.group }}`, then restore or replace the failed agents.
+          docs: docs/alerts.md#warrengroupatrisk
 
       - alert: WarrenGroupNoQuorum
         expr: |
@@ -52,10 +51,10 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.group }} has no quorum: its configuration cannot be changed"
-          description: No member that is scraped is in touch with a majority of the voters. Sessions go on, edits are refused.
-          runbook: Bring voters back. If the majority is gone for good, `warren recover` on one survivor.
-          page: docs/alerts.md#warrengroupnoquorum
+          summary: Group {{ $labels.group }} has no quorum
+          description: No monitored agent can reach a majority of the voters. Sessions continue, but config changes are rejected.
+          runbook: Restore the failed voters. If a majority is permanently lost, run `warren recover` on one surviving agent.
+          docs: docs/alerts.md#warrengroupnoquorum
 
       - alert: WarrenResourceUnreachable
         expr: |
@@ -63,24 +62,24 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: No member of {{ $labels.group }} reaches the target of {{ $labels.resource }}
-          description: Every member judges it down, so the trouble is the target's, or a rule that denies it.
-          runbook: Look at the last table of `warren groups status {{ $labels.group }}`, then at the target.
-          page: docs/alerts.md#warrenresourceunreachable
+          summary: Resource {{ $labels.resource }} in group {{ $labels.group }} is unreachable
+          description: Health checks are failing on every agent. The target is down or blocked by an egress policy.
+          runbook: Run `warren groups status {{ $labels.group }}` to see the error from each agent, then check the target.
+          docs: docs/alerts.md#warrenresourceunreachable
 
-  - name: warren-members
+  - name: warren-agents
     rules:
-      - alert: WarrenMemberNoResponse
+      - alert: WarrenAgentNotResponding
         expr: max by (group, agent) (warren_gateway_agent_serving) == 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.agent }} of {{ $labels.group }} does not respond"
-          description: None of its tunnels carries data to any gateway. The others take its sessions.
-          runbook: See why by `warren groups status {{ $labels.group }}`; look at the agent's log and its way out to the gateway.
-          page: docs/alerts.md#warrenmembernoresponse
+          summary: Agent {{ $labels.agent }} in group {{ $labels.group }} is not responding
+          description: The agent has no working tunnel to any gateway. New sessions are routed to the other agents.
+          runbook: Check that the agent is running, then run `warren doctor` on its host.
+          docs: docs/alerts.md#warrenagentnotresponding
 
-      - alert: WarrenMemberCutOff
+      - alert: WarrenAgentPartitioned
         expr: |
           (warren_group_has_quorum * on (job, instance) group_left (group, agent) warren_agent_info) == 0
           and on (group)
@@ -88,10 +87,10 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.agent }} of {{ $labels.group }} is not in touch with its group"
-          description: It carries sessions with the configuration that it last had; the others have a majority without it.
-          runbook: Let it reach the other members' peer port (7400), and them its own.
-          page: docs/alerts.md#warrenmembercutoff
+          summary: Agent {{ $labels.agent }} in group {{ $labels.group }} cannot reach its peers
+          description: The rest of the group has quorum. This agent is serving sessions with its last known config.
+          runbook: Allow traffic between the agents on the peer port (7400 by default) in both directions.
+          docs: docs/alerts.md#warrenagentpartitioned
 
       - alert: WarrenConfigLag
         expr: |
@@ -103,33 +102,33 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.agent }} of {{ $labels.group }} is {{ $value }} revisions behind"
-          description: It serves no resource that is newer than what it has applied.
-          runbook: It gets the configuration from the other members; see that it reaches them and that its log runs.
-          page: docs/alerts.md#warrenconfiglag
+          summary: "Agent {{ $labels.agent }} in group {{ $labels.group }} has a stale config (revisions behind: {{ $value }})"
+          description: The agent cannot serve resources that were created or changed in the missing revisions.
+          runbook: Check that the agent can reach its peers and write to its data directory.
+          docs: docs/alerts.md#warrenconfiglag
 
-      - alert: WarrenLogStopped
+      - alert: WarrenRaftStopped
         expr: |
           (warren_raft_stopped * on (job, instance) group_left (group, agent) warren_agent_info) == 1
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.agent }} of {{ $labels.group }} takes no part in its group"
-          description: Its disk is full or has failed, or the group was recovered without it. Sessions go on.
-          runbook: Its log says which. Free space, or mend the disk and restart it, or enrol it anew.
-          page: docs/alerts.md#warrenlogstopped
+          summary: Raft has stopped on agent {{ $labels.agent }} in group {{ $labels.group }}
+          description: The agent's disk is full or has failed, or the group was recovered without this agent.
+          runbook: Check the agent's log for the cause. Free disk space, repair the disk and restart the agent, or re-enroll it.
+          docs: docs/alerts.md#warrenraftstopped
 
-      - alert: WarrenLeaderUnsteady
+      - alert: WarrenFrequentLeaderChanges
         expr: |
           max by (group) (
             increase(warren_raft_leader_changes_total[15m]) * on (job, instance) group_left (group) warren_agent_info
           ) > 4
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.group }} changes its leader again and again"
-          description: Edits wait for each election. Members lose sight of each other, or their disks are slow.
-          runbook: Compare round trips and disks of its members; over long distances start them with `--profile wan`.
-          page: docs/alerts.md#warrenleaderunsteady
+          summary: Group {{ $labels.group }} is changing leaders frequently
+          description: The leader changed more than 4 times in 15 minutes. Config changes are delayed during each election.
+          runbook: Check disk latency and the network between the agents. For distant agents, use the `wan` Raft profile.
+          docs: docs/alerts.md#warrenfrequentleaderchanges
 
       - alert: WarrenSlowDisk
         expr: |
@@ -140,90 +139,90 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.agent }} of {{ $labels.group }} takes {{ $value | humanizeDuration }} to write its log"
-          description: Slow appends delay edits and make elections.
-          runbook: Give the data folder a faster disk, or start the members with `--profile slow-disk`.
-          page: docs/alerts.md#warrenslowdisk
+          summary: Agent {{ $labels.agent }} in group {{ $labels.group }} has a p99 Raft write latency of {{ $value | humanizeDuration }}
+          description: Slow disk writes delay config changes and can trigger leader elections.
+          runbook: Move the data directory to a faster disk, or use the `slow-disk` Raft profile on all agents in the group.
+          docs: docs/alerts.md#warrenslowdisk
 
   - name: warren-tunnels
     rules:
-      - alert: WarrenAgentWithoutTunnel
+      - alert: WarrenAgentDisconnected
         expr: |
           (warren_agent_tunnels * on (job, instance) group_left (group, agent) warren_agent_info) == 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.agent }} of {{ $labels.group }} has no verified tunnel"
-          description: The agent runs, and no gateway has carried data through a tunnel of it.
-          runbook: Its log says why; `warren_agent_reconnects_total` by `reason` counts it.
-          page: docs/alerts.md#warrenagentwithouttunnel
+          summary: Agent {{ $labels.agent }} in group {{ $labels.group }} is not connected to a gateway
+          description: The agent is running but has no verified tunnel, so it cannot serve sessions.
+          runbook: Check the agent's log and run `warren doctor` on its host.
+          docs: docs/alerts.md#warrenagentdisconnected
 
-      - alert: WarrenTunnelsUnverified
+      - alert: WarrenTunnelVerificationFailing
         expr: |
           sum by (job, instance) (rate(warren_gateway_rejected_total{reason="tunnel_unverified"}[5m])) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: Tunnels to {{ $labels.instance }} come up and carry nothing
-          description: Something on the way lets them connect and loses what they carry.
-          runbook: Find the proxy or firewall between the agents and {{ $labels.instance }}; the gateway's log names the agents.
-          page: docs/alerts.md#warrentunnelsunverified
+          summary: Tunnels to gateway {{ $labels.instance }} are failing verification
+          description: Agents can connect, but no data passes through their tunnels.
+          runbook: Find the affected agents in the gateway's log, then check the proxies and firewalls between them and the gateway.
+          docs: docs/alerts.md#warrentunnelverificationfailing
 
   - name: warren-sessions
     rules:
-      # What callers were refused, not by their target's doing, as a share of what they asked for. A counter that
-      # begins with its first failure has no rate yet, and a group that opens nothing has no histogram yet.
-      - record: group:warren_opens_failed:rate5m
+      # Connection failures caused by Warren (not by the target), as a fraction of all attempts. The `or ... * 0` covers
+      # groups that have no successful connections yet.
+      - record: group:warren_connection_failures:rate5m
         expr: sum by (group) (rate(warren_gateway_sessions_total{result=~"no_agent_available|agent_timeout|busy|session_limit|unknown_resource|internal"}[5m]))
-      - record: group:warren_opens_failed:rate30m
+      - record: group:warren_connection_failures:rate30m
         expr: sum by (group) (rate(warren_gateway_sessions_total{result=~"no_agent_available|agent_timeout|busy|session_limit|unknown_resource|internal"}[30m]))
-      - record: group:warren_opens_failed:rate1h
+      - record: group:warren_connection_failures:rate1h
         expr: sum by (group) (rate(warren_gateway_sessions_total{result=~"no_agent_available|agent_timeout|busy|session_limit|unknown_resource|internal"}[1h]))
-      - record: group:warren_opens_failed:rate6h
+      - record: group:warren_connection_failures:rate6h
         expr: sum by (group) (rate(warren_gateway_sessions_total{result=~"no_agent_available|agent_timeout|busy|session_limit|unknown_resource|internal"}[6h]))
-      - record: group:warren_opens_failed:ratio_rate5m
+      - record: group:warren_connection_failures:ratio_rate5m
         expr: |
-          group:warren_opens_failed:rate5m
-          / (group:warren_opens_failed:rate5m + (sum by (group) (rate(warren_gateway_session_open_duration_seconds_count[5m])) or group:warren_opens_failed:rate5m * 0))
-      - record: group:warren_opens_failed:ratio_rate30m
+          group:warren_connection_failures:rate5m
+          / (group:warren_connection_failures:rate5m + (sum by (group) (rate(warren_gateway_session_open_duration_seconds_count[5m])) or group:warren_connection_failures:rate5m * 0))
+      - record: group:warren_connection_failures:ratio_rate30m
         expr: |
-          group:warren_opens_failed:rate30m
-          / (group:warren_opens_failed:rate30m + (sum by (group) (rate(warren_gateway_session_open_duration_seconds_count[30m])) or group:warren_opens_failed:rate30m * 0))
-      - record: group:warren_opens_failed:ratio_rate1h
+          group:warren_connection_failures:rate30m
+          / (group:warren_connection_failures:rate30m + (sum by (group) (rate(warren_gateway_session_open_duration_seconds_count[30m])) or group:warren_connection_failures:rate30m * 0))
+      - record: group:warren_connection_failures:ratio_rate1h
         expr: |
-          group:warren_opens_failed:rate1h
-          / (group:warren_opens_failed:rate1h + (sum by (group) (rate(warren_gateway_session_open_duration_seconds_count[1h])) or group:warren_opens_failed:rate1h * 0))
-      - record: group:warren_opens_failed:ratio_rate6h
+          group:warren_connection_failures:rate1h
+          / (group:warren_connection_failures:rate1h + (sum by (group) (rate(warren_gateway_session_open_duration_seconds_count[1h])) or group:warren_connection_failures:rate1h * 0))
+      - record: group:warren_connection_failures:ratio_rate6h
         expr: |
-          group:warren_opens_failed:rate6h
-          / (group:warren_opens_failed:rate6h + (sum by (group) (rate(warren_gateway_session_open_duration_seconds_count[6h])) or group:warren_opens_failed:rate6h * 0))
+          group:warren_connection_failures:rate6h
+          / (group:warren_connection_failures:rate6h + (sum by (group) (rate(warren_gateway_session_open_duration_seconds_count[6h])) or group:warren_connection_failures:rate6h * 0))
 
-      # 99.9 % of opens succeed: at 14.4 times the allowed rate a month's budget is spent in two days, at 6 times in five.
-      - alert: WarrenOpensFailingFast
+      # The SLO is 99.9%. A burn rate of 14.4 exhausts a 30-day error budget in about two days, and a rate of 6 in five days.
+      - alert: WarrenErrorBudgetFastBurn
         expr: |
-          group:warren_opens_failed:ratio_rate5m > 14.4 * 0.001
-          and group:warren_opens_failed:ratio_rate1h > 14.4 * 0.001
+          group:warren_connection_failures:ratio_rate5m > 14.4 * 0.001
+          and group:warren_connection_failures:ratio_rate1h > 14.4 * 0.001
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the opens to {{ $labels.group }} fail"
-          description: Warren refuses callers, fast enough to spend a month's share of failures (0.1 %) in two days.
-          runbook: Read the decision of a failed one with `warren sessions list --all --group {{ $labels.group }}` and `warren sessions show ID`.
-          page: docs/alerts.md#warrenopensfailingfast
+          summary: "{{ $value | humanizePercentage }} of connections to group {{ $labels.group }} are failing"
+          description: At this rate, the monthly error budget (0.1%) will be exhausted in about two days or less. Target errors are not counted.
+          runbook: Run `warren sessions list --failed --group {{ $labels.group }}`, then `warren sessions show ID` to see why a session failed.
+          docs: docs/alerts.md#warrenerrorbudgetfastburn
 
-      - alert: WarrenOpensFailingSlowly
+      - alert: WarrenErrorBudgetSlowBurn
         expr: |
-          group:warren_opens_failed:ratio_rate30m > 6 * 0.001
-          and group:warren_opens_failed:ratio_rate6h > 6 * 0.001
+          group:warren_connection_failures:ratio_rate30m > 6 * 0.001
+          and group:warren_connection_failures:ratio_rate6h > 6 * 0.001
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the opens to {{ $labels.group }} have failed for a while"
-          description: Warren refuses callers, enough to spend a month's share of failures (0.1 %) in five days.
-          runbook: Read the decision of a failed one with `warren sessions list --all --group {{ $labels.group }}` and `warren sessions show ID`.
-          page: docs/alerts.md#warrenopensfailingslowly
+          summary: "{{ $value | humanizePercentage }} of connections to group {{ $labels.group }} failed in the last 30 minutes"
+          description: At this rate, the monthly error budget (0.1%) will be exhausted in five days or less. Target errors are not counted.
+          runbook: Run `warren sessions list --failed --group {{ $labels.group }}`, then `warren sessions show ID` to see why a session failed.
+          docs: docs/alerts.md#warrenerrorbudgetslowburn
 
-      - alert: WarrenTargetsFailing
+      - alert: WarrenTargetErrors
         expr: |
           sum by (group) (rate(warren_gateway_sessions_total{result=~"refused|timeout|unreachable|dns_failed|denied"}[5m]))
           / (
@@ -236,20 +235,20 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the opens to {{ $labels.group }} end at their target"
-          description: Targets refuse, do not answer, do not resolve, or rules deny them. Warren itself works.
-          runbook: Group by `result`, find the resource with `warren sessions list --all --group {{ $labels.group }}`, look at its target.
-          page: docs/alerts.md#warrentargetsfailing
+          summary: "{{ $value | humanizePercentage }} of connections to group {{ $labels.group }} are failing at the target"
+          description: Agents are reporting refused connections, timeouts, unreachable hosts, DNS failures or egress policy denials.
+          runbook: Run `warren sessions list --failed --group {{ $labels.group }}` to find the resource, then check its target.
+          docs: docs/alerts.md#warrentargeterrors
 
-      - alert: WarrenSessionsLost
+      - alert: WarrenSessionsInterrupted
         expr: |
           sum by (group) (increase(warren_gateway_sessions_total{result=~"tunnel_lost|peer_restarted|unknown|overflow|internal"}[10m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanize }} running sessions of {{ $labels.group }} were lost in ten minutes"
-          description: Their agent ended, or no tunnel of it came back in time.
-          runbook: The reason stands in `warren sessions list --all --group {{ $labels.group }}`; see which agent went away, and why.
-          page: docs/alerts.md#warrensessionslost
+          summary: Sessions in group {{ $labels.group }} were interrupted ({{ $value | humanize }} in the last 10 minutes)
+          description: An agent exited without draining, or did not reconnect before the resume timeout.
+          runbook: Run `warren sessions list --failed --group {{ $labels.group }}` to find the agent, then check its log.
+          docs: docs/alerts.md#warrensessionsinterrupted
 
   - name: warren-processes
     rules:
@@ -258,13 +257,13 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} at {{ $labels.instance }} cannot be scraped"
-          description: The process is gone, frozen, or its metrics address is not reached.
-          runbook: Ask its `/livez`; look at the service and its log.
-          page: docs/alerts.md#warrenprocessdown
+          summary: Prometheus cannot scrape {{ $labels.job }} at {{ $labels.instance }}
+          description: The process has exited or is hung, or its metrics address is unreachable.
+          runbook: Request `/livez` on the metrics address, and check the service and its log.
+          docs: docs/alerts.md#warrenprocessdown
 
-      # Agents have certificates of 7 days and renew them at half of that; a gateway's holds 90 days, the root ten years.
-      - alert: WarrenCertificateExpiring
+      # Agent certificates are valid for 7 days and renewed halfway through. Gateway certificates last 90 days, and the CA 10 years.
+      - alert: WarrenCertificateExpiringSoon
         expr: |
           (warren_agent_certificate_expiry_timestamp_seconds * on (job, instance) group_left (group, agent) warren_agent_info) - time() < 2 * 86400
           or warren_gateway_certificate_expiry_timestamp_seconds{certificate="gateway"} - time() < 14 * 86400
@@ -272,77 +271,77 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "A certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
-          description: An agent's and a gateway's should have been renewed by now; the authority's root is replaced by people.
-          runbook: An agent's log says why its renewal fails; a gateway's is made anew by a restart; replace the root by docs/gateway.md#replace-the-authoritys-root.
-          page: docs/alerts.md#warrencertificateexpiring
+          summary: A certificate on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}
+          description: An agent or gateway certificate was not renewed on schedule, or the CA certificate is due for rotation.
+          runbook: For an agent, check its log for renewal errors. For a gateway, restart it. For the CA certificate, rotate the CA.
+          docs: docs/alerts.md#warrencertificateexpiringsoon
 
-      - alert: WarrenCertificateEnds
+      - alert: WarrenCertificateExpiryImminent
         expr: |
           (warren_agent_certificate_expiry_timestamp_seconds * on (job, instance) group_left (group, agent) warren_agent_info) - time() < 6 * 3600
           or warren_gateway_certificate_expiry_timestamp_seconds - time() < 86400
         labels: {severity: critical}
         annotations:
-          summary: "A certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}, or has ended"
-          description: From then on nobody takes its connections; with the authority's root, nobody's.
-          runbook: Start the agent with a fresh registration token of its group, it keeps its id and its log; restart a gateway; replace the root by docs/gateway.md#replace-the-authoritys-root.
-          page: docs/alerts.md#warrencertificateends
+          summary: A certificate on {{ $labels.instance }} is about to expire or has expired
+          description: Connections that use an expired certificate are rejected. If the CA certificate expires, all agents lose access.
+          runbook: For an agent, restart it with a new registration token. For a gateway, restart it. For the CA certificate, rotate the CA immediately.
+          docs: docs/alerts.md#warrencertificateexpiryimminent
 
-      - alert: WarrenIdentityCopied
+      - alert: WarrenAgentIdentityCloned
         expr: max by (group) (warren_gateway_cloned_agents) > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} agents of {{ $labels.group }} share their identity with somebody else"
-          description: A key of the group is in other hands, or a data folder was restored from a copy. Neither holder gets another certificate.
-          runbook: Find the agent with `warren agents list --group {{ $labels.group }}`, revoke it, empty its data folder and enrol it anew.
-          page: docs/alerts.md#warrenidentitycopied
+          summary: Cloned agent identity detected in group {{ $labels.group }}
+          description: An agent's key is in use on more than one host, or its data directory was restored from an old backup. Its certificate will not be renewed.
+          runbook: Find the agent with `warren agents list --group {{ $labels.group }}`. Revoke it, clear its data directory and re-enroll it.
+          docs: docs/alerts.md#warrenagentidentitycloned
 
-      - alert: WarrenAuditIncomplete
+      - alert: WarrenAuditEntriesDropped
         expr: sum by (job, instance, reason) (increase(warren_gateway_audit_entries_dropped_total{reason=~"store_unavailable|evicted"}[1h])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanize }} entries of the audit were lost by {{ $labels.instance }} within an hour"
-          description: The store could not be written (`store`), or there were so many entries that the oldest were deleted before their time (`crowded`).
-          runbook: The gateway's log has the entries that were not written; look at the store's disk or database, and at who fills the audit by `warren audit list`.
-          page: docs/alerts.md#warrenauditincomplete
+          summary: Gateway {{ $labels.instance }} is dropping audit entries ({{ $value | humanize }} in the last hour)
+          description: The store could not be written (`store_unavailable`), or the audit log is full and old entries were deleted early (`evicted`).
+          runbook: Check the store. Entries that could not be written are in the gateway's log. If the audit log is full, find the source with `warren audit list`.
+          docs: docs/alerts.md#warrenauditentriesdropped
 
-      - alert: WarrenSessionLinesLost
+      - alert: WarrenAccessLogEntriesDropped
         expr: sum by (job, instance, result) (increase(warren_gateway_access_log_entries_total{result=~"dropped|failed"}[1h])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanize }} lines of sessions were lost by {{ $labels.instance }} within an hour"
-          description: The disk did not take them (`failed`), or too slowly (`dropped`). Sessions themselves go on.
-          runbook: Look at the disk of the gateway's data directory and of the file that `session_log` names, and at the gateway's log.
-          page: docs/alerts.md#warrensessionlineslost
+          summary: Gateway {{ $labels.instance }} is dropping access log entries ({{ $value | humanize }} in the last hour)
+          description: Disk writes are failing (`failed`) or too slow (`dropped`). Sessions are not affected.
+          runbook: Check the gateway's log and the disks that hold the access log and the data directory.
+          docs: docs/alerts.md#warrenaccesslogentriesdropped
 
-      - alert: WarrenNotificationsFail
+      - alert: WarrenNotificationsFailing
         expr: |
           sum by (receiver) (increase(warren_gateway_notifications_total{result=~"failed|dropped"}[30m])) > 0
           and max by (receiver) (warren_gateway_notifications_pending) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.receiver }} does not take messages about trouble"
-          description: Webhook or mail server is not reached, or refuses. News for this receiver wait, and are given up after six hours.
-          runbook: See why with `warren notifications list`, and try with `warren notifications test {{ $labels.receiver }}`.
-          page: docs/alerts.md#warrennotificationsfail
+          summary: Notifications to receiver {{ $labels.receiver }} are failing
+          description: The webhook endpoint or mail server is unreachable or is rejecting messages. Undelivered notifications are dropped after six hours.
+          runbook: Run `warren notifications list` to see the error, and `warren notifications test {{ $labels.receiver }}` to verify the fix.
+          docs: docs/alerts.md#warrennotificationsfailing
 
-      - alert: WarrenDiskNearlyFull
+      - alert: WarrenDiskSpaceLow
         expr: warren_data_dir_available_bytes / warren_data_dir_size_bytes < 0.1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanizePercentage }} is left on the data disk of {{ $labels.instance }}"
-          description: When it is full, an agent takes no part in its group, and a gateway cannot write its store.
-          runbook: Free space on the file system of `--data-dir`, or make it larger.
-          page: docs/alerts.md#warrendisknearlyfull
+          summary: The data disk on {{ $labels.instance }} has {{ $value | humanizePercentage }} free space
+          description: If the disk fills up, an agent stops replicating config changes and a gateway cannot write to its store.
+          runbook: Free up space on the file system that holds the data directory, or expand it.
+          docs: docs/alerts.md#warrendiskspacelow
 
       - alert: WarrenVersionSkew
         expr: count(count by (version) (warren_build_info)) > 1
         for: 1h
         labels: {severity: info}
         annotations:
-          summary: "{{ $value }} versions of Warren run beside each other"
-          description: An upgrade has not come to its end.
-          runbook: See who runs what with `warren agents list`, and upgrade the rest.
-          page: docs/alerts.md#warrenversionskew
+          summary: "{{ $value }} different Warren versions are running"
+          description: Multiple versions have been running for over an hour, which suggests an incomplete upgrade.
+          runbook: Check agent versions with `warren agents list` and finish the upgrade.
+          docs: docs/alerts.md#warrenversionskew

@@ -77,7 +77,7 @@ fn every_alert_has_a_page_and_a_test() {
             );
         }
         let link = format!("docs/alerts.md#{}", name.to_lowercase());
-        assert_eq!(rule["annotations"]["page"], link.as_str(), "{name}");
+        assert_eq!(rule["annotations"]["docs"], link.as_str(), "{name}");
         let severity = rule["labels"]["severity"].as_str().unwrap();
         assert!(["critical", "warning", "info"].contains(&severity), "{name}: {severity}");
         assert!(

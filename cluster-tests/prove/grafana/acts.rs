@@ -27,7 +27,7 @@ impl Run {
         hold("calm", Duration::from_secs(20), || true);
         // The machine's own disk may be nearly full.
         let fired =
-            self.prometheus.now("ALERTS{alertname!=\"WarrenDiskNearlyFull\"}").expect("an expression");
+            self.prometheus.now("ALERTS{alertname!=\"WarrenDiskSpaceLow\"}").expect("an expression");
         assert!(fired.is_empty(), "alerts while all is well: {fired:?}");
     }
 
@@ -61,10 +61,10 @@ impl Run {
         let denied = self.site.resource("denied", "127.0.0.99:5432");
         eventually("opens are refused and denied", SLOW, || {
             assert!(caller::ends_silently(refusing) && caller::ends_silently(denied));
-            let found = self.prometheus.now(&firing("WarrenTargetsFailing")).expect("an expression");
+            let found = self.prometheus.now(&firing("WarrenTargetErrors")).expect("an expression");
             (!found.is_empty()).then_some(())
         });
-        let alerts = ["WarrenTargetsFailing", "WarrenResourceUnreachable"];
+        let alerts = ["WarrenTargetErrors", "WarrenResourceUnreachable"];
         self.all_fire(&alerts);
         self.made = Instant::now();
         for name in ["refusing", "denied"] {
@@ -84,13 +84,13 @@ impl Run {
         };
         let busiest = (0..3).max_by_key(|index| carried(&self.site.agents[*index])).expect("three members");
         self.kill(&[busiest]);
-        let alerts = ["WarrenProcessDown", "WarrenMemberNoResponse", "WarrenGroupAtRisk"];
+        let alerts = ["WarrenProcessDown", "WarrenAgentNotResponding", "WarrenGroupAtRisk"];
         self.all_fire(&alerts);
         self.restart(&[busiest]);
-        self.fires("WarrenSessionsLost");
+        self.fires("WarrenSessionsInterrupted");
         drop(held);
         self.all_end(&alerts);
-        self.ends("WarrenSessionsLost");
+        self.ends("WarrenSessionsInterrupted");
     }
 
     pub(super) fn kill_two(&mut self) {
@@ -104,7 +104,7 @@ impl Run {
 
     pub(super) fn kill_all(&mut self) {
         self.kill(&[0, 1, 2]);
-        let alerts = ["WarrenGroupDown", "WarrenOpensFailingFast", "WarrenOpensFailingSlowly"];
+        let alerts = ["WarrenGroupDown", "WarrenErrorBudgetFastBurn", "WarrenErrorBudgetSlowBurn"];
         self.all_fire(&alerts);
         self.restart(&[0, 1, 2]);
         self.all_end(&alerts);
@@ -113,12 +113,12 @@ impl Run {
     pub(super) fn kill_gateway(&mut self) {
         self.made = Instant::now();
         self.site.kill_gateway();
-        self.fires("WarrenAgentWithoutTunnel");
+        self.fires("WarrenAgentDisconnected");
         self.made = Instant::now();
         self.site.restart_gateway();
         self.site.wait_for_members(3);
         self.scrape();
-        self.ends("WarrenAgentWithoutTunnel");
+        self.ends("WarrenAgentDisconnected");
     }
 
     /// Adds a member with its own small disk.
@@ -131,14 +131,14 @@ impl Run {
         self.made = Instant::now();
         disk.fill();
         let mut edits = 0;
-        let full = firing("WarrenLogStopped");
+        let full = firing("WarrenRaftStopped");
         eventually("the log meets the full disk", SLOW, || {
             edits += 1;
             self.site.resource(&format!("full-{edits}"), target::echo());
             let found = self.prometheus.now(&full).expect("an expression");
             (!found.is_empty()).then_some(())
         });
-        let alerts = ["WarrenLogStopped", "WarrenDiskNearlyFull", "WarrenConfigLag"];
+        let alerts = ["WarrenRaftStopped", "WarrenDiskSpaceLow", "WarrenConfigLag"];
         self.all_fire(&alerts);
         self.made = Instant::now();
         disk.free();
@@ -170,7 +170,7 @@ impl Run {
     /// Tunnels that connect but answer nothing, as behind a proxy that loses data.
     fn lose_proofs(&mut self, credentials: &Credentials) {
         self.made = Instant::now();
-        let silent = firing("WarrenTunnelsUnverified");
+        let silent = firing("WarrenTunnelVerificationFailing");
         eventually("tunnels are given up unverified", SLOW, || {
             let mut tunnel = Tunnel::upgrade(self.site.listen(), credentials).expect("it is let in");
             tunnel.say(&Hello { boot: 0x51E7, epoch: 1, slot: 0 }.frame()).expect("it is heard");
@@ -179,9 +179,9 @@ impl Run {
             let found = self.prometheus.now(&silent).expect("an expression");
             (!found.is_empty()).then_some(())
         });
-        self.fires("WarrenTunnelsUnverified");
+        self.fires("WarrenTunnelVerificationFailing");
         self.made = Instant::now();
-        self.ends("WarrenTunnelsUnverified");
+        self.ends("WarrenTunnelVerificationFailing");
     }
 
     /// Callers of a second gateway to which no agent has a tunnel.
@@ -219,10 +219,10 @@ impl Run {
         let peer = self.site.agents[deaf].process.address("peer");
         self.made = Instant::now();
         self.firewall.drop_port(peer.port());
-        self.fires("WarrenMemberCutOff");
+        self.fires("WarrenAgentPartitioned");
         self.made = Instant::now();
         self.firewall.clear();
-        self.ends("WarrenMemberCutOff");
+        self.ends("WarrenAgentPartitioned");
     }
 
     /// Freezes the leader until another member leads.
@@ -231,7 +231,7 @@ impl Run {
         let calm = "max(increase(warren_raft_leader_changes_total[60s])) < 1";
         self.prometheus.wait_for("earlier elections are past", calm, SLOW * 2);
         self.made = Instant::now();
-        let unsteady = firing("WarrenLeaderUnsteady");
+        let unsteady = firing("WarrenFrequentLeaderChanges");
         eventually("the leaders are noticed", SLOW * 2, || {
             let leader = self.site.leader();
             let leader = &self.site.agents[leader];
@@ -242,10 +242,10 @@ impl Run {
             let found = self.prometheus.now(&unsteady).expect("an expression");
             (!found.is_empty()).then_some(())
         });
-        self.fires("WarrenLeaderUnsteady");
+        self.fires("WarrenFrequentLeaderChanges");
         self.made = Instant::now();
         self.site.wait_for_members(3);
-        self.ends("WarrenLeaderUnsteady");
+        self.ends("WarrenFrequentLeaderChanges");
     }
 
     pub(super) fn slow_disk(&mut self) {
@@ -277,7 +277,7 @@ impl Run {
         self.site.wait_for_members(4);
         self.made = Instant::now();
         self.scrape();
-        let alerts = ["WarrenCertificateExpiring", "WarrenCertificateEnds"];
+        let alerts = ["WarrenCertificateExpiringSoon", "WarrenCertificateExpiryImminent"];
         self.all_fire(&alerts);
         self.made = Instant::now();
         self.configure_gateway("");

@@ -19,9 +19,9 @@ tests:
         eval_time: 7m30s
         exp_samples:
           - {labels: '{alertname="WarrenGroupDown", group="site"}', value: 1}
-          - {labels: '{alertname="WarrenMemberNoResponse", group="site", agent="agent-1"}', value: 1}
-          - {labels: '{alertname="WarrenMemberNoResponse", group="site", agent="agent-2"}', value: 1}
-          - {labels: '{alertname="WarrenMemberNoResponse", group="site", agent="agent-3"}', value: 1}
+          - {labels: '{alertname="WarrenAgentNotResponding", group="site", agent="agent-1"}', value: 1}
+          - {labels: '{alertname="WarrenAgentNotResponding", group="site", agent="agent-2"}', value: 1}
+          - {labels: '{alertname="WarrenAgentNotResponding", group="site", agent="agent-3"}', value: 1}
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 16m
         exp_samples: []
@@ -117,7 +117,7 @@ tests:
         eval_time: 11m
         exp_samples:
           - {labels: '{alertname="WarrenGroupAtRisk", group="site"}', value: 1}
-          - {labels: '{alertname="WarrenMemberNoResponse", group="site", agent="agent-2"}', value: 1}
+          - {labels: '{alertname="WarrenAgentNotResponding", group="site", agent="agent-2"}', value: 1}
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 16m
         exp_samples: []

@@ -32,7 +32,7 @@ tests:
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 12m
         exp_samples:
-          - {labels: '{alertname="WarrenCertificateExpiring", group="site", agent="agent-1"}', value: 1}
+          - {labels: '{alertname="WarrenCertificateExpiringSoon", group="site", agent="agent-1"}', value: 1}
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples: []
@@ -45,8 +45,8 @@ tests:
       - expr: count by (alertname, certificate) (ALERTS{alertstate="firing"})
         eval_time: 12m
         exp_samples:
-          - {labels: '{alertname="WarrenCertificateExpiring", certificate="gateway"}', value: 1}
-          - {labels: '{alertname="WarrenCertificateExpiring", certificate="ca"}', value: 1}
+          - {labels: '{alertname="WarrenCertificateExpiringSoon", certificate="gateway"}', value: 1}
+          - {labels: '{alertname="WarrenCertificateExpiringSoon", certificate="ca"}', value: 1}
       - expr: count by (alertname, certificate) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples: []
@@ -62,8 +62,8 @@ tests:
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 12m
         exp_samples:
-          - {labels: '{alertname="WarrenCertificateExpiring", group="site", agent="agent-1"}', value: 1}
-          - {labels: '{alertname="WarrenCertificateEnds", group="site", agent="agent-1"}', value: 1}
+          - {labels: '{alertname="WarrenCertificateExpiringSoon", group="site", agent="agent-1"}', value: 1}
+          - {labels: '{alertname="WarrenCertificateExpiryImminent", group="site", agent="agent-1"}', value: 1}
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples: []
@@ -80,7 +80,7 @@ tests:
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 8m
         exp_samples:
-          - {labels: '{alertname="WarrenIdentityCopied", group="site"}', value: 1}
+          - {labels: '{alertname="WarrenAgentIdentityCloned", group="site"}', value: 1}
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 16m
         exp_samples: []
@@ -97,7 +97,7 @@ tests:
       - expr: count by (alertname, reason) (ALERTS{alertstate="firing"})
         eval_time: 12m
         exp_samples:
-          - {labels: '{alertname="WarrenAuditIncomplete", reason="store_unavailable"}', value: 1}
+          - {labels: '{alertname="WarrenAuditEntriesDropped", reason="store_unavailable"}', value: 1}
       - expr: count by (alertname, reason) (ALERTS{alertstate="firing"})
         eval_time: 1h15m
         exp_samples: []
@@ -114,7 +114,7 @@ tests:
       - expr: count by (alertname, result) (ALERTS{alertstate="firing"})
         eval_time: 12m
         exp_samples:
-          - {labels: '{alertname="WarrenSessionLinesLost", result="failed"}', value: 1}
+          - {labels: '{alertname="WarrenAccessLogEntriesDropped", result="failed"}', value: 1}
       - expr: count by (alertname, result) (ALERTS{alertstate="firing"})
         eval_time: 1h15m
         exp_samples: []
@@ -131,7 +131,7 @@ tests:
       - expr: count by (alertname, receiver) (ALERTS{alertstate="firing"})
         eval_time: 17m
         exp_samples:
-          - {labels: '{alertname="WarrenNotificationsFail", receiver="ops"}', value: 1}
+          - {labels: '{alertname="WarrenNotificationsFailing", receiver="ops"}', value: 1}
       - expr: count by (alertname, receiver) (ALERTS{alertstate="firing"})
         eval_time: 25m
         exp_samples: []
@@ -147,7 +147,7 @@ tests:
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 16m
         exp_samples:
-          - {labels: '{alertname="WarrenDiskNearlyFull"}', value: 1}
+          - {labels: '{alertname="WarrenDiskSpaceLow"}', value: 1}
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 21m
         exp_samples: []

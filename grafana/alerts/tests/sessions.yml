@@ -15,12 +15,12 @@ tests:
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 45m
         exp_samples:
-          - {labels: '{alertname="WarrenOpensFailingFast", group="site"}', value: 1}
-          - {labels: '{alertname="WarrenOpensFailingSlowly", group="site"}', value: 1}
+          - {labels: '{alertname="WarrenErrorBudgetFastBurn", group="site"}', value: 1}
+          - {labels: '{alertname="WarrenErrorBudgetSlowBurn", group="site"}', value: 1}
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 56m
         exp_samples:
-          - {labels: '{alertname="WarrenOpensFailingSlowly", group="site"}', value: 1}
+          - {labels: '{alertname="WarrenErrorBudgetSlowBurn", group="site"}', value: 1}
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 3h
         exp_samples: []
@@ -32,12 +32,12 @@ tests:
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 15m
         exp_samples:
-          - {labels: '{alertname="WarrenOpensFailingFast", group="site"}', value: 1}
-          - {labels: '{alertname="WarrenOpensFailingSlowly", group="site"}', value: 1}
+          - {labels: '{alertname="WarrenErrorBudgetFastBurn", group="site"}', value: 1}
+          - {labels: '{alertname="WarrenErrorBudgetSlowBurn", group="site"}', value: 1}
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 29m
         exp_samples:
-          - {labels: '{alertname="WarrenOpensFailingSlowly", group="site"}', value: 1}
+          - {labels: '{alertname="WarrenErrorBudgetSlowBurn", group="site"}', value: 1}
   # One in a hundred for six hours: slowly.
   - interval: 30s
     input_series:
@@ -47,7 +47,7 @@ tests:
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 6h
         exp_samples:
-          - {labels: '{alertname="WarrenOpensFailingSlowly", group="site"}', value: 1}
+          - {labels: '{alertname="WarrenErrorBudgetSlowBurn", group="site"}', value: 1}
   # Callers who leave, and one open in ten thousand, are within what is allowed.
   - interval: 30s
     input_series:
@@ -70,7 +70,7 @@ tests:
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 40m
         exp_samples:
-          - {labels: '{alertname="WarrenTargetsFailing", group="site"}', value: 1}
+          - {labels: '{alertname="WarrenTargetErrors", group="site"}', value: 1}
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 60m
         exp_samples: []
@@ -87,7 +87,7 @@ tests:
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 6m
         exp_samples:
-          - {labels: '{alertname="WarrenSessionsLost", group="site"}', value: 1}
+          - {labels: '{alertname="WarrenSessionsInterrupted", group="site"}', value: 1}
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples: []

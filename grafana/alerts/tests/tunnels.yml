@@ -14,7 +14,7 @@ tests:
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 7m
         exp_samples:
-          - {labels: '{alertname="WarrenAgentWithoutTunnel", group="site", agent="agent-1"}', value: 1}
+          - {labels: '{alertname="WarrenAgentDisconnected", group="site", agent="agent-1"}', value: 1}
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 16m
         exp_samples: []
@@ -30,7 +30,7 @@ tests:
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 12m
         exp_samples:
-          - {labels: '{alertname="WarrenTunnelsUnverified"}', value: 1}
+          - {labels: '{alertname="WarrenTunnelVerificationFailing"}', value: 1}
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 30m
         exp_samples: []

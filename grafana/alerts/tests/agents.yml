@@ -17,7 +17,7 @@ tests:
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 8m
         exp_samples:
-          - {labels: '{alertname="WarrenMemberNoResponse", group="site", agent="agent-3"}', value: 1}
+          - {labels: '{alertname="WarrenAgentNotResponding", group="site", agent="agent-3"}', value: 1}
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 16m
         exp_samples: []
@@ -37,7 +37,7 @@ tests:
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 8m
         exp_samples:
-          - {labels: '{alertname="WarrenMemberCutOff", group="site", agent="agent-3"}', value: 1}
+          - {labels: '{alertname="WarrenAgentPartitioned", group="site", agent="agent-3"}', value: 1}
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 16m
         exp_samples: []
@@ -69,10 +69,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: warren-agent, instance: a2, group: site, agent: agent-2}
             exp_annotations:
-              summary: agent-2 of site is 1 revisions behind
-              description: It serves no resource that is newer than what it has applied.
-              runbook: It gets the configuration from the other members; see that it reaches them and that its log runs.
-              page: docs/alerts.md#warrenconfiglag
+              summary: "Agent agent-2 in group site has a stale config (revisions behind: 1)"
+              description: The agent cannot serve resources that were created or changed in the missing revisions.
+              runbook: Check that the agent can reach its peers and write to its data directory.
+              docs: docs/alerts.md#warrenconfiglag
   # A disk fills up.
   - interval: 30s
     input_series:
@@ -85,7 +85,7 @@ tests:
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 6m
         exp_samples:
-          - {labels: '{alertname="WarrenLogStopped", group="site", agent="agent-1"}', value: 1}
+          - {labels: '{alertname="WarrenRaftStopped", group="site", agent="agent-1"}', value: 1}
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 16m
         exp_samples: []
@@ -101,7 +101,7 @@ tests:
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 9m
         exp_samples:
-          - {labels: '{alertname="WarrenLeaderUnsteady", group="site"}', value: 1}
+          - {labels: '{alertname="WarrenFrequentLeaderChanges", group="site"}', value: 1}
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 30m
         exp_samples: []
