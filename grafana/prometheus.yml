@@ -1,5 +1,5 @@
-# As an example: one gateway and the three agents of a site. Dashboards and rules need no labels beyond job and instance; the
-# job's name has to contain `warren`.
+# Example Prometheus config for one gateway and three agents. Job names must contain `warren`. The dashboards and alert rules
+# need no target labels other than job and instance.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

@@ -1,4 +1,4 @@
-// What stands inside a panel. Grafana's own state timeline is not among its published components: it is drawn as steps.
+// Renders the contents of a panel. Grafana does not publish its state timeline component, so `Timeline` approximates it.
 import {
   createTheme, type DataFrame, FieldType, getDisplayProcessor, type TimeRange, toDataFrame,
 } from '@grafana/data';
@@ -42,29 +42,71 @@ function spaced(samples: Array<[number, number]>): Array<[number, number | null]
     at > 0 && time - samples[at - 1][0] > 2 ? [[time - 1, null] as [number, null], [time, value]] : [[time, value]]);
 }
 
+/** The field config of one series: the panel's defaults and its matching `byRegexp` overrides. */
+function seriesConfig({ fieldConfig }: Panel, name: string, labels: Record<string, string>) {
+  const matching = fieldConfig.overrides.filter(({ matcher }) => matcher.id === 'byRegexp' && new RegExp(`^${matcher.options}$`).test(name));
+  const overrides = Object.fromEntries(matching.flatMap(({ properties }) => properties.map(({ id, value }: any) => [id, value])));
+  const displayName = overrides.displayName?.replace(/\$\{__field\.labels\.(\w+)\}/g, (_: string, label: string) => labels[label]) ?? name;
+  return { ...fieldConfig.defaults, ...overrides, displayName };
+}
+
+/** All series that have samples, with their legend text. */
+function namedSeries(frames: Frames[]) {
+  const all = frames.flatMap(({ legend, series }) => series.map((one) => ({ name: named(legend, one.labels), ...one })));
+  return all.filter(({ samples }) => samples.length > 0);
+}
+
+/** The time of the last sample. An instant query returns only the series that exist at that time. */
+const lastTime = (frames: Frames[]) => Math.max(...namedSeries(frames).map(({ samples }) => samples.at(-1)![0]));
+
 function lines({ panel, frames }: Props): DataFrame[] {
-  const { defaults } = panel.fieldConfig;
-  const states = panel.type === 'state-timeline';
-  const custom = states
-    ? { drawStyle: 'line', lineInterpolation: 'stepAfter', lineWidth: 2, fillOpacity: 10, showPoints: 'never' }
-    : defaults.custom;
-  const all = frames.flatMap(({ legend, series }) => series.map((one) => ({ legend, ...one }))).filter(({ samples }) => samples.length > 0);
-  return all.map(({ legend, labels, samples }, index) => {
+  return namedSeries(frames).map(({ name, labels, samples }, index) => {
     const points = spaced(samples);
+    const config = seriesConfig(panel, name, labels);
     const frame = toDataFrame({
       fields: [
         { name: 'Time', type: FieldType.time, values: points.map(([time]) => time * 1000) },
-        {
-          name: 'Value', type: FieldType.number, values: points.map(([, value]) => value),
-          config: { ...defaults, color: { mode: 'palette-classic' }, custom, displayNameFromDS: named(legend, labels) },
-        },
+        { name: 'Value', type: FieldType.number, values: points.map(([, value]) => value), config },
       ],
     });
     const [, value] = frame.fields;
-    value.state = { seriesIndex: index, displayName: named(legend, labels) };
+    value.state = { seriesIndex: index, displayName: config.displayName };
     value.display = getDisplayProcessor({ field: value, theme });
     return frame;
   });
+}
+
+/** A state timeline: one row per series, colored by the panel's value mappings. */
+function Timeline({ panel, frames, range, width, height }: Props) {
+  const [left, axis, legend] = [120, 20, 24];
+  const rows = namedSeries(frames);
+  const states: Record<string, { text: string; color: string }> = panel.fieldConfig.defaults.mappings[0].options;
+  const color = (state: { color: string }) => theme.visualization.getColorByName(state.color);
+  const [from, to] = [range.from.unix(), range.to.unix()];
+  const x = (time: number) => left + ((time - from) / (to - from)) * (width - left);
+  const rowHeight = (height - axis - legend) / rows.length;
+  const ticks = Array.from({ length: to - from }, (_, second) => from + second).filter((time) => time % 120 === 0 && x(time) < width - 16);
+  return (
+    <svg width={width} height={height} fontSize={12} fill={theme.colors.text.primary} shapeRendering="crispEdges">
+      {rows.map(({ name, samples }, row) => (
+        <g key={row} transform={`translate(0 ${row * rowHeight})`}>
+          <text x={left - 8} y={rowHeight / 2} textAnchor="end" dominantBaseline="middle" fontSize={11}>{name}</text>
+          {samples.map(([time, value]) => (
+            <rect key={time} x={x(time)} y={rowHeight * 0.1} width={x(time + 1) - x(time) + 0.5} height={rowHeight * 0.8} fill={color(states[value])} />
+          ))}
+        </g>
+      ))}
+      {ticks.map((time) => (
+        <text key={time} x={x(time)} y={height - legend - 4} textAnchor="middle">{new Date(time * 1000).toISOString().slice(11, 16)}</text>
+      ))}
+      {Object.values(states).map((state, index) => (
+        <g key={state.text} transform={`translate(${4 + index * 100} ${height - 8})`}>
+          <rect y={-6} width={14} height={4} fill={color(state)} />
+          <text x={22}>{state.text}</text>
+        </g>
+      ))}
+    </svg>
+  );
 }
 
 function Lines(props: Props) {
@@ -78,16 +120,16 @@ function Lines(props: Props) {
 }
 
 function Stat({ panel, frames, width, height }: Props) {
-  // An instant query: what has ended before is not in it.
-  const end = Math.max(...frames.flatMap(({ series }) => series.flatMap(({ samples }) => samples.slice(-1).map(([time]) => time))));
-  const last = frames.flatMap(({ legend, series }) => series.flatMap(({ labels, samples }) =>
-    samples.slice(-1).filter(([time]) => time === end).map(([, value]) => ({ name: named(legend, labels), value }))));
-  const show = getDisplayProcessor({ field: { type: FieldType.number, config: panel.fieldConfig.defaults }, theme });
+  const end = lastTime(frames);
+  // `/^state$/` selects a label to show instead of the sample value.
+  const label = panel.options.reduceOptions.fields.replace(/\W/g, '');
+  const current = namedSeries(frames).filter(({ samples }) => samples.at(-1)![0] === end);
+  const show = getDisplayProcessor({ field: { type: label ? FieldType.string : FieldType.number, config: panel.fieldConfig.defaults }, theme });
   return (
     <div style={{ display: 'flex' }}>
-      {last.map(({ name, value }) => (
-        <BigValue key={name} value={panel.options.textMode === 'name' ? { ...show(value), text: name, suffix: '' } : show(value)}
-          width={width / last.length} height={height} theme={theme} colorMode={panel.options.colorMode as BigValueColorMode}
+      {current.map(({ name, labels, samples }) => (
+        <BigValue key={name} value={show(label ? labels[label] : samples.at(-1)![1])} text={panel.options.text}
+          width={width / current.length} height={height} theme={theme} colorMode={panel.options.colorMode as BigValueColorMode}
           graphMode={BigValueGraphMode.None} justifyMode={BigValueJustifyMode.Center} textMode={BigValueTextMode.Value} />
       ))}
     </div>
@@ -102,11 +144,12 @@ function table({ panel, frames }: Props): DataFrame {
     .filter(({ properties }) => properties.some(({ id, value }: any) => id === 'custom.hidden' && value)).map(({ matcher }) => matcher.options));
   const keys = [...new Set(frames.flatMap(({ series }) => series.flatMap(({ labels }) => Object.keys(labels))))];
   const known = keys.filter((key) => !excludeByName[key] && key !== '__name__');
+  const end = lastTime(frames);
   const rows = new Map<string, Record<string, unknown>>();
   frames.forEach(({ series }, number) => series.forEach(({ labels, samples }) => {
     const id = labels.id ?? labels.agent ?? `${labels.group} ${labels.instance}`;
-    const value = samples.at(-1)?.[1];
-    if (value !== undefined) {
+    const [time, value] = samples.at(-1) ?? [];
+    if (time === end) {
       rows.set(id, { ...rows.get(id), ...labels, [`Value #${'ABCDEFGH'[number]}`]: value });
     }
   }));
@@ -144,6 +187,8 @@ export function Drawing(props: Props) {
       return <Stat {...props} />;
     case 'table':
       return <TableNG data={table(props)} width={props.width} height={props.height} enableVirtualization={false} />;
+    case 'state-timeline':
+      return <Timeline {...props} />;
     default:
       return <Lines {...props} />;
   }

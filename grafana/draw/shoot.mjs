@@ -10,7 +10,7 @@ const pictures = process.env.PICTURES ?? '../pictures';
 const shots = [
   ['group-status', 0, 17, 'group-status'],
   ['group-status', 17, 34, 'group-sessions'],
-  ['group-status', 34, 99, 'group-members'],
+  ['group-status', 34, 99, 'group-agents'],
   ['gateway-fleet', 0, 21, 'gateway-fleet'],
   ['agent-raft', 0, 21, 'agent-raft'],
 ];
