@@ -45,7 +45,7 @@ pub(super) fn set_on_one(seen: &mut Seen) {
 fn hours_ahead(process: &Process) -> u64 {
     let told = || {
         let log = process.log();
-        log.lines().filter(|line| line.contains("configuration")).filter_map(time_of_day).collect::<Vec<_>>()
+        log.lines().filter(|line| line.contains("config")).filter_map(time_of_day).collect::<Vec<_>>()
     };
     let before = told().len();
     process.hang_up();

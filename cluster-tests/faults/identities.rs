@@ -37,7 +37,7 @@ pub(super) fn there_twice(seen: &mut Seen) {
     eventually("the later start serves", SOON, || twin.process.is_ready().then_some(()));
     eventually("the earlier one says what is wrong", SOON, || {
         let log = site.agents[copied].process.log();
-        log.contains("another process uses this agent's identity").then_some(())
+        log.contains("another process is using this agent's identity").then_some(())
     });
     seen.time("the earlier one says so, the start included", start.elapsed(), Duration::from_secs(2), SOON);
     let later = twin.process.address("metrics");
@@ -67,7 +67,7 @@ pub(super) fn expired(seen: &mut Seen) {
         (LIFE + Duration::from_secs(5)).saturating_sub(enrolled.elapsed()),
         || held.lost() == 0,
     );
-    for warning in ["certificate runs out and cannot be renewed", "certificate has expired"] {
+    for warning in ["certificate expires soon and renewal failed", "certificate has expired"] {
         eventually(&format!("it warns: {warning}"), SOON, || agent.log().contains(warning).then_some(()));
     }
     assert!(!agent.log().contains("certificate renewed"), "it could not be: {}", agent.log());
@@ -76,7 +76,7 @@ pub(super) fn expired(seen: &mut Seen) {
     let healed = Instant::now();
     eventually("it is back", SOON, || caller::open_echo(echo).ok());
     eventually("it came by its token", SOON, || {
-        agent.log().contains("enrolled again under the same id").then_some(())
+        agent.log().contains("re-enrolled with the same ID").then_some(())
     });
     seen.time("back once it can be renewed", healed.elapsed(), Duration::from_secs(10), SOON * 3);
     seen.count("sessions lost", held.lost(), 0);

@@ -36,39 +36,36 @@ pub struct Rules {
 /// Why a login failed.
 #[derive(Debug, Error)]
 pub enum LoginError {
-    #[error("the server does not speak TLS, which this resource wants")]
+    #[error("the server does not support TLS, but this resource requires it")]
     NoTls,
     #[error(transparent)]
     Tls(#[from] TargetTlsError),
     #[error("{0}")]
     Server(ServerError),
     #[error(
-        "the server wants the password in clear text: name the server under `clear_passwords` in the agent's file, if it may \
-         have it"
+        "the server requested a cleartext password; to allow this, add the server to `allow_cleartext_passwords` in the agent's config file"
     )]
     ClearPassword,
     #[error(
-        "the server wants the password in clear text, and speaks no TLS here: turn TLS on at the server, and give the \
-         resource no tls=off"
+        "the server requested a cleartext password over an unencrypted connection; enable TLS on both the server and the resource"
     )]
     OpenPassword,
     #[error(
-        "the login does not prove that this is the right server (it has no SCRAM-SHA-256-PLUS): give the resource \
-         tls=ca:SECRET or tls=pin:SHA256"
+        "cannot verify the server's identity without channel binding (SCRAM-SHA-256-PLUS); set a CA certificate or a certificate pin in the resource's TLS settings"
     )]
     Unbound,
     #[error(
-        "the server wants a login by {0}, which Warren does not know: give the site's account another way to log in"
+        "the server requested an unsupported authentication method ({0}); configure password authentication for the database user"
     )]
     Unknown(String),
-    #[error("the server could not prove that it knows the password: {0}")]
+    #[error("SCRAM server signature verification failed: {0}")]
     Unproven(io::Error),
-    #[error("the server does not speak this resource's protocol")]
+    #[error("unexpected response from the server; check the resource's type and target port")]
     Protocol,
     /// What an application, or the server that vouches for callers there, says.
     #[error("{0}")]
     Refused(String),
-    #[error("connection lost during the login")]
+    #[error("connection lost during login")]
     Io(#[from] io::Error),
 }
 

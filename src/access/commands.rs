@@ -73,31 +73,31 @@ impl Default for Limits {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum CommandError {
     #[error(
-        "expected a list with the program's whole path and its arguments, such as [/usr/local/bin/reindex, \"{{table}}\"]"
+        "expected a list containing the executable's absolute path and its arguments, such as [/usr/local/bin/reindex, \"{{table}}\"]"
     )]
     Run,
-    #[error("the arguments have `{{{0}}}`, and there is no such parameter")]
+    #[error("an argument refers to undefined parameter `{{{0}}}`")]
     Unknown(String),
-    #[error("no argument has the parameter `{{{0}}}`")]
+    #[error("parameter `{0}` is not used in any argument")]
     Unused(String),
-    #[error("a program that stays reads its parameters: `{0}` cannot be an argument")]
+    #[error("parameter `{0}` cannot be used in an argument: persistent commands receive parameters on stdin")]
     Fixed(String),
-    #[error("parameter `{name}` has no good pattern: {why}")]
+    #[error("invalid pattern for parameter `{name}`: {why}")]
     Pattern { name: String, why: String },
 }
 
 /// Why a caller's values are not taken.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ValueError {
-    #[error("expected an object with {0}")]
+    #[error("expected a JSON object with {0}")]
     Object(String),
-    #[error("`{0}` is missing")]
+    #[error("missing parameter `{0}`")]
     Missing(String),
-    #[error("`{0}` is no parameter of this command")]
+    #[error("unknown parameter `{0}`")]
     Unknown(String),
-    #[error("`{name}` must match {pattern}")]
+    #[error("parameter `{name}` must match the pattern {pattern}")]
     Mismatch { name: String, pattern: String },
-    #[error("`{0}` may not begin with a dash: the program would take it for an option")]
+    #[error("parameter `{0}` must not start with a dash, because it would be parsed as an option")]
     Option(String),
 }
 
@@ -201,7 +201,7 @@ impl Command {
 
     fn told_parameters(&self) -> String {
         let names: Vec<_> = self.parameters.keys().map(|name| format!("`{name}`")).collect();
-        if names.is_empty() { "nothing in it".to_owned() } else { names.join(", ") }
+        if names.is_empty() { "no fields".to_owned() } else { names.join(", ") }
     }
 }
 
@@ -277,12 +277,12 @@ mod tests {
         let hostile = json!({ "table": "{mode}; $x", "mode": "fast" });
         assert_eq!(arguments(hostile).unwrap(), ["--table={mode}; $x", "fast", "a{mode}; $xbfast"]);
         for (values, told) in [
-            (json!({}), "`table` is missing"),
+            (json!({}), "missing parameter `table`"),
             (json!({ "table": "A" }), "`table` must match"),
             (json!({ "table": "x\n" }), "`table` must match"),
             (json!({ "table": "x", "mode": "fastest" }), "`mode` must match"),
-            (json!({ "table": "x", "run": "/bin/sh" }), "`run` is no parameter"),
-            (json!(["x"]), "expected an object with `mode`, `table`"),
+            (json!({ "table": "x", "run": "/bin/sh" }), "unknown parameter `run`"),
+            (json!(["x"]), "expected a JSON object with `mode`, `table`"),
         ] {
             assert!(arguments(values.clone()).unwrap_err().contains(told), "{values}");
         }

@@ -36,7 +36,7 @@ const IS_SIGNED: u32 = 2;
 /// Why a challenge cannot be answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum NtlmError {
-    #[error("its NTLM challenge is malformed")]
+    #[error("the server sent a malformed NTLM challenge")]
     Malformed,
 }
 
@@ -171,7 +171,9 @@ fn utf16(text: &str) -> Vec<u8> {
 }
 
 fn signed(key: &[u8], parts: &[&[u8]]) -> [u8; 16] {
-    let Ok(mut mac) = Hmac::<Md5>::new_from_slice(key) else { unreachable!("HMAC takes keys of any length") };
+    let Ok(mut mac) = Hmac::<Md5>::new_from_slice(key) else {
+        unreachable!("HMAC accepts keys of any length")
+    };
     parts.iter().for_each(|part| mac.update(part));
     mac.finalize().into_bytes().into()
 }

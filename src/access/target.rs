@@ -50,11 +50,11 @@ pub enum Judgement {
 /// Why there is no TLS to a target.
 #[derive(Debug, Error)]
 pub enum TargetTlsError {
-    #[error("`{0}` is no name that a certificate could have")]
+    #[error("`{0}` is not a valid TLS server name")]
     Name(String),
-    #[error("the roots for the target cannot be used: {0}")]
+    #[error("invalid CA certificate for the target: {0}")]
     Roots(String),
-    #[error("TLS with the target failed")]
+    #[error("TLS handshake with the target failed")]
     Handshake(#[source] io::Error),
 }
 

@@ -18,6 +18,7 @@ use crate::{
     Journal,
     config::{AgentConfig, Live},
     departure::{self, Departure},
+    duration::format_duration,
     membership::{self, Membership},
     peers::Listener,
     probes::Probes,
@@ -198,9 +199,9 @@ impl Agent {
         let (mut cut, mut leaves) = (0, false);
         if !stop.is_cancelled() {
             let deadline = live.borrow().drain;
-            tracing::info!(?deadline, sessions = *sessions.carried().borrow(), "draining");
+            tracing::info!(timeout = %format_duration(deadline), sessions = *sessions.carried().borrow(), "draining");
             let finish = async {
-                cut = tunnels.drain(deadline, "agent drains").await;
+                cut = tunnels.drain(deadline, "agent is draining").await;
                 // Received data may still be on its way to a target.
                 sessions.idle().await;
             };
@@ -219,9 +220,9 @@ impl Agent {
         }
         let still_open = *sessions.carried().borrow();
         match cut.max(still_open) {
-            0 => tracing::info!("stopping, no session cut"),
+            0 => tracing::info!("shutting down, no sessions interrupted"),
             cut => {
-                tracing::warn!(cut, "stopping, sessions cut");
+                tracing::warn!(sessions = cut, "shutting down, terminating open sessions");
                 // Closing drops what is queued. The callers of cut sessions should first learn why.
                 sleep(LAST_WORDS).await;
             }
@@ -238,9 +239,9 @@ impl Agent {
             group.shutdown().await;
         };
         if tokio::time::timeout(STOP_WITHIN, stopped).await.is_err() {
-            tracing::warn!("not every part stopped in time");
+            tracing::warn!("timed out waiting for background tasks to stop");
         }
-        tracing::info!(agent = %facts.id, "stopped");
+        tracing::info!(agent = %facts.id, "agent stopped");
     }
 }
 
@@ -255,22 +256,22 @@ fn reread(config: &AgentConfig, live: &watch::Sender<Arc<Live>>) {
                 }
                 differs
             });
-            tracing::info!(changed, "configuration read again");
+            tracing::info!(changed, "config file reloaded");
             if !reload.needs_restart.is_empty() {
                 let keys = reload.needs_restart.join(", ");
-                tracing::warn!(keys, "these settings changed and count from the next start");
+                tracing::warn!(keys, "restart required to apply these settings");
             }
         }
-        Err(error) => tracing::error!(%error, "configuration not taken over, the running one stays"),
+        Err(error) => tracing::error!(%error, "failed to reload config file, keeping the current config"),
     }
 }
 
 fn tell_log_stopped(cause: Option<String>) {
     // The process continues: sessions matter more than edits.
-    let cause = cause.unwrap_or_else(|| "asked to".to_owned());
+    let cause = cause.unwrap_or_else(|| "shutdown requested".to_owned());
     tracing::error!(
-        cause,
-        "the group's log has stopped here: sessions go on under the last config, restart once mended"
+        error = cause,
+        "Raft stopped, serving sessions with the last known config; fix the error and restart the agent"
     );
 }
 

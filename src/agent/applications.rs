@@ -187,14 +187,16 @@ impl Applications {
             Credentials::Header { name, .. } => {
                 let known = HeaderName::from_bytes(name.as_bytes());
                 (
-                    known.map_err(|_| unusable(application, "its header has no good name"))?,
+                    known.map_err(|_| {
+                        unusable(application, "the configured authentication header name is invalid")
+                    })?,
                     Zeroizing::new(secret.to_vec()),
                 )
             }
         };
         let value = HeaderValue::from_bytes(&value);
         let mut value =
-            value.map_err(|_| unusable(application, "the site's secret does not fit into a header"))?;
+            value.map_err(|_| unusable(application, "the secret is not a valid HTTP header value"))?;
         value.set_sensitive(true);
         Ok(Some(Addition::Header(header, value)))
     }

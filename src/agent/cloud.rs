@@ -18,6 +18,7 @@ use warren_wire::v1::enrolment_client::EnrolmentClient;
 
 use crate::{
     config::GatewayUrl,
+    duration::format_duration,
     inspection::{self, GatewayTls, Opened},
 };
 
@@ -38,7 +39,7 @@ pub(crate) const ALPN: &[&str] = &["h2"];
 #[derive(Debug, Error)]
 pub enum CloudError {
     /// The gateway refused. Repeating the same request is of no use.
-    #[error("{gateway} refused ({reason}): {message}")]
+    #[error("{gateway} rejected the request: {message} ({reason})")]
     Refused { gateway: String, reason: String, message: String },
     /// People have to approve this agent first. The agent should repeat its request until they have.
     #[error("{message}")]
@@ -81,7 +82,7 @@ impl Cloud {
             match self.ask_one(gateway, &call).await {
                 Ok(answer) => return Ok(answer),
                 Err(error) => {
-                    tracing::debug!(%gateway, %error, "gateway passed over");
+                    tracing::debug!(%gateway, %error, "gateway request failed");
                     match error {
                         CloudError::Refused { ref reason, .. } if reason == REVOKED => return Err(error),
                         // The other gateways would answer the same.
@@ -94,7 +95,7 @@ impl Cloud {
         }
         Err(refusal.or(trouble).unwrap_or_else(|| CloudError::Unreachable {
             gateway: "any gateway".to_owned(),
-            why: "none is configured".to_owned(),
+            why: "no gateways are configured".to_owned(),
         }))
     }
 
@@ -111,11 +112,13 @@ impl Cloud {
         opened.warn(gateway);
         let channel = timeout(STEP_WITHIN, channel(gateway, stream))
             .await
-            .map_err(|_| unreachable(format!("no HTTP/2 within {STEP_WITHIN:?}")))?
+            .map_err(|_| {
+                unreachable(format!("HTTP/2 handshake timed out after {}", format_duration(STEP_WITHIN)))
+            })?
             .map_err(|error| unreachable(causes(&error)))?;
-        let answer = timeout(ANSWER_WITHIN, call(EnrolmentClient::new(channel)))
-            .await
-            .map_err(|_| unreachable(format!("no answer within {ANSWER_WITHIN:?}")))?;
+        let answer = timeout(ANSWER_WITHIN, call(EnrolmentClient::new(channel))).await.map_err(|_| {
+            unreachable(format!("request timed out after {}", format_duration(ANSWER_WITHIN)))
+        })?;
         answer.map(Response::into_inner).map_err(|status| judge(gateway, &status, &opened))
     }
 
@@ -131,7 +134,9 @@ impl Cloud {
         let (tls, opened) = self.tls.begin();
         let stream = timeout(STEP_WITHIN, TlsConnector::from(tls).connect(name, socket))
             .await
-            .map_err(|_| unreachable(format!("no TLS within {STEP_WITHIN:?}")))?
+            .map_err(|_| {
+                unreachable(format!("TLS handshake timed out after {}", format_duration(STEP_WITHIN)))
+            })?
             .map_err(|error| unreachable(causes(&with_advice(error))))?;
         Ok((stream, opened))
     }
@@ -158,7 +163,7 @@ async fn channel(
 }
 
 /// Said when no root vouches for the gateway's certificate.
-pub const NEEDS_CA: &str = "give the root that vouches for the gateway with --ca";
+pub const NEEDS_CA: &str = "pass the gateway's CA certificate with --ca";
 
 /// Adds a remedy to the most common mistake of a first start.
 fn with_advice(error: io::Error) -> io::Error {
@@ -202,12 +207,22 @@ fn judge(gateway: &GatewayUrl, status: &Status, opened: &Opened) -> CloudError {
     );
     match reason {
         Some(AWAITING_APPROVAL) => CloudError::Awaiting { message: status.message().to_owned() },
-        _ if !decided => CloudError::Unreachable { gateway, why: causes(status) },
+        _ if !decided => CloudError::Unreachable { gateway, why: describe_status(status) },
         reason => CloudError::Refused {
             gateway,
             reason: reason.map_or_else(|| status.code().description().to_owned(), str::to_owned),
             message: format!("{}{advice}", status.message()),
         },
+    }
+}
+
+/// The message and causes of a gRPC status. Its own `Display` contains `Debug` output.
+fn describe_status(status: &Status) -> String {
+    let message = if status.message().is_empty() { status.code().description() } else { status.message() };
+    match status.source().map(causes) {
+        Some(cause) if cause.contains(message) => cause,
+        Some(cause) => format!("{message}: {cause}"),
+        None => message.to_owned(),
     }
 }
 
@@ -235,7 +250,10 @@ mod tests {
         refused.metadata_mut().insert(REASON, "token_rotated".parse().unwrap());
         let told = judge(&gateway, &refused, &Opened::default());
         assert!(matches!(&told, CloudError::Refused { reason, .. } if reason == "token_rotated"));
-        assert_eq!(told.to_string(), "https://gw.corp:443 refused (token_rotated): token was rotated away");
+        assert_eq!(
+            told.to_string(),
+            "https://gw.corp:443 rejected the request: token was rotated away (token_rotated)"
+        );
         for status in [Status::unavailable("x"), Status::resource_exhausted("x"), Status::internal("x")] {
             assert!(matches!(judge(&gateway, &status, &Opened::default()), CloudError::Unreachable { .. }));
         }

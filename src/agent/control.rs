@@ -121,7 +121,7 @@ impl Desk {
         // The server starts a task for each connection, and returns when there are no more connections.
         let sessions = tokio_stream::once(Ok::<_, std::io::Error>(session));
         if let Err(error) = Server::builder().add_service(service).serve_with_incoming(sessions).await {
-            tracing::debug!(error = causes(&error), "control session not served");
+            tracing::debug!(error = causes(&error), "control session failed");
         }
     }
 
@@ -206,7 +206,7 @@ impl Control for Service {
         let group = &self.desk.group;
         let answer = group.pass_on(&warrant, within).await;
         let asked = warrant.request();
-        tracing::info!(request = %asked.id, author = asked.author, outcome = told(&answer), "proposal from a gateway");
+        tracing::info!(request_id = %asked.id, actor = asked.author, outcome = told(&answer), "processed change request from gateway");
         if let Ok(Ok(accepted)) = &answer {
             // The next request to this member should see the change that was just accepted.
             let mut views = group.watch();
@@ -243,7 +243,7 @@ impl Control for Service {
         let allowed = self.desk.journal.as_ref().filter(|(_, live)| live.borrow().show_log);
         let Some((journal, _)) = allowed else {
             return Err(Status::permission_denied(
-                "the site keeps the agent's log to itself (`show_log: false`)",
+                "remote log access is disabled on this agent (`remote_logs: false`)",
             ));
         };
         let v1::LogRequest { after, limit, detail } = *request.get_ref();
@@ -256,10 +256,10 @@ impl Control for Service {
 
     async fn look(&self, request: Request<v1::LookRequest>) -> Result<Response<v1::LookResponse>, Status> {
         let Some(looker) = &self.desk.looker else {
-            return Err(Status::unimplemented("this agent tries no resources"));
+            return Err(Status::unimplemented("this agent does not support on-demand health checks"));
         };
         let Ok(_room) = self.desk.looks.try_acquire() else {
-            return Err(Status::resource_exhausted("the agent tries too many resources at the moment"));
+            return Err(Status::resource_exhausted("too many health checks are in progress on this agent"));
         };
         let name: Name =
             request.get_ref().resource.parse().map_err(|error| Status::invalid_argument(causes(&error)))?;

@@ -15,6 +15,7 @@ use warren_wire::v1;
 use crate::{
     cloud::{Cloud, CloudError, causes},
     config::Kubernetes,
+    duration::format_duration,
     identity::Folder,
     stateful_set,
 };
@@ -44,7 +45,7 @@ pub(crate) async fn is_due(folder: &Folder, kubernetes: Option<&Kubernetes>) -> 
         Ok(false) => {}
         Err(error) => {
             let error = causes(&error);
-            tracing::warn!(error, "not known whether this agent is to leave its group, it stays a member");
+            tracing::warn!(error, "failed to check for a leave request, staying in the group");
         }
     }
     let Some(kubernetes) = kubernetes else { return false };
@@ -52,7 +53,7 @@ pub(crate) async fn is_due(folder: &Folder, kubernetes: Option<&Kubernetes>) -> 
         Ok(due) => due,
         Err(error) => {
             let error = causes(&error);
-            tracing::warn!(pod = %kubernetes.pod, error, "not known whether the StatefulSet has shrunk, this agent stays a member");
+            tracing::warn!(pod = %kubernetes.pod, error, "failed to check for a StatefulSet scale-down, staying in the group");
             false
         }
     }
@@ -66,15 +67,15 @@ impl Departure {
         }
         if let Err(error) = self.folder.note_left(self.me) {
             let error = causes(&error);
-            tracing::error!(agent = %self.me, error, "left, and cannot note it: empty the data folder before the next start");
+            tracing::error!(agent = %self.me, error, "left the group but failed to record it; clear the data directory before restarting");
         }
         match self.leave_gateway().await {
-            Ok(()) => tracing::info!(agent = %self.me, "left its group for good, the next start enrols anew"),
-            Err(why) => tracing::warn!(
-                agent = %self.me,
-                why,
-                "left its group for good, but no gateway knows: revoke it there (warren agents revoke)"
-            ),
+            Ok(()) => {
+                tracing::info!(agent = %self.me, "left the group, the next start will enroll a new agent")
+            }
+            Err(why) => {
+                tracing::warn!(agent = %self.me, error = why, "left the group but failed to notify a gateway; revoke this agent manually")
+            }
         }
     }
 
@@ -89,10 +90,10 @@ impl Departure {
                 Err(error) => error.to_string(),
             };
             if Instant::now() + AGAIN_AFTER + ANSWER_WITHIN > deadline {
-                tracing::warn!(agent = %self.me, why, "group has not let this agent go, it stays a member");
+                tracing::warn!(agent = %self.me, error = why, "failed to leave the group, giving up");
                 return false;
             }
-            tracing::debug!(agent = %self.me, why, "group is asked again to let this agent go");
+            tracing::debug!(agent = %self.me, error = why, "failed to leave the group, retrying");
             sleep(AGAIN_AFTER).await;
         }
     }
@@ -104,7 +105,7 @@ impl Departure {
             // An earlier answer was lost.
             Ok(Err(CloudError::Refused { reason, .. })) if reason == "revoked" => Ok(()),
             Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err(format!("no answer within {GATEWAY_WITHIN:?}")),
+            Err(_) => Err(format!("request timed out after {}", format_duration(GATEWAY_WITHIN))),
         }
     }
 }

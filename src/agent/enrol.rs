@@ -14,6 +14,7 @@ use warren_wire::v1;
 use crate::{
     cloud::{Cloud, CloudError},
     config::Token,
+    duration::format_duration,
     identity::{Facts, Folder, Issued, StoredIdentityError},
 };
 
@@ -21,14 +22,14 @@ use crate::{
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum EnrolError {
-    #[error("this agent is not enrolled and has no token: give --token or REGISTRATION_JWT")]
+    #[error("no registration token provided; pass --token or set REGISTRATION_JWT")]
     NoToken,
-    #[error("cannot read the token from `{}`", path.display())]
+    #[error("failed to read token file `{}`", path.display())]
     TokenFile { path: PathBuf, source: std::io::Error },
     /// The gateway refuses this token.
     #[error(transparent)]
     Refused(CloudError),
-    #[error("the gateway's answer cannot be used: {0}")]
+    #[error("invalid response from the gateway: {0}")]
     Answer(String),
     #[error(transparent)]
     Keep(#[from] StoredIdentityError),
@@ -76,12 +77,12 @@ pub(crate) async fn enrol(
             }
             Err(error @ CloudError::Unreachable { .. }) => {
                 let wait = backoff.next_wait(rand::random()).max(Duration::from_millis(50));
-                tracing::warn!(%error, ?wait, "cannot enrol yet, will ask again");
+                tracing::warn!(%error, retry_in = %format_duration(wait), "enrollment failed, retrying");
                 sleep(wait).await;
             }
             Err(error @ CloudError::Barred { .. }) => {
                 let wait = barred.next_wait(rand::random()).max(BARRED_MIN);
-                tracing::error!(%error, ?wait, "cannot enrol before this is mended, will ask again");
+                tracing::error!(%error, retry_in = %format_duration(wait), "enrollment blocked by the proxy, retrying");
                 sleep(wait).await;
             }
         }
@@ -89,7 +90,7 @@ pub(crate) async fn enrol(
     let (facts, issued) = read_answer(answer)?;
     folder.keep(&facts, &issued)?;
     folder.note_awaited(None)?;
-    tracing::info!(agent = %facts.agent, group = %facts.group, group_name = facts.group_name, "enrolled");
+    tracing::info!(agent = %facts.agent, group = %facts.group, group_name = facts.group_name, "agent enrolled");
     Ok(())
 }
 
@@ -160,6 +161,6 @@ mod tests {
         assert!(matches!(read_token(&empty), Err(EnrolError::NoToken)));
         let gone = Token::from("@/nowhere/token".to_owned());
         let error = read_token(&gone).unwrap_err().to_string();
-        assert_eq!(error, "cannot read the token from `/nowhere/token`");
+        assert_eq!(error, "failed to read token file `/nowhere/token`");
     }
 }

@@ -45,21 +45,23 @@ const LEAVE_NOTE_COUNTS_FOR: Duration = Duration::from_secs(300);
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum StoredIdentityError {
-    #[error("cannot {act} `{}`", path.display())]
+    #[error("failed to {act} `{}`", path.display())]
     Folder { act: &'static str, path: PathBuf, source: io::Error },
-    #[error("`{}` does not tell who this agent is, restore it or empty the data folder and enrol again", path.display())]
+    #[error("identity file `{}` is corrupt (restore it, or clear the data directory and enroll again)", path.display())]
     Facts { path: PathBuf, source: serde_json::Error },
-    #[error("`{}` is missing beside `agent.json`, restore it or empty the data folder and enrol again", path.display())]
+    #[error("identity file `{}` is missing; restore it, or clear the data directory and enroll again", path.display())]
     Missing { path: PathBuf },
-    #[error("the certificate is of {found}, `agent.json` says {expected}: the data folder is mixed up")]
+    #[error(
+        "the data directory is inconsistent: the certificate belongs to {found}, but `agent.json` belongs to {expected}"
+    )]
     MixedUp { found: AgentId, expected: AgentId },
-    #[error("cannot use the certificate")]
+    #[error("invalid agent certificate")]
     Certificate(#[from] IdentityError),
     #[error(transparent)]
     Key(#[from] KeyError),
     #[error(transparent)]
     File(#[from] KeyFileError),
-    #[error("cannot use the certificate or its roots")]
+    #[error("failed to load the agent certificate or its CA certificates")]
     Tls(#[from] TlsError),
 }
 
@@ -88,7 +90,7 @@ impl Folder {
     pub(crate) fn open(path: &Path) -> Result<Self, StoredIdentityError> {
         let failed = |act| move |source| StoredIdentityError::Folder { act, path: path.to_owned(), source };
         owner::make_folder(path).map_err(failed("create"))?;
-        owner::close_folder(path).map_err(failed("protect"))?;
+        owner::close_folder(path).map_err(failed("set permissions on"))?;
         Ok(Self(path.to_owned()))
     }
 
@@ -180,7 +182,7 @@ impl Folder {
         let Some(message) = message else {
             return match fs::remove_file(&path) {
                 Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                    Err(StoredIdentityError::Folder { act: "take away", path, source })
+                    Err(StoredIdentityError::Folder { act: "remove", path, source })
                 }
                 _ => Ok(()),
             };
@@ -201,7 +203,7 @@ impl Folder {
             // If the clock was set back, the age of the request is unknown: the agent stays.
             Ok(wished) => Ok(now.duration_since(wished).is_ok_and(|ago| ago <= LEAVE_NOTE_COUNTS_FOR)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            Err(source) => Err(StoredIdentityError::Folder { act: "take away", path, source }),
+            Err(source) => Err(StoredIdentityError::Folder { act: "remove", path, source }),
         }
     }
 
@@ -221,7 +223,7 @@ impl Folder {
             Err(source) => return Err(StoredIdentityError::Folder { act: "read", path, source }),
         };
         let failed = |source| StoredIdentityError::Folder {
-            act: "remove what has left from",
+            act: "remove the previous agent's state from",
             path: self.0.clone(),
             source,
         };

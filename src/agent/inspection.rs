@@ -88,8 +88,7 @@ impl Opened {
         if self.is_opened() {
             tracing::warn!(
                 %gateway,
-                "a proxy between us and the gateway opens TLS: only extra_ca vouches for the certificate, and the proxy \
-                 reads what it carries; have the gateway's host exempted from inspection"
+                "TLS inspection detected: the gateway certificate was issued by a CA in `extra_ca`; exempt the gateway host from inspection"
             );
         }
     }
@@ -98,8 +97,7 @@ impl Opened {
 /// What to do when a gateway saw no certificate, although the agent presented one.
 pub(crate) fn advice(gateway: &GatewayUrl) -> String {
     format!(
-        "the gateway saw no certificate of this agent: something on the way opens TLS, such as an inspecting proxy or a \
-         load balancer; have {} exempted from inspection, or passed through",
+        "the gateway did not receive this agent's client certificate, probably because a proxy or load balancer terminates TLS; exempt {} from TLS inspection or enable TLS passthrough",
         gateway.host()
     )
 }

@@ -24,6 +24,7 @@ use warren_tunnel::OpenResult;
 
 use crate::{
     applications::Applications,
+    duration::format_duration,
     secrets::{Secret, SecretError, Secrets},
     targets::{DialFailure, Targets},
 };
@@ -62,24 +63,25 @@ pub(crate) enum LoginFailure {
     Dial(#[from] DialFailure),
     #[error(transparent)]
     Secret(#[from] SecretError),
-    #[error("{target} refuses the site's account `{user}`: {error}")]
+    #[error("{target} rejected the login for user `{user}`: {error}")]
     Refused { target: String, user: String, error: ServerError },
-    #[error("cannot log in at {target}: {source}")]
+    #[error("failed to log in to {target}: {source}")]
     Login { target: String, source: LoginError },
     #[error(
-        "secret `{secret}` may not go to {target}: set it again with `--for {target}`, or name that server under `clear_passwords` in \
-         the agent's file"
+        "secret `{secret}` is not allowed to be sent to {target}; set the secret again for that target, or add the target to `allow_cleartext_passwords` in the agent's config file"
     )]
     Withheld { secret: Name, target: Target },
-    #[error("secret `{secret}` cannot be the site's certificate: {source}")]
+    #[error("secret `{secret}` is not a valid client certificate: {source}")]
     Certificate { secret: Name, source: OwnCertificateError },
-    #[error("secret `{0}` holds a private key, which is never sent: name it as `certificate`")]
+    #[error(
+        "secret `{0}` contains a private key and cannot be sent as a password or token; use it as the resource's client certificate instead"
+    )]
     PrivateKey(Name),
     #[error("{0}")]
     NotOffered(String),
-    #[error("the gateway sent a login that cannot be read: {0}")]
+    #[error("invalid login request from the gateway: {0}")]
     Preface(#[from] StartupError),
-    #[error("{target} did not finish the login within {after:?}")]
+    #[error("login to {target} timed out after {}", format_duration(*after))]
     Timeout { target: String, after: Duration },
 }
 

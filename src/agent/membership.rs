@@ -26,6 +26,7 @@ use crate::{
     agent::Whereabouts,
     cloud::{Cloud, CloudError},
     config::App,
+    duration::format_duration,
 };
 
 /// How often a member checks its own address.
@@ -82,8 +83,8 @@ impl Membership {
             };
             tracing::info!(
                 address = moved,
-                before = self.address,
-                "this machine has another address, the group is told"
+                previous_address = self.address,
+                "local address changed, notifying the group"
             );
             self.group.moved(&moved);
             self.address = moved;
@@ -94,7 +95,7 @@ impl Membership {
     async fn take_part(&self) {
         self.announce().await;
         joined(self.group.watch(), self.me).await;
-        tracing::info!(agent = %self.me, address = self.address, "member of the group");
+        tracing::info!(agent = %self.me, address = self.address, "joined the group");
         if let Some(app) = &self.app {
             self.declare(app).await;
         }
@@ -110,7 +111,7 @@ impl Membership {
                 Trouble::Passing(why) => why,
                 Trouble::Refused(why) => {
                     let wait = patient.next_wait(rand::random()).max(Duration::from_secs(5));
-                    tracing::error!(why, ?wait, "gateway will not have this agent in the group");
+                    tracing::error!(error = why, retry_in = %format_duration(wait), "gateway rejected the request to join the group");
                     sleep(wait).await;
                     continue;
                 }
@@ -118,9 +119,9 @@ impl Membership {
             let wait = backoff.next_wait(rand::random()).max(Duration::from_millis(50));
             if is_member(&current_view(&self.group), self.me) {
                 // This is not urgent: the group works, only an address may be stale.
-                tracing::info!(why, ?wait, "not announced yet, will try again");
+                tracing::info!(error = why, retry_in = %format_duration(wait), "failed to advertise peer address, retrying");
             } else {
-                tracing::warn!(why, ?wait, "not a member yet, will try again");
+                tracing::warn!(error = why, retry_in = %format_duration(wait), "failed to join the group, retrying");
             }
             sleep(wait).await;
         }
@@ -137,15 +138,15 @@ impl Membership {
         if !has_log {
             let introduction = introduced?;
             if introduction.found {
-                tracing::info!("founding the group");
+                tracing::info!("bootstrapping the group");
                 return self.group.found().await.map_err(|error| Trouble::Passing(error.to_string()));
             }
             if introduction.peers.is_empty() {
-                return Err("no other agent of the group has introduced itself yet".to_owned().into());
+                return Err("no other agent in the group has advertised its address yet".to_owned().into());
             }
             let others: Vec<_> = introduction.peers.iter().map(|(id, _)| id.to_string()).collect();
             let advice = format!(
-                "; if none of its members comes back, revoke them ({}), and this agent founds the group again with its config",
+                "; if the other agents ({}) are permanently gone, revoke them and this agent will bootstrap the group again with the same config",
                 others.join(", ")
             );
             return Ok(self.join(&introduction.peers).await.map_err(|why| why + &advice)?);
@@ -201,22 +202,24 @@ impl Membership {
             let Some(command) = declaration(&view, app) else { return };
             match self.propose(command).await {
                 Ok(Ok(())) => {
-                    tracing::info!(resource = %app.name, target = %app.target, "quick start declared");
+                    tracing::info!(resource = %app.name, target = %app.target, "quick-start resource saved");
                 }
                 // Another change was faster: check again.
                 Ok(Err(Refusal::Stale { .. })) => {}
                 Ok(Err(Refusal::NotPermitted(_))) => {
                     tracing::error!(
                         resource = %app.name, target = %app.target,
-                        "quick start not declared: people or another agent have set this resource, change it with `warren resources update`"
+                        "quick-start resource not updated because a user or another agent last changed it; edit the resource directly"
                     );
                     return;
                 }
                 Ok(Err(refusal)) => {
-                    tracing::error!(resource = %app.name, %refusal, "group will not have the quick start");
+                    tracing::error!(resource = %app.name, error = %refusal, "group rejected the quick-start resource");
                     return;
                 }
-                Err(why) => tracing::warn!(resource = %app.name, why, "quick start not declared yet"),
+                Err(why) => {
+                    tracing::warn!(resource = %app.name, error = why, "failed to save the quick-start resource, retrying")
+                }
             }
             sleep(backoff.next_wait(rand::random()).max(Duration::from_millis(100))).await;
         }

@@ -110,7 +110,7 @@ impl Offers {
         let live = self.live.borrow();
         let found = live.commands.iter().find(|(name, _)| name.as_str() == set);
         let found = found.map(|(name, set)| (name.clone(), set.clone()));
-        found.ok_or_else(|| format!("this agent's file offers no commands `{set}`"))
+        found.ok_or_else(|| format!("command set `{set}` is not defined in this agent's config file"))
     }
 
     async fn with_folder<T: Send + 'static>(
@@ -123,9 +123,10 @@ impl Offers {
             let live = self.live.borrow();
             live.folders.iter().find(|(found, _)| found.as_str() == name).map(|(_, folder)| folder.clone())
         };
-        let folder = folder.ok_or_else(|| format!("this agent's file offers no folder `{name}`"))?;
+        let folder =
+            folder.ok_or_else(|| format!("folder `{name}` is not defined in this agent's config file"))?;
         let path = folder.path.display().to_string();
-        let hangs = || format!("{path} does not answer");
+        let hangs = || format!("timed out opening {path}");
         let common = {
             let mut folders = self.folders.lock().unwrap_or_else(PoisonError::into_inner);
             folders.entry(name.to_owned()).or_default().clone()
@@ -140,7 +141,7 @@ impl Offers {
             opened.await.map_err(io::Error::other)?
         };
         let done = timeout(within, opening).await.map_err(|_| hangs())?;
-        done.map_err(|error| format!("{path}: {error}"))
+        done.map_err(|error| format!("failed to open {path}: {error}"))
     }
 
     /// `None` while it runs as often as it may.
@@ -177,7 +178,10 @@ where
 fn can_run(commands: &Set) -> Result<(), String> {
     for (name, command) in commands {
         if !is_program(command.program()) {
-            return Err(format!("{} of command `{name}` is no program here", command.program()));
+            return Err(format!(
+                "command `{name}`: {} does not exist or is not executable",
+                command.program()
+            ));
         }
         if let Some(user) = &command.limits.user {
             user::may_become(user).map_err(|error| format!("command `{name}`: {error}"))?;

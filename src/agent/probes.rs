@@ -158,15 +158,15 @@ impl Probes {
         let interval = self.live.borrow().probe_interval;
         let now = Instant::now();
         let changed = self.board.judge(&name, &target, evidence, &detail, interval, now, rand::random());
-        tracing::trace!(resource = %name, ?evidence, "probed");
+        tracing::trace!(resource = %name, success = evidence == Evidence::Good, "health check finished");
         self.tell(&name, changed, &detail);
     }
 
     fn tell(&self, name: &Name, changed: Option<Verdict>, detail: &str) {
         match changed {
-            Some(Verdict::Up) => tracing::info!(resource = %name, "resource is up"),
+            Some(Verdict::Up) => tracing::info!(resource = %name, "resource is healthy"),
             Some(verdict) => {
-                tracing::warn!(resource = %name, verdict = verdict.as_str(), detail, "resource is not well");
+                tracing::warn!(resource = %name, health = verdict.as_str(), error = detail, "resource is unhealthy");
             }
             None => {}
         }
@@ -214,7 +214,7 @@ async fn report(group: Group, mut findings: watch::Receiver<Findings>, looked: w
         match tell(&group, changes).await {
             Ok(()) => backoff.connected_for(Duration::ZERO),
             Err(error) => {
-                tracing::debug!(error, "verdicts not told yet");
+                tracing::debug!(error, "failed to report resource health to the group, retrying");
                 sleep(backoff.next_wait(rand::random())).await;
             }
         }

@@ -25,13 +25,13 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum RecoverError {
-    #[error("no agent has ever enrolled with the data folder {}", path.display())]
+    #[error("data directory {} does not contain an enrolled agent", path.display())]
     NotEnrolled { path: PathBuf },
-    #[error("cannot tell whose data folder this is")]
+    #[error("failed to load the agent's identity")]
     Identity(#[from] StoredIdentityError),
-    #[error("cannot use the group's log")]
+    #[error("failed to open the Raft log")]
     Log(#[from] OpenError),
-    #[error("cannot call the other members")]
+    #[error("failed to initialize TLS for peer connections")]
     Tls(#[from] TlsError),
 }
 

@@ -5,6 +5,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use jiff::Timestamp;
 use tokio::{sync::mpsc, time::sleep};
 use tokio_util::sync::CancellationToken;
 use warren_core::backoff::Backoff;
@@ -14,6 +15,7 @@ use warren_wire::v1;
 use crate::{
     cloud::{Cloud, CloudError, causes},
     config::Token,
+    duration::format_duration,
     enrol,
     identity::{Identity, Issued},
     metrics,
@@ -86,7 +88,10 @@ impl Renewal {
                 Some(Plan::new(validity, rand::random()))
             }
             Err(error) => {
-                tracing::error!(error = causes(&error), "own certificate cannot be read, renewal stops");
+                tracing::error!(
+                    error = causes(&error),
+                    "failed to read the agent certificate, automatic renewal is disabled"
+                );
                 None
             }
         }
@@ -97,25 +102,22 @@ impl Renewal {
         while let Err(Failure { why: error, refused }) = self.renew().await {
             let wait = backoff.next_wait(rand::random()).max(APART);
             let now = SystemTime::now();
+            let retry_in = format_duration(wait);
             match plan.urgency(now) {
                 Urgency::Calm | Urgency::Late if refused => {
-                    let left = plan.validity.remaining(now);
-                    tracing::error!(error, ?wait, ?left, "gateway gives this agent no other certificate");
+                    let expires_in = format_duration(plan.validity.remaining(now));
+                    tracing::error!(error, %retry_in, %expires_in, "gateway rejected certificate renewal");
                 }
-                Urgency::Calm => tracing::info!(error, ?wait, "certificate not renewed yet"),
+                Urgency::Calm => tracing::info!(error, %retry_in, "certificate renewal failed, retrying"),
                 Urgency::Late => {
-                    let left = plan.validity.remaining(now);
-                    tracing::warn!(error, ?wait, ?left, "certificate runs out and cannot be renewed");
+                    let expires_in = format_duration(plan.validity.remaining(now));
+                    tracing::warn!(error, %retry_in, %expires_in, "certificate expires soon and renewal failed, retrying");
                 }
                 Urgency::Over => match self.enrol_again().await {
                     Ok(()) => return,
-                    Err(why) => tracing::error!(
-                        error,
-                        why,
-                        ?wait,
-                        "certificate has expired, no tunnel or peer takes it: start this agent with a valid \
-                         registration token of its group, it keeps its id and its log"
-                    ),
+                    Err(why) => {
+                        tracing::error!(error = why, renewal_error = error, %retry_in, "certificate has expired and re-enrollment failed; restart the agent with a valid registration token for its group (it keeps its ID and data)")
+                    }
                 },
             }
             sleep(wait).await;
@@ -130,7 +132,7 @@ impl Renewal {
             match asked.await {
                 Ok(_) => return,
                 Err(error) => {
-                    tracing::debug!(%error, "no gateway knows yet that the new certificate was stored");
+                    tracing::debug!(%error, "failed to confirm the renewed certificate with a gateway");
                     if matches!(error, CloudError::Refused { .. }) {
                         return;
                     }
@@ -153,7 +155,8 @@ impl Renewal {
         })?;
         let issued = Issued { certificate: answer.certificate, bundle: answer.bundle };
         self.show(&issued)?;
-        tracing::info!(not_after_s = answer.not_after_s, "certificate renewed");
+        let expires = i64::try_from(answer.not_after_s).ok().and_then(|at| Timestamp::from_second(at).ok());
+        tracing::info!(expires = expires.map(tracing::field::display), "certificate renewed");
         Ok(())
     }
 
@@ -166,7 +169,7 @@ impl Renewal {
         let answer = enrol::ask(&again.cloud, &request).await.map_err(|error| error.to_string())?;
         let (facts, issued) = enrol::read_answer(answer).map_err(|error| causes(&error))?;
         self.show(&issued)?;
-        tracing::warn!(agent = %facts.agent, "certificate had expired, enrolled again under the same id");
+        tracing::warn!(agent = %facts.agent, "re-enrolled with the same ID after certificate expiry");
         Ok(())
     }
 
@@ -334,7 +337,7 @@ mod tests {
         // This gateway assigns a new id each time. The agent refuses an id that is not its own.
         let before = identity.shown.leaf();
         let other = renewal.enrol_again().await.unwrap_err();
-        assert!(other.contains("mixed up"), "{other}");
+        assert!(other.contains("data directory is inconsistent"), "{other}");
         assert_eq!(identity.shown.leaf(), before);
     }
 

@@ -54,21 +54,23 @@ pub enum Place {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("not where a secret is, expected file:PATH, env:NAME, exec:PROGRAM or vault:PATH#FIELD")]
+#[error("invalid secret source, expected file:PATH, env:NAME, exec:COMMAND or vault:PATH#FIELD")]
 pub struct PlaceError;
 
 /// Why there is no secret.
 #[derive(Debug, Clone, Error)]
 pub(crate) enum SecretError {
     #[error(
-        "there is no secret `{0}`: set it by `warren secrets set`, or name its place in the agent's file"
+        "secret `{0}` not found; set it for the group, or define it under `secrets` in the agent's config file"
     )]
     Unknown(Name),
-    #[error("secret `{0}` is sealed for the site's key, and this agent has none: give it --site-key")]
+    #[error(
+        "cannot decrypt secret `{0}`: this agent has no site key; set `site_key` in the agent's config file"
+    )]
     NoSiteKey(Name),
-    #[error("secret `{name}` cannot be opened: {source}")]
+    #[error("failed to decrypt secret `{name}`: {source}")]
     Sealed { name: Name, source: EnvelopeError },
-    #[error("secret `{name}` cannot be read from {from}: {why}")]
+    #[error("failed to read secret `{name}` from {from}: {why}")]
     Unreadable { name: Name, from: &'static str, why: String },
 }
 
@@ -167,7 +169,7 @@ pub(crate) fn site_key(path: &Path) -> Result<SiteKey, String> {
     let text = std::fs::read_to_string(path).map(Zeroizing::new).map_err(|error| told(&error))?;
     let loose = std::fs::metadata(path).ok().and_then(|found| owner::loose(&found));
     if loose.is_some_and(|mode| mode & 0o007 != 0) {
-        return Err(told(&"everybody on this machine can read it: chmod o= FILE"));
+        return Err(told(&"the file is world-readable; restrict it with `chmod o=`"));
     }
     SiteKey::from_text(&text).map_err(|error| told(&error))
 }
@@ -214,7 +216,7 @@ impl Secrets {
                 Ok(value)
             }
             (Err(why), Some((value, _))) => {
-                tracing::warn!(secret = %name, why, "secret cannot be read, its last value stays in use");
+                tracing::warn!(secret = %name, error = why, "failed to read secret, using the cached value");
                 Ok(value)
             }
             (Err(why), None) => Err(SecretError::Unreadable { name: name.clone(), from: source.kind(), why }),
@@ -259,15 +261,15 @@ impl fmt::Debug for Secrets {
 impl Place {
     pub(crate) const fn kind(&self) -> &'static str {
         match self {
-            Self::File(_) => "its file",
+            Self::File(_) => "file",
             Self::Env(_) => "the environment",
-            Self::Exec(_) => "its program",
+            Self::Exec(_) => "command output",
             Self::Vault(_) => "Vault",
         }
     }
 
     pub(crate) async fn read(&self) -> Result<Zeroizing<Vec<u8>>, String> {
-        timeout(READ_WITHIN, self.fetch()).await.unwrap_or_else(|_| Err("no answer in time".to_owned()))
+        timeout(READ_WITHIN, self.fetch()).await.unwrap_or_else(|_| Err("timed out".to_owned()))
     }
 
     async fn fetch(&self) -> Result<Zeroizing<Vec<u8>>, String> {
@@ -278,7 +280,7 @@ impl Place {
             }
             Self::Env(name) => std::env::var(name).map_err(|_| format!("{name} is not set"))?.into_bytes(),
             Self::Exec(words) => run(words).await?,
-            Self::Vault(_) => return Err("Vault cannot be asked for this one".to_owned()),
+            Self::Vault(_) => return Err("this value cannot be read from Vault".to_owned()),
         };
         clean(read)
     }
@@ -292,14 +294,14 @@ pub(crate) fn clean(value: Vec<u8>) -> Result<Zeroizing<Vec<u8>>, String> {
         value.pop();
     }
     match value.len() {
-        0 => Err("it is empty".to_owned()),
-        length if length > SECRET_MAX => Err(format!("it is longer than {SECRET_MAX} bytes")),
+        0 => Err("the value is empty".to_owned()),
+        length if length > SECRET_MAX => Err(format!("the value exceeds {SECRET_MAX} bytes")),
         _ => Ok(value),
     }
 }
 
 async fn run(words: &[String]) -> Result<Vec<u8>, String> {
-    let (program, arguments) = words.split_first().ok_or("no program is named")?;
+    let (program, arguments) = words.split_first().ok_or("no command specified")?;
     let running = Command::new(program)
         .args(arguments)
         .stdin(Stdio::null())
@@ -397,7 +399,7 @@ mod tests {
         let path = folder.path().join("db");
         let (secrets, name, _live) = secrets(&format!("file:{}", path.display()));
         let told = secrets.get(&name, false).await.unwrap_err().to_string();
-        assert!(told.contains("`db` cannot be read from its file"), "{told}");
+        assert!(told.contains("failed to read secret `db` from file"), "{told}");
         for value in ["first\n", "second\r\n"] {
             std::fs::write(&path, value).unwrap();
             assert_eq!(secrets.get(&name, false).await.unwrap().as_slice(), value.trim().as_bytes());

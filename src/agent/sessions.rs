@@ -32,6 +32,7 @@ use warren_tunnel::{
 
 use crate::{
     applications::Exchange,
+    cloud::causes,
     config::Live,
     control::Desk,
     logins::{Greeted, LoginFailure, Logins, Reached},
@@ -165,7 +166,7 @@ impl Sessions {
         let opened = tokio::select! {
             opened = self.open(&incoming, followed.as_deref()) => opened,
             () = incoming.cancelled() => {
-                tracing::debug!(session = id, %trace, "caller gone before its target was reached");
+                tracing::debug!(session = id, %trace, "caller disconnected before the target connection was established");
                 opens("cancelled").increment(1);
                 if let Some(followed) = followed {
                     followed.ended(&End::cancelled());
@@ -178,7 +179,7 @@ impl Sessions {
             Ok(opened) => opened,
             Err(No { result, detail }) => {
                 let resource = &*incoming.request().name;
-                tracing::debug!(session = id, resource, %trace, %result, detail, "session not opened");
+                tracing::debug!(session = id, resource, %trace, %result, error = detail, "failed to open session");
                 opens(result.as_str()).increment(1);
                 let end = End::refused(result, &detail);
                 if let Some(followed) = followed {
@@ -213,13 +214,14 @@ impl Sessions {
         let request = incoming.request();
         let busy = |detail: &str| No { result: OpenResult::Busy, detail: detail.to_owned() };
         if self.0.draining.load(Ordering::Relaxed) {
-            let detail = "the agent finishes what it has".to_owned();
+            let detail = "the agent is draining".to_owned();
             return Err(No { result: OpenResult::Draining, detail });
         }
-        let seat = self.take_seat().ok_or_else(|| busy("the agent carries as many sessions as it may"))?;
-        let _dialling = self.0.pending.try_acquire().map_err(|_| busy("too many dials at once"))?;
+        let seat = self.take_seat().ok_or_else(|| busy("the agent has reached its session limit"))?;
+        let _dialling =
+            self.0.pending.try_acquire().map_err(|_| busy("too many pending connection attempts"))?;
         if !self.reach(request.min_revision).await {
-            return Err(busy("config behind"));
+            return Err(busy("the agent has not applied the latest config revision yet"));
         }
         let within = request.deadline.min(self.0.live.borrow().dial_timeout);
         let name: Name = request.name.parse().map_err(|_| DialFailure::Unknown(request.name.clone()))?;
@@ -414,12 +416,12 @@ struct No {
 
 impl No {
     fn of(resource: &dyn fmt::Display, failure: &LoginFailure) -> Self {
-        let error = failure as &dyn std::error::Error;
+        let error = causes(failure);
         // Each session would tell of a target that is down.
         if matches!(failure, LoginFailure::Dial(_)) {
-            tracing::debug!(%resource, error, "target not reached");
+            tracing::debug!(%resource, error, "failed to connect to target");
         } else {
-            tracing::warn!(%resource, error, "no login at the target");
+            tracing::warn!(%resource, error, "target login failed");
         }
         Self { result: failure.result(), detail: failure.to_string() }
     }
@@ -427,7 +429,10 @@ impl No {
 
 /// The gateway has heard of settings that are not here any more, or not yet.
 fn differs() -> No {
-    No { result: OpenResult::Unknown, detail: "this member has other settings for the resource".to_owned() }
+    No {
+        result: OpenResult::Unknown,
+        detail: "the agent and the gateway have different versions of this resource's config".to_owned(),
+    }
 }
 
 impl From<DialFailure> for No {
@@ -457,17 +462,19 @@ fn opens(result: &'static str) -> Counter {
 }
 
 fn tell_end(session: u64, request: &OpenRequest, report: &SpliceReport) {
+    let end = End::of(report);
     tracing::debug!(
-        session,
-        resource = request.name,
-        caller = request.caller,
-        caller_name = request.caller_name,
-        trace = %TraceId(request.trace),
-        to_target = report.to_socket,
-        from_target = report.from_socket,
-        end = ?report.end,
-        "session ended"
-    );
+            session,
+            resource = request.name,
+            caller = request.caller,
+            caller_name = request.caller_name,
+            trace = %TraceId(request.trace),
+            to_target = report.to_socket,
+            from_target = report.from_socket,
+            outcome = end.outcome,
+    error = (!end.detail.is_empty()).then_some(&*end.detail),
+            "session closed"
+        );
 }
 
 #[cfg(test)]

@@ -205,25 +205,25 @@ impl Sight {
 fn judge(view: &GroupView, id: AgentId, member: &Member) -> (MemberStatus, String) {
     let told = |status, reason: &str| (status, reason.to_owned());
     match member.intent {
-        Intent::Disabled => return told(MemberStatus::Disabled, "disabled by people"),
-        Intent::Draining => return told(MemberStatus::Draining, "drained by people"),
+        Intent::Disabled => return told(MemberStatus::Disabled, "disabled by an operator"),
+        Intent::Draining => return told(MemberStatus::Draining, "drained by an operator"),
         Intent::Enabled => {}
     }
     if id == view.me {
         return match &*view.trouble {
-            "" => told(MemberStatus::Active, "this member"),
+            "" => told(MemberStatus::Active, "this agent"),
             trouble => told(MemberStatus::Degraded, trouble),
         };
     }
     if view.ended.contains(&id) {
-        return told(MemberStatus::NoResponse, "its process has ended");
+        return told(MemberStatus::NoResponse, "process exited");
     }
     if !view.hears.contains(&id) {
-        return told(MemberStatus::NoResponse, "this member does not hear it");
+        return told(MemberStatus::NoResponse, "unreachable from this agent");
     }
     match member.verdict.verdict {
         Verdict::Up => told(MemberStatus::Active, ""),
-        verdict => (MemberStatus::Degraded, format!("its peers judge it {}", verdict.as_str())),
+        verdict => (MemberStatus::Degraded, format!("reported as {} by its peers", verdict.as_str())),
     }
 }
 

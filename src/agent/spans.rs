@@ -44,7 +44,7 @@ pub(crate) struct Dial {
 /// How a session ended.
 #[derive(Debug, Clone, Default, serde::Serialize)]
 pub(crate) struct End {
-    outcome: &'static str,
+    pub(crate) outcome: &'static str,
     pub(crate) detail: String,
     #[serde(rename = "bytes_up")]
     up: u64,

@@ -21,7 +21,7 @@ use tokio::{fs, net::TcpStream, time::timeout};
 use tokio_rustls::TlsConnector;
 use warren_identity::{TlsError, Trust, tls};
 
-use crate::config::Kubernetes;
+use crate::{config::Kubernetes, duration::format_duration};
 
 /// A pod that ends has little time, and the drain does not wait for this.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
@@ -31,23 +31,23 @@ const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// Why the wanted pods are not known.
 #[derive(Debug, Error)]
 pub(crate) enum AskError {
-    #[error("cannot read `{}`", path.display())]
+    #[error("failed to read service account file `{}`", path.display())]
     Account { path: PathBuf, source: io::Error },
-    #[error("cannot use the roots of the Kubernetes API")]
+    #[error("invalid CA certificate for the Kubernetes API")]
     Roots(#[from] TlsError),
-    #[error("cannot reach the Kubernetes API")]
+    #[error("failed to connect to the Kubernetes API")]
     Reach(#[from] io::Error),
-    #[error("the Kubernetes API broke off")]
+    #[error("Kubernetes API request failed")]
     Http(#[from] hyper::Error),
-    #[error("the Kubernetes API's answer cannot be read")]
+    #[error("failed to read the Kubernetes API response")]
     Body(#[source] Box<dyn std::error::Error + Send + Sync>),
     #[error(
-        "the Kubernetes API answered {0}: the pod's service account must be allowed to get its StatefulSet"
+        "the Kubernetes API returned {0}; check that the pod's service account has `get` permission on its StatefulSet"
     )]
     Status(StatusCode),
-    #[error("the Kubernetes API's answer is no StatefulSet")]
+    #[error("the Kubernetes API response is not a valid StatefulSet")]
     Answer(#[from] serde_json::Error),
-    #[error("no answer of the Kubernetes API within {ANSWER_WITHIN:?}")]
+    #[error("Kubernetes API request timed out after {}", format_duration(ANSWER_WITHIN))]
     Late,
 }
 
@@ -72,7 +72,7 @@ const fn leaves(ordinal: u32, wanted: Wanted) -> bool {
 /// Asks Kubernetes whether this agent's pod was scaled away.
 pub(crate) async fn scaled_away(kubernetes: &Kubernetes) -> Result<bool, AskError> {
     let wanted = timeout(ANSWER_WITHIN, read(kubernetes)).await.map_err(|_| AskError::Late)??;
-    tracing::info!(pod = %kubernetes.pod, ?wanted, "asked the StatefulSet which pods it wants");
+    tracing::info!(pod = %kubernetes.pod, replicas = wanted.replicas, start_ordinal = wanted.start, deleting = wanted.ends, "checked StatefulSet for scale-down");
     Ok(leaves(kubernetes.pod.ordinal, wanted))
 }
 

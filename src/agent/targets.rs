@@ -129,7 +129,7 @@ impl Targets {
     ) -> Result<TcpStream, DialFailure> {
         let until = Instant::now() + within + SLOW_NAME;
         let silent = |_| {
-            let source = io::Error::new(io::ErrorKind::TimedOut, "no name server answered in time");
+            let source = io::Error::new(io::ErrorKind::TimedOut, "DNS lookup timed out");
             DialFailure::Dns { host: target.host().to_owned(), source }
         };
         let places = timeout_at(until, self.places(target)).await.map_err(silent).flatten();

@@ -16,7 +16,8 @@ use warren_core::uplink::{Command, Ending, Uplink as Machine};
 use warren_tunnel::{Bundles, CloseReason, Handle, dial::Connector};
 
 use crate::{
-    config::GatewayUrl, control::Desk, inspection::GatewayTls, metrics, sessions::Sessions, sight::now_ms,
+    config::GatewayUrl, control::Desk, duration::format_duration, inspection::GatewayTls, metrics,
+    sessions::Sessions, sight::now_ms,
 };
 
 mod tunnel;
@@ -85,7 +86,7 @@ impl Tunnels {
     /// Closes every tunnel and waits until the gateways know, at most `within`.
     pub(crate) async fn close(&self, within: Duration) {
         let handles = self.all();
-        handles.iter().for_each(|handle| handle.close(CloseReason::Shutdown, "agent stops"));
+        handles.iter().for_each(|handle| handle.close(CloseReason::Shutdown, "agent is shutting down"));
         let closed = futures_util::future::join_all(handles.iter().map(Handle::closed));
         // What does not close in time closes with the process.
         let _ = tokio::time::timeout(within, closed).await;
@@ -166,13 +167,17 @@ impl Uplink {
                 self.tasks.spawn(tunnel.run());
             }
             Command::Release { slot, epoch } => {
-                tracing::info!(slot, epoch, "tunnel moved to a gateway that had none");
+                tracing::info!(slot, connection_seq = epoch, "tunnel rebalanced to another gateway");
                 if let Some(handle) = self.tunnels.lock().get(&epoch) {
                     handle.close(CloseReason::Recycled, "tunnel moved to another gateway");
                 }
             }
             Command::Recycle { slot, epoch } => {
-                tracing::warn!(slot, epoch, "gateway took the tunnel and never used it, making another");
+                tracing::warn!(
+                    slot,
+                    connection_seq = epoch,
+                    "gateway accepted the tunnel but never used it, reconnecting"
+                );
                 if let Some(handle) = self.tunnels.lock().get(&epoch) {
                     handle.close(CloseReason::NotAlive, "tunnel was never used");
                 }
@@ -224,38 +229,44 @@ impl Away {
 }
 
 /// Said when a gateway refuses the agent for good.
-pub const REVOKED: &str = "this agent's identity was revoked";
+pub const REVOKED: &str = "this agent has been revoked";
 
 fn tell(slot: usize, ending: Ending, detail: &str, wait: Option<Duration>) {
+    let retry_in = wait.map(|wait| tracing::field::display(format_duration(wait)));
     match ending {
         Ending::Closed | Ending::Duplicate => {
-            tracing::info!(slot, reason = %ending.as_str(), detail, ?wait, "tunnel ended");
+            tracing::info!(slot, reason = %ending.as_str(), detail, retry_in, "tunnel closed");
         }
         Ending::Unreachable | Ending::Lost => {
-            tracing::warn!(slot, reason = %ending.as_str(), detail, ?wait, "no tunnel, will dial again");
+            tracing::warn!(slot, reason = %ending.as_str(), error = detail, retry_in, "tunnel down, reconnecting");
         }
         Ending::Revoked => {
-            tracing::error!(slot, detail, ?wait, "{REVOKED}: it serves nothing until it is enrolled anew")
+            tracing::error!(
+                slot,
+                error = detail,
+                retry_in,
+                "{REVOKED} and cannot serve traffic until it is enrolled again"
+            )
         }
         Ending::Fenced => tracing::error!(
             slot,
-            detail,
-            ?wait,
-            "another process uses this agent's identity: give each agent its own data folder"
+            error = detail,
+            retry_in,
+            "another process is using this agent's identity; give each agent its own data directory"
         ),
         Ending::ProxyRefused => {
-            tracing::error!(slot, detail, ?wait, "the proxy does not let this agent through");
+            tracing::error!(slot, error = detail, retry_in, "proxy rejected the connection to the gateway");
         }
         Ending::VersionMismatch => {
             tracing::error!(
                 slot,
-                detail,
-                ?wait,
-                "no tunnel, gateway and agent have no protocol version in common"
+                error = detail,
+                retry_in,
+                "gateway and agent have no protocol version in common; upgrade the older one"
             );
         }
         Ending::Unauthorized | Ending::Protocol => {
-            tracing::error!(slot, reason = %ending.as_str(), detail, ?wait, "gateway will not have this agent");
+            tracing::error!(slot, reason = %ending.as_str(), error = detail, retry_in, "gateway rejected the tunnel");
         }
     }
 }

@@ -135,10 +135,10 @@ impl VaultServer {
         match timeout(END_WITHIN, ending).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                tracing::warn!(%error, "Vault did not take back what it had lent, which ends by itself");
+                tracing::warn!(%error, "failed to revoke Vault credentials, leaving them to expire");
             }
             Err(_) => {
-                tracing::warn!("Vault did not take back in time what it had lent, which ends by itself")
+                tracing::warn!("timed out revoking Vault credentials, leaving them to expire")
             }
         }
     }
@@ -185,10 +185,14 @@ impl VaultServer {
         match self.ask(&slot.access, &Question::read(&slot.path)).await {
             Ok((answer, token)) => {
                 if !answer.lease_id.is_empty() {
-                    tracing::info!(path = slot.path, lease = answer.lease_id, "Vault has made a user");
+                    tracing::info!(
+                        path = slot.path,
+                        lease = answer.lease_id,
+                        "Vault issued dynamic credentials"
+                    );
                 }
                 if slot.known().learn(answer, token, who, Instant::now()) {
-                    tracing::info!(path = slot.path, "Vault gives this secret again");
+                    tracing::info!(path = slot.path, "Vault secret is readable again");
                 }
             }
             Err(error) => slot.tell(&error),
@@ -219,7 +223,7 @@ impl VaultServer {
 
     fn slot(&self, place: &VaultPlace) -> Result<Arc<Slot>, String> {
         let access = self.0.live.borrow().vault.clone();
-        let access = access.ok_or("the agent's file does not say where Vault is (`vault.address`)")?;
+        let access = access.ok_or("`vault.address` is not set in the agent's config file")?;
         let mut slots = self.lock();
         if let Some(slot) = slots.get(&place.path).filter(|slot| slot.access == access) {
             return Ok(slot.clone());
@@ -256,7 +260,7 @@ impl Slot {
 
     fn tell(&self, error: &AskError) {
         if self.known().fail(error.to_string(), Instant::now()) {
-            tracing::warn!(path = self.path, %error, "no answer of Vault that helps, the last value stays in use");
+            tracing::warn!(path = self.path, %error, "Vault request failed, using the cached value if available");
         }
     }
 }

@@ -72,12 +72,18 @@ impl Vitals {
         ];
         for (vital, reading) in readings {
             let (used, limit) = reading.unwrap_or_default();
+            let percent = used.saturating_mul(100).checked_div(limit);
+            let name = match vital {
+                Vital::Cpu => "CPU",
+                Vital::Memory => "memory",
+                Vital::Files => "file descriptor",
+                Vital::Disk => "disk",
+            };
             match self.judged.read(vital, used, limit, now_ms) {
                 None => {}
-                Some(Verdict::Up) => tracing::info!(what = vital.as_str(), used, limit, "enough of it again"),
+                Some(Verdict::Up) => tracing::info!(percent, "{name} usage is back to normal"),
                 Some(verdict) => {
-                    let verdict = verdict.as_str();
-                    tracing::warn!(what = vital.as_str(), verdict, used, limit, "little of it is left");
+                    tracing::warn!(percent, health = verdict.as_str(), "high {name} usage");
                 }
             }
         }

@@ -104,7 +104,7 @@ fn an_application_gets_the_sites_secret_and_no_token() {
     assert!(clear.contains("403") && clear.contains("only over TLS"), "{clear}");
     // Whoever makes resources could name a server of their own.
     let withheld = curl(&site, &["-H", &bearer(&token), &url]);
-    assert!(withheld.contains("502") && withheld.contains("may not go to"), "{withheld}");
+    assert!(withheld.contains("502") && withheld.contains("is not allowed to be sent to"), "{withheld}");
 
     site.run(&[&set[..], &["--for", &target.to_string()]].concat()).ok();
     let (got, _) = eventually("the agent has the new secret", SOON, || {

@@ -58,10 +58,10 @@ fn the_sites_certificate_is_shown_where_its_secret_says_and_for_its_resource_onl
     assert!(curl(&site, &[&without]).contains("hello, stranger"));
     assert!(curl(&site, &[&with]).contains("a caller's token is needed"));
     says(&resource("misnamed", ",host=other.corp"), "not valid for name");
-    says(&resource("mixed", ",certificate=secret:mixed"), "its key does not belong");
-    says(&resource("thief", ",user=x,password=secret:own"), "holds a private key");
+    says(&resource("mixed", ",certificate=secret:mixed"), "the private key does not match");
+    says(&resource("thief", ",user=x,password=secret:own"), "contains a private key");
     set("own", &whole, "other.corp:443");
-    says(&with, "may not go to");
+    says(&with, "is not allowed to be sent to");
     let clear = site.run(&["resources", "update", "with", "--http", "tls=off,certificate=secret:own"]);
     assert!(format!("{clear:?}").contains("shown in TLS only"), "{clear:?}");
 }

@@ -195,7 +195,11 @@ fn a_member_without_the_program_leaves_it_to_the_others() {
         let troubles = world.site.json(&["resources", "show", "tools"])["troubles"].clone();
         (troubles.as_array().unwrap().len() == 2).then(|| troubles.to_string())
     });
-    assert!(troubles.contains("offers no commands") && troubles.contains("is no program here"), "{troubles}");
+    assert!(
+        troubles.contains("is not defined in this agent's config file")
+            && troubles.contains("does not exist or is not executable"),
+        "{troubles}"
+    );
 }
 
 #[test]
@@ -325,6 +329,6 @@ commands:
     curl.wait().unwrap();
     eventually("it ends with its caller", SOON, || (!fs::exists(&program).unwrap()).then_some(()));
     eventually("the agent's log tells of it", SOON, || {
-        world.site.agents[0].process.log().contains("its caller has left").then_some(())
+        world.site.agents[0].process.log().contains("caller disconnected, command terminated").then_some(())
     });
 }

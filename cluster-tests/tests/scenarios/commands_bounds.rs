@@ -53,7 +53,7 @@ commands:
         (500, 1_024, &true.into())
     );
     eventually("its child ends", SOON, || (!is_alive(child(&answer["output"]))).then_some(()));
-    assert!(world.post("mcp", &call("floods")).1.to_string().contains("it said more than it may"));
+    assert!(world.post("mcp", &call("floods")).1.to_string().contains("output limit exceeded"));
     assert_eq!(world.post("fits", &Value::Null).0, 200);
 
     let result = &world.post("mcp", &call("leaves")).1["result"];

@@ -62,7 +62,7 @@ fn all_is_well_beside_a_running_agent_which_feels_nothing() {
     // The command left no files in the data folder, and neither made nor displaced a tunnel.
     assert_eq!(listed(&site.agents[0].data()), before);
     let said = site.agents[0].process.log().split_off(log.len());
-    assert!(!said.contains("tunnel ended") && !said.contains("WARN"), "{said}");
+    assert!(!said.contains("tunnel closed") && !said.contains("WARN"), "{said}");
     assert_eq!(site.member(&site.agents[0].id)["tunnels"], 2);
     drop(open);
 }

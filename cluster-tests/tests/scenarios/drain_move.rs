@@ -67,7 +67,7 @@ fn a_session_on_no_tunnel_is_reset_when_its_agent_stops() {
     relay.refuse();
     relay.cut(End::Reset);
     let agent = &mut site.agents[0].process;
-    eventually("it has no tunnel", SOON, || agent.log().contains("no tunnel, will dial again").then_some(()));
+    eventually("it has no tunnel", SOON, || agent.log().contains("tunnel down, reconnecting").then_some(()));
     agent.terminate();
     caller::expect_reset(at_target, SOON);
     assert_eq!(agent.wait(SOON).code(), Some(0), "{}", agent.log());

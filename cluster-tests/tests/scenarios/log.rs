@@ -13,7 +13,7 @@ fn an_agents_log_is_read_from_afar_while_its_site_allows_it() {
     site.wait_for_members(1);
     let log = site.json(&["agents", "log", "agent-1"]);
     let lines = log["lines"].as_array().unwrap();
-    assert!(lines.iter().any(|line| line.as_str().unwrap().contains("member of the group")), "{log}");
+    assert!(lines.iter().any(|line| line.as_str().unwrap().contains("joined the group")), "{log}");
     assert!(log["last"].as_u64() > Some(lines.len() as u64));
     assert_eq!(
         site.json(&["agents", "log", "agent-1", "--lines", "1"])["lines"].as_array().unwrap().len(),
@@ -26,9 +26,9 @@ fn an_agents_log_is_read_from_afar_while_its_site_allows_it() {
     let echo = site.resource("echo", target::echo());
     eventually("more is told", Duration::from_secs(15), || {
         caller::echo_whole(echo, 1).ok()?;
-        detailed().contains("session ended").then_some(())
+        detailed().contains("session closed").then_some(())
     });
-    assert!(!site.agents[0].process.log().contains("session ended"));
+    assert!(!site.agents[0].process.log().contains("session closed"));
     let short = site.run(&["agents", "logs", "agent-1", "--lines", "1000", "--level", "info"]).ok().stdout;
     assert!(short.contains(" INFO ") && !short.contains(" DEBUG "), "{short}");
 
@@ -38,5 +38,5 @@ fn an_agents_log_is_read_from_afar_while_its_site_allows_it() {
         let refused = site.run(&["agents", "log", "agent-1"]);
         (refused.code != 0).then_some(refused)
     });
-    assert!(refused.code == 3 && refused.stderr.contains("keeps the agent's log to itself"), "{refused:?}");
+    assert!(refused.code == 3 && refused.stderr.contains("remote log access is disabled"), "{refused:?}");
 }

@@ -159,7 +159,7 @@ fn a_private_key_is_no_password() {
     let key = rcgen::KeyPair::generate().unwrap().serialize_pem();
     let Some(world) = World::new(&[&key]) else { return };
     let trials = world.site.run(&["resources", "test", "shop"]);
-    assert!(trials.stdout.contains("holds a private key, which is never sent"), "{trials:?}");
+    assert!(trials.stdout.contains("contains a private key and cannot be sent"), "{trials:?}");
 }
 
 #[test]
@@ -172,7 +172,7 @@ fn a_member_with_a_wrong_password_takes_itself_out() {
         let shown = world.site.json(&["resources", "show", "shop"]);
         (shown["members_up"] == 1).then(|| shown["troubles"].to_string())
     });
-    assert!(told.contains("agent-1") && told.contains("refuses the site's account `app`"), "{told}");
+    assert!(told.contains("agent-1") && told.contains("rejected the login for user `app`"), "{told}");
     let trials = world.site.json(&["resources", "test", "shop"]);
     let results = [0, 1].map(|number| trials[number]["result"].as_str().unwrap());
     assert!(results.contains(&"ok") && results.contains(&"login_failed"), "{trials}");
@@ -191,7 +191,7 @@ fn callers_are_told_why_no_member_can_log_in_and_the_account_is_not_locked() {
     // Its port stays open, and says more than a reset would.
     for _ in 0..5 {
         let said = read(&world.psql(&world.token, "", "SELECT 1").output().unwrap()).unwrap_err();
-        assert!(said.contains("refuses the site's account `app`"), "{said}");
+        assert!(said.contains("rejected the login for user `app`"), "{said}");
     }
     let tries = world.database.log().matches("password authentication failed").count();
     assert_eq!(tries, 1, "a refused password rests");
@@ -310,7 +310,7 @@ fn a_secret_that_the_group_keeps_is_for_agents_with_the_sites_key() {
         let troubles = world.site.json(&["resources", "show", "shop"])["troubles"].to_string();
         (troubles != "[]").then_some(troubles)
     });
-    assert!(told.contains("sealed for the site's key, and this agent has none"), "{told}");
+    assert!(told.contains("this agent has no site key"), "{told}");
 
     // A new value is in use at once.
     world.database.sql("ALTER ROLE app PASSWORD 'the-next-one'");

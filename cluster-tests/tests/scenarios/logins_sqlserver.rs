@@ -125,7 +125,7 @@ fn a_sql_server_has_a_host_name_and_takes_windows_accounts_from_nobody() {
     let told = SqlClient { password: "wrn_unknown", ..client }.ask(WHO).unwrap_err();
     assert!(told.contains("token is not known"), "{told}");
     let told = SqlClient { by_ticket: true, ..client }.ask(WHO).unwrap_err();
-    assert!(told.contains("a Windows account does not count here"), "{told}");
+    assert!(told.contains("Windows authentication is not supported"), "{told}");
     // The resource's own port takes the new version, too.
     assert_eq!(SqlClient { at: world.at, ..client }.ask(WHO).unwrap(), ["app", "shop", "test (etl)"]);
 }
@@ -136,7 +136,7 @@ fn a_member_with_a_wrong_password_leaves_sql_server_to_the_others() {
     eventually("its verdict is told", SOON, || {
         let shown = world.site.json(&["resources", "show", "shop"]);
         let troubles = shown["troubles"].to_string();
-        (shown["members_up"] == 1 && troubles.contains("refuses the site's account `app`")).then_some(())
+        (shown["members_up"] == 1 && troubles.contains("rejected the login for user `app`")).then_some(())
     });
     (0..6).for_each(|_| assert_eq!(world.by_name().ask("SELECT 'x'").unwrap(), ["x"]));
 }
@@ -177,5 +177,5 @@ fn a_server_that_wants_tls_first_or_sends_its_clients_on_is_reached() {
     world.site.agents[0].process.hang_up();
     let (told, _) =
         eventually("the agent keeps the password", SOON, || world.ask(&world.token, "", WHO).err());
-    assert!(told.contains("may not go to") || told.contains("no member"), "{told}");
+    assert!(told.contains("is not allowed to be sent to") || told.contains("no member"), "{told}");
 }

@@ -154,7 +154,7 @@ fn a_password_that_changes_counts_without_a_restart() {
         let (status, body) = http::get(metrics, "/readyz").ok()?;
         (status == 503).then_some(body)
     });
-    assert!(refused.contains("the proxy does not let this agent through"), "{refused}");
+    assert!(refused.contains("proxy rejected the connection to the gateway"), "{refused}");
     let counted = http::sum(&http::metrics(metrics), "warren_agent_reconnects_total", "proxy_refused");
     assert!(counted >= 1.0, "refusals are counted");
 

@@ -61,7 +61,7 @@ fn a_survivor_becomes_the_group_and_a_former_member_stays_out() {
         site.run(&["agents", "revoke", &id]).ok();
     }
     eventually("it is told that it is out", Duration::from_secs(30), || {
-        site.agents[2].process.log().contains("this agent's identity was revoked").then_some(())
+        site.agents[2].process.log().contains("this agent has been revoked").then_some(())
     });
     let former = site.agents[2].id.clone();
     let before = site.spread("echo").get(&former).copied();

@@ -44,7 +44,7 @@ fn members_that_are_scaled_away_leave_and_come_back_as_others() {
     for ordinal in [3, 4] {
         let status = site.agents[ordinal].process.wait(SOON);
         let log = site.agents[ordinal].process.log();
-        assert!(status.success() && log.contains("left its group for good"), "{log}");
+        assert!(status.success() && log.contains("left the group"), "{log}");
     }
     site.wait_for_members(3);
     let status = site.status();

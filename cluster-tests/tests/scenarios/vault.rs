@@ -255,7 +255,7 @@ fn the_doctor_names_each_secret_that_cannot_be_read() {
     for (name, seen) in [
         ("good", "ok"),
         ("lent", "ok"),
-        ("field", "there is no field `pass`, only: password"),
+        ("field", "field `pass` not found (available fields: password)"),
         ("forbidden", "permission denied"),
         ("user", "permission denied"),
     ] {

@@ -40,7 +40,7 @@ pub struct Call {
 pub fn read(message: &Value, commands: &BTreeMap<Name, Command>) -> Reply {
     let id = message.get("id").cloned().unwrap_or(Value::Null);
     let Some(method) = message.get("method").and_then(Value::as_str) else {
-        return Reply::Now(error(&id, -32600, "expected one JSON-RPC request"));
+        return Reply::Now(error(&id, -32600, "expected a single JSON-RPC request"));
     };
     if id.is_null() {
         return Reply::Taken;
@@ -72,10 +72,10 @@ pub fn read(message: &Value, commands: &BTreeMap<Name, Command>) -> Reply {
             let name = parameters["name"].as_str().unwrap_or_default().to_owned();
             return match name.parse::<Name>().is_ok_and(|name| commands.contains_key(&name)) {
                 true => Reply::Run(Call { id, name, arguments: parameters["arguments"].clone() }),
-                false => Reply::Now(error(&id, -32602, &format!("there is no tool `{name}`"))),
+                false => Reply::Now(error(&id, -32602, &format!("unknown tool `{name}`"))),
             };
         }
-        other => return Reply::Now(error(&id, -32601, &format!("there is no method `{other}`"))),
+        other => return Reply::Now(error(&id, -32601, &format!("method `{other}` not found"))),
     };
     Reply::Now(json!({ "jsonrpc": "2.0", "id": id, "result": result }))
 }

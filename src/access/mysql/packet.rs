@@ -14,7 +14,7 @@ pub async fn read(stream: &mut (impl AsyncRead + Unpin), max: usize) -> io::Resu
     let [a, b, c, number] = head;
     let length = usize::try_from(u32::from_le_bytes([a, b, c, 0])).unwrap_or(usize::MAX);
     if length > max {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "a packet of the login is too long"));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "login packet is too large"));
     }
     let mut payload = vec![0; length];
     stream.read_exact(&mut payload).await?;

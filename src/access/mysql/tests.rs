@@ -153,7 +153,7 @@ async fn the_site_logs_in_either_way_and_says_no_password_without_tls() {
     assert!(matches!(log_in_at(SHA2, &[1, 4]).await, Err(LoginError::OpenPassword)));
     assert!(matches!(log_in_at(NATIVE, b"\xfemysql_clear_password\0").await, Err(LoginError::OpenPassword)));
     let told = log_in_at(NATIVE, b"\xfeparsec\0nonce").await.unwrap_err().to_string();
-    assert!(told.contains("parsec, which Warren does not know"), "{told}");
+    assert!(told.contains("unsupported authentication method (parsec)"), "{told}");
     let Err(LoginError::Server(error)) = log_in_at(NATIVE, b"\xff\x15\x04#28000Access denied").await else {
         panic!("an error")
     };

@@ -17,15 +17,15 @@ const CLEAR_PASSWORD: u32 = 3;
 pub enum FrontError {
     #[error(transparent)]
     Startup(#[from] StartupError),
-    #[error("the caller sent something else than a password")]
+    #[error("expected a password message from the client")]
     NoPassword,
-    #[error("the caller sent something else than a proof by SCRAM-SHA-256")]
+    #[error("expected a SCRAM-SHA-256 response from the client")]
     NoProof,
     #[error(
-        "the caller's TLS connection ends at another certificate than the gateway's: something between the two reads along"
+        "SCRAM channel binding check failed; a proxy may be intercepting TLS between the client and the gateway"
     )]
     OtherEnd,
-    #[error("connection lost during the login")]
+    #[error("connection lost during login")]
     Io(#[from] io::Error),
 }
 

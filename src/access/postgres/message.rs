@@ -10,9 +10,8 @@ pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin), max: usize) -> i
     let letter = stream.read_u8().await?;
     let length = usize::try_from(stream.read_u32().await?).unwrap_or(usize::MAX);
     let length = length.checked_sub(4).filter(|length| *length <= max);
-    let length = length.ok_or_else(|| {
-        io::Error::new(io::ErrorKind::InvalidData, "a message of the login has an impossible length")
-    })?;
+    let length = length
+        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "invalid message length during login"))?;
     let mut body = vec![0; length];
     stream.read_exact(&mut body).await?;
     Ok((letter, body.into()))

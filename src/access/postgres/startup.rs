@@ -31,11 +31,11 @@ pub struct Startup {
 /// Why a first packet cannot be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum StartupError {
-    #[error("this is not PostgreSQL's protocol")]
+    #[error("the client is not using the PostgreSQL protocol")]
     Foreign,
-    #[error("protocol version {}.{} is not known here, expected 3", .0 >> 16, .0 & 0xffff)]
+    #[error("unsupported protocol version {}.{}, expected version 3", .0 >> 16, .0 & 0xffff)]
     Version(u32),
-    #[error("the startup packet is malformed")]
+    #[error("malformed startup packet")]
     Malformed,
 }
 

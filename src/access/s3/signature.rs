@@ -50,19 +50,19 @@ pub struct Signature {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum SignatureError {
     #[error(
-        "this is a signature of version 2: have version 4 made, which boto3 does with Config(signature_version='s3v4')"
+        "AWS Signature Version 2 is not supported; use Version 4 (in boto3, set Config(signature_version='s3v4'))"
     )]
     Version2,
-    #[error("the signature cannot be read: {0}")]
+    #[error("malformed request signature: {0}")]
     Unreadable(&'static str),
-    #[error("header `{0}` came, but it is not signed")]
+    #[error("header `{0}` is present but not signed")]
     NotSigned(HeaderName),
-    #[error("the request was signed at {0}, which is more than 15 minutes from the gateway's time")]
+    #[error("the request time ({0}) differs from the gateway's clock by more than 15 minutes")]
     Skewed(String),
-    #[error("this URL was signed at {0} and has expired")]
+    #[error("the presigned URL has expired (signed at {0})")]
     Expired(String),
     #[error(
-        "the signature does not fit: the secret key is another one's, or something has changed the request's host, path or headers on its way"
+        "the request signature does not match; check the secret key, and make sure that no proxy modifies the host, path or headers"
     )]
     Wrong,
 }
@@ -110,34 +110,35 @@ impl Signature {
                 }
                 let expires = field("X-Amz-Expires").and_then(|expires| expires.parse().ok());
                 let expires = expires.filter(|expires| *expires <= EXPIRES_MAX_S);
-                let expires = expires.ok_or(unreadable("X-Amz-Expires is at most 604800, a week"))?;
+                let expires =
+                    expires.ok_or(unreadable("X-Amz-Expires must be at most 604800 seconds (7 days)"))?;
                 let [credential, headers, digits, time] =
                     ["X-Amz-Credential", "X-Amz-SignedHeaders", "X-Amz-Signature", "X-Amz-Date"].map(field);
                 (credential, headers, digits, time, Some(expires))
             }
         };
         let (credential, headers, digits, time, expires_s) = found;
-        let credential = credential.ok_or(unreadable("it has no Credential"))?;
+        let credential = credential.ok_or(unreadable("missing Credential"))?;
         let (access_key, scope) =
-            credential.split_once('/').ok_or(unreadable("its Credential has no scope"))?;
-        let headers = headers.ok_or(unreadable("it has no SignedHeaders"))?;
+            credential.split_once('/').ok_or(unreadable("missing scope in Credential"))?;
+        let headers = headers.ok_or(unreadable("missing SignedHeaders"))?;
         let headers: Vec<String> = headers.split(';').map(str::to_owned).collect();
         if !headers.iter().any(|name| name == "host") {
-            return Err(unreadable("it leaves the host out"));
+            return Err(unreadable("SignedHeaders must include host"));
         }
         // Strangers come this far. Each name and each part costs work, so nobody may repeat them.
         if headers.iter().collect::<BTreeSet<_>>().len() != headers.len() {
-            return Err(unreadable("it names a header twice"));
+            return Err(unreadable("duplicate header in SignedHeaders"));
         }
         if scope.split('/').count() != SCOPE_PARTS {
-            return Err(unreadable("its Credential has to end with date, region, service and aws4_request"));
+            return Err(unreadable("Credential must end with DATE/REGION/SERVICE/aws4_request"));
         }
         Ok(Self {
             access_key: access_key.to_owned(),
             scope: scope.to_owned(),
             headers,
-            digits: digits.ok_or(unreadable("it has no Signature"))?,
-            time: time.ok_or(unreadable("it has no X-Amz-Date"))?,
+            digits: digits.ok_or(unreadable("missing Signature"))?,
+            time: time.ok_or(unreadable("missing X-Amz-Date"))?,
             expires_s,
         })
     }
@@ -171,7 +172,9 @@ impl Signature {
         let time = DateTime::strptime("%Y%m%dT%H%M%SZ", &self.time);
         let time = time.ok().and_then(|time| time.to_zoned(TimeZone::UTC).ok()).map(|time| time.timestamp());
         let time = time.filter(|_| self.scope.get(..8) == self.time.get(..8));
-        let time = time.ok_or(SignatureError::Unreadable("its dates are none, or differ"))?;
+        let time = time.ok_or(SignatureError::Unreadable(
+            "X-Amz-Date is invalid or does not match the date in Credential",
+        ))?;
         let now = Timestamp::try_from(now).unwrap_or(Timestamp::MAX);
         let age_s = now.as_second().saturating_sub(time.as_second());
         let skew_s = SKEW_MAX.as_secs() as i64;
@@ -200,7 +203,7 @@ impl Signature {
 fn other(named: &str) -> SignatureError {
     match named.starts_with("AWS ") {
         true => SignatureError::Version2,
-        false => SignatureError::Unreadable("it has to be one of AWS4-HMAC-SHA256"),
+        false => SignatureError::Unreadable("the algorithm must be AWS4-HMAC-SHA256"),
     }
 }
 

@@ -157,7 +157,7 @@ pub async fn log_in(
     }
 }
 
-const ONLY_TLS: &str = "the server takes logins over TLS only, and this resource has tls=off";
+const ONLY_TLS: &str = "the server requires TLS, but TLS is disabled for this resource";
 
 /// Says what the caller said, and reads how the server wants the connection encrypted.
 async fn hear_prelogin(
@@ -171,7 +171,8 @@ async fn hear_prelogin(
     let server = Some(message).filter(|message| message.kind == packet::ANSWER);
     let server = server.and_then(|message| Prelogin::parse(&message.body())).ok_or(LoginError::Protocol)?;
     if caller.has_several_results() && !server.has_several_results() {
-        let told = "the server takes one statement at a time, and the caller wants several (MARS)";
+        let told =
+            "the client requested Multiple Active Result Sets (MARS), which the server does not support";
         return Err(LoginError::Refused(told.to_owned()));
     }
     Ok(server.encryption())

@@ -42,21 +42,23 @@ pub enum Stand {
 /// Why a caller's login comes to nothing before anybody knows who it is.
 #[derive(Debug, Error)]
 pub enum FrontError {
-    #[error("this is not SQL Server's protocol")]
+    #[error("the client is not using the SQL Server protocol (TDS)")]
     Foreign,
-    #[error("the login is malformed")]
+    #[error("malformed login request")]
     Malformed,
-    #[error("the caller logs in without TLS")]
+    #[error("the client attempted to log in without TLS")]
     Clear,
-    #[error("a Windows account does not count here: log in with a user and a caller's token as the password")]
+    #[error(
+        "Windows authentication is not supported; use SQL Server authentication with a caller token as the password"
+    )]
     Ticket,
     #[error(
-        "an account of Microsoft Entra does not count here: log in with a user and a caller's token as the password"
+        "Microsoft Entra authentication is not supported; use SQL Server authentication with a caller token as the password"
     )]
     Federated,
-    #[error("a caller's token cannot be changed by a login")]
+    #[error("changing the password at login is not supported")]
     NewPassword,
-    #[error("connection lost during the login")]
+    #[error("connection lost during login")]
     Io(#[from] io::Error),
 }
 

@@ -34,10 +34,10 @@ impl Message {
             let length = usize::from(u16::from_be_bytes([high, low]));
             let begun = packets.len();
             if length < HEADER || packets.first().is_some_and(|first| *first != kind) {
-                return Err(odd("a packet of the login is malformed"));
+                return Err(odd("malformed login packet"));
             }
             if begun + length > max {
-                return Err(odd("a message of the login is too long"));
+                return Err(odd("login message is too large"));
             }
             packets.extend_from_slice(&header);
             packets.resize(begun + length, 0);

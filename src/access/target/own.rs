@@ -17,11 +17,11 @@ pub struct OwnCertificate(pub(super) Arc<SingleCertAndKey>);
 /// Why a secret is no certificate with its key. Causes are left out, since they may quote the secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum OwnCertificateError {
-    #[error("it has no certificate in PEM")]
+    #[error("no PEM-encoded certificate found")]
     Certificate,
-    #[error("it has no key that can be used: add one in PEM, without a password")]
+    #[error("no usable private key found; include an unencrypted PEM-encoded key")]
     Key,
-    #[error("its key does not belong to its first certificate")]
+    #[error("the private key does not match the first certificate")]
     Mismatch,
 }
 

@@ -87,10 +87,12 @@ async fn own_address(whereabouts: &Whereabouts, folder: &Folder) -> Result<IpAdd
     let before = folder.remembered_address();
     let kept = before.filter(|address| std::net::UdpSocket::bind((*address, 0)).is_ok());
     if let Some(address) = kept.or(source_towards(ELSEWHERE).await).or(before) {
-        tracing::warn!(%address, "no gateway can be looked up, telling the others the most likely address");
+        tracing::warn!(%address, "no route to a gateway found, advertising a fallback peer address");
         return Ok(address);
     }
-    tracing::warn!("own address not known, telling the others 127.0.0.1: set peer_advertise");
+    tracing::warn!(
+        "failed to detect the local address, advertising 127.0.0.1 to peers; set `peer_advertise`"
+    );
     Ok(Ipv4Addr::LOCALHOST.into())
 }
 

@@ -46,19 +46,19 @@ use crate::{
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum StartError {
-    #[error("cannot keep this agent's identity, give a --data-dir that it may write to")]
+    #[error("failed to load or store the agent's identity in the data directory (--data-dir)")]
     Identity(#[from] StoredIdentityError),
-    #[error("cannot read the roots in `{}`", path.display())]
+    #[error("failed to read CA certificate file `{}`", path.display())]
     Ca { path: PathBuf, source: io::Error },
-    #[error("cannot use the site's key {0}")]
+    #[error("failed to load site key {0}")]
     SiteKey(String),
-    #[error("cannot set up TLS")]
+    #[error("failed to initialize TLS")]
     Tls(#[from] TlsError),
-    #[error("cannot listen on {address} for the group's members")]
+    #[error("failed to listen for peer connections on {address}")]
     Listen { address: SocketAddr, source: io::Error },
-    #[error("cannot enrol")]
+    #[error("enrollment failed")]
     Enrol(#[from] EnrolError),
-    #[error("cannot open the group's log")]
+    #[error("failed to open the Raft log")]
     Group(#[from] OpenError),
 }
 
@@ -83,7 +83,7 @@ pub(super) async fn build(
 ) -> Result<Agent, StartError> {
     let folder = Folder::open(&config.data_dir)?;
     if let Some(left) = folder.forget_left()? {
-        tracing::info!(agent = left, "left its group for good, enrolling anew under another id");
+        tracing::info!(previous_agent = left, "agent previously left its group, enrolling with a new ID");
     }
     // A leave note from before this start is void: it was for a stop that did not act on it.
     folder.take_leave_note(SystemTime::now())?;
@@ -231,7 +231,7 @@ fn warn_of_other_group(identity: &Identity, token: Option<&Token>) {
     let claimed = token.and_then(|token| token.read().ok()).and_then(|text| enrol::claimed_group(&text));
     let own = identity.facts.group;
     if let Some(other) = claimed.filter(|group| *group != own) {
-        tracing::warn!(%own, %other, "the token is for another group and is not used: this agent is enrolled already");
+        tracing::warn!(group = %own, token_group = %other, "ignoring registration token for a different group, agent is already enrolled");
     }
 }
 

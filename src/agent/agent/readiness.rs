@@ -34,9 +34,12 @@ impl Readiness {
     pub fn reasons(&self) -> Vec<&'static str> {
         let reasons = [
             (self.draining, "draining"),
-            (self.revoked, "the agent's identity was revoked"),
-            (self.barred, "the proxy does not let this agent through to a gateway"),
-            (self.tunnels == 0 && !self.member, "no verified tunnel, and not a member of the group yet"),
+            (self.revoked, "the agent has been revoked"),
+            (self.barred, "the proxy rejected the connection to the gateway"),
+            (
+                self.tunnels == 0 && !self.member,
+                "no tunnel is established and the agent has not joined its group",
+            ),
         ];
         reasons.into_iter().filter(|(holds, _)| *holds).map(|(_, reason)| reason).collect()
     }
@@ -96,7 +99,7 @@ mod tests {
     fn either_a_tunnel_or_a_config_will_do() {
         let nothing = Readiness::default();
         assert!(!nothing.is_ready());
-        assert_eq!(nothing.reasons(), ["no verified tunnel, and not a member of the group yet"]);
+        assert_eq!(nothing.reasons(), ["no tunnel is established and the agent has not joined its group"]);
         let tunnel = Readiness { tunnels: 1, ..nothing };
         let member = Readiness { member: true, ..nothing };
         assert!(tunnel.is_ready() && member.is_ready() && member.reasons().is_empty());

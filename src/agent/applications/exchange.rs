@@ -61,7 +61,7 @@ pub(crate) type IsCurrent = Box<dyn Fn() -> bool + Send + Sync>;
 
 /// A further request needs a session of its own, since something has changed. The gateway sends it once more.
 #[derive(Debug, Error)]
-#[error("the resource has changed")]
+#[error("the resource's config has changed")]
 struct Stale;
 
 #[derive(Debug, Default)]
@@ -198,8 +198,8 @@ impl Exchange {
                 response.map(BodyExt::boxed_unsync)
             }
             Err(why) => {
-                tracing::debug!(target = %self.application.resource.target, why, "no answer from an application");
-                no_answer(format!("{} gave no answer: {why}\n", self.application.resource.target))
+                tracing::debug!(target = %self.application.resource.target, error = why, "upstream request failed");
+                no_answer(format!("upstream request to {} failed: {why}\n", self.application.resource.target))
             }
         };
         self.answers.count(response.status());
@@ -229,7 +229,7 @@ impl Exchange {
         (login, may_repeat): (Option<&ntlm::Account>, bool),
     ) -> Result<Response<Incoming>, String> {
         let again = may_repeat.then(|| head.clone());
-        let mut line = self.lock().line.take().ok_or("there is no connection")?;
+        let mut line = self.lock().line.take().ok_or("the upstream connection is closed")?;
         let answered = self.ask(&mut line, head, body.boxed_unsync(), login).await;
         let (response, line) = match (answered, again) {
             (Ok(response), _) => (response, line),
@@ -254,7 +254,7 @@ impl Exchange {
     ) -> Result<Response<Incoming>, String> {
         if let Some(account) = login {
             let login = timeout(self.within, ntlm::log_in(line, &head, account)).await;
-            if let Some(value) = login.map_err(|_| "its login took too long")?? {
+            if let Some(value) = login.map_err(|_| "NTLM authentication timed out")?? {
                 head.headers.insert(header::AUTHORIZATION, value);
             }
         }

@@ -70,7 +70,7 @@ pub(super) async fn log_in(
         value.set_sensitive(true);
         return Ok(Some(value));
     }
-    Err("it does not offer NTLM".to_owned())
+    Err("the server does not offer NTLM authentication".to_owned())
 }
 
 fn challenge(headers: &HeaderMap, scheme: &str) -> Option<Vec<u8>> {
@@ -139,6 +139,9 @@ mod tests {
         let open = "HTTP/1.1 204 No Content\r\n\r\n".to_owned();
         assert_eq!(login(&mut server(vec![open]).await.0).await, Ok(None));
         let basic = vec![refusal("Basic realm=\"erp\""); 2];
-        assert_eq!(login(&mut server(basic).await.0).await, Err("it does not offer NTLM".to_owned()));
+        assert_eq!(
+            login(&mut server(basic).await.0).await,
+            Err("the server does not offer NTLM authentication".to_owned())
+        );
     }
 }

@@ -143,7 +143,7 @@ async fn read(
     let body = Zeroizing::new(body.map_err(|error| error.to_string())?.to_bytes().to_vec());
     let Ok(Answer { access_token, expires_in, error, error_description }) = serde_json::from_slice(&body)
     else {
-        return Err(format!("it answered {status}, and no JSON"));
+        return Err(format!("the OAuth token endpoint returned {status} with an invalid JSON body"));
     };
     match access_token.map(Zeroizing::new).filter(|_| status.is_success()) {
         Some(token) => {
@@ -158,7 +158,8 @@ async fn read(
         None => {
             let told = [error, error_description].into_iter().flatten().collect::<Vec<_>>().join(": ");
             let told = fit_to_show(told, secrets);
-            let told = format!("it answered {status} {told}");
+            let separator = if told.is_empty() { "" } else { ": " };
+            let told = format!("the OAuth token endpoint returned {status}{separator}{told}");
             if status.is_client_error() { Ok((Err(told), REFUSED_RESTS)) } else { Err(told) }
         }
     }

@@ -213,7 +213,10 @@ async fn the_quick_starts_target_is_dialled_under_the_sites_veto() {
     let well = target(echo, "").await;
     assert_eq!((well.status, well.of), (Status::Ok, Some(echo.to_string())));
     let vetoed = target(echo, "veto: {deny: [127.0.0.0/8]}\n").await;
-    assert!(vetoed.status == Status::Failed && vetoed.seen.contains("this site's veto"), "{vetoed:?}");
+    assert!(
+        vetoed.status == Status::Failed && vetoed.seen.contains("the agent's egress policy"),
+        "{vetoed:?}"
+    );
     let refused = target(closed_port().await, "").await;
     assert!(refused.seen.contains("refused the connection"), "{refused:?}");
 }

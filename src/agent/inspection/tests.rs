@@ -86,5 +86,5 @@ async fn a_call_that_lost_its_certificate_on_the_way_tells_what_to_do() {
     let asked = cloud.ask(|mut client| async move { client.renew(v1::RenewRequest::default()).await });
     let error = asked.await.unwrap_err();
     assert!(matches!(&error, CloudError::Refused { .. }), "{error}");
-    assert!(error.to_string().contains("have 127.0.0.1 exempted from inspection"), "{error}");
+    assert!(error.to_string().contains("exempt 127.0.0.1 from TLS inspection"), "{error}");
 }

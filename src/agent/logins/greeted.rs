@@ -21,7 +21,7 @@ use warren_core::config::{Login, Resource};
 use warren_tunnel::SessionStream;
 
 use super::{LoginFailure, Logins, Reached, Terms, account, failed, user_of};
-use crate::secrets::Secret;
+use crate::{cloud::causes, secrets::Secret};
 
 /// How long a caller may take to log in. Servers wait for 10 s.
 const CALLER_WITHIN: Duration = Duration::from_secs(9);
@@ -94,11 +94,7 @@ impl Greeted {
             Ok(Reached::Refused(error)) => (Err(error.to_string()), error.raw),
             Ok(Reached::Cancelled) => (Ok(None), Bytes::new()),
             Err(failure) => {
-                tracing::warn!(
-                    target = resource,
-                    error = &failure as &dyn std::error::Error,
-                    "no login at the target"
-                );
+                tracing::warn!(target = resource, error = causes(&failure), "target login failed");
                 (Err(failure.to_string()), mysql::error(&Refusal::new("57P03", failure.to_string())).into())
             }
         };

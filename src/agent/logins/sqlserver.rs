@@ -82,9 +82,9 @@ impl Logins {
         };
         let host = elsewhere.server.split('\\').next().unwrap_or_default();
         let next = format!("{host}:{}", elsewhere.port).parse::<Target>();
-        let next = next
-            .map_err(|_| failed(target, format!("it sends its clients on to `{host}`, which is no host")))?;
-        tracing::debug!(%target, %next, "the server sends its clients on");
+        let next =
+            next.map_err(|_| failed(target, format!("the server redirected to an invalid host `{host}`")))?;
+        tracing::debug!(%target, redirect = %next, "following SQL Server redirect");
         // Every rule for targets counts for this one, too.
         let socket = self.targets.dial(&next, asking.2).await?;
         let mut moved = resource.clone();
@@ -92,10 +92,9 @@ impl Logins {
         let wish = wish.clone().at(&elsewhere);
         match self.try_at(socket, (&moved, &elsewhere.server), &wish, asking, password).await? {
             Tried::Done(reached) => Ok(reached),
-            Tried::Elsewhere(_) => Err(failed(
-                &moved.target,
-                "it sends its clients on once more, which Warren does not follow".into(),
-            )),
+            Tried::Elsewhere(_) => {
+                Err(failed(&moved.target, "too many redirects (only one is allowed)".into()))
+            }
         }
     }
 

@@ -84,7 +84,7 @@ pub(super) async fn answer(
             }
             let name = path.parse::<Name>().ok().filter(|name| commands.contains_key(name));
             let Some(name) = name else {
-                return refuse(StatusCode::NOT_FOUND, &format!("there is no command `{path}`"));
+                return refuse(StatusCode::NOT_FOUND, &format!("command `{path}` not found"));
             };
             if commands[&name].stays() {
                 let asked = ask(offers, (&set, &commands), &name, &message, &caller).await;
@@ -107,9 +107,9 @@ pub(super) async fn answer(
             }
         }
         (_, path) if path == MCP || commands.keys().any(|name| name.as_str() == path) => {
-            refuse(StatusCode::METHOD_NOT_ALLOWED, "commands are run by POST")
+            refuse(StatusCode::METHOD_NOT_ALLOWED, "method not allowed; use POST to run a command")
         }
-        _ => refuse(StatusCode::NOT_FOUND, "GET / lists the commands"),
+        _ => refuse(StatusCode::NOT_FOUND, "not found; use GET / to list the available commands"),
     }
 }
 
@@ -119,7 +119,7 @@ async fn by_mcp(offers: &Offers, (set, commands): (&Name, &Set), message: &Value
         mcp::Reply::Taken => return tell(StatusCode::ACCEPTED, &Value::Null),
         mcp::Reply::Run(call) => call,
     };
-    let Ok(name) = call.name.parse::<Name>() else { return refuse(StatusCode::BAD_REQUEST, "no such tool") };
+    let Ok(name) = call.name.parse::<Name>() else { return refuse(StatusCode::BAD_REQUEST, "unknown tool") };
     let (said, ran) = if commands.get(&name).is_some_and(Command::stays) {
         let asked = ask(offers, (set, commands), &name, &call.arguments, caller).await;
         let ran = answered(&name, &asked);
@@ -144,7 +144,7 @@ async fn by_mcp(offers: &Offers, (set, commands): (&Name, &Set), message: &Value
 /// For the record of a call of a program that stays. Its own words are no part of that.
 fn answered(name: &Name, asked: &Result<Value, Refused>) -> HeaderMap {
     match asked {
-        Ok(_) => ran(name, "answered"),
+        Ok(_) => ran(name, "succeeded"),
         Err(Refused::Failed(_)) => ran(name, "failed"),
         Err(_) => ran(name, NOT_RUN),
     }
@@ -158,15 +158,18 @@ fn with(headers: HeaderMap, mut answer: Answer) -> Answer {
 async fn read(request: Request<Incoming>) -> Result<Value, Answer> {
     let read = Limited::new(request.into_body(), REQUEST_MAX).collect().await;
     let body = read.map_err(|error| match error.is::<LengthLimitError>() {
-        true => refuse(StatusCode::PAYLOAD_TOO_LARGE, &format!("a request has at most {REQUEST_MAX} bytes")),
-        false => refuse(StatusCode::BAD_REQUEST, "the request broke off"),
+        true => refuse(
+            StatusCode::PAYLOAD_TOO_LARGE,
+            &format!("request body exceeds the limit of {REQUEST_MAX} bytes"),
+        ),
+        false => refuse(StatusCode::BAD_REQUEST, "failed to read the request body"),
     })?;
     let body = body.to_bytes();
     if body.trim_ascii().is_empty() {
         return Ok(Value::Null);
     }
     serde_json::from_slice(&body)
-        .map_err(|error| refuse(StatusCode::BAD_REQUEST, &format!("expected JSON: {error}")))
+        .map_err(|error| refuse(StatusCode::BAD_REQUEST, &format!("invalid JSON in request body: {error}")))
 }
 
 fn begin(
@@ -177,7 +180,7 @@ fn begin(
     caller: &str,
 ) -> Result<Running, Refused> {
     let Some(command) = commands.get(name) else {
-        return Err(Refused::Values(format!("no command `{name}`")));
+        return Err(Refused::Values(format!("command `{name}` not found")));
     };
     let arguments = command.arguments(values).map_err(|error| Refused::Values(error.to_string()))?;
     let at_once = command.limits.at_once;
@@ -205,7 +208,7 @@ async fn ask(
     let begun = Instant::now();
     let result = offers.residents.ask(&of, command, call).await;
     let took_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
-    tracing::info!(%set, command = %name, caller, is_good = result.is_ok(), took_ms, "command answered");
+    tracing::info!(command_set = %set, command = %name, caller, success = result.is_ok(), duration_ms = took_ms, "command finished");
     Ok(json!({ "result": result.map_err(Refused::Failed)?, "took_ms": took_ms }))
 }
 
@@ -255,10 +258,10 @@ impl Done {
         let mut text = self.output.text();
         let errors = self.errors.text();
         if !errors.is_empty() {
-            text = format!("{text}\n[errors]\n{errors}");
+            text = format!("{text}\n[stderr]\n{errors}");
         }
         if self.output.is_cut || self.errors.is_cut {
-            text = format!("{text}\n[cut after {OUTPUT_MAX} bytes]");
+            text = format!("{text}\n[truncated after {OUTPUT_MAX} bytes]");
         }
         match self.end {
             End::Exit(Some(0)) => text,
@@ -273,9 +276,9 @@ impl Refused {
             Self::Values(told) => (StatusCode::BAD_REQUEST, told),
             Self::Busy(at_once) => (
                 StatusCode::TOO_MANY_REQUESTS,
-                format!("it runs {at_once} times already, and may not more often"),
+                format!("the command's concurrency limit ({at_once}) has been reached; try again later"),
             ),
-            Self::Start(told) => (StatusCode::BAD_GATEWAY, format!("cannot be started: {told}")),
+            Self::Start(told) => (StatusCode::BAD_GATEWAY, format!("failed to start command: {told}")),
             Self::Failed(failure) => (failure.status(), failure.to_string()),
         }
     }

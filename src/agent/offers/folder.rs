@@ -217,7 +217,7 @@ fn told(error: io::Error) -> FsError {
         K::FileTooLarge => FsError::TooLarge,
         K::InvalidFilename => FsError::PathTooLong,
         _ => {
-            tracing::debug!(error = &error as &dyn std::error::Error, "folder");
+            tracing::debug!(%error, "folder operation failed");
             FsError::GeneralFailure
         }
     }

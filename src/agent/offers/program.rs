@@ -59,9 +59,9 @@ impl fmt::Display for End {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Exit(Some(code)) => write!(f, "exit code {code}"),
-            Self::Exit(None) => f.write_str("ended by a signal"),
-            Self::TooLong => f.write_str("ended: it took longer than it may"),
-            Self::TooMuch => f.write_str("ended: it said more than it may"),
+            Self::Exit(None) => f.write_str("terminated by a signal"),
+            Self::TooLong => f.write_str("timed out"),
+            Self::TooMuch => f.write_str("output limit exceeded"),
         }
     }
 }
@@ -151,8 +151,12 @@ impl Run {
         drop(turn);
         let took_ms = took.as_millis();
         match end {
-            Some(end) => tracing::info!(%set, %command, caller, ?end, took_ms, "command ran"),
-            None => tracing::info!(%set, %command, caller, took_ms, "command was ended: its caller has left"),
+            Some(end) => {
+                tracing::info!(command_set = %set, %command, caller, result = end.to_string(), duration_ms = took_ms, "command finished")
+            }
+            None => {
+                tracing::info!(command_set = %set, %command, caller, duration_ms = took_ms, "caller disconnected, command terminated")
+            }
         }
     }
 }

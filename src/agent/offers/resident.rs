@@ -53,11 +53,11 @@ struct Call {
 pub(super) enum Failure {
     #[error("{0}")]
     Told(String),
-    #[error("cannot be started: {0}")]
+    #[error("failed to start command: {0}")]
     Start(String),
-    #[error("the program ended before it had answered")]
+    #[error("the command exited without responding")]
     Ended,
-    #[error("it took longer than it may")]
+    #[error("the command timed out")]
     TooLong,
 }
 
@@ -100,7 +100,7 @@ impl Residents {
 }
 
 async fn serve(mut child: Child, mut calls: mpsc::Receiver<Call>, of: String) {
-    tracing::info!(command = of, "program started, and stays");
+    tracing::info!(command = of, "persistent command started");
     let group = Group(child.id());
     let (Some(mut input), Some(mut output)) = (child.stdin.take(), child.stdout.take()) else { return };
     tokio::spawn(log(child.stderr.take(), of.clone()));
@@ -109,34 +109,34 @@ async fn serve(mut child: Child, mut calls: mpsc::Receiver<Call>, of: String) {
     let why = loop {
         tokio::select! {
             call = calls.recv() => {
-                let Some(Call { mut request, answer }) = call else { break "nobody can call it any more" };
+                let Some(Call { mut request, answer }) = call else { break "shutting down" };
                 number += 1;
                 request["id"] = json!(number);
                 // Callers that have left.
                 waiting.retain(|_, answer| !answer.is_closed());
                 waiting.insert(number, answer);
                 if !say(&mut input, &request).await {
-                    break "it reads no calls";
+                    break "not reading stdin";
                 }
             }
             read = output.read_buf(&mut heard) => {
                 if !matches!(read, Ok(1..)) {
-                    break "it has ended";
+                    break "stdout closed";
                 }
                 while let Some(end) = heard.iter().position(|byte| *byte == b'\n') {
                     hear(&heard.split_to(end + 1), &mut waiting, &of);
                 }
                 if heard.len() > ANSWER_MAX {
-                    break "its answer is too long";
+                    break "response too large";
                 }
             }
-            () = sleep(IDLE), if waiting.is_empty() => break "nobody calls it",
+            () = sleep(IDLE), if waiting.is_empty() => break "idle timeout",
         }
     };
     // Those who wait are told by that.
     drop((calls, waiting, group));
     let status = child.wait().await.map(|status| status.to_string()).unwrap_or_default();
-    tracing::info!(command = of, why, status, "program is gone");
+    tracing::info!(command = of, reason = why, status, "persistent command stopped");
 }
 
 async fn say(input: &mut ChildStdin, request: &Value) -> bool {
@@ -151,7 +151,10 @@ async fn say(input: &mut ChildStdin, request: &Value) -> bool {
 fn hear(line: &[u8], waiting: &mut BTreeMap<u64, oneshot::Sender<Result<Value, Failure>>>, of: &str) {
     let answer: Value = serde_json::from_slice(line).unwrap_or_default();
     let Some(asked) = answer["id"].as_u64().and_then(|id| waiting.remove(&id)) else {
-        tracing::warn!(command = of, "the program said a line that answers no call");
+        tracing::warn!(
+            command = of,
+            "ignoring output from persistent command that matches no pending request"
+        );
         return;
     };
     let result = match &answer["error"] {
@@ -168,7 +171,7 @@ async fn log(errors: Option<impl AsyncRead + Unpin>, of: String) {
     let Some(errors) = errors else { return };
     let (mut errors, mut line) = (BufReader::new(errors), Vec::new());
     while let Ok(1..) = (&mut errors).take(ERROR_MAX).read_until(b'\n', &mut line).await {
-        tracing::info!(command = of, said = %String::from_utf8_lossy(line.trim_ascii()), "program says");
+        tracing::info!(command = of, line = %String::from_utf8_lossy(line.trim_ascii()), "persistent command wrote to stderr");
         line.clear();
     }
 }

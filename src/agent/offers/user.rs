@@ -6,13 +6,13 @@ use warren_access::commands::User;
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub(crate) enum UserError {
     #[cfg(unix)]
-    #[error("this machine has no user `{0}`")]
+    #[error("user `{0}` does not exist on this host")]
     Unknown(String),
     #[cfg(unix)]
-    #[error("only an agent that runs as root can run a program as `{0}`")]
+    #[error("the agent must run as root to run commands as user `{0}`")]
     NotRoot(String),
     #[cfg(not(unix))]
-    #[error("on Windows, programs run as the agent's user")]
+    #[error("running commands as another user is not supported on Windows")]
     Windows,
 }
 

@@ -88,9 +88,13 @@ impl PeerDialer for Dialer {
 impl Way {
     async fn connect(&self, peer: AgentId, address: &str) -> io::Result<TlsStream<TcpStream>> {
         if !self.attempts().may_dial(peer, address, Instant::now()) {
-            return Err(io::Error::other(format!("{peer} was not reached at {address} a moment ago")));
+            return Err(io::Error::other(format!(
+                "backing off after a failed connection to {peer} at {address}"
+            )));
         }
-        let late = |_| io::Error::new(io::ErrorKind::TimedOut, format!("{peer} at {address} did not answer"));
+        let late = |_| {
+            io::Error::new(io::ErrorKind::TimedOut, format!("connection to {peer} at {address} timed out"))
+        };
         let connected = timeout(CONNECT_WITHIN, self.dial(peer, address)).await.map_err(late).flatten();
         match &connected {
             Ok(_) => self.attempts().connected(peer, address),
@@ -132,17 +136,20 @@ impl Way {
         ::metrics::counter!(metrics::EGRESS_DENIED_TOTAL, "policy" => List::Site.as_str()).increment(1);
         let rule = match denial {
             Denial::Denied(pattern) | Denial::Credentials(pattern) => pattern.to_string(),
-            Denial::NotListed => "not on an allow list".to_owned(),
+            Denial::NotListed => "no matching allow rule".to_owned(),
         };
         if self.attempts().denied(peer, address) {
             tracing::warn!(
                 %peer,
                 address,
                 rule,
-                "the veto denies the address of a member, which is not called: veto.peers says where members may be"
+                "peer address denied by egress policy; add it to `egress.peers` to allow it"
             );
         }
-        io::Error::new(io::ErrorKind::PermissionDenied, format!("this site's veto denies {address} ({rule})"))
+        io::Error::new(
+            io::ErrorKind::PermissionDenied,
+            format!("{address} is denied by the agent's egress policy ({rule})"),
+        )
     }
 
     fn attempts(&self) -> MutexGuard<'_, Attempts> {

@@ -65,7 +65,9 @@ impl Listener {
         if let Some(port) = remembered.filter(|_| address.port() == 0) {
             match TcpListener::bind(SocketAddr::new(address.ip(), port)).await {
                 Ok(socket) => return Ok(socket),
-                Err(error) => tracing::warn!(port, %error, "earlier peer port is taken, picking another"),
+                Err(error) => {
+                    tracing::warn!(port, %error, "previous peer port is unavailable, choosing a new one")
+                }
             }
         }
         TcpListener::bind(address).await
@@ -93,7 +95,7 @@ impl Listener {
             () = self.accept(ready, stop.clone()) => {}
             served = serving => {
                 if let Err(error) = served {
-                    tracing::error!(error = causes(&error), "peer service stopped");
+                    tracing::error!(error = causes(&error), "peer server failed");
                 }
             }
         }
@@ -106,7 +108,7 @@ impl Listener {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     // Probably out of file descriptors: accepting again at once would only spin.
-                    tracing::warn!(%error, "cannot accept a peer");
+                    tracing::warn!(%error, "failed to accept peer connection, retrying");
                     sleep(Duration::from_millis(100)).await;
                     continue;
                 }
@@ -116,7 +118,7 @@ impl Listener {
                 && let Some(oldest) = handshakes.pop_front()
             {
                 oldest.abort();
-                refused("handshake_evicted", from, "too many handshakes at once, the oldest is cut");
+                refused("handshake_evicted", from, "too many concurrent handshakes, dropping the oldest");
             }
             let (acceptor, ready) = (TlsAcceptor::from(self.tls.clone()), ready.clone());
             let (group, places, stop) = (self.group_id, self.places.clone(), stop.clone());
@@ -125,7 +127,7 @@ impl Listener {
                     // If the server has stopped, the stream is not needed.
                     Ok(Ok(stream)) => _ = ready.send(Ok(stream)).await,
                     Ok(Err(error)) => refused(tls::failure_reason(&error), from, &causes(&error)),
-                    Err(_) => refused("timeout", from, "handshake took too long"),
+                    Err(_) => refused("timeout", from, "TLS handshake timed out"),
                 }
             });
             handshakes.push_back(handshake.abort_handle());
@@ -146,13 +148,14 @@ async fn shake(
     peer.expect_group(group).map_err(io::Error::other)?;
     let caller = Caller { group: peer.group, agent: peer.agent };
     let place = places.take(peer.agent);
-    let _place = place.ok_or_else(|| io::Error::other(format!("{} has too many connections", peer.agent)))?;
+    let _place =
+        place.ok_or_else(|| io::Error::other(format!("too many connections from {}", peer.agent)))?;
     Ok(PeerStream { stream, caller, _place, stopped: Box::pin(stop.cancelled_owned()) })
 }
 
 fn refused(reason: &'static str, from: SocketAddr, detail: &str) {
     ::metrics::counter!(metrics::PEER_CONNECTIONS_REJECTED_TOTAL, "reason" => reason).increment(1);
-    tracing::debug!(%from, reason, detail, "peer refused");
+    tracing::debug!(remote_addr = %from, reason, error = detail, "peer connection rejected");
 }
 
 /// A connection of a verified member. Reads fail once the listener has stopped.

@@ -89,14 +89,14 @@ async fn the_veto_judges_where_a_member_says_it_is() {
         live
     };
     let told = call(closed()).await;
-    assert!(told.contains("this site's veto denies"), "{told}");
+    assert!(told.contains("denied by the agent's egress policy"), "{told}");
     // No connection has arrived there yet. The first one does now, with the address on the list for members.
     let peers = vec!["127.0.0.0/8".parse().unwrap()];
     let (told, knocked) = tokio::join!(call(Live { peers, ..closed() }), async {
         let (mut socket, _) = claimed.accept().await.unwrap();
         socket.read_u8().await
     });
-    assert!(knocked.is_ok() && !told.contains("veto"), "{told}");
+    assert!(knocked.is_ok() && !told.contains("egress policy"), "{told}");
     let again = timeout(Duration::ZERO, claimed.accept()).await;
     assert!(again.is_err(), "the denied call had left a connection behind");
 }

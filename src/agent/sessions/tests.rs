@@ -105,7 +105,10 @@ async fn refusals_are_typed() {
     assert_eq!(result, OpenResult::Unknown);
     let revision = agent.member.put("echo", &echo_target().await.to_string()).await;
     let ahead = OpenRequest { min_revision: revision + 1, ..OpenRequest::resource("echo") };
-    assert_eq!(refused(&agent, ahead).await, (OpenResult::Busy, "config behind".into()));
+    assert_eq!(
+        refused(&agent, ahead).await,
+        (OpenResult::Busy, "the agent has not applied the latest config revision yet".into())
+    );
 
     let reached = OpenRequest { min_revision: revision, ..OpenRequest::resource("echo") };
     let first = agent.gateway.open(reached).await.unwrap();

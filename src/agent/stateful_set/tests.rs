@@ -106,7 +106,7 @@ async fn a_refusal_says_what_is_missing() {
     let answer = "HTTP/1.1 403 Forbidden\r\ncontent-length: 0\r\n\r\n";
     let kubernetes = api(&site, Some(answer)).await;
     let error = scaled_away(&kubernetes).await.unwrap_err();
-    assert!(error.to_string().contains("must be allowed to get its StatefulSet"), "{error}");
+    assert!(error.to_string().contains("`get` permission on its StatefulSet"), "{error}");
     std::fs::remove_file(kubernetes.account.join("token")).unwrap();
     assert!(matches!(scaled_away(&kubernetes).await, Err(AskError::Account { .. })));
 }

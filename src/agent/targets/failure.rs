@@ -9,6 +9,8 @@ use warren_core::{
 };
 use warren_tunnel::OpenResult;
 
+use crate::duration::format_duration;
+
 /// Whose rules denied a destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum List {
@@ -30,28 +32,28 @@ impl List {
     const fn told(self) -> &'static str {
         match self {
             Self::Group => "the group's config",
-            Self::Site => "this site's veto",
+            Self::Site => "the agent's egress policy",
         }
     }
 }
 
 #[derive(Debug, Error)]
 pub(crate) enum DialFailure {
-    #[error("no resource `{0}` in this member's config")]
+    #[error("resource `{0}` not found in this agent's config")]
     Unknown(String),
-    #[error("cannot resolve `{host}`: {source}")]
+    #[error("failed to resolve `{host}`: {source}")]
     Dns { host: String, source: io::Error },
-    #[error("{target} at {address} is {}", denied(*list, denial))]
+    #[error("{target} ({address}) is {}", denied(*list, denial))]
     Denied { target: Target, address: IpAddr, list: List, denial: Denial },
     #[error("{target} refused the connection")]
     Refused { target: Target, source: io::Error },
-    #[error("{target} did not answer within {after:?}")]
+    #[error("connection to {target} timed out after {}", format_duration(*after))]
     Timeout { target: Target, after: Duration },
-    #[error("{target} did not answer")]
+    #[error("connection to {target} timed out")]
     Silent { target: Target, source: io::Error },
-    #[error("no way to {target}: {source}")]
+    #[error("{target} is unreachable: {source}")]
     Unreachable { target: Target, source: io::Error },
-    #[error("cannot dial {target}: {source}")]
+    #[error("failed to connect to {target}: {source}")]
     Internal { target: Target, source: io::Error },
 }
 
@@ -100,9 +102,9 @@ fn denied(list: List, denial: &Denial) -> String {
         Denial::Denied(pattern) => format!("denied by {told} ({pattern})"),
         Denial::Credentials(pattern) => {
             format!(
-                "denied by {told} ({pattern}: clouds hand out credentials there; veto.allow may name the address)"
+                "denied by {told} ({pattern} is a cloud metadata address; add it to `egress.allow` to allow it)"
             )
         }
-        Denial::NotListed => format!("not on the allow list of {told}"),
+        Denial::NotListed => format!("denied by {told} (no matching allow rule)"),
     }
 }

@@ -98,7 +98,7 @@ async fn the_sites_veto_wins_and_changes_live() {
     assert_eq!(denied.result(), OpenResult::Denied);
     assert_eq!(
         denied.to_string(),
-        format!("{address} at 127.0.0.1 is denied by this site's veto (127.0.0.1/32)")
+        format!("{address} at 127.0.0.1 is denied by the agent's egress policy (127.0.0.1/32)")
     );
     site.live.send_replace(Arc::new(live(Rules::default())));
     connect(&site).await.unwrap();
@@ -109,10 +109,10 @@ async fn both_lists_must_allow() {
     let (_listener, address) = listener().await;
     let by_group = site(&address.to_string(), rules(&["10.0.0.0/8"], &[]), Rules::default());
     let denied = connect(&by_group).await.unwrap_err().to_string();
-    assert!(denied.ends_with("is not on the allow list of the group's config"), "{denied}");
+    assert!(denied.ends_with("is denied by the group's config (no matching allow rule)"), "{denied}");
     let by_site = site(&address.to_string(), rules(&["127.0.0.1"], &[]), rules(&["10.0.0.0/8"], &[]));
     let denied = connect(&by_site).await.unwrap_err().to_string();
-    assert!(denied.ends_with("is not on the allow list of this site's veto"), "{denied}");
+    assert!(denied.ends_with("is denied by the agent's egress policy (no matching allow rule)"), "{denied}");
 }
 
 #[tokio::test]
@@ -128,7 +128,7 @@ async fn a_denied_name_is_not_reached_by_its_address() {
     let (_listener, address) = listener().await;
     let site = site(&address.to_string(), Rules::default(), rules(&[], &["localhost"]));
     let denied = connect(&site).await.unwrap_err().to_string();
-    assert!(denied.ends_with("is denied by this site's veto (localhost)"), "{denied}");
+    assert!(denied.ends_with("is denied by the agent's egress policy (localhost)"), "{denied}");
     // A name that does not resolve denies only itself, and delays nothing.
     site.live.send_replace(Arc::new(live(rules(&[], &["no-such-host.invalid"]))));
     connect(&site).await.unwrap();

@@ -90,13 +90,11 @@ fn note(book: &mut NameBook, name: &str, found: io::Result<Vec<std::net::IpAddr>
         Err(error) => error,
     };
     match book.failed(name, now) {
-        Some(0) => tracing::warn!(
-            name,
-            %error,
-            "a name that the veto denies does not resolve: only the name is denied, not the address behind it"
-        ),
+        Some(0) => {
+            tracing::warn!(host = name, %error, "failed to resolve a host in `egress.deny`, blocking it by name only")
+        }
         Some(kept) => {
-            tracing::warn!(name, %error, kept, "a name that the veto denies does not resolve: its last addresses stay denied");
+            tracing::warn!(host = name, %error, addresses = kept, "failed to resolve a host in `egress.deny`, still blocking its last known addresses");
         }
         None => {}
     }

@@ -107,13 +107,13 @@ impl Tunnel {
                 },
                 () = proof.given(), if !verified => {
                     verified = true;
-                    tracing::info!(slot = self.slot, gateway = %self.gateway, epoch = self.epoch, "tunnel verified");
+                    tracing::info!(slot = self.slot, gateway = %self.gateway, connection_seq = self.epoch, "tunnel established");
                     self.say(Event::Verified).await;
                 }
                 drains = async { status.wait_for(|status| status.peer_drain.is_some()).await.is_ok() }, if !draining => {
                     draining = true;
                     if drains {
-                        tracing::info!(slot = self.slot, gateway = %self.gateway, "gateway drains, dialling another tunnel");
+                        tracing::info!(slot = self.slot, gateway = %self.gateway, "gateway is draining, opening a replacement tunnel");
                         self.say(Event::Draining).await;
                     }
                 }

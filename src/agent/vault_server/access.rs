@@ -48,9 +48,9 @@ pub struct VaultUrl {
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum VaultUrlError {
-    #[error("`{0}` is not where Vault is, expected such as https://vault.corp.internal:8200")]
+    #[error("invalid Vault address `{0}`, expected a URL such as https://vault.corp.internal:8200")]
     Malformed(String),
-    #[error("`{0}` would show tokens and passwords on the way: http:// is for this machine only")]
+    #[error("insecure Vault address `{0}`: http:// is only allowed for localhost, use https://")]
     Open(String),
 }
 
@@ -63,7 +63,7 @@ pub struct VaultPlace {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("not a secret of Vault, expected vault:PATH#FIELD such as vault:kv/data/orders#password")]
+#[error("invalid Vault secret reference, expected vault:PATH#FIELD, such as vault:kv/data/orders#password")]
 pub struct VaultPlaceError;
 
 impl Method {
@@ -147,8 +147,8 @@ mod tests {
             assert_eq!(text.parse::<VaultUrl>().unwrap().to_string(), shown);
         }
         let told = |text: &str| text.parse::<VaultUrl>().unwrap_err().to_string();
-        assert!(told("http://10.0.0.7:8200").contains("this machine only"));
-        assert!(told("vault.corp.internal:8200").contains("expected such as https://"));
+        assert!(told("http://10.0.0.7:8200").contains("only allowed for localhost"));
+        assert!(told("vault.corp.internal:8200").contains("expected a URL such as https://"));
     }
 
     #[test]

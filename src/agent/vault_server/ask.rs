@@ -20,6 +20,7 @@ use warren_core::destination::Target;
 use zeroize::Zeroizing;
 
 use super::access::{VaultAccess, VaultUrl};
+use crate::duration::format_duration;
 
 /// Longest answer, in bytes.
 const ANSWER_MAX: usize = 1 << 20;
@@ -33,33 +34,33 @@ const TOLD_MAX: usize = 300;
 /// Why there is no answer that can be used.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub(super) enum AskError {
-    #[error("cannot connect to {at}: {why}")]
+    #[error("failed to connect to {at}: {why}")]
     Connect { at: Target, why: String },
-    #[error("no TLS with {at}: {why}. The root that vouches for Vault can be named under `vault.ca`")]
+    #[error("TLS handshake with {at} failed: {why}; if Vault uses a private CA, set `vault.ca`")]
     Tls { at: Target, why: String },
-    #[error("cannot read `vault.ca`: {0}")]
+    #[error("failed to read `vault.ca`: {0}")]
     Roots(String),
-    #[error("{0} did not answer within {ANSWER_WITHIN:?}")]
+    #[error("request to {0} timed out after {timeout}", timeout = format_duration(ANSWER_WITHIN))]
     Late(Target),
-    #[error("{0} broke off")]
+    #[error("connection to {0} closed unexpectedly")]
     Lost(Target),
-    #[error("{at} sends the agent on to `{to}`, which is no Vault by https://")]
+    #[error("{at} redirected to `{to}`, which is not a valid Vault address or uses a different scheme")]
     Elsewhere { at: Target, to: String },
-    #[error("Vault is sealed or not ready ({0}): unseal it")]
+    #[error("Vault is sealed or unavailable: {0}")]
     Sealed(String),
-    #[error("permission denied: the agent's policy at Vault must allow this path")]
+    #[error("permission denied; check that the agent's Vault policy allows this path")]
     Forbidden,
-    #[error("permission denied: the agent's token at Vault has ended, or its policy must allow this path")]
+    #[error("permission denied; the agent's Vault token has expired or its policy does not allow this path")]
     Unknown,
     /// With what Vault says about the path.
-    #[error("there is nothing at this path{0}")]
+    #[error("no secret found at this path{0}")]
     Missing(String),
     /// Vault knows no such thing, such as a lease that has ended.
-    #[error("Vault does not take the request: {0}")]
+    #[error("Vault rejected the request: {0}")]
     Invalid(String),
-    #[error("Vault answered {0}")]
+    #[error("Vault request failed: {0}")]
     Refused(String),
-    #[error("Vault's answer cannot be read")]
+    #[error("invalid response from Vault")]
     Unreadable,
     /// Why the agent has no token.
     #[error("{0}")]
@@ -126,7 +127,7 @@ pub(super) async fn ask(
             }
             at = moved(&at, &response)?;
         }
-        Err(AskError::Refused("with one redirect after another".to_owned()))
+        Err(AskError::Refused("too many redirects".to_owned()))
     };
     let asked = timeout(ANSWER_WITHIN, asking).await;
     asked.unwrap_or_else(|_| Err(AskError::Late(access.address.target.clone())))
@@ -154,13 +155,13 @@ async fn send(
         request = request.header("X-Vault-Namespace", namespace);
     }
     if let Some(token) = token {
-        let unfit = |_| AskError::Refused("nothing: the token does not fit into a header".to_owned());
+        let unfit = |_| AskError::Refused("the token is not a valid HTTP header value".to_owned());
         let mut token = HeaderValue::from_str(token).map_err(unfit)?;
         token.set_sensitive(true);
         request = request.header("X-Vault-Token", token);
     }
     let request = request.body(Full::new(Bytes::from(body)));
-    let request = request.map_err(|error| AskError::Refused(format!("nothing: {error}")))?;
+    let request = request.map_err(|error| AskError::Refused(error.to_string()))?;
     let stream = connect(access, at).await?;
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(lost)?;
     // Ends with the answer.
@@ -255,13 +256,13 @@ mod tests {
             let judged = judge(StatusCode::from_u16(status).unwrap(), body.as_bytes());
             judged.err().unwrap().to_string()
         };
-        assert!(told(503, r#"{"errors":["Vault is sealed"]}"#).contains("unseal it"));
-        assert!(told(403, r#"{"errors":["permission denied"]}"#).contains("policy at Vault"));
-        assert_eq!(told(404, r#"{"errors":[]}"#), "there is nothing at this path");
+        assert!(told(503, r#"{"errors":["Vault is sealed"]}"#).contains("sealed or unavailable"));
+        assert!(told(403, r#"{"errors":["permission denied"]}"#).contains("Vault policy"));
+        assert_eq!(told(404, r#"{"errors":[]}"#), "no secret found at this path");
         let hint = r#"{"warnings":["Invalid path for a versioned\nK/V secrets engine."]}"#;
         assert!(told(404, hint).ends_with("path: Invalid path for a versioned K/V secrets engine."));
         assert!(told(500, "<html>").contains("500 Internal Server Error"));
-        assert!(told(200, "<html>").contains("cannot be read"));
+        assert!(told(200, "<html>").contains("invalid response"));
         assert!(judge(StatusCode::NO_CONTENT, b"").is_ok());
     }
 }

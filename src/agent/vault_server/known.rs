@@ -112,12 +112,12 @@ impl Known {
 
     /// The secret, as it was read last.
     pub(super) fn secret(&self, place: &VaultPlace) -> Result<Secret, String> {
-        let unknown = || self.trouble.clone().unwrap_or_else(|| "no answer in time".to_owned());
+        let unknown = || self.trouble.clone().unwrap_or_else(|| "timed out".to_owned());
         let Found { fields, lease } = self.found.as_ref().ok_or_else(unknown)?;
         let field = place.field.as_deref().unwrap_or("password");
         let value = fields.get(field).ok_or_else(|| {
             let others = fields.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
-            format!("there is no field `{field}`, only: {others}")
+            format!("field `{field}` not found (available fields: {others})")
         })?;
         let secret = Secret::from(clean(value.as_bytes().to_vec())?);
         // A user that Vault has made is in no resource.
@@ -175,7 +175,7 @@ mod tests {
             assert_eq!(read(&known, "kv/a").unwrap(), ("hunter2".into(), Some("app".into())));
             assert_eq!(read(&known, "kv/a#port").unwrap().0, "5432");
             let told = read(&known, "kv/a#pass").unwrap_err();
-            assert_eq!(told, "there is no field `pass`, only: password, port, username");
+            assert_eq!(told, "field `pass` not found (available fields: password, port, username)");
         }
     }
 

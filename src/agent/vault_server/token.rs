@@ -47,11 +47,11 @@ impl Desk {
     /// The current token, or one by a login.
     pub(super) async fn token(&mut self, access: &Arc<VaultAccess>) -> Result<Token, String> {
         if self.is_closed {
-            return Err("the agent stops".to_owned());
+            return Err("the agent is shutting down".to_owned());
         }
         let given = match access.method {
             // Somebody else may have renewed it.
-            Method::Token => Some(credential(access).await?.ok_or("`vault.credential` is missing")?),
+            Method::Token => Some(credential(access).await?.ok_or("`vault.credential` is not set")?),
             _ => None,
         };
         if let Some((of, token)) = &self.token
@@ -73,12 +73,12 @@ impl Desk {
         match made {
             Ok(token) => {
                 // Counts if this token is refused at once.
-                self.trouble = Some("Vault refuses the token that it gave a moment ago".to_owned());
+                self.trouble = Some("Vault rejected a newly issued token".to_owned());
                 self.token = Some((access.clone(), token.clone()));
                 Ok(token)
             }
             Err(error) => {
-                let told = format!("no login at Vault by {}: {error}", access.method.as_str());
+                let told = format!("Vault {} login failed: {error}", access.method.as_str());
                 self.trouble = Some(told.clone());
                 Err(told)
             }
@@ -93,7 +93,7 @@ impl Desk {
         };
         let is_current = self.token.as_ref().is_some_and(|(_, token)| token.number == refused.number);
         if is_current && is_refused().await {
-            tracing::info!("Vault refuses the agent's token, it logs in again");
+            tracing::info!("Vault rejected the agent's token, logging in again");
             self.token = None;
         }
     }
@@ -118,7 +118,7 @@ impl Desk {
                     }
                     // It is tried again until the token ends.
                     Err(error) => {
-                        tracing::warn!(%error, "token not renewed at Vault");
+                        tracing::warn!(%error, "failed to renew Vault token, retrying");
                         self.failed = Some(Instant::now());
                     }
                 }
@@ -169,7 +169,7 @@ async fn log_in(access: &VaultAccess, number: u64) -> Result<Token, String> {
     let mount = access.mount.as_deref().unwrap_or(access.method.as_str());
     let path = format!("auth/{mount}/login");
     let answer = ask(access, None, &Question::write(&path, body)).await.map_err(|error| error.to_string())?;
-    let auth = answer.auth.ok_or("it gave no token")?;
+    let auth = answer.auth.ok_or("the response contains no token")?;
     let life = Life::new(auth.lease_duration, auth.renewable, Instant::now());
     Ok(Token {
         text: Arc::new(Zeroizing::new(auth.client_token)),
@@ -199,7 +199,7 @@ async fn look_up(access: &VaultAccess, text: Zeroizing<String>, number: u64) -> 
 
 async fn credential(access: &VaultAccess) -> Result<Option<Zeroizing<String>>, String> {
     let Some(place) = &access.credential else { return Ok(None) };
-    let read = place.read().await.map_err(|why| format!("cannot read `vault.credential`: {why}"))?;
-    let text = std::str::from_utf8(&read).map_err(|_| "`vault.credential` is no text")?;
+    let read = place.read().await.map_err(|why| format!("failed to read `vault.credential`: {why}"))?;
+    let text = std::str::from_utf8(&read).map_err(|_| "`vault.credential` is not valid UTF-8")?;
     Ok(Some(Zeroizing::new(text.to_owned())))
 }

@@ -51,19 +51,19 @@ struct Asking {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub(super) enum LockError {
-    #[error("somebody has locked this by WebDAV: try again later")]
+    #[error("the path is locked by a WebDAV client; try again later")]
     Locked,
-    #[error("no lock has this token here: it may have run out")]
+    #[error("lock token not found; the lock may have expired")]
     Unknown,
-    #[error("this lock is another caller's")]
+    #[error("the lock is held by another caller")]
     Foreign,
-    #[error("the folder has no room for another lock, and takes {LOCKS_MAX} at most")]
+    #[error("the folder's lock table is full (maximum {LOCKS_MAX} locks)")]
     Full,
-    #[error("a lock's owner may have {OWNER_MAX} bytes")]
+    #[error("lock owner exceeds the limit of {OWNER_MAX} bytes")]
     Owner,
-    #[error("the folder's locks were not free in time: try again")]
+    #[error("timed out waiting for the folder's lock table; try again")]
     Late,
-    #[error("the agent cannot use {LOCKS} in the folder: {0}")]
+    #[error("failed to access the folder's lock table ({LOCKS}): {0}")]
     Disk(io::ErrorKind),
 }
 

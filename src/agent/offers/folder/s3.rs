@@ -83,7 +83,7 @@ async fn route(folder: &Handler, names: [&[u8]; 2], path: &str, request: Request
     let (head, body) = request.into_parts();
     let text = |text: &str| {
         let text = percent_decode_str(text).decode_utf8();
-        text.map(String::from).map_err(|_| Refused::argument("keys have to be UTF-8"))
+        text.map(String::from).map_err(|_| Refused::argument("object keys must be valid UTF-8"))
     };
     let path = path.trim_start_matches('/');
     let (bucket, key) = path.split_once('/').unwrap_or((path, ""));
@@ -106,7 +106,7 @@ async fn route(folder: &Handler, names: [&[u8]; 2], path: &str, request: Request
     }
     if !names.contains(&asked.bucket.as_bytes()) {
         let message = format!(
-            "the only bucket at this address is `{own}`, and its name goes into the path, not before the host"
+            "bucket not found; this endpoint serves only bucket `{own}` and requires path-style addressing"
         );
         return Err(Refused::new(StatusCode::NOT_FOUND, "NoSuchBucket", message));
     }
@@ -140,10 +140,10 @@ async fn bucket_itself(folder: &Handler, asked: Asked, content: Content) -> Answ
         Method::POST if has("delete") => objects::delete_several(&folder.below, content).await,
         Method::DELETE => {
             asked.knows(&[])?;
-            let message = "the folder is the site's; `warren resources delete` takes it from its callers";
+            let message = "this bucket is a Warren folder resource and cannot be deleted through the S3 API";
             Err(Refused::new(StatusCode::FORBIDDEN, "AccessDenied", message))
         }
-        _ => Err(Refused::not_here(format!("a bucket takes no {} like this one here", asked.method))),
+        _ => Err(Refused::not_here(format!("this {} operation is not supported on buckets", asked.method))),
     }
 }
 
@@ -165,7 +165,7 @@ async fn object(folder: &Handler, asked: Asked, content: Content) -> Answered {
             objects::delete(below, &asked.key).await?;
             Ok(empty(StatusCode::NO_CONTENT))
         }
-        _ => Err(Refused::not_here(format!("a file takes no {} like this one here", asked.method))),
+        _ => Err(Refused::not_here(format!("this {} operation is not supported on objects", asked.method))),
     }
 }
 
@@ -173,9 +173,7 @@ impl Asked {
     /// Refuses a request that asks for more than this. Otherwise `PUT /key?tagging` would write a file.
     fn knows(&self, names: &[&str]) -> Result<(), Refused> {
         let mut others = self.query.keys().filter(|name| *name != "x-id" && !names.contains(&name.as_str()));
-        others
-            .next()
-            .map_or(Ok(()), |name| Err(Refused::not_here(format!("`{name}` is not done for a folder"))))
+        others.next().map_or(Ok(()), |name| Err(Refused::not_here(format!("`{name}` is not supported"))))
     }
 
     /// What a program would rely on afterwards.
@@ -191,12 +189,12 @@ impl Asked {
             name.as_str() == "x-amz-tagging" || NOT_DONE.iter().any(|begin| name.as_str().starts_with(begin))
         };
         if let Some(name) = self.headers.keys().find(is_asked) {
-            return Err(Refused::not_here(format!("`{name}` is not done for a folder")));
+            return Err(Refused::not_here(format!("`{name}` is not supported")));
         }
         match self.header("x-amz-acl") {
             None | Some("private" | "bucket-owner-full-control") => Ok(()),
             Some(acl) => {
-                let message = format!("a folder has no ACL `{acl}`: whoever has a token for it may use it");
+                let message = format!("ACL `{acl}` is not supported; access is controlled by caller tokens");
                 Err(Refused::new(StatusCode::BAD_REQUEST, "AccessControlListNotSupported", message))
             }
         }
@@ -216,7 +214,7 @@ impl Asked {
             "" => Ok(PAGE_MAX),
             count => match count.parse::<usize>() {
                 Ok(count) => Ok(count.min(PAGE_MAX)),
-                Err(_) => Err(Refused::argument(format!("`{name}` has to be a number"))),
+                Err(_) => Err(Refused::argument(format!("`{name}` must be a non-negative integer"))),
             },
         }
     }
@@ -254,7 +252,7 @@ async fn keys(below: &Below, asked: &Asked) -> Answered {
     let by_folder = match asked.parameter("delimiter") {
         "" => false,
         "/" => true,
-        other => return Err(Refused::not_here(format!("a folder's delimiter is `/`, and not `{other}`"))),
+        other => return Err(Refused::not_here(format!("delimiter `{other}` is not supported; use `/`"))),
     };
     // The token is the last key, in letters that need no care.
     let token = asked.parameter("continuation-token");
@@ -263,7 +261,7 @@ async fn keys(below: &Below, asked: &Asked) -> Answered {
         (true, "") => asked.parameter("start-after").to_owned(),
         (true, token) => {
             let key = of_hex(token).and_then(|bytes| String::from_utf8(bytes).ok());
-            key.ok_or_else(|| Refused::argument("the continuation token is none of this folder's"))?
+            key.ok_or_else(|| Refused::argument("invalid continuation token"))?
         }
     };
     let (max, prefix) = (asked.count("max-keys")?, asked.parameter("prefix").to_owned());
@@ -370,7 +368,7 @@ async fn patiently(
         drop(turn);
         done
     });
-    let lost = |_| Refused::from(io::Error::other("the work ended early"));
+    let lost = |_| Refused::from(io::Error::other("the operation was aborted"));
     if let Ok(done) = timeout(SILENT_MAX, &mut work).await {
         return done.map_err(lost)?.map(document);
     }

@@ -23,15 +23,23 @@ pub(super) async fn answer(Handler { dav, below }: &Handler, request: Request<In
             dav.handle_with(own, request).await
         }
         // Somebody would see half a change.
-        Method::PUT | Method::PATCH => return refuse(StatusCode::NOT_IMPLEMENTED, "files are written whole"),
+        Method::PUT | Method::PATCH => {
+            return refuse(
+                StatusCode::NOT_IMPLEMENTED,
+                "partial updates are not supported; upload the entire file",
+            );
+        }
         // All others bring a document, if anything.
         _ => {
             let (head, body) = request.into_parts();
             let Ok(text) = Limited::new(body, DOCUMENT_MAX).collect().await.map(Collected::to_bytes) else {
-                return refuse(StatusCode::PAYLOAD_TOO_LARGE, "the request's document is too long");
+                return refuse(StatusCode::PAYLOAD_TOO_LARGE, "request body is too large");
             };
             if has_definitions(&text) || is_too_deep(&text) {
-                return refuse(StatusCode::BAD_REQUEST, "the request's document is no plain XML in UTF-8");
+                return refuse(
+                    StatusCode::BAD_REQUEST,
+                    "the request body must be UTF-8 XML without a DOCTYPE or excessive nesting",
+                );
             }
             dav.handle_with(own, Request::from_parts(head, Full::new(text))).await
         }

@@ -61,12 +61,12 @@ async fn a_rogue_gateway_reaches_no_program_and_no_path_that_the_file_does_not_o
     let tool = r#"{"id": 1, "method": "tools/call", "params": {"name": "/bin/sh"}}"#;
     for (target, line, header, body, expected) in [
         (tools, "POST /say", "", r#"{"what": "$(cat a); touch b"}"#, "$(cat a); touch b"),
-        (tools, "POST /say", "", r#"{"run": ["/bin/cat", "a"]}"#, "is no parameter"),
-        (tools, "POST /say", "", r#"{"what": "--help"}"#, "may not begin with a dash"),
-        (tools, "POST /../bin/sh", "", "", "there is no command"),
-        (tools, "POST /mcp", "", tool, "there is no tool"),
-        ("sh.commands", "POST /sh", "", "", "offers no commands"),
-        ("beside.folders", "GET /a", "", "", "offers no folder"),
+        (tools, "POST /say", "", r#"{"run": ["/bin/cat", "a"]}"#, "unknown parameter"),
+        (tools, "POST /say", "", r#"{"what": "--help"}"#, "must not start with a dash"),
+        (tools, "POST /../bin/sh", "", "", "command `../bin/sh` not found"),
+        (tools, "POST /mcp", "", tool, "unknown tool"),
+        ("sh.commands", "POST /sh", "", "", "command set `sh` is not defined"),
+        ("beside.folders", "GET /a", "", "", "folder `beside` is not defined"),
         ("shown.folders", "PUT /b", "", "", "HTTP/1.1 405"),
         (files, "GET /a", "", "", "offered"),
         (files, &format!("GET {PLACE}/drop/a"), "", "", "offered"),

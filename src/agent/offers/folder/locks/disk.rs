@@ -57,7 +57,7 @@ pub(super) fn read(dir: &Dir) -> Result<Table, LockError> {
         static TOLD_S: AtomicU64 = AtomicU64::new(0);
         if now_s().abs_diff(TOLD_S.load(Relaxed)) >= TELL_EVERY_S {
             TOLD_S.store(now_s(), Relaxed);
-            tracing::warn!(%error, "a folder's table of locks is damaged: its locks are lost");
+            tracing::warn!(%error, "WebDAV lock table is corrupt, discarding its locks");
         }
         Table::default()
     });

@@ -66,10 +66,7 @@ impl About {
         if self != Self::default() {
             self.etag = etag_of(&look(dir, path)?);
             if let Err(error) = attribute::set(dir, path, NAME, &serde_json::to_vec(&self)?) {
-                tracing::debug!(
-                    error = &error as &dyn std::error::Error,
-                    "what a program says of a file is not kept"
-                );
+                tracing::debug!(%error, "failed to store S3 object metadata");
             }
         }
         Ok(())

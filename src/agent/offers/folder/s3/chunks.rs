@@ -50,19 +50,18 @@ impl Chunks {
             self.state = match self.state {
                 State::Size => {
                     let size = line.split(';').next().unwrap_or_default().trim();
-                    match u64::from_str_radix(size, 16).map_err(|_| "a piece has no size")? {
+                    match u64::from_str_radix(size, 16).map_err(|_| "invalid chunk size")? {
                         0 => State::Trailers,
                         size => State::Data(size),
                     }
                 }
                 State::AfterData if line.is_empty() => State::Size,
-                State::AfterData => return Err("a piece is longer than it says"),
+                State::AfterData => return Err("chunk is longer than its declared size"),
                 State::Trailers if line.is_empty() => State::Done,
                 state => {
-                    let (name, value) =
-                        line.split_once(':').ok_or("a line behind the pieces is no header")?;
+                    let (name, value) = line.split_once(':').ok_or("malformed trailer")?;
                     if self.trailers.len() == TRAILERS_MAX {
-                        return Err("too many lines are behind the pieces");
+                        return Err("too many trailers");
                     }
                     self.trailers.push((name.trim().to_ascii_lowercase(), value.trim().to_owned()));
                     state
@@ -79,11 +78,11 @@ impl Chunks {
 
 fn line(read: &mut BytesMut) -> Result<Option<String>, &'static str> {
     let Some(end) = read.iter().take(LINE_MAX).position(|byte| *byte == b'\n') else {
-        return if read.len() < LINE_MAX { Ok(None) } else { Err("a line between pieces is too long") };
+        return if read.len() < LINE_MAX { Ok(None) } else { Err("chunk header is too long") };
     };
     let line = read.split_to(end);
     read.advance(1);
-    let line = std::str::from_utf8(&line).map_err(|_| "a line between pieces is no text")?;
+    let line = std::str::from_utf8(&line).map_err(|_| "chunk header is not valid UTF-8")?;
     Ok(Some(line.trim_end_matches('\r').to_owned()))
 }
 

@@ -58,13 +58,15 @@ impl Content {
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Refused> {
         loop {
             if let Some(chunks) = &mut self.chunks {
-                let broken = |why| Refused::argument(format!("the body's pieces cannot be read: {why}"));
+                let broken = |why| Refused::argument(format!("malformed aws-chunked body: {why}"));
                 if let Some(bytes) = chunks.next(&mut self.read).map_err(broken)? {
                     return Ok(Some(self.take(bytes)));
                 }
             }
             let Some(frame) = self.body.frame().await else { return Ok(None) };
-            let cut = |_| Refused::new(StatusCode::BAD_REQUEST, "IncompleteBody", "the body broke off");
+            let cut = |_| {
+                Refused::new(StatusCode::BAD_REQUEST, "IncompleteBody", "the request body ended unexpectedly")
+            };
             let Ok(bytes) = frame.map_err(cut)?.into_data() else { continue };
             match self.chunks {
                 Some(_) => self.read.extend_from_slice(&bytes),
@@ -84,7 +86,10 @@ impl Content {
     pub(super) fn finish(mut self) -> Result<HeaderMap, Refused> {
         let is_whole = self.chunks.as_ref().is_none_or(Chunks::is_whole);
         if !is_whole || self.length.is_some_and(|length| length != self.taken) {
-            let message = format!("the body has {} bytes, and not all that it says", self.taken);
+            let message = format!(
+                "the request body does not match its declared length (received {} bytes)",
+                self.taken
+            );
             return Err(Refused::new(StatusCode::BAD_REQUEST, "IncompleteBody", message));
         }
         let trailers = self.chunks.take().map(|chunks| chunks.trailers).unwrap_or_default();
@@ -94,7 +99,7 @@ impl Content {
                 trailers.iter().find(|(found, _)| name == found.as_str()).map(|(_, value)| value.clone());
             let found = running.finish();
             if let Some(expected) = expected.or(behind).filter(|expected| *expected != found) {
-                let message = format!("the content's {name} is {found}, and {expected} was announced");
+                let message = format!("{name} mismatch: expected {expected}, computed {found}");
                 return Err(Refused::new(StatusCode::BAD_REQUEST, "BadDigest", message));
             }
             if let (true, Ok(found)) = (name.as_str().starts_with(CHECKSUM), HeaderValue::from_str(&found)) {
@@ -109,7 +114,7 @@ impl Content {
         let mut whole = Vec::new();
         while let Some(bytes) = self.next().await? {
             if whole.len() + bytes.len() > length_max {
-                let message = format!("the request's document may have {length_max} bytes");
+                let message = format!("request body exceeds the limit of {length_max} bytes");
                 return Err(Refused::new(StatusCode::BAD_REQUEST, "EntityTooLarge", message));
             }
             whole.extend_from_slice(&bytes);

@@ -70,7 +70,7 @@ pub(super) async fn read(content: Content, name: &'static str) -> Result<(Vec<Re
 fn parse(text: &[u8], name: &str) -> Result<(Vec<Record>, Record), Refused> {
     let malformed = |why: String| Refused::new(hyper::StatusCode::BAD_REQUEST, "MalformedXML", why);
     if has_definitions(text) {
-        return Err(malformed("the document has to be UTF-8, and without a DOCTYPE".into()));
+        return Err(malformed("the XML body must be UTF-8 and must not contain a DOCTYPE".into()));
     }
     let (mut records, mut beside) = (Vec::new(), Record::new());
     let (mut path, mut value): (Vec<String>, String) = Default::default();
@@ -78,7 +78,9 @@ fn parse(text: &[u8], name: &str) -> Result<(Vec<Record>, Record), Refused> {
         match event.map_err(|error| malformed(error.to_string()))? {
             XmlEvent::StartElement { name: found, .. } => {
                 if path.len() == DEPTH_MAX {
-                    return Err(malformed(format!("more than {DEPTH_MAX} elements are within each other")));
+                    return Err(malformed(format!(
+                        "the XML body is nested more than {DEPTH_MAX} levels deep"
+                    )));
                 }
                 path.push(found.local_name);
                 value.clear();

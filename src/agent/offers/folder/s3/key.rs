@@ -20,22 +20,22 @@ pub(super) struct Place {
 /// Refuses keys that no path can have: S3 would take `a//b` and `../a` for names like others.
 pub(super) fn place(key: &str) -> Result<Place, Refused> {
     if key.len() > KEY_BYTES_MAX {
-        let message = format!("the key has {} bytes, and may have {KEY_BYTES_MAX}", key.len());
+        let message = format!("object key is too long ({} bytes, maximum {KEY_BYTES_MAX})", key.len());
         return Err(Refused::new(StatusCode::BAD_REQUEST, "KeyTooLongError", message));
     }
     let (names, is_folder) = key.strip_suffix('/').map_or((key, false), |names| (names, true));
     let refused =
-        |why: &str| Err(Refused::argument(format!("key `{key}` cannot be the path of a file: {why}")));
+        |why: &str| Err(Refused::argument(format!("object key `{key}` is not a valid file path: {why}")));
     for name in names.split('/') {
         match name {
-            "" => return refused("one of its names is empty"),
-            "." | ".." => return refused("`.` and `..` are no names"),
+            "" => return refused("empty path segments are not allowed"),
+            "." | ".." => return refused("`.` and `..` segments are not allowed"),
             name if is_hidden(name.as_bytes()) => {
-                return refused("files that are being written have such names");
+                return refused("the name is reserved for temporary files");
             }
-            name if name.contains('\0') => return refused("it has a zero byte"),
+            name if name.contains('\0') => return refused("null bytes are not allowed"),
             name if cfg!(windows) && name.contains(['\\', ':']) => {
-                return refused("Windows' names have no `\\` and `:`");
+                return refused("`\\` and `:` are not allowed on Windows");
             }
             _ => {}
         }

@@ -70,7 +70,7 @@ fn unless_gone<T>(found: io::Result<T>, key: &str) -> Result<Option<T>, Refused>
             Ok(None)
         }
         Err(error) => {
-            let message = format!("the list would not be whole, since `{key}` cannot be read: {error}");
+            let message = format!("failed to list objects: cannot read `{key}`: {error}");
             Err(Refused { message, ..error.into() })
         }
     }

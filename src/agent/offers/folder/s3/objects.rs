@@ -68,7 +68,7 @@ pub(super) async fn get(folder: &Handler, asked: &Asked) -> Answered {
     let range = asked.header("range").and_then(|range| range.strip_prefix("bytes=")).unwrap_or_default();
     let begin = range.split_once('-').and_then(|(begin, _)| begin.parse::<u64>().ok());
     if begin.is_some_and(|begin| begin >= found.length) || range == "-0" {
-        let message = format!("the file has {} bytes, and none of {range}", found.length);
+        let message = format!("range {range} is not satisfiable (object size is {} bytes)", found.length);
         return Err(Refused::new(StatusCode::RANGE_NOT_SATISFIABLE, "InvalidRange", message));
     }
     let mut request = Request::builder().method(&asked.method).uri(format!("/{}", encoded(&asked.key)));
@@ -109,7 +109,7 @@ impl Conditions {
         let is_new = match text(header::IF_NONE_MATCH) {
             None => false,
             Some("*") => true,
-            Some(_) => return Err(Refused::not_here("If-None-Match can only be `*` when a file is written")),
+            Some(_) => return Err(Refused::not_here("If-None-Match supports only `*` on uploads")),
         };
         Ok(Self { is_new, replaces: text(header::IF_MATCH).map(str::to_owned) })
     }
@@ -174,7 +174,7 @@ pub(super) async fn begin(
         let in_the_way = |error: io::Error| match error.kind() {
             io::ErrorKind::NotADirectory | io::ErrorKind::AlreadyExists | io::ErrorKind::IsADirectory => {
                 let message = format!(
-                    "`{key_told}` cannot be a file: a folder has that name, or a part of it is a file"
+                    "cannot create `{key_told}`: a directory with that name exists, or a parent path is a file"
                 );
                 Ok(Err(Refused::new(StatusCode::CONFLICT, "OperationAborted", message)))
             }
@@ -216,7 +216,9 @@ pub(super) async fn put(below: &Below, asked: &Asked, content: Content) -> Answe
             return Err(Refused::read_only());
         }
         if !content.whole(0).await?.is_empty() {
-            return Err(Refused::argument("a key that ends with a slash is a folder, and has no content"));
+            return Err(Refused::argument(
+                "a key that ends with a slash is a directory and cannot have content",
+            ));
         }
         admit(below, &path, Change::Content).await?;
         let bounds = below.bounds;
@@ -245,7 +247,7 @@ async fn admit(below: &Below, path: &Path, change: Change) -> Result<(), Refused
 pub(super) async fn run<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Refused> + Send + 'static,
 ) -> Result<T, Refused> {
-    spawn_blocking(work).await.map_err(|_| Refused::from(io::Error::other("the work ended early")))?
+    spawn_blocking(work).await.map_err(|_| Refused::from(io::Error::other("the operation was aborted")))?
 }
 
 /// The file that a copy is made of.
@@ -253,11 +255,11 @@ pub(super) fn source(asked: &Asked) -> Result<Place, Refused> {
     let named = asked.header("x-amz-copy-source").unwrap_or_default();
     let (named, version) = named.split_once("?versionId=").unwrap_or((named, "null"));
     let named = percent_decode_str(named.trim_start_matches('/')).decode_utf8();
-    let named = named.map_err(|_| Refused::argument("x-amz-copy-source has to be UTF-8"))?;
+    let named = named.map_err(|_| Refused::argument("x-amz-copy-source must be valid UTF-8"))?;
     match named.split_once('/') {
         Some((bucket, key)) if bucket == asked.bucket && version == "null" => place(key),
         _ => Err(Refused::not_here(format!(
-            "`{named}` cannot be copied from here: the source has to be a file of `{}`",
+            "cannot copy `{named}`: the source must be an unversioned object in bucket `{}`",
             asked.bucket
         ))),
     }
@@ -268,7 +270,7 @@ pub(super) fn open(dir: &Dir, path: &Path, headers: &HeaderMap) -> Result<std::f
     const CONDITIONS: &str = "x-amz-copy-source-if-";
     for (name, value) in headers.iter().filter(|(name, _)| name.as_str().starts_with(CONDITIONS)) {
         if name != "x-amz-copy-source-if-match" {
-            return Err(Refused::not_here(format!("`{name}` is not done for a folder")));
+            return Err(Refused::not_here(format!("`{name}` is not supported")));
         }
         let replaces = value.to_str().ok().map(str::to_owned);
         Conditions { is_new: false, replaces }.hold(dir, path)?;
@@ -335,7 +337,7 @@ pub(super) async fn delete_several(below: &Below, content: Content) -> Answered 
     let (files, beside) = documents::read(content, "Object").await?;
     if files.len() > DELETED_MAX {
         return Err(Refused::argument(format!(
-            "{} files are named, and at most {DELETED_MAX} may be",
+            "too many objects in the delete request ({}, maximum {DELETED_MAX})",
             files.len()
         )));
     }

@@ -29,27 +29,26 @@ impl Refused {
     }
 
     pub(super) fn no_key() -> Self {
-        Self::new(StatusCode::NOT_FOUND, "NoSuchKey", "no file has this key")
+        Self::new(StatusCode::NOT_FOUND, "NoSuchKey", "the specified key does not exist")
     }
 
     pub(super) fn read_only() -> Self {
-        let message = "callers may only read this folder, as the agent's own file says";
+        let message = "this folder is configured as read-only on the agent";
         Self::new(StatusCode::FORBIDDEN, "AccessDenied", message)
     }
 
     pub(super) fn condition() -> Self {
-        let message = "the file is another one than the request's conditions ask for";
+        let message = "at least one of the specified preconditions failed";
         Self::new(StatusCode::PRECONDITION_FAILED, "PreconditionFailed", message)
     }
 
     pub(super) fn busy() -> Self {
-        let message = "the folder is busy with other copies";
+        let message = "too many concurrent copy operations; reduce your request rate";
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "SlowDown", message)
     }
 
     pub(super) fn no_upload() -> Self {
-        let message =
-            "no upload has this id: it was finished or given up, or nobody went on with it for a day";
+        let message = "multipart upload not found; it may have been completed or aborted, or it expired after 24 hours of inactivity";
         Self::new(StatusCode::NOT_FOUND, "NoSuchUpload", message)
     }
 }
@@ -60,27 +59,27 @@ impl From<FsError> for Refused {
             FsError::NotFound => return Self::no_key(),
             FsError::Exists => return Self::condition(),
             FsError::Forbidden => {
-                (StatusCode::FORBIDDEN, "AccessDenied", "the site's disk does not allow this")
+                (StatusCode::FORBIDDEN, "AccessDenied", "permission denied by the agent's file system")
             }
             FsError::InsufficientStorage => (
                 StatusCode::INSUFFICIENT_STORAGE,
                 "InsufficientStorage",
-                "the site's disk is full, or at the folder's `keep_free`",
+                "the disk is full or has reached the folder's `min_free_space` limit",
             ),
             FsError::TooLarge => (
                 StatusCode::BAD_REQUEST,
                 "EntityTooLarge",
-                "the file is too large for the folder's `file_max`, or for its disk",
+                "the object exceeds the folder's `max_file_size` or the file system's size limit",
             ),
             FsError::PathTooLong => (
                 StatusCode::BAD_REQUEST,
                 "KeyTooLongError",
-                "a part of the key is too long for the site's disk",
+                "a segment of the key is too long for the agent's file system",
             ),
             _ => (
                 StatusCode::INTERNAL_SERVER_ERROR,
                 "InternalError",
-                "the site's disk has failed, the agent's log says how",
+                "file system error on the agent; see its debug log for details",
             ),
         };
         Self::new(status, code, message)

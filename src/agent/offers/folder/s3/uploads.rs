@@ -75,7 +75,7 @@ pub(super) async fn begin(below: &Below, asked: &Asked) -> Answered {
         return Err(Refused::read_only());
     }
     if place(&asked.key)?.is_folder {
-        return Err(Refused::argument("a key that ends with a slash is a folder, and has no content"));
+        return Err(Refused::argument("a key that ends with a slash is a directory and cannot have content"));
     }
     let id = format!("{:032x}", rand::random::<u128>());
     let upload = Upload { key: asked.key.clone(), about: About::of(&asked.headers) };
@@ -102,7 +102,7 @@ async fn begin_part(
     }
     let number = asked.parameter("partNumber").parse().ok().filter(|number| (1..=PARTS_MAX).contains(number));
     let number: u32 =
-        number.ok_or_else(|| Refused::argument(format!("parts have numbers from 1 to {PARTS_MAX}")))?;
+        number.ok_or_else(|| Refused::argument(format!("part number must be between 1 and {PARTS_MAX}")))?;
     let tag = format!("{:016x}-{number}", rand::random::<u64>());
     let path = folder_of(id)?.join(format!("{number:05}-{tag}"));
     let (dir, id, key) = (below.dir.clone(), id.to_owned(), asked.key.clone());
@@ -131,7 +131,7 @@ pub(super) async fn copy_part(below: &Below, asked: &Asked, id: &str) -> Answere
         Some((begin.parse::<u64>().ok()?, end.parse::<u64>().ok()?)).filter(|(begin, end)| begin <= end)
     });
     let Some(range) = range.unwrap_or(Some((0, u64::MAX - 1))) else {
-        return Err(Refused::argument("x-amz-copy-source-range has to be such as `bytes=0-99`"));
+        return Err(Refused::argument("x-amz-copy-source-range must have the form `bytes=FIRST-LAST`"));
     };
     let (mut file, part, tag) = begin_part(below, asked, id).await?;
     let (dir, bounds, headers) = (below.dir.clone(), below.bounds, asked.headers.clone());
@@ -165,11 +165,11 @@ pub(super) async fn finish(below: &Below, asked: Asked, id: String, content: Con
     });
     let parts: Option<Vec<(u32, String)>> = named.collect();
     let parts = parts.filter(|parts| !parts.is_empty()).ok_or_else(|| {
-        let message = "each part needs its number and the tag that came for it";
+        let message = "each part must have a valid PartNumber and ETag";
         Refused::new(StatusCode::BAD_REQUEST, "InvalidPart", message)
     })?;
     if !parts.is_sorted_by(|one, next| one.0 < next.0) {
-        let message = "the parts have to be named in the order of their numbers";
+        let message = "parts must be listed in ascending order of part number";
         return Err(Refused::new(StatusCode::BAD_REQUEST, "InvalidPartOrder", message));
     }
     let folder = below.clone();
@@ -227,7 +227,7 @@ async fn join(
         for (number, name) in &parts {
             let from = dir.open(folder.join(name)).map_err(|error| match error.kind() {
                 io::ErrorKind::NotFound => {
-                    let message = format!("part {number} is not here with this tag");
+                    let message = format!("part {number} was not found or its ETag does not match");
                     Refused::new(StatusCode::BAD_REQUEST, "InvalidPart", message)
                 }
                 _ => error.into(),
@@ -272,7 +272,7 @@ pub(super) async fn give_up(below: &Below, asked: &Asked, id: &str) -> Answered 
 /// A part may arrive at this moment. What is left of it goes a day later.
 fn remove(dir: &Arc<Dir>, folder: &Path) {
     if let Err(error) = dir.remove_dir_all(folder) {
-        tracing::debug!(error = &error as &dyn std::error::Error, "parts of an upload stay for a day");
+        tracing::debug!(%error, "failed to remove multipart upload parts, leaving them to expire");
     }
 }
 
