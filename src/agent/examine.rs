@@ -2,7 +2,7 @@
 //! running agent and its targets.
 //!
 //! ```text
-//! settings ─▶ folder ─▶ identity ─▶ for each gateway: way ─▶ name ─▶ tcp ─▶ proxy ─▶ tls ─▶ answer ─▶ clock
+//! config ─▶ data-dir ─▶ identity ─▶ for each gateway: proxy ─▶ dns ─▶ tcp ─▶ proxy-connect ─▶ tls ─▶ auth ─▶ clock
 //!                                └▶ the agent that runs: its tunnels, its group, its targets    └▶ the quick start's target
 //! ```
 //! The doctor checks the secrets, folders and commands of the agent's file. Then it asks the running agent.

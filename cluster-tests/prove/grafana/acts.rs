@@ -26,8 +26,7 @@ impl Run {
         self.prometheus.wait_for("all are scraped", "sum(up) == 4", SLOW);
         hold("calm", Duration::from_secs(20), || true);
         // The machine's own disk may be nearly full.
-        let fired =
-            self.prometheus.now("ALERTS{alertname!=\"WarrenDiskSpaceLow\"}").expect("an expression");
+        let fired = self.prometheus.now("ALERTS{alertname!=\"WarrenDiskSpaceLow\"}").expect("an expression");
         assert!(fired.is_empty(), "alerts while all is well: {fired:?}");
     }
 

@@ -84,11 +84,15 @@ fn the_doctor_names_what_is_offered_and_is_not_there() {
     doctor.args(["doctor", "--config", "agent.yaml", "--data-dir", "data", "--output", "json"]);
     doctor.args(["--gateway", "https://127.0.0.1:1"]).current_dir(home.path());
     let report = Answer::from(doctor.output().unwrap()).try_json().unwrap();
-    let offers =
-        report["checks"].as_array().unwrap().iter().filter(|check| check["name"] == "local-resource");
-    let found: Value = offers.map(|check| json!([check["subject"], check["status"]])).collect();
+    let offers = report["checks"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter(|check| check["name"] == "folder" || check["name"] == "commands");
+    let found: Value =
+        offers.map(|check| json!([check["name"], check["subject"], check["status"]])).collect();
     assert_eq!(
         found,
-        json!([["folders.good", "ok"], ["folders.lost", "failed"], ["commands.tools", "failed"]])
+        json!([["folder", "good", "ok"], ["folder", "lost", "failed"], ["commands", "tools", "failed"]])
     );
 }

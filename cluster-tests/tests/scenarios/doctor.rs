@@ -48,7 +48,7 @@ fn all_is_well_beside_a_running_agent_which_feels_nothing() {
         told.then_some(report)
     });
     assert_eq!(report["ok"], true, "{report}");
-    for name in ["config", "data-dir", "identity", "ca", "route", "tcp", "tls", "gateway", "agent", "peers"] {
+    for name in ["config", "data-dir", "identity", "ca", "proxy", "tcp", "tls", "auth", "agent", "peers"] {
         assert_eq!(check(&report, name)["status"], "ok", "{report}");
     }
     let of = check(&report, "target");
@@ -57,8 +57,11 @@ fn all_is_well_beside_a_running_agent_which_feels_nothing() {
     assert!(check(&report, "tls")["duration_ms"].as_f64() > Some(0.0), "{report}");
 
     let people = doctor(&mut site, &[&url], &ca, &[]).ok();
-    let answer = format!("ok       gateway of {url}: the gateway takes this agent's certificate");
-    assert!(people.stdout.contains(&answer), "{people:?}");
+    let answer = "ok       auth           the gateway accepted this agent's certificate";
+    assert!(
+        people.stdout.contains(answer) && people.stdout.contains(&format!("Gateway {url}\n")),
+        "{people:?}"
+    );
     // The command left no files in the data folder, and neither made nor displaced a tunnel.
     assert_eq!(listed(&site.agents[0].data()), before);
     let said = site.agents[0].process.log().split_off(log.len());
@@ -98,9 +101,12 @@ fn a_gateway_that_is_away_is_told_by_its_hop_and_the_exit_code() {
     site.kill_gateway();
     let answer = doctor(&mut site, &[&url], &ca, &[]);
     assert_eq!(answer.code, 4, "{answer:?}");
-    assert!(answer.stdout.contains(&format!("failed   tcp of {url}: ")), "{answer:?}");
-    assert!(answer.stdout.contains("-> nothing listens there"), "{answer:?}");
-    assert!(answer.stderr.starts_with(&format!("error: failed: tcp of {url}")), "{answer:?}");
+    assert!(answer.stdout.contains("failed   tcp  "), "{answer:?}");
+    assert!(answer.stdout.contains("hint: check that the gateway is running"), "{answer:?}");
+    assert!(
+        answer.stderr.starts_with("error: ") && answer.stderr.contains(&format!(" failed: tcp ({url})")),
+        "{answer:?}"
+    );
 }
 
 #[test]
@@ -122,16 +128,16 @@ fn a_revoked_agent_and_a_target_that_refuses_are_named() {
     let (host, port) = (quick.ip().to_string(), quick.port().to_string());
     let answer = doctor(&mut site, &[&url], &ca, &["--app-host", &host, "--app-port", &port]);
     assert_eq!(answer.code, 1, "{answer:?}");
-    assert!(answer.stdout.contains(&format!("failed   target of {quick}: {quick} refused")), "{answer:?}");
+    assert!(answer.stdout.contains(&format!("failed   target         {quick} refused")), "{answer:?}");
 
     let id = site.agents[0].id.clone();
     site.run(&["agents", "revoke", &id, "--force"]).ok();
     let (answer, _) = eventually("the gateway says no", Duration::from_secs(10), || {
         let answer = doctor(&mut site, &[&url], &ca, &[]);
-        answer.stdout.contains("failed   gateway of").then_some(answer)
+        answer.stdout.contains("failed   auth").then_some(answer)
     });
     assert!(answer.code == 1 && answer.stdout.contains("403"), "{answer:?}");
-    assert!(answer.stdout.contains("enrol it with a new token"), "{answer:?}");
+    assert!(answer.stdout.contains("enroll with a new token"), "{answer:?}");
 }
 
 #[test]

@@ -148,7 +148,7 @@ async fn an_agent_that_people_must_approve_waits_and_says_so() {
     assert_eq!(told, "agt-1 waits: `warren agents approve agt-1`");
     let report = crate::examine::examine(&config, PATIENCE, &mut |_| ()).await;
     let identity = report.checks.iter().find(|check| check.name == crate::examine::Hop::Identity).unwrap();
-    assert!(identity.seen.contains("warren agents approve agt-1"), "{identity:?}");
+    assert!(identity.message.contains("warren agents approve agt-1"), "{identity:?}");
     timeout(3 * PATIENCE, building).await.unwrap().unwrap().unwrap();
     assert_eq!(gateway.enrolled(), 1);
     assert!(!site.folder("a").join("awaited").exists());

@@ -5,38 +5,41 @@ use std::{fmt, time::Duration};
 use serde::{Serialize, Serializer};
 
 /// What is checked, in this order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum Hop {
     /// The file, flags and environment.
-    Settings,
+    Config,
     /// The data folder can be used.
-    Folder,
+    DataDir,
     /// Free space on its disk.
-    Space,
+    DiskSpace,
     /// How long its disk takes to sync.
-    Sync,
+    DiskLatency,
     /// The agent's identity, or its token to enrol.
     Identity,
     /// The root certificates for gateways.
-    Roots,
+    Ca,
     /// Directly, or through a proxy.
-    Way,
+    Proxy,
     /// The first stop's name resolves.
-    Name,
+    Dns,
     /// The first stop accepts connections.
     Tcp,
     /// The proxy lets us through.
-    Proxy,
+    ProxyConnect,
     /// A gateway's certificate, and which roots verify it.
     Tls,
     /// The gateway's answer to this agent.
-    Answer,
+    Auth,
     /// This machine's clock compared with the gateway's.
     Clock,
     /// A secret that the agent's file names.
     Secret,
-    /// A folder or a set of commands that the agent's file offers.
-    Offer,
+    /// A folder defined in the agent's config file.
+    Folder,
+    /// A command set defined in the agent's config file.
+    Commands,
     /// The running agent.
     Agent,
     /// The group's other members, as that agent sees them.
@@ -53,7 +56,7 @@ pub enum Status {
     /// It works, but needs attention.
     Warn,
     Failed,
-    /// Not checked; `seen` says why.
+    /// Not checked; `message` says why.
     Skipped,
 }
 
@@ -62,21 +65,17 @@ pub enum Status {
 pub struct Check {
     pub name: Hop,
     /// What was checked: a gateway's URL, a target.
-    #[serde(rename = "subject", skip_serializing_if = "Option::is_none")]
-    pub of: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub subject: Option<String>,
     pub status: Status,
-    #[serde(rename = "message")]
-    pub seen: String,
+    pub message: String,
     /// How long the check took, milliseconds.
-    #[serde(
-        rename = "duration_ms",
-        skip_serializing_if = "Option::is_none",
-        serialize_with = "milliseconds"
-    )]
-    pub ms: Option<Duration>,
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "milliseconds")]
+    #[serde(rename = "duration_ms")]
+    pub duration: Option<Duration>,
     /// What to do; always present after a failure.
-    #[serde(rename = "hint", skip_serializing_if = "Option::is_none")]
-    pub advice: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hint: Option<String>,
     /// It failed because a gateway cannot be reached.
     #[serde(skip)]
     pub(super) is_away: bool,
@@ -109,9 +108,10 @@ impl Report {
 
     /// Adds that the service of the installed agent does not run. `state` is what the service manager calls it.
     pub fn add_stopped(&mut self, unit: &str, state: &str) -> &Check {
-        let advice = format!("systemctl start {unit}; `journalctl -u {unit}` says why it stopped");
+        let advice =
+            format!("run `journalctl -u {unit}` to see why it stopped, then `systemctl start {unit}`");
         self.ok = false;
-        self.checks.push(Check::failed(Hop::Agent, format!("{unit} is {state}"), advice));
+        self.checks.push(Check::failed(Hop::Agent, format!("{unit} is not running ({state})"), advice));
         &self.checks[self.checks.len() - 1]
     }
 
@@ -119,7 +119,7 @@ impl Report {
     pub fn outcome(&self) -> Outcome {
         match self.failed().next() {
             None => Outcome::Fine,
-            Some(first) if first.name == Hop::Settings => Outcome::WrongSettings,
+            Some(first) if first.name == Hop::Config => Outcome::WrongSettings,
             Some(_) if self.failed().any(|check| check.is_away) => Outcome::GatewayAway,
             Some(_) => Outcome::Failed,
         }
@@ -132,38 +132,46 @@ impl Report {
 }
 
 impl Check {
-    pub(super) fn ok(name: Hop, seen: impl Into<String>) -> Self {
-        Self::new(name, Status::Ok, seen)
+    pub(super) fn ok(name: Hop, message: impl Into<String>) -> Self {
+        Self::new(name, Status::Ok, message)
     }
 
-    pub(super) fn warn(name: Hop, seen: impl Into<String>) -> Self {
-        Self::new(name, Status::Warn, seen)
+    pub(super) fn warn(name: Hop, message: impl Into<String>) -> Self {
+        Self::new(name, Status::Warn, message)
     }
 
-    pub(super) fn failed(name: Hop, seen: impl Into<String>, advice: impl Into<String>) -> Self {
-        Self::new(name, Status::Failed, seen).advise(advice)
+    pub(super) fn failed(name: Hop, message: impl Into<String>, advice: impl Into<String>) -> Self {
+        Self::new(name, Status::Failed, message).advise(advice)
     }
 
     pub(super) fn skipped(name: Hop, why: impl Into<String>) -> Self {
         Self::new(name, Status::Skipped, why)
     }
 
-    fn new(name: Hop, status: Status, seen: impl Into<String>) -> Self {
-        Self { name, of: None, status, seen: seen.into(), ms: None, advice: None, is_away: false }
+    fn new(name: Hop, status: Status, message: impl Into<String>) -> Self {
+        Self {
+            name,
+            subject: None,
+            status,
+            message: message.into(),
+            duration: None,
+            hint: None,
+            is_away: false,
+        }
     }
 
     pub(super) fn of(mut self, whose: impl fmt::Display) -> Self {
-        self.of = Some(whose.to_string());
+        self.subject = Some(whose.to_string());
         self
     }
 
     pub(super) fn took(mut self, time: Duration) -> Self {
-        self.ms = Some(time);
+        self.duration = Some(time);
         self
     }
 
     pub(super) fn advise(mut self, advice: impl Into<String>) -> Self {
-        self.advice = Some(advice.into());
+        self.hint = Some(advice.into());
         self
     }
 
@@ -177,31 +185,26 @@ impl Check {
 impl Hop {
     pub const fn as_str(self) -> &'static str {
         match self {
-            Self::Settings => "config",
-            Self::Folder => "data-dir",
-            Self::Space => "disk-space",
-            Self::Sync => "disk-latency",
+            Self::Config => "config",
+            Self::DataDir => "data-dir",
+            Self::DiskSpace => "disk-space",
+            Self::DiskLatency => "disk-latency",
             Self::Identity => "identity",
-            Self::Roots => "ca",
-            Self::Way => "route",
-            Self::Name => "dns",
-            Self::Tcp => "tcp",
+            Self::Ca => "ca",
             Self::Proxy => "proxy",
+            Self::Dns => "dns",
+            Self::Tcp => "tcp",
+            Self::ProxyConnect => "proxy-connect",
             Self::Tls => "tls",
-            Self::Answer => "gateway",
+            Self::Auth => "auth",
             Self::Clock => "clock",
             Self::Secret => "secret",
-            Self::Offer => "local-resource",
+            Self::Folder => "folder",
+            Self::Commands => "commands",
             Self::Agent => "agent",
             Self::Peers => "peers",
             Self::Target => "target",
         }
-    }
-}
-
-impl Serialize for Hop {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(self.as_str())
     }
 }
 
@@ -239,14 +242,14 @@ mod tests {
 
     #[test]
     fn what_failed_decides_and_warnings_do_not() {
-        let (ok, warn) = (Check::ok(Hop::Folder, ""), Check::warn(Hop::Sync, ""));
+        let (ok, warn) = (Check::ok(Hop::DataDir, ""), Check::warn(Hop::DiskLatency, ""));
         let failed = |hop| Check::failed(hop, "", "");
         let skipped = Check::skipped(Hop::Tls, "");
         assert_eq!(outcome(vec![ok.clone(), warn, skipped]), (true, Outcome::Fine));
         assert_eq!(outcome(vec![ok.clone(), failed(Hop::Target)]), (false, Outcome::Failed));
         let away = failed(Hop::Tcp).away();
         assert_eq!(outcome(vec![failed(Hop::Identity), ok, away]), (false, Outcome::GatewayAway));
-        assert_eq!(outcome(vec![failed(Hop::Settings)]), (false, Outcome::WrongSettings));
+        assert_eq!(outcome(vec![failed(Hop::Config)]), (false, Outcome::WrongSettings));
         assert_eq!(outcome(vec![Check::warn(Hop::Clock, "").away()]), (true, Outcome::Fine));
     }
 
@@ -256,7 +259,7 @@ mod tests {
         let text = serde_json::to_string(&Report::new(vec![check])).unwrap();
         let expected = r#"{"checks":[{"name":"tcp","subject":"https://gw:443","status":"ok","message":"x","duration_ms":1.3}],"ok":true}"#;
         assert_eq!(text, expected);
-        for hop in [Hop::Settings, Hop::Target] {
+        for hop in [Hop::Config, Hop::DataDir, Hop::ProxyConnect, Hop::Target] {
             assert_eq!(serde_json::to_value(hop).unwrap(), hop.as_str());
         }
         assert_eq!(serde_json::to_value(Status::Failed).unwrap(), Status::Failed.as_str());

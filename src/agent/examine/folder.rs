@@ -50,7 +50,7 @@ pub(super) async fn look(config: &AgentConfig, sheet: &mut Sheet<'_>) {
             Ok(seen) => seen,
             Err(panicked) => (None, Seen::Hidden(panicked.into())),
         },
-        Err(late) => return sheet.note(verdict::late(Hop::Folder, late)),
+        Err(late) => return sheet.note(verdict::late(Hop::DataDir, late)),
     };
     sheet.note(verdict::folder(&config.data_dir, &seen));
     if let Some((used, size)) = disk {
@@ -59,9 +59,11 @@ pub(super) async fn look(config: &AgentConfig, sheet: &mut Sheet<'_>) {
     match seen {
         Seen::Ours { syncs: Ok(syncs) } => sheet.note(verdict::sync(syncs, config.profile)),
         Seen::Others { .. } => {
-            sheet.note(Check::skipped(Hop::Sync, "the folder is not ours, nothing is written there"));
+            sheet.note(Check::skipped(Hop::DiskLatency, "the data directory is owned by another user"));
         }
-        Seen::Absent { .. } => sheet.note(Check::skipped(Hop::Sync, "there is no folder to write in yet")),
+        Seen::Absent { .. } => {
+            sheet.note(Check::skipped(Hop::DiskLatency, "the data directory does not exist yet"))
+        }
         Seen::Ours { syncs: Err(_) } | Seen::NotAFolder | Seen::Hidden(_) => {}
     }
 }

@@ -77,7 +77,7 @@ impl Walk<'_, '_> {
         let connecting = connector.connect(self.gateway.host(), self.gateway.port());
         let Timed { came, took } = match self.sheet.step(BOUND_ELSEWHERE, connecting).await {
             Ok(timed) => timed,
-            Err(late) => return self.end(Hop::Proxy, late),
+            Err(late) => return self.end(Hop::ProxyConnect, late),
         };
         self.note(verdict::proxy(self.gateway, came.as_ref().map(drop)).took(took));
         came.ok()
@@ -95,7 +95,7 @@ impl Walk<'_, '_> {
         };
         let Timed { came, took } = match self.sheet.step(NAME_WITHIN, looking).await {
             Ok(timed) => timed,
-            Err(late) => return self.end(Hop::Name, late),
+            Err(late) => return self.end(Hop::Dns, late),
         };
         self.note(verdict::name(host, &came).took(took));
         came.ok().filter(|found| !found.is_empty()).map(drop)
@@ -103,7 +103,7 @@ impl Walk<'_, '_> {
 
     async fn secure(&mut self, socket: TcpStream) -> Option<TlsStream> {
         let Some(tls) = &self.own.tls else {
-            self.note(Check::skipped(Hop::Tls, "there are no roots to judge its certificate by"));
+            self.note(Check::skipped(Hop::Tls, "no CA certificates are available to verify the gateway"));
             return None;
         };
         let (tls, opened, shown) = tls.begin_watched();
@@ -118,6 +118,7 @@ impl Walk<'_, '_> {
             validity: leaf.and_then(|leaf| Validity::of(leaf).ok()),
             vouched: self.own.voucher(shown.chain(), self.gateway.host()).map(str::to_owned),
             is_opened: opened.is_opened(),
+            ca_file: self.config.ca.clone(),
         };
         let check = verdict::tls(self.gateway, came.as_ref().map(drop), &seen, SystemTime::now());
         self.note(check.took(took));
@@ -128,7 +129,7 @@ impl Walk<'_, '_> {
         let (url, begun) = (self.gateway.to_string(), SystemTime::now());
         let Timed { came, took } = match self.sheet.step(BOUND_ELSEWHERE, greet(&url, stream)).await {
             Ok(timed) => timed,
-            Err(late) => return self.late(Hop::Answer, late),
+            Err(late) => return self.late(Hop::Auth, late),
         };
         let ended = SystemTime::now();
         let enrolled = self.own.agent().is_some();

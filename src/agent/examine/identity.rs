@@ -113,15 +113,19 @@ fn read(config: &AgentConfig) -> (Known, Check, Own) {
     let given = given_roots(config);
     let (known, identity) = own_identity(config, given.as_ref().ok().and_then(Option::as_deref));
     let mut own = Own { identity, ..Own::default() };
+    let hint = match &given {
+        Err(_) => {
+            "--ca must be a readable PEM file; run `warren ca` on the gateway host to print its CA certificate"
+        }
+        Ok(_) if !config.extra_ca.is_empty() => "check that every file in `extra_ca` is a readable PEM file",
+        Ok(_) => "install the system CA certificates, or pass the gateway's CA certificate with --ca",
+    };
     let roots = match given.and_then(|given| trust(config, given.as_deref(), &mut own)) {
         Ok(()) => {
             let from: Vec<_> = own.vouchers.iter().map(|voucher| &*voucher.from).collect();
-            Check::ok(Hop::Roots, format!("gateways are vouched for by {}", from.join(", or ")))
+            Check::ok(Hop::Ca, format!("trusting {}", from.join(" and ")))
         }
-        Err(why) => {
-            let advice = "give a readable file with the gateway's root, PEM, with --ca; `warren ca` prints it at the gateway";
-            Check::failed(Hop::Roots, why, advice)
-        }
+        Err(why) => Check::failed(Hop::Ca, why, hint),
     };
     (known, roots, own)
 }
@@ -130,7 +134,7 @@ fn read(config: &AgentConfig) -> (Known, Check, Own) {
 fn given_roots(config: &AgentConfig) -> Result<Option<String>, String> {
     let Some(path) = &config.ca else { return Ok(None) };
     let text = read_roots(path).map_err(|error| causes(&error))?;
-    let unusable = |error| format!("cannot trust what is in `{}`: {}", path.display(), causes(&error));
+    let unusable = |error| format!("invalid CA certificate in `{}`: {}", path.display(), causes(&error));
     tls::roots_from_pem(&text).map_err(unusable)?;
     Ok(Some(text))
 }
@@ -188,14 +192,14 @@ fn trust(config: &AgentConfig, given: Option<&str>, own: &mut Own) -> Result<(),
             add(format!("`{}`", path.display()), Trust::from_pem(pem).map_err(failed)?)
         }
         _ => match tls::native_roots() {
-            Ok(roots) => add("the system's roots".to_owned(), Trust::new(roots).map_err(failed)?),
+            Ok(roots) => add("the system CA store".to_owned(), Trust::new(roots).map_err(failed)?),
             // The roots that came with the certificate are enough.
             Err(_) if own.identity.is_some() => {}
             Err(error) => return Err(causes(&error)),
         },
     }
     if let Some(identity) = &own.identity {
-        add("the roots that came with the certificate".to_owned(), identity.peers.clone());
+        add("the CA received at enrollment".to_owned(), identity.peers.clone());
     }
     for path in &config.extra_ca {
         add(

@@ -12,26 +12,25 @@ use super::{
 };
 use crate::{config::AgentConfig, offers::Offers};
 
-const ADVICE: &str =
-    "this agent leaves it to the others: set right what is named, on the machine or in its file";
+const ADVICE: &str = "fix the path or its permissions, or update the agent's config file; until then this agent cannot serve it";
 
 pub(super) async fn look(config: &AgentConfig, sheet: &mut Sheet<'_>) {
     let (_live, live) = watch::channel(Arc::new(config.live.clone()));
     let offers = Offers::new(live);
     let folders = config.live.folders.keys().map(|name| Offer::Folder(name.as_str()));
     for offer in folders.chain(config.live.commands.keys().map(|name| Offer::Commands(name.as_str()))) {
-        let (of, good) = match offer {
-            Offer::Folder(name) => (format!("folders.{name}"), "can be read"),
-            Offer::Commands(name) => (format!("commands.{name}"), "its programs are here"),
+        let (hop, name, good) = match offer {
+            Offer::Folder(name) => (Hop::Folder, name, "readable"),
+            Offer::Commands(name) => (Hop::Commands, name, "all executables found"),
         };
         // The look gives up first, and names the path that hangs.
         let check = match sheet.step(2 * FOLDER_WITHIN, offers.look(offer, FOLDER_WITHIN)).await {
             Ok(timed) => match timed.came {
-                Ok(()) => Check::ok(Hop::Offer, good).took(timed.took),
-                Err(why) => Check::failed(Hop::Offer, why, ADVICE),
+                Ok(()) => Check::ok(hop, good).took(timed.took),
+                Err(why) => Check::failed(hop, why, ADVICE),
             },
-            Err(late) => verdict::late(Hop::Offer, late),
+            Err(late) => verdict::late(hop, late),
         };
-        sheet.note(check.of(of));
+        sheet.note(check.of(name));
     }
 }

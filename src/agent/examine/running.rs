@@ -16,15 +16,15 @@ use warren_core::id::AgentId;
 use warren_group::metrics as group;
 
 use super::{Check, Sheet, check::Hop, verdict};
-use crate::{config::AgentConfig, metrics};
+use crate::{config::AgentConfig, duration::format_duration, metrics};
 
 /// How long the agent may take to answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 /// More bytes than a thousand resources need.
 const ANSWER_MAX: usize = 4 << 20;
 
-/// The text when no agent can be asked.
-const ONLY_IT_KNOWS: &str = "only the agent that runs knows its group's members and targets";
+/// The consequence of not being able to query the agent.
+const NOT_CHECKED: &str = "peers and resources were not checked";
 
 /// The agent's answers.
 #[derive(Debug, Clone, Default)]
@@ -41,11 +41,11 @@ pub(super) struct Told {
 pub(super) async fn look(config: &AgentConfig, own: Option<AgentId>, sheet: &mut Sheet<'_>) {
     let (Some(own), Some(address)) = (own, config.metrics.filter(|address| address.port() > 0)) else {
         let why = match (own, config.metrics) {
-            (None, _) => "it is not enrolled yet",
-            (_, None) => "it has no address for metrics: give it --metrics 127.0.0.1:9101",
-            (_, Some(_)) => "its address for metrics has port 0, so that nobody knows it",
+            (None, _) => "the agent is not enrolled yet",
+            (_, None) => "the agent has no metrics address (set one with --metrics 127.0.0.1:9101)",
+            (_, Some(_)) => "the agent's metrics port is assigned dynamically (port 0)",
         };
-        return sheet.note(Check::skipped(Hop::Agent, format!("{ONLY_IT_KNOWS}, and {why}")));
+        return sheet.note(Check::skipped(Hop::Agent, format!("{why}, so {NOT_CHECKED}")));
     };
     let asking = async {
         let (status, ready) = get(address, "/readyz").await?;
@@ -64,7 +64,7 @@ pub(super) async fn look(config: &AgentConfig, own: Option<AgentId>, sheet: &mut
             }
         }
         Err(super::Late::Silent { after }) => {
-            sheet.note(silent(address, &format!("no answer within {after:?}")));
+            sheet.note(silent(address, &format!("timed out after {}", format_duration(after))));
         }
         Err(late) => sheet.note(verdict::late(Hop::Agent, late)),
     }
@@ -72,22 +72,23 @@ pub(super) async fn look(config: &AgentConfig, own: Option<AgentId>, sheet: &mut
 
 /// Only a warning: it may be stopped on purpose.
 fn silent(address: SocketAddr, why: &str) -> Check {
-    Check::warn(Hop::Agent, format!("no agent answers at {address} ({why}); {ONLY_IT_KNOWS}"))
-        .advise("start it, and see its log: `systemctl status warren-agent`, `journalctl -u warren-agent`")
+    Check::warn(Hop::Agent, format!("no response from {address}: {why}; {NOT_CHECKED}"))
+        .advise("check that the agent is running (`systemctl status warren-agent`) and read its log (`journalctl -u warren-agent`)")
 }
 
 /// The agent first, then its group, then its targets.
 pub(super) fn judge(told: &Told, own: AgentId) -> Vec<Check> {
     let samples = Samples(&told.metrics);
     let Some(id) = samples.label(metrics::INFO, "id") else {
-        let advice = "another program listens there: give the agent a --metrics of its own";
+        let advice = "set --metrics to an address that no other process uses";
         return vec![
-            Check::warn(Hop::Agent, "what answers at its address for metrics is no agent").advise(advice),
+            Check::warn(Hop::Agent, "the process at the metrics address is not a Warren agent")
+                .advise(advice),
         ];
     };
     if id != own.to_string() {
-        let seen = format!("another agent answers at its address for metrics: {id}, and this one is {own}");
-        return vec![Check::warn(Hop::Agent, seen).advise("give each agent a --metrics of its own")];
+        let seen = format!("the metrics address belongs to a different agent ({id}, expected {own})");
+        return vec![Check::warn(Hop::Agent, seen).advise("give each agent its own --metrics address")];
     }
     let mut checks = vec![agent(told, samples), peers(samples)];
     checks
@@ -99,14 +100,14 @@ fn agent(told: &Told, samples: Samples<'_>) -> Check {
     let tunnels = samples.value(metrics::TUNNELS).unwrap_or_default();
     if told.status != 200 {
         let ready: String = told.ready.trim().chars().filter(|letter| !letter.is_control()).collect();
-        return Check::failed(Hop::Agent, ready, "what failed above may be why; else its log says it");
+        return Check::failed(Hop::Agent, ready, "fix any failed checks above, then check the agent's log");
     }
     if tunnels < 1.0 {
-        let advice =
-            "no caller reaches anything through it: what failed above may be why; else its log says it";
-        return Check::failed(Hop::Agent, "it runs, and has no verified tunnel", advice);
+        let advice = "the agent cannot serve traffic without a tunnel; fix any failed checks above, then check the agent's log";
+        return Check::failed(Hop::Agent, "running, but no tunnel is established", advice);
     }
-    Check::ok(Hop::Agent, format!("it runs and is ready, with {tunnels} verified tunnels"))
+    let noun = if tunnels < 2.0 { "tunnel" } else { "tunnels" };
+    Check::ok(Hop::Agent, format!("ready, {tunnels} {noun} established"))
 }
 
 fn peers(samples: Samples<'_>) -> Check {
@@ -115,35 +116,40 @@ fn peers(samples: Samples<'_>) -> Check {
         found.map_or(0.0, |(_, count)| count)
     };
     let (up, suspect, down) = (of("up"), of("suspect"), of("down"));
-    let seen = format!("members as the running agent sees them: {up} up, {suspect} suspect, {down} down");
-    let way = "see that the members run, and reach each other's peer ports (7400 by default) and addresses \
-               (--peer-advertise)";
+    let seen = format!("{up} up, {suspect} suspect, {down} down");
+    let way = "check that all agents are running and can reach each other's peer address (--peer-advertise, port 7400 by default)";
     if samples.value(group::RAFT_STOPPED) == Some(1.0) {
-        let seen = format!("it takes no part in its group; {seen}");
+        let seen = format!("Raft has stopped on this agent ({seen})");
         return Check::failed(
             Hop::Peers,
             seen,
-            "its disk is full or failed, or its group was recovered without it: its log says which",
+            "check the agent's log for the cause: a full disk, a disk error, or a group recovery that excluded this agent",
         );
     }
     if samples.value(group::GROUP_QUORUM) == Some(0.0) {
-        let seen = format!("no majority of the voters is in touch; {seen}");
-        return Check::failed(Hop::Peers, seen, format!("edits wait for it, sessions do not: {way}"));
+        let seen = format!("no quorum ({seen})");
+        return Check::failed(
+            Hop::Peers,
+            seen,
+            format!("sessions still work, but config changes need quorum; {way}"),
+        );
     }
     if suspect + down > 0.0 {
-        return Check::warn(Hop::Peers, seen).advise(format!("`warren groups status` names them: {way}"));
+        return Check::warn(Hop::Peers, seen)
+            .advise(format!("run `warren groups status` to see which agents are affected; {way}"));
     }
     Check::ok(Hop::Peers, seen)
 }
 
 /// `None` for a removed resource, whose value is not a number.
 fn target(name: &str, up: f64) -> Option<Check> {
-    let told = |verdict| format!("{verdict} by the running agent's probes");
-    let advice = "see that it runs and that this machine reaches it; the agent's log has `resource is not well` with the cause";
+    let advice = "check that the target is running and reachable from this host; search the agent's log for `resource is unhealthy` to see the error";
     let check = match up {
-        up if up >= 1.0 => Check::ok(Hop::Target, told("up")),
-        up if up > 0.0 => Check::warn(Hop::Target, told("suspect")).advise(advice),
-        up if up <= 0.0 => Check::failed(Hop::Target, told("down"), advice),
+        up if up >= 1.0 => Check::ok(Hop::Target, "health checks are passing"),
+        up if up > 0.0 => {
+            Check::warn(Hop::Target, "recent health checks or connections failed").advise(advice)
+        }
+        up if up <= 0.0 => Check::failed(Hop::Target, "health checks are failing", advice),
         _ => return None,
     };
     Some(check.of(name))

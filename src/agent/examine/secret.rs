@@ -27,7 +27,7 @@ pub(super) async fn look(config: &AgentConfig, sheet: &mut Sheet<'_>) {
         };
         let check = match place {
             Place::Env(variable) => {
-                let why = format!("only the agent that runs knows its variable {variable}");
+                let why = format!("environment variable {variable} is only visible to the running agent");
                 Check::skipped(Hop::Secret, why).of(name)
             }
             _ => match sheet.step(READ_WITHIN, reading).await {
@@ -43,11 +43,10 @@ pub(super) async fn look(config: &AgentConfig, sheet: &mut Sheet<'_>) {
 fn judge(name: &Name, place: &Place, read: Result<(), String>) -> Check {
     let from = place.kind();
     let check = match read {
-        Ok(()) => Check::ok(Hop::Secret, format!("can be read from {from}")),
+        Ok(()) => Check::ok(Hop::Secret, format!("readable from {from}")),
         Err(why) => {
-            let advice =
-                "logins with this secret fail: set right what is named, at its place or in the agent's file";
-            Check::failed(Hop::Secret, format!("cannot be read from {from}: {why}"), advice)
+            let advice = "fix the secret's source or its entry in the agent's config file; logins that use it will fail";
+            Check::failed(Hop::Secret, format!("failed to read from {from}: {why}"), advice)
         }
     };
     check.of(name)
@@ -62,8 +61,8 @@ mod tests {
     fn a_secret_that_cannot_be_read_fails_by_its_name() {
         let (name, place) = ("orders-db".parse().unwrap(), "vault:kv/data/orders#password".parse().unwrap());
         let check = judge(&name, &place, Err("Vault is sealed".into()));
-        assert_eq!((check.status, check.of.as_deref()), (Status::Failed, Some("orders-db")));
-        assert_eq!(check.seen, "cannot be read from Vault: Vault is sealed");
+        assert_eq!((check.status, check.subject.as_deref()), (Status::Failed, Some("orders-db")));
+        assert_eq!(check.message, "failed to read from Vault: Vault is sealed");
         assert_eq!(judge(&name, &place, Ok(())).status, Status::Ok);
     }
 }

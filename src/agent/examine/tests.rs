@@ -40,7 +40,7 @@ async fn examined(config: &AgentConfig) -> Report {
     let mut told = Vec::new();
     let report = examine(config, PATIENCE, &mut |check| told.push(check.clone())).await;
     assert_eq!(told, report.checks, "each is told as it is done");
-    let advised = |check: &Check| check.status != Status::Failed || check.advice.is_some();
+    let advised = |check: &Check| check.status != Status::Failed || check.hint.is_some();
     assert!(report.checks.iter().all(advised), "{report:?}");
     report
 }
@@ -67,14 +67,14 @@ async fn an_enrolled_agent_is_taken_and_its_folder_left_as_it_was() {
     let config = config(&site, &data, &gateway.url, &gateway.ca, "");
     let report = examined(&config).await;
     assert_eq!((report.ok, report.outcome()), (true, Outcome::Fine), "{report:?}");
-    assert_eq!(of(&report, Hop::Answer).unwrap().seen, "the gateway takes this agent's certificate");
-    assert!(of(&report, Hop::Tls).unwrap().seen.contains("ca.pem"), "{report:?}");
-    assert!(of(&report, Hop::Sync).unwrap().ms.is_some());
+    assert_eq!(of(&report, Hop::Auth).unwrap().message, "the gateway accepted this agent's certificate");
+    assert!(of(&report, Hop::Tls).unwrap().message.contains("ca.pem"), "{report:?}");
+    assert!(of(&report, Hop::DiskLatency).unwrap().duration.is_some());
     assert_eq!(of(&report, Hop::Agent).unwrap().status, Status::Skipped);
     assert_eq!(listed(), before);
     gateway.revoke_all();
     let report = examined(&config).await;
-    assert!(failed_at(&report, Hop::Answer).seen.contains("revoked"));
+    assert!(failed_at(&report, Hop::Auth).message.contains("revoked"));
     assert_eq!(report.outcome(), Outcome::Failed);
 }
 
@@ -84,9 +84,9 @@ async fn before_the_first_start_nothing_is_made() {
     let gateway = Gateway::start(site.clone(), 1).await;
     let data = site.folder("not/yet");
     let report = examined(&config(&site, &data, &gateway.url, &gateway.ca, "")).await;
-    assert!(failed_at(&report, Hop::Identity).seen.contains("no token"));
+    assert!(failed_at(&report, Hop::Identity).message.contains("no registration token"));
     assert_eq!(report.failed().count(), 1, "{report:?}");
-    assert_eq!(of(&report, Hop::Answer).unwrap().status, Status::Ok);
+    assert_eq!(of(&report, Hop::Auth).unwrap().status, Status::Ok);
     assert!(!site.folder("not").exists());
     assert_eq!(gateway.enrolled(), 0);
 }
@@ -99,11 +99,11 @@ async fn the_hop_that_fails_is_named() {
     let examined_at = async |url: String| examined(&config(&site, &data, &url, &gateway.ca, "")).await;
 
     let report = examined_at(format!("https://{}", closed_port().await)).await;
-    assert!(failed_at(&report, Hop::Tcp).seen.contains("refuses connections"));
+    assert!(failed_at(&report, Hop::Tcp).message.contains("refuses connections"));
     assert_eq!(report.outcome(), Outcome::GatewayAway);
 
     let report = examined_at("https://no-such-host.invalid".to_owned()).await;
-    failed_at(&report, Hop::Name);
+    failed_at(&report, Hop::Dns);
     assert!(of(&report, Hop::Tcp).is_none(), "{report:?}");
 
     let plain = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -116,7 +116,9 @@ async fn the_hop_that_fails_is_named() {
         }
     });
     let report = examined_at(url).await;
-    assert!(failed_at(&report, Hop::Tls).advice.as_ref().unwrap().contains("not with TLS"));
+    assert!(
+        failed_at(&report, Hop::Tls).hint.as_ref().unwrap().contains("did not complete a TLS 1.3 handshake")
+    );
     assert_eq!(of(&report, Hop::Tcp).unwrap().status, Status::Ok);
 }
 
@@ -128,8 +130,8 @@ async fn a_root_of_another_gateway_is_told_with_the_one_that_signed() {
     fs::write(&ca, other.authority.bundle_pem()).unwrap();
     let report = examined(&config(&site, &site.folder("new"), &gateway.url, &ca, "")).await;
     let tls = report.failed().find(|check| check.name == Hop::Tls).unwrap();
-    assert!(tls.seen.contains("Warren gateway authority"), "{tls:?}");
-    assert!(tls.advice.as_ref().unwrap().contains("--ca"), "{tls:?}");
+    assert!(tls.message.contains("Warren gateway authority"), "{tls:?}");
+    assert!(tls.hint.as_ref().unwrap().contains("--ca"), "{tls:?}");
     assert_eq!(report.outcome(), Outcome::GatewayAway);
 }
 
@@ -144,9 +146,9 @@ async fn a_proxy_that_opens_tls_is_told_although_it_is_trusted() {
     let more = format!("extra_ca: [{}]\n", root.display());
     let report = examined(&config(&site, &data, &between.to_string(), &gateway.ca, &more)).await;
     let tls = failed_at(&report, Hop::Tls);
-    assert!(tls.advice.as_ref().unwrap().contains("exempted from inspection"), "{tls:?}");
-    assert!(tls.seen.contains("(extra_ca)"), "{tls:?}");
-    assert_eq!(of(&report, Hop::Answer).unwrap().status, Status::Failed);
+    assert!(tls.hint.as_ref().unwrap().contains("from TLS inspection"), "{tls:?}");
+    assert!(tls.message.contains("(extra_ca)"), "{tls:?}");
+    assert_eq!(of(&report, Hop::Auth).unwrap().status, Status::Failed);
     assert_eq!(report.outcome(), Outcome::Failed);
 }
 
@@ -162,9 +164,12 @@ async fn who_is_silent_does_not_outlast_the_time_that_was_given() {
     let (given, begun) = (Duration::from_millis(700), Instant::now());
     let report = examine(&config, given, &mut |_| {}).await;
     assert!(begun.elapsed() < PATIENCE / 2, "{:?}", begun.elapsed());
-    assert!(failed_at(&report, Hop::Tls).seen.contains("the time was over"));
+    assert!(failed_at(&report, Hop::Tls).message.contains("the overall timeout expired"));
     let second = report.failed().nth(1).unwrap();
-    assert!(second.name == Hop::Tcp && second.seen.contains("the time was over"), "never begun: {report:?}");
+    assert!(
+        second.name == Hop::Tcp && second.message.contains("the overall timeout expired"),
+        "never begun: {report:?}"
+    );
     assert_eq!(report.outcome(), Outcome::GatewayAway);
 }
 
@@ -188,15 +193,15 @@ async fn a_proxy_that_refuses_is_told_from_one_that_is_away_and_without_the_pass
     });
     let through = |place| format!("proxy: http://user:hush-hush@{place}\n");
     let report = examined(&config(&site, &data, &gateway.url, &gateway.ca, &through(place))).await;
-    let proxy = failed_at(&report, Hop::Proxy);
-    assert!(proxy.seen.contains("407"), "{proxy:?}");
-    assert_eq!(of(&report, Hop::Tcp).unwrap().seen, format!("connected to {place}"));
-    assert!(of(&report, Hop::Way).unwrap().seen.contains(&format!("http://{place} (the file)")));
+    let proxy = failed_at(&report, Hop::ProxyConnect);
+    assert!(proxy.message.contains("407"), "{proxy:?}");
+    assert_eq!(of(&report, Hop::Tcp).unwrap().message, format!("connected to {place}"));
+    assert!(of(&report, Hop::Proxy).unwrap().message.contains(&format!("http://{place} (from the file)")));
     assert!(!serde_json::to_string(&report).unwrap().contains("hush"), "{report:?}");
 
     let more = through(closed_port().await);
     let report = examined(&config(&site, &data, &gateway.url, &gateway.ca, &more)).await;
-    assert!(failed_at(&report, Hop::Tcp).advice.as_ref().unwrap().contains("the proxy runs"));
+    assert!(failed_at(&report, Hop::Tcp).hint.as_ref().unwrap().contains("the proxy is running"));
 }
 
 #[tokio::test]
@@ -211,14 +216,14 @@ async fn the_quick_starts_target_is_dialled_under_the_sites_veto() {
         of(&report, Hop::Target).unwrap().clone()
     };
     let well = target(echo, "").await;
-    assert_eq!((well.status, well.of), (Status::Ok, Some(echo.to_string())));
+    assert_eq!((well.status, well.subject), (Status::Ok, Some(echo.to_string())));
     let vetoed = target(echo, "veto: {deny: [127.0.0.0/8]}\n").await;
     assert!(
-        vetoed.status == Status::Failed && vetoed.seen.contains("the agent's egress policy"),
+        vetoed.status == Status::Failed && vetoed.message.contains("the agent's egress policy"),
         "{vetoed:?}"
     );
     let refused = target(closed_port().await, "").await;
-    assert!(refused.seen.contains("refused the connection"), "{refused:?}");
+    assert!(refused.message.contains("refused the connection"), "{refused:?}");
 }
 
 #[test]
@@ -227,5 +232,7 @@ fn wrong_settings_are_told_all_at_once() {
     let overrides = Overrides { gateways, peer_listen: Some("nope".into()), ..Overrides::default() };
     let report = wrong_settings(&AgentConfig::load(None, overrides).unwrap_err());
     assert_eq!((report.ok, report.outcome()), (false, Outcome::WrongSettings));
-    assert!(report.checks[0].seen.contains("http://x") && report.checks[0].seen.contains("peer_listen"));
+    assert!(
+        report.checks[0].message.contains("http://x") && report.checks[0].message.contains("peer_listen")
+    );
 }

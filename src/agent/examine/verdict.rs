@@ -8,7 +8,7 @@ use super::{
     Late,
     check::{Check, Hop},
 };
-use crate::targets::DialFailure;
+use crate::{duration::format_duration, targets::DialFailure};
 
 mod gateway;
 mod identity;
@@ -22,12 +22,19 @@ pub(super) use machine::{folder, settings, space, sync, wrong_settings};
 pub(super) fn late(hop: Hop, late: Late) -> Check {
     match late {
         Late::NoTime => {
-            Check::failed(hop, "not looked at to the end: the time was over", "give more with --timeout")
+            Check::failed(hop, "the overall timeout expired before this check finished", "increase --timeout")
         }
         Late::Silent { after } => Check::failed(
             hop,
-            format!("no answer within {after:?}"),
-            "look for what is stuck: a disk on a network, a name service",
+            format!("timed out after {}", format_duration(after)),
+            match hop {
+                Hop::Dns => "check that the DNS servers in /etc/resolv.conf are reachable",
+                Hop::DataDir | Hop::Identity | Hop::Folder | Hop::Commands => {
+                    "check for an unresponsive disk or network file system"
+                }
+                Hop::Secret => "check that the secret's source is responding",
+                _ => "check for a firewall that drops packets, or an overloaded host",
+            },
         ),
     }
 }
@@ -35,17 +42,19 @@ pub(super) fn late(hop: Hop, late: Late) -> Check {
 /// The quick start's target, as a session would dial it.
 pub(super) fn target(target: &Target, dialled: Result<(), &DialFailure>) -> Check {
     let failure = match dialled {
-        Ok(()) => return Check::ok(Hop::Target, "connected, under this site's veto").of(target),
+        Ok(()) => return Check::ok(Hop::Target, "reachable and allowed by the egress policy").of(target),
         Err(failure) => failure,
     };
     let advice = match failure {
-        DialFailure::Dns { .. } => "check the name, and this machine's name service",
-        DialFailure::Denied { .. } => "this site's own file forbids it: change the veto, or the target",
-        DialFailure::Refused { .. } => "nothing listens there: see that the application runs, and its port",
-        DialFailure::Timeout { .. } | DialFailure::Silent { .. } => {
-            "nothing comes back: a firewall between this machine and the target, or the target is down"
+        DialFailure::Dns { .. } => "check the target's hostname and this host's DNS configuration",
+        DialFailure::Denied { .. } => {
+            "allow the target under `egress` in the agent's config file, or use a different target"
         }
-        _ => "see that this machine has a way there: interface, route, firewall",
+        DialFailure::Refused { .. } => "check that the application is running and listening on this port",
+        DialFailure::Timeout { .. } | DialFailure::Silent { .. } => {
+            "check that the target is up and that no firewall blocks connections from this host"
+        }
+        _ => "check this host's network interfaces, routes and firewall rules",
     };
     Check::failed(Hop::Target, failure.to_string(), advice).of(target)
 }
@@ -58,9 +67,10 @@ fn ms(time: Duration) -> String {
 fn span(time: Duration) -> String {
     match time.as_secs() {
         s @ 172_800.. => format!("{} days", s / 86_400),
-        s @ 7_200.. => format!("{} h", s / 3_600),
-        s @ 120.. => format!("{} min", s / 60),
-        s => format!("{s} s"),
+        s @ 7_200.. => format!("{} hours", s / 3_600),
+        s @ 120.. => format!("{} minutes", s / 60),
+        1 => "1 second".to_owned(),
+        s => format!("{s} seconds"),
     }
 }
 

@@ -20,37 +20,42 @@ const ANSWER: Duration = Duration::from_secs(3);
 /// More than an answer to a probe needs.
 const ANSWER_MAX: u64 = 16 * 1024;
 
-/// The health check of an image in which there is no other program.
+/// Checks whether a gateway or agent is ready. Intended for container health checks.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Example:
   warren probe --metrics 127.0.0.1:9100
 
-Exit codes: 0 it is ready, 1 it is not and says why, 4 it does not answer.")]
+Exit codes: 0 ready, 1 not ready (the reason is printed), 4 unreachable.")]
 pub(crate) struct ProbeArgs {
-    /// Where it serves metrics and probes, HOST:PORT
+    /// Metrics address of the gateway or agent (HOST:PORT)
     #[arg(long, env = "WARREN_METRICS", value_name = "ADDR")]
     metrics: String,
-    /// Ask only whether it lives, not whether it is ready
+    /// Check liveness instead of readiness
     #[arg(long)]
     live: bool,
 }
 
 pub(crate) async fn run(args: ProbeArgs) -> anyhow::Result<()> {
     let (place, path) = (&args.metrics, if args.live { "/livez" } else { "/readyz" });
-    let silent = || Failure::unreachable(format!("no answer at {place} (check that it runs with --metrics)"));
+    let silent = || {
+        Failure::unreachable(format!(
+            "no response from {place} (check that the process is running with --metrics)"
+        ))
+    };
     let answer = match timeout(ANSWER, ask(place, path)).await {
         Ok(Ok(answer)) => answer,
         Ok(Err(error)) => return Err(silent().because(error).into()),
         Err(_) => return Err(silent().into()),
     };
-    let (status, said) =
-        read(&answer).with_context(|| format!("{place} is no gateway's or agent's --metrics"))?;
+    let (status, said) = read(&answer).with_context(|| {
+        format!("invalid HTTP response from {place}; check that this is a Warren metrics address")
+    })?;
     match status {
         200 => output::print(said),
         503 => Err(Failure::new(Exit::Failed, said.trim_end()).into()),
         other => {
-            Err(Failure::new(Exit::Failed, format!("{path} at {place} answers with status {other}")).into())
+            Err(Failure::new(Exit::Failed, format!("http://{place}{path} returned status {other}")).into())
         }
     }
 }
@@ -113,9 +118,9 @@ mod tests {
         };
         let (told, ()) = tokio::join!(probe(place.clone(), false), stranger);
         let (exit, told) = told.unwrap_err();
-        assert!(exit == Exit::Failed && told.contains("is no gateway's or agent's"), "{told}");
+        assert!(exit == Exit::Failed && told.contains("invalid HTTP response"), "{told}");
         drop(listener);
         let (exit, told) = probe(place, false).await.unwrap_err();
-        assert!(exit == Exit::Unreachable && told.contains("no answer at 127.0.0.1"), "{told}");
+        assert!(exit == Exit::Unreachable && told.contains("no response from 127.0.0.1"), "{told}");
     }
 }

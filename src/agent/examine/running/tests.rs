@@ -51,7 +51,7 @@ fn another_agent_and_another_program_are_not_taken_for_ours() {
     };
     let other = AgentId::from_random(8);
     let another = told(&format!("warren_agent_info{{id=\"{other}\"}} 1\n{WELL}"));
-    assert!(another.len() == 1 && another[0].seen.contains(&other.to_string()), "{another:?}");
+    assert!(another.len() == 1 && another[0].message.contains(&other.to_string()), "{another:?}");
     for text in ["", "<html>", WELL, "warren_agent_info{group=\"x\"} 1\n"] {
         let checks = told(text);
         assert!(checks.len() == 1 && checks[0].status == Status::Warn, "{checks:?}");

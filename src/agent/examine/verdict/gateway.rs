@@ -3,6 +3,7 @@
 use std::{
     io,
     net::IpAddr,
+    path::{Path, PathBuf},
     time::{Duration, SystemTime},
 };
 
@@ -24,29 +25,34 @@ const DATE_STEP: Duration = Duration::from_secs(1);
 
 /// `from` is the flag, variable or file that decided, `ignored` the unusable entries of NO_PROXY.
 pub(in crate::examine) fn way(proxy: Option<&Proxy>, from: Option<&str>, ignored: &[String]) -> Check {
-    let from = from.unwrap_or("nothing said otherwise");
-    let seen = match proxy {
-        Some(proxy) => format!("through the proxy {proxy} ({from})"),
-        None => format!("directly ({from})"),
+    let seen = match (proxy, from) {
+        (Some(proxy), Some(from)) => format!("{proxy} (from {from})"),
+        (Some(proxy), None) => proxy.to_string(),
+        (None, Some(_)) => "disabled or bypassed for this gateway".to_owned(),
+        (None, None) => "none configured".to_owned(),
     };
     match ignored {
-        [] => Check::ok(Hop::Way, seen),
+        [] => Check::ok(Hop::Proxy, seen),
         ignored => {
-            let advice = format!("NO_PROXY has entries that mean nothing here: {}", ignored.join(" "));
-            Check::warn(Hop::Way, seen).advise(advice)
+            let advice =
+                format!("these NO_PROXY entries are not supported and were ignored: {}", ignored.join(", "));
+            Check::warn(Hop::Proxy, seen).advise(advice)
         }
     }
 }
 
 pub(in crate::examine) fn name(host: &str, found: &io::Result<Vec<IpAddr>>) -> Check {
-    let advice = "check the name in --gateway or --proxy, /etc/resolv.conf, and that this machine reaches its name server";
+    let advice =
+        "check the hostname for typos, and check that the DNS servers in /etc/resolv.conf are reachable";
     match found {
-        Ok(found) if found.is_empty() => Check::failed(Hop::Name, format!("{host} has no address"), advice),
+        Ok(found) if found.is_empty() => {
+            Check::failed(Hop::Dns, format!("{host} has no IP addresses"), advice)
+        }
         Ok(found) => {
             let found = found.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-            Check::ok(Hop::Name, format!("{host} is {found}"))
+            Check::ok(Hop::Dns, format!("{host} resolves to {found}"))
         }
-        Err(error) => Check::failed(Hop::Name, format!("cannot look {host} up: {error}"), advice),
+        Err(error) => Check::failed(Hop::Dns, format!("failed to resolve {host}: {error}"), advice),
     }
     .away()
 }
@@ -64,48 +70,56 @@ pub(in crate::examine) fn tcp(
     };
     let advice = match error {
         DialError::Refused { .. } => {
-            format!("nothing listens there: see that {who} runs, and that address and port are right")
+            format!("check that {who} is running and that the address and port are correct")
         }
-        DialError::Timeout { .. } => format!(
-            "nothing comes back: have the firewall let this machine out to {place}, and see that {who} is up"
-        ),
-        _ => format!("see that this machine has a way to {place}: interface, route, firewall"),
+        DialError::Timeout { .. } => {
+            format!("check that {who} is up and that the firewall allows outbound connections to {place}")
+        }
+        _ => format!("check that this host has a route to {place} and that no firewall blocks it"),
     };
     Check::failed(Hop::Tcp, causes(error), advice).away()
 }
 
 pub(in crate::examine) fn proxy(gateway: &GatewayUrl, reached: Result<(), &DialError>) -> Check {
     let error = match reached {
-        Ok(()) => return Check::ok(Hop::Proxy, format!("it connects us to {gateway}")),
+        Ok(()) => return Check::ok(Hop::ProxyConnect, format!("connected to {gateway} through the proxy")),
         Err(error) => error,
     };
     let advice = match error {
         DialError::Proxy(error) => of_proxy(&error.failure),
-        _ => "see docs/proxies.md",
+        _ => "see docs/guides/proxies.md",
     };
-    Check::failed(Hop::Proxy, causes(error), advice).away()
+    Check::failed(Hop::ProxyConnect, causes(error), advice).away()
 }
 
 pub(super) fn of_proxy(failure: &ProxyFailure) -> &'static str {
     match failure {
-        ProxyFailure::Unreachable => "check address and port of the proxy, and whether it runs",
-        ProxyFailure::PasswordFile { .. } => "let the agent's user read proxy.password_file",
-        ProxyFailure::Credentials { .. } => "set user and password right, best in proxy.password_file",
+        ProxyFailure::Unreachable => {
+            "check that the proxy is running and that its address and port are correct"
+        }
+        ProxyFailure::PasswordFile { .. } => "make `proxy.password_file` readable by the agent's user",
+        ProxyFailure::Credentials { .. } => {
+            "check the proxy username and password (store the password in `proxy.password_file`)"
+        }
         ProxyFailure::NoCredentials { .. } => {
-            "put USER@ into the proxy's url, and give a proxy.password_file"
+            "add a username to the proxy URL (http://USER@HOST:PORT) and set `proxy.password_file`"
         }
-        ProxyFailure::Scheme { .. } => "have this machine let through without a password, or with Basic",
-        ProxyFailure::Forbidden { .. } => "have the proxy allow CONNECT to the gateway's host and port",
-        ProxyFailure::Target { .. } => "the proxy's own way to the gateway is broken: its DNS, its firewall",
-        ProxyFailure::NotAProxy { .. } => {
-            "another kind of proxy listens there, or none: try socks5:// or http://"
+        ProxyFailure::Scheme { .. } => {
+            "configure the proxy to accept Basic authentication, or to allow this host without authentication"
         }
+        ProxyFailure::Forbidden { .. } => {
+            "configure the proxy to allow CONNECT to the gateway's host and port"
+        }
+        ProxyFailure::Target { .. } => {
+            "the proxy cannot reach the gateway; check DNS and firewall rules on the proxy host"
+        }
+        ProxyFailure::NotAProxy { .. } => "check the proxy's port and URL scheme (http:// or socks5://)",
         ProxyFailure::Answer { .. }
         | ProxyFailure::TooLong { .. }
         | ProxyFailure::Closed
         | ProxyFailure::Broken
         | ProxyFailure::Silent { .. }
-        | ProxyFailure::Unspeakable { .. } => "look into the proxy's log; docs/proxies.md has more",
+        | ProxyFailure::Unspeakable { .. } => "check the proxy's log; see docs/guides/proxies.md",
     }
 }
 
@@ -119,6 +133,8 @@ pub(in crate::examine) struct TlsSeen {
     pub(in crate::examine) vouched: Option<String>,
     /// Only a root of `extra_ca` verifies it.
     pub(in crate::examine) is_opened: bool,
+    /// The configured CA certificate file, if any.
+    pub(in crate::examine) ca_file: Option<PathBuf>,
 }
 
 pub(in crate::examine) fn tls(
@@ -127,16 +143,16 @@ pub(in crate::examine) fn tls(
     seen: &TlsSeen,
     now: SystemTime,
 ) -> Check {
-    let issuer = seen.issuer.as_deref().unwrap_or("nobody");
+    let issuer = seen.issuer.as_deref().unwrap_or("an unknown CA");
     let error = match shaken {
         Ok(()) => {
-            let vouched = seen.vouched.as_deref().unwrap_or("its roots");
+            let vouched = seen.vouched.as_deref().unwrap_or("a configured CA");
             let holds = seen.validity.map(|validity| span(validity.remaining(now)));
-            let holds = holds.map(|left| format!(", for another {left}")).unwrap_or_default();
-            let told = format!("signed by {issuer}; {vouched} vouches for it{holds}");
+            let holds = holds.map(|left| format!(", expires in {left}")).unwrap_or_default();
+            let told = format!("certificate issued by {issuer}, trusted via {vouched}{holds}");
             if seen.is_opened {
                 let advice = format!(
-                    "a proxy opens TLS on the way, no tunnel passes it: have {} exempted from inspection",
+                    "a proxy is inspecting TLS, which blocks the agent's mTLS tunnels; exempt {} from TLS inspection",
                     gateway.host()
                 );
                 return Check::failed(Hop::Tls, told, advice);
@@ -147,24 +163,24 @@ pub(in crate::examine) fn tls(
     };
     let (told, advice) = match error {
         DialError::Tls { failure: TlsFailure::UnknownIssuer, .. } => {
-            (format!("no root here vouches for its certificate, signed by {issuer}"), of_issuer(gateway, issuer))
+            (format!("untrusted certificate issued by {issuer}"), of_issuer(gateway, issuer, seen.ca_file.as_deref()))
         }
         DialError::Tls { failure: TlsFailure::Expired | TlsFailure::NotYetValid, .. } => (
             format!("{}; {}", causes(error), told_validity(seen.validity, now)),
-            "set the clock that is wrong, this machine's or the gateway's; if both are right, the gateway needs a new certificate"
+            "check the clocks on this host and the gateway; if both are correct, renew the gateway's certificate"
                 .to_owned(),
         ),
         DialError::Tls { failure: TlsFailure::WrongName, .. } => (
-            format!("its certificate, signed by {issuer}, is not for {}", gateway.host()),
-            "check the host in --gateway; at the gateway, --public-url names the host that it is reached by".to_owned(),
+            format!("certificate issued by {issuer} is not valid for {}", gateway.host()),
+            "check that the hostname in --gateway matches the gateway's --public-url".to_owned(),
         ),
         DialError::Timeout { .. } => (
             causes(error),
-            "TCP passes and TLS does not: a firewall that looks inside, or no gateway at this port".to_owned(),
+            "TCP connects but the TLS handshake stalls; check the port, and check for a firewall that filters TLS".to_owned(),
         ),
         _ => (
             causes(error),
-            "something answers there, but not with TLS 1.3 as a gateway does: check the port, and what stands between"
+            "the server did not complete a TLS 1.3 handshake; check the port and any proxy or load balancer in front of the gateway"
                 .to_owned(),
         ),
     };
@@ -173,25 +189,33 @@ pub(in crate::examine) fn tls(
 
 /// Gateways' own roots have a known name. Any other issuer is a proxy, or the authority of a certificate that
 /// was bought.
-fn of_issuer(gateway: &GatewayUrl, issuer: &str) -> String {
+fn of_issuer(gateway: &GatewayUrl, issuer: &str, ca_file: Option<&Path>) -> String {
     if issuer.contains(authority::ROOT_NAME) {
-        return "that is a gateway's own authority, and another one than --ca holds: give its root, which `warren ca` \
-                prints there, with --ca"
-            .to_owned();
+        let fix = "--ca (run `warren ca` on the gateway host to print it)";
+        return match ca_file {
+            None => format!("the gateway uses a private CA; pass its certificate with {fix}"),
+            Some(path) => format!(
+                "`{}` does not contain this gateway's CA certificate; pass the correct one with {fix}",
+                path.display()
+            ),
+        };
     }
     format!(
-        "if this is a proxy of the site that opens TLS, have {} exempted from inspection (docs/proxies.md); if it is the \
-         gateway's authority, give its root with --ca",
+        "if the issuer is a TLS inspection proxy, exempt {} from inspection (see docs/guides/proxies.md); if it is the gateway's CA, pass its certificate with --ca",
         gateway.host()
     )
 }
 
 fn told_validity(validity: Option<Validity>, now: SystemTime) -> String {
-    let Some(Validity { not_before, not_after }) = validity else { return "it was not seen".to_owned() };
+    let Some(Validity { not_before, not_after }) = validity else {
+        return "its validity period is unknown".to_owned();
+    };
     match (not_before.duration_since(now), now.duration_since(not_after)) {
-        (Ok(wait), _) if !wait.is_zero() => format!("by this machine's clock it begins in {}", span(wait)),
-        (_, Ok(ago)) => format!("by this machine's clock it ended {} ago", span(ago)),
-        _ => "by this machine's clock it holds".to_owned(),
+        (Ok(wait), _) if !wait.is_zero() => {
+            format!("according to this host's clock, it becomes valid in {}", span(wait))
+        }
+        (_, Ok(ago)) => format!("according to this host's clock, it expired {} ago", span(ago)),
+        _ => "according to this host's clock, it is valid".to_owned(),
     }
 }
 
@@ -205,40 +229,37 @@ pub(in crate::examine) fn answer(
         Ok(greeting) => greeting,
         Err(DialError::Tls { failure: failure @ TlsFailure::OurCertificate(_), .. }) => {
             return Check::failed(
-                Hop::Answer,
+                Hop::Auth,
                 failure.to_string(),
-                "this agent is another gateway's, or its certificate has ended: enrol it here with a new token and an empty \
-                 data folder",
+                "the agent's certificate has expired or was issued by a different gateway; clear the data directory and enroll with a new token",
             );
         }
         Err(error) => {
-            let advice =
-                "TLS passes and HTTP does not: look into the gateway's log, and for what stands between";
-            return Check::failed(Hop::Answer, causes(error), advice).away();
+            let advice = "TLS works but the HTTP request failed; check the gateway's log and any proxy or load balancer in front of it";
+            return Check::failed(Hop::Auth, causes(error), advice).away();
         }
     };
     let Greeting { status, reason, text, .. } = greeting;
-    let told = format!("it answers {status}: {}", printable(text));
+    let told = format!("HTTP {status}: {}", printable(text));
     if reason.is_none() {
-        let advice =
-            "no gateway answers so: check host and port, and whether a load balancer answers in its place";
-        return Check::failed(Hop::Answer, told, advice);
+        let advice = "this response did not come from a Warren gateway; check the host and port, and whether a load balancer is responding instead";
+        return Check::failed(Hop::Auth, told, advice);
     }
     match (status, enrolled) {
-        (400, true) => Check::ok(Hop::Answer, "the gateway takes this agent's certificate"),
-        (401, false) => Check::ok(Hop::Answer, "the gateway answers, and asks who this is"),
-        (401, true) => Check::failed(Hop::Answer, told, inspection::advice(gateway)),
+        (400, true) => Check::ok(Hop::Auth, "the gateway accepted this agent's certificate"),
+        (401, false) => Check::ok(Hop::Auth, "the gateway responded (no agent certificate to test yet)"),
+        (401, true) => Check::failed(Hop::Auth, told, inspection::advice(gateway)),
         (403, _) => Check::failed(
-            Hop::Answer,
+            Hop::Auth,
             told,
-            "the gateway does not want this agent: stop it, empty its data folder, and enrol it with a new token",
+            "the gateway rejected this agent; stop the agent, clear its data directory, and enroll with a new token",
         ),
         (503, _) => Check::failed(
-            Hop::Answer,
+            Hop::Auth,
             told,
-            "the gateway is there and takes no tunnel now: its log says why; if it stops, wait for the next",
+            "the gateway is not accepting tunnels right now and may be restarting; try again, or check the gateway's log",
         ),
-        _ => Check::failed(Hop::Answer, told, "look into the gateway's log"),
+        _ => Check::failed(Hop::Auth, told, "check the gateway's log"),
     }
 }
 
@@ -247,21 +268,25 @@ pub(in crate::examine) fn answer(
 pub(in crate::examine) fn clock(date: SystemTime, begun: SystemTime, ended: SystemTime) -> Check {
     let ahead = begun.duration_since(date + DATE_STEP).unwrap_or_default();
     let behind = date.duration_since(ended).unwrap_or_default();
-    let advice = "set this machine's clock by NTP, or the gateway's";
+    let advice = "synchronize this host and the gateway with NTP";
     if behind > authority::SKEW {
-        let seen = format!("{} behind the gateway's", span(behind));
-        let why = format!("a fresh certificate is dated back by {} only", span(authority::SKEW));
-        return Check::failed(Hop::Clock, seen, format!("{advice}: {why}, and would not hold here yet"));
+        let seen = format!("{} behind the gateway", span(behind));
+        let why = format!("a skew of more than {}", span(authority::SKEW));
+        return Check::failed(
+            Hop::Clock,
+            seen,
+            format!("{advice}; {why} makes new certificates invalid on this host"),
+        );
     }
     let off = ahead.max(behind);
     if off > CLOCK_OFF {
         let way = if ahead > behind { "ahead of" } else { "behind" };
-        let seen = format!("{} {way} the gateway's", span(off));
+        let seen = format!("{} {way} the gateway", span(off));
         return Check::warn(Hop::Clock, seen)
-            .advise(format!("{advice}: certificates begin and end by it, and logs do not match"));
+            .advise(format!("{advice}; clock skew affects certificate validation and log timestamps"));
     }
     let within = if off.is_zero() { DATE_STEP } else { off };
-    Check::ok(Hop::Clock, format!("within {} of the gateway's", span(within.max(DATE_STEP))))
+    Check::ok(Hop::Clock, format!("within {} of the gateway", span(within.max(DATE_STEP))))
 }
 
 /// Text from others, shortened and on one line.

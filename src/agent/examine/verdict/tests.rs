@@ -27,7 +27,7 @@ fn gateway() -> GatewayUrl {
 }
 
 fn advice(check: &Check) -> &str {
-    check.advice.as_deref().unwrap_or_default()
+    check.hint.as_deref().unwrap_or_default()
 }
 
 #[test]
@@ -39,9 +39,9 @@ fn a_slow_disk_is_told_by_the_profile_and_one_slow_sync_is_none() {
     assert_eq!(status(&[300; 5], Profile::SlowDisk), Status::Ok);
     assert_eq!(status(&[301; 5], Profile::SlowDisk), Status::Warn);
     let slow = sync(millis(&[80, 90, 100, 110, 120]), Profile::Lan);
-    assert_eq!(slow.ms, Some(Duration::from_millis(100)));
-    assert!(advice(&slow).contains("more than 50.0 ms") && advice(&slow).contains("profile slow-disk"));
-    assert!(!advice(&sync(millis(&[301; 5]), Profile::SlowDisk)).contains("profile slow-disk:"));
+    assert_eq!(slow.duration, Some(Duration::from_millis(100)));
+    assert!(advice(&slow).contains("above 50.0 ms") && advice(&slow).contains("raft_profile: slow-disk"));
+    assert!(!advice(&sync(millis(&[301; 5]), Profile::SlowDisk)).contains("raft_profile: slow-disk"));
 }
 
 #[test]
@@ -51,7 +51,7 @@ fn a_disk_is_judged_by_the_marks_of_the_running_agent() {
         [status(89), status(90), status(97), status(98)].map(Status::as_str),
         ["ok", "warn", "warn", "failed"]
     );
-    assert_eq!(space(89_000_000_000, 100_000_000_000).seen, "11.0 GB free, 89 % used");
+    assert_eq!(space(89_000_000_000, 100_000_000_000).message, "11.0 GB free (89% used)");
 }
 
 #[test]
@@ -61,8 +61,8 @@ fn a_folder_of_somebody_else_is_only_read() {
     let denied = || io::Error::from(io::ErrorKind::PermissionDenied);
     let check = of(Seen::Others { owner: 998, we: 0 });
     assert_eq!(
-        (check.status, &*check.seen),
-        (Status::Ok, "/data belongs to user 998; only read, as this is root")
+        (check.status, &*check.message),
+        (Status::Ok, "/data is owned by UID 998 (write test skipped when running as root)")
     );
     assert_eq!(of(Seen::Others { owner: 998, we: 1000 }).status, Status::Warn);
     assert_eq!(of(Seen::Absent { above: "/".into(), would: Ok(()) }).status, Status::Ok);
@@ -76,19 +76,19 @@ fn a_folder_of_somebody_else_is_only_read() {
         assert!(check.status == Status::Failed && advice(&check).contains("--data-dir"), "{check:?}");
     }
     let full = of(Seen::Ours { syncs: Err(io::ErrorKind::StorageFull.into()) });
-    assert_eq!(advice(&full), "make room on this disk");
+    assert_eq!(advice(&full), "free up space on this disk");
 }
 
 #[test]
 fn a_certificate_is_told_by_its_end() {
     let validity = Validity { not_before: at(1_000), not_after: at(1_000 + 8 * 86_400) };
     let judged = |now, token| certificate("agt", validity, token, at(now));
-    assert_eq!(judged(1_000, false).seen, "agt, its certificate holds for 8 days");
+    assert_eq!(judged(1_000, false).message, "agt, certificate expires in 8 days");
     assert_eq!(judged(1_000 + 6 * 86_400, false).status, Status::Ok);
     let late = judged(1_001 + 6 * 86_400, false);
     assert!(late.status == Status::Warn && advice(&late).contains("renewed"), "{late:?}");
     let ended = judged(1_000 + 9 * 86_400, false);
-    assert_eq!((ended.status, &*ended.seen), (Status::Failed, "agt, its certificate ended 24 h ago"));
+    assert_eq!((ended.status, &*ended.message), (Status::Failed, "agt, certificate expired 24 hours ago"));
     assert_eq!(judged(1_000 + 9 * 86_400, true).status, Status::Warn, "it enrols again by itself");
     let early = judged(900, false);
     assert!(early.status == Status::Failed && advice(&early).contains("clock is behind"), "{early:?}");
@@ -101,13 +101,13 @@ fn a_first_start_takes_a_token_that_may_be_good() {
     assert_eq!(judged(Ok(TokenSeen { group, end: Some(4_600) })).status, Status::Ok);
     assert_eq!(judged(Ok(TokenSeen { group, end: None })).status, Status::Ok);
     for (token, said) in [
-        (Err(EnrolError::NoToken), "no token is given"),
-        (Ok(TokenSeen { group: None, end: None }), "is none"),
-        (Ok(TokenSeen { group, end: Some(1_000) }), "has ended"),
-        (Ok(TokenSeen { group, end: Some(1) }), "has ended"),
+        (Err(EnrolError::NoToken), "no registration token provided"),
+        (Ok(TokenSeen { group: None, end: None }), "is malformed"),
+        (Ok(TokenSeen { group, end: Some(1_000) }), "has expired"),
+        (Ok(TokenSeen { group, end: Some(1) }), "has expired"),
     ] {
         let check = judged(token);
-        assert!(check.status == Status::Failed && check.seen.contains(said), "{check:?}");
+        assert!(check.status == Status::Failed && check.message.contains(said), "{check:?}");
         assert!(advice(&check).contains("warren tokens create"));
     }
 }
@@ -117,15 +117,15 @@ fn a_clock_is_judged_by_what_the_header_leaves_out() {
     let judged = |ours: [f64; 2]| {
         let [begun, ended] = ours.map(|seconds| SystemTime::UNIX_EPOCH + Duration::from_secs_f64(seconds));
         let check = clock(at(10_000), begun, ended);
-        (check.status.as_str(), check.seen)
+        (check.status.as_str(), check.message)
     };
     // The header says 10000 until that second has ended.
     assert_eq!(judged([10_000.9, 10_000.95]).0, "ok");
     assert_eq!(judged([10_005.9, 10_006.0]).0, "ok");
-    assert_eq!(judged([10_007.5, 10_007.6]), ("warn", "6 s ahead of the gateway's".to_owned()));
-    assert_eq!(judged([9_990.0, 9_990.0]), ("warn", "10 s behind the gateway's".to_owned()));
+    assert_eq!(judged([10_007.5, 10_007.6]), ("warn", "6 seconds ahead of the gateway".to_owned()));
+    assert_eq!(judged([9_990.0, 9_990.0]), ("warn", "10 seconds behind the gateway".to_owned()));
     assert_eq!(judged([9_990.0, 9_999.0]).0, "ok", "the answer took so long");
-    assert_eq!(judged([9_699.0, 9_699.0]), ("failed", "5 min behind the gateway's".to_owned()));
+    assert_eq!(judged([9_699.0, 9_699.0]), ("failed", "5 minutes behind the gateway".to_owned()));
     assert_eq!(judged([20_000.0, 20_000.0]).0, "warn", "what it is issued holds already");
 }
 
@@ -141,17 +141,44 @@ fn who_signed_a_certificate_that_nobody_trusts_tells_what_to_do() {
         tls(&gateway(), Err(&unknown()), &seen, at(0))
     };
     let ours = judged("CN=Warren gateway authority 0badcafe");
-    assert!(ours.seen.contains("0badcafe") && advice(&ours).contains("`warren ca`"), "{ours:?}");
+    assert!(ours.message.contains("0badcafe") && advice(&ours).contains("`warren ca`"), "{ours:?}");
     let proxy = judged("CN=Corp Inspection");
-    assert!(proxy.seen.contains("Corp Inspection") && advice(&proxy).contains("exempted"), "{proxy:?}");
+    assert!(
+        proxy.message.contains("Corp Inspection") && advice(&proxy).contains("exempt gw.example"),
+        "{proxy:?}"
+    );
     assert!(ours.is_away && proxy.is_away);
+}
+
+#[test]
+fn private_ca_hint_blames_the_ca_file_only_if_one_was_given() {
+    let error = DialError::Tls {
+        host: "gw".into(),
+        failure: TlsFailure::UnknownIssuer,
+        source: "unknown issuer".into(),
+    };
+    let hint = |ca_file: Option<&str>| {
+        let issuer = Some(format!("CN={} 0badcafe", warren_identity::authority::ROOT_NAME));
+        let seen = TlsSeen { issuer, ca_file: ca_file.map(Into::into), ..TlsSeen::default() };
+        tls(&gateway(), Err(&error), &seen, at(0)).hint.unwrap()
+    };
+    assert!(hint(None).starts_with("the gateway uses a private CA; pass its certificate with --ca"));
+    assert!(
+        hint(Some("other.pem")).starts_with("`other.pem` does not contain this gateway's CA certificate")
+    );
+}
+
+#[test]
+fn proxy_check_distinguishes_no_proxy_from_a_bypassed_one() {
+    assert_eq!(way(None, None, &[]).message, "none configured");
+    assert_eq!(way(None, Some("HTTPS_PROXY"), &[]).message, "disabled or bypassed for this gateway");
 }
 
 #[test]
 fn a_connection_that_was_opened_is_no_good_although_it_is_up() {
     let seen = TlsSeen { issuer: Some("CN=Corp".into()), is_opened: true, ..TlsSeen::default() };
     let check = tls(&gateway(), Ok(()), &seen, at(0));
-    assert!(check.status == Status::Failed && advice(&check).contains("gw.example exempted"), "{check:?}");
+    assert!(check.status == Status::Failed && advice(&check).contains("exempt gw.example"), "{check:?}");
     let seen = TlsSeen { is_opened: false, ..seen };
     assert_eq!(tls(&gateway(), Ok(()), &seen, at(0)).status, Status::Ok);
 }
@@ -166,17 +193,17 @@ fn a_gateways_answer_is_told_from_that_of_others() {
     assert_eq!(judged(400, Some("invalid_upgrade"), true).status, Status::Ok);
     assert_eq!(judged(401, Some("no_certificate"), false).status, Status::Ok);
     for (status, reason, enrolled, said) in [
-        (401, Some("no_certificate"), true, "exempted"),
+        (401, Some("no_certificate"), true, "exempt gw.example"),
         (403, Some("revoked"), true, "new token"),
-        (503, Some("stopping"), true, "takes no tunnel now"),
+        (503, Some("stopping"), true, "not accepting tunnels"),
         (400, Some("invalid_upgrade"), false, "log"),
-        (404, None, true, "no gateway answers so"),
+        (404, None, true, "did not come from a Warren gateway"),
         (200, None, false, "load balancer"),
     ] {
         let check = judged(status, reason, enrolled);
         assert!(check.status == Status::Failed && advice(&check).contains(said), "{check:?}");
         assert!(!check.is_away, "it was reached");
-        assert!(!check.seen.contains('\u{1b}'), "what others wrote moves no cursor");
+        assert!(!check.message.contains('\u{1b}'), "what others wrote moves no cursor");
     }
 }
 
@@ -187,7 +214,7 @@ fn each_failure_of_a_proxy_has_its_remedy() {
         (ProxyFailure::Credentials { how: "407" }, "password_file"),
         (ProxyFailure::NoCredentials { how: "407" }, "USER@"),
         (ProxyFailure::Forbidden { to: "gw:443".into(), how: "403".into() }, "allow CONNECT"),
-        (ProxyFailure::Target { to: "gw:443".into(), how: "503".into() }, "own way"),
+        (ProxyFailure::Target { to: "gw:443".into(), how: "503".into() }, "cannot reach the gateway"),
         (ProxyFailure::NotAProxy { expected: "HTTP" }, "socks5://"),
     ] {
         assert!(of_proxy(&failure).contains(said), "{failure}");
@@ -198,6 +225,6 @@ fn each_failure_of_a_proxy_has_its_remedy() {
 fn what_did_not_come_to_its_end_has_failed() {
     for case in [Late::NoTime, Late::Silent { after: Duration::from_secs(5) }] {
         let check = late(Hop::Tcp, case);
-        assert!(check.status == Status::Failed && check.advice.is_some(), "{check:?}");
+        assert!(check.status == Status::Failed && check.hint.is_some(), "{check:?}");
     }
 }
