@@ -14,8 +14,8 @@ const page = await (await browser.newContext()).newPage();
 page.on('pageerror', (error) => errors.push(error.message));
 page.setDefaultTimeout(30_000);
 await page.goto(own);
-await page.getByRole('heading', { name: 'site, seen by agent-1' }).waitFor();
-await page.getByText('In touch').waitFor();
+await page.getByRole('heading', { name: 'agent-1 in group site' }).waitFor();
+await page.getByText('Connected', { exact: true }).waitFor();
 const row = (text) => page.getByRole('row').filter({ hasText: text });
 const reach = page.getByRole('table', { name: 'Resource health by agent' }).getByRole('row');
 await reach.filter({ hasText: 'echo' }).getByText('Reachable', { exact: true }).nth(1).waitFor();
@@ -23,29 +23,29 @@ await reach.filter({ hasText: 'gone' }).getByText(/Unstable|Unreachable/).nth(1)
 await row('agent-2').getByText('Active').waitFor();
 
 // One of the two carries the session that somebody holds open.
-const count = async (at) => (await (await fetch(`${at}group`)).json()).sessions.length;
+const count = async (at) => (await (await fetch(`${at}group`)).json()).active_sessions.length;
 assert.equal(await count(own) + await count(other), 1);
 
 console.log('kill the gateway');
-await page.getByText('Out of reach').waitFor();
+await page.getByText('Disconnected', { exact: true }).waitFor();
 // At least one of the two was tried for the session that failed.
 const tried = await browser.newPage();
-await tried.goto((await (await fetch(`${own}group`)).json()).failed.length ? own : other);
-await tried.getByLabel('Only sessions that failed').check();
+await tried.goto((await (await fetch(`${own}group`)).json()).failed_sessions.length ? own : other);
+await tried.getByLabel('Failed sessions only').check();
 await tried.getByRole('table', { name: 'Sessions' }).getByText('refused the connection').first().waitFor();
-await page.getByRole('button', { name: 'Show the config and its history' }).click();
+await page.getByRole('button', { name: 'Show configuration and history' }).click();
 await page.getByText(/^resources:/).waitFor();
 await page.getByText(/^Revision 2 by/).click();
 await page.getByText(/gone/).last().waitFor();
 console.log('kill agent-2');
 await row('agent-2').getByText('No response').waitFor();
-await page.getByText('No majority').waitFor();
+await page.getByText('No quorum').waitFor();
 await reach.filter({ hasText: 'echo' }).getByText('Unknown').waitFor();
 
 // The judge is a script from elsewhere, which the policy forbids.
 const judged = await (await browser.newContext({ bypassCSP: true })).newPage();
 await judged.goto(own);
-await judged.getByText('Out of reach').waitFor();
+await judged.getByText('Disconnected', { exact: true }).waitFor();
 await judge(judged, 'page of an agent');
 if (process.env.PICTURE) {
   await judged.setViewportSize({ width: 1080, height: 700 });
@@ -62,6 +62,6 @@ const status = await new Promise((done) => {
 assert.equal(status, 403);
 
 console.log('start the gateway');
-await page.getByText('In touch').waitFor();
+await page.getByText('Connected', { exact: true }).waitFor();
 assert.deepEqual(errors, []);
 await browser.close();

@@ -43,19 +43,23 @@ pub enum LoginError {
     #[error("{0}")]
     Server(ServerError),
     #[error(
-        "the server requested a cleartext password; to allow this, add the server to `allow_cleartext_passwords` in the agent's config file"
+        "the server requested a cleartext password; to allow this, add the server to \
+         `allow_cleartext_passwords` in the agent's config file"
     )]
     ClearPassword,
     #[error(
-        "the server requested a cleartext password over an unencrypted connection; enable TLS on both the server and the resource"
+        "the server requested a cleartext password over an unencrypted connection; enable TLS on both the \
+         server and the resource"
     )]
     OpenPassword,
     #[error(
-        "cannot verify the server's identity without channel binding (SCRAM-SHA-256-PLUS); set a CA certificate or a certificate pin in the resource's TLS settings"
+        "cannot verify the server's identity without channel binding (SCRAM-SHA-256-PLUS); set a CA \
+         certificate or a certificate pin in the resource's TLS settings"
     )]
     Unbound,
     #[error(
-        "the server requested an unsupported authentication method ({0}); configure password authentication for the database user"
+        "the server requested an unsupported authentication method ({0}); configure password \
+         authentication for the database user"
     )]
     Unknown(String),
     #[error("SCRAM server signature verification failed: {0}")]

@@ -88,7 +88,8 @@ impl Opened {
         if self.is_opened() {
             tracing::warn!(
                 %gateway,
-                "TLS inspection detected: the gateway certificate was issued by a CA in `extra_ca`; exempt the gateway host from inspection"
+                "TLS inspection detected: the gateway certificate was issued by a CA in `extra_ca`; exempt \
+                 the gateway host from inspection"
             );
         }
     }
@@ -97,7 +98,8 @@ impl Opened {
 /// What to do when a gateway saw no certificate, although the agent presented one.
 pub(crate) fn advice(gateway: &GatewayUrl) -> String {
     format!(
-        "the gateway did not receive this agent's client certificate, probably because a proxy or load balancer terminates TLS; exempt {} from TLS inspection or enable TLS passthrough",
+        "the gateway did not receive this agent's client certificate, probably because a proxy or load \
+         balancer terminates TLS; exempt {} from TLS inspection or enable TLS passthrough",
         gateway.host()
     )
 }

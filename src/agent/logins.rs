@@ -68,13 +68,15 @@ pub(crate) enum LoginFailure {
     #[error("failed to log in to {target}: {source}")]
     Login { target: String, source: LoginError },
     #[error(
-        "secret `{secret}` is not allowed to be sent to {target}; set the secret again for that target, or add the target to `allow_cleartext_passwords` in the agent's config file"
+        "secret `{secret}` is not allowed to be sent to {target}; set the secret again with this target as \
+         an allowed server, or add the target to `allow_cleartext_passwords` in the agent's config file"
     )]
     Withheld { secret: Name, target: Target },
     #[error("secret `{secret}` is not a valid client certificate: {source}")]
     Certificate { secret: Name, source: OwnCertificateError },
     #[error(
-        "secret `{0}` contains a private key and cannot be sent as a password or token; use it as the resource's client certificate instead"
+        "secret `{0}` contains a private key and cannot be sent as a password or token; use it as the \
+         resource's client certificate instead"
     )]
     PrivateKey(Name),
     #[error("{0}")]

@@ -146,7 +146,8 @@ impl Membership {
             }
             let others: Vec<_> = introduction.peers.iter().map(|(id, _)| id.to_string()).collect();
             let advice = format!(
-                "; if the other agents ({}) are permanently gone, revoke them and this agent will bootstrap the group again with the same config",
+                "; if the other agents ({}) are permanently gone, revoke them and this agent will \
+                 bootstrap the group again with the same config",
                 others.join(", ")
             );
             return Ok(self.join(&introduction.peers).await.map_err(|why| why + &advice)?);
@@ -209,7 +210,7 @@ impl Membership {
                 Ok(Err(Refusal::NotPermitted(_))) => {
                     tracing::error!(
                         resource = %app.name, target = %app.target,
-                        "quick-start resource not updated because a user or another agent last changed it; edit the resource directly"
+                        "not overwriting the quick-start resource, which was last changed by a user or another agent"
                     );
                     return;
                 }

@@ -116,7 +116,9 @@ impl Renewal {
                 Urgency::Over => match self.enrol_again().await {
                     Ok(()) => return,
                     Err(why) => {
-                        tracing::error!(error = why, renewal_error = error, %retry_in, "certificate has expired and re-enrollment failed; restart the agent with a valid registration token for its group (it keeps its ID and data)")
+                        tracing::error!(error = why, renewal_error = error, %retry_in, "certificate has expired and re-enrollment \
+                            failed; restart the agent with a valid registration token for its group (it \
+                            keeps its ID and data)")
                     }
                 },
             }

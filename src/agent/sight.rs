@@ -6,7 +6,8 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use serde::Serialize;
+use jiff::Timestamp;
+use serde::{Serialize, Serializer};
 use tokio::sync::watch;
 use warren_core::{
     id::AgentId,
@@ -41,27 +42,27 @@ pub struct Sight {
     pub(crate) sessions: Sessions,
 }
 
-/// The group as this member sees it now. Times are milliseconds since the Unix epoch.
+/// The group as this member sees it now. Field names follow the REST API.
 #[derive(Debug, Serialize)]
 pub struct Seen {
     group: String,
-    member: String,
+    agent_id: String,
     gateways: Vec<String>,
     /// `None` while a gateway carries data.
-    away: Option<Away>,
+    gateway_outage: Option<Away>,
     /// Whether a majority is in touch: edits need it.
     quorum: bool,
     leader: Option<String>,
     revision: u64,
     /// Why this member takes no part in its group, empty while it does.
-    trouble: String,
-    members: Vec<SeenMember>,
+    raft_error: String,
+    agents: Vec<SeenMember>,
     /// The first ones, by name.
     resources: Vec<SeenResource>,
-    resources_total: usize,
+    total_resources: usize,
     #[serde(flatten)]
     sessions: Latest,
-    sessions_total: usize,
+    total_active_sessions: usize,
     /// Their names.
     secrets: Vec<String>,
 }
@@ -71,7 +72,7 @@ struct SeenMember {
     id: String,
     name: String,
     status: &'static str,
-    reason: String,
+    message: String,
     role: &'static str,
     weight: u16,
     version: String,
@@ -84,14 +85,14 @@ struct SeenResource {
     description: String,
     target: String,
     /// By the ids of members: this one once it has looked, and some others, those with troubles first.
-    verdicts: BTreeMap<String, SeenVerdict>,
+    agent_health: BTreeMap<String, SeenVerdict>,
 }
 
 #[derive(Debug, Serialize)]
 struct SeenVerdict {
     /// `up`, `suspect` or `down`.
-    verdict: &'static str,
-    detail: String,
+    health: &'static str,
+    message: String,
 }
 
 /// The config and its latest changes.
@@ -107,7 +108,8 @@ pub struct SeenConfig {
 struct SeenChange {
     revision: u64,
     author: String,
-    at_ms: u64,
+    #[serde(serialize_with = "rfc3339")]
+    create_time: u64,
     diff: Vec<String>,
 }
 
@@ -124,18 +126,18 @@ impl Sight {
         let sessions = self.sessions.newest(SHOWN_MAX);
         Seen {
             group: self.facts.group_name.clone(),
-            member: self.facts.id.to_string(),
+            agent_id: self.facts.id.to_string(),
             gateways: self.gateways.iter().map(ToString::to_string).collect(),
-            away: self.away.borrow().clone(),
+            gateway_outage: self.away.borrow().clone(),
             quorum: view.quorum,
             leader: view.leader.as_ref().and_then(name),
             revision: state.revision,
-            trouble: view.trouble.to_string(),
-            members: state
+            raft_error: view.trouble.to_string(),
+            agents: state
                 .members
                 .iter()
                 .map(|(id, member)| {
-                    let (status, reason) = judge(&view, *id, member);
+                    let (status, message) = judge(&view, *id, member);
                     let role = if view.leader == Some(*id) {
                         "leader"
                     } else {
@@ -146,7 +148,7 @@ impl Sight {
                         id,
                         name,
                         status: status.as_str(),
-                        reason,
+                        message,
                         role,
                         weight: member.weight,
                         version,
@@ -154,9 +156,9 @@ impl Sight {
                 })
                 .collect(),
             resources: self.resources(&view),
-            resources_total: state.config.resources.len(),
+            total_resources: state.config.resources.len(),
             sessions,
-            sessions_total: *self.sessions.carried().borrow(),
+            total_active_sessions: *self.sessions.carried().borrow(),
             secrets: state.secrets.keys().map(ToString::to_string).collect(),
         }
     }
@@ -166,7 +168,7 @@ impl Sight {
         let history = state.history.iter().rev().take(HISTORY_MAX).map(|entry| SeenChange {
             revision: entry.revision,
             author: entry.author.clone(),
-            at_ms: entry.at_ms,
+            create_time: entry.at_ms,
             diff: entry.diff.clone(),
         });
         SeenConfig { revision: state.revision, document: state.config.to_yaml(), history: history.collect() }
@@ -188,13 +190,13 @@ impl Sight {
                 .map(|id| (id, (Verdict::Up, String::new())));
             let verdicts =
                 troubled.chain(silent).take(OTHERS_MAX).chain(own).map(|(id, (verdict, detail))| {
-                    (id.to_string(), SeenVerdict { verdict: verdict.as_str(), detail })
+                    (id.to_string(), SeenVerdict { health: verdict.as_str(), message: detail })
                 });
             SeenResource {
                 name: name.to_string(),
                 description: resource.description.clone(),
                 target: resource.target.to_string(),
-                verdicts: verdicts.collect(),
+                agent_health: verdicts.collect(),
             }
         });
         seen.collect()
@@ -227,6 +229,12 @@ fn judge(view: &GroupView, id: AgentId, member: &Member) -> (MemberStatus, Strin
     }
 }
 
+/// Serializes milliseconds since the Unix epoch as an RFC 3339 timestamp.
+pub(crate) fn rfc3339<S: Serializer>(ms: &u64, serializer: S) -> Result<S::Ok, S::Error> {
+    let time = i64::try_from(*ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+    serializer.collect_str(&time.unwrap_or(Timestamp::MAX))
+}
+
 pub(crate) fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
@@ -237,6 +245,17 @@ mod tests {
     use warren_core::state::{GroupState, Judged, WEIGHT_DEFAULT};
 
     use super::*;
+
+    #[test]
+    fn times_are_serialized_as_rfc_3339() {
+        let change = SeenChange {
+            revision: 1,
+            author: String::new(),
+            create_time: 1_700_000_000_250,
+            diff: Vec::new(),
+        };
+        assert_eq!(serde_json::to_value(change).unwrap()["create_time"], "2023-11-14T22:13:20.25Z");
+    }
 
     #[test]
     fn a_member_that_is_not_heard_does_not_count_as_well() {

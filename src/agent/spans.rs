@@ -45,10 +45,11 @@ pub(crate) struct Dial {
 #[derive(Debug, Clone, Default, serde::Serialize)]
 pub(crate) struct End {
     pub(crate) outcome: &'static str,
+    #[serde(rename = "message")]
     pub(crate) detail: String,
-    #[serde(rename = "bytes_up")]
+    #[serde(rename = "bytes_to_target")]
     up: u64,
-    #[serde(rename = "bytes_down")]
+    #[serde(rename = "bytes_to_caller")]
     down: u64,
 }
 

@@ -44,9 +44,10 @@ pub(crate) struct UplinkStatus {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Away {
     /// Milliseconds since the Unix epoch.
+    #[serde(rename = "start_time", serialize_with = "crate::sight::rfc3339")]
     since_ms: u64,
     /// How the last dial ended, empty before that.
-    why: String,
+    error: String,
 }
 
 /// Everything that is needed to open and serve a tunnel.
@@ -200,7 +201,7 @@ impl Uplink {
                 self.machine.ended(slot, epoch, ending, now, random);
                 let wait = self.machine.next_dial(slot).map(|next| next.saturating_duration_since(now));
                 tell(slot, ending, &detail, wait);
-                self.away.send_if_modified(|away| away.as_mut().map(|away| away.why = detail).is_some());
+                self.away.send_if_modified(|away| away.as_mut().map(|away| away.error = detail).is_some());
             }
         }
     }
@@ -224,7 +225,7 @@ impl Uplink {
 
 impl Away {
     fn now() -> Self {
-        Self { since_ms: now_ms(), why: String::new() }
+        Self { since_ms: now_ms(), error: String::new() }
     }
 }
 

@@ -64,13 +64,16 @@ async fn guard(
 
 fn refusal(page: StatusPage, peer: IpAddr, host: &str) -> Option<&'static str> {
     match page {
-        StatusPage::Off => Some("this page is off, unless the agent's file says status_page: local\n"),
-        StatusPage::Local if !peer.to_canonical().is_loopback() => {
-            Some("this page is for the agent's own machine, unless its file says status_page: open\n")
-        }
-        StatusPage::Local if !is_loopback(host) => Some("ask for this page by localhost or 127.0.0.1\n"),
+        StatusPage::Off => Some(
+            "the status page is disabled; set `status_page: local` in the agent's config file to enable it\n",
+        ),
+        StatusPage::Local if !peer.to_canonical().is_loopback() => Some(
+            "the status page is only available on the agent's host; set `status_page: public` in the \
+             agent's config file to allow remote access\n",
+        ),
+        StatusPage::Local if !is_loopback(host) => Some("invalid Host header; use localhost or 127.0.0.1\n"),
         StatusPage::Open if !is_own_name(host) => {
-            Some("ask for this page by an address, or a name without a dot\n")
+            Some("invalid Host header; use an IP address or an unqualified hostname\n")
         }
         StatusPage::Local | StatusPage::Open => None,
     }

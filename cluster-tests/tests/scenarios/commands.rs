@@ -75,7 +75,7 @@ commands:
     let Some(world) = World::new(&[file]) else { return };
     let (status, answer) = world.post("greet", &json!({ "whom": "$(id) world" }));
     assert_eq!(
-        (status, &answer["output"], &answer["exit_code"]),
+        (status, &answer["stdout"], &answer["exit_code"]),
         (200, &"to=$(id) world\n".into(), &0.into())
     );
     for (path, body, expected) in [
@@ -95,7 +95,7 @@ commands:
         "{answer} after {:?}",
         begun.elapsed()
     );
-    let left: i32 = answer["output"].as_str().unwrap().trim().parse().unwrap();
+    let left: i32 = answer["stdout"].as_str().unwrap().trim().parse().unwrap();
     assert!(is_alive(left));
     rustix::process::kill_process(
         rustix::process::Pid::from_raw(left).unwrap(),
@@ -105,7 +105,7 @@ commands:
 
     // One that takes too long ends with all that it has started.
     let (status, answer) = world.post("hangs", &Value::Null);
-    let left: i32 = answer["output"].as_str().unwrap().trim().parse().unwrap();
+    let left: i32 = answer["stdout"].as_str().unwrap().trim().parse().unwrap();
     assert_eq!(status, 504);
     eventually("its child ends", SOON, || (!is_alive(left)).then_some(()));
 
@@ -189,7 +189,7 @@ fn a_member_without_the_program_leaves_it_to_the_others() {
     let missing = "commands: {tools: {where: {run: [/no/such/program]}}}";
     let Some(world) = World::new(&["", good, missing]) else { return };
     for _ in 0..6 {
-        assert_eq!(world.post("where", &Value::Null).1["output"], "here\n");
+        assert_eq!(world.post("where", &Value::Null).1["stdout"], "here\n");
     }
     let (troubles, _) = eventually("the others say why", SOON, || {
         let troubles = world.site.json(&["resources", "show", "tools"])["troubles"].clone();
@@ -315,15 +315,15 @@ commands:
     let mut lines: Vec<Value> = lines.collect();
     assert!(curl.wait().unwrap().success());
     let last = lines.pop().unwrap();
-    assert_eq!((last["exit_code"].as_i64(), last["is_too_long"].as_bool()), (Some(3), Some(false)));
-    assert!(lines.contains(&json!({ "output": "begun\n" })) && lines.contains(&json!({ "errors": "odd\n" })));
+    assert_eq!((last["exit_code"].as_i64(), last["timed_out"].as_bool()), (Some(3), Some(false)));
+    assert!(lines.contains(&json!({ "stdout": "begun\n" })) && lines.contains(&json!({ "stderr": "odd\n" })));
 
-    let said: usize = follow("talks").1.filter_map(|line| Some(line["output"].as_str()?.len())).sum();
+    let said: usize = follow("talks").1.filter_map(|line| Some(line["stdout"].as_str()?.len())).sum();
     assert_eq!(said, 4_000_000);
 
     let (mut curl, mut lines) = follow("goes-on");
     let said = lines.next().unwrap();
-    let program = format!("/proc/{}", said["output"].as_str().unwrap().trim());
+    let program = format!("/proc/{}", said["stdout"].as_str().unwrap().trim());
     assert!(fs::exists(&program).unwrap(), "it runs while its words are read");
     curl.kill().unwrap();
     curl.wait().unwrap();

@@ -49,10 +49,10 @@ commands:
     let child = |said: &Value| said.as_str().unwrap().lines().next().unwrap().parse().unwrap();
     let (status, answer) = world.post("floods", &Value::Null);
     assert_eq!(
-        (status, answer["output"].as_str().unwrap().len(), &answer["is_cut"]),
+        (status, answer["stdout"].as_str().unwrap().len(), &answer["truncated"]),
         (500, 1_024, &true.into())
     );
-    eventually("its child ends", SOON, || (!is_alive(child(&answer["output"]))).then_some(()));
+    eventually("its child ends", SOON, || (!is_alive(child(&answer["stdout"]))).then_some(()));
     assert!(world.post("mcp", &call("floods")).1.to_string().contains("output limit exceeded"));
     assert_eq!(world.post("fits", &Value::Null).0, 200);
 
@@ -67,7 +67,7 @@ fn a_program_runs_as_its_user_or_not_at_all() {
     let file = "commands: {tools: {who: {run: [/usr/bin/id], user: nobody}}}";
     let Some(world) = World::new(&[file]) else { return };
     let (status, answer) = world.post("who", &Value::Null);
-    let said = answer["output"].as_str().unwrap_or_default();
+    let said = answer["stdout"].as_str().unwrap_or_default();
     match geteuid().is_root() {
         true => assert!(said.contains("(nobody)") && !said.contains("root"), "{answer}"),
         false => assert!(matches!(status, 502 | 503), "{status} {answer}"),

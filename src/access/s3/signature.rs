@@ -62,7 +62,8 @@ pub enum SignatureError {
     #[error("the presigned URL has expired (signed at {0})")]
     Expired(String),
     #[error(
-        "the request signature does not match; check the secret key, and make sure that no proxy modifies the host, path or headers"
+        "the request signature does not match; check the secret key, and make sure that no proxy modifies \
+         the host, path or headers"
     )]
     Wrong,
 }

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{config::AgentConfig, offers::Offers};
 
-const ADVICE: &str = "fix the path or its permissions, or update the agent's config file; until then this agent cannot serve it";
+const ADVICE: &str = "check the path in the agent's config file and its permissions";
 
 pub(super) async fn look(config: &AgentConfig, sheet: &mut Sheet<'_>) {
     let (_live, live) = watch::channel(Arc::new(config.live.clone()));

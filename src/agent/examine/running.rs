@@ -72,8 +72,10 @@ pub(super) async fn look(config: &AgentConfig, own: Option<AgentId>, sheet: &mut
 
 /// Only a warning: it may be stopped on purpose.
 fn silent(address: SocketAddr, why: &str) -> Check {
-    Check::warn(Hop::Agent, format!("no response from {address}: {why}; {NOT_CHECKED}"))
-        .advise("check that the agent is running (`systemctl status warren-agent`) and read its log (`journalctl -u warren-agent`)")
+    Check::warn(Hop::Agent, format!("no response from {address}: {why}; {NOT_CHECKED}")).advise(
+        "check that the agent is running (`systemctl status warren-agent`) and read its log \
+            (`journalctl -u warren-agent`)",
+    )
 }
 
 /// The agent first, then its group, then its targets.
@@ -117,7 +119,8 @@ fn peers(samples: Samples<'_>) -> Check {
     };
     let (up, suspect, down) = (of("up"), of("suspect"), of("down"));
     let seen = format!("{up} up, {suspect} suspect, {down} down");
-    let way = "check that all agents are running and can reach each other's peer address (--peer-advertise, port 7400 by default)";
+    let way = "check that all agents are running and can reach each other's peer address \
+        (--peer-advertise, port 7400 by default)";
     if samples.value(group::RAFT_STOPPED) == Some(1.0) {
         let seen = format!("Raft has stopped on this agent ({seen})");
         return Check::failed(
@@ -143,7 +146,8 @@ fn peers(samples: Samples<'_>) -> Check {
 
 /// `None` for a removed resource, whose value is not a number.
 fn target(name: &str, up: f64) -> Option<Check> {
-    let advice = "check that the target is running and reachable from this host; search the agent's log for `resource is unhealthy` to see the error";
+    let advice = "check that the target is running and reachable from this host; search the agent's log \
+        for `resource is unhealthy` to see the error";
     let check = match up {
         up if up >= 1.0 => Check::ok(Hop::Target, "health checks are passing"),
         up if up > 0.0 => {

@@ -4,7 +4,7 @@
 //! Prints a line of JSON whenever the counts change: running agents, agents with a verified tunnel, tunnels.
 //! Ends when its stdin is closed.
 
-#![expect(clippy::print_stdout, reason = "counts are what it is for")]
+#![expect(clippy::print_stdout, reason = "the example reports its counts on stdout")]
 
 use std::{
     fs, io,
@@ -18,11 +18,11 @@ use warren_agent::{Agent, AgentConfig, Overrides, Token};
 
 const USAGE: &str = "usage: herd GATEWAY CA TOKENS DATA_DIR FIRST COUNT
   GATEWAY   https://HOST:PORT
-  CA        PEM file with the root that vouches for the gateway
-  TOKENS    file with a registration token a line; agent number N takes line N, and the first again after the last
-  DATA_DIR  where the agents' folders are made
-  FIRST     number of the first agent
-  COUNT     how many";
+  CA        PEM file with the gateway's CA certificate
+  TOKENS    file with one registration token per line; agent N uses line N, wrapping around at the end
+  DATA_DIR  parent directory for the agents' data directories
+  FIRST     index of the first agent
+  COUNT     number of agents to start";
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 /// So many agents share one thread. A second one would cost them more wakeups than it gains.
 const FEW: usize = 10;

@@ -70,7 +70,7 @@ pub(super) async fn answer(
     match (method, path.as_str()) {
         (Method::GET | Method::HEAD, "") => {
             let told = commands.iter().map(|(name, command)| {
-                json!({ "name": name, "about": command.about, "parameters": command.schema() })
+                json!({ "name": name, "description": command.about, "parameters": command.schema() })
             });
             tell(StatusCode::OK, &json!({ "commands": told.collect::<Vec<_>>() }))
         }
@@ -209,7 +209,7 @@ async fn ask(
     let result = offers.residents.ask(&of, command, call).await;
     let took_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
     tracing::info!(command_set = %set, command = %name, caller, success = result.is_ok(), duration_ms = took_ms, "command finished");
-    Ok(json!({ "result": result.map_err(Refused::Failed)?, "took_ms": took_ms }))
+    Ok(json!({ "result": result.map_err(Refused::Failed)?, "duration_ms": took_ms }))
 }
 
 async fn finish(mut running: Running) -> Done {
@@ -245,10 +245,10 @@ impl Done {
         };
         let told = json!({
             "exit_code": self.end.code(),
-            "output": self.output.text(),
-            "errors": self.errors.text(),
-            "is_cut": self.output.is_cut || self.errors.is_cut || self.end == End::TooMuch,
-            "took_ms": self.took_ms,
+            "stdout": self.output.text(),
+            "stderr": self.errors.text(),
+            "truncated": self.output.is_cut || self.errors.is_cut || self.end == End::TooMuch,
+            "duration_ms": self.took_ms,
         });
         tell(status, &told)
     }

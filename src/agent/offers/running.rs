@@ -37,14 +37,14 @@ impl Running {
             let (mut running, mut output, mut errors) = state?;
             loop {
                 let (name, text) = match running.next().await {
-                    Event::Output(piece) => ("output", output.hear(&piece)),
-                    Event::Errors(piece) => ("errors", errors.hear(&piece)),
+                    Event::Output(piece) => ("stdout", output.hear(&piece)),
+                    Event::Errors(piece) => ("stderr", errors.hear(&piece)),
                     Event::End(end) => {
                         let last = json!({
                             "exit_code": end.code(),
-                            "is_cut": end == End::TooMuch,
-                            "is_too_long": end == End::TooLong,
-                            "took_ms": running.took_ms(),
+                            "truncated": end == End::TooMuch,
+                            "timed_out": end == End::TooLong,
+                            "duration_ms": running.took_ms(),
                         });
                         return Some((vec![line(&last), Frame::trailers(ran(&running.name, end))], None));
                     }

@@ -209,10 +209,7 @@ impl Board {
 
     /// Evaluates a probe, and plans the next one after `interval`, plus or minus a fifth. A probe of the
     /// resource's former target does not count.
-    #[expect(
-        clippy::too_many_arguments,
-        reason = "one look with all its circumstances; a struct would be used once"
-    )]
+    #[expect(clippy::too_many_arguments, reason = "a parameter struct would have only one use")]
     pub(super) fn judge(
         &mut self,
         name: &Name,

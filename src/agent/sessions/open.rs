@@ -18,8 +18,11 @@ const ENDED_MAX: usize = 50;
 #[derive(Debug, Serialize)]
 pub(crate) struct Latest {
     /// Open ones.
+    #[serde(rename = "active_sessions")]
     sessions: Vec<Shown>,
+    #[serde(rename = "recent_sessions")]
     ended: Vec<Shown>,
+    #[serde(rename = "failed_sessions")]
     failed: Vec<Shown>,
 }
 
@@ -36,12 +39,13 @@ struct Shown {
 struct Asked {
     resource: Box<str>,
     /// Address, as the gateway tells it.
-    caller: Box<str>,
+    caller_address: Box<str>,
     caller_name: Box<str>,
     /// Milliseconds since the Unix epoch.
+    #[serde(rename = "start_time", serialize_with = "crate::sight::rfc3339")]
     opened_ms: u64,
     #[serde(serialize_with = "as_text")]
-    trace: TraceId,
+    trace_id: TraceId,
 }
 
 /// As many as the agent carries. Cheap to clone.
@@ -134,10 +138,10 @@ impl Asked {
     fn by(request: &OpenRequest) -> Self {
         Self {
             resource: request.name.as_str().into(),
-            caller: request.caller.as_str().into(),
+            caller_address: request.caller.as_str().into(),
             caller_name: request.caller_name.as_str().into(),
             opened_ms: now_ms(),
-            trace: TraceId(request.trace),
+            trace_id: TraceId(request.trace),
         }
     }
 }

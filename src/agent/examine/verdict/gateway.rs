@@ -180,7 +180,8 @@ pub(in crate::examine) fn tls(
         ),
         _ => (
             causes(error),
-            "the server did not complete a TLS 1.3 handshake; check the port and any proxy or load balancer in front of the gateway"
+            "the server did not complete a TLS 1.3 handshake; check the port and any proxy or load \
+             balancer in front of the gateway"
                 .to_owned(),
         ),
     };
@@ -201,7 +202,8 @@ fn of_issuer(gateway: &GatewayUrl, issuer: &str, ca_file: Option<&Path>) -> Stri
         };
     }
     format!(
-        "if the issuer is a TLS inspection proxy, exempt {} from inspection (see docs/guides/proxies.md); if it is the gateway's CA, pass its certificate with --ca",
+        "if the issuer is a TLS inspection proxy, exempt {} from inspection (see docs/guides/proxies.md); \
+         if it is the gateway's CA, pass its certificate with --ca",
         gateway.host()
     )
 }
@@ -231,7 +233,8 @@ pub(in crate::examine) fn answer(
             return Check::failed(
                 Hop::Auth,
                 failure.to_string(),
-                "the agent's certificate has expired or was issued by a different gateway; clear the data directory and enroll with a new token",
+                "the agent's certificate has expired or was issued by a different gateway; clear the data \
+                 directory and enroll with a new token",
             );
         }
         Err(error) => {
@@ -242,7 +245,8 @@ pub(in crate::examine) fn answer(
     let Greeting { status, reason, text, .. } = greeting;
     let told = format!("HTTP {status}: {}", printable(text));
     if reason.is_none() {
-        let advice = "this response did not come from a Warren gateway; check the host and port, and whether a load balancer is responding instead";
+        let advice = "this response did not come from a Warren gateway; check the host and port, and \
+            whether a load balancer is responding instead";
         return Check::failed(Hop::Auth, told, advice);
     }
     match (status, enrolled) {

@@ -50,7 +50,7 @@ pub(super) fn certificate(who: &str, validity: Validity, has_token: bool, now: S
     if let Ok(wait) = not_before.duration_since(now)
         && !wait.is_zero()
     {
-        let seen = format!("{who}, certificate is not valid for another {}", span(wait));
+        let seen = format!("{who}, certificate is not valid yet (valid in {})", span(wait));
         return Check::failed(Hop::Identity, seen, "this host's clock is behind; synchronize it with NTP");
     }
     if let Ok(ago) = now.duration_since(not_after) {
@@ -58,7 +58,8 @@ pub(super) fn certificate(who: &str, validity: Validity, has_token: bool, now: S
         let advice = "restart the agent with a new registration token (`warren tokens create`); it keeps its ID and group membership";
         return match has_token {
             true => Check::warn(Hop::Identity, seen).advise(
-                "the agent will re-enroll automatically if its registration token is still valid; otherwise, restart it with a new token",
+                "the agent will re-enroll automatically if its registration token is still valid; \
+                 otherwise, restart it with a new token",
             ),
             false => Check::failed(Hop::Identity, seen, advice),
         };

@@ -25,7 +25,8 @@ pub(in crate::examine) fn settings(config: &AgentConfig) -> Check {
 }
 
 pub(in crate::examine) fn wrong_settings(error: &ConfigError) -> Check {
-    let advice = "fix the errors above; doctor accepts the same config file, flags and environment variables as `warren agent` (an installed agent uses /etc/warren/agent.yaml)";
+    let advice = "doctor accepts the same config file, flags and environment variables as `warren agent`; \
+        for an installed agent, use --config /etc/warren/agent.yaml";
     Check::failed(Hop::Config, error.to_string(), advice)
 }
 
