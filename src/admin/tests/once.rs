@@ -33,7 +33,7 @@ async fn a_repeat_gets_the_first_answer_at_any_gateway() {
     let (_, _, ann) = ask(&world, admin, "POST /v1/users", json!({ "name": "ann", "role": "admin" })).await;
     let (status, is_replay, _) = token(&world, ann["token"].as_str().unwrap(), "site").await;
     assert_eq!((status, is_replay), (201, false));
-    let kept: Vec<String> = sqlx::query_scalar("SELECT answer FROM repeats")
+    let kept: Vec<String> = sqlx::query_scalar("SELECT response FROM idempotency_keys")
         .fetch_all(&mut world.lock_store().await)
         .await
         .unwrap();

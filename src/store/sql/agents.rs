@@ -63,9 +63,9 @@ pub(super) async fn approve(on: &Database, id: AgentId, now_s: u64) -> Result<bo
 pub(super) async fn hold(on: &Database, id: AgentId, before: &str, serial: &str, now_s: u64) -> Result<bool> {
     let held = sql(
         "record which certificate is held",
-        "UPDATE agents SET held = $1, held_s = $2, \
-         known_generation = CASE WHEN serial = $1 THEN issued_generation ELSE known_generation END \
-         WHERE id = $3 AND held = $4",
+        "UPDATE agents SET last_credential = $1, last_credential_s = $2, \
+         confirmed_generation = CASE WHEN serial = $1 THEN issued_generation ELSE confirmed_generation END \
+         WHERE id = $3 AND last_credential = $4",
     )
     .bind(serial)
     .bind(now_s)
@@ -78,7 +78,7 @@ pub(super) async fn hold(on: &Database, id: AgentId, before: &str, serial: &str,
 
 pub(super) async fn mark_copied(on: &Database, id: AgentId, now_s: u64) -> Result<bool> {
     let marked =
-        sql("record a copied identity", "UPDATE agents SET copied_s = $1 WHERE id = $2 AND copied_s IS NULL")
+        sql("record a copied identity", "UPDATE agents SET cloned_s = $1 WHERE id = $2 AND cloned_s IS NULL")
             .bind(now_s)
             .bind(id.to_string())
             .execute(on)
@@ -143,7 +143,7 @@ pub(super) async fn revoke_on(work: &mut Work, id: AgentId, now_s: u64) -> Resul
         .execute(&mut *work)
         .await?;
     // A founder that was revoked before it founded its group must not block that group.
-    sql(REVOKE, "UPDATE groups SET founder = NULL WHERE founder = $1 AND founded = 0")
+    sql(REVOKE, "UPDATE groups SET bootstrap_agent = NULL WHERE bootstrap_agent = $1 AND bootstrapped = 0")
         .bind(id.to_string())
         .execute(&mut *work)
         .await?;
@@ -176,10 +176,10 @@ fn read(row: &Row) -> Result<AgentRecord> {
         version: row.text("version")?,
         enrolled_s: row.number("enrolled_s")?,
         revoked_s: row.number_optional("revoked_s")?,
-        held: row.text("held")?,
-        held_s: row.number("held_s")?,
-        copied_s: row.number_optional("copied_s")?,
+        held: row.text("last_credential")?,
+        held_s: row.number("last_credential_s")?,
+        copied_s: row.number_optional("cloned_s")?,
         approved_s: row.number_optional("approved_s")?,
-        generation: row.number("known_generation")?,
+        generation: row.number("confirmed_generation")?,
     })
 }

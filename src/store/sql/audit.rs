@@ -11,7 +11,7 @@ const BATCH: u64 = 1_000;
 pub(super) async fn add(on: &Database, entry: &AuditRecord) -> Result<()> {
     sql(
         "write audit",
-        "INSERT INTO audit (at_ms, who, who_id, address, action, subject, outcome, changes, customer, group_id, source) \
+        "INSERT INTO audit (at_ms, actor, actor_id, address, action, subject, outcome, changes, customer, group_id, source) \
          VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)",
     )
     .bind(entry.at_ms)
@@ -51,7 +51,7 @@ pub(super) async fn list(on: &Database, filter: &AuditFilter) -> Result<Vec<Audi
         only("number < ?", before.into());
     }
     if let Some(who) = &filter.who {
-        only("(who = ? OR who_id = ?)", who.as_str().into());
+        only("(actor = ? OR actor_id = ?)", who.as_str().into());
     }
     if let Some(action) = &filter.action {
         only("action || '.' LIKE ?", format!("{action}.%").into());
@@ -100,8 +100,8 @@ fn read(row: &Row) -> Result<AuditRecord> {
     Ok(AuditRecord {
         number: row.number("number")?,
         at_ms: row.number("at_ms")?,
-        who: row.text("who")?,
-        who_id: row.text("who_id")?,
+        who: row.text("actor")?,
+        who_id: row.text("actor_id")?,
         address: row.text("address")?,
         action: row.text("action")?,
         subject: row.text("subject")?,

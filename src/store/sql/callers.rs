@@ -32,7 +32,7 @@ pub(super) async fn create(on: &Database, caller: &CallerRecord) -> Result<()> {
     .bind(caller.created_s)
     .execute(&mut work)
     .await?;
-    let insert = "INSERT INTO callers (id, name, customer, group_id, rights, created_s, token_hash, expires_s, verifier) \
+    let insert = "INSERT INTO callers (id, name, customer, group_id, allowed_resources, created_s, token_hash, expires_s, scram_verifier) \
                   SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9 \
                   WHERE ($3 IS NULL OR EXISTS (SELECT 1 FROM customers WHERE id = $3 AND deleted_s IS NULL)) \
                   AND ($4 IS NULL OR EXISTS (SELECT 1 FROM groups WHERE id = $4 AND deleted_s IS NULL))";
@@ -70,17 +70,17 @@ pub(super) async fn by_name(on: &Database, name: &Name) -> Result<Vec<CallerReco
 }
 
 pub(super) async fn update(on: &Database, caller: &CallerRecord) -> Result<()> {
-    let updated = sql("change what a caller may use", "UPDATE callers SET rights = $1 WHERE id = $2")
-        .bind(written(&caller.allow))
-        .bind(caller.id.to_string())
-        .execute(on)
-        .await?;
+    let updated =
+        sql("change what a caller may use", "UPDATE callers SET allowed_resources = $1 WHERE id = $2")
+            .bind(written(&caller.allow))
+            .bind(caller.id.to_string())
+            .execute(on)
+            .await?;
     if updated == 0 { Err(unknown("caller", caller.id)) } else { Ok(()) }
 }
 
 pub(super) async fn rotate(on: &Database, caller: &CallerRecord) -> Result<()> {
-    let put =
-        "UPDATE callers SET token_hash = $1, expires_s = $2, created_s = $3, verifier = $4 WHERE id = $5";
+    let put = "UPDATE callers SET token_hash = $1, expires_s = $2, created_s = $3, scram_verifier = $4 WHERE id = $5";
     let rotated = sql("rotate a caller's token", put)
         .bind(&caller.token_hash)
         .bind(caller.expires_s)
@@ -115,11 +115,11 @@ pub(super) async fn good_tokens(
         let places: Vec<_> = (2..some.len() + 2).map(|place| format!("${place}")).collect();
         let places = places.join(", ");
         let find = format!(
-            "SELECT token_hash, rights FROM callers WHERE token_hash IN ({places}) AND (expires_s IS NULL OR expires_s > $1) \
-             UNION ALL SELECT token_hash, '' AS rights FROM users WHERE token_hash IN ({places}) \
+            "SELECT token_hash, allowed_resources FROM callers WHERE token_hash IN ({places}) AND (expires_s IS NULL OR expires_s > $1) \
+             UNION ALL SELECT token_hash, '' AS allowed_resources FROM users WHERE token_hash IN ({places}) \
              AND (expires_s IS NULL OR expires_s > $1) \
-             UNION ALL SELECT former_hash AS token_hash, '' AS rights FROM users WHERE former_hash IN ({places}) \
-             AND former_expires_s > $1"
+             UNION ALL SELECT previous_token_hash AS token_hash, '' AS allowed_resources FROM users WHERE previous_token_hash IN ({places}) \
+             AND previous_expires_s > $1"
         );
         let find = some.iter().fold(sql("check tokens", find).bind(now_s), |find, hash| find.bind(hash));
         good.extend(find.all(on, |row| Ok((row.hash("token_hash")?, rights(row)?))).await?);
@@ -132,8 +132,8 @@ fn written(rights: &[Right]) -> String {
 }
 
 fn rights(row: &Row) -> Result<Vec<Right>> {
-    let rights = row.text("rights")?;
-    let corrupt = |found: &str| StoreError::Corrupt { what: "rights", found: found.to_owned() };
+    let rights = row.text("allowed_resources")?;
+    let corrupt = |found: &str| StoreError::Corrupt { what: "allowed_resources", found: found.to_owned() };
     rights.lines().map(|right| right.parse().map_err(|()| corrupt(right))).collect()
 }
 
@@ -145,7 +145,7 @@ fn read(row: &Row) -> Result<CallerRecord> {
         allow: rights(row)?,
         created_s: row.number("created_s")?,
         token_hash: row.hash("token_hash")?,
-        verifier: row.get("verifier")?,
+        verifier: row.get("scram_verifier")?,
         expires_s: row.number_optional("expires_s")?,
     })
 }

@@ -73,7 +73,7 @@ async fn enrol_on(
     }
     sql(
         ACT,
-        "INSERT INTO agents (id, group_id, name, token, key_hash, version, enrolled_s, held, held_s, approved_s) \
+        "INSERT INTO agents (id, group_id, name, token, key_hash, version, enrolled_s, last_credential, last_credential_s, approved_s) \
          VALUES ($1, $2, $3, $4, $5, $6, $7, $4, $7, $8)",
     )
     .bind(agent.id.to_string())
@@ -105,7 +105,7 @@ async fn again(
         return Ok(Err(EnrolRefusal::AgentCopied(id)));
     }
     if !awaits_approval {
-        sql(ACT, "UPDATE agents SET held = $1, held_s = $2 WHERE id = $3")
+        sql(ACT, "UPDATE agents SET last_credential = $1, last_credential_s = $2 WHERE id = $3")
             .bind(token.to_string())
             .bind(now_s)
             .bind(id.to_string())
@@ -154,8 +154,8 @@ async fn same_key(work: &mut Work, agent: &NewAgent) -> Result<Option<Before>> {
             id: row.parse("id")?,
             token: row.parse("token")?,
             revoked: is("revoked_s")?,
-            copied: is("copied_s")?,
-            held: row.text("held")?,
+            copied: is("cloned_s")?,
+            held: row.text("last_credential")?,
             approved_s,
             awaits_approval: approved_s == Some(0),
         })

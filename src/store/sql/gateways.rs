@@ -12,11 +12,12 @@ use crate::{GatewayRecord, Result};
 /// The PostgreSQL channel for news.
 pub(super) const CHANNEL: &str = "warren_news";
 const FORGET_AFTER_S: u64 = 86_400;
-const SIGHTS_WITHOUT_GATEWAY: &str = "DELETE FROM sights WHERE gateway NOT IN (SELECT id FROM gateways)";
+const SIGHTS_WITHOUT_GATEWAY: &str =
+    "DELETE FROM gateway_observations WHERE gateway NOT IN (SELECT id FROM gateways)";
 
 /// Commits a change of data that gateways keep in memory, and notifies them.
 pub(super) async fn publish(on: &Database, mut work: Work, act: &'static str) -> Result<()> {
-    sql(act, "UPDATE news SET number = number + 1").execute(&mut work).await?;
+    sql(act, "UPDATE change_counter SET number = number + 1").execute(&mut work).await?;
     if !on.is_sqlite() {
         // Sent when the change is committed, and never otherwise.
         sql(act, "SELECT pg_notify($1, '') IS NULL AS told").bind(CHANNEL).rows(&mut work).await?;
@@ -25,12 +26,13 @@ pub(super) async fn publish(on: &Database, mut work: Work, act: &'static str) ->
 }
 
 pub(super) async fn news(on: &Database) -> Result<u64> {
-    let number = sql("tell the news", "SELECT number FROM news").one(on, |row| row.number("number")).await?;
+    let number =
+        sql("tell the news", "SELECT number FROM change_counter").one(on, |row| row.number("number")).await?;
     Ok(number.unwrap_or_default())
 }
 
 pub(super) async fn news_beside_views(on: &Database) -> Result<u64> {
-    let asked = sql("tell the news", "SELECT number - views AS number FROM news");
+    let asked = sql("tell the news", "SELECT number - view_changes AS number FROM change_counter");
     Ok(asked.one(on, |row| row.number("number")).await?.unwrap_or_default())
 }
 
@@ -38,8 +40,8 @@ pub(super) async fn beat(on: &Database, gateway: &GatewayRecord) -> Result<()> {
     let act = "note that a gateway serves";
     let now = on.clock();
     let again = format!(
-        "UPDATE gateways SET seen_s = {now} WHERE id = $1 AND url = $2 AND address = $3 AND version = $4 \
-         AND seen_s >= {now} - $5"
+        "UPDATE gateways SET last_seen_s = {now} WHERE id = $1 AND url = $2 AND address = $3 AND version = $4 \
+         AND last_seen_s >= {now} - $5"
     );
     let again = sql(act, again)
         .bind(gateway.id.to_string())
@@ -53,12 +55,12 @@ pub(super) async fn beat(on: &Database, gateway: &GatewayRecord) -> Result<()> {
         return Ok(());
     }
     let mut work = on.begin(act).await?;
-    let forget = format!("DELETE FROM gateways WHERE seen_s < {now} - $1");
+    let forget = format!("DELETE FROM gateways WHERE last_seen_s < {now} - $1");
     sql(act, forget).bind(FORGET_AFTER_S).execute(&mut work).await?;
     let put = format!(
-        "INSERT INTO gateways (id, url, address, version, seen_s) VALUES ($1, $2, $3, $4, {now}) \
+        "INSERT INTO gateways (id, url, address, version, last_seen_s) VALUES ($1, $2, $3, $4, {now}) \
          ON CONFLICT (id) DO UPDATE SET url = excluded.url, address = excluded.address, \
-         version = excluded.version, seen_s = excluded.seen_s"
+         version = excluded.version, last_seen_s = excluded.last_seen_s"
     );
     sql(act, put)
         .bind(gateway.id.to_string())
@@ -87,8 +89,9 @@ pub(super) async fn leave(on: &Database, gateway: GatewayId) -> Result<()> {
 
 pub(super) async fn list(on: &Database) -> Result<Vec<GatewayRecord>> {
     let now = on.clock();
-    let text =
-        format!("SELECT id, url, address, version, {now} - seen_s AS silent_s FROM gateways ORDER BY id");
+    let text = format!(
+        "SELECT id, url, address, version, {now} - last_seen_s AS silent_s FROM gateways ORDER BY id"
+    );
     sql("list gateways", text).all(on, read).await
 }
 

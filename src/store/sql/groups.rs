@@ -83,7 +83,10 @@ pub(super) async fn delete(on: &Database, id: GroupId, now_s: u64) -> Result<Vec
         .execute(&mut work)
         .await?;
     sql(act, "DELETE FROM listeners WHERE group_id = $1").bind(id.to_string()).execute(&mut work).await?;
-    sql(act, "DELETE FROM views WHERE group_id = $1").bind(id.to_string()).execute(&mut work).await?;
+    sql(act, "DELETE FROM group_snapshots WHERE group_id = $1")
+        .bind(id.to_string())
+        .execute(&mut work)
+        .await?;
     sql(act, "DELETE FROM users WHERE group_id = $1").bind(id.to_string()).execute(&mut work).await?;
     sql(act, "DELETE FROM callers WHERE group_id = $1").bind(id.to_string()).execute(&mut work).await?;
     gateways::publish(on, work, act).await?;
@@ -95,8 +98,8 @@ pub(super) async fn claim_founder(on: &Database, group: GroupId, agent: AgentId)
     let mut work = on.begin(act).await?;
     let claimed = sql(
         act,
-        "UPDATE groups SET founder = $2 WHERE id = $1 AND deleted_s IS NULL AND founded = 0 \
-         AND (founder IS NULL OR founder = $2) \
+        "UPDATE groups SET bootstrap_agent = $2 WHERE id = $1 AND deleted_s IS NULL AND bootstrapped = 0 \
+         AND (bootstrap_agent IS NULL OR bootstrap_agent = $2) \
          AND EXISTS (SELECT 1 FROM agents WHERE id = $2 AND group_id = $1 AND revoked_s IS NULL)",
     )
     .bind(group.to_string())
@@ -116,8 +119,8 @@ pub(super) async fn mark_founded(on: &Database, group: GroupId, agent: AgentId) 
     let mut work = on.begin(act).await?;
     let marked = sql(
         act,
-        "UPDATE groups SET founded = 1, founder = $2 WHERE id = $1 AND founded = 0 \
-         AND (founder IS NULL OR founder = $2)",
+        "UPDATE groups SET bootstrapped = 1, bootstrap_agent = $2 WHERE id = $1 AND bootstrapped = 0 \
+         AND (bootstrap_agent IS NULL OR bootstrap_agent = $2)",
     )
     .bind(group.to_string())
     .bind(agent.to_string())

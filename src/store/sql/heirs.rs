@@ -20,7 +20,7 @@ pub(super) async fn found_again(
     let mut work = on.begin(act).await?;
     let claimed = sql(
         act,
-        "UPDATE groups SET founder = $2, founded = 0 WHERE id = $1 AND deleted_s IS NULL AND founded = 1 \
+        "UPDATE groups SET bootstrap_agent = $2, bootstrapped = 0 WHERE id = $1 AND deleted_s IS NULL AND bootstrapped = 1 \
          AND EXISTS (SELECT 1 FROM agents WHERE id = $2 AND group_id = $1 AND revoked_s IS NULL)",
     )
     .bind(group.to_string())
@@ -31,7 +31,10 @@ pub(super) async fn found_again(
         work.undo().await?;
         return Ok(false);
     }
-    sql(act, "DELETE FROM views WHERE group_id = $1").bind(group.to_string()).execute(&mut work).await?;
+    sql(act, "DELETE FROM group_snapshots WHERE group_id = $1")
+        .bind(group.to_string())
+        .execute(&mut work)
+        .await?;
     // If a founder is lost before the config was restored, the next founder gets that config.
     sql(act, "INSERT INTO settings (key, value) VALUES ($1, $2) ON CONFLICT (key) DO NOTHING")
         .bind(key(group))

@@ -17,16 +17,8 @@ macro_rules! steps {
     };
 }
 
-const SQLITE: [Step; 12] = steps!(
-    "sqlite": "0001_first.sql" "0002_gateways.sql" "0003_views.sql" "0004_people.sql" "0005_identity.sql"
-    "0006_callers.sql" "0007_notices.sql" "0008_logins.sql" "0009_proofs.sql" "0010_news.sql"
-    "0011_edition.sql" "0012_repeats.sql"
-);
-const POSTGRES: [Step; 12] = steps!(
-    "postgres": "0001_first.sql" "0002_gateways.sql" "0003_views.sql" "0004_people.sql" "0005_identity.sql"
-    "0006_callers.sql" "0007_notices.sql" "0008_logins.sql" "0009_proofs.sql" "0010_news.sql"
-    "0011_edition.sql" "0012_repeats.sql"
-);
+const SQLITE: [Step; 1] = steps!("sqlite": "0001_initial.sql");
+const POSTGRES: [Step; 1] = steps!("postgres": "0001_initial.sql");
 
 pub(super) static OF_SQLITE: LazyLock<Migrator> = LazyLock::new(|| migrator(&SQLITE));
 pub(super) static OF_POSTGRES: LazyLock<Migrator> = LazyLock::new(|| migrator(&POSTGRES));

@@ -14,20 +14,23 @@ pub(super) async fn begin(on: &Database, change: &Repeatable, now_ms: u64) -> Re
         if row.hash("request")? != change.request {
             return Ok(Repeat::Other);
         }
-        Ok(row.get::<Option<String>>("answer")?.map_or(Repeat::Begun, Repeat::Answered))
+        Ok(row.get::<Option<String>>("response")?.map_or(Repeat::Begun, Repeat::Answered))
     };
     let mut work = on.begin(act).await?;
-    let old = sql(act, "DELETE FROM repeats WHERE made_ms < $1").bind(now_ms.saturating_sub(KEPT_MS));
+    let old =
+        sql(act, "DELETE FROM idempotency_keys WHERE created_ms < $1").bind(now_ms.saturating_sub(KEPT_MS));
     old.execute(&mut work).await?;
-    let find = of_user("SELECT request, answer FROM repeats WHERE user_id = $1 AND key = $2");
+    let find = of_user("SELECT request, response FROM idempotency_keys WHERE user_id = $1 AND key = $2");
     let known = find.bind(&change.key).one(&mut work, read).await?;
     if known.is_none() {
         let room = of_user(
-            "DELETE FROM repeats WHERE user_id = $1 AND made_ms <= \
-             (SELECT made_ms FROM repeats WHERE user_id = $1 ORDER BY made_ms DESC LIMIT 1 OFFSET $2)",
+            "DELETE FROM idempotency_keys WHERE user_id = $1 AND created_ms <= \
+             (SELECT created_ms FROM idempotency_keys WHERE user_id = $1 ORDER BY created_ms DESC LIMIT 1 OFFSET $2)",
         );
         room.bind(KEPT_MAX - 1).execute(&mut work).await?;
-        let add = of_user("INSERT INTO repeats (user_id, key, request, made_ms) VALUES ($1, $2, $3, $4)");
+        let add = of_user(
+            "INSERT INTO idempotency_keys (user_id, key, request, created_ms) VALUES ($1, $2, $3, $4)",
+        );
         add.bind(&change.key).bind(&change.request).bind(now_ms).execute(&mut work).await?;
     }
     work.commit().await?;
@@ -38,8 +41,10 @@ pub(super) async fn end(on: &Database, change: &Repeatable, answer: Option<&str>
     let of_key =
         |text: &'static str| sql("keep an answer", text).bind(change.user.to_string()).bind(&change.key);
     let end = match answer {
-        Some(answer) => of_key("UPDATE repeats SET answer = $3 WHERE user_id = $1 AND key = $2").bind(answer),
-        None => of_key("DELETE FROM repeats WHERE user_id = $1 AND key = $2"),
+        Some(answer) => {
+            of_key("UPDATE idempotency_keys SET response = $3 WHERE user_id = $1 AND key = $2").bind(answer)
+        }
+        None => of_key("DELETE FROM idempotency_keys WHERE user_id = $1 AND key = $2"),
     };
     end.execute(on).await.map(drop)
 }

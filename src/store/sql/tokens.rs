@@ -13,7 +13,7 @@ pub(super) async fn create(on: &Database, token: &TokenRecord) -> Result<()> {
     // The group may have been deleted or rotated a moment ago.
     let created = sql(
         act,
-        "INSERT INTO tokens (id, group_id, customer, created_s, expires_s, max_uses, generation, approve) \
+        "INSERT INTO tokens (id, group_id, customer, created_s, expires_s, max_uses, generation, require_approval) \
          SELECT $1, $2, $3, $4, $5, $6, $7, $8 \
          WHERE EXISTS (SELECT 1 FROM groups WHERE id = $2 AND deleted_s IS NULL AND generation = $7)",
     )
@@ -95,6 +95,6 @@ fn read(row: &Row) -> Result<TokenRecord> {
         uses: row.number("uses")?,
         generation: row.number("generation")?,
         revoked_s: row.number_optional("revoked_s")?,
-        approve: row.number::<u32>("approve")? > 0,
+        approve: row.number::<u32>("require_approval")? > 0,
     })
 }

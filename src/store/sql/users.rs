@@ -9,7 +9,7 @@ use crate::{CustomerRef, FormerToken, GroupRef, Result, Scope, StoreError, UserR
 
 /// Users that can create any other user at the time `$2`. The last one cannot be deleted. People who sign in do not
 /// count: the company's login may be down.
-const CHIEF: &str = "(role = 'admin' AND customer IS NULL AND group_id IS NULL AND person IS NULL \
+const CHIEF: &str = "(role = 'admin' AND customer IS NULL AND group_id IS NULL AND sso_subject IS NULL \
      AND (expires_s IS NULL OR expires_s > $2))";
 
 /// Users, with the names of their owners.
@@ -27,8 +27,8 @@ pub(super) async fn create(on: &Database, user: &UserRecord) -> Result<()> {
 pub(super) async fn replace(on: &Database, user: &UserRecord) -> Result<()> {
     let act = "replace a user";
     let mut work = on.begin(act).await?;
-    let put = "UPDATE users SET role = $1, token_hash = $2, token_s = $3, expires_s = $4, former_hash = $5, \
-               former_expires_s = $6 WHERE name = $7 AND coalesce(group_id, customer, '') = $8";
+    let put = "UPDATE users SET role = $1, token_hash = $2, token_created_s = $3, expires_s = $4, previous_token_hash = $5, \
+               previous_expires_s = $6 WHERE name = $7 AND coalesce(group_id, customer, '') = $8";
     let (customer, group) = ids(&user.scope);
     let replaced = bind_token(sql(act, put).bind(user.role.as_str()), user)
         .bind(user.name.as_str())
@@ -42,8 +42,8 @@ pub(super) async fn replace(on: &Database, user: &UserRecord) -> Result<()> {
 }
 
 pub(super) async fn renew(on: &Database, user: &UserRecord) -> Result<()> {
-    let put = "UPDATE users SET token_hash = $1, token_s = $2, expires_s = $3, former_hash = $4, \
-               former_expires_s = $5 WHERE id = $6";
+    let put = "UPDATE users SET token_hash = $1, token_created_s = $2, expires_s = $3, previous_token_hash = $4, \
+               previous_expires_s = $5 WHERE id = $6";
     let renewed =
         bind_token(sql("renew a user's token", put), user).bind(user.id.to_string()).execute(on).await?;
     if renewed == 0 { Err(unknown("user", user.id)) } else { Ok(()) }
@@ -62,7 +62,7 @@ pub(super) async fn sign_in(on: &Database, user: &UserRecord, now_s: u64) -> Res
         hash: before.token.hash,
         expires_s: before.token.expires_s.unwrap_or_default(),
     });
-    sql(act, "DELETE FROM users WHERE person IS NOT NULL AND (id = $1 OR expires_s <= $2)")
+    sql(act, "DELETE FROM users WHERE sso_subject IS NOT NULL AND (id = $1 OR expires_s <= $2)")
         .bind(user.id.to_string())
         .bind(now_s)
         .execute(&mut work)
@@ -75,12 +75,12 @@ pub(super) async fn sign_out(on: &Database, token_hash: &[u8; 32], now_s: u64) -
     let act = "sign a person out";
     let mut work = on.begin(act).await?;
     // The person's other session stays.
-    let other = "UPDATE users SET token_hash = former_hash, expires_s = former_expires_s, former_hash = $3, former_expires_s = 0 \
-                 WHERE person IS NOT NULL AND token_hash = $1 AND former_expires_s > $2";
+    let other = "UPDATE users SET token_hash = previous_token_hash, expires_s = previous_expires_s, previous_token_hash = $3, previous_expires_s = 0 \
+                 WHERE sso_subject IS NOT NULL AND token_hash = $1 AND previous_expires_s > $2";
     sql(act, other).bind(token_hash).bind(now_s).bind(&[][..]).execute(&mut work).await?;
-    let former = "UPDATE users SET former_hash = $2, former_expires_s = 0 WHERE person IS NOT NULL AND former_hash = $1";
+    let former = "UPDATE users SET previous_token_hash = $2, previous_expires_s = 0 WHERE sso_subject IS NOT NULL AND previous_token_hash = $1";
     sql(act, former).bind(token_hash).bind(&[][..]).execute(&mut work).await?;
-    let last = "DELETE FROM users WHERE person IS NOT NULL AND token_hash = $1";
+    let last = "DELETE FROM users WHERE sso_subject IS NOT NULL AND token_hash = $1";
     sql(act, last).bind(token_hash).execute(&mut work).await?;
     work.commit().await
 }
@@ -91,7 +91,7 @@ pub(super) async fn list(on: impl Into<On<'_>>) -> Result<Vec<UserRecord>> {
 }
 
 pub(super) async fn by_token(on: &Database, token_hash: &[u8; 32]) -> Result<Option<UserRecord>> {
-    let found = format!("{SELECT} WHERE u.token_hash = $1 OR u.former_hash = $1");
+    let found = format!("{SELECT} WHERE u.token_hash = $1 OR u.previous_token_hash = $1");
     sql("find a user", found).bind(token_hash).one(on, read).await
 }
 
@@ -113,8 +113,8 @@ pub(super) async fn delete(on: &Database, id: UserId, now_s: u64) -> Result<()> 
 
 /// The user's customer or group may have been deleted a moment ago, which a foreign key alone would not see.
 async fn insert(work: &mut Work, act: &'static str, user: &UserRecord) -> Result<()> {
-    let insert = "INSERT INTO users (id, name, role, customer, group_id, created_s, token_hash, token_s, expires_s, \
-                  former_hash, former_expires_s, person) SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12 \
+    let insert = "INSERT INTO users (id, name, role, customer, group_id, created_s, token_hash, token_created_s, expires_s, \
+                  previous_token_hash, previous_expires_s, sso_subject) SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12 \
                   WHERE ($4 IS NULL OR EXISTS (SELECT 1 FROM customers WHERE id = $4 AND deleted_s IS NULL)) \
                   AND ($5 IS NULL OR EXISTS (SELECT 1 FROM groups WHERE id = $5 AND deleted_s IS NULL))";
     let (customer, group) = ids(&user.scope);
@@ -172,22 +172,23 @@ pub(super) fn scope(row: &Row) -> Result<Scope> {
 }
 
 fn read(row: &Row) -> Result<UserRecord> {
-    let former = match row.get::<Vec<u8>>("former_hash")?.is_empty() {
+    let former = match row.get::<Vec<u8>>("previous_token_hash")?.is_empty() {
         true => None,
-        false => {
-            Some(FormerToken { hash: row.hash("former_hash")?, expires_s: row.number("former_expires_s")? })
-        }
+        false => Some(FormerToken {
+            hash: row.hash("previous_token_hash")?,
+            expires_s: row.number("previous_expires_s")?,
+        }),
     };
     Ok(UserRecord {
         id: row.parse("id")?,
         name: row.parse("name")?,
-        person: row.parse_optional("person")?,
+        person: row.parse_optional("sso_subject")?,
         role: row.parse("role")?,
         scope: scope(row)?,
         created_s: row.number("created_s")?,
         token: UserToken {
             hash: row.hash("token_hash")?,
-            created_s: row.number("token_s")?,
+            created_s: row.number("token_created_s")?,
             expires_s: row.number_optional("expires_s")?,
         },
         former,

@@ -9,16 +9,16 @@ pub(super) async fn list(on: &Database) -> Result<Vec<VoterRecord>> {
     let read = |row: &Row| {
         Ok(VoterRecord {
             group: row.parse("id")?,
-            founder: row.parse_optional("founder")?,
-            founded: row.number::<u64>("founded")? > 0,
+            founder: row.parse_optional("bootstrap_agent")?,
+            founded: row.number::<u64>("bootstrapped")? > 0,
             epoch: row.number("epoch")?,
             applied: row.number("applied")?,
         })
     };
     sql(
         "list views",
-        "SELECT g.id, g.founder, g.founded, coalesce(v.epoch, 0) AS epoch, coalesce(v.applied, 0) AS applied \
-         FROM groups g LEFT JOIN views v ON v.group_id = g.id WHERE g.deleted_s IS NULL",
+        "SELECT g.id, g.bootstrap_agent, g.bootstrapped, coalesce(v.epoch, 0) AS epoch, coalesce(v.applied, 0) AS applied \
+         FROM groups g LEFT JOIN group_snapshots v ON v.group_id = g.id WHERE g.deleted_s IS NULL",
     )
     .all(on, read)
     .await
@@ -33,14 +33,14 @@ pub(super) async fn get(on: &Database, group: GroupId) -> Result<Option<ViewReco
             snapshot: row.get("snapshot")?,
         })
     };
-    sql("read a view", "SELECT epoch, applied, snapshot FROM views WHERE group_id = $1")
+    sql("read a view", "SELECT epoch, applied, snapshot FROM group_snapshots WHERE group_id = $1")
         .bind(group.to_string())
         .one(on, read)
         .await
 }
 
 pub(super) async fn age(on: &Database, group: GroupId) -> Result<(u64, u64)> {
-    let found = sql("read a view's age", "SELECT epoch, applied FROM views WHERE group_id = $1")
+    let found = sql("read a view's age", "SELECT epoch, applied FROM group_snapshots WHERE group_id = $1")
         .bind(group.to_string())
         .one(on, |row| Ok((row.number("epoch")?, row.number("applied")?)))
         .await?;
@@ -52,11 +52,11 @@ pub(super) async fn keep(on: &Database, view: &ViewRecord) -> Result<bool> {
     let mut work = on.begin(act).await?;
     let kept = sql(
         act,
-        "INSERT INTO views (group_id, epoch, applied, snapshot) \
+        "INSERT INTO group_snapshots (group_id, epoch, applied, snapshot) \
          SELECT id, $2, $3, $4 FROM groups WHERE id = $1 AND deleted_s IS NULL \
          ON CONFLICT (group_id) DO UPDATE \
          SET epoch = excluded.epoch, applied = excluded.applied, snapshot = excluded.snapshot \
-         WHERE (excluded.epoch, excluded.applied) > (views.epoch, views.applied)",
+         WHERE (excluded.epoch, excluded.applied) > (group_snapshots.epoch, group_snapshots.applied)",
     )
     .bind(view.group.to_string())
     .bind(view.epoch)
@@ -69,11 +69,11 @@ pub(super) async fn keep(on: &Database, view: &ViewRecord) -> Result<bool> {
         return Ok(false);
     }
     // A group whose voters report anything has a log, and no agent may found it again.
-    sql(act, "UPDATE groups SET founded = 1 WHERE id = $1 AND founded = 0")
+    sql(act, "UPDATE groups SET bootstrapped = 1 WHERE id = $1 AND bootstrapped = 0")
         .bind(view.group.to_string())
         .execute(&mut work)
         .await?;
-    sql(act, "UPDATE news SET views = views + 1").execute(&mut work).await?;
+    sql(act, "UPDATE change_counter SET view_changes = view_changes + 1").execute(&mut work).await?;
     gateways::publish(on, work, act).await?;
     Ok(true)
 }
@@ -81,10 +81,10 @@ pub(super) async fn keep(on: &Database, view: &ViewRecord) -> Result<bool> {
 pub(super) async fn accounted(on: &Database, group: GroupId) -> Result<u64> {
     let found = sql(
         "read how far a group's config was looked through",
-        "SELECT accounted FROM views WHERE group_id = $1",
+        "SELECT audited_revision FROM group_snapshots WHERE group_id = $1",
     )
     .bind(group.to_string())
-    .one(on, |row| row.number("accounted"))
+    .one(on, |row| row.number("audited_revision"))
     .await?;
     Ok(found.unwrap_or_default())
 }
@@ -92,7 +92,7 @@ pub(super) async fn accounted(on: &Database, group: GroupId) -> Result<u64> {
 pub(super) async fn account(on: &Database, group: GroupId, from: u64, to: u64) -> Result<bool> {
     let moved = sql(
         "note how far a group's config was looked through",
-        "UPDATE views SET accounted = $3 WHERE group_id = $1 AND accounted = $2",
+        "UPDATE group_snapshots SET audited_revision = $3 WHERE group_id = $1 AND audited_revision = $2",
     )
     .bind(group.to_string())
     .bind(from)

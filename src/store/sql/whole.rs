@@ -1,7 +1,7 @@
 //! Exports a whole store as one text, and imports it into another store of either kind.
 //!
 //! ```text
-//! {"format":"warren-store","version":1,"program":"0.1.0","made_s":1800000000}
+//! {"format":"warren-store","version":1,"warren_version":"0.1.0","created_s":1800000000}
 //! {"table":"settings","row":{"key":"authority","value":"…"}}
 //! …
 //! {"end":{"rows":57}}
@@ -90,8 +90,8 @@ static TABLES: [Table; 12] = [
             ("created_s", Number),
             ("deleted_s", Number),
             ("generation", Number),
-            ("founder", Text),
-            ("founded", Number),
+            ("bootstrap_agent", Text),
+            ("bootstrapped", Number),
         ],
     ),
     table(
@@ -107,7 +107,7 @@ static TABLES: [Table; 12] = [
             ("uses", Number),
             ("generation", Number),
             ("revoked_s", Number),
-            ("approve", Number),
+            ("require_approval", Number),
         ],
     ),
     table(
@@ -125,24 +125,24 @@ static TABLES: [Table; 12] = [
             ("version", Text),
             ("enrolled_s", Number),
             ("revoked_s", Number),
-            ("held", Text),
-            ("held_s", Number),
-            ("copied_s", Number),
+            ("last_credential", Text),
+            ("last_credential_s", Number),
+            ("cloned_s", Number),
             ("approved_s", Number),
             ("issued_generation", Number),
-            ("known_generation", Number),
+            ("confirmed_generation", Number),
         ],
     ),
     numbered("revocations", &[("number", Number), ("agent", Text), ("at_s", Number)]),
     table(
-        "views",
+        "group_snapshots",
         "group_id",
         &[
             ("group_id", Text),
             ("epoch", Number),
             ("applied", Number),
             ("snapshot", Bytes),
-            ("accounted", Number),
+            ("audited_revision", Number),
         ],
     ),
     table("listeners", "group_id, resource", &[("group_id", Text), ("resource", Text), ("address", Text)]),
@@ -157,11 +157,11 @@ static TABLES: [Table; 12] = [
             ("group_id", Text),
             ("created_s", Number),
             ("token_hash", Bytes),
-            ("token_s", Number),
+            ("token_created_s", Number),
             ("expires_s", Number),
-            ("former_hash", Bytes),
-            ("former_expires_s", Number),
-            ("person", Text),
+            ("previous_token_hash", Bytes),
+            ("previous_expires_s", Number),
+            ("sso_subject", Text),
         ],
     ),
     table(
@@ -172,24 +172,24 @@ static TABLES: [Table; 12] = [
             ("name", Text),
             ("customer", Text),
             ("group_id", Text),
-            ("rights", Text),
+            ("allowed_resources", Text),
             ("created_s", Number),
             ("token_hash", Bytes),
             ("expires_s", Number),
-            ("verifier", Text),
+            ("scram_verifier", Text),
         ],
     ),
-    table("notices", "key", &[("key", Text), ("value", Text)]),
+    table("notifier_state", "key", &[("key", Text), ("value", Text)]),
     numbered(
         "audit",
         &[
             ("number", Number),
             ("at_ms", Number),
-            ("who", Text),
+            ("actor", Text),
             ("action", Text),
             ("subject", Text),
             ("outcome", Text),
-            ("who_id", Text),
+            ("actor_id", Text),
             ("address", Text),
             ("changes", Text),
             ("customer", Text),
@@ -201,12 +201,19 @@ static TABLES: [Table; 12] = [
 
 /// Tables with the gateways' short-lived status.
 #[cfg(test)]
-const LEFT_OUT: [&str; 6] = ["edition", "repeats", "news", "gateways", "teller", "sights"];
+const LEFT_OUT: [&str; 6] = [
+    "list_version",
+    "idempotency_keys",
+    "change_counter",
+    "gateways",
+    "notifier_lease",
+    "gateway_observations",
+];
 
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
 enum Line {
-    Head { format: String, version: u32, program: String, made_s: u64 },
+    Head { format: String, version: u32, warren_version: String, created_s: u64 },
     Row { table: String, row: Map<String, Json> },
     End { end: End },
 }
@@ -245,7 +252,7 @@ impl SqlStore {
             let insert = row.iter().fold(table.insert(act), |insert, value| insert.bind(value.clone()));
             insert.execute(&mut work).await?;
         }
-        sql(act, "UPDATE news SET number = number + 1").execute(&mut work).await?;
+        sql(act, "UPDATE change_counter SET number = number + 1").execute(&mut work).await?;
         for table in TABLES.iter().filter(|table| table.numbered && !self.database.is_sqlite()) {
             count_on(&mut work, act, table.name).await?;
         }
@@ -332,8 +339,8 @@ impl Whole {
         let head = Line::Head {
             format: FORMAT.to_owned(),
             version: VERSION,
-            program: env!("CARGO_PKG_VERSION").to_owned(),
-            made_s: now_s,
+            warren_version: env!("CARGO_PKG_VERSION").to_owned(),
+            created_s: now_s,
         };
         let rows = self
             .rows

@@ -1,0 +1,225 @@
+-- Columns that end in _s or _ms hold seconds or milliseconds since the Unix epoch.
+-- Keep in sync with ../postgres/0001_initial.sql.
+
+CREATE TABLE settings (
+    key TEXT NOT NULL PRIMARY KEY,
+    value TEXT NOT NULL
+) STRICT;
+
+-- Customers and groups are soft-deleted: agents refer to them, and IDs are never reused.
+CREATE TABLE customers (
+    id TEXT NOT NULL PRIMARY KEY,
+    name TEXT NOT NULL,
+    created_s INTEGER NOT NULL,
+    deleted_s INTEGER
+) STRICT;
+CREATE UNIQUE INDEX customers_by_name ON customers (name) WHERE deleted_s IS NULL;
+
+CREATE TABLE groups (
+    id TEXT NOT NULL PRIMARY KEY,
+    name TEXT NOT NULL,
+    customer TEXT REFERENCES customers (id),
+    created_s INTEGER NOT NULL,
+    deleted_s INTEGER,
+    -- Incremented to invalidate all of the group's registration tokens.
+    generation INTEGER NOT NULL DEFAULT 1,
+    -- The only agent that may bootstrap the group's Raft log.
+    bootstrap_agent TEXT REFERENCES agents (id),
+    bootstrapped INTEGER NOT NULL DEFAULT 0
+) STRICT;
+CREATE UNIQUE INDEX groups_by_name ON groups (coalesce(customer, ''), name) WHERE deleted_s IS NULL;
+
+-- Registration tokens.
+CREATE TABLE tokens (
+    id TEXT NOT NULL PRIMARY KEY,
+    group_id TEXT NOT NULL REFERENCES groups (id),
+    customer TEXT REFERENCES customers (id),
+    created_s INTEGER NOT NULL,
+    expires_s INTEGER NOT NULL,
+    -- NULL means unlimited.
+    max_uses INTEGER,
+    uses INTEGER NOT NULL DEFAULT 0,
+    generation INTEGER NOT NULL,
+    revoked_s INTEGER,
+    -- 1 if an admin must approve each agent that enrolls with this token.
+    require_approval INTEGER NOT NULL DEFAULT 0
+) STRICT;
+CREATE INDEX tokens_by_group ON tokens (group_id);
+
+CREATE TABLE agents (
+    id TEXT NOT NULL PRIMARY KEY,
+    group_id TEXT NOT NULL REFERENCES groups (id),
+    name TEXT NOT NULL,
+    -- Enrollment is idempotent: the same token and key identify the same agent.
+    token TEXT NOT NULL REFERENCES tokens (id),
+    key_hash BLOB NOT NULL,
+    serial TEXT NOT NULL DEFAULT '',
+    not_after_s INTEGER NOT NULL DEFAULT 0,
+    peer_address TEXT NOT NULL DEFAULT '',
+    version TEXT NOT NULL,
+    enrolled_s INTEGER NOT NULL,
+    revoked_s INTEGER,
+    -- Serial of the last certificate that the agent presented, or its token ID until it presents one.
+    last_credential TEXT NOT NULL DEFAULT '',
+    last_credential_s INTEGER NOT NULL DEFAULT 0,
+    -- When a superseded certificate was presented, which shows that the identity has been cloned.
+    cloned_s INTEGER,
+    -- 0 while awaiting approval, NULL if the token does not require approval.
+    approved_s INTEGER,
+    -- CA generation of the newest certificate issued, and of the one that the agent is known to have.
+    issued_generation INTEGER NOT NULL DEFAULT 0,
+    confirmed_generation INTEGER NOT NULL DEFAULT 0,
+    UNIQUE (token, key_hash)
+) STRICT;
+CREATE INDEX agents_by_group ON agents (group_id);
+
+CREATE TABLE revocations (
+    number INTEGER PRIMARY KEY AUTOINCREMENT,
+    agent TEXT NOT NULL UNIQUE REFERENCES agents (id),
+    at_s INTEGER NOT NULL
+) STRICT;
+
+-- The address on which gateways listen for each resource.
+CREATE TABLE listeners (
+    group_id TEXT NOT NULL REFERENCES groups (id),
+    resource TEXT NOT NULL,
+    address TEXT NOT NULL UNIQUE,
+    PRIMARY KEY (group_id, resource)
+) STRICT;
+
+-- The last state that a majority of each group's voters reported. A restarted gateway serves from it.
+CREATE TABLE group_snapshots (
+    group_id TEXT NOT NULL PRIMARY KEY REFERENCES groups (id),
+    epoch INTEGER NOT NULL,
+    applied INTEGER NOT NULL,
+    -- An encoded warren.v1.GroupSnapshot.
+    snapshot BLOB NOT NULL,
+    -- The last config revision that was reconciled with the audit log.
+    audited_revision INTEGER NOT NULL DEFAULT 0
+) STRICT;
+
+CREATE TABLE users (
+    id TEXT NOT NULL PRIMARY KEY,
+    name TEXT NOT NULL,
+    role TEXT NOT NULL CHECK (role IN ('viewer', 'operator', 'admin')),
+    -- The user's scope. At most one of the two is set.
+    customer TEXT REFERENCES customers (id),
+    group_id TEXT REFERENCES groups (id),
+    created_s INTEGER NOT NULL,
+    token_hash BLOB NOT NULL UNIQUE,
+    token_created_s INTEGER NOT NULL,
+    -- NULL if the token does not expire.
+    expires_s INTEGER,
+    -- Empty if there is no previous token.
+    previous_token_hash BLOB NOT NULL DEFAULT x'',
+    previous_expires_s INTEGER NOT NULL DEFAULT 0,
+    -- HOST:NAME at the identity provider. NULL unless the user signs in with SSO.
+    sso_subject TEXT
+) STRICT;
+CREATE UNIQUE INDEX users_by_name ON users (coalesce(group_id, customer, ''), name);
+CREATE INDEX users_by_previous_token ON users (previous_token_hash);
+
+CREATE TABLE callers (
+    id TEXT NOT NULL PRIMARY KEY,
+    name TEXT NOT NULL,
+    -- The caller's scope. At most one of the two is set.
+    customer TEXT REFERENCES customers (id),
+    group_id TEXT REFERENCES groups (id),
+    -- GROUP-ID/RESOURCE or GROUP-ID/*, one per line.
+    allowed_resources TEXT NOT NULL,
+    created_s INTEGER NOT NULL,
+    token_hash BLOB NOT NULL UNIQUE,
+    -- NULL if the token does not expire.
+    expires_s INTEGER,
+    -- SCRAM verifier of the token (RFC 5802, section 3).
+    scram_verifier TEXT
+) STRICT;
+CREATE UNIQUE INDEX callers_by_scoped_name ON callers (coalesce(group_id, customer, ''), name);
+CREATE INDEX callers_by_name ON callers (name);
+CREATE INDEX callers_by_expiry ON callers (expires_s);
+
+CREATE TABLE audit (
+    number INTEGER PRIMARY KEY AUTOINCREMENT,
+    at_ms INTEGER NOT NULL,
+    actor TEXT NOT NULL,
+    action TEXT NOT NULL,
+    subject TEXT NOT NULL,
+    outcome TEXT NOT NULL,
+    actor_id TEXT NOT NULL DEFAULT '',
+    address TEXT NOT NULL DEFAULT '',
+    -- One change per line.
+    changes TEXT NOT NULL DEFAULT '',
+    -- The entry's scope. Both are NULL for gateway-wide events.
+    customer TEXT,
+    group_id TEXT,
+    -- Whose quota the entry counts against: a user, or the group of an agent or token.
+    source TEXT NOT NULL DEFAULT ''
+) STRICT;
+CREATE INDEX audit_by_time ON audit (at_ms);
+CREATE INDEX audit_by_source ON audit (source, number);
+CREATE INDEX audit_by_customer ON audit (customer, number) WHERE customer IS NOT NULL;
+CREATE INDEX audit_by_group ON audit (group_id, number) WHERE group_id IS NOT NULL;
+
+-- `key` and `request` are hashes. `response` is encrypted, and NULL while the request is in progress.
+CREATE TABLE idempotency_keys (
+    user_id TEXT NOT NULL,
+    key BLOB NOT NULL,
+    request BLOB NOT NULL,
+    created_ms INTEGER NOT NULL,
+    response TEXT,
+    PRIMARY KEY (user_id, key)
+) STRICT;
+CREATE INDEX idempotency_keys_by_time ON idempotency_keys (created_ms);
+CREATE INDEX idempotency_keys_by_user ON idempotency_keys (user_id, created_ms);
+
+-- Running gateways. `last_seen_s` uses the database's clock.
+CREATE TABLE gateways (
+    id TEXT NOT NULL PRIMARY KEY,
+    url TEXT NOT NULL,
+    address TEXT NOT NULL,
+    version TEXT NOT NULL,
+    last_seen_s INTEGER NOT NULL
+) STRICT;
+
+-- Incremented whenever data that gateways cache changes.
+CREATE TABLE change_counter (
+    singleton INTEGER NOT NULL PRIMARY KEY CHECK (singleton = 1),
+    number INTEGER NOT NULL,
+    -- How many of the changes only replaced a group snapshot. Gateways reload nothing else for those.
+    view_changes INTEGER NOT NULL DEFAULT 0
+) STRICT;
+INSERT INTO change_counter (singleton, number) VALUES (1, 1);
+
+-- Alert state per group and pending notifications per receiver, as JSON.
+CREATE TABLE notifier_state (
+    key TEXT NOT NULL PRIMARY KEY,
+    value TEXT NOT NULL
+) STRICT;
+
+-- The one gateway that sends notifications. `expires_s` uses the database's clock.
+CREATE TABLE notifier_lease (
+    singleton INTEGER NOT NULL PRIMARY KEY CHECK (singleton = 1),
+    gateway TEXT NOT NULL,
+    expires_s INTEGER NOT NULL
+) STRICT;
+
+-- Group health as each gateway observes it, as JSON.
+CREATE TABLE gateway_observations (
+    gateway TEXT NOT NULL PRIMARY KEY,
+    created_ms INTEGER NOT NULL,
+    observations TEXT NOT NULL
+) STRICT;
+
+-- Incremented whenever any process changes customers, groups or agents. Validates the cache in sql/lists.rs.
+CREATE TABLE list_version (number INTEGER NOT NULL) STRICT;
+INSERT INTO list_version (number) VALUES (0);
+
+CREATE TRIGGER customers_insert AFTER INSERT ON customers BEGIN UPDATE list_version SET number = number + 1; END;
+CREATE TRIGGER customers_update AFTER UPDATE ON customers BEGIN UPDATE list_version SET number = number + 1; END;
+CREATE TRIGGER customers_delete AFTER DELETE ON customers BEGIN UPDATE list_version SET number = number + 1; END;
+CREATE TRIGGER groups_insert AFTER INSERT ON groups BEGIN UPDATE list_version SET number = number + 1; END;
+CREATE TRIGGER groups_update AFTER UPDATE ON groups BEGIN UPDATE list_version SET number = number + 1; END;
+CREATE TRIGGER groups_delete AFTER DELETE ON groups BEGIN UPDATE list_version SET number = number + 1; END;
+CREATE TRIGGER agents_insert AFTER INSERT ON agents BEGIN UPDATE list_version SET number = number + 1; END;
+CREATE TRIGGER agents_update AFTER UPDATE ON agents BEGIN UPDATE list_version SET number = number + 1; END;
+CREATE TRIGGER agents_delete AFTER DELETE ON agents BEGIN UPDATE list_version SET number = number + 1; END;
