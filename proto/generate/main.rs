@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::Context as _;
 
-const FILES: [&str; 4] = ["control.proto", "peer.proto", "enrol.proto", "admin.proto"];
+const FILES: [&str; 4] = ["control.proto", "peer.proto", "enroll.proto", "admin.proto"];
 
 fn main() -> anyhow::Result<()> {
     let proto = here()?.join("..");

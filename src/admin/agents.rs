@@ -10,7 +10,7 @@ use warren_wire::{
         DrillAgentRequest, DrillAgentResponse, ListAgentsRequest, ListAgentsResponse, RemoveMember,
         RevokeAgentRequest, RevokeAgentResponse, SetAgentIntentRequest, SetAgentTierRequest,
         SetAgentWeightRequest, SetIntent, SetTier, SetWeight, ShowAgentRequest, agents_server::Agents,
-        ask::Command,
+        change_request::Command,
     },
 };
 

@@ -54,7 +54,7 @@ async fn judge(door: Door, caller: Requester, mut request: Request, next: Next) 
     }
     let method = method_of(request.uri()).to_owned();
     let from = caller.address.ip();
-    if method.starts_with("Enrolment/") {
+    if method.starts_with("Enrollment/") {
         // Before anything of the request's body is read.
         return match door.enrols(from) {
             Ok(()) => within(STRANGER_MAX, next.run(request)).await,

@@ -66,7 +66,7 @@ pub(super) enum Unanswered {
 pub(super) async fn pass_on(State(door): State<Door>, mut request: Request, next: Next) -> Response {
     let neighbours = door.context.neighbours.clone();
     let is_passed_on = request.headers().contains_key(PASSED_ON);
-    // Enrolment calls are not in the table.
+    // Enrollment calls are not in the table.
     let Some(verb) = verbs::find(auth::method_of(request.uri())) else { return next.run(request).await };
     if verb.is_wide && !is_passed_on && !neighbours.is_alone() {
         let (mut head, body) = request.into_parts();

@@ -1,4 +1,4 @@
-//! Enrolment: how a new machine with a token becomes an agent, renews its certificate and finds its group.
+//! Enrollment: how a new machine with a token becomes an agent, renews its certificate and finds its group.
 //!
 //! Anyone on the network can call this service. So each call is limited in rate and time before it gets here,
 //! and in size before any work is done for it. Every refusal has an identifier in `warren-reason`.
@@ -29,10 +29,10 @@ use warren_traffic::{
 };
 use warren_tunnel::CloseReason;
 use warren_wire::v1::{
-    ConfirmRequest, ConfirmResponse, EnrolRequest, EnrolResponse, IntroduceRequest, IntroduceResponse,
+    ConfirmRequest, ConfirmResponse, DiscoverRequest, DiscoverResponse, EnrollRequest, EnrollResponse,
     LeaveRequest, LeaveResponse, RenewRequest, RenewResponse,
-    enrolment_server::{Enrolment, EnrolmentServer},
-    introduce_response::Peer,
+    discover_response::Peer,
+    enrollment_server::{Enrollment, EnrollmentServer},
 };
 
 use crate::{Context, error::Problem, heirs};
@@ -50,9 +50,9 @@ const NAME_BYTES_MAX: usize = 253;
 const VERSION_BYTES_MAX: usize = 64;
 const ADDRESS_BYTES_MAX: usize = 270;
 
-/// Implements `Enrolment`.
+/// Implements `Enrollment`.
 #[derive(Debug)]
-pub(crate) struct EnrolmentService {
+pub(crate) struct EnrollmentService {
     store: Arc<dyn Store>,
     registry: Registry,
     authority: Ca,
@@ -61,7 +61,7 @@ pub(crate) struct EnrolmentService {
     repeats: Mutex<Repeats>,
 }
 
-impl EnrolmentService {
+impl EnrollmentService {
     pub(crate) fn new(context: &Context) -> Self {
         Self {
             store: context.store.clone(),
@@ -73,11 +73,11 @@ impl EnrolmentService {
         }
     }
 
-    pub(crate) fn into_server(self) -> EnrolmentServer<Self> {
-        EnrolmentServer::new(self).max_decoding_message_size(REQUEST_BYTES_MAX)
+    pub(crate) fn into_server(self) -> EnrollmentServer<Self> {
+        EnrollmentServer::new(self).max_decoding_message_size(REQUEST_BYTES_MAX)
     }
 
-    async fn enrol(&self, asked: EnrolRequest, from: SocketAddr) -> Result<EnrolResponse, Problem> {
+    async fn enrol(&self, asked: EnrollRequest, from: SocketAddr) -> Result<EnrollResponse, Problem> {
         let now = SystemTime::now();
         let (claims, expired) = self.read_token(&asked.token, now)?;
         let request = AgentRequest::parse(&asked.csr).map_err(request_problem)?;
@@ -112,7 +112,7 @@ impl EnrolmentService {
         let (agent, group) = (enrolled.agent, enrolled.group);
         info!(%agent, group = group.label(), name = %newcomer.name, %from, again = enrolled.again, "agent enrolled");
         audit::write(&*self.store, &who, "agents.enroll", &format!("{agent} {}", newcomer.name), "ok").await;
-        Ok(EnrolResponse {
+        Ok(EnrollResponse {
             agent_id: agent.to_string(),
             group_id: group.id.to_string(),
             group_name: group.label(),
@@ -148,9 +148,9 @@ impl EnrolmentService {
 
     async fn introduce(
         &self,
-        asked: IntroduceRequest,
+        asked: DiscoverRequest,
         caller: &Requester,
-    ) -> Result<IntroduceResponse, Problem> {
+    ) -> Result<DiscoverResponse, Problem> {
         check_address(&asked.peer_address)?;
         let (agent, _) = self.known(caller).await?;
         self.store.set_peer_address(agent.id, &asked.peer_address).await?;
@@ -183,7 +183,7 @@ impl EnrolmentService {
             other.id != agent.id && other.revoked_s.is_none() && !other.peer_address.is_empty()
         });
         let peers = others.map(|other| Peer { id: other.id.to_string(), address: other.peer_address });
-        Ok(IntroduceResponse { found, peers: peers.collect() })
+        Ok(DiscoverResponse { bootstrap: found, peers: peers.collect() })
     }
 
     /// Revokes the agent. If its group still has it as a member, the group is asked to remove it, like any
@@ -266,8 +266,8 @@ impl EnrolmentService {
 }
 
 #[tonic::async_trait]
-impl Enrolment for EnrolmentService {
-    async fn enrol(&self, request: Request<EnrolRequest>) -> Result<Response<EnrolResponse>, Status> {
+impl Enrollment for EnrollmentService {
+    async fn enroll(&self, request: Request<EnrollRequest>) -> Result<Response<EnrollResponse>, Status> {
         let caller = caller(&request)?;
         let done = Self::enrol(self, request.into_inner(), caller.address).await;
         self.told("enroll", &caller, done).await
@@ -286,10 +286,10 @@ impl Enrolment for EnrolmentService {
         self.told("confirm", &caller, done).await
     }
 
-    async fn introduce(
+    async fn discover(
         &self,
-        request: Request<IntroduceRequest>,
-    ) -> Result<Response<IntroduceResponse>, Status> {
+        request: Request<DiscoverRequest>,
+    ) -> Result<Response<DiscoverResponse>, Status> {
         let caller = caller(&request)?;
         let done = Self::introduce(self, request.into_inner(), &caller).await;
         self.told("discover", &caller, done).await

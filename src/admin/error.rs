@@ -73,7 +73,7 @@ impl Problem {
             _ => Code::Unavailable,
         };
         // Members of an earlier release only report the reason `timeout`.
-        let unsure = failed.unsure || failed.reason == "timeout";
+        let unsure = failed.maybe_applied || failed.reason == "timeout";
         Self { unsure, ..Self::new(code, failed.reason, failed.message) }
     }
 }
@@ -193,7 +193,12 @@ mod tests {
         };
         assert_eq!(failed("no_quorum"), Code::FailedPrecondition);
         let is_unsure = |reason: &str, unsure| {
-            Problem::failed(v1::Failed { reason: reason.into(), message: String::new(), unsure }).unsure
+            Problem::failed(v1::Failed {
+                reason: reason.into(),
+                message: String::new(),
+                maybe_applied: unsure,
+            })
+            .unsure
         };
         assert!(is_unsure("no_quorum", true) && !is_unsure("no_quorum", false));
         assert!(is_unsure("timeout", false), "as members said it who did not say more");

@@ -24,7 +24,10 @@ use warren_store::{AgentRecord, Result, Store, audit};
 use warren_traffic::registry::Registry;
 use warren_wire::{
     convert::Snapshot,
-    v1::{Ask, ConfigChange, GroupSnapshot, ask::Command, config_change::Change, propose_response::Outcome},
+    v1::{
+        ChangeRequest, ConfigChange, GroupSnapshot, change_request::Command, config_change::Change,
+        propose_response::Outcome,
+    },
 };
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -117,7 +120,7 @@ fn together(inherited: &str, since: &str) -> Result<String, ConfigError> {
 
 async fn put(registry: &Registry, group: GroupId, revision: u64, document: String) -> Result<u64, String> {
     let change = ConfigChange { expected_revision: Some(revision), change: Some(Change::Replace(document)) };
-    let ask = Ask {
+    let ask = ChangeRequest {
         request_id: RequestId(random()).to_string(),
         author: WHO.to_owned(),
         command: Some(Command::Config(change)),

@@ -21,7 +21,7 @@ use warren_traffic::{
 };
 use warren_wire::v1;
 
-use crate::enrol::EnrolmentService;
+use crate::enrol::EnrollmentService;
 
 mod agents;
 mod api;
@@ -97,7 +97,7 @@ pub fn routes(context: Context) -> Routes {
             ))+
         };
     }
-    let routes = Routes::new(EnrolmentService::new(&context).into_server());
+    let routes = Routes::new(EnrollmentService::new(&context).into_server());
     let routes = mount!(
         routes,
         customers_server::CustomersServer,

@@ -15,7 +15,7 @@ impl Api {
     pub(super) async fn log_of(&self, asked: AgentLogRequest) -> Result<AgentLog, Problem> {
         let agent = self.find_agent(&asked.agent).await?;
         let limit = if asked.limit == 0 { LINES_DEFAULT } else { asked.limit.min(LINES_MAX) };
-        let request = LogRequest { after: asked.after, limit, detail: asked.detail };
+        let request = LogRequest { after: asked.after, limit, verbose: asked.detail };
         let answer = self.context.registry.log_of((agent.group, agent.id), request).await;
         let Some(answer) = answer else {
             let message = format!("agent `{}` is no member with a tunnel to this gateway", agent.name);

@@ -13,7 +13,10 @@ use warren_traffic::{
 };
 use warren_wire::{
     convert::Snapshot,
-    v1::{Ask, ConfigChange, ask::Command, config_change::Change, propose_response::Outcome},
+    v1::{
+        ChangeRequest, ConfigChange, change_request::Command, config_change::Change,
+        propose_response::Outcome,
+    },
 };
 
 use super::{Api, auth::Actor, error::Problem};
@@ -34,7 +37,8 @@ pub(crate) async fn propose(
     command: Command,
 ) -> Result<u64, Problem> {
     let request_id = RequestId(rand::rng().random()).to_string();
-    let ask = Ask { request_id, author: author.to_owned(), command: Some(command), ..Default::default() };
+    let ask =
+        ChangeRequest { request_id, author: author.to_owned(), command: Some(command), ..Default::default() };
     let response = registry.propose(group, ask, PROPOSE_MAX).await?;
     match response.outcome {
         Some(Outcome::Revision(revision)) => Ok(revision),

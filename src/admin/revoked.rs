@@ -15,7 +15,7 @@ use tracing::{info, warn};
 use warren_core::id::{AgentId, GroupId};
 use warren_store::{Store, audit};
 use warren_traffic::registry::Registry;
-use warren_wire::v1::{RemoveMember, ask::Command};
+use warren_wire::v1::{RemoveMember, change_request::Command};
 
 use crate::propose::propose;
 

@@ -3,7 +3,7 @@ use warren_core::id::Name;
 use warren_store::GroupRecord;
 use warren_wire::v1::{
     DeleteSecretRequest, DeleteSecretResponse, ListSecretsRequest, ListSecretsResponse, Secret, SecretInfo,
-    SetSecret, SetSecretRequest, ask::Command, secrets_server::Secrets,
+    SetSecret, SetSecretRequest, change_request::Command, secrets_server::Secrets,
 };
 
 use super::{Api, Services, auth::Actor, error::Problem};

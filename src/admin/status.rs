@@ -161,7 +161,7 @@ impl Gathered {
     pub(super) fn has_looked(&self, agent: AgentId, revision: Revision) -> bool {
         let member = self.observed.as_ref().and_then(|observed| observed.members.get(&agent));
         let own = member.and_then(|member| member.snapshot.as_deref());
-        own.and_then(|own| own.own.looked).is_none_or(|looked| looked >= revision)
+        own.and_then(|own| own.own.probed_revision).is_none_or(|looked| looked >= revision)
     }
 
     /// What members with a tunnel here report of their site keys.

@@ -35,7 +35,7 @@ impl Api {
                 && found.result.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
             let result = if is_word { found.result } else { "unknown".to_owned() };
             let detail = cut_short(&found.detail, DETAIL_MAX).into();
-            Trial { member, member_name, result, detail, took_us: found.took_us }
+            Trial { member, member_name, result, detail, took_us: found.duration_us }
         });
         Ok(TestResourceResponse { trials: trials.collect() })
     }

@@ -14,7 +14,7 @@ use tonic::{
 use tower::service_fn;
 use warren_identity::tls;
 use warren_tunnel::dial::{Connector, DialError};
-use warren_wire::v1::enrolment_client::EnrolmentClient;
+use warren_wire::v1::enrollment_client::EnrollmentClient;
 
 use crate::{
     config::GatewayUrl,
@@ -72,7 +72,7 @@ impl Cloud {
     /// revocation is final, whatever other gateways would answer.
     pub(crate) async fn ask<T, F>(
         &self,
-        call: impl Fn(EnrolmentClient<Channel>) -> F,
+        call: impl Fn(EnrollmentClient<Channel>) -> F,
     ) -> Result<T, CloudError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
@@ -102,7 +102,7 @@ impl Cloud {
     async fn ask_one<T, F>(
         &self,
         gateway: &GatewayUrl,
-        call: impl Fn(EnrolmentClient<Channel>) -> F,
+        call: impl Fn(EnrollmentClient<Channel>) -> F,
     ) -> Result<T, CloudError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
@@ -116,7 +116,7 @@ impl Cloud {
                 unreachable(format!("HTTP/2 handshake timed out after {}", format_duration(STEP_WITHIN)))
             })?
             .map_err(|error| unreachable(causes(&error)))?;
-        let answer = timeout(ANSWER_WITHIN, call(EnrolmentClient::new(channel))).await.map_err(|_| {
+        let answer = timeout(ANSWER_WITHIN, call(EnrollmentClient::new(channel))).await.map_err(|_| {
             unreachable(format!("request timed out after {}", format_duration(ANSWER_WITHIN)))
         })?;
         answer.map(Response::into_inner).map_err(|status| judge(gateway, &status, &opened))
@@ -286,11 +286,11 @@ mod tests {
             let tls = GatewayTls::new(roots(), None, None, ALPN).unwrap();
             let cloud = Cloud::new(gateways, Arc::new(Direct), tls);
             let csr = warren_identity::PrivateKey::generate().unwrap().csr_der().unwrap();
-            let request = v1::EnrolRequest { token: TOKEN.into(), csr: csr.into(), ..Default::default() };
+            let request = v1::EnrollRequest { token: TOKEN.into(), csr: csr.into(), ..Default::default() };
             cloud
                 .ask(|mut client| {
                     let request = request.clone();
-                    async move { client.enrol(request).await }
+                    async move { client.enroll(request).await }
                 })
                 .await
         };

@@ -137,8 +137,8 @@ impl Desk {
         };
         let looked = self.looked.borrow().clone();
         report.site_key = self.site_key.to_string();
-        report.looked = Some(looked.revision);
-        report.answering = looked.answering.iter().map(ToString::to_string).collect();
+        report.probed_revision = Some(looked.revision);
+        report.recovering_resources = looked.answering.iter().map(ToString::to_string).collect();
         convert::tell_vitals(&mut report, &self.vitals.borrow());
         report
     }
@@ -157,7 +157,7 @@ impl Desk {
             let view: Arc<GroupView> = views.borrow_and_update().clone();
             self.looked.mark_unchanged();
             let whole = convert::snapshot(&view, self.report());
-            room.send(Ok(if asked.differences { sent.shorten(whole) } else { whole }));
+            room.send(Ok(if asked.accept_deltas { sent.shorten(whole) } else { whole }));
             drop(view);
             // The first change is sent at once. Changes soon after it are sent together.
             let next = tokio::time::Instant::now() + COALESCE;
@@ -196,7 +196,7 @@ impl Control for Service {
         &self,
         request: Request<v1::ProposeRequest>,
     ) -> Result<Response<v1::ProposeResponse>, Status> {
-        let v1::ProposeRequest { ask, signature, timeout_ms } = request.into_inner();
+        let v1::ProposeRequest { change_request: ask, signature, timeout_ms } = request.into_inner();
         let warrant =
             Warrant::read(ask, signature).map_err(|error| Status::invalid_argument(causes(&error)))?;
         let within = match timeout_ms {
@@ -230,13 +230,13 @@ impl Control for Service {
         Ok(Response::new(v1::HistoryResponse { entries: newest_first.map(convert::history_entry).collect() }))
     }
 
-    async fn inform(
+    async fn update_trust(
         &self,
-        request: Request<v1::InformRequest>,
-    ) -> Result<Response<v1::InformResponse>, Status> {
+        request: Request<v1::UpdateTrustRequest>,
+    ) -> Result<Response<v1::UpdateTrustResponse>, Status> {
         let informed = self.desk.group.inform(&notice(request.get_ref())).await;
         informed.map_err(|error| Status::unavailable(error.to_string()))?;
-        Ok(Response::new(v1::InformResponse {}))
+        Ok(Response::new(v1::UpdateTrustResponse {}))
     }
 
     async fn log(&self, request: Request<v1::LogRequest>) -> Result<Response<v1::LogResponse>, Status> {
@@ -246,7 +246,7 @@ impl Control for Service {
                 "remote log access is disabled on this agent (`remote_logs: false`)",
             ));
         };
-        let v1::LogRequest { after, limit, detail } = *request.get_ref();
+        let v1::LogRequest { after, limit, verbose: detail } = *request.get_ref();
         if detail {
             journal.want_detail();
         }
@@ -254,7 +254,7 @@ impl Control for Service {
         Ok(Response::new(v1::LogResponse { lines, last }))
     }
 
-    async fn look(&self, request: Request<v1::LookRequest>) -> Result<Response<v1::LookResponse>, Status> {
+    async fn probe(&self, request: Request<v1::ProbeRequest>) -> Result<Response<v1::ProbeResponse>, Status> {
         let Some(looker) = &self.desk.looker else {
             return Err(Status::unimplemented("this agent does not support on-demand health checks"));
         };
@@ -269,12 +269,16 @@ impl Control for Service {
             Err(failure) => (failure.result(), failure.to_string()),
         };
         let took_us = u64::try_from(begun.elapsed().as_micros()).unwrap_or(u64::MAX);
-        Ok(Response::new(v1::LookResponse { result: result.as_str().to_owned(), detail, took_us }))
+        Ok(Response::new(v1::ProbeResponse {
+            result: result.as_str().to_owned(),
+            detail,
+            duration_us: took_us,
+        }))
     }
 }
 
 /// Ids that cannot be read are skipped; the others still count.
-fn notice(told: &v1::InformRequest) -> Notice {
+fn notice(told: &v1::UpdateTrustRequest) -> Notice {
     let read = |ids: &[String]| ids.iter().filter_map(|id| id.parse().ok()).collect::<Vec<AgentId>>();
     Notice {
         revoked: read(&told.revoked),
@@ -297,7 +301,7 @@ fn response(answer: Result<Answer, ProposeError>) -> v1::ProposeResponse {
             Outcome::Failed(v1::Failed {
                 reason: error.reason().to_owned(),
                 message: error.to_string(),
-                unsure,
+                maybe_applied: unsure,
             })
         }
     };

@@ -110,16 +110,19 @@ fn claims(token: &str) -> Option<serde_json::Value> {
 }
 
 /// The enrolment request for `csr`, DER.
-pub(crate) fn request(token: &Token, csr: Vec<u8>, name: &str) -> Result<v1::EnrolRequest, EnrolError> {
+pub(crate) fn request(token: &Token, csr: Vec<u8>, name: &str) -> Result<v1::EnrollRequest, EnrolError> {
     let (token, name, version) = (read_token(token)?, name.to_owned(), crate::VERSION.to_owned());
-    Ok(v1::EnrolRequest { token, csr: csr.into(), name, version })
+    Ok(v1::EnrollRequest { token, csr: csr.into(), name, version })
 }
 
 /// Sends it once.
-pub(crate) async fn ask(cloud: &Cloud, request: &v1::EnrolRequest) -> Result<v1::EnrolResponse, CloudError> {
-    let call = |mut client: v1::enrolment_client::EnrolmentClient<_>| {
+pub(crate) async fn ask(
+    cloud: &Cloud,
+    request: &v1::EnrollRequest,
+) -> Result<v1::EnrollResponse, CloudError> {
+    let call = |mut client: v1::enrollment_client::EnrollmentClient<_>| {
         let request = request.clone();
-        async move { client.enrol(request).await }
+        async move { client.enroll(request).await }
     };
     cloud.ask(call).await
 }
@@ -133,7 +136,7 @@ pub(crate) fn read_token(token: &Token) -> Result<String, EnrolError> {
     if read.is_empty() { Err(EnrolError::NoToken) } else { Ok(read) }
 }
 
-pub(crate) fn read_answer(answer: v1::EnrolResponse) -> Result<(Facts, Issued), EnrolError> {
+pub(crate) fn read_answer(answer: v1::EnrollResponse) -> Result<(Facts, Issued), EnrolError> {
     let unusable = |error: warren_core::id::IdError| EnrolError::Answer(error.to_string());
     let agent: AgentId = answer.agent_id.parse().map_err(unusable)?;
     let group: GroupId = answer.group_id.parse().map_err(unusable)?;

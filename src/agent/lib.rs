@@ -1,7 +1,7 @@
 //! The agent: runs behind the firewall, dials out, and carries sessions to the site's targets.
 //!
 //! ```text
-//!              Enrolment (gRPC)                tunnels (WebSocket on 443)
+//!              Enrollment (gRPC)                tunnels (WebSocket on 443)
 //!   enrol, renewal, membership ◀──▶ GATEWAY ◀────────────────────────────▶ uplink
 //!                                                                            │ Incoming
 //!                                              echo ◀── sessions ──▶ control ┘ (Watch, Propose, History)

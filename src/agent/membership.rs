@@ -185,10 +185,10 @@ impl Membership {
 
     async fn introduce(&self, has_log: bool) -> Result<Introduction, CloudError> {
         let (peer_address, name) = (self.address.clone(), self.name.clone());
-        let request = v1::IntroduceRequest { peer_address, has_log, name };
+        let request = v1::DiscoverRequest { peer_address, has_log, name };
         let answer = self.cloud.ask(|mut client| {
             let request = request.clone();
-            async move { client.introduce(request).await }
+            async move { client.discover(request).await }
         });
         Ok(read_introduction(answer.await?, self.me))
     }
@@ -275,9 +275,9 @@ pub(crate) fn is_member(view: &GroupView, me: AgentId) -> bool {
 }
 
 /// Peers with unreadable ids are skipped: another peer may be enough.
-fn read_introduction(answer: v1::IntroduceResponse, me: AgentId) -> Introduction {
+fn read_introduction(answer: v1::DiscoverResponse, me: AgentId) -> Introduction {
     let peers = answer.peers.into_iter().filter_map(|peer| Some((peer.id.parse().ok()?, peer.address)));
-    Introduction { found: answer.found, peers: peers.filter(|(id, _)| *id != me).collect() }
+    Introduction { found: answer.bootstrap, peers: peers.filter(|(id, _)| *id != me).collect() }
 }
 
 /// The command that gives the group the app's resource; `None` if the group has it.
@@ -331,10 +331,10 @@ mod tests {
     #[test]
     fn an_introduction_leaves_out_ourselves_and_what_cannot_be_read() {
         let me = AgentId::from_random(1);
-        let peer = |id: String| v1::introduce_response::Peer { id, address: "10.0.0.2:7400".into() };
+        let peer = |id: String| v1::discover_response::Peer { id, address: "10.0.0.2:7400".into() };
         let other = AgentId::from_random(2);
         let peers = vec![peer(me.to_string()), peer("??".into()), peer(other.to_string())];
-        let read = read_introduction(v1::IntroduceResponse { found: false, peers }, me);
+        let read = read_introduction(v1::DiscoverResponse { bootstrap: false, peers }, me);
         assert_eq!(read, Introduction { found: false, peers: vec![(other, "10.0.0.2:7400".into())] });
     }
 }

@@ -254,7 +254,7 @@ async fn ask(member: &Member, roster: &Roster, last_leader: Option<AgentId>) -> 
             let word = async {
                 let answer = ping(member, *voter, roster.seats.get(voter)?, deadline).await?;
                 let last_log = serde_json::from_slice(&answer.last_log).ok();
-                let leads = leader == Some(*voter) && answer.leads == Some(true);
+                let leads = leader == Some(*voter) && answer.leadership_confirmed == Some(true);
                 Some(Word { sees_leader: !answer.leader.is_empty(), leads, last_log })
             };
             (*voter, word.await)

@@ -180,7 +180,7 @@ async fn ask(member: &Member, peer: AgentId, address: &str, deadline: Instant) -
         name: member.options.name.clone(),
         peer_address: member.address(),
         version: member.options.version.clone(),
-        level: member.tuning.level.number(),
+        feature_level: member.tuning.level.number(),
     });
     request.set_timeout(ASK_DEADLINE);
     let mut client = member.pool.stranger(peer, address);

@@ -67,11 +67,11 @@ pub(crate) struct Said {
 impl Said {
     fn read(answer: &v1::PingResponse) -> Self {
         Self {
-            hears: answer.hears.iter().filter_map(|id| id.parse().ok()).collect(),
+            hears: answer.reachable_peers.iter().filter_map(|id| id.parse().ok()).collect(),
             leader: answer.leader.parse().ok(),
-            leads: answer.leads,
-            leaving: answer.leaving,
-            level: Level::known_to(answer.level),
+            leads: answer.leadership_confirmed,
+            leaving: answer.shutting_down,
+            level: Level::known_to(answer.feature_level),
         }
     }
 }

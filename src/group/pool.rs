@@ -57,8 +57,8 @@ impl Pool {
             from: self.me.to_string(),
             to: to.to_string(),
             epoch: own.epoch,
-            from_log: own.log,
-            to_log,
+            from_log_id: own.log,
+            to_log_id: to_log,
         })
     }
 

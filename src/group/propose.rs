@@ -20,7 +20,7 @@ use warren_core::{
     id::AgentId,
     state::{Accepted, Answer, Command, Proposal, Refusal, RequestId},
 };
-use warren_wire::v1::{PeerProposal, peer_answer::Outcome};
+use warren_wire::v1::{PeerProposal, peer_proposal_response::Outcome};
 
 use crate::{
     change,
@@ -280,7 +280,7 @@ async fn forward(
     };
     let message = match warrant {
         Some(Warrant { ask, signature, .. }) => {
-            PeerProposal { ask: ask.clone(), signature: signature.clone(), ..Default::default() }
+            PeerProposal { change_request: ask.clone(), signature: signature.clone(), ..Default::default() }
         }
         None => {
             let proposal = serde_json::to_vec(ask).map_err(|e| reason(e.to_string()))?.into();

@@ -112,8 +112,8 @@ impl Survivor {
                 from: me.to_string(),
                 to: other.agent.to_string(),
                 epoch: self.recovery.epoch,
-                from_log: self.remains.mark.log,
-                to_log: self.seats.get(&other.agent).map_or(0, |seat| seat.log),
+                from_log_id: self.remains.mark.log,
+                to_log_id: self.seats.get(&other.agent).map_or(0, |seat| seat.log),
             };
             let ping = client.ping(Request::new(v1::PingRequest { envelope: Some(envelope) }));
             matches!(timeout(within, ping).await, Ok(Ok(_))).then_some(other.agent)

@@ -22,7 +22,7 @@ use openraft::{
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Request, Status};
 use warren_core::id::AgentId;
-use warren_wire::v1::HandOverRequest;
+use warren_wire::v1::TransferLeadershipRequest;
 
 use crate::{
     ballot,
@@ -118,11 +118,11 @@ async fn ask(member: &Member, roster: &Roster, voter: AgentId, heir: AgentId, te
         return false;
     };
     let envelope = member.pool.envelope(voter, member.log.mark(), seat.log);
-    let mut request = Request::new(HandOverRequest { envelope, to: heir.to_string(), term });
+    let mut request = Request::new(TransferLeadershipRequest { envelope, to: heir.to_string(), term });
     let within = member.timing.hand_over();
     request.set_timeout(within);
     let mut client = member.pool.client(voter, &seat.address);
-    match timeout(within, client.hand_over(request)).await {
+    match timeout(within, client.transfer_leadership(request)).await {
         Ok(Ok(_)) => true,
         Ok(Err(status)) => {
             tracing::debug!(%voter, %status, "voter does not yield");

@@ -84,7 +84,8 @@ impl PeerService {
             );
             return Err(refused("revoked", told));
         }
-        let v1::Envelope { epoch, from_log, to_log, .. } = envelope.cloned().unwrap_or_default();
+        let v1::Envelope { epoch, from_log_id: from_log, to_log_id: to_log, .. } =
+            envelope.cloned().unwrap_or_default();
         let seat = member.roster().seats.remove(&caller);
         let known = seat.as_ref().map_or(0, |seat| seat.log);
         let call = Call { caller, from: Mark { epoch, log: from_log }, to_log, known, joins };
@@ -178,7 +179,7 @@ impl PeerService {
         caller: AgentId,
         message: v1::PeerProposal,
     ) -> Result<Result<(Ask, bool), Refusal>, Status> {
-        let v1::PeerProposal { proposal, ask, signature, .. } = message;
+        let v1::PeerProposal { proposal, change_request: ask, signature, .. } = message;
         if ask.is_empty() {
             // Until a gateway has sent its public keys, members are trusted.
             let for_gateway = self.member.trust.is_asked(&[], &[]).is_none();
@@ -197,7 +198,7 @@ impl PeerService {
     }
 
     fn joining(&self, request: v1::JoinRequest, agent: AgentId) -> Result<Newcomer, Status> {
-        let v1::JoinRequest { envelope, name, peer_address, version, level } = request;
+        let v1::JoinRequest { envelope, name, peer_address, version, feature_level: level } = request;
         let fits = |text: &str| text.len() <= TEXT_MAX;
         let port =
             peer_address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
@@ -209,7 +210,7 @@ impl PeerService {
         if !(fits(&name) && fits(&peer_address) && fits(&version)) {
             return Err(Status::invalid_argument("name, address or version is too long"));
         }
-        let log = envelope.map_or(0, |envelope| envelope.from_log);
+        let log = envelope.map_or(0, |envelope| envelope.from_log_id);
         let seat = Seat { address: peer_address, name, log };
         Ok(Newcomer { agent, seat, version, level: Level::known_to(level) })
     }
@@ -280,8 +281,11 @@ impl Peer for PeerService {
         reply(&answer.map_err(stopped)?)
     }
 
-    async fn propose(&self, request: Request<v1::PeerProposal>) -> Result<Response<v1::PeerAnswer>, Status> {
-        use v1::peer_answer::Outcome;
+    async fn propose(
+        &self,
+        request: Request<v1::PeerProposal>,
+    ) -> Result<Response<v1::PeerProposalResponse>, Status> {
+        use v1::peer_proposal_response::Outcome;
         let caller = self.caller(&request, request.get_ref().envelope.as_ref())?;
         self.of_the_group(caller)?;
         if request.get_ref().proposal.len() > PROPOSAL_MAX {
@@ -301,7 +305,7 @@ impl Peer for PeerService {
             Ok(told) => Outcome::Answer(write(&told)?),
             Err(denied) => Outcome::Failed(write_denied(&denied)),
         };
-        Ok(Response::new(v1::PeerAnswer { outcome: Some(outcome) }))
+        Ok(Response::new(v1::PeerProposalResponse { outcome: Some(outcome) }))
     }
 
     async fn join(&self, request: Request<v1::JoinRequest>) -> Result<Response<v1::JoinResponse>, Status> {
@@ -339,16 +343,16 @@ impl Peer for PeerService {
         Ok(Response::new(v1::JoinResponse { outcome: Some(outcome) }))
     }
 
-    async fn hand_over(
+    async fn transfer_leadership(
         &self,
-        request: Request<v1::HandOverRequest>,
-    ) -> Result<Response<v1::HandOverResponse>, Status> {
+        request: Request<v1::TransferLeadershipRequest>,
+    ) -> Result<Response<v1::TransferLeadershipResponse>, Status> {
         let caller = self.caller(&request, request.get_ref().envelope.as_ref())?;
         self.of_the_group(caller)?;
-        let v1::HandOverRequest { to, term, .. } = request.into_inner();
+        let v1::TransferLeadershipRequest { to, term, .. } = request.into_inner();
         let heir = to.parse().map_err(|_| Status::invalid_argument(format!("`{to}` is no agent id")))?;
         resign::take(&self.member, caller, heir, term).await?;
-        Ok(Response::new(v1::HandOverResponse {}))
+        Ok(Response::new(v1::TransferLeadershipResponse {}))
     }
 
     async fn ping(&self, request: Request<v1::PingRequest>) -> Result<Response<v1::PingResponse>, Status> {
@@ -362,11 +366,11 @@ impl Peer for PeerService {
             term,
             leader: visible_leader(&self.member).map(|leader| leader.to_string()).unwrap_or_default(),
             applied: self.member.current.borrow().applied.map_or(0, |id| id.index),
-            hears: self.member.watched.hears(now).iter().map(ToString::to_string).collect(),
+            reachable_peers: self.member.watched.hears(now).iter().map(ToString::to_string).collect(),
             last_log: last_log.unwrap_or_default(),
-            leaving: self.member.leaving.load(Relaxed),
-            level: self.member.tuning.level.number(),
-            leads: match self.member.standing() {
+            shutting_down: self.member.leaving.load(Relaxed),
+            feature_level: self.member.tuning.level.number(),
+            leadership_confirmed: match self.member.standing() {
                 Standing::Leads => Some(true),
                 Standing::Cut => Some(false),
                 _ => None,

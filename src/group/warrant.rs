@@ -98,12 +98,12 @@ mod tests {
 
     fn warrant(seen: u64, author: &str) -> Warrant {
         let remove = v1::RemoveMember { member: "agt-0000000001".into() };
-        let ask = v1::Ask {
+        let ask = v1::ChangeRequest {
             request_id: RequestId(5).to_string(),
             author: author.into(),
             group: GroupId::from_random(1).to_string(),
-            seen,
-            command: Some(v1::ask::Command::Remove(remove)),
+            known_index: seen,
+            command: Some(v1::change_request::Command::Remove(remove)),
         };
         Warrant::read(ask.encode_to_vec().into(), Bytes::new()).unwrap()
     }

@@ -94,7 +94,7 @@ pub(crate) async fn keep(registry: Registry, store: Arc<dyn Store>, tunnel: Arc<
 async fn watch(registry: &Registry, store: &dyn Store, tunnel: &Tunnel) -> Result<(), ControlError> {
     let mut client = connect(tunnel).await?;
     let first = async {
-        Words::begin(client.watch(v1::WatchRequest { differences: true }).await?.into_inner()).await
+        Words::begin(client.watch(v1::WatchRequest { accept_deltas: true }).await?.into_inner()).await
     };
     let words = timeout(FIRST_WORD_WITHIN, first).await.map_err(|_| ControlError::Silent)??;
     let group = registry.entry(tunnel.group);
@@ -132,7 +132,7 @@ async fn inform(registry: &Registry, store: &dyn Store, tunnel: &Tunnel, mut cli
             now_s(),
         );
         if told.as_ref() != Some(&notice) {
-            match timeout(INFORM_WITHIN, client.inform(notice.clone())).await {
+            match timeout(INFORM_WITHIN, client.update_trust(notice.clone())).await {
                 Ok(Ok(_)) => told = Some(notice),
                 // An agent of an earlier release learns of revocations from its group only.
                 Ok(Err(status)) if status.code() == Code::Unimplemented => std::future::pending().await,

@@ -228,7 +228,7 @@ impl Role {
 pub struct WatchRequest {
     /// The gateway understands snapshots with a `difference`.
     #[prost(bool, tag = "1")]
-    pub differences: bool,
+    pub accept_deltas: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GroupSnapshot {
@@ -262,32 +262,32 @@ pub struct GroupSnapshot {
     pub self_: ::core::option::Option<SelfReport>,
     /// Why this member takes no part in its group, in words for people; empty while it does.
     #[prost(string, tag = "12")]
-    pub trouble: ::prost::alloc::string::String,
+    pub error: ::prost::alloc::string::String,
     /// How often the group was founded or recovered, 0 from members that do not say. What members of an earlier epoch say no
     /// longer counts.
     #[prost(uint64, tag = "13")]
     pub epoch: u64,
     /// Whom it hears at this moment; absent when it does not say.
     #[prost(message, optional, tag = "14")]
-    pub hears: ::core::option::Option<Witness>,
+    pub reachability: ::core::option::Option<Reachability>,
     /// What there is, and never the secrets themselves.
     #[prost(message, repeated, tag = "15")]
     pub secrets: ::prost::alloc::vec::Vec<SecretInfo>,
     /// If present, `resources` and `document` hold only what has changed since the snapshot before, in the same call.
     #[prost(message, optional, tag = "16")]
-    pub difference: ::core::option::Option<Difference>,
+    pub delta: ::core::option::Option<Delta>,
 }
 /// What a snapshot takes over from the one before it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Difference {
+pub struct Delta {
     /// Names of resources that are gone. All others stay, unless `resources` has them anew.
     #[prost(string, repeated, tag = "1")]
     pub removed: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Bytes at the start and at the end of the document that stay. `document` is what stands between them.
     #[prost(uint64, tag = "2")]
-    pub same_start: u64,
+    pub prefix_length: u64,
     #[prost(uint64, tag = "3")]
-    pub same_end: u64,
+    pub suffix_length: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SecretInfo {
@@ -303,13 +303,13 @@ pub struct SecretInfo {
     pub sealed_for: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Witness {
+pub struct Reachability {
     /// Agent ids.
     #[prost(string, repeated, tag = "1")]
-    pub members: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    pub reachable_peers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Ids of members that it heard before, whose port refuses since, and that call it no more: their process has ended.
     #[prost(string, repeated, tag = "2")]
-    pub ended: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    pub exited_peers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// How the member is doing by its own account.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -338,19 +338,19 @@ pub struct SelfReport {
     pub disk: ::core::option::Option<Reading>,
     /// Config revision up to which it has looked at every resource; absent when it does not say.
     #[prost(uint64, optional, tag = "9")]
-    pub looked: ::core::option::Option<u64>,
+    pub probed_revision: ::core::option::Option<u64>,
     /// Resources that it judges down and that took a connection at its last look.
     #[prost(string, repeated, tag = "10")]
-    pub answering: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    pub recovering_resources: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Public half of the site's key, empty when it has none.
     #[prost(string, tag = "11")]
     pub site_key: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProposeRequest {
-    /// An `Ask`. The leader reads these very bytes, whoever passes them on.
+    /// An `ChangeRequest`. The leader reads these very bytes, whoever passes them on.
     #[prost(bytes = "bytes", tag = "1")]
-    pub ask: ::prost::bytes::Bytes,
+    pub change_request: ::prost::bytes::Bytes,
     /// The gateways' signature under it, 64 bytes.
     #[prost(bytes = "bytes", tag = "2")]
     pub signature: ::prost::bytes::Bytes,
@@ -360,7 +360,7 @@ pub struct ProposeRequest {
 }
 /// What a gateway wants of a group.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Ask {
+pub struct ChangeRequest {
     /// 32 hexadecimal digits; the same request sent again is applied once.
     #[prost(string, tag = "1")]
     pub request_id: ::prost::alloc::string::String,
@@ -373,12 +373,12 @@ pub struct Ask {
     /// Index of the group's log up to which the gateway knows it. Once the log is much longer, the request's id may be forgotten,
     /// and the ask is refused.
     #[prost(uint64, tag = "4")]
-    pub seen: u64,
-    #[prost(oneof = "ask::Command", tags = "5, 6, 7, 8, 9, 10")]
-    pub command: ::core::option::Option<ask::Command>,
+    pub known_index: u64,
+    #[prost(oneof = "change_request::Command", tags = "5, 6, 7, 8, 9, 10")]
+    pub command: ::core::option::Option<change_request::Command>,
 }
-/// Nested message and enum types in `Ask`.
-pub mod ask {
+/// Nested message and enum types in `ChangeRequest`.
+pub mod change_request {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Command {
         #[prost(message, tag = "5")]
@@ -500,7 +500,7 @@ pub struct Failed {
     pub message: ::prost::alloc::string::String,
     /// A leader may have got it: it may still be applied, and asking again with the same request id is safe.
     #[prost(bool, tag = "3")]
-    pub unsure: bool,
+    pub maybe_applied: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HistoryRequest {
@@ -514,7 +514,7 @@ pub struct HistoryResponse {
     pub entries: ::prost::alloc::vec::Vec<HistoryEntry>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct InformRequest {
+pub struct UpdateTrustRequest {
     /// Ids of the group's agents that were revoked and may still hold a valid certificate, at most 1024. Members refuse their
     /// calls for good, also when they are not named again.
     #[prost(string, repeated, tag = "1")]
@@ -530,7 +530,7 @@ pub struct InformRequest {
     pub signers: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct InformResponse {}
+pub struct UpdateTrustResponse {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LogRequest {
     /// Only lines after this one, 0 for the last ones.
@@ -541,7 +541,7 @@ pub struct LogRequest {
     pub limit: u32,
     /// From now on also lines for those who look for a fault, until ten minutes after the last such request.
     #[prost(bool, tag = "3")]
-    pub detail: bool,
+    pub verbose: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LogResponse {
@@ -553,13 +553,13 @@ pub struct LogResponse {
     pub last: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LookRequest {
+pub struct ProbeRequest {
     /// Name of the resource.
     #[prost(string, tag = "1")]
     pub resource: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LookResponse {
+pub struct ProbeResponse {
     /// ok, or what a session would be refused with: refused, timeout, login, ...
     #[prost(string, tag = "1")]
     pub result: ::prost::alloc::string::String,
@@ -568,7 +568,7 @@ pub struct LookResponse {
     pub detail: ::prost::alloc::string::String,
     /// Microseconds.
     #[prost(uint64, tag = "3")]
-    pub took_us: u64,
+    pub duration_us: u64,
 }
 /// Generated client implementations.
 pub mod control_client {
@@ -733,10 +733,13 @@ pub mod control_client {
         }
         /// What the gateway knows of the group: when the session begins, and again when it changes. Answered once the member has
         /// written down whom to refuse.
-        pub async fn inform(
+        pub async fn update_trust(
             &mut self,
-            request: impl tonic::IntoRequest<super::InformRequest>,
-        ) -> std::result::Result<tonic::Response<super::InformResponse>, tonic::Status> {
+            request: impl tonic::IntoRequest<super::UpdateTrustRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::UpdateTrustResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
@@ -746,16 +749,19 @@ pub mod control_client {
                     )
                 })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/warren.v1.Control/Inform");
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.Control/UpdateTrust",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("warren.v1.Control", "Inform"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.Control", "UpdateTrust"));
             self.inner.unary(req, path, codec).await
         }
         /// Tries to reach a resource now, with its login if it has one.
-        pub async fn look(
+        pub async fn probe(
             &mut self,
-            request: impl tonic::IntoRequest<super::LookRequest>,
-        ) -> std::result::Result<tonic::Response<super::LookResponse>, tonic::Status> {
+            request: impl tonic::IntoRequest<super::ProbeRequest>,
+        ) -> std::result::Result<tonic::Response<super::ProbeResponse>, tonic::Status> {
             self.inner
                 .ready()
                 .await
@@ -765,9 +771,9 @@ pub mod control_client {
                     )
                 })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/warren.v1.Control/Look");
+            let path = http::uri::PathAndQuery::from_static("/warren.v1.Control/Probe");
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("warren.v1.Control", "Look"));
+            req.extensions_mut().insert(GrpcMethod::new("warren.v1.Control", "Probe"));
             self.inner.unary(req, path, codec).await
         }
         /// The last lines of the agent's log, if the site lets gateways have them.
@@ -827,15 +833,18 @@ pub mod control_server {
         ) -> std::result::Result<tonic::Response<super::HistoryResponse>, tonic::Status>;
         /// What the gateway knows of the group: when the session begins, and again when it changes. Answered once the member has
         /// written down whom to refuse.
-        async fn inform(
+        async fn update_trust(
             &self,
-            request: tonic::Request<super::InformRequest>,
-        ) -> std::result::Result<tonic::Response<super::InformResponse>, tonic::Status>;
+            request: tonic::Request<super::UpdateTrustRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::UpdateTrustResponse>,
+            tonic::Status,
+        >;
         /// Tries to reach a resource now, with its login if it has one.
-        async fn look(
+        async fn probe(
             &self,
-            request: tonic::Request<super::LookRequest>,
-        ) -> std::result::Result<tonic::Response<super::LookResponse>, tonic::Status>;
+            request: tonic::Request<super::ProbeRequest>,
+        ) -> std::result::Result<tonic::Response<super::ProbeResponse>, tonic::Status>;
         /// The last lines of the agent's log, if the site lets gateways have them.
         async fn log(
             &self,
@@ -1050,23 +1059,25 @@ pub mod control_server {
                     };
                     Box::pin(fut)
                 }
-                "/warren.v1.Control/Inform" => {
+                "/warren.v1.Control/UpdateTrust" => {
                     #[allow(non_camel_case_types)]
-                    struct InformSvc<T: Control>(pub Arc<T>);
-                    impl<T: Control> tonic::server::UnaryService<super::InformRequest>
-                    for InformSvc<T> {
-                        type Response = super::InformResponse;
+                    struct UpdateTrustSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::UpdateTrustRequest>
+                    for UpdateTrustSvc<T> {
+                        type Response = super::UpdateTrustResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::InformRequest>,
+                            request: tonic::Request<super::UpdateTrustRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as Control>::inform(&inner, request).await
+                                <T as Control>::update_trust(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -1077,7 +1088,7 @@ pub mod control_server {
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
                     let fut = async move {
-                        let method = InformSvc(inner);
+                        let method = UpdateTrustSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -1093,23 +1104,23 @@ pub mod control_server {
                     };
                     Box::pin(fut)
                 }
-                "/warren.v1.Control/Look" => {
+                "/warren.v1.Control/Probe" => {
                     #[allow(non_camel_case_types)]
-                    struct LookSvc<T: Control>(pub Arc<T>);
-                    impl<T: Control> tonic::server::UnaryService<super::LookRequest>
-                    for LookSvc<T> {
-                        type Response = super::LookResponse;
+                    struct ProbeSvc<T: Control>(pub Arc<T>);
+                    impl<T: Control> tonic::server::UnaryService<super::ProbeRequest>
+                    for ProbeSvc<T> {
+                        type Response = super::ProbeResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::LookRequest>,
+                            request: tonic::Request<super::ProbeRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as Control>::look(&inner, request).await
+                                <T as Control>::probe(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -1120,7 +1131,7 @@ pub mod control_server {
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
                     let fut = async move {
-                        let method = LookSvc(inner);
+                        let method = ProbeSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -1236,9 +1247,9 @@ pub struct Envelope {
     /// Number of the caller's log, and of the one that it means to call, by its roster; 0 when not known. A member that lost
     /// its log comes back with another one, and is refused.
     #[prost(uint64, tag = "5")]
-    pub from_log: u64,
+    pub from_log_id: u64,
     #[prost(uint64, tag = "6")]
-    pub to_log: u64,
+    pub to_log_id: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RaftMessage {
@@ -1270,24 +1281,24 @@ pub struct SnapshotChunk {
 pub struct PeerProposal {
     #[prost(message, optional, tag = "1")]
     pub envelope: ::core::option::Option<Envelope>,
-    /// JSON of the group crate's own Ask: a proposal of core's, the removal of a member, or how far the log reaches.
+    /// JSON of the group crate's own ChangeRequest: a proposal of core's, the removal of a member, or how far the log reaches.
     #[prost(bytes = "bytes", tag = "2")]
     pub proposal: ::prost::bytes::Bytes,
     #[prost(uint32, tag = "3")]
     pub timeout_ms: u32,
     /// What a gateway asked of the caller, in place of a proposal: the `ask` and `signature` of control's ProposeRequest.
     #[prost(bytes = "bytes", tag = "4")]
-    pub ask: ::prost::bytes::Bytes,
+    pub change_request: ::prost::bytes::Bytes,
     #[prost(bytes = "bytes", tag = "5")]
     pub signature: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PeerAnswer {
-    #[prost(oneof = "peer_answer::Outcome", tags = "1, 2")]
-    pub outcome: ::core::option::Option<peer_answer::Outcome>,
+pub struct PeerProposalResponse {
+    #[prost(oneof = "peer_proposal_response::Outcome", tags = "1, 2")]
+    pub outcome: ::core::option::Option<peer_proposal_response::Outcome>,
 }
-/// Nested message and enum types in `PeerAnswer`.
-pub mod peer_answer {
+/// Nested message and enum types in `PeerProposalResponse`.
+pub mod peer_proposal_response {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Outcome {
         /// JSON of the group crate's own Told: what core answered, or how far the log reaches.
@@ -1311,7 +1322,7 @@ pub struct JoinRequest {
     pub version: ::prost::alloc::string::String,
     /// Feature level that its program knows (core's `Level`); one below the group's is refused.
     #[prost(uint32, tag = "5")]
-    pub level: u32,
+    pub feature_level: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct JoinResponse {
@@ -1350,7 +1361,7 @@ pub struct LeaderHint {
     pub leader: ::core::option::Option<PeerAddress>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HandOverRequest {
+pub struct TransferLeadershipRequest {
     #[prost(message, optional, tag = "1")]
     pub envelope: ::core::option::Option<Envelope>,
     /// Agent id of the voter that shall lead.
@@ -1361,7 +1372,7 @@ pub struct HandOverRequest {
     pub term: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HandOverResponse {}
+pub struct TransferLeadershipResponse {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PingRequest {
     #[prost(message, optional, tag = "1")]
@@ -1378,20 +1389,20 @@ pub struct PingResponse {
     pub applied: u64,
     /// Other members it has heard of lately, for telling a dead member from a cut path.
     #[prost(string, repeated, tag = "4")]
-    pub hears: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    pub reachable_peers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Last entry of its log, JSON of the Raft library's own type: who is behind it does not stand for election. Empty when
     /// its log is.
     #[prost(bytes = "bytes", tag = "5")]
     pub last_log: ::prost::bytes::Bytes,
     /// It is about to stop: nobody hands the lead over to it.
     #[prost(bool, tag = "6")]
-    pub leaving: bool,
+    pub shutting_down: bool,
     /// Feature level that its program knows (core's `Level`): the group works at that of the lowest member.
     #[prost(uint32, tag = "7")]
-    pub level: u32,
+    pub feature_level: u32,
     /// Of one that leads: whether a majority has acknowledged that lately.
     #[prost(bool, optional, tag = "8")]
-    pub leads: ::core::option::Option<bool>,
+    pub leadership_confirmed: ::core::option::Option<bool>,
 }
 /// Generated client implementations.
 pub mod peer_client {
@@ -1544,7 +1555,10 @@ pub mod peer_client {
         pub async fn propose(
             &mut self,
             request: impl tonic::IntoRequest<super::PeerProposal>,
-        ) -> std::result::Result<tonic::Response<super::PeerAnswer>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::PeerProposalResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
@@ -1580,11 +1594,11 @@ pub mod peer_client {
         }
         /// The leader is about to stop, and names who shall lead: the addressee stands for election at once if it is the one
         /// named, and promises its vote to that one otherwise. Refused unless the caller leads.
-        pub async fn hand_over(
+        pub async fn transfer_leadership(
             &mut self,
-            request: impl tonic::IntoRequest<super::HandOverRequest>,
+            request: impl tonic::IntoRequest<super::TransferLeadershipRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::HandOverResponse>,
+            tonic::Response<super::TransferLeadershipResponse>,
             tonic::Status,
         > {
             self.inner
@@ -1596,9 +1610,12 @@ pub mod peer_client {
                     )
                 })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/warren.v1.Peer/HandOver");
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.Peer/TransferLeadership",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("warren.v1.Peer", "HandOver"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.Peer", "TransferLeadership"));
             self.inner.unary(req, path, codec).await
         }
         /// Is the addressee there, and what does it know? Answered to members.
@@ -1653,7 +1670,10 @@ pub mod peer_server {
         async fn propose(
             &self,
             request: tonic::Request<super::PeerProposal>,
-        ) -> std::result::Result<tonic::Response<super::PeerAnswer>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::PeerProposalResponse>,
+            tonic::Status,
+        >;
         /// A newcomer asks to be a member. Answered by the leader, refused with not_leader and its address by others.
         async fn join(
             &self,
@@ -1661,11 +1681,11 @@ pub mod peer_server {
         ) -> std::result::Result<tonic::Response<super::JoinResponse>, tonic::Status>;
         /// The leader is about to stop, and names who shall lead: the addressee stands for election at once if it is the one
         /// named, and promises its vote to that one otherwise. Refused unless the caller leads.
-        async fn hand_over(
+        async fn transfer_leadership(
             &self,
-            request: tonic::Request<super::HandOverRequest>,
+            request: tonic::Request<super::TransferLeadershipRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::HandOverResponse>,
+            tonic::Response<super::TransferLeadershipResponse>,
             tonic::Status,
         >;
         /// Is the addressee there, and what does it know? Answered to members.
@@ -1888,7 +1908,7 @@ pub mod peer_server {
                     struct ProposeSvc<T: Peer>(pub Arc<T>);
                     impl<T: Peer> tonic::server::UnaryService<super::PeerProposal>
                     for ProposeSvc<T> {
-                        type Response = super::PeerAnswer;
+                        type Response = super::PeerProposalResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
@@ -1969,23 +1989,25 @@ pub mod peer_server {
                     };
                     Box::pin(fut)
                 }
-                "/warren.v1.Peer/HandOver" => {
+                "/warren.v1.Peer/TransferLeadership" => {
                     #[allow(non_camel_case_types)]
-                    struct HandOverSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::UnaryService<super::HandOverRequest>
-                    for HandOverSvc<T> {
-                        type Response = super::HandOverResponse;
+                    struct TransferLeadershipSvc<T: Peer>(pub Arc<T>);
+                    impl<
+                        T: Peer,
+                    > tonic::server::UnaryService<super::TransferLeadershipRequest>
+                    for TransferLeadershipSvc<T> {
+                        type Response = super::TransferLeadershipResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::HandOverRequest>,
+                            request: tonic::Request<super::TransferLeadershipRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as Peer>::hand_over(&inner, request).await
+                                <T as Peer>::transfer_leadership(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -1996,7 +2018,7 @@ pub mod peer_server {
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
                     let fut = async move {
-                        let method = HandOverSvc(inner);
+                        let method = TransferLeadershipSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -2096,7 +2118,7 @@ pub mod peer_server {
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct EnrolRequest {
+pub struct EnrollRequest {
     #[prost(string, tag = "1")]
     pub token: ::prost::alloc::string::String,
     /// PKCS#10, DER. Only its public key is used; the gateway chooses the names.
@@ -2109,7 +2131,7 @@ pub struct EnrolRequest {
     pub version: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct EnrolResponse {
+pub struct EnrollResponse {
     #[prost(string, tag = "1")]
     pub agent_id: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
@@ -2145,7 +2167,7 @@ pub struct ConfirmRequest {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConfirmResponse {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct IntroduceRequest {
+pub struct DiscoverRequest {
     /// Where the other members reach the caller, host:port.
     #[prost(string, tag = "1")]
     pub peer_address: ::prost::alloc::string::String,
@@ -2157,16 +2179,16 @@ pub struct IntroduceRequest {
     pub name: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct IntroduceResponse {
+pub struct DiscoverResponse {
     /// The caller, and nobody else ever, starts the group's log.
     #[prost(bool, tag = "1")]
-    pub found: bool,
+    pub bootstrap: bool,
     /// Other agents of the group that have introduced themselves.
     #[prost(message, repeated, tag = "2")]
-    pub peers: ::prost::alloc::vec::Vec<introduce_response::Peer>,
+    pub peers: ::prost::alloc::vec::Vec<discover_response::Peer>,
 }
-/// Nested message and enum types in `IntroduceResponse`.
-pub mod introduce_response {
+/// Nested message and enum types in `DiscoverResponse`.
+pub mod discover_response {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
     pub struct Peer {
         #[prost(string, tag = "1")]
@@ -2180,7 +2202,7 @@ pub struct LeaveRequest {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaveResponse {}
 /// Generated client implementations.
-pub mod enrolment_client {
+pub mod enrollment_client {
     #![allow(
         unused_variables,
         dead_code,
@@ -2191,10 +2213,10 @@ pub mod enrolment_client {
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
     #[derive(Debug, Clone)]
-    pub struct EnrolmentClient<T> {
+    pub struct EnrollmentClient<T> {
         inner: tonic::client::Grpc<T>,
     }
-    impl EnrolmentClient<tonic::transport::Channel> {
+    impl EnrollmentClient<tonic::transport::Channel> {
         /// Attempt to create a new client by connecting to a given endpoint.
         pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
         where
@@ -2205,7 +2227,7 @@ pub mod enrolment_client {
             Ok(Self::new(conn))
         }
     }
-    impl<T> EnrolmentClient<T>
+    impl<T> EnrollmentClient<T>
     where
         T: tonic::client::GrpcService<tonic::body::Body>,
         T::Error: Into<StdError>,
@@ -2223,7 +2245,7 @@ pub mod enrolment_client {
         pub fn with_interceptor<F>(
             inner: T,
             interceptor: F,
-        ) -> EnrolmentClient<InterceptedService<T, F>>
+        ) -> EnrollmentClient<InterceptedService<T, F>>
         where
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
@@ -2237,7 +2259,7 @@ pub mod enrolment_client {
                 http::Request<tonic::body::Body>,
             >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
-            EnrolmentClient::new(InterceptedService::new(inner, interceptor))
+            EnrollmentClient::new(InterceptedService::new(inner, interceptor))
         }
         /// Compress requests with the given encoding.
         ///
@@ -2272,10 +2294,10 @@ pub mod enrolment_client {
         }
         /// Trades a registration token and a certificate request for an identity. UNAVAILABLE with `warren-reason:
         /// awaiting_approval` while people have to approve the caller: it asks again, with the same key and token.
-        pub async fn enrol(
+        pub async fn enroll(
             &mut self,
-            request: impl tonic::IntoRequest<super::EnrolRequest>,
-        ) -> std::result::Result<tonic::Response<super::EnrolResponse>, tonic::Status> {
+            request: impl tonic::IntoRequest<super::EnrollRequest>,
+        ) -> std::result::Result<tonic::Response<super::EnrollResponse>, tonic::Status> {
             self.inner
                 .ready()
                 .await
@@ -2286,10 +2308,11 @@ pub mod enrolment_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/warren.v1.Enrolment/Enrol",
+                "/warren.v1.Enrollment/Enroll",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("warren.v1.Enrolment", "Enrol"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.Enrollment", "Enroll"));
             self.inner.unary(req, path, codec).await
         }
         /// A fresh certificate for the caller's own identity, at half life.
@@ -2307,10 +2330,11 @@ pub mod enrolment_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/warren.v1.Enrolment/Renew",
+                "/warren.v1.Enrollment/Renew",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("warren.v1.Enrolment", "Renew"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.Enrollment", "Renew"));
             self.inner.unary(req, path, codec).await
         }
         /// The caller has stored the certificate that it shows, and will never again show one from before.
@@ -2331,19 +2355,19 @@ pub mod enrolment_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/warren.v1.Enrolment/Confirm",
+                "/warren.v1.Enrollment/Confirm",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("warren.v1.Enrolment", "Confirm"));
+                .insert(GrpcMethod::new("warren.v1.Enrollment", "Confirm"));
             self.inner.unary(req, path, codec).await
         }
         /// Tells the gateway where the caller's peers reach it, and learns whether to found the group or whom to join.
-        pub async fn introduce(
+        pub async fn discover(
             &mut self,
-            request: impl tonic::IntoRequest<super::IntroduceRequest>,
+            request: impl tonic::IntoRequest<super::DiscoverRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::IntroduceResponse>,
+            tonic::Response<super::DiscoverResponse>,
             tonic::Status,
         > {
             self.inner
@@ -2356,11 +2380,11 @@ pub mod enrolment_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/warren.v1.Enrolment/Introduce",
+                "/warren.v1.Enrollment/Discover",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("warren.v1.Enrolment", "Introduce"));
+                .insert(GrpcMethod::new("warren.v1.Enrollment", "Discover"));
             self.inner.unary(req, path, codec).await
         }
         /// The caller has left its group for good, by its own wish: its identity is revoked, as if people had done it.
@@ -2378,16 +2402,17 @@ pub mod enrolment_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/warren.v1.Enrolment/Leave",
+                "/warren.v1.Enrollment/Leave",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("warren.v1.Enrolment", "Leave"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.Enrollment", "Leave"));
             self.inner.unary(req, path, codec).await
         }
     }
 }
 /// Generated server implementations.
-pub mod enrolment_server {
+pub mod enrollment_server {
     #![allow(
         unused_variables,
         dead_code,
@@ -2396,15 +2421,15 @@ pub mod enrolment_server {
         clippy::let_unit_value,
     )]
     use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with EnrolmentServer.
+    /// Generated trait containing gRPC methods that should be implemented for use with EnrollmentServer.
     #[async_trait]
-    pub trait Enrolment: std::marker::Send + std::marker::Sync + 'static {
+    pub trait Enrollment: std::marker::Send + std::marker::Sync + 'static {
         /// Trades a registration token and a certificate request for an identity. UNAVAILABLE with `warren-reason:
         /// awaiting_approval` while people have to approve the caller: it asks again, with the same key and token.
-        async fn enrol(
+        async fn enroll(
             &self,
-            request: tonic::Request<super::EnrolRequest>,
-        ) -> std::result::Result<tonic::Response<super::EnrolResponse>, tonic::Status>;
+            request: tonic::Request<super::EnrollRequest>,
+        ) -> std::result::Result<tonic::Response<super::EnrollResponse>, tonic::Status>;
         /// A fresh certificate for the caller's own identity, at half life.
         async fn renew(
             &self,
@@ -2416,11 +2441,11 @@ pub mod enrolment_server {
             request: tonic::Request<super::ConfirmRequest>,
         ) -> std::result::Result<tonic::Response<super::ConfirmResponse>, tonic::Status>;
         /// Tells the gateway where the caller's peers reach it, and learns whether to found the group or whom to join.
-        async fn introduce(
+        async fn discover(
             &self,
-            request: tonic::Request<super::IntroduceRequest>,
+            request: tonic::Request<super::DiscoverRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::IntroduceResponse>,
+            tonic::Response<super::DiscoverResponse>,
             tonic::Status,
         >;
         /// The caller has left its group for good, by its own wish: its identity is revoked, as if people had done it.
@@ -2430,14 +2455,14 @@ pub mod enrolment_server {
         ) -> std::result::Result<tonic::Response<super::LeaveResponse>, tonic::Status>;
     }
     #[derive(Debug)]
-    pub struct EnrolmentServer<T> {
+    pub struct EnrollmentServer<T> {
         inner: Arc<T>,
         accept_compression_encodings: EnabledCompressionEncodings,
         send_compression_encodings: EnabledCompressionEncodings,
         max_decoding_message_size: Option<usize>,
         max_encoding_message_size: Option<usize>,
     }
-    impl<T> EnrolmentServer<T> {
+    impl<T> EnrollmentServer<T> {
         pub fn new(inner: T) -> Self {
             Self::from_arc(Arc::new(inner))
         }
@@ -2488,9 +2513,9 @@ pub mod enrolment_server {
             self
         }
     }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for EnrolmentServer<T>
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for EnrollmentServer<T>
     where
-        T: Enrolment,
+        T: Enrollment,
         B: Body + std::marker::Send + 'static,
         B::Error: Into<StdError> + std::marker::Send + 'static,
     {
@@ -2505,23 +2530,23 @@ pub mod enrolment_server {
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
-                "/warren.v1.Enrolment/Enrol" => {
+                "/warren.v1.Enrollment/Enroll" => {
                     #[allow(non_camel_case_types)]
-                    struct EnrolSvc<T: Enrolment>(pub Arc<T>);
-                    impl<T: Enrolment> tonic::server::UnaryService<super::EnrolRequest>
-                    for EnrolSvc<T> {
-                        type Response = super::EnrolResponse;
+                    struct EnrollSvc<T: Enrollment>(pub Arc<T>);
+                    impl<T: Enrollment> tonic::server::UnaryService<super::EnrollRequest>
+                    for EnrollSvc<T> {
+                        type Response = super::EnrollResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::EnrolRequest>,
+                            request: tonic::Request<super::EnrollRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as Enrolment>::enrol(&inner, request).await
+                                <T as Enrollment>::enroll(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -2532,7 +2557,7 @@ pub mod enrolment_server {
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
                     let fut = async move {
-                        let method = EnrolSvc(inner);
+                        let method = EnrollSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -2548,10 +2573,10 @@ pub mod enrolment_server {
                     };
                     Box::pin(fut)
                 }
-                "/warren.v1.Enrolment/Renew" => {
+                "/warren.v1.Enrollment/Renew" => {
                     #[allow(non_camel_case_types)]
-                    struct RenewSvc<T: Enrolment>(pub Arc<T>);
-                    impl<T: Enrolment> tonic::server::UnaryService<super::RenewRequest>
+                    struct RenewSvc<T: Enrollment>(pub Arc<T>);
+                    impl<T: Enrollment> tonic::server::UnaryService<super::RenewRequest>
                     for RenewSvc<T> {
                         type Response = super::RenewResponse;
                         type Future = BoxFuture<
@@ -2564,7 +2589,7 @@ pub mod enrolment_server {
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as Enrolment>::renew(&inner, request).await
+                                <T as Enrollment>::renew(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -2591,10 +2616,12 @@ pub mod enrolment_server {
                     };
                     Box::pin(fut)
                 }
-                "/warren.v1.Enrolment/Confirm" => {
+                "/warren.v1.Enrollment/Confirm" => {
                     #[allow(non_camel_case_types)]
-                    struct ConfirmSvc<T: Enrolment>(pub Arc<T>);
-                    impl<T: Enrolment> tonic::server::UnaryService<super::ConfirmRequest>
+                    struct ConfirmSvc<T: Enrollment>(pub Arc<T>);
+                    impl<
+                        T: Enrollment,
+                    > tonic::server::UnaryService<super::ConfirmRequest>
                     for ConfirmSvc<T> {
                         type Response = super::ConfirmResponse;
                         type Future = BoxFuture<
@@ -2607,7 +2634,7 @@ pub mod enrolment_server {
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as Enrolment>::confirm(&inner, request).await
+                                <T as Enrollment>::confirm(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -2634,25 +2661,25 @@ pub mod enrolment_server {
                     };
                     Box::pin(fut)
                 }
-                "/warren.v1.Enrolment/Introduce" => {
+                "/warren.v1.Enrollment/Discover" => {
                     #[allow(non_camel_case_types)]
-                    struct IntroduceSvc<T: Enrolment>(pub Arc<T>);
+                    struct DiscoverSvc<T: Enrollment>(pub Arc<T>);
                     impl<
-                        T: Enrolment,
-                    > tonic::server::UnaryService<super::IntroduceRequest>
-                    for IntroduceSvc<T> {
-                        type Response = super::IntroduceResponse;
+                        T: Enrollment,
+                    > tonic::server::UnaryService<super::DiscoverRequest>
+                    for DiscoverSvc<T> {
+                        type Response = super::DiscoverResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::IntroduceRequest>,
+                            request: tonic::Request<super::DiscoverRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as Enrolment>::introduce(&inner, request).await
+                                <T as Enrollment>::discover(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -2663,7 +2690,7 @@ pub mod enrolment_server {
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
                     let fut = async move {
-                        let method = IntroduceSvc(inner);
+                        let method = DiscoverSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -2679,10 +2706,10 @@ pub mod enrolment_server {
                     };
                     Box::pin(fut)
                 }
-                "/warren.v1.Enrolment/Leave" => {
+                "/warren.v1.Enrollment/Leave" => {
                     #[allow(non_camel_case_types)]
-                    struct LeaveSvc<T: Enrolment>(pub Arc<T>);
-                    impl<T: Enrolment> tonic::server::UnaryService<super::LeaveRequest>
+                    struct LeaveSvc<T: Enrollment>(pub Arc<T>);
+                    impl<T: Enrollment> tonic::server::UnaryService<super::LeaveRequest>
                     for LeaveSvc<T> {
                         type Response = super::LeaveResponse;
                         type Future = BoxFuture<
@@ -2695,7 +2722,7 @@ pub mod enrolment_server {
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as Enrolment>::leave(&inner, request).await
+                                <T as Enrollment>::leave(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -2744,7 +2771,7 @@ pub mod enrolment_server {
             }
         }
     }
-    impl<T> Clone for EnrolmentServer<T> {
+    impl<T> Clone for EnrollmentServer<T> {
         fn clone(&self) -> Self {
             let inner = self.inner.clone();
             Self {
@@ -2757,8 +2784,8 @@ pub mod enrolment_server {
         }
     }
     /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "warren.v1.Enrolment";
-    impl<T> tonic::server::NamedService for EnrolmentServer<T> {
+    pub const SERVICE_NAME: &str = "warren.v1.Enrollment";
+    impl<T> tonic::server::NamedService for EnrollmentServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -26,7 +26,7 @@ fn key() -> PrivateKey {
     PrivateKey::generate().unwrap()
 }
 
-fn identity(answer: &EnrolResponse) -> PeerIdentity {
+fn identity(answer: &EnrollResponse) -> PeerIdentity {
     read(&answer.certificate)
 }
 
@@ -104,13 +104,13 @@ async fn each_bad_token_has_its_word() {
         serial: String::new(),
         validity: Validity { not_before: UNIX_EPOCH, not_after: UNIX_EPOCH },
     });
-    let asked = EnrolRequest {
+    let asked = EnrollRequest {
         token: good,
         csr: b"rubbish".to_vec().into(),
         name: "a".into(),
         version: String::new(),
     };
-    let status = client.enrol(asked).await.unwrap_err();
+    let status = client.enroll(asked).await.unwrap_err();
     assert_eq!(reason(&status), (Code::InvalidArgument, "csr_invalid"));
 }
 
@@ -136,7 +136,7 @@ async fn renewal_needs_a_certificate_that_still_counts() {
         world.agent(known.clone()).renew(csr()).await.unwrap_err(),
         world
             .agent(known)
-            .introduce(IntroduceRequest { peer_address: "h:1".into(), ..Default::default() })
+            .discover(DiscoverRequest { peer_address: "h:1".into(), ..Default::default() })
             .await
             .unwrap_err(),
     ] {
@@ -240,24 +240,24 @@ async fn one_agent_founds_and_the_others_learn_whom_to_join() {
     let one = identity(&world.enrol_with(&token, "one", &key()).await.unwrap());
     let two = identity(&world.enrol_with(&token, "two", &key()).await.unwrap());
     let introduce = async |who: &PeerIdentity, address: &str, has_log| {
-        let asked = IntroduceRequest { peer_address: address.into(), has_log, ..Default::default() };
-        world.agent(who.clone()).introduce(asked).await.map(Response::into_inner)
+        let asked = DiscoverRequest { peer_address: address.into(), has_log, ..Default::default() };
+        world.agent(who.clone()).discover(asked).await.map(Response::into_inner)
     };
     let bad = introduce(&one, "nowhere", false).await.unwrap_err();
     assert_eq!(bad.code(), Code::InvalidArgument);
     let first = introduce(&one, "10.0.0.1:7400", false).await.unwrap();
-    assert_eq!((first.found, first.peers.len()), (true, 0));
+    assert_eq!((first.bootstrap, first.peers.len()), (true, 0));
     let second = introduce(&two, "10.0.0.2:7400", false).await.unwrap();
-    assert!(!second.found);
+    assert!(!second.bootstrap);
     let expected = Peer { id: one.agent.to_string(), address: "10.0.0.1:7400".into() };
     assert_eq!(second.peers, [expected]);
     assert!(
-        introduce(&one, "10.0.0.1:7400", false).await.unwrap().found,
+        introduce(&one, "10.0.0.1:7400", false).await.unwrap().bootstrap,
         "a lost answer can be asked for again"
     );
-    assert!(!introduce(&one, "10.0.0.1:7400", true).await.unwrap().found);
+    assert!(!introduce(&one, "10.0.0.1:7400", true).await.unwrap().bootstrap);
     assert!(
-        !introduce(&one, "10.0.0.1:7400", false).await.unwrap().found,
+        !introduce(&one, "10.0.0.1:7400", false).await.unwrap().bootstrap,
         "a wiped founder does not found again"
     );
 }

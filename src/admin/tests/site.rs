@@ -26,9 +26,9 @@ use warren_tunnel::{Budget, CloseReason, Handle, Hello, OpenResult, SessionKind,
 use warren_wire::{
     convert::{self, Asked},
     v1::{
-        EnrolResponse, Failed, GroupSnapshot, HistoryRequest, HistoryResponse, InformRequest, InformResponse,
-        LogRequest, LogResponse, LookRequest, LookResponse, ProposeRequest, ProposeResponse, Refused,
-        SelfReport, WatchRequest,
+        EnrollResponse, Failed, GroupSnapshot, HistoryRequest, HistoryResponse, LogRequest, LogResponse,
+        ProbeRequest, ProbeResponse, ProposeRequest, ProposeResponse, Refused, SelfReport,
+        UpdateTrustRequest, UpdateTrustResponse, WatchRequest,
         control_server::{Control, ControlServer},
         propose_response::Outcome,
     },
@@ -48,12 +48,12 @@ pub(crate) struct Site {
 struct Member {
     view: watch::Sender<GroupView>,
     authors: Arc<Mutex<Vec<String>>>,
-    informed: watch::Sender<InformRequest>,
+    informed: watch::Sender<UpdateTrustRequest>,
 }
 
 impl Site {
     /// Starts the agent's tunnel, and waits until the gateway has seen its group.
-    pub(super) async fn start(world: &World, enrolled: &EnrolResponse) -> Self {
+    pub(super) async fn start(world: &World, enrolled: &EnrollResponse) -> Self {
         let leaf = CertificateDer::from_pem_slice(enrolled.certificate.as_bytes()).unwrap();
         let identity = PeerIdentity::from_leaf(&leaf, SystemTime::now()).unwrap();
         let (group, agent) = (identity.group, identity.agent);
@@ -166,9 +166,9 @@ impl Member {
     fn decide(&self, request: &ProposeRequest) -> Outcome {
         if !self.view.borrow().quorum {
             let message = "no quorum: 1 of 3 voters in touch".into();
-            return Outcome::Failed(Failed { reason: "no_quorum".into(), message, unsure: false });
+            return Outcome::Failed(Failed { reason: "no_quorum".into(), message, maybe_applied: false });
         }
-        let request = convert::read_ask(&request.ask).unwrap();
+        let request = convert::read_ask(&request.change_request).unwrap();
         let command = match request.command {
             Asked::Command(command) => command,
             Asked::RemoveMember(member) => Command::Leave { member },
@@ -218,9 +218,12 @@ impl Control for Member {
         Ok(Response::new(HistoryResponse { entries }))
     }
 
-    async fn inform(&self, request: Request<InformRequest>) -> Result<Response<InformResponse>, Status> {
+    async fn update_trust(
+        &self,
+        request: Request<UpdateTrustRequest>,
+    ) -> Result<Response<UpdateTrustResponse>, Status> {
         self.informed.send_replace(request.into_inner());
-        Ok(Response::new(InformResponse {}))
+        Ok(Response::new(UpdateTrustResponse {}))
     }
 
     async fn log(&self, request: Request<LogRequest>) -> Result<Response<LogResponse>, Status> {
@@ -228,9 +231,9 @@ impl Control for Member {
         Ok(Response::new(LogResponse { lines, last: 7 }))
     }
 
-    async fn look(&self, _request: Request<LookRequest>) -> Result<Response<LookResponse>, Status> {
+    async fn probe(&self, _request: Request<ProbeRequest>) -> Result<Response<ProbeResponse>, Status> {
         let detail = "nothing is behind this site".to_owned();
-        Ok(Response::new(LookResponse { result: "refused".to_owned(), detail, took_us: 7 }))
+        Ok(Response::new(ProbeResponse { result: "refused".to_owned(), detail, duration_us: 7 }))
     }
 }
 

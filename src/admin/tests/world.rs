@@ -30,9 +30,9 @@ use warren_traffic::{
 };
 use warren_tunnel::Hello;
 use warren_wire::v1::{
-    CreateGroupRequest, CreateTokenRequest, EnrolRequest, EnrolResponse, RenewRequest, RenewResponse,
+    CreateGroupRequest, CreateTokenRequest, EnrollRequest, EnrollResponse, RenewRequest, RenewResponse,
     agents_client::AgentsClient, audit_client::AuditClient, callers_client::CallersClient,
-    config_client::ConfigClient, customers_client::CustomersClient, enrolment_client::EnrolmentClient,
+    config_client::ConfigClient, customers_client::CustomersClient, enrollment_client::EnrollmentClient,
     groups_client::GroupsClient, resources_client::ResourcesClient, sessions_client::SessionsClient,
     tokens_client::TokensClient, users_client::UsersClient,
 };
@@ -133,8 +133,8 @@ impl World {
     }
 
     /// A client with an agent's certificate.
-    pub(crate) fn agent(&self, identity: PeerIdentity) -> EnrolmentClient<Calls> {
-        EnrolmentClient::new(self.caller("", Some(identity)).calls)
+    pub(crate) fn agent(&self, identity: PeerIdentity) -> EnrollmentClient<Calls> {
+        EnrollmentClient::new(self.caller("", Some(identity)).calls)
     }
 
     fn caller(&self, token: &str, identity: Option<PeerIdentity>) -> Client {
@@ -154,15 +154,15 @@ impl World {
         token: &str,
         name: &str,
         key: &PrivateKey,
-    ) -> Result<EnrolResponse, Status> {
-        let asked = EnrolRequest {
+    ) -> Result<EnrollResponse, Status> {
+        let asked = EnrollRequest {
             token: token.to_owned(),
             csr: key.csr_der().unwrap().into(),
             name: name.to_owned(),
             version: "1.0".to_owned(),
         };
-        let mut client = EnrolmentClient::new(self.client("").calls);
-        client.enrol(asked).await.map(tonic::Response::into_inner)
+        let mut client = EnrollmentClient::new(self.client("").calls);
+        client.enroll(asked).await.map(tonic::Response::into_inner)
     }
 
     /// Enrols a new agent in an existing group.

@@ -7,7 +7,7 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 use warren_core::{id::GroupId, state::RequestId};
-use warren_wire::v1::{ask, control_client::ControlClient, propose_response::Outcome};
+use warren_wire::v1::{change_request, control_client::ControlClient, propose_response::Outcome};
 
 use super::*;
 use crate::testing::{Member, PATIENCE, Site};
@@ -45,14 +45,18 @@ fn put(request: u128, expected: Option<u64>) -> v1::ProposeRequest {
         expected_revision: expected,
         change: Some(v1::config_change::Change::Put(resource)),
     };
-    let ask = v1::Ask {
+    let ask = v1::ChangeRequest {
         request_id: RequestId(request).to_string(),
         author: "ann".into(),
         group: GroupId::from_random(1).to_string(),
-        seen: 0,
-        command: Some(ask::Command::Config(change)),
+        known_index: 0,
+        command: Some(change_request::Command::Config(change)),
     };
-    v1::ProposeRequest { ask: ask.encode_to_vec().into(), signature: Default::default(), timeout_ms: 5_000 }
+    v1::ProposeRequest {
+        change_request: ask.encode_to_vec().into(),
+        signature: Default::default(),
+        timeout_ms: 5_000,
+    }
 }
 
 #[tokio::test]
@@ -92,7 +96,7 @@ async fn answers_to_proposals_are_typed() {
     assert_eq!(again, Some(Outcome::Revision(1)), "the same request is applied once");
     let stale = client.propose(put(2, Some(9))).await.unwrap().into_inner().outcome;
     assert!(matches!(stale, Some(Outcome::Refused(refused)) if refused.reason == "revision_conflict"));
-    let garbled = v1::ProposeRequest { ask: (&b"x"[..]).into(), ..put(3, None) };
+    let garbled = v1::ProposeRequest { change_request: (&b"x"[..]).into(), ..put(3, None) };
     assert_eq!(client.propose(garbled).await.unwrap_err().code(), Code::InvalidArgument);
 
     let history = client.history(v1::HistoryRequest { limit: 1 }).await.unwrap().into_inner();
@@ -107,7 +111,7 @@ async fn whom_a_gateway_revoked_is_refused_by_its_word_alone() {
     let (member, thief) = (founder(&site).await, site.member(2, 1).await);
     let mut client = client(&member, &Proof::absent()).await;
     let revoked = vec!["??".to_owned(), thief.id.to_string()];
-    client.inform(v1::InformRequest { revoked, ..Default::default() }).await.unwrap();
+    client.update_trust(v1::UpdateTrustRequest { revoked, ..Default::default() }).await.unwrap();
     let refused = thief.group.join(&[(member.id, member.address.clone())], PATIENCE).await.unwrap_err();
     assert!(refused.to_string().contains("was revoked"), "{refused}");
     thief.shutdown().await;

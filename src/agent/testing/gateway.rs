@@ -29,7 +29,7 @@ use tower::ServiceExt;
 use warren_core::id::{AgentId, GatewayId, GroupId};
 use warren_identity::{PeerIdentity, SwappableKey, Trust, tls};
 use warren_tunnel::{Budget, Config, Handle, Hello, Role, echo::check_echo, upgrade};
-use warren_wire::v1::{self, enrolment_server::EnrolmentServer};
+use warren_wire::v1::{self, enrollment_server::EnrollmentServer};
 
 use super::{PATIENCE, Site};
 
@@ -82,7 +82,7 @@ impl Gateway {
         let (tunnels_tx, tunnels) = mpsc::channel(16);
         let group = GroupId::from_random(group);
         let facts = Arc::new(Facts { site, group, seen: Mutex::default(), tunnels: tunnels_tx });
-        let routes = Routes::new(EnrolmentServer::new(Enrolment(facts.clone()))).into_axum_router();
+        let routes = Routes::new(EnrollmentServer::new(Enrollment(facts.clone()))).into_axum_router();
         let app = Router::new().route(upgrade::PATH, get(tunnel)).with_state(facts.clone()).merge(routes);
         tokio::spawn(accept(listener, TlsAcceptor::from(tls), app));
         Self { url, ca, tunnels, facts }
@@ -181,9 +181,9 @@ async fn tunnel(State(facts): State<Arc<Facts>>, mut request: Request) -> Respon
     response
 }
 
-struct Enrolment(Arc<Facts>);
+struct Enrollment(Arc<Facts>);
 
-impl Enrolment {
+impl Enrollment {
     fn issue(&self, csr: &[u8], agent: AgentId) -> (String, String) {
         let issued = self.0.site.issue(csr, self.0.group, agent);
         (issued.certificate, issued.bundle)
@@ -196,11 +196,11 @@ fn known<T>(request: &tonic::Request<T>) -> Result<AgentId, Status> {
 }
 
 #[tonic::async_trait]
-impl v1::enrolment_server::Enrolment for Enrolment {
-    async fn enrol(
+impl v1::enrollment_server::Enrollment for Enrollment {
+    async fn enroll(
         &self,
-        request: tonic::Request<v1::EnrolRequest>,
-    ) -> Result<tonic::Response<v1::EnrolResponse>, Status> {
+        request: tonic::Request<v1::EnrollRequest>,
+    ) -> Result<tonic::Response<v1::EnrollResponse>, Status> {
         let request = request.into_inner();
         if request.token != TOKEN || self.0.seen.lock().unwrap().refuses_tokens {
             let mut status = Status::permission_denied("token was rotated away");
@@ -220,7 +220,7 @@ impl v1::enrolment_server::Enrolment for Enrolment {
         };
         let agent = AgentId::from_random(number);
         let (certificate, bundle) = self.issue(&request.csr, agent);
-        Ok(tonic::Response::new(v1::EnrolResponse {
+        Ok(tonic::Response::new(v1::EnrollResponse {
             agent_id: agent.to_string(),
             group_id: self.0.group.to_string(),
             group_name: "site".into(),
@@ -254,20 +254,20 @@ impl v1::enrolment_server::Enrolment for Enrolment {
         Ok(tonic::Response::new(v1::ConfirmResponse {}))
     }
 
-    async fn introduce(
+    async fn discover(
         &self,
-        request: tonic::Request<v1::IntroduceRequest>,
-    ) -> Result<tonic::Response<v1::IntroduceResponse>, Status> {
+        request: tonic::Request<v1::DiscoverRequest>,
+    ) -> Result<tonic::Response<v1::DiscoverResponse>, Status> {
         let agent = known(&request)?;
         let asked = request.into_inner();
         let mut seen = self.0.seen.lock().unwrap();
         let found = !asked.has_log && !std::mem::replace(&mut seen.founded, true);
         let others = seen.peers.iter().filter(|(id, _)| *id != agent);
-        let peers = others.map(|(id, address)| v1::introduce_response::Peer {
+        let peers = others.map(|(id, address)| v1::discover_response::Peer {
             id: id.to_string(),
             address: address.clone(),
         });
-        let answer = v1::IntroduceResponse { found, peers: peers.collect() };
+        let answer = v1::DiscoverResponse { bootstrap: found, peers: peers.collect() };
         seen.peers.retain(|(id, _)| *id != agent);
         seen.peers.push((agent, asked.peer_address));
         Ok(tonic::Response::new(answer))

@@ -22,7 +22,7 @@ use warren_tunnel::{
     dial::{DialError, Direct, dial},
     echo::serve_echo,
 };
-use warren_wire::v1::{self, enrolment_client::EnrolmentClient};
+use warren_wire::v1::{self, enrollment_client::EnrollmentClient};
 
 use super::*;
 
@@ -94,13 +94,13 @@ impl Running {
         let token =
             v1::tokens_client::TokensClient::new(service).create(asked).await.unwrap().into_inner().token;
         let key = PrivateKey::generate().unwrap();
-        let asked = v1::EnrolRequest {
+        let asked = v1::EnrollRequest {
             token,
             csr: key.csr_der().unwrap().into(),
             name: "a1".to_owned(),
             version: "0.1.0".to_owned(),
         };
-        let enrolled = EnrolmentClient::new(channel).enrol(asked).await.unwrap().into_inner();
+        let enrolled = EnrollmentClient::new(channel).enroll(asked).await.unwrap().into_inner();
         let key = SwappableKey::new(&enrolled.certificate, key.to_rustls()).unwrap();
         Enrolled {
             group: enrolled.group_id.parse().unwrap(),
@@ -204,8 +204,8 @@ async fn what_nobody_here_would_ask_is_refused_and_counted() {
     let _counting = metrics::set_default_local_recorder(&recorder);
     let folder = tempfile::tempdir().unwrap();
     let gateway = Running::start(&folder, "").await;
-    let large = v1::EnrolRequest { token: "x".repeat(100_000), ..Default::default() };
-    let refused = EnrolmentClient::new(gateway.channel().await).enrol(large).await.unwrap_err();
+    let large = v1::EnrollRequest { token: "x".repeat(100_000), ..Default::default() };
+    let refused = EnrollmentClient::new(gateway.channel().await).enroll(large).await.unwrap_err();
     assert_eq!(refused.code(), tonic::Code::OutOfRange);
     let ask = async |request: String| {
         let socket = TcpStream::connect(gateway.ready.listen).await.unwrap();

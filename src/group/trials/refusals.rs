@@ -85,7 +85,7 @@ async fn nonsense_is_refused_by_name() {
         name: "x".into(),
         peer_address: peer_address.into(),
         version: String::new(),
-        level: 0,
+        feature_level: 0,
     };
     for address in ["", "host", ":1", "host:0", "host:x"] {
         let refused = client.join(join(address)).await.unwrap_err();

@@ -11,7 +11,7 @@ use warren_core::{
     state::{Answer, Command, Level, Proposal, Refusal, RequestId, Verdict},
 };
 use warren_identity::TokenKey;
-use warren_wire::v1::{self, peer_answer::Outcome, peer_client::PeerClient};
+use warren_wire::v1::{self, peer_client::PeerClient, peer_proposal_response::Outcome};
 
 use super::{
     harness::{Plain, SOON, Site, agent, has, voters},
@@ -182,12 +182,12 @@ async fn nobody_makes_up_what_a_gateway_asked() {
 
     let pass_on = async |group: GroupId, key: &TokenKey| {
         let set = v1::SetWeight { member: agent(1).to_string(), weight: 5 };
-        let ask = v1::Ask {
+        let ask = v1::ChangeRequest {
             request_id: RequestId(rand::random()).to_string(),
             author: "ann".into(),
             group: group.to_string(),
-            seen: 0,
-            command: Some(v1::ask::Command::Weight(set)),
+            known_index: 0,
+            command: Some(v1::change_request::Command::Weight(set)),
         };
         let ask = ask.encode_to_vec();
         let signature = key.sign_ask(&ask);

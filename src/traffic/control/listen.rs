@@ -62,7 +62,7 @@ impl Words {
         let began = Instant::now();
         while (1..DIFFERENCES_MAX).contains(&self.next.len()) && began.elapsed() < SKIPS_WITHIN {
             match self.snapshots.message().now_or_never().transpose()? {
-                Some(Some(newer)) if newer.difference.is_some() => self.next.push(newer),
+                Some(Some(newer)) if newer.delta.is_some() => self.next.push(newer),
                 Some(Some(whole)) => self.next = vec![whole],
                 // Nothing newer, or the end of the reports, which the next read finds again.
                 Some(None) | None => break,

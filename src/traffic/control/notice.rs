@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use warren_core::belief::Electorate;
 use warren_store::AgentRecord;
-use warren_wire::{convert::Snapshot, v1::InformRequest};
+use warren_wire::{convert::Snapshot, v1::UpdateTrustRequest};
 
 /// Revoked agents that one notice names. Members keep those of earlier notices.
 const REVOKED_MAX: usize = 1_024;
@@ -23,7 +23,7 @@ pub(super) fn notice(
     view: Option<&Snapshot>,
     (settled, signer): (&Electorate, Option<[u8; 32]>),
     now_s: u64,
-) -> (InformRequest, Option<Duration>) {
+) -> (UpdateTrustRequest, Option<Duration>) {
     let decides = view.is_some_and(|view| view.quorum);
     let (mut revoked, mut again) = (Vec::new(), None::<u64>);
     for agent in agents {
@@ -40,7 +40,7 @@ pub(super) fn notice(
     // can enrol many agents that are then revoked.
     let counted = |agent: &AgentRecord| view.is_some_and(|view| view.members.contains_key(&agent.id));
     revoked.sort_by_key(|agent| (!counted(agent), std::cmp::Reverse(agent.revoked_s), agent.id));
-    let notice = InformRequest {
+    let notice = UpdateTrustRequest {
         revoked: revoked.iter().take(REVOKED_MAX).map(|agent| agent.id.to_string()).collect(),
         epoch: settled.epoch,
         voters: settled.voters.iter().map(ToString::to_string).collect(),

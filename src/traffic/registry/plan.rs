@@ -133,7 +133,7 @@ impl State {
         // After one good check a member does not yet say that a target is back, but a caller may try it.
         let hopes = |member: &Member| {
             let own = member.snapshot();
-            own.is_some_and(|own| own.own.answering.iter().any(|name| name == resource.as_str()))
+            own.is_some_and(|own| own.own.recovering_resources.iter().any(|name| name == resource.as_str()))
         };
         if here.any(|(member, candidate)| candidate.verdict != Verdict::Down || hopes(member)) {
             return Outlook::Good;

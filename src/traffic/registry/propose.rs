@@ -59,7 +59,7 @@ impl Registry {
     pub async fn propose(
         &self,
         group: GroupId,
-        ask: v1::Ask,
+        ask: v1::ChangeRequest,
         timeout: Duration,
     ) -> Result<v1::ProposeResponse, ProposeError> {
         let deadline = Instant::now() + timeout;
@@ -72,7 +72,7 @@ impl Registry {
         let unsure = AtomicBool::new(false);
         let go_on = |response: &v1::ProposeResponse| {
             let Some(Outcome::Failed(failed)) = &response.outcome else { return response.outcome.is_none() };
-            unsure.fetch_or(failed.unsure, Relaxed);
+            unsure.fetch_or(failed.maybe_applied, Relaxed);
             true
         };
         let asked = self.ask(group, deadline, go_on, ask).await;
@@ -85,10 +85,12 @@ impl Registry {
     }
 
     /// The request, signed for the group's leader: it does not believe a member's claim that a gateway asked.
-    fn signed(&self, group: GroupId, ask: v1::Ask) -> v1::ProposeRequest {
-        let ask = v1::Ask { group: group.to_string(), seen: self.entry(group).seen(), ..ask }.encode_to_vec();
+    fn signed(&self, group: GroupId, ask: v1::ChangeRequest) -> v1::ProposeRequest {
+        let ask =
+            v1::ChangeRequest { group: group.to_string(), known_index: self.entry(group).seen(), ..ask }
+                .encode_to_vec();
         let signature = self.shared.signer.get().map(|key| key.sign_ask(&ask)).unwrap_or_default();
-        v1::ProposeRequest { ask: ask.into(), signature: signature.into(), timeout_ms: 0 }
+        v1::ProposeRequest { change_request: ask.into(), signature: signature.into(), timeout_ms: 0 }
     }
 
     /// Config revisions, newest first; 0 for all that are kept.
@@ -103,12 +105,12 @@ impl Registry {
     }
 
     /// Has every member that can be asked try to reach a resource, all at once.
-    pub async fn look(&self, group: GroupId, resource: &Name) -> Vec<(AgentId, v1::LookResponse)> {
+    pub async fn look(&self, group: GroupId, resource: &Name) -> Vec<(AgentId, v1::ProbeResponse)> {
         let begun = Instant::now();
         let controls = self.controls_soon(group, begun + LOOK_WITHIN).await;
         let looks = controls.into_iter().map(async |(member, mut client)| {
-            let request = v1::LookRequest { resource: resource.to_string() };
-            let (result, detail) = match timeout_at(begun + LOOK_WITHIN, client.look(request)).await {
+            let request = v1::ProbeRequest { resource: resource.to_string() };
+            let (result, detail) = match timeout_at(begun + LOOK_WITHIN, client.probe(request)).await {
                 Ok(Ok(found)) => return (member, found.into_inner()),
                 Ok(Err(status)) if status.code() == Code::Unimplemented => {
                     ("unknown", "the agent's version cannot try it".to_owned())
@@ -117,7 +119,7 @@ impl Registry {
                 Err(_) => ("timeout", "the agent did not answer".to_owned()),
             };
             let took_us = u64::try_from(begun.elapsed().as_micros()).unwrap_or(u64::MAX);
-            (member, v1::LookResponse { result: result.to_owned(), detail, took_us })
+            (member, v1::ProbeResponse { result: result.to_owned(), detail, duration_us: took_us })
         });
         join_all(looks).await
     }
@@ -236,9 +238,9 @@ async fn ask_each<C, T, F: Future<Output = Result<T, String>>>(
 /// A member that could not decide speaks for itself alone. Another one may have got the request.
 fn doubt(response: &mut v1::ProposeResponse) {
     if let Some(Outcome::Failed(failed)) = &mut response.outcome
-        && !failed.unsure
+        && !failed.maybe_applied
     {
-        failed.unsure = true;
+        failed.maybe_applied = true;
         failed.message.push_str(NOT_ALONE);
     }
 }
@@ -302,9 +304,10 @@ mod tests {
             response.outcome.unwrap()
         };
         let message = "no quorum: 1 of 3 voters in touch".to_owned();
-        let failed = v1::Failed { reason: "no_quorum".into(), message: message.clone(), unsure: false };
+        let failed =
+            v1::Failed { reason: "no_quorum".into(), message: message.clone(), maybe_applied: false };
         let Outcome::Failed(doubted) = told(Outcome::Failed(failed)) else { panic!("it is no decision") };
-        assert_eq!((doubted.reason.as_str(), doubted.unsure), ("no_quorum", true));
+        assert_eq!((doubted.reason.as_str(), doubted.maybe_applied), ("no_quorum", true));
         assert!(doubted.message.starts_with(&message) && doubted.message.contains("may still be made"));
         assert_eq!(told(Outcome::Failed(doubted.clone())), Outcome::Failed(doubted), "said once");
         assert_eq!(told(Outcome::Revision(7)), Outcome::Revision(7), "a decision is one");

@@ -29,8 +29,8 @@ pub enum Asked {
 
 /// Reads an encoded `Ask`.
 pub fn read_ask(bytes: &[u8]) -> Result<Request, ConvertError> {
-    use v1::ask::Command as Wire;
-    let ask = v1::Ask::decode(bytes)?;
+    use v1::change_request::Command as Wire;
+    let ask = v1::ChangeRequest::decode(bytes)?;
     let command = match ask.command.as_ref().ok_or(ConvertError::Missing("command"))? {
         Wire::Config(config) => {
             let change = read_change(config.change.as_ref().ok_or(ConvertError::Missing("change"))?)?;
@@ -61,7 +61,7 @@ pub fn read_ask(bytes: &[u8]) -> Result<Request, ConvertError> {
         id: ask.request_id.parse()?,
         author: ask.author,
         group: ask.group.parse()?,
-        seen: ask.seen,
+        seen: ask.known_index,
         command,
     })
 }
@@ -89,12 +89,12 @@ fn required_agent(text: &str) -> Result<AgentId, ConvertError> {
 mod tests {
     use super::*;
 
-    fn read(command: Option<v1::ask::Command>) -> Result<Request, ConvertError> {
-        let ask = v1::Ask {
+    fn read(command: Option<v1::change_request::Command>) -> Result<Request, ConvertError> {
+        let ask = v1::ChangeRequest {
             request_id: RequestId(5).to_string(),
             author: "ann".into(),
             group: GroupId::from_random(1).to_string(),
-            seen: 7,
+            known_index: 7,
             command,
         };
         read_ask(&ask.encode_to_vec())
@@ -108,7 +108,7 @@ mod tests {
             expected_revision: Some(4),
             change: Some(v1::config_change::Change::Create(resource)),
         };
-        let request = read(Some(v1::ask::Command::Config(change))).unwrap();
+        let request = read(Some(v1::change_request::Command::Config(change))).unwrap();
         let Asked::Command(Command::Config { expected: Some(4), change }) = request.command else {
             panic!("{request:?}")
         };
@@ -119,13 +119,13 @@ mod tests {
     fn mistakes_are_named() {
         assert_eq!(read(None).unwrap_err().to_string(), "`command` is missing");
         let weight = v1::SetWeight { member: "agt-0000000001".into(), weight: 5_000 };
-        let error = read(Some(v1::ask::Command::Weight(weight))).unwrap_err();
+        let error = read(Some(v1::change_request::Command::Weight(weight))).unwrap_err();
         assert_eq!(error.to_string(), "weight 5000 is out of bounds, expected 1 to 1000");
         let tier = v1::SetTier { member: "agt-0000000001".into(), tier: 10 };
-        let error = read(Some(v1::ask::Command::Tier(tier))).unwrap_err();
+        let error = read(Some(v1::change_request::Command::Tier(tier))).unwrap_err();
         assert_eq!(error.to_string(), "tier 10 is out of bounds, expected 0 to 9");
         let intent = v1::SetIntent { member: "agt-0000000001".into(), intent: 9, force: false };
-        let error = read(Some(v1::ask::Command::Intent(intent))).unwrap_err();
+        let error = read(Some(v1::change_request::Command::Intent(intent))).unwrap_err();
         assert_eq!(error.to_string(), "`intent` has the unknown value 9");
     }
 }

@@ -48,8 +48,7 @@ impl SentConfig {
         let between = new[start..new.len() - end].to_owned();
         self.document = std::mem::replace(&mut snapshot.document, between);
         let removed = before.into_keys().collect();
-        snapshot.difference =
-            Some(v1::Difference { removed, same_start: start as u64, same_end: end as u64 });
+        snapshot.delta = Some(v1::Delta { removed, prefix_length: start as u64, suffix_length: end as u64 });
         snapshot
     }
 }
@@ -63,8 +62,8 @@ impl ReportedConfig {
 
     /// Like [`Self::read`], for a snapshot that a newer one has replaced already.
     pub fn follow(&mut self, snapshot: &v1::GroupSnapshot) -> Result<(), ConvertError> {
-        let whole = v1::Difference::default();
-        let difference = snapshot.difference.as_ref().unwrap_or_else(|| {
+        let whole = v1::Delta::default();
+        let difference = snapshot.delta.as_ref().unwrap_or_else(|| {
             *self = Self::default();
             &whole
         });
@@ -109,9 +108,9 @@ fn common(one: impl Iterator<Item = char>, other: impl Iterator<Item = char>) ->
 }
 
 /// The start and the end of `document` that stay. `None` if they overlap, or cut a character.
-fn kept<'a>(document: &'a str, difference: &v1::Difference) -> Option<(&'a str, &'a str)> {
-    let (start, rest) = document.split_at_checked(difference.same_start.try_into().ok()?)?;
-    Some((start, rest.get(rest.len().checked_sub(difference.same_end.try_into().ok()?)?..)?))
+fn kept<'a>(document: &'a str, difference: &v1::Delta) -> Option<(&'a str, &'a str)> {
+    let (start, rest) = document.split_at_checked(difference.prefix_length.try_into().ok()?)?;
+    Some((start, rest.get(rest.len().checked_sub(difference.suffix_length.try_into().ok()?)?..)?))
 }
 
 const fn within_bound(found: usize) -> Result<(), ConvertError> {

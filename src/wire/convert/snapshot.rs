@@ -127,19 +127,19 @@ pub fn snapshot(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnapshot {
         term: view.term,
         quorum: view.quorum,
         applied: view.applied,
-        trouble: view.trouble.to_string(),
+        error: view.trouble.to_string(),
         epoch: view.epoch,
         resources: resources.collect(),
         members: members.collect(),
         verdicts: verdicts.collect(),
         document: state.config.to_yaml(),
         self_: Some(own),
-        hears: Some(v1::Witness {
-            members: view.hears.iter().map(ToString::to_string).collect(),
-            ended: view.ended.iter().map(ToString::to_string).collect(),
+        reachability: Some(v1::Reachability {
+            reachable_peers: view.hears.iter().map(ToString::to_string).collect(),
+            exited_peers: view.ended.iter().map(ToString::to_string).collect(),
         }),
         secrets: state.secrets.iter().map(|(name, sealed)| secret(name, sealed)).collect(),
-        difference: None,
+        delta: None,
     }
 }
 
@@ -232,14 +232,15 @@ pub(super) fn read_rest(
         }
     }
     let mut own = snapshot.self_.clone().unwrap_or_default();
-    own.answering.truncate(RESOURCES_MAX);
-    own.answering.sort_unstable();
-    own.answering.dedup();
-    own.answering.retain(|name| name.parse::<Name>().is_ok_and(|name| resources.contains_key(&name)));
+    own.recovering_resources.truncate(RESOURCES_MAX);
+    own.recovering_resources.sort_unstable();
+    own.recovering_resources.dedup();
+    own.recovering_resources
+        .retain(|name| name.parse::<Name>().is_ok_and(|name| resources.contains_key(&name)));
     let ids = |ids: &[String]| ids.iter().take(MEMBERS_MAX).map(|id| id.parse()).collect::<Result<_, _>>();
-    let hears = snapshot.hears.as_ref().map(|witness| ids(&witness.members));
-    let ended = snapshot.hears.as_ref().map(|witness| ids(&witness.ended));
-    let mut trouble = snapshot.trouble.clone();
+    let hears = snapshot.reachability.as_ref().map(|witness| ids(&witness.reachable_peers));
+    let ended = snapshot.reachability.as_ref().map(|witness| ids(&witness.exited_peers));
+    let mut trouble = snapshot.error.clone();
     cut(&mut trouble);
     Ok(Snapshot {
         member: read_agent(&snapshot.member)?.ok_or(ConvertError::Missing("member"))?,
@@ -423,7 +424,7 @@ mod tests {
     fn long_texts_of_a_snapshot_are_cut() {
         let view = GroupView::new(AgentId::from_random(7), Arc::new(state()));
         let (mut wire, long) = (snapshot(&view, Default::default()), "é".repeat(SENTENCE_MAX));
-        wire.trouble.clone_from(&long);
+        wire.error.clone_from(&long);
         wire.resources[0].description.clone_from(&long);
         wire.verdicts[0].judged.as_mut().unwrap().detail.clone_from(&long);
         wire.members[0].verdict.as_mut().unwrap().detail = long;

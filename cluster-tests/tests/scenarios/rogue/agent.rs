@@ -41,9 +41,9 @@ impl Identity {
         let key = PrivateKey::generate().unwrap();
         let csr = key.csr_der().unwrap().into();
         let asked =
-            v1::EnrolRequest { token: token.into(), csr, name: "rogue".into(), version: "0.1.0".into() };
+            v1::EnrollRequest { token: token.into(), csr, name: "rogue".into(), version: "0.1.0".into() };
         let gateway = Rpc::to_gateway(site.listen(), "127.0.0.1", Path::new(&site.ca()), "none");
-        let enrolled: v1::EnrolResponse = gateway.call("Enrolment/Enrol", asked, SOON).unwrap();
+        let enrolled: v1::EnrollResponse = gateway.call("Enrollment/Enroll", asked, SOON).unwrap();
         Self { id: enrolled.agent_id, certificate: enrolled.certificate, key: key.to_rustls() }
     }
 
@@ -144,8 +144,11 @@ impl Control for Teller {
         Ok(Response::new(v1::ProposeResponse { outcome }))
     }
 
-    async fn inform(&self, _: Request<v1::InformRequest>) -> Result<Response<v1::InformResponse>, Status> {
-        Ok(Response::new(v1::InformResponse::default()))
+    async fn update_trust(
+        &self,
+        _: Request<v1::UpdateTrustRequest>,
+    ) -> Result<Response<v1::UpdateTrustResponse>, Status> {
+        Ok(Response::new(v1::UpdateTrustResponse::default()))
     }
 
     async fn log(&self, _: Request<v1::LogRequest>) -> Result<Response<v1::LogResponse>, Status> {
@@ -153,9 +156,9 @@ impl Control for Teller {
         Ok(Response::new(v1::LogResponse { lines, last: u64::MAX }))
     }
 
-    async fn look(&self, _: Request<v1::LookRequest>) -> Result<Response<v1::LookResponse>, Status> {
+    async fn probe(&self, _: Request<v1::ProbeRequest>) -> Result<Response<v1::ProbeResponse>, Status> {
         let (result, detail) = ("\u{1b}[2Jok".to_owned(), "x".repeat(1 << 20));
-        Ok(Response::new(v1::LookResponse { result, detail, took_us: u64::MAX }))
+        Ok(Response::new(v1::ProbeResponse { result, detail, duration_us: u64::MAX }))
     }
 
     async fn history(&self, _: Request<v1::HistoryRequest>) -> Result<Response<v1::HistoryResponse>, Status> {

@@ -92,7 +92,10 @@ impl Liar {
             members,
             verdicts,
             document: "resources: {}\n".into(),
-            hears: Some(v1::Witness { members: vec![own.to_owned()], ended: self.some(&agents) }),
+            reachability: Some(v1::Reachability {
+                reachable_peers: vec![own.to_owned()],
+                exited_peers: self.some(&agents),
+            }),
             ..Default::default()
         }
     }

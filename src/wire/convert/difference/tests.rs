@@ -52,8 +52,9 @@ fn differences_cannot_add_up_beyond_the_bounds_or_point_beside_the_document() {
     let after = |before: &v1::GroupSnapshot, next, (same_start, same_end)| {
         let mut reported = ReportedConfig::default();
         reported.follow(before).unwrap();
-        let difference = Some(v1::Difference { removed: Vec::new(), same_start, same_end });
-        reported.follow(&v1::GroupSnapshot { difference, ..next }).unwrap_err()
+        let difference =
+            Some(v1::Delta { removed: Vec::new(), prefix_length: same_start, suffix_length: same_end });
+        reported.follow(&v1::GroupSnapshot { delta: difference, ..next }).unwrap_err()
     };
     let full = largest(&"a".repeat(DOCUMENT_MAX));
     assert!(matches!(after(&full, whole([(RESOURCES_MAX, 1)], ""), (0, 0)), ConvertError::TooMany { .. }));
