@@ -125,11 +125,11 @@ pub enum Frame {
     },
     /// The sender has given up the tunnel of that epoch. Frames still on their way there are void. From the
     /// agent, this also asks the gateway to continue the sessions on this tunnel.
-    Forsaken {
+    Abandon {
         epoch: u64,
     },
     /// Gateway: every session of that epoch's tunnel that continues was resumed. The others are over.
-    Settled {
+    ResumeDone {
         epoch: u64,
     },
 }
@@ -156,8 +156,8 @@ impl Frame {
             | Self::Pong { .. }
             | Self::Drain { .. }
             | Self::Close { .. }
-            | Self::Forsaken { .. }
-            | Self::Settled { .. } => 0,
+            | Self::Abandon { .. }
+            | Self::ResumeDone { .. } => 0,
         }
     }
 
@@ -177,8 +177,8 @@ impl Frame {
             Self::Close { .. } => T::Close,
             Self::Resume { .. } => T::Resume,
             Self::ResumeAck { .. } => T::ResumeAck,
-            Self::Forsaken { .. } => T::Forsaken,
-            Self::Settled { .. } => T::Settled,
+            Self::Abandon { .. } => T::Abandon,
+            Self::ResumeDone { .. } => T::ResumeDone,
         }
     }
 }

@@ -82,8 +82,8 @@ codes! {
         Close = 11 "close",
         Resume = 12 "resume",
         ResumeAck = 13 "resume_ack",
-        Forsaken = 14 "forsaken",
-        Settled = 15 "settled",
+        Abandon = 14 "abandon",
+        ResumeDone = 15 "resume_done",
     }
 }
 

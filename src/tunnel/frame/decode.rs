@@ -200,7 +200,7 @@ impl Head {
 
 fn of_tunnel(kind: FrameType) -> bool {
     use FrameType as T;
-    matches!(kind, T::Hello | T::Ping | T::Pong | T::Drain | T::Close | T::Forsaken | T::Settled)
+    matches!(kind, T::Hello | T::Ping | T::Pong | T::Drain | T::Close | T::Abandon | T::ResumeDone)
 }
 
 fn parse(head: &Head, payload: &[u8]) -> Result<Frame, DecodeError> {
@@ -263,7 +263,7 @@ fn parse(head: &Head, payload: &[u8]) -> Result<Frame, DecodeError> {
             point: f.point()?,
             preface: f.extras()?.preface,
         },
-        FrameType::Forsaken => Frame::Forsaken { epoch: f.u64("epoch")? },
-        FrameType::Settled => Frame::Settled { epoch: f.u64("epoch")? },
+        FrameType::Abandon => Frame::Abandon { epoch: f.u64("connection_seq")? },
+        FrameType::ResumeDone => Frame::ResumeDone { epoch: f.u64("connection_seq")? },
     })
 }

@@ -58,7 +58,7 @@ pub fn encode(frame: &Frame, out: &mut BytesMut) {
             put_point(out, point);
             put_preface(out, *preface);
         }
-        Frame::Forsaken { epoch } | Frame::Settled { epoch } => out.put_u64(*epoch),
+        Frame::Abandon { epoch } | Frame::ResumeDone { epoch } => out.put_u64(*epoch),
     }
     let length = (out.len() - start - HEADER_LEN) as u32;
     out[start + 4..start + 8].copy_from_slice(&length.to_be_bytes());

@@ -45,8 +45,8 @@ impl<'a> Fields<'a> {
         }
         Ok(Hello {
             features: self.u64("features")?,
-            boot: self.u64("boot")?,
-            epoch: self.u64("epoch")?,
+            boot: self.u64("boot_id")?,
+            epoch: self.u64("connection_seq")?,
             slot: self.u16("slot")?,
             window: self.u32("window")?,
             max_frame: self.u32("max_frame")?,

@@ -114,8 +114,8 @@ fn frame() -> impl Strategy<Value = Frame> {
         (session(), select(ResumeResult::ALL), point(), 0..=PREFACE_MAX).prop_map(
             |(session, result, point, preface)| Frame::ResumeAck { session, result, point, preface }
         ),
-        any::<u64>().prop_map(|epoch| Frame::Forsaken { epoch }),
-        any::<u64>().prop_map(|epoch| Frame::Settled { epoch }),
+        any::<u64>().prop_map(|epoch| Frame::Abandon { epoch }),
+        any::<u64>().prop_map(|epoch| Frame::ResumeDone { epoch }),
     ]
 }
 
@@ -323,8 +323,8 @@ fn every_frame_stands_in_the_readme() {
         Frame::Close { reason: CloseReason::Shutdown, detail },
         Frame::Resume { session, point },
         Frame::ResumeAck { session, result: ResumeResult::Ok, point, preface },
-        Frame::Forsaken { epoch: 0 },
-        Frame::Settled { epoch: 0 },
+        Frame::Abandon { epoch: 0 },
+        Frame::ResumeDone { epoch: 0 },
     ];
     assert_eq!(frames.each_ref().map(Frame::frame_type), FrameType::ALL, "one of each kind");
     let table = text.lines().skip_while(|line| *line != "| frame | offset | size | field |").skip(2);

@@ -1,7 +1,7 @@
 //! How sessions move from one tunnel to another.
 //!
-//! The gateway decides where sessions continue. On the chosen tunnel it sends `Forsaken` (the old tunnel is
-//! given up), one `Resume` for each session, and `Settled` (these were all). Each side says what it has
+//! The gateway decides where sessions continue. On the chosen tunnel it sends `Abandon` (the old tunnel is
+//! given up), one `Resume` for each session, and `ResumeDone` (these were all). Each side says what it has
 //! received, and each side sends the missing bytes again. For that, it keeps all bytes until they are
 //! acknowledged.
 
@@ -18,9 +18,9 @@ pub(super) enum Upcall {
     /// The gateway continues a session on this tunnel.
     Resume { session: u64, point: ResumePoint },
     /// The peer has given up a tunnel.
-    Forsaken { epoch: u64 },
+    Abandon { epoch: u64 },
     /// The gateway has resumed all sessions of that tunnel that continue.
-    Settled { epoch: u64 },
+    ResumeDone { epoch: u64 },
     /// Agent: a session ended normally.
     Over { session: u64 },
 }
@@ -110,11 +110,11 @@ impl Tunnel {
     }
 
     pub(super) fn say_forsaken(&mut self, epoch: u64) {
-        self.lanes.push_control(Frame::Forsaken { epoch });
+        self.lanes.push_control(Frame::Abandon { epoch });
     }
 
     pub(super) fn say_settled(&mut self, epoch: u64) {
-        self.lanes.push_control(Frame::Settled { epoch });
+        self.lanes.push_control(Frame::ResumeDone { epoch });
     }
 
     pub(super) fn receive_resume(&mut self, session: u64, point: ResumePoint) -> Result<(), ProtocolError> {
@@ -134,9 +134,9 @@ impl Tunnel {
 
     pub(super) fn receive_settled(&mut self, epoch: u64) -> Result<(), ProtocolError> {
         if self.role != Role::Agent {
-            return Err(ProtocolError::Direction("settled"));
+            return Err(ProtocolError::Direction("resume_done"));
         }
-        self.upcalls.push(Upcall::Settled { epoch });
+        self.upcalls.push(Upcall::ResumeDone { epoch });
         Ok(())
     }
 

@@ -86,8 +86,8 @@ impl Tunnel {
             Frame::ResumeAck { session, result, point, preface } => {
                 self.receive_resume_answer(session, (result, preface), point, now)?;
             }
-            Frame::Forsaken { epoch } => self.upcalls.push(Upcall::Forsaken { epoch }),
-            Frame::Settled { epoch } => self.receive_settled(epoch)?,
+            Frame::Abandon { epoch } => self.upcalls.push(Upcall::Abandon { epoch }),
+            Frame::ResumeDone { epoch } => self.receive_settled(epoch)?,
         }
         match self.lanes.control_len() {
             count if count > self.config.control_queue_max => Err(ProtocolError::AnswersUnread { count }),

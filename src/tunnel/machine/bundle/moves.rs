@@ -21,8 +21,8 @@ impl Bundle {
                 match upcall {
                     Upcall::Ended { reason } => self.ended(key, reason, now),
                     Upcall::Resume { session, point } => self.resume_here(key, session, &point, now),
-                    Upcall::Forsaken { epoch } => self.forsaken(key, epoch, now),
-                    Upcall::Settled { epoch } => self.settled(epoch, now),
+                    Upcall::Abandon { epoch } => self.forsaken(key, epoch, now),
+                    Upcall::ResumeDone { epoch } => self.settled(epoch, now),
                     Upcall::Over { session } => self.over.insert(session),
                 }
             }

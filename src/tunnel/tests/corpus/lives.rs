@@ -84,7 +84,7 @@ pub(crate) fn peer() -> Vec<Seed> {
         let data = [&frame(FrameType::Data)[..], &[0, 2, 20, FIRST, 2, SAY, 22, FIRST, 3, SAY]].concat();
         seeds.push((format!("{name}-data-both-ways"), [&live[..], &data, &data, &[24, FIRST, SAY]].concat()));
         let lost = [31, FIRST, 0, 30, 0];
-        for kind in [FrameType::Resume, FrameType::ResumeAck, FrameType::Settled, FrameType::Forsaken] {
+        for kind in [FrameType::Resume, FrameType::ResumeAck, FrameType::ResumeDone, FrameType::Abandon] {
             let resumed = [&live[..], &data, &lost, &frame(kind), &[0; 6], &[SAY]].concat();
             seeds.push((format!("{name}-lost-then-{}", kind.as_str()), resumed));
         }

@@ -211,8 +211,8 @@ impl World {
                 point: self.point(script, session),
                 preface: 0,
             },
-            FrameType::Forsaken => Frame::Forsaken { epoch: script.pick(&[1, 2, 3, 4, u64::MAX]) },
-            FrameType::Settled => Frame::Settled { epoch: script.pick(&[1, 2, 3, 4, u64::MAX]) },
+            FrameType::Abandon => Frame::Abandon { epoch: script.pick(&[1, 2, 3, 4, u64::MAX]) },
+            FrameType::ResumeDone => Frame::ResumeDone { epoch: script.pick(&[1, 2, 3, 4, u64::MAX]) },
         }
     }
 

@@ -98,8 +98,8 @@ fn one_of_each() -> Vec<Frame> {
         Frame::Close { reason: CloseReason::Shutdown, detail: detail() },
         Frame::Resume { session: 1, point },
         Frame::ResumeAck { session: 1, result: ResumeResult::Ok, point, preface: 100 },
-        Frame::Forsaken { epoch: 3 },
-        Frame::Settled { epoch: 3 },
+        Frame::Abandon { epoch: 3 },
+        Frame::ResumeDone { epoch: 3 },
     ]
 }
 
