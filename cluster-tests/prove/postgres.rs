@@ -127,7 +127,7 @@ fn broken(site: &Site) -> String {
 }
 
 fn sessions(site: &Site, member: &str, all: bool) -> usize {
-    let mut args = vec!["sessions", "list", "--group", GROUP, "--member", member, "--limit", "100000"];
+    let mut args = vec!["sessions", "list", "--group", GROUP, "--agent", member, "--limit", "100000"];
     args.extend(all.then_some("--all"));
     let sessions = site.json(&args);
     sessions.as_array().or_else(|| sessions["sessions"].as_array()).map_or(0, Vec::len)

@@ -62,7 +62,7 @@ impl Connected {
             Process::start("connect", &site.path(name), &args.map(str::to_owned), &Place::default());
         let ready = process.ready();
         let way = |number: usize| {
-            let listen = ready["ways"][number]["listen"].as_str();
+            let listen = ready["endpoints"][number]["listen"].as_str();
             listen.and_then(|listen| listen.parse().ok()).expect("an address")
         };
         Self { ways: [way(0), way(1)], process }

@@ -18,31 +18,36 @@ use crate::{
 use crate::install::GatewayVerb;
 
 const EXAMPLES: &str = "\
-See it work, nothing needed:
+Try it on this machine, with no setup:
   warren demo
 
-A gateway, and an agent behind the firewall:
+Start a gateway, then an agent behind the firewall:
   warren gateway --data-dir gw --listen 0.0.0.0:443
   export WARREN_API=https://gateway.example.com WARREN_TOKEN=@gw/admin.token WARREN_CA=gw/ca.pem
   warren groups create site-1
   warren tokens create --group site-1 > site-1.jwt
   warren agent --data-dir agent --gateway https://gateway.example.com --ca ca.pem --token @site-1.jwt
 
-A database that becomes reachable:
+Make a private database reachable through the gateway:
   warren resources create db --group site-1 --target db.internal:5432
   warren groups status site-1
 
-Exit codes: 0 done, 1 failed, 2 wrong usage or configuration, 3 refused (permission, guard, quorum, token), 4 not reachable.";
+Exit codes:
+  0  Success
+  1  Failure
+  2  Usage or configuration error
+  3  Refused (invalid token, permission denied, safety check, or no quorum)
+  4  Unreachable";
 
-/// Reach private applications through agents that dial out.
+/// Highly available access to private systems through outbound-only agents.
 ///
-/// Agents run behind a firewall that lets nothing in, dial a gateway on 443, and form a group that shares one
-/// configuration. The gateway gives each private target a plain host and port, and spreads sessions over the agents
-/// that are well.
+/// Agents run behind a firewall that blocks all inbound connections. They connect out to a gateway on port 443 and
+/// form a group that shares one configuration. The gateway exposes each private target on a host and port, and load
+/// balances sessions across the healthy agents.
 #[derive(Debug, Parser)]
 #[command(name = "warren", version, after_long_help = EXAMPLES, propagate_version = true, arg_required_else_help = true)]
 pub(crate) struct Cli {
-    /// How results are printed on stdout
+    /// Output format
     #[arg(
         long,
         short,
@@ -60,72 +65,74 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Show Warren at work on this machine: a gateway, three agents, a killed member
+    /// Run a local demo with a gateway, three agents and a failover
     Demo(DemoArgs),
-    /// Run the gateway, the cloud side, or make it a service of this machine
+    /// Run a gateway, or install it as a system service
     Gateway(Box<GatewayCommand>),
-    /// Run an agent, the site's side, or make it a service of this machine
+    /// Run an agent, or install it as a system service
     Agent(Box<AgentCommand>),
-    /// Tenants that groups belong to
+    /// Manage customers (the tenants that own groups)
     Customers(Noun<customers::Verb>),
-    /// The agents of one site, sharing one configuration
+    /// Manage groups (the agents of one site)
     Groups(Noun<groups::Verb>),
-    /// Members of groups: their state, their part in new sessions
+    /// Manage enrolled agents: list, drain, revoke and more
     Agents(Noun<agents::Verb>),
-    /// Named targets behind the firewall
+    /// Manage resources (the private services that agents expose)
     Resources(Noun<resources::Verb>),
-    /// Registration tokens, with which agents enrol
+    /// Manage registration tokens for enrolling agents
     Tokens(Noun<tokens::Verb>),
-    /// A group's configuration as a document, with history
+    /// View, edit and roll back a group's configuration
     Config(Noun<config::Verb>),
-    /// Callers' connections and how their members were chosen
+    /// Inspect sessions and how they were routed
     Sessions(Noun<sessions::Verb>),
-    /// Who may use the admin API
+    /// Manage users of the admin API
     Users(Noun<users::Verb>),
-    /// Programs and people that may use resources, by a token of their own
+    /// Manage callers (the clients allowed to use resources)
     Callers(Noun<callers::Verb>),
-    /// Use resources from this machine: a local port for each
+    /// Forward local ports to resources
     ///
-    /// It needs nothing but the gateway's 443 and a caller's token (or that of an operator). Sessions go on when the connection
-    /// breaks, and it connects again by itself.
+    /// Requires only access to the gateway's HTTPS port and a caller or operator token. If the connection to the gateway
+    /// drops, the command reconnects automatically and resumes open sessions.
     Connect(connect::ConnectArgs),
-    /// Print the keys with which programs of S3 use folders, for the caller whose token is given
+    /// Print a caller's S3 credentials for accessing folders
     #[command(name = "s3-keys")]
     S3Keys(connect::S3KeysArgs),
-    /// Passwords that agents use at targets; nobody else can read them
+    /// Manage the encrypted credentials that agents use for targets
     Secrets(Noun<secrets::Verb>),
-    /// The key of a site, for which secrets are sealed
+    /// Create or inspect the key that encrypts a site's secrets
     SiteKey(site_key::SiteKeyArgs),
-    /// Who is told of trouble by webhook and mail
+    /// List and test webhook and email alert receivers
     Notifications(Noun<notifications::Verb>),
-    /// Who changed what
+    /// View the audit log
     Audit(Noun<audit::Verb>),
-    /// Groups in trouble and sessions that failed, as they are now, until Ctrl-C
+    /// Show live session activity and recent failures
     Top(top::TopArgs),
-    /// Take members out on purpose, one after the other, and measure what callers feel
+    /// Test failover by taking agents out of service one at a time
     ///
-    /// It runs on the live group, under sessions of its own. A member is taken out only while others can stand in, and the
-    /// gateway takes it back by itself, whatever becomes of this command. Ends with 1 when callers felt more than they should.
+    /// The drill runs against the live group and opens its own test sessions to measure the impact on clients. An agent is
+    /// taken out of service only if other agents can take over. The gateway restores it automatically, even if this
+    /// command is interrupted. Exits with code 1 if a test session fails or is interrupted, if no session can be opened
+    /// for more than 5 seconds, or if an agent does not return to service.
     Drill(drill::DrillArgs),
-    /// Named gateways that commands talk to
+    /// Manage saved gateway connections (contexts)
     Context(Noun<contexts::Verb>),
-    /// Walk the hops from this machine to the gateway and name the one that fails
+    /// Diagnose connectivity from this machine to the gateway
     ///
-    /// Runs on an agent's machine, beside the agent or before its first start, with the same settings. It changes nothing:
-    /// it takes no lock, makes no tunnel and does not enrol.
+    /// Run this on the agent's machine with the same settings as the agent. It checks each hop and reports the one that
+    /// fails. It makes no changes, so it is safe to run before the agent's first start or while the agent is running.
     Doctor(Box<doctor::DoctorArgs>),
-    /// Make one member the whole group again, when the majority is gone for good
+    /// Recover a group that has permanently lost quorum
     ///
-    /// Runs on the survivor's machine while its agent is stopped, without a gateway. The members that are lost are out for
-    /// good: should one come back, it is refused.
+    /// Stop a surviving agent and run this command on its machine. No gateway connection is needed. The agent becomes the
+    /// only member of the group. All other agents are removed permanently and are rejected if they come back.
     Recover(recover::RecoverArgs),
-    /// Print the root that vouches for a gateway, to give to agents and people
+    /// Print the gateway's CA certificate
     Ca(ca::CaArgs),
-    /// Ask a gateway or an agent whether it is ready, for health checks
+    /// Check whether a gateway or an agent is ready
     Probe(probe::ProbeArgs),
-    /// Print a completion script for a shell
+    /// Print a shell completion script
     Completion(completion::CompletionArgs),
-    /// Write a manual page for each command into a folder
+    /// Generate man pages
     Man(man::ManArgs),
 }
 
@@ -195,7 +202,7 @@ mod tests {
             "groups status g --output json",
             "groups status g --watch",
             "top --once -o json",
-            "agents log a --lines 5 --follow",
+            "agents logs a --lines 5 --follow",
             "resources test db --group g -o json",
             "agents drain agt-0123456789 --force",
             "tokens create --group g --customer c --expires 1h --max-uses 3",
@@ -224,10 +231,10 @@ mod tests {
             "connect site-1/orders --exec -- psql -c 1",
             "notifications list",
             "notifications test ops -o json",
-            "audit list --since 7d --before 99 --who ann --action resources --group g --failed -o json",
+            "audit list --since 7d --before 99 --actor ann --action resources --group g --failed -o json",
             "--output json sessions show 7",
             "drill site-1",
-            "drill site-1 --cut --agent a --agent b --time 20s --rate 50 --resource db -o json",
+            "drill site-1 --disconnect --agent a --agent b --duration 20s --rate 50 --resource db -o json",
             "doctor --config a.yaml --timeout 10s -o json",
             "doctor --data-dir d --gateway https://a --ca c --token @t --metrics 127.0.0.1:9101",
             "recover --data-dir d --yes -o json",

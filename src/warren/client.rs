@@ -70,19 +70,18 @@ impl Api {
     pub(crate) async fn connect(access: &Access) -> Result<Self, Failure> {
         let mut header: MetadataValue<Ascii> = format!("Bearer {}", access.token)
             .parse()
-            .map_err(|_| Failure::usage("the API token has characters that no token has"))?;
+            .map_err(|_| Failure::usage("the API token contains invalid characters"))?;
         header.set_sensitive(true);
         let dialer = dial::Dialer::new(access)?;
         let connector = dialer.connector().await?;
         // The connector does TLS itself. With an https URI tonic would require its own TLS.
         let endpoint = Endpoint::from_shared(format!("http://{}", access.authority()))
-            .map_err(|error| Failure::usage(format!("`{}` is not an address", access.api)).because(error))?
+            .map_err(|error| Failure::usage(format!("invalid gateway URL `{}`", access.api)).because(error))?
             .http2_keep_alive_interval(KEEPALIVE)
             .keep_alive_while_idle(true);
-        let channel = endpoint
-            .connect_with_connector(connector)
-            .await
-            .map_err(|error| Failure::unreachable(format!("cannot talk to {}", access.api)).because(error))?;
+        let channel = endpoint.connect_with_connector(connector).await.map_err(|error| {
+            Failure::unreachable(format!("failed to connect to the gateway at {}", access.api)).because(error)
+        })?;
         Ok(Self { service: InterceptedService::new(channel, Bearer(header)) })
     }
 }

@@ -69,7 +69,7 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<()> {
 fn hide_secrets_if_possible() {
     if let Err(error) = install::hide_secrets() {
         talk(format_args!(
-            "everybody on this machine can read the secret in the list of processes: {error:#}"
+            "warning: failed to hide a secret from the process list, so other users on this machine can read it: {error:#}"
         ));
     }
 }
@@ -77,7 +77,7 @@ fn hide_secrets_if_possible() {
 async fn run_once(command: Command, format: Format) -> anyhow::Result<()> {
     match command {
         Command::Gateway(_) | Command::Agent(_) | Command::Doctor(_) | Command::Connect(_) => {
-            unreachable!("they say themselves what they run on")
+            unreachable!("these commands start their own runtime")
         }
         Command::Demo(args) => Box::pin(demo::run(args)).await,
         Command::Customers(noun) => customers::run(noun, format).await,

@@ -45,7 +45,7 @@ impl Contexts {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
             Err(error) => {
-                return Err(Failure::usage(format!("cannot read `{}`", path.display()))
+                return Err(Failure::usage(format!("failed to read context file `{}`", path.display()))
                     .because(error)
                     .into());
             }
@@ -54,15 +54,16 @@ impl Contexts {
             return Ok(Self::default());
         }
         serde_saphyr::from_str(&text).map_err(|error| {
-            Failure::usage(format!("`{}` is not a context file", path.display())).because(error).into()
+            Failure::usage(format!("invalid context file `{}`", path.display())).because(error).into()
         })
     }
 
     /// Replaces the whole file, readable by its owner only. Makes the folder if it is missing.
     pub(crate) fn save(&self, path: &Path) -> anyhow::Result<()> {
         let folder = path.parent().unwrap_or(Path::new("."));
-        fs::create_dir_all(folder).with_context(|| format!("cannot make `{}`", folder.display()))?;
-        let text = serde_saphyr::to_string(self).context("cannot write contexts as YAML")?;
+        fs::create_dir_all(folder)
+            .with_context(|| format!("failed to create directory `{}`", folder.display()))?;
+        let text = serde_saphyr::to_string(self).context("failed to serialize the context file")?;
         keyfile::write_private(path, text.as_bytes())?;
         Ok(())
     }
@@ -74,9 +75,11 @@ impl Contexts {
         match self.contexts.get(name) {
             Some(context) => Ok(Some(context)),
             None if self.contexts.is_empty() => Err(Failure::usage(format!(
-                "there is no context `{name}`, make it with `warren context set {name} --api URL`"
+                "context `{name}` not found; create it with `warren context set {name} --api URL`"
             ))),
-            None => Err(Failure::usage(format!("there is no context `{name}`, known are: {}", known()))),
+            None => {
+                Err(Failure::usage(format!("context `{name}` not found; available contexts: {}", known())))
+            }
         }
     }
 }
@@ -89,7 +92,7 @@ pub(crate) fn path() -> Result<PathBuf, Failure> {
         .or_else(|| variable("HOME").map(|home| home.join(".config")));
     let folder = folder.ok_or_else(|| {
         Failure::usage(
-            "none of XDG_CONFIG_HOME, HOME and Windows's APPDATA is set, so there is no place for contexts",
+            "failed to locate the config directory; set XDG_CONFIG_HOME or HOME (APPDATA on Windows)",
         )
     })?;
     Ok(folder.join("warren").join("config.yaml"))
@@ -125,7 +128,7 @@ mod tests {
         assert_eq!(contexts.pick(None).unwrap().unwrap().api, "https://b");
         assert_eq!(Contexts::default().pick(None).unwrap(), None);
         let told = contexts.pick(Some("c")).unwrap_err().to_string();
-        assert_eq!(told, "there is no context `c`, known are: a, b");
+        assert_eq!(told, "context `c` not found; available contexts: a, b");
     }
 
     #[test]

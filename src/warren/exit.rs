@@ -29,7 +29,7 @@ impl From<Exit> for ExitCode {
 
 /// A program that Warren ran for the user ended with this code. That program has already printed the reason.
 #[derive(Debug, thiserror::Error)]
-#[error("program ended with {0}")]
+#[error("command exited with code {0}")]
 pub(crate) struct OfProgram(pub(crate) u8);
 
 /// An error with its exit code.

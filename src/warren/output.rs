@@ -25,14 +25,14 @@ use visible::visible;
 /// How results are printed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Format {
-    /// For people: tables and aligned fields
+    /// Human-readable tables, fitted to the terminal width
     #[default]
     Table,
-    /// The same with every column, however long the lines get
+    /// Tables with all columns
     Wide,
-    /// One JSON value
+    /// JSON
     Json,
-    /// One YAML document
+    /// YAML
     Yaml,
 }
 
@@ -115,9 +115,10 @@ impl Format {
 
     fn data<V: Serialize>(self, value: &V) -> anyhow::Result<()> {
         let text = match self {
-            Self::Yaml => serde_saphyr::to_string(value).context("cannot write the answer as YAML")?,
+            Self::Yaml => serde_saphyr::to_string(value).context("failed to format the output as YAML")?,
             Self::Table | Self::Wide | Self::Json => {
-                let text = serde_json::to_string_pretty(value).context("cannot write the answer as JSON")?;
+                let text =
+                    serde_json::to_string_pretty(value).context("failed to format the output as JSON")?;
                 visible(&text).into_owned()
             }
         };
@@ -136,8 +137,8 @@ fn write(text: &str) -> anyhow::Result<()> {
     let end = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
     let written = out.write_all(text.as_bytes()).and_then(|()| out.write_all(end.as_bytes()));
     written.and_then(|()| out.flush()).map_err(|error| match error.kind() {
-        io::ErrorKind::BrokenPipe => Failure::new(Exit::Done, "nobody reads stdout").into(),
-        _ => anyhow::Error::new(error).context("cannot write to stdout"),
+        io::ErrorKind::BrokenPipe => Failure::new(Exit::Done, "stdout was closed").into(),
+        _ => anyhow::Error::new(error).context("failed to write to stdout"),
     })
 }
 

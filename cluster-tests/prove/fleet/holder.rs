@@ -43,7 +43,7 @@ impl Holder {
     /// Begins to open sessions.
     pub(super) fn open(&mut self, count: usize) {
         let ready = self.connect.ready();
-        let at = ready["ways"][0]["listen"].as_str().expect("an address");
+        let at = ready["endpoints"][0]["listen"].as_str().expect("an address");
         writeln!(self.child.stdin.as_mut().expect("it is piped"), "{at}\n{count}").expect("the holder reads");
     }
 

@@ -233,7 +233,7 @@ fn a_known_caller_reads_whole_answers_and_leaves_with_its_token() {
     ];
     let mut connect =
         Process::start("connect", &site.path("connect"), &args.map(str::to_owned), &Place::default());
-    let local = connect.ready()["ways"][0]["listen"].as_str().unwrap().to_owned();
+    let local = connect.ready()["endpoints"][0]["listen"].as_str().unwrap().to_owned();
     let slowly = [
         "--http1.0",
         "--limit-rate",

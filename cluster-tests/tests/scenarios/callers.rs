@@ -22,7 +22,7 @@ fn connect(site: &Site, token: &str, more: &[&str]) -> Process {
 }
 
 fn listen(ready: &Value, number: usize) -> SocketAddr {
-    ready["ways"][number]["listen"].as_str().unwrap().parse().unwrap()
+    ready["endpoints"][number]["listen"].as_str().unwrap().parse().unwrap()
 }
 
 #[test]
@@ -47,10 +47,10 @@ fn a_caller_uses_what_it_may_by_name_and_nothing_else() {
     let (mut unwanted, _) = caller::open_echo(at).unwrap();
     let newest = || site.json(&["sessions", "list", "--all", "--since", "1m"])[0].clone();
     let id = newest()["id"].as_str().unwrap().to_owned();
-    site.run(&["sessions", "end", &id]).ok();
+    site.run(&["sessions", "terminate", &id]).ok();
     caller::wait_for_end(&mut unwanted, SOON).unwrap();
     assert_eq!(site.json(&["sessions", "show", &id])["outcome"], "terminated");
-    assert_eq!(site.run(&["sessions", "end", &id]).code, 3, "it has ended already");
+    assert_eq!(site.run(&["sessions", "terminate", &id]).code, 3, "it has ended already");
 
     // Connects by a server's private name, and tries one that the caller may not use.
     let proxy: SocketAddr = ready["proxy"].as_str().unwrap().parse().unwrap();
@@ -68,7 +68,8 @@ fn a_caller_uses_what_it_may_by_name_and_nothing_else() {
     assert_eq!(ask(other).0, "HTTP/1.1 502");
     let refused = site.run_as(&["connect", "site/other"], &[("WARREN_TOKEN", token)]);
     assert!(
-        refused.code == 2 && refused.stderr.contains("there is no `site/other` that `etl` may use"),
+        refused.code == 2
+            && refused.stderr.contains("resource `site/other` not found or not allowed for `etl`"),
         "{refused:?}"
     );
     let stranger = site.run_as(&["connect", "site/echo"], &[("WARREN_TOKEN", "wrn_unknown")]);
@@ -190,7 +191,7 @@ fn a_local_port_outlives_rude_callers_and_shares_its_number_with_nobody() {
     let args = ["connect", "--api", &url, "--ca", &ca, "--token", token, "--listen", &listen];
     let refused = site.run_as(&args, &[]);
     assert!(
-        refused.code != 0 && refused.stderr.contains(&format!("another program has [::1]:{port}")),
+        refused.code != 0 && refused.stderr.contains(&format!("[::1]:{port} is already in use")),
         "{refused:?}"
     );
     TcpStream::connect(listen).unwrap_err();

@@ -35,13 +35,13 @@ fn callers_do_not_miss_a_member_that_is_cut_and_its_sessions_go_on() {
     let site = Site::with_agents(3);
     let echo = site.resource("echo", target::echo());
     let mut held: Vec<_> = (0..9).map(|_| caller::open_echo(echo).unwrap().0).collect();
-    let report = site.json(&["drill", GROUP, "--cut", "--time", "2s", "--rate", "20"]);
-    let members = report["members"].as_array().unwrap();
+    let report = site.json(&["drill", GROUP, "--disconnect", "--duration", "2s", "--rate", "20"]);
+    let members = report["agents"].as_array().unwrap();
     assert_eq!(members.len(), 3, "{report}");
     for member in members {
-        let counts = ["failed", "cut"].map(|count| member[count].as_u64());
+        let counts = ["failed", "interrupted"].map(|count| member[count].as_u64());
         assert_eq!((counts, &member["ok"]), ([Some(0); 2], &Value::Bool(true)), "{report}");
-        assert!(member["opened"].as_u64() > Some(20) && member["next_ms"].is_u64(), "{report}");
+        assert!(member["opened"].as_u64() > Some(20) && member["failover_ms"].is_u64(), "{report}");
     }
     held.iter_mut().for_each(|session| caller::round_trip(session, b"still here").unwrap());
     let audit = site.json(&["audit", "list", "--action", "agents.drill"]);
@@ -52,7 +52,7 @@ fn callers_do_not_miss_a_member_that_is_cut_and_its_sessions_go_on() {
 fn a_member_comes_back_whatever_becomes_of_the_command() {
     let site = Site::with_agents(2);
     let echo = site.resource("echo", target::echo());
-    let mut killed = begin(&site, &["--time", "15s"]);
+    let mut killed = begin(&site, &["--duration", "15s"]);
     killed.kill().unwrap();
     killed.wait().unwrap();
     let before = site.spread("echo").get(&site.agents[0].id).copied();
@@ -68,14 +68,14 @@ fn a_member_comes_back_whatever_becomes_of_the_command() {
     assert!(other.code == 3 && other.stderr.contains("last_healthy_agent"), "{other:?}");
     returns(&site);
 
-    let stopped = begin(&site, &["--time", "5m"]);
+    let stopped = begin(&site, &["--duration", "5m"]);
     kill_process(Pid::from_child(&stopped), Signal::INT).unwrap();
     let stopped = stopped.wait_with_output().unwrap();
     assert_eq!(stopped.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&stopped.stdout).contains(&site.agents[0].name), "it tells what it saw");
     returns(&site);
 
-    let too_long = site.run(&["drill", GROUP, "--cut", "--time", "1m"]);
+    let too_long = site.run(&["drill", GROUP, "--disconnect", "--duration", "1m"]);
     assert!(too_long.code == 3 && too_long.stderr.contains("active_sessions"), "{too_long:?}");
     assert_eq!(site.run(&["drill", GROUP, "--resource", "nothing"]).code, 2);
 }

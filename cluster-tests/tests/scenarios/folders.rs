@@ -73,7 +73,7 @@ fn litmus_passes_over_two_agents() {
         "127.0.0.1:0",
     ];
     let mut connect = Process::start("connect", &home, &args.map(str::to_owned), &Place::default());
-    let url = format!("http://{}/", connect.ready()["ways"][0]["listen"].as_str().unwrap());
+    let url = format!("http://{}/", connect.ready()["endpoints"][0]["listen"].as_str().unwrap());
     let done = Command::new("litmus").arg(url).current_dir(home).output().unwrap();
     let told = String::from_utf8_lossy(&done.stdout);
     assert!(done.status.success() && told.matches(" 0 failed").count() == 5, "{told}");

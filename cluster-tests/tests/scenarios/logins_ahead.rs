@@ -221,7 +221,7 @@ fn a_late_cancel_hits_no_later_statement() {
     let mut connect =
         Process::start("connect", &world.site.path("connect"), &args.map(str::to_owned), &Place::default());
     let ready: Value = connect.ready();
-    let at: SocketAddr = ready["ways"][0]["listen"].as_str().unwrap().parse().unwrap();
+    let at: SocketAddr = ready["endpoints"][0]["listen"].as_str().unwrap().parse().unwrap();
     let mut client = Client::connect(at);
     client.say("SELECT pg_sleep(2)");
     world.wait_for_sleeper();

@@ -22,7 +22,7 @@ fn a_survivor_becomes_the_group_and_a_former_member_stays_out() {
     site.agents[0].process.kill();
     let needless = recover(&site, 0, &["--yes"]);
     assert_eq!(needless.code, 3, "{needless:?}");
-    assert!(needless.stderr.contains("the majority is not gone"), "{needless:?}");
+    assert!(needless.stderr.contains("recovery is not needed"), "{needless:?}");
 
     // One member loses its disk. The other one returns after the recovery.
     site.agents[1].process.kill();
@@ -33,7 +33,11 @@ fn a_survivor_becomes_the_group_and_a_former_member_stays_out() {
     assert_eq!(shown["members"].as_array().map(Vec::len), Some(3), "{shown}");
     let unasked = recover(&site, 0, &[]);
     assert_eq!(unasked.code, 2, "{unasked:?}");
-    assert!(unasked.stderr.contains(&format!("out for good: {}", site.agents[1].id)), "{unasked:?}");
+    assert!(
+        unasked.stderr.contains(&format!("({}) at ", site.agents[1].id))
+            && unasked.stderr.contains("will be removed permanently"),
+        "{unasked:?}"
+    );
     let done = recover(&site, 0, &["--yes"]).ok().try_json().unwrap();
     assert_eq!(done["recovered"], true, "{done}");
     assert!(done["next_epoch"].as_u64() > Some(1), "{done}");

@@ -62,7 +62,7 @@ fn programs_of_s3_use_a_folder_and_lose_nothing_with_an_agent() {
         ["connect", "site/other", "--api", &api, "--ca", &ca, "--token", token, "--listen", "127.0.0.1:0"];
     let mut known =
         Process::start("connect", &site.path("connect"), &known.map(str::to_owned), &Place::default());
-    let local = format!("http://{}", known.ready()["ways"][0]["listen"].as_str().unwrap());
+    let local = format!("http://{}", known.ready()["endpoints"][0]["listen"].as_str().unwrap());
     for address in [&drop, &local] {
         client(&site, address, token, &["pages", token]);
     }

@@ -241,7 +241,7 @@ fn any_gateway_answers_for_a_group_whose_agents_have_tunnels_to_another_one() {
     }
     let config = world.at_other(&["config", "get", "--group", GROUP]).ok();
     assert!(config.stdout.contains("echo"), "{config:?}");
-    assert!(world.at_other(&["agents", "log", "agent-2"]).ok().stdout.contains("joined the group"));
+    assert!(world.at_other(&["agents", "logs", "agent-2"]).ok().stdout.contains("joined the group"));
     let trials = world.at_other(&["resources", "test", "echo", "--group", GROUP]).ok().try_json().unwrap();
     assert!(trials.as_array().unwrap().iter().all(|trial| trial["result"] == "ok"), "{trials}");
     world.at_other(&["agents", "drain", "agent-1"]).ok();

@@ -19,16 +19,16 @@ use crate::{
 #[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = "Gateway")]
 pub(crate) struct ApiArgs {
-    /// The gateway's URL, such as https://gateway.example.com
+    /// Gateway URL, such as https://gateway.example.com
     #[arg(long, env = "WARREN_API", value_name = "URL", global = true)]
     pub(crate) api: Option<String>,
-    /// Bearer token, or @FILE that holds it
+    /// Access token, or @FILE to read it from a file
     #[arg(long, env = "WARREN_TOKEN", value_name = "TOKEN|@FILE", global = true, hide_env_values = true)]
     pub(crate) token: Option<String>,
-    /// Root certificate to trust, PEM; the system's roots without it
+    /// CA certificate (PEM) used to verify the gateway [default: the system trust store]
     #[arg(long, env = "WARREN_CA", value_name = "FILE", global = true)]
     pub(crate) ca: Option<PathBuf>,
-    /// Named gateway of the context file; goes before the environment
+    /// Saved context to use; overrides WARREN_API, WARREN_TOKEN and WARREN_CA
     #[arg(long, env = "WARREN_CONTEXT", value_name = "NAME", global = true)]
     pub(crate) context: Option<String>,
 }
@@ -54,12 +54,11 @@ impl ApiArgs {
     pub(crate) fn access(&self) -> anyhow::Result<Access> {
         let Context { api, token, ca } =
             self.resolve(|name| env::var(name).ok(), || Contexts::load(&context::path()?))?;
-        let missing =
-            "which gateway? give --api URL, set WARREN_API, or make a context with `warren context set`";
+        let missing = "no gateway configured; run `warren login`, pass --api URL, or set WARREN_API";
         let api = Some(api).filter(|api| !api.is_empty()).ok_or_else(|| Failure::usage(missing))?;
         let token = token.ok_or_else(|| {
             Failure::usage(format!(
-                "who asks at {api}? give --token TOKEN|@FILE, or set WARREN_TOKEN (the gateway writes its first one to admin.token in its data directory)"
+                "no token configured for {api}; run `warren login`, pass --token, or set WARREN_TOKEN (the initial admin token is in admin.token in the gateway's data directory)"
             ))
         })?;
         Access::new(&api, &token, ca).map_err(Into::into)
@@ -114,7 +113,7 @@ impl Access {
     /// `token` may be `@FILE`. A URL without a port means 443.
     pub(crate) fn new(api: &str, token: &str, ca: Option<PathBuf>) -> Result<Self, Failure> {
         let wrong = || {
-            Failure::usage(format!("`{api}` is not a gateway's URL, expected such as https://gateway:443"))
+            Failure::usage(format!("invalid gateway URL `{api}`; expected https://HOST or https://HOST:PORT"))
         };
         let uri: Uri = api.parse().map_err(|error| wrong().because(error))?;
         let host = uri.host().map(|host| host.trim_matches(['[', ']']).to_owned());
@@ -146,14 +145,16 @@ impl Access {
 pub(crate) fn secret(text: &str) -> Result<String, Failure> {
     let Some(path) = text.strip_prefix('@') else {
         if Path::new(text).is_file() {
-            return Err(Failure::usage(format!("`{text}` is a file: write @{text} for the token in it")));
+            return Err(Failure::usage(format!(
+                "`{text}` is a file, not a token; use @{text} to read the token from it"
+            )));
         }
         return Ok(text.trim().to_owned());
     };
     let content = fs::read_to_string(path)
-        .map_err(|error| Failure::usage(format!("cannot read the token in `{path}`")).because(error))?;
+        .map_err(|error| Failure::usage(format!("failed to read token file `{path}`")).because(error))?;
     match content.trim() {
-        "" => Err(Failure::usage(format!("there is no token in `{path}`, it is empty"))),
+        "" => Err(Failure::usage(format!("token file `{path}` is empty"))),
         token => Ok(token.to_owned()),
     }
 }
@@ -169,7 +170,7 @@ mod tests {
         assert_eq!(access("https://[::1]:8443/").unwrap().authority(), "[::1]:8443");
         for wrong in ["gw:443", "http://gw", "https://", "https://gw/path", ""] {
             let told = access(wrong).unwrap_err().to_string();
-            assert!(told.contains("is not a gateway's URL"), "{wrong}: {told}");
+            assert!(told.contains("invalid gateway URL"), "{wrong}: {told}");
         }
     }
 
@@ -219,6 +220,6 @@ mod tests {
         assert_eq!(secret(&format!("@{}", path.display())).unwrap(), "wrn_abc");
         assert_eq!(secret("wrn_x").unwrap(), "wrn_x");
         fs::write(&path, "\n").unwrap();
-        assert!(secret(&format!("@{}", path.display())).unwrap_err().to_string().contains("it is empty"));
+        assert!(secret(&format!("@{}", path.display())).unwrap_err().to_string().contains("is empty"));
     }
 }

@@ -39,23 +39,23 @@ pub(super) struct Dialer {
 pub(crate) fn tls_of(access: &Access) -> Result<Arc<ClientConfig>, Failure> {
     let roots = match &access.ca {
         Some(path) => {
-            let unreadable = || Failure::usage(format!("cannot trust the root in `{}`", path.display()));
+            let unreadable = || Failure::usage(format!("failed to load CA certificate `{}`", path.display()));
             let pem = fs::read_to_string(path).map_err(|error| unreadable().because(error))?;
             tls::roots_from_pem(&pem).map_err(|error| unreadable().because(error))?
         }
         None => tls::native_roots().map_err(|error| {
-            Failure::usage("no root to trust, give --ca FILE or set WARREN_CA").because(error)
+            Failure::usage("failed to load the system trust store (pass --ca FILE or set WARREN_CA)")
+                .because(error)
         })?,
     };
-    let unusable = |error| Failure::usage("TLS cannot be set up").because(error);
+    let unusable = |error| Failure::usage("failed to configure TLS").because(error);
     tls::agent_client(Trust::new(roots).map_err(unusable)?, None, &["h2"]).map_err(unusable)
 }
 
 impl Dialer {
     pub(super) fn new(access: &Access) -> Result<Self, Failure> {
-        let name = ServerName::try_from(access.host.clone()).map_err(|error| {
-            Failure::usage(format!("`{}` is not a host name", access.host)).because(error)
-        })?;
+        let name = ServerName::try_from(access.host.clone())
+            .map_err(|error| Failure::usage(format!("invalid host name `{}`", access.host)).because(error))?;
         let tls = TlsConnector::from(tls_of(access)?);
         Ok(Self { api: access.api.clone(), host: access.host.clone(), port: access.port, name, tls })
     }
@@ -80,7 +80,7 @@ impl Dialer {
     async fn dial(&self) -> Result<Stream, Failure> {
         let tcp = Direct.connect(&self.host, self.port).await.map_err(|error| match error {
             DialError::Timeout { .. } => self.silent().because(error),
-            _ => self.failed("check that it runs there, and --api or WARREN_API").because(error),
+            _ => self.failed("check the URL and that the gateway is running").because(error),
         })?;
         // Sends small calls without delay. If the option cannot be set, calls are only slower.
         let _ = tcp.set_nodelay(true);
@@ -90,24 +90,24 @@ impl Dialer {
     }
 
     fn silent(&self) -> Failure {
-        self.failed("no answer, check the address, and that no firewall swallows the connection")
+        self.failed("timed out; check the URL and your firewall rules")
     }
 
     fn failed(&self, check: &str) -> Failure {
-        Failure::unreachable(format!("cannot reach the gateway at {} ({check})", self.api))
+        Failure::unreachable(format!("failed to connect to the gateway at {} ({check})", self.api))
     }
 }
 
 fn advice(error: &io::Error) -> &'static str {
     match tls::failure_reason(error) {
         "unknown_issuer" => {
-            "its certificate is not signed by a root that is trusted here, check --ca or WARREN_CA"
+            "its certificate is not signed by a trusted CA; pass the CA certificate with --ca or WARREN_CA"
         }
-        "hostname_mismatch" => "its certificate is for another name, check the host in --api or WARREN_API",
+        "hostname_mismatch" => "its certificate does not match the host name; check the URL",
         "cert_expired" | "cert_not_yet_valid" => {
-            "its certificate is not valid at this time, check both clocks"
+            "its certificate has expired or is not yet valid; check the clocks on both machines"
         }
-        _ => "something answers there, but not with TLS 1.3 as a gateway does",
+        _ => "TLS 1.3 handshake failed; check that the URL points to a Warren gateway",
     }
 }
 
@@ -137,7 +137,7 @@ mod tests {
         assert_eq!(exit, Exit::Unreachable);
         assert!(
             told.contains(&format!(
-                "cannot reach the gateway at https://127.0.0.1:{port} (check that it runs"
+                "failed to connect to the gateway at https://127.0.0.1:{port} (check the URL and that the gateway is running"
             )),
             "{told}"
         );
@@ -151,6 +151,6 @@ mod tests {
         tokio::spawn(async move { while listener.accept().await.is_ok() {} });
         let (exit, told) = told(port, folder.path()).await;
         assert_eq!(exit, Exit::Unreachable);
-        assert!(told.contains("not with TLS 1.3"), "{told}");
+        assert!(told.contains("TLS 1.3 handshake failed"), "{told}");
     }
 }

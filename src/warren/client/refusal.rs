@@ -27,7 +27,7 @@ pub(crate) struct Refusal {
 impl Refusal {
     /// The gateway did not answer in time.
     pub(crate) fn silent(waited: Duration) -> Self {
-        let message = format!("the gateway did not answer within {} s", waited.as_secs());
+        let message = format!("the gateway did not respond within {}s", waited.as_secs());
         Self { code: Code::DeadlineExceeded, reason: String::new(), message, source: None }
     }
 
@@ -42,8 +42,8 @@ impl From<Status> for Refusal {
         let reason = reason.to_owned();
         let transport = reason.is_empty() && status.source().is_some();
         let message = match status.message() {
-            _ if transport => "the connection to the gateway was lost before it answered".to_owned(),
-            "" => format!("the gateway answered: {}", status.code().description()),
+            _ if transport => "lost the connection to the gateway before it responded".to_owned(),
+            "" => format!("the gateway returned an error: {}", status.code().description()),
             message => message.to_owned(),
         };
         let code = status.code();
@@ -82,17 +82,17 @@ fn exit_of(code: Code, reason: &str, transport: bool) -> Exit {
 fn after(reason: &str) -> String {
     let next = match reason {
         "" => return String::new(),
-        "unknown_customer" => ", see `warren customers list`",
-        "unknown_group" => ", see `warren groups list`",
-        "unknown_agent" | "agent_not_in_group" => ", see `warren agents list`",
-        "unknown_resource" => ", see `warren resources list`",
-        "unknown_token" => ", see `warren tokens list`",
-        "unknown_revision" => ", see `warren config history`",
-        "unknown_session" => ", see `warren sessions list --all`",
-        "unknown_user" => ", see `warren users list`",
-        "invalid_token" => ", check --token or WARREN_TOKEN",
-        "token_expired" => ", an admin gives you another one with `warren users renew`",
-        "permission_denied" => ", ask with another --token",
+        "unknown_customer" => "; see `warren customers list`",
+        "unknown_group" => "; see `warren groups list`",
+        "unknown_agent" | "agent_not_in_group" => "; see `warren agents list`",
+        "unknown_resource" => "; see `warren resources list`",
+        "unknown_token" => "; see `warren tokens list`",
+        "unknown_revision" => "; see `warren config history`",
+        "unknown_session" => "; see `warren sessions list --all`",
+        "unknown_user" => "; see `warren users list`",
+        "invalid_token" => "; check --token or WARREN_TOKEN, or run `warren login`",
+        "token_expired" => "; ask an admin to issue a new token with `warren users renew`",
+        "permission_denied" => "; run `warren whoami` to see your role and scope",
         _ => "",
     };
     format!(" ({reason}){next}")
@@ -140,7 +140,7 @@ mod tests {
         let mut status = Status::new(Code::NotFound, "there is no group `x`");
         status.metadata_mut().insert(REASON, "unknown_group".parse().unwrap());
         let told = Refusal::from(status).to_string();
-        assert_eq!(told, "there is no group `x` (unknown_group), see `warren groups list`");
+        assert_eq!(told, "there is no group `x` (unknown_group); see `warren groups list`");
     }
 
     #[test]

@@ -25,60 +25,59 @@ const LINES_MAX: u32 = 1_000;
 pub(crate) enum Verb {
     /// List agents
     List {
-        /// Only those of this group, id or name
+        /// Show only agents in this group (name or ID)
         #[arg(long, value_name = "GROUP")]
         group: Option<String>,
-        /// Revoked ones too, which tables leave out
+        /// Include revoked agents (JSON and YAML output always includes them)
         #[arg(long)]
         all: bool,
-        /// Only those with this in their name
+        /// Show only agents whose name contains this text
         #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
         search: String,
         #[command(flatten)]
         part: Part,
     },
-    /// Show one agent
+    /// Show an agent's details
     Show(Which),
-    /// Print the last lines of an agent's log
+    /// Print an agent's recent logs
     ///
-    /// The site may keep it to itself by `show_log: false` in the agent's file.
+    /// A site can disable remote log access with `remote_logs: false` in the agent's config file.
     #[command(
-        alias = "logs",
-        after_help = "Examples:\n  warren agents log agent-1 --follow\n  warren agents log agent-1 --follow --debug"
+        after_help = "Examples:\n  warren agents logs agent-1 --follow\n  warren agents logs agent-1 --follow --debug"
     )]
-    Log {
+    Logs {
         #[command(flatten)]
         which: Which,
-        /// How many lines, up to 1000
+        /// Number of lines to show, up to 1000
         #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1_000))]
         lines: u32,
-        /// Go on with new lines until Ctrl-C
+        /// Keep printing new lines until interrupted
         #[arg(long, short)]
         follow: bool,
-        /// Have the agent tell more, until ten minutes after this command; its log on site stays as it is
+        /// Collect debug logs until 10 minutes after this command exits; does not affect the agent's local log
         #[arg(long)]
         debug: bool,
-        /// Of these lines, show only this level and worse: error, warn, info, or debug, which is like --debug
+        /// Minimum level to show: error, warn, info or debug (debug implies --debug)
         #[arg(long, value_name = "LEVEL")]
         level: Option<Level>,
     },
-    /// Let an agent in that waits for it, since its token was made with --approve
+    /// Approve an agent that is waiting to enroll
     Approve(Which),
-    /// Let an agent take new sessions again
+    /// Resume routing new sessions to a drained or disabled agent
     Enable(Which),
-    /// Give an agent nothing new until it is enabled again
+    /// Stop routing new sessions to an agent until it is enabled again
     Disable {
         #[command(flatten)]
         which: Which,
-        /// Also when it is the last healthy member
+        /// Proceed even if this is the last healthy agent in its group
         #[arg(long)]
         force: bool,
     },
-    /// Let an agent finish what it has and give it nothing new
+    /// Stop routing new sessions to an agent and let its open sessions finish
     Drain {
         #[command(flatten)]
         which: Which,
-        /// Also when it is the last healthy member
+        /// Proceed even if this is the last healthy agent in its group
         #[arg(long)]
         force: bool,
     },
@@ -86,23 +85,23 @@ pub(crate) enum Verb {
     Weight {
         #[command(flatten)]
         which: Which,
-        /// 1 to 1000; 100 unless changed
+        /// Relative weight, from 1 to 1000 (agents start at 100)
         #[arg(value_parser = clap::value_parser!(u32).range(1..=1_000))]
         weight: u32,
     },
-    /// Set which agents come first: sessions go to the first tier that has one for them
+    /// Set an agent's priority tier; sessions go to the lowest tier with an available agent
     Tier {
         #[command(flatten)]
         which: Which,
-        /// 0 to 9, 0 comes first; 0 unless changed
+        /// Tier, from 0 (preferred) to 9 (agents start at 0)
         #[arg(value_parser = clap::value_parser!(u32).range(0..=9))]
         tier: u32,
     },
-    /// Cut an agent off for good: its tunnels end, it never gets in again, and it leaves its group
+    /// Permanently revoke an agent, close its tunnels and remove it from its group
     Revoke {
         #[command(flatten)]
         which: Which,
-        /// Do not ask back, also for the last member that takes sessions
+        /// Skip the confirmation prompt, and proceed even if this is the last agent serving sessions
         #[arg(long)]
         force: bool,
     },
@@ -111,9 +110,9 @@ pub(crate) enum Verb {
 /// One agent.
 #[derive(Debug, Args)]
 pub(crate) struct Which {
-    /// Id, or name if only one agent has it
+    /// Agent name or ID
     agent: String,
-    /// Group to look in, id or name, when several groups have an agent of that name
+    /// The agent's group (name or ID), if the agent name is not unique
     #[arg(long, value_name = "GROUP")]
     group: Option<String>,
 }
@@ -158,7 +157,7 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
             let agent = which.find(&api).await?;
             format.show(&Agent::from(answer(api.agents().show(v1::ShowAgentRequest { agent })).await?))
         }
-        Verb::Log { which, lines, follow, debug, level } => {
+        Verb::Logs { which, lines, follow, debug, level } => {
             let detail = debug || level >= Some(Level::DEBUG);
             let agent = which.find(&api).await?;
             let mut request = v1::AgentLogRequest { agent, after: 0, limit: lines, detail };
@@ -185,7 +184,7 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
                         Ok(log) if log.lines.is_empty() => {}
                         Ok(log) => break log,
                         // The agent or the gateway may be starting anew.
-                        Err(error) => talk(format_args!("{error:#}; trying again")),
+                        Err(error) => talk(format_args!("{error:#}; retrying")),
                     }
                 };
             }
@@ -193,7 +192,7 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
         Verb::Approve(which) => {
             let agent = which.find(&api).await?;
             answer(api.agents().approve(v1::ApproveAgentRequest { agent: agent.clone() })).await?;
-            let told = format_args!("agent {} is approved: it enrols within 15 seconds", which.agent);
+            let told = format_args!("Approved agent {}. It will enroll within 15 seconds.", which.agent);
             format.done(&Approved { id: &agent, approved: true }, told)
         }
         Verb::Enable(which) => intend(&api, which, v1::Intent::Enabled, false, format).await,
@@ -204,14 +203,14 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
             let request = v1::SetAgentWeightRequest { agent: agent.clone(), weight };
             let changed = answer(api.agents().set_weight(request)).await?;
             let changed = Changed { id: &agent, revision: changed.revision };
-            format.done(&changed, format_args!("agent {} has weight {weight}", which.agent))
+            format.done(&changed, format_args!("Set the weight of agent {} to {weight}.", which.agent))
         }
         Verb::Tier { which, tier } => {
             let agent = which.find(&api).await?;
             let request = v1::SetAgentTierRequest { agent: agent.clone(), tier };
             let changed = answer(api.agents().set_tier(request)).await?;
             let changed = Changed { id: &agent, revision: changed.revision };
-            format.done(&changed, format_args!("agent {} is in tier {tier}", which.agent))
+            format.done(&changed, format_args!("Moved agent {} to tier {tier}.", which.agent))
         }
         Verb::Revoke { which, force } => revoke(&api, &which, force, format).await,
     }
@@ -228,30 +227,30 @@ async fn intend(
     let request = v1::SetAgentIntentRequest { agent: agent.clone(), intent: intent.into(), force };
     let changed = answer(api.agents().set_intent(request)).await?;
     let told = match intent {
-        v1::Intent::Draining => "drains: it finishes what it has and gets nothing new",
-        v1::Intent::Disabled => "is disabled: it gets nothing new",
-        v1::Intent::Enabled | v1::Intent::Unspecified => "is enabled",
+        v1::Intent::Draining => "is draining. Open sessions continue, and no new sessions are routed to it.",
+        v1::Intent::Disabled => "is disabled. No new sessions are routed to it.",
+        v1::Intent::Enabled | v1::Intent::Unspecified => "is enabled.",
     };
     format.done(
         &Changed { id: &agent, revision: changed.revision },
-        format_args!("agent {} {told}", which.agent),
+        format_args!("Agent {} {told}", which.agent),
     )
 }
 
 async fn revoke(api: &Api, which: &Which, force: bool, format: Format) -> anyhow::Result<()> {
     let agent = which.find(api).await?;
-    if !force && !confirmed(format_args!("revoke agent {} for good? type yes", which.agent), true)? {
-        return Err(Failure::usage("nothing was revoked; --force does it without asking").into());
+    if !force && !confirmed(format_args!("Permanently revoke agent {}? [y/N]", which.agent), true)? {
+        return Err(Failure::usage("canceled; use --force to revoke without confirmation").into());
     }
     let answered =
         answer(api.agents().revoke(v1::RevokeAgentRequest { agent: agent.clone(), force })).await?;
     let pending = Some(answered.membership_pending.as_str()).filter(|why| !why.is_empty());
     if let (true, Some(why)) = (format.is_for_people(), pending) {
-        talk(format_args!("its group could not take it out of its membership yet: {why}"));
-        talk(format_args!("the gateway goes on asking and takes it out once that is over"));
+        talk(format_args!("warning: the agent has not been removed from its group yet: {why}"));
+        talk(format_args!("The gateway will keep retrying until the agent is removed."));
     }
     let revoked = Revoked { id: &agent, revoked: true, membership_pending: pending };
-    format.done(&revoked, format_args!("agent {} is revoked: it never gets in again", which.agent))
+    format.done(&revoked, format_args!("Revoked agent {}.", which.agent))
 }
 
 impl Which {
@@ -267,10 +266,10 @@ impl Which {
         let ids = matching(&found.agents, &self.agent);
         match ids.as_slice() {
             [id] => Ok(id.clone()),
-            [] => anyhow::bail!("group {group} has no agent `{}`", self.agent),
+            [] => anyhow::bail!("agent `{}` not found in group {group}", self.agent),
             _ => {
                 let message = format!(
-                    "group {group} has several agents `{}`, give an id: {}",
+                    "group {group} has more than one agent named `{}`; specify one by ID: {}",
                     self.agent,
                     ids.join(", ")
                 );

@@ -14,7 +14,7 @@ use crate::{
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// List changes and refusals, newest first
+    /// List changes and denied requests, newest first
     #[command(
         after_help = "Examples:\n  warren audit list --since 7d --failed\n  warren audit list --group site-1 --action resources --output json"
     )]
@@ -23,25 +23,25 @@ pub(crate) enum Verb {
 
 #[derive(Debug, Args)]
 pub(crate) struct ListArgs {
-    /// At most so many
+    /// Maximum number of entries to show
     #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     limit: u32,
-    /// Only entries before the one with this id: the next page
+    /// Show only entries older than the one with this ID (for paging)
     #[arg(long, value_name = "ID")]
     before: Option<u64>,
-    /// Only entries since then, such as 7d or 2027-01-31T08:00:00Z
+    /// Show only entries since this time, such as 7d (ago) or 2027-01-31T08:00:00Z
     #[arg(long, value_name = "TIME", value_parser = since)]
     since: Option<Timestamp>,
-    /// Only what this user did, as acme/ann or by id, or the agent or token with this id
-    #[arg(long, value_name = "WHO")]
+    /// Show only actions by this user (name or ID), or by the agent or token with this ID
+    #[arg(long = "actor", value_name = "ACTOR")]
     who: Option<String>,
-    /// Only such actions, as resources or resources.create
+    /// Show only this action or category of actions, such as resources.create or resources
     #[arg(long, value_name = "ACTION")]
     action: Option<String>,
-    /// Only what this group was touched by, id or name
+    /// Show only entries for this group (name or ID)
     #[arg(long, value_name = "GROUP")]
     group: Option<String>,
-    /// Only what was refused or failed
+    /// Show only denied or failed requests
     #[arg(long)]
     failed: bool,
 }
@@ -60,14 +60,15 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
     let found = answer(noun.api.connect().await?.audit().list(request)).await?;
     let is_full = u32::try_from(found.entries.len()).is_ok_and(|count| count >= args.limit);
     if let Some(last) = found.entries.last().filter(|_| is_full && format.is_for_people()) {
-        talk(format_args!("older ones: --before {}", last.id));
+        talk(format_args!("To see older entries, add --before {}", last.id));
     }
     format.show(&found.entries.into_iter().map(AuditEntry::from).collect::<List<_>>())
 }
 
 /// Parses a time, or a duration before now.
 pub(super) fn since(text: &str) -> Result<Timestamp, String> {
-    let wrong = || "expected a time such as 12h, 7d or 2027-01-31T08:00:00Z".to_owned();
+    let wrong =
+        || "expected a duration such as 12h or 7d, or a timestamp such as 2027-01-31T08:00:00Z".to_owned();
     match parse_duration(text) {
         Some(ago) => {
             let ago = SignedDuration::try_from(ago).map_err(|_| wrong())?;

@@ -9,7 +9,7 @@ use crate::{
     output,
 };
 
-/// Runs where the gateway runs; in an image without a shell it is the way to this file.
+/// Run this on the gateway's machine. It also works in container images that have no shell.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  warren ca > ca.pem")]
 pub(crate) struct CaArgs {
@@ -20,7 +20,8 @@ pub(crate) struct CaArgs {
 
 pub(crate) fn run(args: &CaArgs) -> anyhow::Result<()> {
     let path = args.data_dir.join("ca.pem");
-    let missing = || format!("cannot read `{}`, which a gateway writes at each start", path.display());
+    let missing =
+        || format!("failed to read CA certificate `{}` (the gateway writes it at startup)", path.display());
     let pem =
         fs::read_to_string(&path).map_err(|error| Failure::new(Exit::Failed, missing()).because(error))?;
     output::print(&pem)

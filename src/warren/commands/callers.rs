@@ -15,55 +15,55 @@ use crate::{
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Make a caller; its token is shown this once
+    /// Create a caller and print its token (shown only once)
     #[command(
         after_help = "Example:\n  warren callers create etl --allow site-1/orders --expires 15m > etl.token\n  warren connect site-1/orders --token @etl.token"
     )]
     Create(CreateArgs),
-    /// List callers (never their tokens)
+    /// List callers
     List,
-    /// Show one
+    /// Show a caller's details
     Show {
-        /// Id or name; a customer's as acme/etl
+        /// Caller name or ID; use CUSTOMER/CALLER for a customer's caller
         caller: String,
     },
-    /// Change what a caller may use; its token stays
+    /// Change the resources that a caller can use; its token stays valid
     #[command(
         after_help = "Example:\n  warren callers update etl --allow site-1/orders --allow site-1/stock"
     )]
     Update {
-        /// Id or name; a customer's as acme/etl
+        /// Caller name or ID; use CUSTOMER/CALLER for a customer's caller
         caller: String,
-        /// All that it may use from now on. If that is less than before, its sessions end, and it can connect again
+        /// Resource to allow (repeatable); replaces the current list. Removing any access closes the caller's open sessions
         #[arg(long, required = true, value_name = "GROUP/RESOURCE")]
         allow: Vec<String>,
     },
-    /// Give a caller another token; the one before and its sessions end within a second
+    /// Issue a new token for a caller, revoke the old one and close its sessions
     Rotate {
-        /// Id or name; a customer's as acme/etl
+        /// Caller name or ID; use CUSTOMER/CALLER for a customer's caller
         caller: String,
-        /// How long it is good, such as 15m or 1h; as long as the one before without this
-        #[arg(long, value_name = "TIME", value_parser = lifetime)]
+        /// Token lifetime, such as 15m or 1h [default: the previous token's lifetime]
+        #[arg(long, value_name = "DURATION", value_parser = lifetime)]
         expires: Option<Duration>,
     },
-    /// Delete a caller; its sessions end within a second
+    /// Delete a caller and close its sessions
     Delete {
-        /// Id or name; a customer's as acme/etl
+        /// Caller name or ID; use CUSTOMER/CALLER for a customer's caller
         caller: String,
     },
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct CreateArgs {
-    /// A name, by which sessions and the audit tell it
+    /// Caller name, shown in session records and the audit log
     name: String,
-    /// What it may use: a resource, or GROUP/* for all that a group has and will have
+    /// Resource to allow (repeatable); GROUP/* allows all current and future resources in a group
     #[arg(long, required = true, value_name = "GROUP/RESOURCE")]
     allow: Vec<String>,
-    /// It ends by itself after this time, such as 15m, 1h or 90d; without this it lasts until it is deleted
-    #[arg(long, value_name = "TIME", value_parser = lifetime)]
+    /// Token lifetime, such as 15m, 1h or 90d [default: no expiry]
+    #[arg(long, value_name = "DURATION", value_parser = lifetime)]
     expires: Option<Duration>,
-    /// Customer that it belongs to, id or name
+    /// Customer that owns the caller (name or ID)
     #[arg(long, value_name = "CUSTOMER")]
     customer: Option<String>,
 }
@@ -97,7 +97,7 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
         }
         Verb::Delete { caller } => {
             answer(callers.delete(v1::DeleteCallerRequest { caller: caller.clone() })).await?;
-            let told = format!("caller {caller} is deleted, its sessions end within a second");
+            let told = format!("Deleted caller {caller}. Its sessions will close within a second.");
             format.done(&Gone { deleted: &caller }, told)
         }
     }
@@ -111,17 +111,20 @@ fn told(new: v1::CallerToken, format: Format) -> anyhow::Result<()> {
         return format.done(&new, "");
     }
     let ends = if new.caller.expires.is_known() {
-        format!("ends {}", new.caller.expires.full())
+        format!("expires {}", new.caller.expires.full())
     } else {
-        "lasts until it is deleted".to_owned()
+        "does not expire".to_owned()
     };
-    talk(format_args!("token of caller {}, which {ends}; it is shown this once", new.caller.name));
+    talk(format_args!(
+        "Created a token for caller {}. It {ends} and will not be shown again.",
+        new.caller.name
+    ));
     for way in &new.ways {
         match way.place_by_name() {
             Some(place) => {
-                talk(format_args!("from anywhere: {place}, or warren connect {}", way.resource));
+                talk(format_args!("Connect to {place}, or run: warren connect {}", way.resource));
             }
-            None => talk(format_args!("from anywhere: warren connect {}", way.resource)),
+            None => talk(format_args!("To connect, run: warren connect {}", way.resource)),
         }
     }
     print(&new.token)

@@ -9,10 +9,10 @@ use crate::{names, output};
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  source <(warren completion bash)                                  # for this shell
-  warren completion bash > /etc/bash_completion.d/warren            # for everybody; again after an upgrade")]
+  source <(warren completion bash)                                  # current shell
+  warren completion bash > /etc/bash_completion.d/warren            # all users; rerun after upgrading")]
 pub(crate) struct CompletionArgs {
-    /// The shell that shall complete
+    /// Shell to generate the script for
     shell: Shell,
 }
 
@@ -21,8 +21,8 @@ pub(crate) fn run(args: &CompletionArgs) -> anyhow::Result<()> {
     let (mut script, shell, known) = (Vec::new(), args.shell.to_string(), Shells::builtins());
     known
         .completer(&shell)
-        .with_context(|| format!("{shell} cannot complete"))?
+        .with_context(|| format!("completion is not supported for {shell}"))?
         .write_registration(names::VARIABLE, "warren", "warren", "warren", &mut script)
-        .context("cannot write the completion script")?;
-    output::print(&String::from_utf8(script).context("the completion script is no text")?)
+        .context("failed to write the completion script")?;
+    output::print(&String::from_utf8(script).context("the completion script is not valid UTF-8")?)
 }

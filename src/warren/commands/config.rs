@@ -18,53 +18,55 @@ mod edit;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Print a group's config as a YAML document
+    /// Print a group's configuration as YAML
     ///
-    /// The document is what `config set -f` reads. With --output json or yaml it comes under `config`, beside its
-    /// group and revision.
+    /// The output is valid input for `warren config set -f`. With --output json or --output yaml, the configuration is
+    /// nested under `config`, next to `group` and `revision`.
     Get {
         #[command(flatten)]
         of: Of,
-        /// An earlier revision
+        /// Revision to print [default: the current revision]
         #[arg(long, value_name = "N")]
         revision: Option<u64>,
     },
-    /// Open a group's config in $VISUAL or $EDITOR; refused if somebody else changes it meanwhile
+    /// Edit a group's configuration in $VISUAL or $EDITOR
+    ///
+    /// The edit is rejected if someone else changes the configuration in the meantime.
     Edit {
         #[command(flatten)]
         of: Of,
     },
-    /// Replace a group's whole config by a document, YAML or JSON
+    /// Replace a group's entire configuration with a YAML or JSON file
     Set {
         #[command(flatten)]
         of: Of,
-        /// The document, - for stdin
+        /// Configuration file, or - for stdin
         #[arg(long, short, value_name = "FILE")]
         file: PathBuf,
-        /// Refuse when the group's config has another revision
+        /// Fail unless this is the current revision
         #[arg(long, value_name = "N")]
         expect_revision: Option<u64>,
     },
-    /// Show what differs: between two revisions, or between the config and a file
+    /// Compare two revisions, or compare the current configuration with a file
     #[command(
-        after_help = "Examples:\n  warren config diff --group site-1 3..7\n  warren config diff --group site-1 3..     (3 and the current one)\n  warren config diff --group site-1 0..1    (what the first change brought)\n  warren config diff --group site-1 -f new.yaml"
+        after_help = "Examples:\n  warren config diff --group site-1 3..7\n  warren config diff --group site-1 3..     # revision 3 to the current revision\n  warren config diff --group site-1 0..1    # the first change\n  warren config diff --group site-1 -f new.yaml"
     )]
     Diff(DiffArgs),
-    /// List the revisions that are kept, newest first
+    /// List stored revisions, newest first
     History {
         #[command(flatten)]
         of: Of,
-        /// At most so many
+        /// Maximum number of revisions to show
         #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
         limit: u32,
     },
-    /// Make an earlier revision the newest
+    /// Restore an earlier revision as a new revision
     Rollback {
-        /// The revision to go back to
+        /// Revision to restore
         revision: u64,
         #[command(flatten)]
         of: Of,
-        /// Refuse when the group's config has another revision
+        /// Fail unless this is the current revision
         #[arg(long, value_name = "N")]
         expect_revision: Option<u64>,
     },
@@ -73,19 +75,19 @@ pub(crate) enum Verb {
 /// Whose config.
 #[derive(Debug, Args)]
 pub(crate) struct Of {
-    /// Id or name
+    /// Group name or ID
     #[arg(long, value_name = "GROUP")]
     group: String,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct DiffArgs {
-    /// FROM..TO; without TO the current one, without FROM the one before TO
+    /// Revisions to compare; TO defaults to the current revision, and FROM to the revision before TO
     #[arg(value_name = "FROM..TO", required_unless_present = "file", conflicts_with = "file")]
     range: Option<diff::Range>,
     #[command(flatten)]
     of: Of,
-    /// A document to compare the current config with, - for stdin
+    /// File to compare with the current configuration, or - for stdin
     #[arg(long, short, value_name = "FILE")]
     file: Option<PathBuf>,
 }
@@ -123,7 +125,7 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
             let request = v1::RollbackConfigRequest { group, revision, expected_revision: expect_revision };
             let changed = answer(config.rollback(request)).await?;
             let told = format!(
-                "config of group {} is that of revision {revision}, as revision {}",
+                "Rolled group {} back to revision {revision} (new revision: {}).",
                 of.group, changed.revision
             );
             format.done(&Changed { id: &of.group, revision: changed.revision }, told)
@@ -144,6 +146,6 @@ async fn set(
 ) -> anyhow::Result<()> {
     let request = v1::SetConfigRequest { group: group.clone(), document, expected_revision };
     let changed = answer(api.config().set(request)).await?;
-    let told = format!("config of group {group} has revision {}", changed.revision);
+    let told = format!("Applied the configuration to group {group} (revision {}).", changed.revision);
     format.done(&Changed { id: &group, revision: changed.revision }, told)
 }

@@ -45,32 +45,32 @@ const STOP_WITHIN: Duration = Duration::from_millis(200);
 pub(crate) struct ConnectArgs {
     #[command(flatten)]
     api: ApiArgs,
-    /// What to use; all that the token is for without any
+    /// Resources to forward [default: all resources that the token allows]
     #[arg(value_name = "GROUP/RESOURCE")]
     resources: Vec<String>,
-    /// Where programs on this machine connect, for each resource in turn; without this a port that stays the same
-    #[arg(long, value_name = "ADDRESS", value_parser = address)]
+    /// Local address or port to listen on; repeat for each resource, in order [default: a stable port on 127.0.0.1]
+    #[arg(long, value_name = "ADDR", value_parser = address)]
     listen: Vec<SocketAddr>,
-    /// Serve SOCKS5 and HTTP CONNECT there, for programs that know servers by their private names
-    #[arg(long, value_name = "ADDRESS", value_parser = address)]
+    /// Run a SOCKS5 and HTTP proxy on this address, so that clients can use the targets' private host names
+    #[arg(long, value_name = "ADDR", value_parser = address)]
     proxy: Option<SocketAddr>,
-    /// Carry one session over stdin and stdout, as a ProxyCommand does
+    /// Forward a single session over stdin and stdout, for use as an SSH ProxyCommand
     #[arg(long, conflicts_with_all = ["listen", "proxy", "exec", "ready_file"])]
     stdio: bool,
-    /// Write the local addresses there once they serve
+    /// Write the local addresses to this file once they accept connections
     #[arg(long, value_name = "FILE")]
     ready_file: Option<PathBuf>,
-    /// How long to take connections after SIGTERM, for programs that are told to stop at the same moment [default: 0s]
-    #[arg(long, value_name = "TIME", value_parser = time)]
+    /// How long to keep accepting connections after SIGTERM, for example when running as a sidecar [default: 0s]
+    #[arg(long, value_name = "DURATION", value_parser = time)]
     linger: Option<Duration>,
-    /// Run this program with the addresses in its environment, and end with it
-    #[arg(long, num_args = 1.., allow_hyphen_values = true, value_name = "PROGRAM")]
+    /// Run a command with the local addresses in its environment, and exit when it exits
+    #[arg(long, num_args = 1.., allow_hyphen_values = true, value_name = "COMMAND")]
     exec: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
 struct Ready<'a> {
-    ways: &'a [Way],
+    endpoints: &'a [Way],
     proxy: Option<SocketAddr>,
 }
 
@@ -100,7 +100,7 @@ pub(crate) async fn run(args: ConnectArgs, format: Format) -> anyhow::Result<()>
 async fn serve(args: &ConnectArgs, format: Format, link: &mut Link) -> anyhow::Result<()> {
     if args.stdio {
         let [resource] = &*args.resources else {
-            return Err(Failure::usage("--stdio carries one resource, name it").into());
+            return Err(Failure::usage("--stdio requires exactly one resource").into());
         };
         return local::stdio(link, resource).await;
     }
@@ -108,7 +108,7 @@ async fn serve(args: &ConnectArgs, format: Format, link: &mut Link) -> anyhow::R
     let offer = link.offer().await?;
     let wanted = wanted(args, &offer)?;
     if args.listen.len() > wanted.len() {
-        return Err(Failure::usage("there are more --listen than resources").into());
+        return Err(Failure::usage("there are more --listen addresses than resources").into());
     }
     let mut ways = Vec::new();
     for (number, way) in wanted.into_iter().enumerate() {
@@ -121,14 +121,14 @@ async fn serve(args: &ConnectArgs, format: Format, link: &mut Link) -> anyhow::R
         Some(address) => Some(proxy::serve(link, address).await?),
         None => None,
     };
-    let ready = Ready { ways: &ways, proxy };
+    let ready = Ready { endpoints: &ways, proxy };
     if let Some(file) = &args.ready_file {
         ready::write(file, &ready)?;
     }
     if format.is_for_people() {
-        ready.ways.iter().for_each(|way| talk(format_args!("{} is at {}", way.resource, way.listen)));
+        ways.iter().for_each(|way| talk(format_args!("Forwarding {} -> {}", way.listen, way.resource)));
         if let Some(proxy) = proxy {
-            talk(format_args!("proxy for private names: socks5h://{proxy} or http://{proxy}"));
+            talk(format_args!("Proxy listening on socks5h://{proxy} and http://{proxy}"));
         }
     } else {
         format.done(&ready, "")?;
@@ -148,7 +148,7 @@ async fn serve(args: &ConnectArgs, format: Format, link: &mut Link) -> anyhow::R
 fn wanted<'a>(args: &ConnectArgs, offer: &'a Offer) -> Result<Vec<&'a Offered>, Failure> {
     if args.resources.is_empty() {
         if offer.ways.is_empty() && args.proxy.is_none() {
-            let message = format!("there is nothing that `{}` may use at this moment", offer.caller);
+            let message = format!("no resources are currently available to `{}`", offer.caller);
             return Err(Failure::usage(message));
         }
         // The proxy alone needs no local ports.
@@ -169,23 +169,28 @@ fn of<'a>(name: &str, offer: &'a Offer) -> Result<&'a Offered, Failure> {
         [only] => Ok(only),
         [] => {
             let all: Vec<_> = offer.ways.iter().collect();
-            let all = if all.is_empty() { "nothing at this moment".to_owned() } else { names(&all) };
-            let message = format!("there is no `{name}` that `{}` may use; it may use {all}", offer.caller);
+            let all = if all.is_empty() { "none".to_owned() } else { names(&all) };
+            let message = format!(
+                "resource `{name}` not found or not allowed for `{}`; available resources: {all}",
+                offer.caller
+            );
             Err(Failure::usage(message))
         }
-        _ => Err(Failure::usage(format!("`{name}` may be any of {}: name one", names(&found)))),
+        _ => Err(Failure::usage(format!(
+            "resource name `{name}` is ambiguous; specify one of: {}",
+            names(&found)
+        ))),
     }
 }
 
 fn time(text: &str) -> Result<Duration, String> {
-    parse_duration(text).ok_or_else(|| "expected a time such as 10s".to_owned())
+    parse_duration(text).ok_or_else(|| "expected a duration such as 10s".to_owned())
 }
 
 /// Parses `ADDRESS:PORT`, or a port of this machine.
 fn address(text: &str) -> Result<SocketAddr, String> {
     let port = text.parse().map(|port: u16| (Ipv4Addr::LOCALHOST, port).into());
-    port.or_else(|_| text.parse())
-        .map_err(|_| "expected ADDRESS:PORT or PORT, such as 127.0.0.1:5432".to_owned())
+    port.or_else(|_| text.parse()).map_err(|_| "expected IP:PORT or PORT, such as 127.0.0.1:5432".to_owned())
 }
 
 #[cfg(test)]
@@ -201,7 +206,11 @@ mod tests {
             |name: &str| of(name, &offer).map(|way| way.resource.as_str()).map_err(|error| error.to_string());
         assert_eq!((found("site/db"), found("site/web")), (Ok("site/db"), Ok("acme/site/web")));
         assert!(found("lab/x").unwrap_err().contains("acme/lab/x, zulu/lab/x"));
-        assert!(found("site/wbe").unwrap_err().starts_with("there is no `site/wbe` that `etl` may use"));
+        assert!(
+            found("site/wbe")
+                .unwrap_err()
+                .starts_with("resource `site/wbe` not found or not allowed for `etl`")
+        );
         assert_eq!(address("15432").unwrap(), "127.0.0.1:15432".parse().unwrap());
     }
 }

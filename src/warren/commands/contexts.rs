@@ -15,21 +15,21 @@ use crate::{
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// List the named gateways
+    /// List saved contexts
     List,
-    /// Make one the current, which commands use when nothing else is said
+    /// Set the context that commands use by default
     Use {
-        /// As listed
+        /// Context name
         name: String,
     },
-    /// Keep --api, --token and --ca (or their environment variables) under a name
+    /// Create or update a context from --api, --token and --ca (or their environment variables)
     ///
-    /// A token that is given as @FILE stays in its file. What is not given stays as it was.
+    /// If the token is passed as @FILE, only the path is saved. Settings that you omit keep their current values.
     #[command(
         after_help = "Example:\n  warren context set prod --api https://gateway.example.com --token @admin.token --ca ca.pem"
     )]
     Set {
-        /// What to call it
+        /// Context name
         name: String,
     },
 }
@@ -51,10 +51,10 @@ pub(crate) fn run(noun: &Noun<Verb>, format: Format) -> anyhow::Result<()> {
             contexts.pick(Some(name))?;
             contexts.current = Some(name.clone());
             contexts.save(&file)?;
-            format.done(&listed(&contexts), format_args!("commands talk to {name}"))?;
+            format.done(&listed(&contexts), format_args!("Switched to context {name}."))?;
             if let Some(variable) = ["WARREN_API", "WARREN_TOKEN"].into_iter().find(|name| is_set(name)) {
                 talk(format_args!(
-                    "not in this shell: {variable} is set, which goes before it; unset it, or give --context {name}"
+                    "warning: {variable} is set and overrides the current context; unset it or pass --context {name}"
                 ));
             }
             Ok(())
@@ -62,7 +62,7 @@ pub(crate) fn run(noun: &Noun<Verb>, format: Format) -> anyhow::Result<()> {
         Verb::Set { name } => {
             keep(&mut contexts, name, &noun.api)?;
             contexts.save(&file)?;
-            format.done(&listed(&contexts), format_args!("{name} is kept in {}", file.display()))
+            format.done(&listed(&contexts), format_args!("Saved context {name} to {}", file.display()))
         }
     }
 }
@@ -76,7 +76,7 @@ fn keep(contexts: &mut Contexts, name: &str, given: &ApiArgs) -> Result<(), Fail
     let old = contexts.contexts.get(name).cloned().unwrap_or_default();
     let api = given.api.clone().unwrap_or(old.api);
     if api.is_empty() {
-        return Err(Failure::usage(format!("where is {name}? give --api URL")));
+        return Err(Failure::usage(format!("context {name} needs a gateway URL; pass --api URL")));
     }
     // Later commands may run in other folders.
     let whole = |path: &Path| path::absolute(path).unwrap_or_else(|_| path.to_owned());

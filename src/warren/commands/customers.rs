@@ -12,21 +12,21 @@ use crate::{
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Make a customer
+    /// Create a customer
     Create {
-        /// 1 to 63 of a-z 0-9 - _ . starting with a letter or digit
+        /// Customer name: up to 63 lowercase letters, digits, hyphens, underscores and periods, starting with a letter or digit
         name: String,
     },
     /// List customers and their groups
     List,
-    /// Show one customer
+    /// Show a customer's details
     Show {
-        /// Id or name
+        /// Customer name or ID
         customer: String,
     },
-    /// Delete a customer that has no groups left
+    /// Delete a customer that has no groups
     Delete {
-        /// Id or name
+        /// Customer name or ID
         customer: String,
     },
 }
@@ -48,7 +48,7 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
         }
         Verb::Delete { customer } => {
             answer(customers.delete(v1::DeleteCustomerRequest { customer: customer.clone() })).await?;
-            format.done(&Gone { deleted: &customer }, format_args!("customer {customer} is deleted"))
+            format.done(&Gone { deleted: &customer }, format_args!("Deleted customer {customer}."))
         }
     }
 }

@@ -40,26 +40,26 @@ const CLOSE_WITHIN: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  warren drill site-1\n  warren drill site-1 --cut --time 15s\n  warren drill site-1 --agent agent-2 --resource web -o json > drill.json"
+    after_help = "Examples:\n  warren drill site-1\n  warren drill site-1 --disconnect --duration 15s\n  warren drill site-1 --agent agent-2 --resource web -o json > drill.json"
 )]
 pub(crate) struct DrillArgs {
     #[command(flatten)]
     api: ApiArgs,
-    /// Id or name
+    /// Group name or ID
     group: String,
-    /// Only this member, id or name; may be repeated. Without it each one that takes sessions, one after the other
+    /// Agent to test, by name or ID (repeatable) [default: every agent that is serving sessions]
     #[arg(long, value_name = "AGENT")]
     agent: Vec<String>,
-    /// Cut the member's tunnels and refuse new ones, as if its machine had lost its power. Without this it only gets no new sessions
+    /// Simulate a power failure by dropping the agent's tunnels and rejecting new ones, instead of draining it
     #[arg(long)]
-    cut: bool,
-    /// How long each member is out, up to 5m; with --cut up to 20s, unless the gateway's file says otherwise
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = time)]
-    time: u32,
-    /// Sessions a second that are opened meanwhile
+    disconnect: bool,
+    /// How long each agent stays out of service, up to 5m (with --disconnect, the gateway's default limit is 20s)
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = time)]
+    duration: u32,
+    /// Test sessions to open per second
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=200))]
     rate: u32,
-    /// Open them to this resource; may be repeated. Without it to each one that takes them unharmed
+    /// Resource to open test sessions to (repeatable) [default: every resource that is safe to test]
     #[arg(long, value_name = "RESOURCE")]
     resource: Vec<String>,
 }
@@ -89,7 +89,7 @@ pub(crate) async fn run(args: DrillArgs, format: Format) -> anyhow::Result<()> {
     let mut done = Ok(());
     for member in members {
         match drill.take_out(member).await {
-            Ok(felt) => report.members.push(felt),
+            Ok(felt) => report.agents.push(felt),
             Err(error) => done = Err(error),
         }
         if done.is_err() || drill.signals.drain.is_cancelled() {
@@ -98,7 +98,7 @@ pub(crate) async fn run(args: DrillArgs, format: Format) -> anyhow::Result<()> {
     }
     let was_stopped = drill.signals.drain.is_cancelled();
     drill.link.finish(CLOSE_WITHIN).await;
-    if !report.members.is_empty() {
+    if !report.agents.is_empty() {
         format.show(&report)?;
     }
     done?;
@@ -106,7 +106,11 @@ pub(crate) async fn run(args: DrillArgs, format: Format) -> anyhow::Result<()> {
         return Err(stopped().into());
     }
     if !report.is_kept() {
-        return Err(Failure::new(Exit::Failed, "callers felt more than they should").into());
+        return Err(Failure::new(
+            Exit::Failed,
+            "drill failed: clients were affected, or an agent did not return to service",
+        )
+        .into());
     }
     Ok(())
 }
@@ -117,7 +121,7 @@ fn members<'a>(status: &'a v1::GroupStatus, named: &[String]) -> Result<Vec<&'a 
         let members: Vec<_> = status.members.iter().filter(|member| serves(&member.status)).collect();
         if members.len() < 2 {
             let message = format!(
-                "{} of {} members of {} take sessions: at least two must, so that one can stand in for the other",
+                "a drill needs at least two agents serving sessions, but only {} of {} are available in group {}",
                 members.len(),
                 status.members.len(),
                 status.group
@@ -128,7 +132,7 @@ fn members<'a>(status: &'a v1::GroupStatus, named: &[String]) -> Result<Vec<&'a 
     }
     let find = |name: &String| {
         let found = status.members.iter().find(|member| member.id == *name || member.name == *name);
-        found.ok_or_else(|| Failure::usage(format!("{} has no member `{name}`", status.group)))
+        found.ok_or_else(|| Failure::usage(format!("agent `{name}` not found in group {}", status.group)))
     };
     named.iter().map(find).collect()
 }
@@ -143,7 +147,7 @@ async fn status_of(api: &Api, agent: &str) -> anyhow::Result<String> {
 }
 
 fn stopped() -> Failure {
-    Failure::new(Exit::Failed, "stopped before its end")
+    Failure::new(Exit::Failed, "drill interrupted")
 }
 
 impl Drill<'_> {
@@ -154,24 +158,24 @@ impl Drill<'_> {
         let before = load.begin();
         if let Some(why) = before.trouble() {
             load.end().await;
-            let message = format!("callers do not get through while all members are there: {why}");
+            let message = format!("test sessions failed before any agent was taken out of service: {why}");
             return Err(Failure::new(Exit::Refused, message).into());
         }
         if self.signals.drain.is_cancelled() {
             load.end().await;
             return Err(stopped().into());
         }
-        let told = if self.args.cut { "cut off" } else { "drained" };
-        let time = Duration::from_secs(self.args.time.into());
-        talk(format_args!("{} is {told} for {} s", member.name, time.as_secs()));
+        let told = if self.args.disconnect { "Disconnecting" } else { "Draining" };
+        let time = Duration::from_secs(self.args.duration.into());
+        talk(format_args!("{told} {} for {}s...", member.name, time.as_secs()));
         let out = Instant::now();
-        if let Err(error) = self.ask(member, self.args.time).await {
+        if let Err(error) = self.ask(member, self.args.duration).await {
             // Without an answer, the drill may have begun. A refusal may be about one that somebody else has begun.
             if exit::of(&error) != Exit::Refused
                 && let Err(error) = self.ask(member, 0).await
             {
                 talk(format_args!(
-                    "{error:#}; if {} is out, the gateway takes it back by itself",
+                    "warning: {error:#}; if {} is out of service, the gateway will restore it automatically",
                     member.name
                 ));
             }
@@ -183,7 +187,7 @@ impl Drill<'_> {
             () = self.signals.drain.cancelled() => {
                 if let Err(error) = self.ask(member, 0).await {
                     let left = time.saturating_sub(out.elapsed()).as_secs();
-                    talk(format_args!("{error:#}; the gateway takes {} back by itself in {left} s", member.name));
+                    talk(format_args!("warning: {error:#}; the gateway will restore {} automatically in {left}s", member.name));
                 }
             }
         }
@@ -194,10 +198,10 @@ impl Drill<'_> {
 
     /// Takes the member out for `seconds`, or back when they are 0.
     async fn ask(&self, member: &v1::MemberStatus, seconds: u32) -> anyhow::Result<()> {
-        let request = v1::DrillAgentRequest { agent: member.id.clone(), seconds, cut: self.args.cut };
+        let request = v1::DrillAgentRequest { agent: member.id.clone(), seconds, cut: self.args.disconnect };
         let done = answer(self.api.agents().drill(request)).await?;
         for v1::Unheard { gateway, why } in done.missing {
-            talk(format_args!("{gateway} does not take part: {why}"));
+            talk(format_args!("warning: gateway {gateway} is not taking part in the drill: {why}"));
         }
         Ok(())
     }
@@ -224,7 +228,9 @@ impl Drill<'_> {
 fn time(text: &str) -> Result<u32, String> {
     let seconds =
         parse_duration(text).map(|time| time.as_secs()).filter(|seconds| (1..=300).contains(seconds));
-    seconds.and_then(|seconds| seconds.try_into().ok()).ok_or_else(|| "expected 1s to 5m".to_owned())
+    seconds
+        .and_then(|seconds| seconds.try_into().ok())
+        .ok_or_else(|| "expected a duration between 1s and 5m".to_owned())
 }
 
 #[cfg(test)]

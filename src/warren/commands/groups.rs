@@ -12,48 +12,49 @@ use crate::{
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Make a group, to which agents can then enrol
+    /// Create a group
     Create {
-        /// 1 to 63 of a-z 0-9 - _ . starting with a letter or digit
+        /// Group name: up to 63 lowercase letters, digits, hyphens, underscores and periods, starting with a letter or digit
         name: String,
-        /// Customer that it belongs to, id or name; without it the group is org-only
+        /// Customer that owns the group (name or ID) [default: none]
         #[arg(long, value_name = "CUSTOMER")]
         customer: Option<String>,
     },
     /// List groups
     List {
-        /// Only those of this customer, id or name
+        /// Show only this customer's groups (name or ID)
         #[arg(long, value_name = "CUSTOMER")]
         customer: Option<String>,
-        /// Only those with this in their name, such as acme/
+        /// Show only groups whose name contains this text, such as acme/
         #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
         search: String,
-        /// Only those that are not healthy
-        #[arg(long)]
+        /// Show only groups that are not healthy
+        #[arg(long = "unhealthy")]
         troubled: bool,
         #[command(flatten)]
         part: Part,
     },
-    /// Show one group
+    /// Show a group's details
     Show {
-        /// Id or name
+        /// Group name or ID
         group: String,
     },
-    /// Delete a group: revokes its agents and tokens, closes its listeners
+    /// Delete a group, revoke its agents and tokens, and close its listeners
     Delete {
-        /// Id or name; a customer's as acme/site-1
+        /// Group name or ID; use CUSTOMER/GROUP for a customer's group
         group: String,
-        /// Also when it has agents
+        /// Delete the group even if it still has agents
         #[arg(long)]
         force: bool,
     },
-    /// Members, leader, verdicts, revision, sessions and certificates, as the gateway sees them
+    /// Show the health of a group, its agents and its resources
     ///
-    /// States: Healthy; At risk (one loss from an outage or from losing quorum); Degraded; Down.
+    /// A group is Healthy, At risk, Degraded, Down or Awaiting setup. At risk means that one more agent failure would
+    /// cause an outage or a loss of quorum. Tunnel and session counts cover only the gateway that handles the request.
     Status {
-        /// Id or name
+        /// Group name or ID
         group: String,
-        /// Stay and show each change, until Ctrl-C
+        /// Refresh every 2 seconds until interrupted
         #[arg(long, short)]
         watch: bool,
     },
@@ -83,7 +84,7 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
         }
         Verb::Delete { group, force } => {
             answer(groups.delete(v1::DeleteGroupRequest { group: group.clone(), force })).await?;
-            format.done(&Gone { deleted: &group }, format_args!("group {group} is deleted"))
+            format.done(&Gone { deleted: &group }, format_args!("Deleted group {group}."))
         }
         Verb::Status { group, .. } => format.show(&status(&noun.api, &group).await?),
     }

@@ -10,7 +10,8 @@ use crate::cli::Cli;
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  warren man /usr/local/share/man/man1")]
 pub(crate) struct ManArgs {
-    /// Made if it is missing
+    /// Output directory; created if it does not exist
+    #[arg(value_name = "DIR")]
     folder: PathBuf,
 }
 
@@ -18,7 +19,7 @@ pub(crate) fn run(args: &ManArgs) -> anyhow::Result<()> {
     let folder = &args.folder;
     fs::create_dir_all(folder)
         .and_then(|()| clap_mangen::generate_to(Cli::command(), folder))
-        .with_context(|| format!("cannot write manual pages into `{}`", folder.display()))
+        .with_context(|| format!("failed to write man pages to `{}`", folder.display()))
 }
 
 #[cfg(test)]

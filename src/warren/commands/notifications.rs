@@ -12,11 +12,11 @@ use crate::{
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// List who is told of trouble, and whether the last message arrived
+    /// List alert receivers and their delivery status
     List,
-    /// Send a test message to a receiver, and tell whether it was taken
+    /// Send a test notification to a receiver
     Test {
-        /// Its name in the gateway's file, under notify
+        /// Receiver name, as set under `notify` in the gateway's config file
         receiver: String,
     },
 }
@@ -32,8 +32,8 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
             let asked = v1::TestReceiverRequest { receiver: receiver.clone() };
             let refused = answer(notifications.test(asked)).await?.refused;
             let told = match refused.as_str() {
-                "" => format!("{receiver} has taken a test message"),
-                _ => format!("{receiver} has taken a test message, but not all of it: {refused}"),
+                "" => format!("Test notification delivered to {receiver}."),
+                _ => format!("Test notification to {receiver} was only partly delivered: {refused}"),
             };
             format.done(&Tested { tested: &receiver, refused: &refused }, format_args!("{told}"))
         }

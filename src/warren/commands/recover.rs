@@ -11,19 +11,19 @@ use crate::{
     views::Recovered,
 };
 
-/// Works on the data folder of an agent that is stopped, without a gateway.
+/// Operates on the data directory of a stopped agent, without a gateway.
 #[derive(Debug, Args)]
 pub(crate) struct RecoverArgs {
-    /// The agent's data folder
+    /// The agent's data directory
     #[arg(long, value_name = "DIR", env = "WARREN_DATA_DIR", default_value = DATA_DIR_DEFAULT)]
     data_dir: PathBuf,
-    /// Do it without asking
+    /// Skip the confirmation prompt
     #[arg(long)]
     yes: bool,
-    /// Show what would be done, and what this member knows, and stop
+    /// Show this agent's Raft state and what would change, without changing anything
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,
-    /// Also when a majority answers, when this member has no vote, or when its group was recovered without it
+    /// Proceed even if a majority is reachable, this agent is not a voter, or the group was already recovered without it
     #[arg(long)]
     force: bool,
 }
@@ -36,7 +36,7 @@ pub(crate) async fn run(args: RecoverArgs, format: Format) -> anyhow::Result<()>
     let recovery = remains.recovery();
     if recovery.alone {
         let told = format_args!(
-            "nothing to do: this member is the only voter of its group, in epoch {}",
+            "Nothing to recover: this agent is already the only voter in its group (epoch {}).",
             recovery.epoch
         );
         return format.done(&view, told);
@@ -50,16 +50,16 @@ pub(crate) async fn run(args: RecoverArgs, format: Format) -> anyhow::Result<()>
     for line in view.warning() {
         talk(line);
     }
-    if !args.yes && !confirmed("make this member the whole group? type yes", false)? {
-        return Err(Failure::usage("nothing was changed; --yes does it without asking").into());
+    if !args.yes && !confirmed("Make this agent the only member of the group? [y/N]", false)? {
+        return Err(Failure::usage("canceled; use --yes to recover without confirmation").into());
     }
     tokio::task::spawn_blocking(move || remains.recover()).await??;
     view.recovered = true;
     format.done(
         &view,
         format_args!(
-            "done: this member is the whole group, in epoch {}; start its agent, then revoke the lost members at the \
-             gateway (warren agents revoke AGENT), which counts them as voters until then",
+            "Recovery complete. This agent is now the only member of the group (epoch {}). Start it, then revoke each lost \
+             agent with `warren agents revoke AGENT`. The gateway counts them as voters until they are revoked.",
             view.next_epoch
         ),
     )
@@ -70,18 +70,19 @@ fn against(remains: &Remains, answering: usize) -> Option<String> {
     let recovery = remains.recovery();
     if let Some(epoch) = recovery.superseded {
         return Some(format!(
-            "this member's group was recovered without it, in epoch {epoch}: move its data folder away and enrol it again"
+            "the group was already recovered without this agent (epoch {epoch}); move its data directory aside and enroll it again"
         ));
     }
     if !recovery.voter {
         return Some(
-            "this member has no vote, it may have less than others: recover a voter if one is left"
+            "this agent is not a voter, so its data may be out of date; recover from a voter if one is available"
                 .to_owned(),
         );
     }
     (answering + 1 >= recovery.majority()).then(|| {
         format!(
-            "the majority is not gone: {answering} other voters answer, which with this one is enough for {} needed; start this agent again",
+            "recovery is not needed: {} voters are reachable, including this agent, and quorum requires {}; start this agent again",
+            answering + 1,
             recovery.majority()
         )
     })

@@ -26,24 +26,25 @@ const SECRET_MAX: u64 = 16 * 1024;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Set a secret of a site, or replace it; only the site's agents can read it
+    /// Create or replace a secret that only the group's agents can read
     ///
-    /// It is sealed here, for the site's key. The gateway passes it on and cannot read it. Agents use a new one within a second.
+    /// The secret is encrypted on this machine with the site's public key, so the gateway cannot read it. Agents start
+    /// using the new value within a second.
     #[command(
         after_help = "Examples:\n  warren secrets set orders-db --group site-1\n  warren secrets set corp-ca --group site-1 --from-file corp-ca.pem"
     )]
     Set(SetArgs),
-    /// List a site's secrets (never what they are)
+    /// List a group's secrets, without their values
     List {
-        /// Id or name
+        /// Group name or ID
         #[arg(long, value_name = "GROUP")]
         group: String,
     },
     /// Delete a secret
     Delete {
-        /// As listed
+        /// Secret name
         name: String,
-        /// Id or name
+        /// Group name or ID
         #[arg(long, value_name = "GROUP")]
         group: String,
     },
@@ -51,18 +52,18 @@ pub(crate) enum Verb {
 
 #[derive(Debug, Args)]
 pub(crate) struct SetArgs {
-    /// 1 to 63 of a-z 0-9 - _ . starting with a letter or digit
+    /// Secret name: up to 63 lowercase letters, digits, hyphens, underscores and periods, starting with a letter or digit
     name: String,
-    /// Id or name
+    /// Group name or ID
     #[arg(long, value_name = "GROUP")]
     group: String,
-    /// File with the secret, - for stdin [default: stdin, or a question on a terminal]
+    /// Read the secret from this file, or - for stdin [default: prompt on a terminal, otherwise stdin]
     #[arg(long, value_name = "FILE")]
     from_file: Option<PathBuf>,
-    /// A server that may have it in clear text, such as erp.corp.internal:443; give several by repeating it. Applications need that
+    /// Server that may receive the secret in cleartext, such as erp.corp.internal:443 (repeatable); required for HTTP resources
     #[arg(long = "for", value_name = "HOST:PORT")]
     servers: Vec<Pattern>,
-    /// The site's key, or its public half [default: the one that the agents report, the same as last time]
+    /// Site key file or public key to encrypt with [default: the key that the agents report, pinned on first use]
     #[arg(long, value_name = "FILE|KEY")]
     site_key: Option<String>,
 }
@@ -77,7 +78,7 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
         }
         Verb::Delete { name, group } => {
             answer(api.secrets().delete(v1::DeleteSecretRequest { group, name: name.clone() })).await?;
-            format.done(&Gone { deleted: &name }, format!("secret {name} is deleted"))
+            format.done(&Gone { deleted: &name }, format!("Deleted secret {name}."))
         }
     }
 }
@@ -95,7 +96,7 @@ async fn set(api: &Api, gateway: &str, args: SetArgs, format: Format) -> anyhow:
     let sealed = key.seal(&format!("{}/{}", listed.group_id, args.name), &bound)?;
     let request = v1::SetSecretRequest { group: args.group, name: args.name, sealed };
     let set = Secret::from(answer(api.secrets().set(request)).await?);
-    let told = format!("secret {} is set, sealed for site key {}", set.name, key.fingerprint());
+    let told = format!("Saved secret {}, encrypted with site key {}.", set.name, key.fingerprint());
     format.done(&set, told)
 }
 
@@ -106,9 +107,14 @@ fn reported(listed: &v1::ListSecretsResponse, place: &str) -> anyhow::Result<Sit
     keys.sort_unstable();
     keys.dedup();
     let key: SitePublicKey = match keys[..] {
-        [] => return Err(Failure::unreachable("no agent of the group has a tunnel to this gateway").into()),
+        [] => {
+            return Err(Failure::unreachable(
+                "failed to get the site key: no agent in the group is connected to this gateway",
+            )
+            .into());
+        }
         [""] => {
-            let message = "the site has no key yet: make one by `warren site-key new`, and give it to each agent by --site-key";
+            let message = "no connected agent has loaded a site key; if you already added one, restart the agents, otherwise create one with `warren site-key new` and pass it to each agent with --site-key";
             return Err(Failure::usage(message).into());
         }
         [only] => only.parse()?,
@@ -119,7 +125,7 @@ fn reported(listed: &v1::ListSecretsResponse, place: &str) -> anyhow::Result<Sit
             };
             let all: Vec<_> = listed.site_keys.iter().map(told).collect();
             let message = format!(
-                "the agents have different site keys: {}; give --site-key FILE to seal for one of them",
+                "the agents have different site keys ({}); choose one with --site-key FILE",
                 all.join(", ")
             );
             return Err(Failure::new(Exit::Refused, message).into());
@@ -130,15 +136,15 @@ fn reported(listed: &v1::ListSecretsResponse, place: &str) -> anyhow::Result<Sit
         Some(true) => {}
         Some(false) => {
             let message = format!(
-                "the group or the site's key is another one than last time, {} now: if that is meant, compare it with `warren site-key \
-                 show FILE` on the site, and give it as --site-key",
+                "the group or its site key has changed since it was last used (fingerprint is now {}); if this is expected, run \
+                 `warren site-key show FILE` at the site and pass the public key with --site-key",
                 key.fingerprint()
             );
             return Err(Failure::new(Exit::Refused, message).into());
         }
         None => {
             talk(format_args!(
-                "sealing for site key {} for the first time; `warren site-key show FILE` on the site shows the same",
+                "Using site key {} for the first time. To verify the fingerprint, run `warren site-key show FILE` at the site.",
                 key.fingerprint()
             ));
             pins.keep(place, &pin)?;
@@ -152,7 +158,7 @@ fn read(from: Option<&Path>) -> anyhow::Result<Zeroizing<Vec<u8>>> {
     let mut secret = Zeroizing::new(Vec::new());
     match from.filter(|path| *path != Path::new("-")) {
         Some(path) => {
-            let unreadable = || Failure::usage(format!("cannot read `{}`", path.display()));
+            let unreadable = || Failure::usage(format!("failed to read `{}`", path.display()));
             let file = fs::File::open(path).map_err(|error| unreadable().because(error))?;
             file.take(SECRET_MAX + 1)
                 .read_to_end(&mut secret)
@@ -160,7 +166,7 @@ fn read(from: Option<&Path>) -> anyhow::Result<Zeroizing<Vec<u8>>> {
         }
         None => {
             if from.is_none() && stdin().is_terminal() {
-                let typed = rpassword::prompt_password("secret (not shown): ").map(Zeroizing::new)?;
+                let typed = rpassword::prompt_password("Secret (input is hidden): ").map(Zeroizing::new)?;
                 secret.extend_from_slice(typed.as_bytes());
             } else {
                 stdin().lock().take(SECRET_MAX + 1).read_to_end(&mut secret)?;
@@ -171,16 +177,16 @@ fn read(from: Option<&Path>) -> anyhow::Result<Zeroizing<Vec<u8>>> {
         secret.pop();
     }
     if secret.is_empty() {
-        return Err(Failure::usage("the secret is empty, nothing was set").into());
+        return Err(Failure::usage("the secret must not be empty").into());
     }
     if secret.len() as u64 > SECRET_MAX {
-        return Err(Failure::usage(format!("the secret is longer than {SECRET_MAX} bytes")).into());
+        return Err(Failure::usage(format!("the secret exceeds the size limit of {SECRET_MAX} bytes")).into());
     }
     Ok(secret)
 }
 
 pub(super) fn site_key(path: &Path) -> Result<SiteKey, Failure> {
-    let unreadable = || Failure::usage(format!("cannot read the site's key in `{}`", path.display()));
+    let unreadable = || Failure::usage(format!("failed to read site key file `{}`", path.display()));
     let text = fs::read_to_string(path).map(Zeroizing::new).map_err(|error| unreadable().because(error))?;
     SiteKey::from_text(&text).map_err(|error| unreadable().because(error))
 }

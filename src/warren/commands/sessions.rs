@@ -18,51 +18,53 @@ pub(crate) mod pages;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// List sessions of all gateways, newest first, each with its decision record in JSON and YAML
+    /// List sessions across all gateways, newest first
+    ///
+    /// JSON and YAML output includes the routing decisions for each session.
     List {
-        /// Only those of this group, id or name
+        /// Show only sessions in this group (name or ID)
         #[arg(long, value_name = "GROUP")]
         group: Option<String>,
-        /// Only those of this resource
+        /// Show only sessions to this resource
         #[arg(long, value_name = "NAME")]
         resource: Option<String>,
-        /// Only those on this agent, id or name
-        #[arg(long, value_name = "AGENT")]
+        /// Show only sessions on this agent (name or ID)
+        #[arg(long = "agent", value_name = "AGENT")]
         member: Option<String>,
-        /// Only those of this caller, by name or address
+        /// Show only sessions from this caller (name or address)
         #[arg(long, value_name = "CALLER")]
         caller: Option<String>,
-        /// Only those that came to nothing or were cut, also when they have ended
+        /// Show only failed or interrupted sessions (implies --all)
         #[arg(long)]
         failed: bool,
-        /// Only those that began since then, such as 10m or 2027-01-31T08:00:00Z
+        /// Show only sessions opened since this time, such as 10m (ago) or 2027-01-31T08:00:00Z
         #[arg(long, value_name = "TIME", value_parser = since)]
         since: Option<Timestamp>,
-        /// Also those that have ended, as far as their gateway remembers them
+        /// Include recently closed sessions
         #[arg(long)]
         all: bool,
-        /// At most so many
+        /// Maximum number of sessions to show
         #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
         limit: u32,
-        /// Go on, and print each session when it begins and when it ends; Ctrl-C ends it
+        /// Print sessions as they open and close, until interrupted
         #[arg(long)]
         follow: bool,
     },
-    /// Show one session and how its member was chosen
+    /// Show a session and how it was routed
     Show {
-        /// Its id as listed, or its trace
+        /// Session ID or trace ID
         id: String,
     },
-    /// Cut one session; its caller and its target see a reset
-    End {
-        /// Its id as listed, or its trace
+    /// Terminate a session by resetting the connections to the caller and the target
+    Terminate {
+        /// Session ID or trace ID
         id: String,
     },
 }
 
 #[derive(Debug, Serialize)]
-struct Ended<'a> {
-    ended: &'a str,
+struct Terminated<'a> {
+    terminated: &'a str,
 }
 
 pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> {
@@ -90,13 +92,13 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
                 talk(format_args!("{} open, {} shown", found.total_open, found.sessions.len()));
             }
             for v1::Unheard { gateway, why } in &found.missing {
-                talk(format_args!("sessions of {gateway} are missing: {why}"));
+                talk(format_args!("warning: sessions on gateway {gateway} are not included: {why}"));
             }
             format.show(&found.sessions.into_iter().map(Session::from).collect::<List<_>>())
         }
-        Verb::End { id } => {
+        Verb::Terminate { id } => {
             answer(sessions.end(v1::EndSessionRequest { id: id.clone() })).await?;
-            format.done(&Ended { ended: &id }, format_args!("session {id} is ended"))
+            format.done(&Terminated { terminated: &id }, format_args!("Terminated session {id}."))
         }
         Verb::Show { id } => {
             format.show(&Session::from(answer(sessions.show(v1::ShowSessionRequest { id })).await?))

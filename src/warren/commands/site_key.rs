@@ -17,12 +17,12 @@ pub(crate) struct SiteKeyArgs {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Make a key for a site, to give to each of its agents; it is nowhere else
+    /// Generate a site key and print it; copy it to every agent at the site
     #[command(after_help = "Example:\n  umask 077; warren site-key new > site.key")]
     New,
-    /// Show the half that seals secrets, and the key's fingerprint
+    /// Show a site key's public key and fingerprint
     Show {
-        /// The site's key
+        /// Path to the site key file
         file: PathBuf,
     },
 }
@@ -48,7 +48,7 @@ pub(crate) fn run(args: &SiteKeyArgs, format: Format) -> anyhow::Result<()> {
     if !format.is_for_people() {
         return format.done(&Shown { key: text, public, fingerprint }, "");
     }
-    talk(format_args!("fingerprint {fingerprint}"));
+    talk(format_args!("Fingerprint: {fingerprint}"));
     // The output ends up in a file, or in the command that needs the public half.
     print(&format!("{}\n", text.unwrap_or(&public)))
 }

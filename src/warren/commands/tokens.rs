@@ -16,48 +16,48 @@ use crate::{
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Make a token with which agents enrol to a group; it is shown this once
+    /// Create a registration token for a group (shown only once)
     #[command(
         after_help = "Example:\n  warren tokens create --group site-1 --expires 1h --max-uses 3 > site-1.jwt"
     )]
     Create(CreateArgs),
-    /// List tokens (never the tokens themselves)
+    /// List registration tokens, without their values
     List {
-        /// Only those of this group, id or name
+        /// Show only this group's tokens (name or ID)
         #[arg(long, value_name = "GROUP")]
         group: Option<String>,
     },
-    /// End every token of a group; agents that have enrolled stay
+    /// Invalidate all of a group's registration tokens; enrolled agents are not affected
     Rotate {
-        /// Id or name
+        /// Group name or ID
         #[arg(long, value_name = "GROUP")]
         group: String,
     },
-    /// End one token; agents that have enrolled with it stay
+    /// Revoke a registration token; enrolled agents are not affected
     Revoke {
-        /// Such as tok-0123456789
+        /// Token ID, such as tok-0123456789
         id: String,
     },
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct CreateArgs {
-    /// Id or name
+    /// Group name or ID
     #[arg(long, value_name = "GROUP")]
     group: String,
-    /// Customer that the group must belong to, id or name
+    /// Fail unless the group belongs to this customer (name or ID)
     #[arg(long, value_name = "CUSTOMER", conflicts_with = "org_only")]
     customer: Option<String>,
-    /// The group must belong to no customer
+    /// Fail if the group belongs to a customer
     #[arg(long)]
     org_only: bool,
-    /// How long it can be used, such as 30m, 1h or 7d; the gateway's default is 1h
-    #[arg(long, value_name = "TIME", value_parser = lifetime)]
+    /// Token lifetime, such as 30m, 1h or 7d [default: 1h]
+    #[arg(long, value_name = "DURATION", value_parser = lifetime)]
     expires: Option<Duration>,
-    /// How many agents may enrol with it; any number without this
+    /// Maximum number of agents that can enroll with the token [default: unlimited]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     max_uses: Option<u32>,
-    /// Have each agent that comes with it wait until `warren agents approve` lets it in
+    /// Require approval with `warren agents approve` for each agent that uses the token
     #[arg(long)]
     approve: bool,
 }
@@ -86,12 +86,14 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
         Verb::Rotate { group } => {
             let rotated =
                 answer(api.tokens().rotate(v1::RotateTokensRequest { group: group.clone() })).await?;
-            let told = format!("no token that group {group} had can be used any more; its agents stay");
+            let told = format!(
+                "Invalidated all registration tokens for group {group}. Enrolled agents are not affected."
+            );
             format.done(&Rotated { group: &group, generation: rotated.generation }, told)
         }
         Verb::Revoke { id } => {
             answer(api.tokens().revoke(v1::RevokeTokenRequest { id: id.clone() })).await?;
-            let told = format_args!("token {id} is revoked; agents that enrolled with it stay");
+            let told = format_args!("Revoked token {id}. Enrolled agents are not affected.");
             format.done(&Revoked { id: &id, revoked: true }, told)
         }
     }
@@ -114,7 +116,7 @@ async fn create(api: &Api, args: CreateArgs, format: Format) -> anyhow::Result<(
         return format.done(&new, "");
     }
     talk(format_args!(
-        "token {} for group {}: for {}, ends {}; it is shown this once",
+        "Created token {} for group {}. It can enroll {} and expires {}. It will not be shown again.",
         new.info.id(),
         args.group,
         new.info.limit(),
@@ -122,7 +124,7 @@ async fn create(api: &Api, args: CreateArgs, format: Format) -> anyhow::Result<(
     ));
     if args.approve {
         talk(
-            "each agent that comes with it waits for `warren agents approve`; `warren agents list` shows who does",
+            "Agents that use this token need approval. Find them with `warren agents list`, then run `warren agents approve`.",
         );
     }
     print(&new.token)
@@ -131,5 +133,5 @@ async fn create(api: &Api, args: CreateArgs, format: Format) -> anyhow::Result<(
 pub(super) fn lifetime(text: &str) -> Result<Duration, String> {
     parse_duration(text)
         .filter(|time| time.as_secs() > 0)
-        .ok_or_else(|| "expected a time of at least 1s, such as 30m, 1h or 7d".into())
+        .ok_or_else(|| "expected a duration of at least 1s, such as 30m, 1h or 7d".into())
 }

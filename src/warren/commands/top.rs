@@ -22,7 +22,7 @@ const FAILED_WITHIN: Duration = Duration::from_secs(3_600);
 pub(crate) struct TopArgs {
     #[command(flatten)]
     api: ApiArgs,
-    /// Print it once and end
+    /// Print one snapshot and exit
     #[arg(long)]
     once: bool,
 }
@@ -70,12 +70,15 @@ impl View for Top {
         page.field("groups", self.groups);
         page.field("open sessions", self.open_sessions);
         if self.troubled.is_empty() {
-            page.field("trouble", "none");
+            page.field("problems", "none");
         } else {
-            page.table(&["GROUP", "STATE", "SINCE", "WHY"], self.troubled.iter().map(GroupStatus::trouble));
+            page.table(
+                &["GROUP", "STATE", "SINCE", "REASON"],
+                self.troubled.iter().map(GroupStatus::trouble),
+            );
         }
         if !self.failed.is_empty() {
-            page.lines(["", "Sessions that failed within the last hour:"]);
+            page.lines(["", "Failed sessions in the last hour:"]);
             page.table(Session::COLUMNS, self.failed.iter().map(Row::cells));
         }
     }

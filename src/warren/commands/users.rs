@@ -15,50 +15,50 @@ use crate::{
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Make a user; its token is shown this once
+    /// Create a user and print their API token (shown only once)
     Create {
-        /// Stands in the audit; 1 to 63 of a-z 0-9 - _ . starting with a letter or digit
+        /// User name: up to 63 lowercase letters, digits, hyphens, underscores and periods, starting with a letter or digit
         name: String,
-        /// What it may do
+        /// The user's role
         #[arg(long, value_enum, default_value_t = Role::Viewer)]
         role: Role,
-        /// Customer beyond which it sees nothing, id or name [default: what you belong to]
+        /// Restrict the user to this customer (name or ID) [default: your own scope]
         #[arg(long, value_name = "CUSTOMER", conflicts_with = "group")]
         customer: Option<String>,
-        /// Group beyond which it sees nothing, id or name
+        /// Restrict the user to this group (name or ID)
         #[arg(long, value_name = "GROUP")]
         group: Option<String>,
-        /// How long its token is good, such as 90d; until the user is deleted without this
-        #[arg(long, value_name = "TIME", value_parser = lifetime)]
+        /// Token lifetime, such as 90d [default: no expiry]
+        #[arg(long, value_name = "DURATION", value_parser = lifetime)]
         expires: Option<Duration>,
     },
-    /// List users, and when their tokens end
+    /// List users and when their tokens expire
     List,
-    /// Give a user another token, which is shown this once; the one before ends
+    /// Issue a new API token for a user (shown only once) and revoke the old one
     Renew {
-        /// Id or name; a customer's as acme/ann
+        /// User name or ID; use CUSTOMER/USER for a customer's user
         user: String,
-        /// How long the new token is good [default: as long as the one before was to be]
-        #[arg(long, value_name = "TIME", value_parser = lifetime)]
+        /// Lifetime of the new token [default: the previous token's lifetime]
+        #[arg(long, value_name = "DURATION", value_parser = lifetime)]
         expires: Option<Duration>,
-        /// How long the token before is good beside it, at most 30d [default: not at all]
-        #[arg(long, value_name = "TIME", value_parser = lifetime)]
+        /// How long the previous token stays valid, up to 30d [default: revoked immediately]
+        #[arg(long, value_name = "DURATION", value_parser = lifetime)]
         overlap: Option<Duration>,
     },
-    /// Delete a user; its token ends at once
+    /// Delete a user and revoke their token immediately
     Delete {
-        /// Id or name; a customer's as acme/ann
+        /// User name or ID; use CUSTOMER/USER for a customer's user
         user: String,
     },
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum Role {
-    /// Everything: also customers, groups, tokens, users, revoking agents
+    /// Full access, including managing customers, groups, tokens and users, and revoking agents
     Admin,
-    /// Reads; changes resources and config; enables, drains, disables and weighs agents
+    /// Read access, plus changing resources, configuration and how sessions are routed to agents
     Operator,
-    /// Reads
+    /// Read-only access
     Viewer,
 }
 
@@ -101,7 +101,7 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
         }
         Verb::Delete { user } => {
             answer(users.delete(v1::DeleteUserRequest { user: user.clone() })).await?;
-            format.done(&Gone { deleted: &user }, format_args!("user {user} is deleted"))
+            format.done(&Gone { deleted: &user }, format_args!("Deleted user {user}."))
         }
     }
 }
@@ -113,6 +113,6 @@ fn hand_over(user: Option<v1::User>, token: String, format: Format) -> anyhow::R
     if !format.is_for_people() {
         return format.done(&new, "");
     }
-    talk(format_args!("{}; its token is shown this once", new.user.told()));
+    talk(format_args!("Created a token for {}. It will not be shown again.", new.user.told()));
     print(&new.token)
 }

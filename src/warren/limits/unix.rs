@@ -15,17 +15,17 @@ pub(crate) struct OpenFiles {
 pub(crate) fn raise_open_files() -> OpenFiles {
     let Rlimit { current: before, maximum } = getrlimit(Resource::Nofile);
     if before == maximum {
-        tracing::info!(limit = %Shown(maximum), "limit on open files stands");
+        tracing::info!(limit = %Shown(maximum), "open file limit");
         return OpenFiles { before, after: before };
     }
     match setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
         Ok(()) => {
-            tracing::info!(before = %Shown(before), limit = %Shown(maximum), "limit on open files raised");
+            tracing::info!(previous = %Shown(before), limit = %Shown(maximum), "raised open file limit");
             OpenFiles { before, after: maximum }
         }
         Err(error) => {
             let limit = Shown(before);
-            tracing::warn!(%error, %limit, "limit on open files cannot be raised, it bounds the sessions");
+            tracing::warn!(%error, %limit, "failed to raise open file limit, which may limit concurrent sessions");
             OpenFiles { before, after: before }
         }
     }
@@ -38,7 +38,7 @@ pub(crate) fn keep_memory_private() {
     use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
     if let Err(error) = set_dumpable_behavior(DumpableBehavior::NotDumpable) {
-        tracing::warn!(%error, "a crash may write this process's keys to a core file");
+        tracing::warn!(%error, "failed to disable core dumps, so a crash could write private keys to disk");
     }
 }
 
@@ -51,7 +51,7 @@ impl fmt::Display for Shown {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             Some(limit) => write!(f, "{limit}"),
-            None => f.write_str("none"),
+            None => f.write_str("unlimited"),
         }
     }
 }

@@ -75,7 +75,7 @@ impl Page {
         let left_out: Vec<_> = (0..columns.len()).filter(|column| !kept.contains(column)).collect();
         if !left_out.is_empty() {
             let names: Vec<_> = left_out.iter().map(|column| columns[*column].to_lowercase()).collect();
-            self.text.push_str(&format!("(-o wide also shows {})\n", names.join(", ")));
+            self.text.push_str(&format!("(use -o wide to also show: {})\n", names.join(", ")));
         }
     }
 

@@ -31,7 +31,7 @@ impl Format {
             view = loop {
                 match load().await {
                     Ok(view) => break view,
-                    Err(error) => talk(format_args!("{error:#}; trying again")),
+                    Err(error) => talk(format_args!("{error:#}; retrying")),
                 }
                 sleep(EVERY).await;
             };

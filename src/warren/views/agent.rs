@@ -42,7 +42,7 @@ impl From<v1::Agent> for Agent {
 
 impl Row for Agent {
     const COLUMNS: &'static [&'static str] =
-        &["ID", "NAME", "GROUP", "STATUS", "TUNNELS", "SESSIONS", "ENROLLED", "CERTIFICATE ENDS"];
+        &["ID", "NAME", "GROUP", "STATUS", "TUNNELS", "SESSIONS", "ENROLLED", "CERT EXPIRES"];
 
     fn cells(&self) -> Vec<String> {
         vec![
@@ -50,7 +50,7 @@ impl Row for Agent {
             self.name.clone(),
             self.group.clone(),
             match self.identity_copied.is_known() {
-                true => format!("{}, identity copied", self.status),
+                true => format!("{}, cloned", self.status),
                 false => self.status.clone(),
             },
             self.tunnels.to_string(),
@@ -72,10 +72,10 @@ impl View for Agent {
         page.field("version", &self.version);
         page.field("peer address", &self.peer_address);
         page.field("enrolled", self.enrolled.full());
-        page.field("certificate ends", self.certificate_expires.full());
+        page.field("certificate expires", self.certificate_expires.full());
         if self.identity_copied.is_known() {
-            let advice = "revoke it, empty its data folder and enrol it anew";
-            page.field("identity", format_args!("copied, noticed {}: {advice}", self.identity_copied.full()));
+            let advice = "revoke this agent, clear its data directory and enroll it again";
+            page.field("identity", format_args!("clone detected {}; {advice}", self.identity_copied.full()));
         }
     }
 }

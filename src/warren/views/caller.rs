@@ -101,7 +101,7 @@ impl Way {
 }
 
 impl Row for Caller {
-    const COLUMNS: &'static [&'static str] = &["ID", "NAME", "MAY USE", "ENDS"];
+    const COLUMNS: &'static [&'static str] = &["ID", "NAME", "ALLOWED RESOURCES", "EXPIRES"];
 
     fn cells(&self) -> Vec<String> {
         vec![self.id.clone(), self.name.clone(), self.allow.join(", "), self.expires.ago()]
@@ -111,8 +111,8 @@ impl Row for Caller {
 impl View for Caller {
     fn page(&self, page: &mut Page) {
         page.field("caller", format!("{} ({})", self.name, self.id));
-        page.field("may use", self.allow.join(", "));
+        page.field("allowed resources", self.allow.join(", "));
         page.field("created", self.created.full());
-        page.field("ends", self.expires.full());
+        page.field("expires", self.expires.full());
     }
 }

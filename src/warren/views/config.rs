@@ -55,7 +55,7 @@ impl From<v1::HistoryEntry> for HistoryEntry {
 }
 
 impl Row for HistoryEntry {
-    const COLUMNS: &'static [&'static str] = &["REVISION", "WHEN", "AUTHOR", "CHANGE"];
+    const COLUMNS: &'static [&'static str] = &["REVISION", "TIME", "AUTHOR", "CHANGE"];
 
     fn cells(&self) -> Vec<String> {
         vec![self.revision.to_string(), self.at.ago(), self.author.clone(), self.diff.join("\n")]

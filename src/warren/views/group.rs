@@ -81,7 +81,7 @@ impl View for Group {
     fn page(&self, page: &mut Page) {
         page.field("id", &self.id);
         page.field("name", &self.name);
-        page.field("customer", self.customer.as_deref().unwrap_or("none (org-only)"));
+        page.field("customer", self.customer.as_deref().unwrap_or("none"));
         page.field("state", told(&self.state, &self.reason));
         page.field("agents", self.agents);
         page.field("created", self.created.full());
@@ -97,8 +97,8 @@ impl View for GroupStatus {
         page.field("revision", self.revision);
         let quorum = match self.quorum {
             true => "yes",
-            false if self.members.is_empty() => "no: nothing can be configured before an agent has joined",
-            false => "no: sessions go on, config cannot be changed",
+            false if self.members.is_empty() => "no (the group cannot be configured until an agent enrolls)",
+            false => "no (sessions continue, but the configuration cannot be changed)",
         };
         page.field("quorum", quorum);
         page.table(Member::COLUMNS, self.members.iter().map(Member::cells));
@@ -107,7 +107,7 @@ impl View for GroupStatus {
         }
         let troubles: Vec<_> = self.members.iter().flat_map(Member::told_troubles).collect();
         if !troubles.is_empty() {
-            page.table(&["MEMBER", "OF", "VERDICT", "SINCE", "WHY"], troubles);
+            page.table(&["AGENT", "CHECK", "STATUS", "SINCE", "DETAIL"], troubles);
         }
     }
 }
@@ -198,9 +198,9 @@ mod tests {
             page.finish()
         };
         let lost = GroupStatus { quorum: false, ..status() };
-        assert!(told(&lost).contains("quorum    no: sessions go on"));
+        assert!(told(&lost).contains("quorum    no (sessions continue"));
         let empty = GroupStatus { members: Vec::new(), ..lost };
-        assert!(told(&empty).contains("before an agent has joined"));
+        assert!(told(&empty).contains("until an agent enrolls"));
     }
 
     #[test]

@@ -106,7 +106,7 @@ impl From<v1::Vital> for Vital {
 
 impl Vital {
     fn told(&self) -> String {
-        format!("{} % used", u128::from(self.used) * 100 / u128::from(self.limit.max(1)))
+        format!("{}% used", u128::from(self.used) * 100 / u128::from(self.limit.max(1)))
     }
 }
 
@@ -125,7 +125,7 @@ fn is_trouble(verdict: &str) -> bool {
 
 impl Member {
     pub(super) const COLUMNS: &'static [&'static str] = &[
-        "MEMBER",
+        "ID",
         "NAME",
         "STATUS",
         "ROLE",
@@ -134,8 +134,8 @@ impl Member {
         "SESSIONS",
         "WEIGHT",
         "RTT",
-        "HEARD BY",
-        "CERTIFICATE ENDS",
+        "SEEN BY PEERS",
+        "CERT EXPIRES",
     ];
 
     pub(super) fn cells(&self) -> Vec<String> {
@@ -149,7 +149,7 @@ impl Member {
             self.sessions.to_string(),
             match self.tier {
                 0 => self.weight.to_string(),
-                tier => format!("{}, tier {tier}", self.weight),
+                tier => format!("{} (tier {tier})", self.weight),
             },
             self.rtt_us.map(|rtt| format!("{:.1} ms", rtt as f64 / 1e3)).unwrap_or_default(),
             match self.peers_asked {
@@ -168,8 +168,7 @@ impl Member {
         };
         let judged =
             |of: &str, judged: &Verdict| line(of, judged.verdict, judged.since, judged.detail.as_str());
-        let status =
-            (!self.reason.is_empty()).then(|| line("member", &self.status, self.since, &self.reason));
+        let status = (!self.reason.is_empty()).then(|| line("agent", &self.status, self.since, &self.reason));
         let peers = is_trouble(self.verdict.verdict).then(|| judged("peers", &self.verdict));
         // Without a tunnel the vitals are old.
         let vitals = self.vitals.iter().filter(|vital| self.tunnels > 0 && is_trouble(vital.verdict));

@@ -117,19 +117,19 @@ impl User {
     pub(crate) fn told(&self) -> String {
         let scope = match self.scope() {
             "" => String::new(),
-            scope => format!(" of {scope}"),
+            scope => format!(", scope {scope}"),
         };
         let ends = match self.expires.full() {
             ends if ends.is_empty() => ends,
-            ends => format!(", token ends {ends}"),
+            ends => format!(", token expires {ends}"),
         };
-        format!("user {}, {}{scope}{ends}", self.name, self.role)
+        format!("user {}: role {}{scope}{ends}", self.name, self.role)
     }
 }
 
 impl Row for AuditEntry {
     const COLUMNS: &'static [&'static str] =
-        &["WHEN", "ACTION", "SUBJECT", "WHO", "OUTCOME", "FROM", "CHANGE"];
+        &["TIME", "ACTION", "TARGET", "ACTOR", "OUTCOME", "SOURCE", "CHANGE"];
 
     fn cells(&self) -> Vec<String> {
         vec![

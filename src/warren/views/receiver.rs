@@ -35,7 +35,8 @@ impl From<v1::Receiver> for Receiver {
 }
 
 impl Row for Receiver {
-    const COLUMNS: &'static [&'static str] = &["RECEIVER", "BY", "TO", "LAST SENT", "WAITING", "LAST ERROR"];
+    const COLUMNS: &'static [&'static str] =
+        &["RECEIVER", "TYPE", "DESTINATION", "LAST SENT", "PENDING", "LAST ERROR"];
 
     fn cells(&self) -> Vec<String> {
         vec![
@@ -52,10 +53,10 @@ impl Row for Receiver {
 impl View for Receiver {
     fn page(&self, page: &mut Page) {
         page.field("receiver", &self.name);
-        page.field("by", &self.way);
-        page.field("to", &self.place);
+        page.field("type", &self.way);
+        page.field("destination", &self.place);
         page.field("last sent", self.last_sent.full());
-        page.field("waiting", self.waiting.to_string());
+        page.field("pending", self.waiting.to_string());
         page.field("last error", self.last_error.clone().unwrap_or_default());
     }
 }

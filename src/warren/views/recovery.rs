@@ -29,8 +29,8 @@ struct Member {
     name: String,
     address: String,
     voter: bool,
-    answers: bool,
-    stays: bool,
+    reachable: bool,
+    retained: bool,
 }
 
 impl Recovered {
@@ -41,8 +41,8 @@ impl Recovered {
             name: member.name.clone(),
             address: member.address.clone(),
             voter: member.voter,
-            answers: answering.contains(&member.agent),
-            stays: member.agent == recovery.me,
+            reachable: answering.contains(&member.agent),
+            retained: member.agent == recovery.me,
         });
         Self {
             recovered: false,
@@ -64,23 +64,23 @@ impl Recovered {
         let unsure = self.last_log.saturating_sub(self.committed);
         let mut lines = vec![
             format!(
-                "{} becomes the whole group {}, in epoch {}:",
+                "Agent {} will become the only member of group {} (epoch {}):",
                 self.survivor, self.group, self.next_epoch
             ),
             format!(
-                "  it keeps its log up to entry {} of term {}, config revision {}",
+                "  Its Raft log is kept up to index {} (term {}, config revision {}).",
                 self.last_log, self.term, self.revision
             ),
-            "  changes that only the lost members had are lost, without a trace here".to_owned(),
+            "  Any changes that were not replicated to this agent will be lost.".to_owned(),
         ];
         if unsure > 0 {
-            lines.push(format!("  {unsure} entries that it did not know to be decided are kept as decided"));
+            lines.push(format!("  Uncommitted log entries ({unsure}) will be treated as committed."));
         }
-        for member in self.members.iter().filter(|member| !member.stays) {
+        for member in self.members.iter().filter(|member| !member.retained) {
             let (id, name, address) = (&member.id, &member.name, &member.address);
-            let answers = if member.answers { ", which ANSWERS at this moment" } else { "" };
+            let answers = if member.reachable { " is STILL REACHABLE and" } else { "" };
             lines.push(format!(
-                "  out for good: {id} {name} at {address}{answers}; it can only come back as a new agent"
+                "  Agent {name} ({id}) at {address}{answers} will be removed permanently. It can only rejoin as a new agent."
             ));
         }
         lines
@@ -90,22 +90,26 @@ impl Recovered {
 impl View for Recovered {
     fn page(&self, page: &mut Page) {
         page.field("group", format_args!("{} ({})", self.group, self.group_id));
-        page.field("survivor", &self.survivor);
-        page.field("epoch", format_args!("{}, {} after the recovery", self.epoch, self.next_epoch));
+        page.field("surviving agent", &self.survivor);
+        page.field("epoch", format_args!("{} ({} after recovery)", self.epoch, self.next_epoch));
         page.field("config revision", self.revision);
         page.field(
-            "log",
-            format_args!(
-                "up to entry {} of term {}, {} known to be decided",
-                self.last_log, self.term, self.committed
-            ),
+            "Raft log",
+            format_args!("last index {}, term {}, commit index {}", self.last_log, self.term, self.committed),
         );
         let word = |holds: bool| if holds { "yes" } else { "no" }.to_owned();
         page.table(
-            &["ID", "NAME", "ADDRESS", "VOTER", "ANSWERS", "STAYS"],
+            &["ID", "NAME", "ADDRESS", "VOTER", "REACHABLE", "RETAINED"],
             self.members.iter().map(|member| {
-                let Member { id, name, address, voter, answers, stays } = member;
-                vec![id.clone(), name.clone(), address.clone(), word(*voter), word(*answers), word(*stays)]
+                let Member { id, name, address, voter, reachable, retained } = member;
+                vec![
+                    id.clone(),
+                    name.clone(),
+                    address.clone(),
+                    word(*voter),
+                    word(*reachable),
+                    word(*retained),
+                ]
             }),
         );
     }

@@ -24,7 +24,7 @@ impl From<v1::Secret> for Secret {
 }
 
 impl Row for Secret {
-    const COLUMNS: &'static [&'static str] = &["SECRET", "GROUP", "SET", "BY", "FOR SITE KEY"];
+    const COLUMNS: &'static [&'static str] = &["SECRET", "GROUP", "UPDATED", "AUTHOR", "SITE KEY"];
 
     fn cells(&self) -> Vec<String> {
         vec![
@@ -41,8 +41,8 @@ impl View for Secret {
     fn page(&self, page: &mut Page) {
         page.field("secret", &self.name);
         page.field("group", &self.group);
-        page.field("set", self.set.full());
-        page.field("by", &self.author);
-        page.field("for site key", &self.sealed_for);
+        page.field("updated", self.set.full());
+        page.field("author", &self.author);
+        page.field("site key", &self.sealed_for);
     }
 }

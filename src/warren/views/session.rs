@@ -91,7 +91,7 @@ impl From<v1::Attempt> for Attempt {
 
 impl Row for Session {
     const COLUMNS: &'static [&'static str] =
-        &["ID", "RESOURCE", "CALLER", "MEMBER", "OPENED", "UP", "DOWN", "OUTCOME", "TRIES"];
+        &["ID", "RESOURCE", "CALLER", "AGENT", "OPENED", "SENT", "RECEIVED", "OUTCOME", "ATTEMPTS"];
 
     fn cells(&self) -> Vec<String> {
         vec![
@@ -119,19 +119,19 @@ impl View for Session {
         page.field("caller", caller);
         let member = match (&self.member_name, &self.member) {
             (Some(name), Some(id)) => format!("{name} ({id})"),
-            (_, id) => id.clone().unwrap_or_else(|| "none took it".into()),
+            (_, id) => id.clone().unwrap_or_else(|| "none".into()),
         };
-        page.field("member", member);
+        page.field("agent", member);
         page.field("opened", self.opened.full());
         page.field("closed", self.closed.full());
         page.field("caller to target", bytes(self.bytes_up));
         page.field("target to caller", bytes(self.bytes_down));
         page.field("outcome", &self.outcome);
         page.field("detail", &self.detail);
-        page.field("trace", &self.trace);
+        page.field("trace ID", &self.trace);
         page.field("gateway", self.gateway.as_deref().unwrap_or("unknown"));
         let rows = self.attempts.iter().enumerate().flat_map(|(number, attempt)| attempt.rows(number + 1));
-        page.table(&["TRY", "MEMBER", "SCORE", "SESSIONS", "DECISION", "TOOK"], rows);
+        page.table(&["ATTEMPT", "AGENT", "SCORE", "SESSIONS", "DECISION", "DURATION"], rows);
     }
 }
 
@@ -140,7 +140,7 @@ impl Attempt {
     fn rows(&self, number: usize) -> Vec<Vec<String>> {
         let took = format!("{:.1} ms", self.took_us as f64 / 1e3);
         let chosen_row = |score: String, sessions: String| {
-            let decision = format!("chosen by {}: {}", self.rule, self.result);
+            let decision = format!("selected ({}): {}", self.rule, self.result);
             let member = self.chosen.clone().unwrap_or_default();
             vec![number.to_string(), member, score, sessions, decision, took.clone()]
         };
@@ -152,7 +152,7 @@ impl Attempt {
                 continue;
             }
             let decision =
-                candidate.excluded.as_ref().map(|why| format!("left out: {why}")).unwrap_or_default();
+                candidate.excluded.as_ref().map(|why| format!("excluded: {why}")).unwrap_or_default();
             let member = candidate.member.clone();
             rows.push(vec![number.to_string(), member, score, sessions, decision, String::new()]);
         }
@@ -217,7 +217,7 @@ mod tests {
         let mut page = Page::new(false);
         session().page(&mut page);
         let text = page.finish();
-        assert!(text.contains("chosen by p2c: ok") && text.contains("left out: draining"), "{text}");
+        assert!(text.contains("selected (p2c): ok") && text.contains("excluded: draining"), "{text}");
     }
 
     #[test]

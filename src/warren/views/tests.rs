@@ -41,7 +41,7 @@ fn agent() -> Agent {
 fn agents() {
     assert_eq!(
         table(agent()),
-        "ID     NAME    GROUP  STATUS  TUNNELS  SESSIONS  ENROLLED  CERTIFICATE ENDS\n\
+        "ID     NAME    GROUP  STATUS  TUNNELS  SESSIONS  ENROLLED  CERT EXPIRES\n\
          agt-1  site-a  site   Active  2        0         -         -\n"
     );
     assert!(page(&agent()).contains("peer address  10.0.0.1:7400\n"));
@@ -54,8 +54,8 @@ fn agents() {
             ..Default::default()
         })
     };
-    assert!(table(copied()).contains("Active, identity copied"));
-    assert!(page(&copied()).contains("revoke it, empty its data folder and enrol it anew"));
+    assert!(table(copied()).contains("Active, cloned"));
+    assert!(page(&copied()).contains("revoke this agent, clear its data directory and enroll it again"));
     assert_eq!(
         data(&agent()),
         json!({"id": "agt-1", "name": "site-a", "group": "site", "status": "Active", "tunnels": 2, "sessions": 0,
@@ -87,7 +87,7 @@ fn groups() {
         table(group("acme")),
         "ID     NAME  CUSTOMER  STATE    AGENTS  CREATED\ngrp-1  site  acme      Healthy  3       -\n"
     );
-    assert!(page(&group("")).contains("customer  none (org-only)\n"));
+    assert!(page(&group("")).contains("customer  none\n"));
     assert_eq!(data(&group(""))["customer"], Value::Null);
 }
 
@@ -126,11 +126,11 @@ fn tokens() {
     };
     assert_eq!(
         table(token(3)),
-        "ID     GROUP  CUSTOMER  STATE   USES    APPROVE  GENERATION  CREATED  EXPIRES\n\
-         tok-1  site   -         active  1 of 3  -        2           -        -\n"
+        "ID     GROUP  CUSTOMER  STATE   USES    APPROVAL  GENERATION  CREATED  EXPIRES\n\
+         tok-1  site   -         active  1 of 3  -         2           -        -\n"
     );
     let asks = Token::from(v1::Token { id: "tok-2".into(), approve: true, ..Default::default() });
-    assert!(table(asks).contains("  yes  "));
+    assert!(table(asks).contains("  required  "));
     assert!(table(token(0)).contains("  1     -  "), "no limit is not told as one");
     assert_eq!(data(&token(0))["max_uses"], Value::Null);
     assert_eq!((token(0).limit().as_str(), token(1).limit().as_str()), ("any number of agents", "one agent"));
@@ -148,7 +148,7 @@ fn users_and_their_deeds() {
         table(user()),
         "ID     NAME  ROLE    SCOPE      CREATED  EXPIRES\nusr-1  ann   viewer  acme/site  -        -\n"
     );
-    assert_eq!(user().told(), "user ann, viewer of acme/site");
+    assert_eq!(user().told(), "user ann: role viewer, scope acme/site");
     assert_eq!((&data(&user())["group"], &data(&user())["customer"]), (&json!("acme/site"), &Value::Null));
     let new = NewUser { token: "wrn_x".into(), user: user() };
     assert_eq!((&data(&new)["token"], &data(&new)["role"]), (&json!("wrn_x"), &json!("viewer")));
@@ -167,9 +167,9 @@ fn users_and_their_deeds() {
     assert_eq!((&data(&entry)["id"], &data(&entry)["who_id"]), (&json!(7), &Value::Null));
     assert_eq!(
         table(entry),
-        "WHEN  ACTION         SUBJECT  WHO  OUTCOME  FROM         CHANGE\n\
-         -     groups.create  site     ann  ok       192.0.2.1:9  - weight 1\n\
-         \x20                                                        + weight 2\n"
+        "TIME  ACTION         TARGET  ACTOR  OUTCOME  SOURCE       CHANGE\n\
+         -     groups.create  site    ann    ok       192.0.2.1:9  - weight 1\n\
+         \x20                                                         + weight 2\n"
     );
 }
 
@@ -194,7 +194,7 @@ fn configs() {
     assert_eq!(data(&entry), expected);
     assert_eq!(
         table(entry),
-        "REVISION  WHEN  AUTHOR  CHANGE\n4         -     ann     - resource a\n                        + resource b\n"
+        "REVISION  TIME  AUTHOR  CHANGE\n4         -     ann     - resource a\n                        + resource b\n"
     );
     let differs = ConfigDiff { from: "3".into(), to: "4".into(), diff };
     assert_eq!(page(&differs), "- resource a\n+ resource b\n");
@@ -220,7 +220,7 @@ fn sessions_in_lists() {
     });
     assert_eq!(
         table(session),
-        "ID  RESOURCE  CALLER       MEMBER  OPENED  UP       DOWN  OUTCOME             TRIES\n\
-         7   site/db   127.0.0.1:9  -       -       2.0 KiB  0 B   no_agent_available  0\n"
+        "ID  RESOURCE  CALLER       AGENT  OPENED  SENT     RECEIVED  OUTCOME             ATTEMPTS\n\
+         7   site/db   127.0.0.1:9  -      -       2.0 KiB  0 B       no_agent_available  0\n"
     );
 }

@@ -62,7 +62,7 @@ impl From<v1::Token> for Token {
 
 impl Row for Token {
     const COLUMNS: &'static [&'static str] =
-        &["ID", "GROUP", "CUSTOMER", "STATE", "USES", "APPROVE", "GENERATION", "CREATED", "EXPIRES"];
+        &["ID", "GROUP", "CUSTOMER", "STATE", "USES", "APPROVAL", "GENERATION", "CREATED", "EXPIRES"];
 
     fn cells(&self) -> Vec<String> {
         let uses = match self.max_uses {
@@ -75,7 +75,7 @@ impl Row for Token {
             self.customer.clone().unwrap_or_default(),
             self.state.clone(),
             uses,
-            if self.approve { "yes" } else { "" }.to_owned(),
+            if self.approve { "required" } else { "" }.to_owned(),
             self.generation.to_string(),
             self.created.ago(),
             self.expires.ago(),

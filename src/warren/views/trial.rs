@@ -35,7 +35,7 @@ impl From<v1::Trial> for Trial {
 }
 
 impl Row for Trial {
-    const COLUMNS: &'static [&'static str] = &["MEMBER", "RESULT", "TOOK", "WHY"];
+    const COLUMNS: &'static [&'static str] = &["AGENT", "RESULT", "DURATION", "DETAIL"];
 
     fn cells(&self) -> Vec<String> {
         let took = format!("{:.1?}", Duration::from_micros(self.took_us));

@@ -21,7 +21,7 @@ impl FromStr for Range {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("`{text}` is no range of revisions, expected such as 3..7, 3.. or ..7");
+        let wrong = || format!("invalid revision range `{text}`; expected a range such as 3..7, 3.. or ..7");
         let (from, to) = text.split_once("..").ok_or_else(wrong)?;
         let end = |text: &str| match text {
             "" => Ok(None),
@@ -37,25 +37,25 @@ pub(super) async fn run(api: &ApiArgs, args: DiffArgs, format: Format) -> anyhow
         let origin = document::name_of(file);
         let wanted = document::check(&origin, &document::read(file)?)?;
         let current = get(&api.connect().await?, group, None).await?;
-        let diff = document::check("the group's config", &current.document)?.diff(&wanted);
+        let diff = document::check("group configuration", &current.document)?.diff(&wanted);
         (current.revision.to_string(), origin, diff)
     } else {
         let range = args.range.unwrap_or(Range { from: None, to: None });
         let api = api.connect().await?;
         let newer = get(&api, group, range.to).await?;
         let from = range.from.or(newer.revision.checked_sub(1));
-        let from = from.ok_or_else(|| Failure::usage("revision 0 has none before it"))?;
+        let from = from.ok_or_else(|| Failure::usage("there is no revision before revision 0"))?;
         // Before its first change, a group has no config and no history entry.
         let older = match from {
             0 => String::new(),
             from => get(&api, group, Some(from)).await?.document,
         };
-        let config = |document: &str| document::check("the group's config", document);
+        let config = |document: &str| document::check("group configuration", document);
         let diff = config(&older)?.diff(&config(&newer.document)?);
         (from.to_string(), newer.revision.to_string(), diff)
     };
     if diff.is_empty() && format.is_for_people() {
-        talk(format_args!("nothing differs between {from} and {to}"));
+        talk(format_args!("No differences between {from} and {to}."));
     }
     format.show(&ConfigDiff { from, to, diff })
 }

@@ -23,15 +23,19 @@ pub(super) fn read(path: &Path) -> anyhow::Result<String> {
     let source: Box<dyn Read> = if path == Path::new("-") {
         Box::new(stdin())
     } else {
-        let unreadable = || Failure::usage(format!("cannot read `{}`", path.display()));
+        let unreadable = || Failure::usage(format!("failed to read `{}`", path.display()));
         Box::new(fs::File::open(path).map_err(|error| unreadable().because(error))?)
     };
     source
         .take(BYTES_MAX + 1)
         .read_to_string(&mut text)
-        .map_err(|error| Failure::usage(format!("cannot read {}", name_of(path))).because(error))?;
+        .map_err(|error| Failure::usage(format!("failed to read {}", name_of(path))).because(error))?;
     if text.len() as u64 > BYTES_MAX {
-        return Err(Failure::usage(format!("`{}` is larger than {BYTES_MAX} bytes", path.display())).into());
+        return Err(Failure::usage(format!(
+            "`{}` exceeds the size limit of {BYTES_MAX} bytes",
+            path.display()
+        ))
+        .into());
     }
     Ok(text)
 }
@@ -48,5 +52,5 @@ pub(super) fn check(origin: &str, text: &str) -> Result<GroupConfig, ConfigError
 
 /// The document's content as a tree, for output to programs.
 pub(super) fn tree(text: &str) -> Result<Value, ConfigError> {
-    parse_yaml("the group's config", text)
+    parse_yaml("group configuration", text)
 }

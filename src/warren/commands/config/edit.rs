@@ -25,14 +25,14 @@ pub(super) async fn run(api: &Api, group: String, format: Format) -> anyhow::Res
         .prefix(&format!("warren-{group}-"))
         .suffix(".yaml")
         .tempfile()
-        .context("cannot make a file to edit")?;
-    file.write_all(current.document.as_bytes()).context("cannot write the file to edit")?;
+        .context("failed to create a temporary file")?;
+    file.write_all(current.document.as_bytes()).context("failed to write the temporary file")?;
     let mut before = String::new();
     let outcome = loop {
         open_editor(file.path()).await?;
         let text = document::read(file.path())?;
         if text == current.document {
-            talk("nothing was changed");
+            talk("Edit canceled, no changes made.");
             return Ok(());
         }
         match document::check(&group, &text) {
@@ -41,7 +41,7 @@ pub(super) async fn run(api: &Api, group: String, format: Format) -> anyhow::Res
             Err(mistakes) if text == before || !stdin().is_terminal() => break Err(mistakes.into()),
             Err(mistakes) => {
                 talk(format_args!("{mistakes}"));
-                if !confirmed("edit it again? type yes", false)? {
+                if !confirmed("Edit again? [y/N]", false)? {
                     break Err(mistakes.into());
                 }
                 before = text;
@@ -52,7 +52,7 @@ pub(super) async fn run(api: &Api, group: String, format: Format) -> anyhow::Res
     if outcome.is_err()
         && let Ok((_, path)) = file.keep()
     {
-        talk(format_args!("what you wrote is kept in {}", path.display()));
+        talk(format_args!("Your changes were saved to {}", path.display()));
     }
     outcome
 }
@@ -68,10 +68,10 @@ async fn open_editor(path: &Path) -> anyhow::Result<()> {
         .stdin(Stdio::inherit())
         .status()
         .await
-        .with_context(|| format!("cannot run the editor `{editor}`"))?;
+        .with_context(|| format!("failed to run editor `{editor}`"))?;
     if status.success() {
         Ok(())
     } else {
-        Err(Failure::usage(format!("the editor `{editor}` ended with {status}, nothing was changed")).into())
+        Err(Failure::usage(format!("editor `{editor}` failed ({status}); no changes were made")).into())
     }
 }

@@ -116,7 +116,7 @@ impl Link {
         drop(timeout(within, self.sessions.wait()).await);
         self.keeper.abort();
         if let State::Up(tunnel) = &*self.tunnel.borrow() {
-            tunnel.close(CloseReason::Shutdown, "the caller is done");
+            tunnel.close(CloseReason::Shutdown, "client exited");
         }
         self.drivers.close();
         drop(timeout(CLOSE_WITHIN, self.drivers.wait()).await);
@@ -152,7 +152,7 @@ impl Link {
         let ended = |state: &State| matches!(state, State::Over(_));
         match self.tunnel.wait_for(ended).await.as_deref() {
             Ok(State::Over(failure)) => Failure::new(Exit::Refused, failure),
-            _ => Failure::unreachable("the connection to the gateway has ended"),
+            _ => Failure::unreachable("the connection to the gateway was closed"),
         }
     }
 
@@ -162,7 +162,7 @@ impl Link {
         match up.ok().and_then(Result::ok).as_deref() {
             Some(State::Up(tunnel)) => Ok(tunnel.clone()),
             Some(State::Over(failure)) => Err(Failure::new(Exit::Refused, failure)),
-            _ => Err(Failure::unreachable("the gateway cannot be reached at this moment")),
+            _ => Err(Failure::unreachable("the gateway is currently unreachable")),
         }
     }
 }
@@ -171,7 +171,7 @@ impl Dialer {
     async fn dial(&self) -> Result<Handle, Failure> {
         // The token's file is read for each connection, since it may contain a new token.
         let mut authorization = HeaderValue::from_str(&format!("Bearer {}", secret(&self.token)?))
-            .map_err(|_| Failure::usage("the token has characters that no token has"))?;
+            .map_err(|_| Failure::usage("the token contains invalid characters"))?;
         authorization.set_sensitive(true);
         let dialed = dial_with_token(&self.api, self.tls.clone(), &Direct, authorization).await;
         let dialed = dialed.map_err(|error| self.told(error))?;
@@ -192,7 +192,7 @@ impl Dialer {
             let why = self.over(&tunnel).await;
             backoff.connected_for(begun.elapsed());
             state.send_replace(State::Down);
-            talk(format_args!("connection to {} lost ({why}), connecting again", self.api));
+            talk(format_args!("Lost the connection to {} ({why}). Reconnecting...", self.api));
             // A rotated token expires shortly before the next one is in the file.
             let rotated_until = Instant::now() + ROTATED_WITHIN;
             tunnel = loop {
@@ -207,7 +207,7 @@ impl Dialer {
                     }
                 }
             };
-            talk(format_args!("connected to {} again", self.api));
+            talk(format_args!("Reconnected to {}", self.api));
             state.send_replace(State::Up(tunnel.clone()));
         }
     }
@@ -219,7 +219,7 @@ impl Dialer {
         let over = status.wait_for(|status| status.closed.is_some() || status.peer_drain.is_some()).await;
         match over.as_deref() {
             Ok(Status { closed: Some(closed), .. }) => closed.detail.clone(),
-            _ => "the gateway stops or is restarted".to_owned(),
+            _ => "the gateway is shutting down or restarting".to_owned(),
         }
     }
 
@@ -227,14 +227,14 @@ impl Dialer {
         match error {
             DialError::Rejected { status: 401 | 403, body } => Failure::new(Exit::Refused, body),
             DialError::Tls { failure: TlsFailure::UnknownIssuer, .. } => self.unreachable(
-                " (its certificate is not signed by a root that is trusted here, check --ca or WARREN_CA)",
+                " (its certificate is not signed by a trusted CA; pass the CA certificate with --ca or WARREN_CA)",
             ),
             error => self.unreachable("").because(error),
         }
     }
 
     fn unreachable(&self, check: &str) -> Failure {
-        Failure::unreachable(format!("cannot reach the gateway at {}{check}", self.api))
+        Failure::unreachable(format!("failed to connect to the gateway at {}{check}", self.api))
     }
 }
 

@@ -32,12 +32,12 @@ pub(super) async fn serve(
 ) -> Result<SocketAddr, Failure> {
     let (listeners, at) = match listen {
         Some(address) => bind(address).await.map_err(|error| {
-            Failure::usage(format!("cannot listen on {address}, choose another address with --listen"))
+            Failure::usage(format!("failed to listen on {address} (choose another address with --listen)"))
                 .because(error)
         })?,
         None => any(resource, port)
             .await
-            .map_err(|error| Failure::usage("no local port is free").because(error))?,
+            .map_err(|error| Failure::usage("failed to find a free local port").because(error))?,
     };
     for listener in listeners {
         let (link, resource) = (link.clone(), resource.to_owned());
@@ -85,7 +85,7 @@ async fn bind(address: SocketAddr) -> io::Result<(Vec<TcpListener>, SocketAddr)>
         }
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
             let other = SocketAddr::new(twin, at.port());
-            Err(io::Error::new(error.kind(), format!("another program has {other}")))
+            Err(io::Error::new(error.kind(), format!("{other} is already in use")))
         }
         // Such as on a machine without IPv6.
         Err(_) => Ok((vec![listener], at)),

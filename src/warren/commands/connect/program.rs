@@ -19,11 +19,11 @@ pub(super) async fn run(words: &[String], ways: &[Way], proxy: Option<SocketAddr
     // Only this process needs the token.
     command.env_remove("WARREN_TOKEN");
     if let Some(proxy) = proxy {
-        command.env("WARREN_AT_PROXY", format!("socks5h://{proxy}"));
+        command.env("WARREN_ADDR_PROXY", format!("socks5h://{proxy}"));
     }
     let child = command.kill_on_drop(true).spawn();
     let mut child =
-        child.map_err(|error| Failure::usage(format!("cannot run `{program}`")).because(error))?;
+        child.map_err(|error| Failure::usage(format!("failed to run `{program}`")).because(error))?;
     let mut terminate = Terminate::listen()?;
     let status = loop {
         tokio::select! {
@@ -40,13 +40,13 @@ pub(super) async fn run(words: &[String], ways: &[Way], proxy: Option<SocketAddr
     }
 }
 
-/// `WARREN_AT_` with the resource's name, and the variables that clients of the usual servers read. The
+/// `WARREN_ADDR_` with the resource's name, and the variables that clients of the usual servers read. The
 /// target's port tells the kind of server. If this resource is `alone`, all of the variables are set.
 fn variables(way: &Way, alone: bool) -> Vec<(String, String)> {
     let (host, port) = (way.listen.ip().to_string(), way.listen.port().to_string());
     let name = way.resource.rsplit('/').next().unwrap_or_default();
     let name = name.to_uppercase().replace(|letter: char| !letter.is_ascii_alphanumeric(), "_");
-    let mut all = vec![(format!("WARREN_AT_{name}"), way.listen.to_string())];
+    let mut all = vec![(format!("WARREN_ADDR_{name}"), way.listen.to_string())];
     let url = format!("redis://{}", way.listen);
     let usual = [
         (5432, "PGHOST", &host),
@@ -76,11 +76,11 @@ mod tests {
         };
         assert_eq!(
             told(&way("acme/site-1/my-db", 5432)),
-            ["WARREN_AT_MY_DB=127.0.0.1:7000", "PGHOST=127.0.0.1", "PGPORT=7000"]
+            ["WARREN_ADDR_MY_DB=127.0.0.1:7000", "PGHOST=127.0.0.1", "PGPORT=7000"]
         );
         assert_eq!(
             told(&way("s/cache", 6379)),
-            ["WARREN_AT_CACHE=127.0.0.1:7000", "REDIS_URL=redis://127.0.0.1:7000"]
+            ["WARREN_ADDR_CACHE=127.0.0.1:7000", "REDIS_URL=redis://127.0.0.1:7000"]
         );
         assert_eq!(told(&way("s/web", 443)).len(), 1);
         assert_eq!(variables(&way("s/db", 5433), true).len(), 6);

@@ -21,7 +21,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) async fn serve(link: &Link, address: SocketAddr) -> Result<SocketAddr, Failure> {
     let taken = |error| {
-        Failure::usage(format!("cannot listen on {address}, choose another address with --proxy"))
+        Failure::usage(format!("failed to listen on {address} (choose another address with --proxy)"))
             .because(error)
     };
     let listener = TcpListener::bind(address).await.map_err(taken)?;
@@ -145,7 +145,8 @@ async fn connect(socket: &mut TcpStream, first: u8) -> io::Result<Option<(String
         (Some("CONNECT"), Some(place)) => Ok(Some((place.to_owned(), Vec::new()))),
         (Some(method), Some(url)) if url.starts_with("http://") => Ok(forwarded(method, url, &head)),
         _ => {
-            let how = "this is a proxy: use it for http:// URLs, by CONNECT, or as socks5h\n";
+            let how =
+                "this port is a proxy; configure it as an HTTP or SOCKS5 (socks5h) proxy in your client\n";
             let only = format!(
                 "HTTP/1.1 400 Bad Request\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{how}",
                 how.len()

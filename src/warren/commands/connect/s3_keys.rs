@@ -37,14 +37,14 @@ struct Credentials {
 
 pub(crate) async fn run(args: S3KeysArgs, format: Format) -> anyhow::Result<()> {
     let link = Link::begin(&args.api.access()?).await?;
-    let keys = link.ask::<Keys>(KEYS).await.context("the gateway has told no keys, it may be an older one");
+    let keys = link.ask::<Keys>(KEYS).await.context("failed to get S3 credentials from the gateway");
     link.finish(STOP_WITHIN).await;
     let Keys { access_key, secret_key } = keys?;
     if !format.is_for_people() {
         let keys = Credentials { version: 1, access_key_id: access_key, secret_access_key: secret_key };
         return format.done(&keys, "");
     }
-    talk("keys for S3; they end with the token that they are made from");
+    talk("These S3 credentials are valid until the caller's token expires or is revoked.");
     print(&format!(
         "export AWS_ACCESS_KEY_ID={access_key}\nexport AWS_SECRET_ACCESS_KEY={secret_key}\nexport AWS_REGION=us-east-1\n"
     ))

@@ -108,7 +108,7 @@ impl Crowd {
             }
             Ok::<_, String>(session)
         };
-        let late = |_| Err(format!("no answer within {} s", ANSWER_WITHIN.as_secs()));
+        let late = |_| Err(format!("no response within {}s", ANSWER_WITHIN.as_secs()));
         match timeout(ANSWER_WITHIN, answered).await.unwrap_or_else(late) {
             Ok(session) => {
                 lock(&self.felt).opened(began, Instant::now());
@@ -133,7 +133,7 @@ async fn ask(session: &mut SessionStream) -> Result<(), String> {
     };
     answered.await.map_err(|error| error.to_string())?;
     let status = String::from_utf8_lossy(&head[head.len() - 3..]);
-    if NO_ANSWER.contains(&&*status) { Err(format!("answered {status}")) } else { Ok(()) }
+    if NO_ANSWER.contains(&&*status) { Err(format!("received HTTP {status}")) } else { Ok(()) }
 }
 
 /// Hangs up, and lets the target do so, too.

@@ -14,18 +14,18 @@ const GAP_MAX: Duration = Duration::from_secs(5);
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
     group: String,
-    cut: bool,
-    seconds: u32,
+    disconnect: bool,
+    duration_seconds: u32,
     rate: u32,
     resources: Vec<String>,
-    spared: Vec<Spared>,
-    pub(super) members: Vec<MemberReport>,
+    skipped: Vec<Skipped>,
+    pub(super) agents: Vec<MemberReport>,
 }
 
 #[derive(Debug, Serialize)]
-struct Spared {
+struct Skipped {
     resource: String,
-    why: &'static str,
+    reason: &'static str,
 }
 
 #[derive(Debug, Serialize)]
@@ -37,32 +37,36 @@ pub(super) struct MemberReport {
     opened: u64,
     failed: u64,
     /// Sessions that were open before, and broke.
-    cut: u64,
-    slowest_ms: u64,
+    interrupted: u64,
+    max_latency_ms: u64,
     /// Longest time without a success.
-    gap_ms: u64,
+    max_gap_ms: u64,
     /// From the cut to the first success of a session that began after it.
-    next_ms: Option<u64>,
+    failover_ms: Option<u64>,
     /// From the end of its time to its return; `None` if it did not return.
-    back_ms: Option<u64>,
-    reasons: Vec<String>,
+    recovery_ms: Option<u64>,
+    errors: Vec<String>,
 }
 
 impl Report {
     pub(super) fn new(group: &str, args: &DrillArgs, ways: &Ways) -> Self {
         Self {
             group: group.to_owned(),
-            cut: args.cut,
-            seconds: args.time,
+            disconnect: args.disconnect,
+            duration_seconds: args.duration,
             rate: args.rate,
             resources: ways.used.iter().map(|way| way.name.clone()).collect(),
-            spared: ways.spared.iter().map(|(name, why)| Spared { resource: name.clone(), why }).collect(),
-            members: Vec::new(),
+            skipped: ways
+                .spared
+                .iter()
+                .map(|(name, reason)| Skipped { resource: name.clone(), reason })
+                .collect(),
+            agents: Vec::new(),
         }
     }
 
     pub(super) fn is_kept(&self) -> bool {
-        self.members.iter().all(|member| member.ok)
+        self.agents.iter().all(|member| member.ok)
     }
 }
 
@@ -75,12 +79,12 @@ impl MemberReport {
             ok: is_calm && felt.opened > 0 && back.is_some(),
             opened: felt.opened,
             failed: felt.failed,
-            cut: felt.cut,
-            slowest_ms: millis(felt.slowest),
-            gap_ms: millis(felt.gap),
-            next_ms: felt.next.map(millis),
-            back_ms: back.map(millis),
-            reasons: felt.reasons,
+            interrupted: felt.cut,
+            max_latency_ms: millis(felt.slowest),
+            max_gap_ms: millis(felt.gap),
+            failover_ms: felt.next.map(millis),
+            recovery_ms: back.map(millis),
+            errors: felt.reasons,
         }
     }
 
@@ -90,30 +94,31 @@ impl MemberReport {
             self.name.clone(),
             self.opened.to_string(),
             self.failed.to_string(),
-            self.cut.to_string(),
-            time(self.slowest_ms),
-            time(self.gap_ms),
-            self.next_ms.map(time).unwrap_or_default(),
-            self.back_ms.map_or_else(|| "never".to_owned(), time),
+            self.interrupted.to_string(),
+            time(self.max_latency_ms),
+            time(self.max_gap_ms),
+            self.failover_ms.map(time).unwrap_or_default(),
+            self.recovery_ms.map_or_else(|| "never".to_owned(), time),
         ]
     }
 }
 
 impl View for Report {
     fn page(&self, page: &mut Page) {
-        let how = if self.cut { "cut off" } else { "drained" };
+        let how = if self.disconnect { "disconnected" } else { "drained" };
         page.field("group", &self.group);
-        page.field("each member", format!("{how} for {} s", self.seconds));
-        page.field("sessions", format!("{} a second to {}", self.rate, self.resources.join(", ")));
-        let spared: Vec<_> =
-            self.spared.iter().map(|spared| format!("{}: {}", spared.resource, spared.why)).collect();
-        page.field("left out", spared.join("\n"));
-        let columns = ["MEMBER", "OPENED", "FAILED", "CUT", "SLOWEST", "GAP", "NEXT", "BACK"];
-        page.table(&columns, self.members.iter().map(MemberReport::cells));
+        page.field("each agent", format!("{how} for {}s", self.duration_seconds));
+        page.field("test sessions", format!("{} per second to {}", self.rate, self.resources.join(", ")));
+        let skipped: Vec<_> =
+            self.skipped.iter().map(|skipped| format!("{}: {}", skipped.resource, skipped.reason)).collect();
+        page.field("skipped", skipped.join("\n"));
+        let columns =
+            ["AGENT", "OPENED", "FAILED", "INTERRUPTED", "MAX LATENCY", "MAX GAP", "FAILOVER", "RECOVERY"];
+        page.table(&columns, self.agents.iter().map(MemberReport::cells));
         let reasons = self
-            .members
+            .agents
             .iter()
-            .flat_map(|member| member.reasons.iter().map(move |why| format!("{}: {why}", member.name)));
+            .flat_map(|member| member.errors.iter().map(move |why| format!("{}: {why}", member.name)));
         let reasons: Vec<_> = reasons.collect();
         if !reasons.is_empty() {
             page.lines([""]);

@@ -29,7 +29,7 @@ impl Ways {
     pub(super) fn of(status: &v1::GroupStatus, named: &[String]) -> Result<Self, Failure> {
         let all = &status.resources;
         if let Some(name) = named.iter().find(|name| !all.iter().any(|resource| resource.name == **name)) {
-            return Err(Failure::usage(format!("{} has no resource `{name}`", status.group)));
+            return Err(Failure::usage(format!("resource `{name}` not found in group {}", status.group)));
         }
         let (mut used, mut spared) = (Vec::new(), Vec::new());
         for resource in all.iter().filter(|resource| named.is_empty() || named.contains(&resource.name)) {
@@ -44,8 +44,8 @@ impl Ways {
         }
         if used.is_empty() {
             let why: Vec<_> = spared.iter().map(|(name, why)| format!("{name}: {why}")).collect();
-            let why = if why.is_empty() { "it has none".to_owned() } else { why.join("; ") };
-            let message = format!("{} has no resource to open sessions to ({why})", status.group);
+            let why = if why.is_empty() { "the group has no resources".to_owned() } else { why.join("; ") };
+            let message = format!("no resource in group {} can be used for a drill ({why})", status.group);
             return Err(Failure::usage(message));
         }
         Ok(Self { used: used.into(), spared })
@@ -55,11 +55,11 @@ impl Ways {
 fn unfit(resource: &v1::ResourceView, is_named: bool) -> Option<&'static str> {
     let logins = [&resource.postgres, &resource.mysql, &resource.sqlserver];
     if logins.iter().any(|login| !login.is_empty()) {
-        Some("callers log in at the gateway there")
+        Some("requires a database login")
     } else if resource.members_up == 0 {
-        Some("no member reaches it")
+        Some("not reachable from any agent")
     } else if resource.target.ends_with(MYSQL) && !is_named {
-        Some("MySQL blocks agents that connect without a login")
+        Some("MySQL blocks hosts that repeatedly connect without logging in")
     } else {
         None
     }
