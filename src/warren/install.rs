@@ -58,7 +58,7 @@ struct Installed<'a> {
     changes: &'a [String],
     agent: Option<&'a str>,
     group: Option<&'a str>,
-    serves: bool,
+    ready: bool,
 }
 
 /// The result of an uninstallation.
@@ -89,11 +89,14 @@ async fn install(args: InstallArgs, format: Format) -> anyhow::Result<()> {
     let data_dir = settings.data_dir.clone();
     let found = Found::gather(&machine, &place, &data_dir).await?;
     tell_of_proxy(&args, &settings.text);
-    if args.anew && !is_agents(&machine.real(&data_dir))? {
-        let told = format!("`{}` holds more than an agent's data: empty it by hand", data_dir.display());
+    if args.re_enroll && !is_agents(&machine.real(&data_dir))? {
+        let told = format!(
+            "`{}` contains files that do not belong to an agent; clear it manually",
+            data_dir.display()
+        );
         return Err(Failure::new(Exit::Refused, told).into());
     }
-    let wish = plan::Wish { settings, token, start: !args.no_start, force: args.force, anew: args.anew };
+    let wish = plan::Wish { settings, token, start: !args.no_start, force: args.force, anew: args.re_enroll };
     let plan = plan::install(&place, &wish, &found)?;
     if args.which.dry_run {
         return output::print(&show::whole(&plan));
@@ -117,20 +120,20 @@ fn told_installed(
         changes,
         agent: serving.map(|serving| serving.id.as_str()),
         group: serving.map(|serving| serving.group.as_str()),
-        serves: serving.is_some(),
+        ready: serving.is_some(),
     };
     for change in changes {
         talk(format_args!("  changed: {change}"));
     }
     if changes.is_empty() {
-        talk("  nothing was changed");
+        talk("  no changes");
     }
     let told = match serving {
         Some(Serving { id, group, .. }) => format!(
-            "agent {id} serves in group {group}\nnext: `warren groups status {group}` where the gateway is administered; here `journalctl -u {unit}`, settings in {}",
+            "Agent {id} is running in group {group}.\n  Config file: {}\n  Logs: journalctl -u {unit}\n  Status (from an admin machine): warren groups status {group}",
             place.config().display()
         ),
-        None => format!("installed, and not started: `systemctl start {unit}`"),
+        None => format!("Installed but not started. To start it, run: systemctl start {unit}"),
     };
     format.done(&view, told)
 }
@@ -166,11 +169,11 @@ async fn uninstall(args: UninstallArgs, format: Format) -> anyhow::Result<()> {
     let unit = place.unit();
     let view = Uninstalled { unit: &unit, changes: &plan.changes, agent: agent.as_deref(), left };
     let told = match agent.as_deref().filter(|_| !left) {
-        _ if plan.changes.is_empty() => format!("{unit} is not installed here, nothing was changed"),
+        _ if plan.changes.is_empty() => format!("{unit} is not installed. No changes made."),
         Some(id) => format!(
-            "done; agent {id} is a member of its group still. If it is not to come back: `warren agents revoke {id}` where the gateway is administered"
+            "Uninstalled. Agent {id} still belongs to its group. To remove it permanently, run `warren agents revoke {id}` from an admin machine."
         ),
-        None => "done".to_owned(),
+        None => "Uninstalled.".to_owned(),
     };
     format.done(&view, told)
 }
@@ -187,23 +190,25 @@ fn where_it_is(which: &WhichService) -> anyhow::Result<(Machine, Place)> {
 
 fn text_of(machine: &Machine, path: &Path) -> anyhow::Result<Option<String>> {
     let Some(file) = found::read(&machine.real(path))? else { return Ok(None) };
-    String::from_utf8(file.content).map(Some).with_context(|| format!("`{}` is no text", path.display()))
+    String::from_utf8(file.content)
+        .map(Some)
+        .with_context(|| format!("`{}` is not valid UTF-8", path.display()))
 }
 
 fn read_token(token: &Token) -> anyhow::Result<String> {
     let text = token.read().with_context(|| match token.file() {
-        Some(path) => format!("cannot read the token in `{}`", path.display()),
-        None => "cannot read the token".to_owned(),
+        Some(path) => format!("failed to read token file `{}`", path.display()),
+        None => "failed to read the token".to_owned(),
     })?;
     if text.is_empty() || text.contains(char::is_whitespace) {
-        return Err(Failure::usage("the token is empty or more than one word").into());
+        return Err(Failure::usage("invalid registration token: it is empty or contains whitespace").into());
     }
     Ok(text)
 }
 
 /// Checked so that a misspelt path costs no other files.
 fn is_agents(folder: &Path) -> anyhow::Result<bool> {
-    warren_agent::is_agents(folder).with_context(|| format!("cannot read `{}`", folder.display()))
+    warren_agent::is_agents(folder).with_context(|| format!("failed to read `{}`", folder.display()))
 }
 
 fn tell_of_proxy(args: &InstallArgs, settings: &str) {
@@ -213,7 +218,7 @@ fn tell_of_proxy(args: &InstallArgs, settings: &str) {
     let named = args.site.proxy.is_some() || settings.lines().any(|line| line.starts_with("proxy:"));
     if let Some(variable) = variable.filter(|_| !named) {
         talk(format_args!(
-            "{variable} is set here and not for the service: give --proxy if the gateway is behind it"
+            "warning: the service does not inherit {variable}; pass --proxy if the agent needs a proxy to reach the gateway"
         ));
     }
 }

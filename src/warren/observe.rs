@@ -53,7 +53,7 @@ pub(crate) struct Observer {
 
 impl Observer {
     pub(crate) async fn bind(address: SocketAddr) -> Result<Self, Failure> {
-        let failed = || Failure::new(Exit::Failed, format!("cannot listen for metrics on {address}"));
+        let failed = || Failure::new(Exit::Failed, format!("failed to listen on metrics address {address}"));
         let listener = TcpListener::bind(address).await.map_err(|error| failed().because(error))?;
         let address = listener.local_addr().map_err(|error| failed().because(error))?;
         Ok(Self { listener, address })
@@ -112,7 +112,7 @@ async fn accept(listener: TcpListener, router: Router) {
         let (stream, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, "cannot accept a connection for metrics");
+                tracing::warn!(%error, "failed to accept metrics connection");
                 sleep(ACCEPT_PAUSE).await;
                 continue;
             }
@@ -130,7 +130,7 @@ async fn serve_one(stream: TcpStream, router: Router) {
     server.http1().timer(TokioTimer::new()).header_read_timeout(HEADER);
     let connection = server.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
     if let Ok(Err(error)) = timeout(CONNECTION, connection).await {
-        tracing::debug!(%error, "a connection for metrics ended early");
+        tracing::debug!(%error, "metrics connection closed with an error");
     }
 }
 

@@ -76,13 +76,13 @@ pub(crate) fn set_up(otlp: &Otlp) -> Result<(Tracer, Option<Exporter>), Failure>
     for fate in Fate::ALL {
         fate.counter().increment(0);
     }
-    tracing::info!(%collector, sample = %otlp.sample, "spans of sessions are exported");
+    tracing::info!(%collector, sample = %otlp.sample, "trace export enabled");
     // The header's file may appear later. Sessions work without it.
     for error in Headers::new(otlp.headers.clone()).missing() {
-        tracing::warn!(%collector, error = &error as &dyn Error, "no spans are exported without this header");
+        tracing::warn!(%collector, error = &error as &dyn Error, "failed to read OTLP header, trace export is paused until it is available");
     }
     if otlp.exposes_headers() {
-        tracing::warn!(%collector, "whoever is on the way to the collector can read the headers that it is sent, use https://");
+        tracing::warn!(%collector, "OTLP headers are sent unencrypted, use an https:// collector URL");
     }
     Ok((tracer, Some(Exporter { queue, delivery })))
 }
@@ -134,7 +134,7 @@ impl Exporting {
         tokio::select! {
             flushed = tokio::time::timeout(FLUSH_WITHIN, &mut self.task) => {
                 if flushed.is_err() {
-                    tracing::warn!("the last spans were not exported in time");
+                    tracing::warn!("timed out flushing spans during shutdown");
                 }
             }
             () = stop.cancelled() => {}

@@ -18,7 +18,8 @@ pub(crate) struct Pins {
 impl Pins {
     pub(crate) fn load() -> anyhow::Result<Self> {
         let path = context::path()?.with_file_name("site-keys.yaml");
-        let unusable = || Failure::usage(format!("`{}` cannot be read", path.display()));
+        let unusable =
+            || Failure::usage(format!("failed to read pinned site keys from `{}`", path.display()));
         let keys = match fs::read_to_string(&path) {
             Ok(text) => serde_saphyr::from_str(&text).map_err(|error| unusable().because(error))?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeMap::new(),
@@ -35,7 +36,8 @@ impl Pins {
     pub(crate) fn keep(&mut self, place: &str, key: &str) -> anyhow::Result<()> {
         self.keys.insert(place.to_owned(), key.to_owned());
         if let Some(folder) = self.path.parent() {
-            fs::create_dir_all(folder).with_context(|| format!("cannot make `{}`", folder.display()))?;
+            fs::create_dir_all(folder)
+                .with_context(|| format!("failed to create directory `{}`", folder.display()))?;
         }
         keyfile::write_private(&self.path, serde_saphyr::to_string(&self.keys)?.as_bytes())?;
         Ok(())

@@ -13,7 +13,7 @@ use serde::Serialize;
 pub(crate) fn clear(path: &Path) -> anyhow::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("cannot remove the old ready file `{}`", path.display()))
+            Err(error).with_context(|| format!("failed to remove stale ready file `{}`", path.display()))
         }
         _ => Ok(()),
     }
@@ -21,17 +21,17 @@ pub(crate) fn clear(path: &Path) -> anyhow::Result<()> {
 
 /// Writes `facts` as one JSON object. The file appears only when it is complete.
 pub(crate) fn write(path: &Path, facts: &impl Serialize) -> anyhow::Result<()> {
-    let text = serde_json::to_string(facts).context("cannot write the ready file's facts")?;
+    let text = serde_json::to_string(facts).context("failed to serialize the ready file")?;
     let draft = draft_of(path);
     fs::write(&draft, text + "\n")
         .and_then(|()| fs::rename(&draft, path))
-        .with_context(|| format!("cannot write the ready file `{}`", path.display()))
+        .with_context(|| format!("failed to write ready file `{}`", path.display()))
 }
 
 /// A name in the same folder that no other process uses.
 fn draft_of(path: &Path) -> PathBuf {
     let mut name = path.file_name().unwrap_or_default().to_owned();
-    name.push(format!(".{}.draft", process::id()));
+    name.push(format!(".{}.tmp", process::id()));
     path.with_file_name(name)
 }
 

@@ -31,8 +31,9 @@ define_windows_service!(main_of_manager, run_as_service);
 
 /// Runs the service. Returns when it has ended.
 pub(crate) fn run(name: &str) -> anyhow::Result<()> {
-    service_dispatcher::start(name, main_of_manager)
-        .context("--service is for Windows' service manager alone, which did not start this program")
+    service_dispatcher::start(name, main_of_manager).context(
+        "--service can only be used when the process is started by the Windows Service Control Manager",
+    )
 }
 
 /// Runs on a thread of the manager. The arguments are those of the process, not the manager's.
@@ -40,7 +41,7 @@ fn run_as_service(_arguments: Vec<OsString>) {
     let Ok(Cli { command: Command::Agent(agent), .. }) = Cli::try_parse_from(env::args_os()) else { return };
     let name = agent.run.service.clone().unwrap_or_default();
     if let Err(error) = service_control_handler::register(&name, control).map(|handle| STATUS.set(handle)) {
-        output::last_words(&format!("the service manager does not answer: {error}"));
+        output::last_words(&format!("failed to register with the Service Control Manager: {error}"));
         process::exit(Exit::Failed as i32);
     }
     tell(ServiceState::Running, ServiceExitCode::NO_ERROR);
@@ -90,6 +91,6 @@ fn tell(state: ServiceState, exit_code: ServiceExitCode) {
         process_id: None,
     };
     if let Some(Err(error)) = STATUS.get().map(|handle| handle.set_service_status(status)) {
-        tracing::error!(%error, ?state, "cannot tell the service manager");
+        tracing::error!(%error, "failed to report status to the Service Control Manager");
     }
 }

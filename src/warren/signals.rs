@@ -64,11 +64,11 @@ impl Signals {
 
 async fn end(mut ends: Ends, drain: CancellationToken, stop: CancellationToken) {
     if ends.next().await == End::Drained {
-        tracing::info!("draining, a second signal stops at once");
+        tracing::info!("draining before shutdown, send a second signal to stop immediately");
         drain.cancel();
         ends.next().await;
     }
-    tracing::info!("stopping at once");
+    tracing::info!("stopping immediately");
     drain.cancel();
     stop.cancel();
 }

@@ -37,10 +37,10 @@ const QUIET: &str =
 /// How log lines are written on stderr.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum LogFormat {
-    /// For people
+    /// Human-readable text
     #[default]
     Text,
-    /// One JSON object a line
+    /// One JSON object per line
     Json,
 }
 
@@ -75,7 +75,7 @@ impl Telemetry {
         data_dir: &Path,
         journal: Option<Journal>,
     ) -> Result<Self, Failure> {
-        let twice = |error| Failure::usage("logging is set up already").because(error);
+        let twice = |error| Failure::usage("logging is already initialized").because(error);
         let base = read_filter(filter)?;
         let (journal, more) = journal.map(|journal| detail::journal(journal, filter)).unzip();
         let (filter, handle) = reload::Layer::new(base);
@@ -100,7 +100,7 @@ impl Telemetry {
         let filter = read_filter(filter)?;
         self.filter
             .reload(filter)
-            .map_err(|error| Failure::usage("cannot change the log filter").because(error))
+            .map_err(|error| Failure::usage("failed to change the log filter").because(error))
     }
 
     /// All metrics in Prometheus' text format.
@@ -143,10 +143,8 @@ fn without_the_gone(rendered: &str) -> String {
 
 fn read_filter(filter: &str) -> Result<EnvFilter, Failure> {
     EnvFilter::try_new(format!("{QUIET},{filter}")).map_err(|error| {
-        Failure::usage(format!(
-            "`{filter}` is not a log filter, expected such as info or info,warren_agent=debug"
-        ))
-        .because(error.to_string())
+        Failure::usage(format!("invalid log filter `{filter}` (examples: `info`, `info,warren_agent=debug`)"))
+            .because(error.to_string())
     })
 }
 
@@ -169,7 +167,7 @@ fn install_recorder(gauges: Gauges) -> Result<PrometheusHandle, Failure> {
     };
     let handle = recorder
         .install_recorder()
-        .map_err(|error| Failure::usage("metrics are set up already").because(error))?;
+        .map_err(|error| Failure::usage("metrics are already initialized").because(error))?;
     metrics::describe_all();
     Ok(handle)
 }
@@ -183,7 +181,7 @@ mod tests {
         assert!(read_filter("info").is_ok());
         assert!(read_filter("warn,openraft=debug").is_ok());
         let told = read_filter("info,warren=loud").unwrap_err().to_string();
-        assert!(told.starts_with("`info,warren=loud` is not a log filter"), "{told}");
+        assert!(told.starts_with("invalid log filter `info,warren=loud`"), "{told}");
     }
 
     #[test]

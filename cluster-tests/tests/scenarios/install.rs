@@ -122,7 +122,7 @@ fn one_command_makes_a_member_and_another_takes_it_away() {
     let view = done.try_json().unwrap();
     let id = view["agent"].as_str().unwrap();
     site.wait_for_members(3);
-    assert_eq!((&view["serves"], site.member(id)["name"].as_str()), (&Value::Bool(true), Some("installed")));
+    assert_eq!((&view["ready"], site.member(id)["name"].as_str()), (&Value::Bool(true), Some("installed")));
     assert_eq!(
         machine.told(),
         [
@@ -198,7 +198,7 @@ fn an_agent_that_cannot_serve_is_told_with_its_log() {
     // The script does not pass on the agent's exit code.
     assert_eq!(refused.code, 1, "{refused:?}");
     assert!(
-        refused.stderr.contains("ended and is not started again") && refused.stderr.contains("malformed"),
+        refused.stderr.contains("exited and will not be restarted") && refused.stderr.contains("malformed"),
         "{refused:?}"
     );
     assert_eq!((machine.mode("etc/warren/agent.token"), machine.mode("etc/warren")), (0o600, 0o755));
@@ -207,7 +207,7 @@ fn an_agent_that_cannot_serve_is_told_with_its_log() {
     let token = site.token(&[]);
     let id = machine.agent("install", &["--token", &token]).ok().try_json().unwrap()["agent"].clone();
     let kept = machine.agent("uninstall", &["--leave"]);
-    assert!(kept.code == 3 && kept.stderr.contains("the group did not let the agent go"), "{kept:?}");
+    assert!(kept.code == 3 && kept.stderr.contains("could not leave its group"), "{kept:?}");
     assert_eq!(machine.agent("install", &[]).ok().try_json().unwrap()["agent"], id);
 }
 
@@ -217,7 +217,7 @@ fn without_systemd_nothing_is_touched() {
     let mut command = warren();
     command.args(["agent", "install", "--gateway", "https://g", "--token", "t", "--root"]).arg(root.path());
     let answer = Answer::from(command.output().unwrap());
-    assert!(answer.code == 4 && answer.stderr.contains("not run by systemd"), "{answer:?}");
+    assert!(answer.code == 4 && answer.stderr.contains("systemd is not running"), "{answer:?}");
     assert_eq!(fs::read_dir(root.path()).unwrap().count(), 0);
 }
 

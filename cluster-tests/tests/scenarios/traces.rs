@@ -142,7 +142,7 @@ fn a_collector_that_is_away_costs_no_session_and_gets_the_next_ones_when_it_is_b
         http::sum(&metrics, "warren_otlp_spans_total", &format!("result=\"{result}\""))
     };
     let before = exported(&mut site, "exported");
-    let (away, back) = ("spans cannot be exported", "spans are exported again");
+    let (away, back) = ("trace export failed", "trace export recovered");
     let both_say = |site: &Site, line: &str| {
         let said = |process: &Process| process.log().contains(line);
         (said(&site.gateway) && said(&site.agents[0].process)).then_some(())
@@ -204,7 +204,7 @@ fn a_collector_with_a_root_and_a_token_of_its_own_gets_spans_of_those_who_have_b
     site.wait_for_members(2);
     eventually("the second is not let down quietly", SOON, || {
         open();
-        site.agents[1].process.log().contains("spans cannot be exported").then_some(())
+        site.agents[1].process.log().contains("trace export failed").then_some(())
     });
     let log = site.agents[1].process.log();
     assert!(log.contains("invalid peer certificate"), "{log}");

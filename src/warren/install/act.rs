@@ -62,7 +62,7 @@ impl Acting<'_> {
                 Step::CheckLeft => self.check_left().await?,
                 step => self.one(step).await.with_context(|| {
                     format!(
-                        "step {} of {count} failed: {} (run the same command again once that is mended)",
+                        "step {} of {count} failed: {} (fix the problem and rerun the command)",
                         index + 1,
                         show::line(step)
                     )
@@ -93,11 +93,11 @@ impl Acting<'_> {
             },
             Step::Run(words) => match machine.run(words).await {
                 Err(error) if words.iter().any(|word| word == "restart") => {
-                    Err(error.context(self.with_log("the service did not start".to_owned()).await))
+                    Err(error.context(self.with_log("the service failed to start".to_owned()).await))
                 }
                 ended => ended,
             },
-            Step::AwaitReady | Step::CheckLeft => unreachable!("waits are not acts"),
+            Step::AwaitReady | Step::CheckLeft => unreachable!("wait steps are handled by the caller"),
         }
     }
 
@@ -118,13 +118,13 @@ impl Acting<'_> {
                     Some(3) => Exit::Refused,
                     _ => Exit::Failed,
                 };
-                let told = self.with_log(format!("{unit} ended and is not started again")).await;
+                let told = self.with_log(format!("{unit} exited and will not be restarted")).await;
                 return Err(Failure::new(exit, told).into());
             }
             if Instant::now() > deadline {
                 let told = format!(
-                    "{unit} does not serve after {:?}; it is installed and goes on trying (`systemctl status {unit}`)",
-                    self.wait
+                    "{unit} is installed but not ready after {}s, and will keep retrying (see `systemctl status {unit}`)",
+                    self.wait.as_secs_f64()
                 );
                 return Err(Failure::unreachable(self.with_log(told).await).into());
             }
@@ -132,7 +132,7 @@ impl Acting<'_> {
                 tell_at = Instant::now() + TELL_EVERY;
                 let lines = self.machine.log_of_start(&unit).await;
                 if let Some(cure) = cure(&lines) {
-                    let told = format!("{unit} is installed and cannot serve: {cure}");
+                    let told = format!("{unit} is installed but cannot connect: {cure}");
                     return Err(Failure::new(Exit::Refused, told).into());
                 }
                 let newest = lines.last().cloned().unwrap_or_default();
@@ -154,7 +154,8 @@ impl Acting<'_> {
             return Ok(());
         }
         let unit = self.place.unit();
-        let told = self.with_log("the group did not let the agent go, it is started again".to_owned()).await;
+        let told =
+            self.with_log("the agent could not leave its group and is being restarted".to_owned()).await;
         self.machine.run(&["systemctl", "start", &unit]).await?;
         Err(Failure::new(Exit::Refused, told).into())
     }
@@ -163,10 +164,10 @@ impl Acting<'_> {
         let unit = self.place.unit();
         let lines = self.machine.log(&unit).await;
         if lines.is_empty() {
-            return format!("{told}; its log: journalctl -u {unit}");
+            return format!("{told}; see `journalctl -u {unit}`");
         }
         let lines: String = lines.iter().map(|line| format!("\n  {line}")).collect();
-        format!("{told}, its log ends with:{lines}")
+        format!("{told}; last log lines:{lines}")
     }
 }
 
@@ -175,11 +176,11 @@ fn cure(lines: &[String]) -> Option<&'static str> {
     let says = |words| lines.iter().any(|line| line.contains(words));
     if says(warren_agent::REVOKED) {
         return Some(
-            "this agent was revoked; `warren agent install --anew --token @FILE` enrols it as a new one",
+            "this agent was revoked; to enroll it as a new agent, run `warren agent install --re-enroll --token @FILE`",
         );
     }
     says(warren_agent::NEEDS_CA).then_some(
-        "it does not trust the gateway's certificate; run this again with --ca and the gateway's ca.pem",
+        "the gateway's certificate is not trusted; rerun this command and pass the gateway's ca.pem with --ca",
     )
 }
 
@@ -187,5 +188,5 @@ fn read_ready(path: &Path) -> anyhow::Result<Option<Serving>> {
     let Some(file) = found::read(path)? else { return Ok(None) };
     serde_json::from_slice(&file.content)
         .map(Some)
-        .with_context(|| format!("cannot understand `{}`", path.display()))
+        .with_context(|| format!("failed to parse ready file `{}`", path.display()))
 }

@@ -10,18 +10,19 @@ use crate::serve::SiteArgs;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ServiceVerb {
-    /// Make an agent a service of this machine, start it, and wait until it serves
+    /// Install the agent as a system service, start it and wait until it is ready
     ///
-    /// Writes settings, a copy of the root, the token and a hardened unit, makes the user warren, starts the service and waits until it
-    /// serves; then the token is removed, since it is needed only once. Run it again
-    /// to upgrade or repair: identity, settings and what was changed by hand stay, and it says what it changed. Settings that differ
-    /// from those that are there need --force. Run by an older program it rolls back.
+    /// Creates the `warren` user and installs the binary, the config file, the CA certificate and a hardened systemd
+    /// unit. The registration token is deleted once the agent has enrolled.
+    ///
+    /// Run the command again to upgrade or repair the installation, or run it from an older binary to roll back. The
+    /// agent's identity and existing settings are preserved. Changing an existing setting requires --force.
     Install(Box<InstallArgs>),
-    /// Stop the service and take it away; identity and settings stay
+    /// Stop and remove the agent service, keeping its identity and config file
     ///
-    /// Drains the agent, stops it, and removes its unit. Identity, group's log and settings stay for another install, and the agent
-    /// stays a member of its group, which shows it without response. With --leave it leaves its group first; with --purge nothing of
-    /// it stays here.
+    /// Drains the agent, stops it and removes its systemd unit. The agent's data and config file are kept so that you
+    /// can reinstall it, and it remains in its group as an offline agent. Use --leave to remove it from the group, and
+    /// --purge to delete its files.
     Uninstall(UninstallArgs),
 }
 
@@ -34,30 +35,34 @@ Examples:
   warren agent install --gateway https://gateway.example.com --token @site-1.jwt --dry-run
   warren agent install
 
-Exit codes: 0 it serves, 1 a step failed, 2 wrong settings, 3 refused (not root, another installation, the token), 4 it runs and does
-not serve yet, or this machine has no systemd.")]
+Exit codes:
+  0  Success
+  1  An installation step failed
+  2  Invalid configuration
+  3  Refused (not run as root, conflicting installation, or invalid token)
+  4  The service is running but not ready, or systemd is not available")]
 pub(crate) struct InstallArgs {
     #[command(flatten)]
     pub(super) site: SiteArgs,
-    /// YAML file with further settings, such as a veto; flags win over it
+    /// YAML file with additional settings, such as an egress policy; flags take precedence
     #[arg(long, env = "WARREN_CONFIG", value_name = "FILE")]
     pub(super) config: Option<PathBuf>,
-    /// Install, and do not start it
+    /// Install the service without starting it
     #[arg(long)]
     pub(super) no_start: bool,
-    /// How long to wait until it serves [default: 60s]
-    #[arg(long, value_name = "TIME", default_value = "60s", hide_default_value = true, value_parser = time)]
+    /// How long to wait for the service to become ready [default: 60s]
+    #[arg(long, value_name = "DURATION", default_value = "60s", hide_default_value = true, value_parser = time)]
     pub(super) wait: Duration,
-    /// Also over another installation: settings that are given win, the others stay
+    /// Overwrite a conflicting installation; settings that you do not specify are kept
     #[arg(long)]
     pub(super) force: bool,
-    /// Forget who this agent was, such as one that was revoked, and enrol it as a new one; needs --token
+    /// Discard the agent's identity and enroll as a new agent, for example after a revocation; requires --token
     #[arg(long)]
-    pub(super) anew: bool,
+    pub(super) re_enroll: bool,
     #[command(flatten)]
     pub(super) which: WhichService,
-    /// With --dry-run: show what this kind of service would be given; only systemd's is installed [default: systemd]
-    #[arg(long = "for", value_name = "KIND", value_enum, requires = "dry_run")]
+    /// Service manager to show the --dry-run output for; launchd must be set up manually [default: systemd]
+    #[arg(long = "service-manager", value_name = "MANAGER", value_enum, requires = "dry_run")]
     pub(super) manager: Option<Manager>,
 }
 
@@ -68,12 +73,15 @@ Examples:
   warren agent uninstall
   warren agent uninstall --leave --purge
 
-Exit codes: 0 done, 1 a step failed, 3 refused (not root, or the group did not let it go).")]
+Exit codes:
+  0  Success
+  1  An uninstallation step failed
+  3  Refused (not run as root, or the agent could not leave its group)")]
 pub(crate) struct UninstallArgs {
-    /// Have the agent leave its group for good as it stops; if the group cannot let it go, it goes on running
+    /// Permanently remove the agent from its group; if that fails, the agent keeps running
     #[arg(long)]
     pub(super) leave: bool,
-    /// Remove identity, the group's log, settings, user and program as well
+    /// Also delete the agent's identity, data, config file, system user and binary
     #[arg(long)]
     pub(super) purge: bool,
     #[command(flatten)]
@@ -83,13 +91,13 @@ pub(crate) struct UninstallArgs {
 /// Which of this machine's agents.
 #[derive(Debug, Args)]
 pub(crate) struct WhichService {
-    /// One of several agents on this machine, such as one for each group; it needs a --peer-listen of its own
+    /// Instance name, for running several agents on one machine; each needs its own --peer-listen port
     #[arg(long, value_name = "NAME", value_parser = instance)]
     pub(super) instance: Option<Name>,
-    /// Show all that would be written and run, and stop; needs root only where an agent is installed
+    /// Print the planned changes without making them; requires root only if an agent is already installed
     #[arg(long)]
     pub(super) dry_run: bool,
-    /// Folder that stands for the machine's root, for tests
+    /// Alternative root directory, for tests
     #[arg(long, hide = true, value_name = "DIR")]
     pub(super) root: Option<PathBuf>,
 }
@@ -98,12 +106,11 @@ pub(crate) struct WhichService {
 pub(crate) enum Manager {
     #[default]
     Systemd,
-    /// Of macOS
     Launchd,
 }
 
 fn time(text: &str) -> Result<Duration, String> {
-    parse_duration(text).ok_or_else(|| "expected such as 30s or 5m".to_owned())
+    parse_duration(text).ok_or_else(|| "expected a duration such as 30s or 5m".to_owned())
 }
 
 /// A part of the unit's name, where a dot would begin the unit's type, and of its user's name.
@@ -111,7 +118,7 @@ fn instance(text: &str) -> Result<Name, String> {
     // Together with its prefix, this gives the longest allowed user name.
     const LENGTH_MAX: usize = 24;
     if text.contains('.') || text.len() > LENGTH_MAX {
-        return Err(format!("expected at most {LENGTH_MAX} bytes and no dot"));
+        return Err(format!("must be at most {LENGTH_MAX} characters and must not contain a period"));
     }
     text.parse::<Name>().map_err(|error| error.to_string())
 }

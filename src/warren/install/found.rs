@@ -79,7 +79,7 @@ struct Facts {
 impl Found {
     /// Reads the machine's state. `data_dir` is the folder for the agent's identity.
     pub(super) async fn gather(machine: &Machine, place: &Place, data_dir: &Path) -> anyhow::Result<Self> {
-        let program = std::env::current_exe().context("cannot find the program itself")?;
+        let program = std::env::current_exe().context("failed to locate the warren binary")?;
         let service = machine.ids().await;
         let mut found = Self {
             program_is_there: same(&program, &machine.real(Path::new(PROGRAM)))?,
@@ -127,7 +127,7 @@ impl Found {
             found.unread = state.is_unread;
             found.stale = state.is_stale()
                 || changed_since(&read_at_start, &machine.real(&place.run_folder()))
-                    .context("cannot tell whether the settings changed since the start")?;
+                    .context("failed to check whether the configuration changed after the service started")?;
             found.ready = state.is_active() && machine.real(&place.ready_file()).exists();
         }
         Ok(found)
@@ -153,7 +153,7 @@ fn neighbours(machine: &Machine, place: &Place) -> anyhow::Result<bool> {
     let entries = match fs::read_dir(&folder) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-        Err(error) => return Err(error).with_context(|| format!("cannot read `{}`", folder.display())),
+        Err(error) => return Err(error).with_context(|| format!("failed to read `{}`", folder.display())),
     };
     let mut names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     let other =
@@ -165,7 +165,7 @@ fn neighbours(machine: &Machine, place: &Place) -> anyhow::Result<bool> {
 /// and only as much is read as settings can have.
 pub(super) fn read(path: &Path) -> anyhow::Result<Option<File>> {
     const LENGTH_MAX: u64 = 1 << 20;
-    let told = || format!("cannot read `{}`", path.display());
+    let told = || format!("failed to read `{}`", path.display());
     let without_waiting = OFlags::NONBLOCK.bits().cast_signed();
     let file = match fs::OpenOptions::new().read(true).custom_flags(without_waiting).open(path) {
         Ok(file) => file,
@@ -176,7 +176,7 @@ pub(super) fn read(path: &Path) -> anyhow::Result<Option<File>> {
     let mut content = Vec::new();
     file.take(LENGTH_MAX + 1).read_to_end(&mut content).with_context(told)?;
     if content.len() as u64 > LENGTH_MAX {
-        anyhow::bail!("`{}` is larger than {LENGTH_MAX} bytes", path.display());
+        anyhow::bail!("`{}` exceeds the size limit of {LENGTH_MAX} bytes", path.display());
     }
     Ok(Some(File { content, mode: about.mode() & 0o7777, uid: about.uid(), gid: about.gid() }))
 }

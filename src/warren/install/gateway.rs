@@ -35,13 +35,15 @@ use crate::{
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum GatewayVerb {
-    /// Make the gateway a service of this machine, start it, and wait until it serves
+    /// Install the gateway as a systemd service, start it and wait until it is ready
     ///
-    /// Writes /etc/warren/gateway.yaml with the settings that are given, makes the user warren, and installs the program and a hardened
-    /// unit. Run it again to upgrade or repair: keys, store and settings stay. Settings that differ from those that are there need
-    /// --force.
+    /// Creates the `warren` user, writes your settings to /etc/warren/gateway.yaml, and installs the binary and a
+    /// hardened systemd unit.
+    ///
+    /// Run the command again to upgrade or repair the installation. The gateway's keys, database and existing settings
+    /// are preserved. Changing an existing setting requires --force.
     Install(Box<InstallArgs>),
-    /// Stop the service and take it away; settings, keys and the store stay
+    /// Stop and remove the gateway service, keeping its config file, keys and database
     Uninstall(UninstallArgs),
 }
 
@@ -52,21 +54,25 @@ Examples:
   warren gateway install --public-url https://gateway.example.com
   warren gateway install
 
-Exit codes: 0 it serves, 1 a step failed, 2 wrong settings, 3 refused (not root, another installation), 4 it runs and does not serve
-yet, or this machine has no systemd.")]
+Exit codes:
+  0  Success
+  1  An installation step failed
+  2  Invalid configuration
+  3  Refused (not run as root, or conflicting installation)
+  4  The service is running but not ready, or systemd is not available")]
 pub(crate) struct InstallArgs {
     #[command(flatten)]
     settings: GatewaySettings,
-    /// YAML file with further settings; flags win over it
+    /// YAML file with additional settings; flags take precedence
     #[arg(long, env = "WARREN_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Install, and do not start it
+    /// Install the service without starting it
     #[arg(long)]
     no_start: bool,
-    /// How long to wait until it serves [default: 60s]
-    #[arg(long, value_name = "TIME", default_value = "60s", hide_default_value = true, value_parser = time)]
+    /// How long to wait for the service to become ready [default: 60s]
+    #[arg(long, value_name = "DURATION", default_value = "60s", hide_default_value = true, value_parser = time)]
     wait: Duration,
-    /// Also over another installation: settings that are given win, the others stay
+    /// Overwrite a conflicting installation; settings that you do not specify are kept
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -82,10 +88,10 @@ pub(crate) struct UninstallArgs {
 
 #[derive(Debug, Args)]
 struct How {
-    /// Show all that would be written and run, and stop
+    /// Print the planned changes without making them
     #[arg(long)]
     dry_run: bool,
-    /// Folder that stands for the machine's root, for tests
+    /// Alternative root directory, for tests
     #[arg(long, hide = true, value_name = "DIR")]
     root: Option<PathBuf>,
 }
@@ -95,7 +101,7 @@ struct How {
 struct Done<'a> {
     unit: &'a str,
     changes: &'a [String],
-    serves: bool,
+    ready: bool,
     url: Option<&'a str>,
     ca: Option<&'a str>,
     token: Option<&'a str>,
@@ -114,7 +120,7 @@ async fn install(args: InstallArgs, format: Format) -> anyhow::Result<()> {
     let given = match &args.config {
         Some(path) => {
             let text =
-                fs::read_to_string(path).with_context(|| format!("cannot read `{}`", path.display()))?;
+                fs::read_to_string(path).with_context(|| format!("failed to read `{}`", path.display()))?;
             object(&path.display().to_string(), &text)?
         }
         None => Map::new(),
@@ -139,19 +145,19 @@ fn told(place: &Place, changes: &[String], serving: Option<&Serving>, format: Fo
         talk(format_args!("  changed: {change}"));
     }
     if changes.is_empty() {
-        talk("  nothing was changed");
+        talk("  no changes");
     }
     let fact = |read: fn(&Serving) -> &str| serving.map(read);
     let (url, ca, token) =
         (fact(|serving| &serving.url), fact(|serving| &serving.ca), fact(|serving| &serving.token));
     let text = match (url, ca, token) {
         (Some(url), Some(ca), Some(token)) => format!(
-            "gateway serves at {url}\nnext, as root: export WARREN_API={url} WARREN_CA={ca} WARREN_TOKEN=@{token}\nhere `journalctl -u {unit}`, settings in {}",
+            "The gateway is running at {url}\n  Config file: {}\n  Logs: journalctl -u {unit}\nTo administer it, run as root:\n  export WARREN_API={url} WARREN_CA={ca} WARREN_TOKEN=@{token}",
             place.config().display()
         ),
-        _ => format!("installed, and not started: `systemctl start {unit}`"),
+        _ => format!("Installed but not started. To start it, run: systemctl start {unit}"),
     };
-    format.done(&Done { unit: &unit, changes, serves: serving.is_some(), url, ca, token }, text)
+    format.done(&Done { unit: &unit, changes, ready: serving.is_some(), url, ca, token }, text)
 }
 
 async fn uninstall(args: UninstallArgs, format: Format) -> anyhow::Result<()> {
@@ -176,15 +182,15 @@ async fn uninstall(args: UninstallArgs, format: Format) -> anyhow::Result<()> {
     }
     let unit = place.unit();
     let text = match plan.changes.is_empty() {
-        true => format!("{unit} is not installed here, nothing was changed"),
+        true => format!("{unit} is not installed. No changes made."),
         false => format!(
-            "done; keys and store stay in {}, settings in {}",
+            "Uninstalled. The data directory ({}) and config file ({}) were kept.",
             data_dir.display(),
             place.config().display()
         ),
     };
     format.done(
-        &Done { unit: &unit, changes: &plan.changes, serves: false, url: None, ca: None, token: None },
+        &Done { unit: &unit, changes: &plan.changes, ready: false, url: None, ca: None, token: None },
         text,
     )
 }
@@ -210,7 +216,7 @@ pub(super) fn settle(
         (overrides.operator_key.is_some(), "--operator-key-file"),
     ];
     if let Some((_, flag)) = secret.into_iter().find(|(is_given, _)| *is_given) {
-        let told = format!("a service does not see the secrets in your environment: use {flag} FILE");
+        let told = format!("the service does not inherit secrets from your environment; use {flag} FILE");
         return Err(Failure::usage(told).into());
     }
     let origin = place.config().display().to_string();
@@ -221,20 +227,20 @@ pub(super) fn settle(
     let has_password =
         |url: &str| matches!(url.parse(), Ok(StoreLocation::Postgres(url)) if url.has_password());
     if given.get("/store").and_then(Value::as_str).is_some_and(has_password) {
-        let told = "the store's password does not belong into the settings: use --store-password-file FILE";
+        let told = "the store URL must not contain a password; use --store-password-file FILE";
         return Err(Failure::usage(told).into());
     }
     let mut merged = flat(&old);
     merged.extend(given);
     let merged = nested(merged);
-    let yaml =
-        serde_saphyr::to_string(&Value::Object(merged.clone())).context("cannot write the settings")?;
-    let checked = GatewayConfig::parse("gateway settings", &yaml, &Overrides::default())?;
+    let yaml = serde_saphyr::to_string(&Value::Object(merged.clone()))
+        .context("failed to serialize the configuration")?;
+    let checked = GatewayConfig::parse("gateway configuration", &yaml, &Overrides::default())?;
     let (changes, conflicts) = if old.is_empty() { Default::default() } else { changes(&old, &merged) };
     let text = match there {
         // Keeps the comments that people wrote.
         Some(there) if old == merged => there.to_owned(),
-        _ => format!("{}{yaml}", header("gateway", "they count from the next start")),
+        _ => format!("{}{yaml}", header("gateway", "Restart the service to apply changes")),
     };
     Ok(Settings { text, changes, conflicts, data_dir: checked.data_dir, ca: None, site_key: None })
 }
@@ -335,7 +341,7 @@ fn nested(flat: Flat) -> Map<String, Value> {
 }
 
 fn time(text: &str) -> Result<Duration, String> {
-    parse_duration(text).ok_or_else(|| "expected such as 30s or 5m".to_owned())
+    parse_duration(text).ok_or_else(|| "expected a duration such as 30s or 5m".to_owned())
 }
 
 #[cfg(test)]

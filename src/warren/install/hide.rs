@@ -22,9 +22,9 @@ pub(crate) fn hide_secrets() -> anyhow::Result<()> {
     if secrets.is_empty() {
         return Ok(());
     }
-    let program = env::current_exe().context("cannot find the program itself")?;
+    let program = env::current_exe().context("failed to locate the warren binary")?;
     Err(Command::new(program).args(kept).envs(secrets).exec())
-        .context("cannot take the token off the command line")
+        .context("failed to restart without the secret on the command line")
 }
 
 /// The arguments that may be visible, and variables for the secrets.

@@ -14,21 +14,21 @@ pub(super) fn sheet(place: &Place, settings: &str) -> String {
     let (data, log) = (place.data_dir(), log(place));
     let (data, user) = (data.display(), user(place));
     // User ids for service accounts.
-    let number = if place.instance.is_none() { "350" } else { "N, a free one from 200 to 400," };
+    let number = if place.instance.is_none() { "350" } else { "<unused UID from 200 to 400>" };
     let mut text = format!(
-        "# For macOS, to be done by hand; Warren itself is built and tested on Linux only.\n\
+        "# Manual installation steps for macOS. Warren is not tested on macOS.\n\
          # run sysadminctl -addUser {user} -UID {number} -roleAccount\n\
-         # copy the program to {PROGRAM} (mode 0755)\n\
+         # copy the binary to {PROGRAM} (mode 0755)\n\
          # run install -d -m 700 -o {user} {data}\n\
          # run install -m 600 -o {user} /dev/null {log}\n\
-         # write {config} (mode 0600, of {user}), with what it names\n"
+         # write {config} (mode 0600, owner {user}) and any files that it refers to\n"
     );
     for line in show::without_secrets(settings) {
         let _ = writeln!(text, "    {line}");
     }
     let _ = writeln!(
         text,
-        "# write {plist} (mode 0644, of root)\n{}# run launchctl bootstrap system {plist}",
+        "# write {plist} (mode 0644, owner root)\n{}# run launchctl bootstrap system {plist}",
         self::plist(place)
     );
     text

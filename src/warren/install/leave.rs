@@ -28,18 +28,18 @@ pub(super) fn uninstall(place: &Place, wish: &Wish, found: &Found) -> Result<Pla
     if wish.leave && found.enrolled {
         if !found.active {
             let told = format!(
-                "{unit} does not run, so its agent cannot leave by itself: start it, or do without --leave and revoke it"
+                "{unit} is not running, so the agent cannot leave its group; start the service, or omit --leave and revoke the agent instead"
             );
             return Err(Failure::new(Exit::Refused, told));
         }
         plan.steps.push(Step::Note(wish.data_dir.join(LEAVE_NOTE)));
         plan.steps.push(systemctl(&["stop", &unit]));
         plan.steps.push(Step::CheckLeft);
-        plan.changes.push("the agent has left its group for good".to_owned());
+        plan.changes.push("removed the agent from its group".to_owned());
     }
     if own_unit || found.enabled || found.active {
         plan.steps.push(systemctl(&["disable", "--now", &unit]));
-        plan.changes.push(format!("{unit} stopped, and does not start with the machine"));
+        plan.changes.push(format!("stopped and disabled {unit}"));
     }
     if found.failed {
         plan.steps.push(systemctl(&["reset-failed", &unit]));
@@ -54,7 +54,7 @@ pub(super) fn uninstall(place: &Place, wish: &Wish, found: &Found) -> Result<Pla
     }
     if own_unit {
         plan.steps.push(Step::Remove(place.unit_file()));
-        plan.changes.push(format!("unit {} removed", place.unit_file().display()));
+        plan.changes.push(format!("removed unit {}", place.unit_file().display()));
     }
     if plan.steps.len() > before_units {
         plan.steps.push(systemctl(&["daemon-reload"]));
@@ -75,17 +75,17 @@ fn purge(place: &Place, wish: &Wish, found: &Found, plan: &mut Plan) -> Result<(
     if found.folders.contains(&wish.data_dir) {
         if !wish.data_is_agents {
             let told = format!(
-                "`{}` holds more than an agent's data: remove it by hand, then uninstall without --purge",
+                "`{}` contains files that do not belong to an agent; remove it manually, then uninstall without --purge",
                 wish.data_dir.display()
             );
             return Err(Failure::new(Exit::Refused, told));
         }
         plan.steps.push(Step::RemoveFolder(wish.data_dir.clone()));
-        plan.changes.push(format!("{} removed, and with it the agent's identity", wish.data_dir.display()));
+        plan.changes.push(format!("removed {}, including the agent's identity", wish.data_dir.display()));
     }
     for path in [place.config(), place.former_config(), place.site_key(), place.ca()] {
         if found.files.contains_key(&path) {
-            plan.changes.push(format!("{} removed", path.display()));
+            plan.changes.push(format!("removed {}", path.display()));
             plan.steps.push(Step::Remove(path));
         }
     }
@@ -99,13 +99,13 @@ fn purge(place: &Place, wish: &Wish, found: &Found, plan: &mut Plan) -> Result<(
     if (is_last || place.instance.is_some()) && found.files.contains_key(&place.sysusers()) {
         if found.service.is_some() && !found.person {
             plan.steps.push(run(&["userdel", &place.user()]));
-            plan.changes.push(format!("user {} removed", place.user()));
+            plan.changes.push(format!("removed user {}", place.user()));
         }
         plan.steps.push(Step::Remove(place.sysusers()));
     }
     if is_last && found.program_is_there {
         plan.steps.push(Step::Remove(PROGRAM.into()));
-        plan.changes.push(format!("program {PROGRAM} removed"));
+        plan.changes.push(format!("removed binary {PROGRAM}"));
     }
     Ok(())
 }

@@ -105,12 +105,12 @@ impl Machine {
         if rustix::process::geteuid().as_raw() != self.root_id() {
             return Err(Failure::new(
                 Exit::Refused,
-                "this needs root: run it with sudo, or see what it would do with --dry-run",
+                "this command must be run as root; use sudo, or preview the changes with --dry-run",
             ));
         }
         if !self.has_systemd() {
-            let told = "this machine is not run by systemd, the only one that services are installed for: \
-                        let what runs it start `warren agent` with the same flags, or use a container";
+            let told = "systemd is not running on this machine; configure your service manager to run \
+                        `warren agent` or `warren gateway` directly, or use a container";
             return Err(Failure::unreachable(told));
         }
         Ok(())
@@ -156,7 +156,7 @@ impl Machine {
 
     /// Runs a command that must succeed.
     pub(super) async fn run(&self, words: &[impl AsRef<str>]) -> anyhow::Result<()> {
-        let (program, args) = words.split_first().context("no command")?;
+        let (program, args) = words.split_first().context("empty command")?;
         let mut command = Command::new(program.as_ref());
         must_succeed(output(command.args(args.iter().map(AsRef::as_ref))).await?)
     }
@@ -171,7 +171,7 @@ impl Machine {
     }
 
     async fn output(&self, words: &[&str]) -> anyhow::Result<Output> {
-        let (program, args) = words.split_first().context("no command")?;
+        let (program, args) = words.split_first().context("empty command")?;
         output(Command::new(program).args(args)).await
     }
 
@@ -192,7 +192,7 @@ impl Machine {
         content: &Content,
     ) -> anyhow::Result<()> {
         let real = self.real(path);
-        let folder = real.parent().context("a file stands in a folder")?;
+        let folder = real.parent().context("the path has no parent directory")?;
         fs::create_dir_all(folder)?;
         // The temporary file has mode 0600.
         let mut draft = tempfile::Builder::new().prefix(".warren-").tempfile_in(folder)?;
@@ -233,7 +233,7 @@ impl Machine {
     }
 
     async fn service(&self) -> anyhow::Result<Ids> {
-        self.ids().await.with_context(|| format!("there is no user {}", self.user))
+        self.ids().await.with_context(|| format!("user {} does not exist", self.user))
     }
 }
 
@@ -244,8 +244,8 @@ async fn output(command: &mut Command) -> anyhow::Result<Output> {
     }
     let ended = timeout(COMMAND_WITHIN, command.output()).await;
     ended
-        .map_err(|_| anyhow::anyhow!("it did not end within {COMMAND_WITHIN:?}"))?
-        .with_context(|| format!("cannot run {}", command.as_std().get_program().display()))
+        .map_err(|_| anyhow::anyhow!("command timed out after {}s", COMMAND_WITHIN.as_secs()))?
+        .with_context(|| format!("failed to run {}", command.as_std().get_program().display()))
 }
 
 fn must_succeed(said: Output) -> anyhow::Result<()> {
@@ -253,7 +253,7 @@ fn must_succeed(said: Output) -> anyhow::Result<()> {
         return Ok(());
     }
     let text = String::from_utf8_lossy(&said.stderr);
-    Err(anyhow::anyhow!("it ended with {}: {}", said.status, text.trim()))
+    Err(anyhow::anyhow!("command failed ({}): {}", said.status, text.trim()))
 }
 
 fn gone(removed: io::Result<()>) -> io::Result<()> {

@@ -24,8 +24,7 @@ pub(super) const PROGRAM: &str = "/usr/local/bin/warren";
 pub(super) const LEFT: &str = "left";
 
 /// When edited settings take effect.
-pub(super) const COUNTS: &str =
-    "some keys count at once after `systemctl reload`, the others from the next start";
+pub(super) const COUNTS: &str = "Some changes take effect on `systemctl reload`; the rest require a restart";
 
 /// The only agent of a machine, one of several, or its gateway.
 #[derive(Debug, Clone)]
@@ -70,7 +69,7 @@ impl Place {
 
     /// The settings before the last change.
     pub(super) fn former_config(&self) -> PathBuf {
-        self.setting("yaml.former")
+        self.setting("yaml.bak")
     }
 
     pub(super) fn token(&self) -> PathBuf {

@@ -116,7 +116,7 @@ pub(super) fn install(place: &Place, wish: &Wish, found: &Found) -> Result<Plan,
     if copies && !found.program_is_there {
         let content = Content::Copy(found.program.clone());
         plan.steps.push(Step::Write { path: program.clone(), mode: 0o755, owner: Owner::Root, content });
-        plan.changes.push(format!("program {}", program.display()));
+        plan.changes.push(format!("installed binary {}", program.display()));
     }
     let before_units = plan.steps.len();
     units(place, wish, found, &program, &mut plan);
@@ -129,7 +129,7 @@ pub(super) fn install(place: &Place, wish: &Wish, found: &Found) -> Result<Plan,
         plan.steps.push(systemctl(&["reenable", &place.unit()]));
     } else if !found.enabled {
         plan.steps.push(systemctl(&["enable", &place.unit()]));
-        plan.changes.push(format!("{} starts with the machine", place.unit()));
+        plan.changes.push(format!("enabled {}", place.unit()));
     }
     // Only an agent that does not serve needs a token: it is not enrolled yet, or no longer.
     let token = wish.token.as_ref().filter(|_| !found.ready);
@@ -147,8 +147,8 @@ pub(super) fn install(place: &Place, wish: &Wish, found: &Found) -> Result<Plan,
             plan.steps.push(systemctl(&["restart", &place.unit()]));
             plan.changes.push(format!(
                 "{} {}",
-                place.unit(),
-                if found.active { "restarted" } else { "started" }
+                if found.active { "restarted" } else { "started" },
+                place.unit()
             ));
         }
         plan.steps.push(Step::AwaitReady);
@@ -166,9 +166,12 @@ fn forget(place: &Place, wish: &Wish, found: &Found, plan: &mut Plan) -> Found {
         plan.steps.push(systemctl(&["stop", &place.unit()]));
     }
     plan.steps.push(Step::RemoveFolder(folder.clone()));
-    let who = found.agent.as_deref().unwrap_or("an agent");
-    plan.changes
-        .push(format!("identity of {who} forgotten; if it is a member still, `warren agents revoke {who}`"));
+    plan.changes.push(match &found.agent {
+        Some(id) => format!(
+            "discarded the identity of {id}; if it is still in the group, run `warren agents revoke {id}`"
+        ),
+        None => "discarded the previous agent data".to_owned(),
+    });
     let mut found = found.clone();
     found.folders.remove(folder);
     (found.active, found.ready, found.enrolled, found.agent) = (false, false, false, None);
@@ -180,14 +183,14 @@ fn refuse(place: &Place, wish: &Wish, found: &Found) -> Result<(), Failure> {
     let data_dir = &wish.settings.data_dir;
     if ["/home", "/root", "/run/user", "/tmp", "/var/tmp"].iter().any(|hidden| data_dir.starts_with(hidden)) {
         let told = format!(
-            "the service cannot see `{}`: choose a --data-dir outside of homes and temporary folders",
+            "the service cannot access `{}`; choose a --data-dir outside home and temporary directories",
             data_dir.display()
         );
         return Err(Failure::usage(told));
     }
     if place.instance.is_some() && data_dir.starts_with(STATE) {
         let told = format!(
-            "`{}` is out of reach for {}, the user that this instance has for itself: stop {}, move the folder to `{}`, and change data_dir in `{}`",
+            "`{}` is not accessible to this instance's user ({}); stop {}, move the directory to `{}`, and update data_dir in `{}`",
             data_dir.display(),
             place.user(),
             place.unit(),
@@ -197,7 +200,7 @@ fn refuse(place: &Place, wish: &Wish, found: &Found) -> Result<(), Failure> {
         return Err(Failure::usage(told));
     }
     if wish.anew && wish.token.is_none() {
-        return Err(Failure::usage("a new agent needs a token: give --token @FILE with --anew"));
+        return Err(Failure::usage("--re-enroll requires a registration token; pass --token @FILE"));
     }
     if !place.is_gateway
         && !found.enrolled
@@ -206,39 +209,39 @@ fn refuse(place: &Place, wish: &Wish, found: &Found) -> Result<(), Failure> {
         && !names_a_token(place, &wish.settings.text)
     {
         return Err(Failure::usage(
-            "this agent is not enrolled yet: give --token @FILE, made by `warren tokens create --group GROUP`",
+            "this agent is not enrolled yet; create a token with `warren tokens create --group GROUP` and pass it with --token @FILE",
         ));
     }
     if wish.force {
         return Ok(());
     }
     let refused =
-        |told: String| Err(Failure::new(Exit::Refused, format!("{told}; --force does it all the same")));
+        |told: String| Err(Failure::new(Exit::Refused, format!("{told}; use --force to install anyway")));
     if found.person {
         return refused(format!(
-            "the user {} of this machine is somebody's account, who would have the agent's key: rename it",
+            "user {} is a login account, which would have access to the service's private keys; rename that account",
             place.user()
         ));
     }
     if found.packaged && found.program != Path::new(PACKAGED_PROGRAM) {
         return refused(format!(
-            "a package has installed {PACKAGED_PROGRAM} here: run that one, and upgrade the package"
+            "Warren is already installed from a package; upgrade the package and run {PACKAGED_PROGRAM} instead"
         ));
     }
     let strange = found.text(&place.unit_file()).filter(|text| !unit::is_ours(text));
     if strange.is_some() && !of_package(place, found) {
-        return refused(format!("`{}` is somebody else's", place.unit_file().display()));
+        return refused(format!("`{}` exists and was not created by Warren", place.unit_file().display()));
     }
     let mut changes = wish.settings.conflicts.clone();
     let ca = wish.settings.ca.as_ref().zip(found.files.get(&place.ca()));
     if ca.is_some_and(|(given, there)| *given != there.content) {
-        changes.push(format!("{}: another root", place.ca().display()));
+        changes.push(format!("{}: different CA certificate", place.ca().display()));
     }
     match changes.as_slice() {
         [] => Ok(()),
         changes => {
             let what = if place.is_gateway { "a gateway" } else { "an agent" };
-            refused(format!("{what} with other settings is installed here ({})", changes.join("; ")))
+            refused(format!("{what} is already installed with different settings ({})", changes.join("; ")))
         }
     }
 }
@@ -265,7 +268,7 @@ fn user(place: &Place, found: &Found, plan: &mut Plan) {
     let wrote = !of_package && write(found, plan, &file, 0o644, Owner::Root, unit::sysusers(place));
     if wrote || found.service.is_none() {
         plan.steps.push(run(&["systemd-sysusers", &file.display().to_string()]));
-        plan.changes.push(format!("user {}", place.user()));
+        plan.changes.push(format!("created user {}", place.user()));
     }
 }
 
@@ -277,13 +280,13 @@ fn settings(place: &Place, wish: &Wish, found: &Found, plan: &mut Plan) {
         // This was checked to be PEM, which is text.
         let text = String::from_utf8_lossy(ca).into_owned();
         if write(found, plan, &place.ca(), 0o644, Owner::Root, text) {
-            plan.changes.push(format!("root {}", place.ca().display()));
+            plan.changes.push(format!("wrote CA certificate {}", place.ca().display()));
         }
     }
     if let Some(key) = &wish.settings.site_key
         && write(found, plan, &place.site_key(), 0o600, Owner::Service, Content::Secret(key.to_string()))
     {
-        plan.changes.push(format!("site key {}", place.site_key().display()));
+        plan.changes.push(format!("wrote site key {}", place.site_key().display()));
     }
     let text = wish.settings.text.clone();
     let former = found.text(&place.config()).filter(|former| *former != text && has_settings(former));
@@ -295,12 +298,12 @@ fn settings(place: &Place, wish: &Wish, found: &Found, plan: &mut Plan) {
             [] => String::new(),
             changes => format!(" ({})", changes.join("; ")),
         };
-        plan.changes.push(format!("settings {}{told}", place.config().display()));
+        plan.changes.push(format!("wrote config file {}{told}", place.config().display()));
     }
     let data_dir = &wish.settings.data_dir;
     if !data_dir.starts_with(place.state()) && !found.folders.contains(data_dir) {
         plan.steps.push(Step::Folder { path: data_dir.clone(), mode: 0o700, owner: Owner::Service });
-        plan.changes.push(format!("folder {}", data_dir.display()));
+        plan.changes.push(format!("created directory {}", data_dir.display()));
     }
 }
 
@@ -321,12 +324,12 @@ fn hides_the_package(place: &Place, found: &Found) -> bool {
 fn units(place: &Place, wish: &Wish, found: &Found, program: &Path, plan: &mut Plan) {
     let unit = place.unit_file();
     if hides_the_package(place, found) {
-        plan.changes.push(format!("unit {} removed, the package's counts", unit.display()));
+        plan.changes.push(format!("removed unit {} in favor of the packaged unit", unit.display()));
         plan.steps.push(Step::Remove(unit));
     } else if !of_package(place, found) {
         let text = unit::text(place, program);
         if write(found, plan, &unit, 0o644, Owner::Root, text) {
-            plan.changes.push(format!("unit {}", unit.display()));
+            plan.changes.push(format!("wrote unit {}", unit.display()));
         }
     }
     let (drop_in, data_dir) = (place.drop_in(), &wish.settings.data_dir);
@@ -341,7 +344,7 @@ fn units(place: &Place, wish: &Wish, found: &Found, program: &Path, plan: &mut P
         plan.steps.push(Step::Folder { path: folder.to_owned(), mode: 0o755, owner: Owner::Root });
     }
     if write(found, plan, &drop_in, 0o644, Owner::Root, unit::drop_in(data_dir)) {
-        plan.changes.push(format!("unit may write {}", data_dir.display()));
+        plan.changes.push(format!("allowed the service to write to {}", data_dir.display()));
     }
 }
 

@@ -40,7 +40,7 @@ pub(super) fn settle(place: &Place, args: &InstallArgs, there: Option<&str>) -> 
     let mut given = match &args.config {
         Some(path) => {
             let text =
-                fs::read_to_string(path).with_context(|| format!("cannot read `{}`", path.display()))?;
+                fs::read_to_string(path).with_context(|| format!("failed to read `{}`", path.display()))?;
             let mut given = object(&path.display().to_string(), &text)?;
             whole_paths(&mut given);
             given
@@ -55,7 +55,8 @@ pub(super) fn settle(place: &Place, args: &InstallArgs, there: Option<&str>) -> 
     if place.instance.is_some() {
         merged.entry("data_dir").or_insert_with(|| place.data_dir().display().to_string().into());
         if !merged.contains_key("peer_listen") {
-            let told = "an instance needs a port of its own for the group's other members: --peer-listen";
+            let told =
+                "--instance requires --peer-listen, because each agent on a machine needs its own peer port";
             return Err(Failure::usage(told).into());
         }
     }
@@ -72,8 +73,8 @@ pub(super) fn settle(place: &Place, args: &InstallArgs, there: Option<&str>) -> 
         // Keeps the comments that people wrote.
         Some(there) if old == merged => there.to_owned(),
         _ => {
-            let yaml =
-                serde_saphyr::to_string(&Value::Object(merged)).context("cannot write the settings")?;
+            let yaml = serde_saphyr::to_string(&Value::Object(merged))
+                .context("failed to serialize the configuration")?;
             format!("{}{yaml}", header("agent", COUNTS))
         }
     };
@@ -84,8 +85,9 @@ pub(super) fn settle(place: &Place, args: &InstallArgs, there: Option<&str>) -> 
 pub(super) fn header(what: &str, counts: &str) -> String {
     format!(
         "\
-# Settings of this {what}; every key: docs/settings.md. Written by `warren {what} install`, which changes only the keys
-# that it is given. Edit it as you like: {counts}.
+# Warren {what} configuration. See docs/reference/configuration.md for all settings.
+# You can edit this file: `warren {what} install` changes only the settings that you pass to it.
+# {counts}.
 "
     )
 }
@@ -166,7 +168,7 @@ fn ca(
     if named == Some(&absolute(path)) {
         return Ok(None);
     }
-    let text = fs::read(path).with_context(|| format!("cannot read `{}`", path.display()))?;
+    let text = fs::read(path).with_context(|| format!("failed to read `{}`", path.display()))?;
     given.insert("ca".to_owned(), place.ca().display().to_string().into());
     Ok(Some(text))
 }
@@ -178,7 +180,7 @@ fn site_key(
     given: &mut Map<String, Value>,
 ) -> anyhow::Result<Option<Zeroizing<String>>> {
     let Some(path) = args.site.site_key.as_deref() else { return Ok(None) };
-    let text = fs::read_to_string(path).with_context(|| format!("cannot read `{}`", path.display()))?;
+    let text = fs::read_to_string(path).with_context(|| format!("failed to read `{}`", path.display()))?;
     given.insert("site_key".to_owned(), place.site_key().display().to_string().into());
     Ok(Some(Zeroizing::new(text)))
 }
@@ -192,21 +194,22 @@ fn check(
     for (key, path) in originals {
         settings.extend(path.map(|path| (key.to_owned(), path.display().to_string().into())));
     }
-    let yaml = serde_saphyr::to_string(&Value::Object(settings)).context("cannot write the settings")?;
-    let draft = tempfile::NamedTempFile::new().context("cannot make a temporary file")?;
-    fs::write(draft.path(), yaml).context("cannot write a temporary file")?;
+    let yaml =
+        serde_saphyr::to_string(&Value::Object(settings)).context("failed to serialize the configuration")?;
+    let draft = tempfile::NamedTempFile::new().context("failed to create a temporary file")?;
+    fs::write(draft.path(), yaml).context("failed to write a temporary file")?;
     let read = AgentConfig::load(Some(draft.path()), Overrides::default());
     // The temporary file's name would not help the user.
-    read.map_err(|error| ConfigError { origin: "agent settings".to_owned(), ..error }.into())
+    read.map_err(|error| ConfigError { origin: "agent configuration".to_owned(), ..error }.into())
 }
 
 /// What differs, and of that what replaces a value that people may rely on.
 pub(super) fn changes(old: &Map<String, Value>, new: &Map<String, Value>) -> (Vec<String>, Vec<String>) {
     let shown = |key: &str, value: Option<&Value>| match value {
-        None => "nothing".to_owned(),
+        None => "(unset)".to_owned(),
         // The value may contain a password.
-        Some(_) if matches!(key, "proxy" | "token" | "store") => "(not shown)".to_owned(),
-        Some(value) if value.get("headers").is_some() => "(not shown)".to_owned(),
+        Some(_) if matches!(key, "proxy" | "token" | "store") => "(redacted)".to_owned(),
+        Some(value) if value.get("headers").is_some() => "(redacted)".to_owned(),
         Some(value) => value.as_str().map_or_else(|| value.to_string(), str::to_owned),
     };
     let differing = new.iter().filter(|(key, value)| *key != "token" && old.get(*key) != Some(*value));
@@ -225,7 +228,7 @@ pub(super) fn changes(old: &Map<String, Value>, new: &Map<String, Value>) -> (Ve
 pub(super) fn object(origin: &str, text: &str) -> anyhow::Result<Map<String, Value>> {
     match parse_yaml(origin, text)? {
         Value::Object(map) => Ok(map),
-        _ => Err(Failure::usage(format!("{origin}: not a file of settings, expected KEY: VALUE")).into()),
+        _ => Err(Failure::usage(format!("{origin}: invalid config file; expected a YAML mapping")).into()),
     }
 }
 

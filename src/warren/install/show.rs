@@ -28,31 +28,31 @@ pub(super) fn whole(plan: &Plan) -> String {
 pub(super) fn line(step: &Step) -> String {
     match step {
         Step::Folder { path, mode, owner } => {
-            format!("make {} (mode {mode:04o}, {})", path.display(), whose(*owner))
+            format!("create {} (mode {mode:04o}, {})", path.display(), whose(*owner))
         }
         Step::Write { path, mode, owner, content } => {
             let what = match content {
                 Content::Text(_) => String::new(),
-                Content::Secret(_) => "secret, not shown; ".to_owned(),
+                Content::Secret(_) => "contents redacted; ".to_owned(),
                 Content::Copy(from) => format!("copy of {}; ", from.display()),
             };
             format!("write {} ({what}mode {mode:04o}, {})", path.display(), whose(*owner))
         }
-        Step::Note(path) => format!("make {} (empty, by the service's user)", path.display()),
+        Step::Note(path) => format!("create empty file {} as the service user", path.display()),
         Step::Remove(path) => format!("remove {}", path.display()),
-        Step::RemoveFolder(path) => format!("remove {} and all in it", path.display()),
+        Step::RemoveFolder(path) => format!("remove {} and its contents", path.display()),
         Step::RemoveIfEmpty(path) => format!("remove {} if it is empty", path.display()),
         Step::Run(words) => format!("run {}", words.join(" ")),
-        Step::AwaitReady => "wait until it serves".to_owned(),
-        Step::CheckLeft => "see that the agent has left its group".to_owned(),
+        Step::AwaitReady => "wait for the service to become ready".to_owned(),
+        Step::CheckLeft => "verify that the agent has left its group".to_owned(),
     }
 }
 
 fn whose(owner: Owner) -> &'static str {
     match owner {
-        Owner::Root => "of root",
-        Owner::RootForService => "of root, the service may read it",
-        Owner::Service => "of the service's user",
+        Owner::Root => "owner root",
+        Owner::RootForService => "owner root, readable by the service",
+        Owner::Service => "owned by the service user",
     }
 }
 
@@ -69,7 +69,7 @@ pub(super) fn without_secrets(text: &str) -> impl Iterator<Item = &str> {
         let first = skipped && (is_key || !inside);
         inside = skipped;
         match (first, skipped) {
-            (true, _) => Some("(a secret, not shown)"),
+            (true, _) => Some("(redacted)"),
             (false, true) => None,
             (false, false) => Some(line),
         }
@@ -105,10 +105,7 @@ mod tests {
     fn secrets_are_left_out() {
         let text = "metrics: none\nproxy:\n  url: http://u:hush@p\n  no_proxy: [a]\ntoken: eyJhush\ngateways:\n- https://g\n";
         let shown = without_secrets(text).collect::<Vec<_>>();
-        assert_eq!(
-            shown,
-            ["metrics: none", "(a secret, not shown)", "(a secret, not shown)", "gateways:", "- https://g"]
-        );
+        assert_eq!(shown, ["metrics: none", "(redacted)", "(redacted)", "gateways:", "- https://g"]);
         let step = Step::Write {
             path: "/etc/warren/agent.token".into(),
             mode: 0o600,
@@ -118,7 +115,7 @@ mod tests {
         let plan = Plan { steps: vec![step], changes: Vec::new() };
         assert_eq!(
             whole(&plan),
-            "# write /etc/warren/agent.token (secret, not shown; mode 0600, of the service's user)\n"
+            "# write /etc/warren/agent.token (contents redacted; mode 0600, owned by the service user)\n"
         );
         assert!(!format!("{plan:?}").contains("hush"));
     }

@@ -44,7 +44,7 @@ fn plan(line: &str, found: &Found) -> Result<Plan, (Exit, String)> {
     let told = |error: anyhow::Error| (exit::of(&error), format!("{error:#}"));
     let settings = settings::settle(&place, &args, found.text(&place.config())).map_err(told)?;
     let token = args.site.token.clone();
-    let wish = plan::Wish { settings, token, start: !args.no_start, force: args.force, anew: args.anew };
+    let wish = plan::Wish { settings, token, start: !args.no_start, force: args.force, anew: args.re_enroll };
     plan::install(&place, &wish, found).map_err(|failure: Failure| told(failure.into()))
 }
 
@@ -101,17 +101,17 @@ fn a_bare_machine_gets_everything_in_order() {
     assert_eq!(
         lines(&plan),
         [
-            "write /etc/sysusers.d/warren.conf (mode 0644, of root)",
+            "write /etc/sysusers.d/warren.conf (mode 0644, owner root)",
             "run systemd-sysusers /etc/sysusers.d/warren.conf",
-            "make /etc/warren (mode 0755, of root)",
-            "write /etc/warren/agent.yaml (mode 0640, of root, the service may read it)",
-            "write /usr/local/bin/warren (copy of /media/usb/warren; mode 0755, of root)",
-            "write /etc/systemd/system/warren-agent.service (mode 0644, of root)",
+            "create /etc/warren (mode 0755, owner root)",
+            "write /etc/warren/agent.yaml (mode 0640, owner root, readable by the service)",
+            "write /usr/local/bin/warren (copy of /media/usb/warren; mode 0755, owner root)",
+            "write /etc/systemd/system/warren-agent.service (mode 0644, owner root)",
             "run systemctl daemon-reload",
             "run systemctl enable warren-agent.service",
-            "write /etc/warren/agent.token (secret, not shown; mode 0600, of the service's user)",
+            "write /etc/warren/agent.token (contents redacted; mode 0600, owned by the service user)",
             "run systemctl restart warren-agent.service",
-            "wait until it serves",
+            "wait for the service to become ready",
             "remove /etc/warren/agent.token",
         ]
     );
@@ -132,9 +132,12 @@ fn a_sites_key_is_written_once_and_never_shown() {
     std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600)).unwrap();
     let line = format!("{FLAGS} --site-key {}", key.display());
     let first = plan(&format!("{line} --token eyJ"), &bare()).unwrap();
-    assert!(lines(&first).contains(
-        &"write /etc/warren/agent.site-key (secret, not shown; mode 0600, of the service's user)".to_owned()
-    ));
+    assert!(
+        lines(&first).contains(
+            &"write /etc/warren/agent.site-key (contents redacted; mode 0600, owned by the service user)"
+                .to_owned()
+        )
+    );
     let secret = std::fs::read_to_string(&key).unwrap();
     assert!(!show::whole(&first).contains(secret.trim()) && !format!("{first:?}").contains(secret.trim()));
     assert_eq!(plan(&line, &after(&first, bare())).unwrap().changes, Vec::<String>::new());
@@ -145,13 +148,13 @@ fn what_is_as_it_should_be_is_left_alone() {
     let found = installed();
     for line in ["", FLAGS, &format!("{FLAGS} --token eyJother")] {
         let again = plan(line, &found).unwrap();
-        assert_eq!(lines(&again), ["wait until it serves"], "{line}");
+        assert_eq!(lines(&again), ["wait for the service to become ready"], "{line}");
         assert!(again.changes.is_empty(), "{again:?}");
     }
     let stopped = Found { active: false, ready: false, ..installed() };
     assert_eq!(
         lines(&plan("", &stopped).unwrap()),
-        ["run systemctl restart warren-agent.service", "wait until it serves"]
+        ["run systemctl restart warren-agent.service", "wait for the service to become ready"]
     );
     let mut opened = installed();
     opened.files.get_mut(&place().config()).unwrap().mode = 0o644;
@@ -163,12 +166,19 @@ fn an_installation_that_did_not_come_to_its_end_is_gone_on_with() {
     let unread = Found { unread: true, ..installed() };
     assert_eq!(
         lines(&plan("", &unread).unwrap()),
-        ["run systemctl daemon-reload", "run systemctl restart warren-agent.service", "wait until it serves"]
+        [
+            "run systemctl daemon-reload",
+            "run systemctl restart warren-agent.service",
+            "wait for the service to become ready"
+        ]
     );
     let stale = Found { stale: true, ..installed() };
     let again = plan("", &stale).unwrap();
-    assert_eq!(lines(&again), ["run systemctl restart warren-agent.service", "wait until it serves"]);
-    assert_eq!(lines(&plan("", &after(&again, stale)).unwrap()), ["wait until it serves"]);
+    assert_eq!(
+        lines(&again),
+        ["run systemctl restart warren-agent.service", "wait for the service to become ready"]
+    );
+    assert_eq!(lines(&plan("", &after(&again, stale)).unwrap()), ["wait for the service to become ready"]);
 }
 
 #[test]
@@ -208,12 +218,12 @@ fn another_program_is_an_upgrade_and_restarts() {
     assert_eq!(
         lines(&upgrade),
         [
-            "write /usr/local/bin/warren (copy of /media/usb/warren; mode 0755, of root)",
+            "write /usr/local/bin/warren (copy of /media/usb/warren; mode 0755, owner root)",
             "run systemctl restart warren-agent.service",
-            "wait until it serves",
+            "wait for the service to become ready",
         ]
     );
-    assert_eq!(upgrade.changes, ["program /usr/local/bin/warren", "warren-agent.service restarted"]);
+    assert_eq!(upgrade.changes, ["installed binary /usr/local/bin/warren", "restarted warren-agent.service"]);
 }
 
 #[test]
@@ -230,7 +240,7 @@ fn other_settings_need_force_and_keep_the_rest() {
 
     // What was missing contradicts nothing.
     let added = plan("--proxy http://u:hush@p:1 --metrics 127.0.0.1:9101", &found).unwrap();
-    assert!(added.changes[0].contains("proxy: nothing -> (not shown)"), "{added:?}");
+    assert!(added.changes[0].contains("proxy: (unset) -> (redacted)"), "{added:?}");
 
     let forced = plan("--name b --force", &found).unwrap();
     let after = after(&forced, found);
@@ -257,7 +267,7 @@ fn a_packages_files_are_its_own() {
     assert_eq!(
         lines(&plan)[..2],
         [
-            "write /etc/warren/agent.yaml (mode 0640, of root, the service may read it)",
+            "write /etc/warren/agent.yaml (mode 0640, owner root, readable by the service)",
             "run systemctl enable warren-agent.service",
         ]
     );
@@ -293,7 +303,10 @@ fn a_unit_of_somebody_else_needs_force() {
     found.files.get_mut(&place().unit_file()).unwrap().content =
         b"[Service]\nExecStart=/opt/warren\n".to_vec();
     let (exit, told) = plan("", &found).unwrap_err();
-    assert!(exit == Exit::Refused && told.contains("warren-agent.service` is somebody else's"), "{told}");
+    assert!(
+        exit == Exit::Refused && told.contains("warren-agent.service` exists and was not created by Warren"),
+        "{told}"
+    );
     let forced = plan("--force", &found).unwrap();
     assert!(lines(&forced).contains(&"run systemctl daemon-reload".to_owned()), "{forced:?}");
 }
@@ -303,14 +316,14 @@ fn a_data_folder_elsewhere_is_opened_to_the_service() {
     let plan = plan(&format!("{FLAGS} --token eyJ --data-dir /data/warren"), &bare()).unwrap();
     let lines = lines(&plan);
     for line in [
-        "make /data/warren (mode 0700, of the service's user)",
-        "write /etc/systemd/system/warren-agent.service.d/data-dir.conf (mode 0644, of root)",
+        "create /data/warren (mode 0700, owned by the service user)",
+        "write /etc/systemd/system/warren-agent.service.d/data-dir.conf (mode 0644, owner root)",
     ] {
         assert!(lines.iter().any(|found| found == line), "{line} in {lines:?}");
     }
     let (exit, told) =
         self::plan(&format!("{FLAGS} --token eyJ --data-dir /home/ann/warren"), &bare()).unwrap_err();
-    assert!(exit == Exit::Usage && told.contains("cannot see `/home/ann/warren`"), "{told}");
+    assert!(exit == Exit::Usage && told.contains("cannot access `/home/ann/warren`"), "{told}");
 }
 
 #[test]
@@ -349,7 +362,7 @@ fn an_instance_has_files_of_its_own() {
     let (exit, told) =
         self::plan(&format!("{line} --data-dir /var/lib/warren/agent-acme"), &bare()).unwrap_err();
     assert!(
-        exit == Exit::Usage && told.contains("move the folder to `/var/lib/warren-agent-acme`"),
+        exit == Exit::Usage && told.contains("move the directory to `/var/lib/warren-agent-acme`"),
         "{told}"
     );
 
@@ -366,7 +379,7 @@ fn an_instance_has_files_of_its_own() {
 fn the_account_of_a_person_is_neither_used_nor_removed() {
     let found = Found { person: true, service: Some(SERVICE), ..bare() };
     let (exit, told) = plan(&format!("{FLAGS} --token eyJ"), &found).unwrap_err();
-    assert!(exit == Exit::Refused && told.contains("somebody's account"), "{told}");
+    assert!(exit == Exit::Refused && told.contains("is a login account"), "{told}");
     assert!(plan(&format!("{FLAGS} --token eyJ --force"), &found).is_ok());
     let installed = Found { person: true, ..installed() };
     let plan = leave::uninstall(&place(), &wish(false, true), &installed).unwrap();
@@ -400,13 +413,13 @@ fn leaving_comes_before_everything_is_removed() {
     assert_eq!(
         lines(&plan),
         [
-            "make /var/lib/warren/agent/leave (empty, by the service's user)",
+            "create empty file /var/lib/warren/agent/leave as the service user",
             "run systemctl stop warren-agent.service",
-            "see that the agent has left its group",
+            "verify that the agent has left its group",
             "run systemctl disable --now warren-agent.service",
             "remove /etc/systemd/system/warren-agent.service",
             "run systemctl daemon-reload",
-            "remove /var/lib/warren/agent and all in it",
+            "remove /var/lib/warren/agent and its contents",
             "remove /etc/warren/agent.yaml",
             "remove /etc/warren if it is empty",
             "remove /var/lib/warren if it is empty",
@@ -417,7 +430,7 @@ fn leaving_comes_before_everything_is_removed() {
     );
     let stopped = Found { active: false, ..installed() };
     let refused = leave::uninstall(&place(), &wish(true, false), &stopped).unwrap_err();
-    assert!(refused.to_string().contains("does not run"), "{refused}");
+    assert!(refused.to_string().contains("is not running"), "{refused}");
     // The next run after a failed step: the agent has already left.
     let halfway = Found { has_left: true, enrolled: false, agent: None, active: false, ..installed() };
     let resumed = leave::uninstall(&place(), &wish(true, true), &halfway).unwrap();
@@ -464,7 +477,7 @@ fn what_others_need_is_not_purged() {
     found.folders.insert(Path::new("/var/lib/warren/agent").to_owned());
     let strangers = leave::Wish { data_is_agents: false, ..wish(false, true) };
     let refused = leave::uninstall(&place(), &strangers, &found).unwrap_err();
-    assert!(refused.to_string().contains("holds more than an agent's data"), "{refused}");
+    assert!(refused.to_string().contains("contains files that do not belong to an agent"), "{refused}");
 }
 
 #[test]
@@ -493,7 +506,7 @@ fn what_the_settings_name_is_found_from_the_services_folder_and_headers_are_not_
 
     std::fs::write(&config, otlp("quiet")).unwrap();
     let (exit, told) = plan(&line, &found).unwrap_err();
-    assert!(exit == Exit::Refused && told.contains("otlp: (not shown) -> (not shown)"), "{told}");
+    assert!(exit == Exit::Refused && told.contains("otlp: (redacted) -> (redacted)"), "{told}");
     let shown = show::whole(&plan(&format!("{line} --force"), &found).unwrap());
     assert!(!shown.contains("quiet") && !shown.contains("hush"), "{shown}");
 }
@@ -502,21 +515,21 @@ fn what_the_settings_name_is_found_from_the_services_folder_and_headers_are_not_
 fn a_revoked_agent_comes_back_as_a_new_one() {
     let mut found = installed();
     found.folders.insert(place().data_dir());
-    let (exit, told) = plan("--anew", &found).unwrap_err();
+    let (exit, told) = plan("--re-enroll", &found).unwrap_err();
     assert!(exit == Exit::Usage && told.contains("--token"), "{told}");
-    let anew = plan("--anew --token eyJ", &found).unwrap();
+    let anew = plan("--re-enroll --token eyJ", &found).unwrap();
     assert_eq!(
         lines(&anew),
         [
             "run systemctl stop warren-agent.service",
-            "remove /var/lib/warren/agent and all in it",
-            "write /etc/warren/agent.token (secret, not shown; mode 0600, of the service's user)",
+            "remove /var/lib/warren/agent and its contents",
+            "write /etc/warren/agent.token (contents redacted; mode 0600, owned by the service user)",
             "run systemctl restart warren-agent.service",
-            "wait until it serves",
+            "wait for the service to become ready",
             "remove /etc/warren/agent.token",
         ]
     );
-    assert!(anew.changes[0].starts_with("identity of agt-1 forgotten"), "{anew:?}");
+    assert!(anew.changes[0].starts_with("discarded the identity of agt-1"), "{anew:?}");
 }
 
 #[test]
@@ -532,13 +545,13 @@ fn a_gateway_is_installed_without_a_token() {
     assert_eq!(
         lines(&plan)[3..],
         [
-            "write /etc/warren/gateway.yaml (mode 0640, of root, the service may read it)",
-            "write /usr/local/bin/warren (copy of /media/usb/warren; mode 0755, of root)",
-            "write /etc/systemd/system/warren-gateway.service (mode 0644, of root)",
+            "write /etc/warren/gateway.yaml (mode 0640, owner root, readable by the service)",
+            "write /usr/local/bin/warren (copy of /media/usb/warren; mode 0755, owner root)",
+            "write /etc/systemd/system/warren-gateway.service (mode 0644, owner root)",
             "run systemctl daemon-reload",
             "run systemctl enable warren-gateway.service",
             "run systemctl restart warren-gateway.service",
-            "wait until it serves",
+            "wait for the service to become ready",
         ]
     );
     let shown = show::whole(&plan);

@@ -64,20 +64,23 @@ pub(crate) async fn run(verb: ServiceVerb, format: Format) -> anyhow::Result<()>
 async fn install(args: InstallArgs, format: Format) -> anyhow::Result<()> {
     let place = place_of(&args.which)?;
     if args.manager.is_some() {
-        return Err(Failure::usage("--for shows services of other systems, and works on those").into());
+        return Err(Failure::usage("--service-manager is not supported on Windows").into());
     }
     let there = text_of(&place.config())?;
     let settings = settings::settle(&place, &args, there.as_deref())?;
-    if args.anew {
-        let told = "--anew is for Linux: run `warren agent uninstall --purge`, then install again";
+    if args.re_enroll {
+        let told = "--re-enroll is not supported on Windows; run `warren agent uninstall --purge`, then install again";
         return Err(Failure::usage(told).into());
     }
     if !settings.conflicts.is_empty() && !args.force {
-        let told = format!("settings that are there differ, use --force: {}", settings.conflicts.join("; "));
+        let told = format!(
+            "an agent is already installed with different settings ({}); use --force to install anyway",
+            settings.conflicts.join("; ")
+        );
         return Err(Failure::new(crate::exit::Exit::Refused, told).into());
     }
     let mut steps = vec![Step::Stop, Step::Folder(STATE.into()), Step::Folder(settings.data_dir.clone())];
-    let own = std::env::current_exe().context("cannot find the program itself")?;
+    let own = std::env::current_exe().context("failed to locate the warren binary")?;
     if own != Path::new(PROGRAM) {
         steps.push(Step::Copy { from: own, to: PROGRAM.into() });
     }
@@ -88,7 +91,7 @@ async fn install(args: InstallArgs, format: Format) -> anyhow::Result<()> {
     steps.extend(settings.ca.map(|ca| Step::Write(place.ca(), ca)));
     steps.extend(settings.site_key.map(|key| Step::Write(place.site_key(), key.as_bytes().to_vec())));
     if let Some(token) = args.site.token.filter(|token| !token.is_empty()) {
-        let text = Token::from(token).read().context("cannot read the token")?;
+        let text = Token::from(token).read().context("failed to read the token")?;
         steps.push(Step::Write(place.token(), text.into_bytes()));
     }
     steps.push(Step::Write(place.config(), settings.text.into_bytes()));
@@ -100,8 +103,8 @@ async fn install(args: InstallArgs, format: Format) -> anyhow::Result<()> {
     }
     let serving = Acting { place: &place, wait: args.wait }.carry_out(&steps).await?;
     let told = match &serving {
-        Some(serving) => format!("agent {} serves in group {}", serving.id, serving.group),
-        None => format!("installed, and not started: `net start {}`", place.service()),
+        Some(serving) => format!("Agent {} is running in group {}.", serving.id, serving.group),
+        None => format!("Installed but not started. To start it, run: net start {}", place.service()),
     };
     let (agent, group) = serving.map(|serving| (serving.id, serving.group)).unzip();
     format.done(&Done { service: place.service(), agent, group }, told)
@@ -130,16 +133,16 @@ async fn uninstall(args: UninstallArgs, format: Format) -> anyhow::Result<()> {
     Acting { place: &place, wait: std::time::Duration::ZERO }.carry_out(&steps).await?;
     let told = match agent.as_deref().filter(|_| !args.leave) {
         Some(id) => format!(
-            "done; agent {id} is a member of its group still. If it is not to come back: `warren agents revoke {id}` where the gateway is administered"
+            "Uninstalled. Agent {id} still belongs to its group. To remove it permanently, run `warren agents revoke {id}` from an admin machine."
         ),
-        None => "done".to_owned(),
+        None => "Uninstalled.".to_owned(),
     };
     format.done(&Done { service: place.service(), agent, group: None }, told)
 }
 
 fn place_of(which: &WhichService) -> anyhow::Result<Place> {
     if which.root.is_some() {
-        return Err(Failure::usage("--root is not known on Windows").into());
+        return Err(Failure::usage("--root is not supported on Windows").into());
     }
     Ok(Place { instance: which.instance.clone() })
 }
@@ -148,7 +151,7 @@ fn shown(steps: &[Step], place: &Place) -> anyhow::Result<()> {
     for step in steps {
         output::print(&step.line(place))?;
     }
-    talk(format_args!("nothing was done"));
+    talk(format_args!("Dry run: no changes made."));
     Ok(())
 }
 
@@ -156,6 +159,6 @@ fn text_of(path: &Path) -> anyhow::Result<Option<String>> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error).with_context(|| format!("cannot read `{}`", path.display())),
+        Err(error) => Err(error).with_context(|| format!("failed to read `{}`", path.display())),
     }
 }

@@ -35,8 +35,16 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 enum Trouble {
     #[error(transparent)]
     Header(#[from] HeaderError),
-    #[error(transparent)]
-    Collector(#[from] Status),
+    #[error("{}", describe(.0))]
+    Collector(Status),
+}
+
+/// Describes a failed export. The `Display` output of `Status` includes debug formatting.
+fn describe(status: &Status) -> String {
+    match std::iter::successors(status.source(), |&error| error.source()).last() {
+        Some(cause) => format!("connection failed: {cause}"),
+        None => format!("collector returned gRPC status {}: {}", i32::from(status.code()), status.message()),
+    }
 }
 
 impl Trouble {
@@ -87,7 +95,7 @@ impl Delivery {
             };
             if let Some(Line::Away) = self.news.failed(Instant::now()) {
                 let collector = &self.collector;
-                tracing::warn!(%collector, error = &trouble as &dyn Error, "spans cannot be exported; told again when they are");
+                tracing::warn!(%collector, error = &trouble as &dyn Error, "trace export failed, suppressing further errors until it recovers");
             }
             let pause = backoff.next_wait(rand::random());
             let ends = !trouble.may_pass() || closing.is_cancelled() || Instant::now() + pause > give_up;
@@ -116,11 +124,11 @@ impl Delivery {
         Fate::Exported.counter().increment(spans as u64 - rejected);
         Fate::Rejected.counter().increment(rejected);
         if rejected > 0 {
-            tracing::debug!(rejected, reason = partial.error_message, "spans not taken by the collector");
+            tracing::debug!(rejected, reason = partial.error_message, "collector rejected spans");
         }
         if let Some(Line::Back { after, lost }) = self.news.exported(Instant::now()) {
             let (collector, seconds) = (&self.collector, after.as_secs());
-            tracing::info!(%collector, seconds, lost, "spans are exported again");
+            tracing::info!(%collector, outage_seconds = seconds, dropped_spans = lost, "trace export recovered");
         }
     }
 

@@ -23,13 +23,13 @@ const ASK_WITHIN: Duration = Duration::from_secs(5);
 pub(super) fn channel(collector: &Collector, ca: Option<&Path>) -> Result<Channel, Failure> {
     // The connector does TLS itself. With an https URI tonic would require its own TLS.
     let endpoint = Endpoint::from_shared(format!("http://{}", collector.target()))
-        .map_err(|error| unusable(collector, "not an address").because(error))?
+        .map_err(|error| unusable(collector, "invalid address").because(error))?
         .connect_timeout(CONNECT_WITHIN)
         .timeout(ANSWER_WITHIN)
         .http2_keep_alive_interval(ASK_AFTER)
         .keep_alive_timeout(ASK_WITHIN)
         .user_agent(concat!("warren/", env!("CARGO_PKG_VERSION")))
-        .map_err(|error| unusable(collector, "no name for this program").because(error))?;
+        .map_err(|error| unusable(collector, "invalid user agent").because(error))?;
     if !collector.is_tls() {
         return Ok(endpoint.connect_lazy());
     }
@@ -52,17 +52,20 @@ impl Https {
     pub(super) fn new(collector: &Collector, ca: Option<&Path>) -> Result<Self, Failure> {
         let roots = match ca {
             Some(path) => tls::roots_from_pem(&fs::read_to_string(path).map_err(|error| {
-                unusable(collector, &format!("cannot read `{}`", path.display())).because(error)
+                unusable(collector, &format!("failed to read `{}`", path.display())).because(error)
             })?),
             None => tls::native_roots(),
         };
-        let roots = roots.map_err(|error| unusable(collector, "no root to trust").because(error))?;
+        let roots =
+            roots.map_err(|error| unusable(collector, "failed to load CA certificates").because(error))?;
         let config = Trust::new(roots).and_then(|trust| tls::agent_client(trust, None, &["h2"]));
         let target = collector.target().clone();
         Ok(Self {
             name: ServerName::try_from(target.host().to_owned())
-                .map_err(|error| unusable(collector, "not a host name").because(error))?,
-            tls: TlsConnector::from(config.map_err(|error| unusable(collector, "no TLS").because(error))?),
+                .map_err(|error| unusable(collector, "invalid host name").because(error))?,
+            tls: TlsConnector::from(
+                config.map_err(|error| unusable(collector, "failed to configure TLS").because(error))?,
+            ),
             target,
         })
     }
@@ -74,5 +77,5 @@ impl Https {
 }
 
 fn unusable(collector: &Collector, what: &str) -> Failure {
-    Failure::usage(format!("spans cannot be exported to {collector}: {what}"))
+    Failure::usage(format!("cannot export traces to {collector}: {what}"))
 }

@@ -289,7 +289,7 @@ async fn a_collector_of_a_root_of_its_own_gets_spans_with_the_token_of_the_hour(
     assert_eq!(collector.tokens.lock().unwrap().len(), 2);
     fs::write(&token, "Bearer hush-3").unwrap();
     collector.has(3).await;
-    log.has("spans are exported again").await;
+    log.has("trace export recovered").await;
 
     // A token that the collector quotes is not logged.
     *collector.refuses.lock().unwrap() = Some(Status::unauthenticated("nobody knows hush-3"));

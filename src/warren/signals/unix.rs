@@ -37,5 +37,5 @@ impl Hangups {
 }
 
 fn take(kind: SignalKind) -> anyhow::Result<Signal> {
-    signal(kind).context("cannot listen for signals")
+    signal(kind).context("failed to install signal handler")
 }

@@ -34,7 +34,7 @@ pub(super) struct Ends {
 
 impl Ends {
     pub(super) fn listen() -> anyhow::Result<Self> {
-        const FAILED: &str = "cannot listen for what the console tells";
+        const FAILED: &str = "failed to install console control handler";
         Ok(Self {
             interrupt: ctrl_c().context(FAILED)?,
             quit: ctrl_break().context(FAILED)?,

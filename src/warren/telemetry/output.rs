@@ -23,7 +23,7 @@ struct Log {
 pub(crate) fn write_to(path: &Path) -> io::Result<()> {
     let file = Mutex::new(open(path)?);
     if LOG.set(Log { path: path.to_owned(), file }).is_err() {
-        return Err(io::Error::other("the log has a file already"));
+        return Err(io::Error::other("the log file is already set"));
     }
     Ok(())
 }
@@ -53,7 +53,7 @@ impl Log {
         let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
         if file.1 >= LOG_BYTES_MAX {
             let mut former = self.path.clone().into_os_string();
-            former.push(".former");
+            former.push(".1");
             // While another program holds the former log open, the rename fails. Then this file grows until a
             // later rename succeeds.
             if fs::rename(&self.path, former).is_ok() {

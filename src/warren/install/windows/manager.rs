@@ -51,7 +51,7 @@ pub(super) fn register(place: &Place) -> anyhow::Result<()> {
             manager()?.create_service(&info, access).map_err(denied)?
         }
     };
-    service.set_description("Makes applications of this site reachable through a Warren gateway")?;
+    service.set_description("Connects private services at this site to a Warren gateway")?;
     let again = ServiceAction { action_type: ServiceActionType::Restart, delay: AGAIN_AFTER };
     let actions = ServiceFailureActions {
         reset_period: ServiceFailureResetPeriod::After(Duration::from_secs(60)),
@@ -59,7 +59,7 @@ pub(super) fn register(place: &Place) -> anyhow::Result<()> {
         command: None,
         actions: Some(vec![again]),
     };
-    service.update_failure_actions(actions).context("cannot have it started again when it fails")
+    service.update_failure_actions(actions).context("failed to configure automatic restart for the service")
 }
 
 /// Stops the service and returns when it has drained and ended. Succeeds at once if the service does not
@@ -73,19 +73,23 @@ pub(super) async fn stop(place: &Place) -> anyhow::Result<()> {
     }
     let deadline = Instant::now() + STOP_WITHIN;
     while service.query_status()?.current_state != ServiceState::Stopped {
-        anyhow::ensure!(Instant::now() < deadline, "it did not stop within {STOP_WITHIN:?}");
+        anyhow::ensure!(
+            Instant::now() < deadline,
+            "the service did not stop within {}s",
+            STOP_WITHIN.as_secs()
+        );
         sleep(LOOK).await;
     }
     Ok(())
 }
 
 pub(super) fn start(place: &Place) -> anyhow::Result<()> {
-    let service = find(place)?.context("there is no such service")?;
+    let service = find(place)?.context("the service is not installed")?;
     service.start::<OsString>(&[]).map_err(denied)
 }
 
 pub(super) fn status(place: &Place) -> anyhow::Result<ServiceStatus> {
-    Ok(find(place)?.context("there is no such service")?.query_status()?)
+    Ok(find(place)?.context("the service is not installed")?.query_status()?)
 }
 
 /// The exit code of an agent that has stopped for good.
@@ -132,7 +136,7 @@ fn manager() -> anyhow::Result<ServiceManager> {
 
 fn denied(error: Error) -> anyhow::Error {
     if code(&error) == Some(DENIED) {
-        return Failure::new(Exit::Refused, "this needs an administrator's console").into();
+        return Failure::new(Exit::Refused, "this command must be run as administrator").into();
     }
     error.into()
 }

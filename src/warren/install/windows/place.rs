@@ -11,7 +11,7 @@ pub(super) const STATE: &str = r"C:\ProgramData\Warren";
 pub(super) const PROGRAM: &str = r"C:\Program Files\Warren\warren.exe";
 
 /// When edited settings take effect.
-pub(super) const COUNTS: &str = "it counts from the next start of the service";
+pub(super) const COUNTS: &str = "Restart the service to apply changes";
 
 /// The only agent of a machine, or one of several.
 #[derive(Debug, Clone)]
@@ -64,7 +64,7 @@ impl Place {
 
     /// All files except those in the data folder.
     pub(super) fn files(&self) -> impl Iterator<Item = PathBuf> {
-        [self.config(), self.token(), self.site_key(), self.ca(), self.log(), self.setting("log.former")]
+        [self.config(), self.token(), self.site_key(), self.ca(), self.log(), self.setting("log.1")]
             .into_iter()
     }
 

@@ -65,19 +65,19 @@ impl Step {
     pub(super) fn line(&self, place: &Place) -> String {
         let service = place.service();
         match self {
-            Self::Stop => format!("stop {service}, if it runs"),
-            Self::Folder(path) => format!("make {}", path.display()),
+            Self::Stop => format!("stop {service} if it is running"),
+            Self::Folder(path) => format!("create {}", path.display()),
             Self::Protect(path) => {
                 let account = place.account();
-                format!("{} for {account}, the system and administrators alone", path.display())
+                format!("restrict {} to {account}, SYSTEM and Administrators", path.display())
             }
             Self::Copy { from, to } => format!("copy {} to {}", from.display(), to.display()),
             Self::Write(path, _) => format!("write {}", path.display()),
-            Self::Register => format!("register the service {service}, which runs {PROGRAM}"),
+            Self::Register => format!("register service {service} to run {PROGRAM}"),
             Self::Start => format!("start {service}"),
-            Self::AwaitReady => "wait until it serves".to_owned(),
-            Self::CheckLeft { .. } => "see that its group let it go".to_owned(),
-            Self::Unregister => format!("remove the service {service}"),
+            Self::AwaitReady => "wait for the service to become ready".to_owned(),
+            Self::CheckLeft { .. } => "verify that the agent has left its group".to_owned(),
+            Self::Unregister => format!("remove service {service}"),
             Self::Remove(path) | Self::RemoveAgents(path) => format!("remove {}", path.display()),
         }
     }
@@ -112,7 +112,7 @@ impl Acting<'_> {
             Step::Folder(path) => Ok(fs::create_dir_all(path)?),
             Step::Protect(path) => self.protect(path).await,
             Step::Copy { from, to } => {
-                fs::create_dir_all(to.parent().context("a program stands in a folder")?)?;
+                fs::create_dir_all(to.parent().context("the path has no parent directory")?)?;
                 fs::copy(from, to)?;
                 Ok(())
             }
@@ -126,7 +126,7 @@ impl Acting<'_> {
             Step::Unregister => manager::unregister(place),
             Step::Remove(path) => Ok(gone(fs::remove_file(path))?),
             Step::RemoveAgents(path) => remove_agents(path),
-            Step::AwaitReady => unreachable!("waiting is no act"),
+            Step::AwaitReady => unreachable!("wait steps are handled by the caller"),
         }
     }
 
@@ -135,9 +135,9 @@ impl Acting<'_> {
         let mut command = Command::new(ICACLS);
         command.arg(folder).args(["/inheritance:r", "/grant:r"]).args(OWNERS).arg(service).args(["/Q"]);
         let said = timeout(COMMAND_WITHIN, command.kill_on_drop(true).output()).await;
-        let said = said.context("icacls did not end")?.context("cannot run icacls")?;
+        let said = said.context("icacls timed out")?.context("failed to run icacls")?;
         let told = String::from_utf8_lossy(&said.stdout);
-        anyhow::ensure!(said.status.success(), "icacls ended with {}: {}", said.status, told.trim());
+        anyhow::ensure!(said.status.success(), "icacls failed ({}): {}", said.status, told.trim());
         Ok(())
     }
 
@@ -147,15 +147,18 @@ impl Acting<'_> {
         let deadline = Instant::now() + self.wait;
         loop {
             match fs::read(self.place.ready_file()) {
-                Ok(text) => return serde_json::from_slice(&text).context("cannot understand the ready file"),
+                Ok(text) => return serde_json::from_slice(&text).context("failed to parse the ready file"),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(error).context("cannot read the ready file"),
+                Err(error) => return Err(error).context("failed to read the ready file"),
             }
             if let Some(exit) = manager::gave_up(&manager::status(self.place)?) {
-                return Err(Failure::new(exit, self.with_log(format!("{service} ended"))).into());
+                return Err(Failure::new(exit, self.with_log(format!("{service} exited"))).into());
             }
             if Instant::now() > deadline {
-                let told = format!("{service} does not serve after {:?}; it goes on trying", self.wait);
+                let told = format!(
+                    "{service} is not ready after {}s, and will keep retrying",
+                    self.wait.as_secs_f64()
+                );
                 return Err(Failure::unreachable(self.with_log(told)).into());
             }
             sleep(LOOK).await;
@@ -167,7 +170,7 @@ impl Acting<'_> {
         if fs::read_to_string(note).is_ok_and(|text| text.trim() == id) {
             return Ok(());
         }
-        let told = self.with_log("the group did not let the agent go, it is started again".to_owned());
+        let told = self.with_log("the agent could not leave its group and is being restarted".to_owned());
         manager::start(self.place)?;
         Err(Failure::new(Exit::Refused, told).into())
     }
@@ -177,13 +180,16 @@ impl Acting<'_> {
         let text = fs::read_to_string(&log).unwrap_or_default();
         let lines: Vec<&str> = text.lines().rev().take(LOG_LINES).collect();
         let lines: String = lines.iter().rev().map(|line| format!("\n  {line}")).collect();
-        format!("{told}; its log, {}, ends with:{lines}", log.display())
+        format!("{told}; last lines of {}:{lines}", log.display())
     }
 }
 
 /// Only an agent's folder is removed, so that a misspelt path costs no other files.
 fn remove_agents(folder: &Path) -> anyhow::Result<()> {
-    anyhow::ensure!(warren_agent::is_agents(folder)?, "it holds other things than an agent's");
+    anyhow::ensure!(
+        warren_agent::is_agents(folder)?,
+        "the directory contains files that do not belong to an agent"
+    );
     Ok(gone(fs::remove_dir_all(folder))?)
 }
 
