@@ -17,6 +17,8 @@ use crate::{
 #[cfg(unix)]
 use crate::install::GatewayVerb;
 
+pub(crate) mod help;
+
 const EXAMPLES: &str = "\
 Try it on this machine, with no setup:
   warren demo
@@ -56,7 +58,7 @@ pub(crate) struct Cli {
         default_value_t,
         env = "WARREN_OUTPUT",
         value_name = "FORMAT",
-        help_heading = "Output"
+        help_heading = "Global options"
     )]
     pub(crate) output: Format,
     #[command(subcommand)]

@@ -101,7 +101,7 @@ fn brief(command: Command) -> Command {
 
 /// The command line as people see it.
 fn definition() -> Command {
-    brief(without_empty_variables(Cli::command()))
+    cli::help::with_sections(brief(without_empty_variables(Cli::command())))
 }
 
 /// Help and version are results, not errors. Everything else that clap reports is wrong usage.

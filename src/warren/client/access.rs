@@ -15,21 +15,23 @@ use crate::{
     exit::Failure,
 };
 
+/// Set on each option, because `next_help_heading` would also apply to the options of the enclosing command.
+const HEADING: &str = "Connection options";
+
 /// How to reach the gateway. Without `--api` the current context of `~/.config/warren/config.yaml` is used.
 #[derive(Debug, Clone, Default, Args)]
-#[command(next_help_heading = "Gateway")]
 pub(crate) struct ApiArgs {
     /// Gateway URL, such as https://gateway.example.com
-    #[arg(long, env = "WARREN_API", value_name = "URL", global = true)]
+    #[arg(long, env = "WARREN_API", value_name = "URL", global = true, help_heading = HEADING)]
     pub(crate) api: Option<String>,
     /// Access token, or @FILE to read it from a file
-    #[arg(long, env = "WARREN_TOKEN", value_name = "TOKEN|@FILE", global = true, hide_env_values = true)]
+    #[arg(long, env = "WARREN_TOKEN", value_name = "TOKEN|@FILE", global = true, help_heading = HEADING, hide_env_values = true)]
     pub(crate) token: Option<String>,
     /// CA certificate (PEM) used to verify the gateway [default: the system trust store]
-    #[arg(long, env = "WARREN_CA", value_name = "FILE", global = true)]
+    #[arg(long, env = "WARREN_CA", value_name = "FILE", global = true, help_heading = HEADING)]
     pub(crate) ca: Option<PathBuf>,
     /// Saved context to use; overrides WARREN_API, WARREN_TOKEN and WARREN_CA
-    #[arg(long, env = "WARREN_CONTEXT", value_name = "NAME", global = true)]
+    #[arg(long, env = "WARREN_CONTEXT", value_name = "NAME", global = true, help_heading = HEADING)]
     pub(crate) context: Option<String>,
 }
 
