@@ -1,6 +1,6 @@
 //! The layout of a result for people: fields below each other, and tables.
 
-use comfy_table::{Table, presets};
+use comfy_table::{ColumnConstraint, Table, Width, presets};
 
 use super::visible;
 
@@ -54,15 +54,19 @@ impl Page {
         let shown = |cell: String| if cell.is_empty() { "-".into() } else { visible(&cell).into_owned() };
         let rows: Vec<Vec<String>> =
             rows.into_iter().map(|row| row.into_iter().map(shown).collect()).collect();
-        let kept = columns::that_fit(columns, &rows, self.width);
+        let fitted = columns::fit(columns, &rows, self.width);
+        let kept: Vec<_> = fitted.iter().map(|column| column.index).collect();
         let mut table = Table::new();
         table.load_style(presets::NOTHING);
         table.set_header(kept.iter().map(|column| columns[*column]));
         for row in &rows {
             table.add_row(kept.iter().filter_map(|column| row.get(*column)));
         }
-        for column in table.column_iter_mut() {
+        for (column, fitted) in table.column_iter_mut().zip(&fitted) {
             column.set_padding((0, 2));
+            if let Some(width) = fitted.wrap.and_then(|wrap| u16::try_from(wrap + columns::GAP).ok()) {
+                column.set_constraint(ColumnConstraint::Absolute(Width::Fixed(width)));
+            }
         }
         for (number, line) in table.lines().enumerate() {
             let line = line.trim_end();
@@ -156,6 +160,14 @@ mod tests {
         let mut file = Page::new(false);
         file.document(NAME);
         assert_eq!(file.finish(), format!("{NAME}\n"));
+    }
+
+    #[test]
+    fn long_detail_is_wrapped_to_the_terminal_width() {
+        let mut page = Page::new(false).within(Some(40));
+        page.table(&["AGENT", "CHECK", "DETAIL"], [vec!["a".into(), "db".into(), "word ".repeat(30)]]);
+        let text = page.finish();
+        assert!(text.lines().all(|line| line.len() <= 40) && text.matches("word").count() == 30, "{text}");
     }
 
     #[test]

@@ -42,7 +42,7 @@ impl From<v1::Agent> for Agent {
 
 impl Row for Agent {
     const COLUMNS: &'static [&'static str] =
-        &["ID", "NAME", "GROUP", "STATUS", "TUNNELS", "SESSIONS", "ENROLLED", "CERT EXPIRES"];
+        &["ID", "NAME", "GROUP", "STATUS", "VERSION", "TUNNELS", "SESSIONS", "ENROLLED", "CERT EXPIRES"];
 
     fn cells(&self) -> Vec<String> {
         vec![
@@ -53,6 +53,7 @@ impl Row for Agent {
                 true => format!("{}, cloned", self.status),
                 false => self.status.clone(),
             },
+            self.version.clone(),
             self.tunnels.to_string(),
             self.sessions.to_string(),
             self.enrolled.ago(),

@@ -41,8 +41,8 @@ fn agent() -> Agent {
 fn agents() {
     assert_eq!(
         table(agent()),
-        "ID     NAME    GROUP  STATUS  TUNNELS  SESSIONS  ENROLLED  CERT EXPIRES\n\
-         agt-1  site-a  site   Active  2        0         -         -\n"
+        "ID     NAME    GROUP  STATUS  VERSION  TUNNELS  SESSIONS  ENROLLED  CERT EXPIRES\n\
+         agt-1  site-a  site   Active  0.1.0    2        0         -         -\n"
     );
     assert!(page(&agent()).contains("peer address  10.0.0.1:7400\n"));
     assert!(!page(&agent()).contains("identity"));
@@ -62,6 +62,29 @@ fn agents() {
                "version": "0.1.0", "peer_address": "10.0.0.1:7400", "enrolled": null, "certificate_expires": null,
                "identity_copied": null})
     );
+}
+
+/// The heading of a table of `T` on an 80-column terminal, with cells too wide for all columns to fit.
+fn narrow_heading<T: Row>() -> String {
+    let mut page = Page::new(false).within(Some(80));
+    page.table(T::COLUMNS, vec![vec!["x".repeat(20); T::COLUMNS.len()]; 2]);
+    page.finish().lines().next().unwrap().to_owned()
+}
+
+#[test]
+fn important_columns_survive_a_narrow_terminal() {
+    for (heading, important) in [
+        (narrow_heading::<Session>(), &["RESOURCE", "OUTCOME"][..]),
+        (narrow_heading::<Agent>(), &["NAME", "STATUS", "VERSION", "SESSIONS"]),
+        (narrow_heading::<Group>(), &["NAME", "CUSTOMER", "STATE"]),
+        (narrow_heading::<Token>(), &["STATE", "EXPIRES"]),
+        (narrow_heading::<User>(), &["ROLE", "EXPIRES"]),
+        (narrow_heading::<Caller>(), &["NAME", "EXPIRES"]),
+        (narrow_heading::<AuditEntry>(), &["ACTION", "ACTOR", "OUTCOME"]),
+        (narrow_heading::<Receiver>(), &["LAST ERROR"]),
+    ] {
+        assert!(important.iter().all(|column| heading.contains(column)), "{heading}");
+    }
 }
 
 #[test]

@@ -1,48 +1,137 @@
-//! Chooses the columns of a table that fit into a line.
+//! Fits a table to the terminal width by dropping columns and wrapping free text.
+//!
+//! Columns are ranked by heading, so that a column has the same priority in every table.
 
 /// Spaces between two columns.
-const GAP: usize = 2;
-/// The first columns say what a row is about, so they are always kept.
-const ALWAYS: usize = 2;
+pub(super) const GAP: usize = 2;
+/// The first columns identify the row, so they are always kept.
+const IDENTIFYING: usize = 2;
+/// Free text is never wrapped to less than this width.
+const WRAP_WIDTH_MIN: usize = 24;
 
-/// The columns that fit into `width`, in their order. Columns with the same value in each row are dropped
-/// first, then the last ones.
-pub(super) fn that_fit(columns: &[&str], rows: &[Vec<String>], width: Option<usize>) -> Vec<usize> {
-    let mut kept: Vec<usize> = (0..columns.len()).collect();
-    let Some(width) = width else { return kept };
-    let cell = |row: &Vec<String>, column: usize| row.get(column).map_or(0, |cell| cell.chars().count());
-    let wide = |column: usize| {
-        let widest = rows.iter().map(|row| cell(row, column)).max().unwrap_or_default();
-        widest.max(columns[column].len())
+/// Columns that answer the question a table is read for. They are never dropped.
+const ESSENTIAL: &[&str] = &[
+    "ACTOR",
+    "AUTH",
+    "CUSTOMER",
+    "DECISION",
+    "DETAIL",
+    "EXPIRES",
+    "FAILED",
+    "HEALTH",
+    "INTERRUPTED",
+    "LAST ERROR",
+    "LISTEN",
+    "MAX GAP",
+    "OUTCOME",
+    "REACHABLE",
+    "REASON",
+    "RECOVERY",
+    "RESULT",
+    "RETAINED",
+    "ROLE",
+    "SESSIONS",
+    "STATE",
+    "STATUS",
+    "TYPE",
+    "UP",
+    "VERSION",
+];
+/// Columns that are dropped before all others.
+const MINOR: &[&str] = &[
+    "ATTEMPTS",
+    "CREATED",
+    "DESCRIPTION",
+    "ENROLLED",
+    "GENERATION",
+    "POLICY",
+    "RECEIVED",
+    "REVISION",
+    "SENT",
+    "SOURCE",
+];
+/// Columns of unbounded length. They are wrapped before any column is dropped to make room for them.
+const FREE_TEXT: &[&str] =
+    &["ALLOWED RESOURCES", "CHANGE", "DETAIL", "GROUPS", "LAST ERROR", "OUTCOME", "REASON"];
+
+/// A column to print.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Column {
+    pub(super) index: usize,
+    /// The width at which its cells wrap, if they do.
+    pub(super) wrap: Option<usize>,
+}
+
+/// Returns the columns to print within `width`, in their original order.
+///
+/// Minor columns are dropped first, then columns with the same value in every row, then the rest, each from
+/// right to left. The result is wider than `width` only if the identifying and essential columns do not fit.
+pub(super) fn fit(headings: &[&str], rows: &[Vec<String>], width: Option<usize>) -> Vec<Column> {
+    let mut kept: Vec<usize> = (0..headings.len()).collect();
+    let Some(width) = width else {
+        return kept.into_iter().map(|index| Column { index, wrap: None }).collect();
     };
+    let full_width = |index: usize| {
+        let lines = rows.iter().filter_map(|row| row.get(index)).flat_map(|cell| cell.lines());
+        lines.chain([headings[index]]).map(|line| line.chars().count()).max().unwrap_or_default()
+    };
+    let full: Vec<_> = kept.iter().map(|index| full_width(*index)).collect();
+    let is_in = |list: &[&str], index: usize| list.contains(&headings[index]);
+    let narrowest =
+        |index: usize| if is_in(FREE_TEXT, index) { full[index].min(WRAP_WIDTH_MIN) } else { full[index] };
     let total =
-        |kept: &[usize]| kept.iter().map(|column| wide(*column) + GAP).sum::<usize>().saturating_sub(GAP);
-    let says_nothing = |column: usize| rows.windows(2).all(|pair| pair[0].get(column) == pair[1].get(column));
-    while total(&kept) > width && kept.len() > ALWAYS {
-        let rest = || kept.iter().copied().skip(ALWAYS).rev();
-        let Some(gone) =
-            rest().find(|column| rows.len() > 1 && says_nothing(*column)).or_else(|| rest().next())
+        |kept: &[usize]| kept.iter().map(|index| narrowest(*index) + GAP).sum::<usize>().saturating_sub(GAP);
+    let is_uniform =
+        |index: usize| rows.len() > 1 && rows.windows(2).all(|pair| pair[0].get(index) == pair[1].get(index));
+    while total(&kept) > width {
+        let optional =
+            kept.iter().copied().filter(|index| *index >= IDENTIFYING && !is_in(ESSENTIAL, *index));
+        let Some(dropped) = optional.max_by_key(|index| (is_in(MINOR, *index), is_uniform(*index), *index))
         else {
             break;
         };
-        kept.retain(|column| *column != gone);
+        kept.retain(|index| *index != dropped);
     }
-    kept
+    let mut spare = width.saturating_sub(total(&kept));
+    let column = |index: usize| {
+        let extra = spare.min(full[index] - narrowest(index));
+        spare -= extra;
+        Column { index, wrap: Some(narrowest(index) + extra).filter(|wrap| *wrap < full[index]) }
+    };
+    kept.into_iter().map(column).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn rows<const N: usize>(rows: &[[&str; N]]) -> Vec<Vec<String>> {
+        rows.iter().map(|row| row.map(str::to_owned).to_vec()).collect()
+    }
+
     #[test]
-    fn what_says_nothing_goes_first_and_the_first_columns_stay() {
-        let columns = ["NAME", "GROUP", "POLICY", "UP", "TARGET"];
-        let row = |cells: [&str; 5]| cells.map(str::to_owned).to_vec();
-        let rows = [row(["db", "site", "p2c", "2/2", "db:1"]), row(["web", "site", "p2c", "1/2", "web:80"])];
-        assert_eq!(that_fit(&columns, &rows, None), [0, 1, 2, 3, 4]);
-        assert_eq!(that_fit(&columns, &rows, Some(32)), [0, 1, 2, 3, 4]);
-        assert_eq!(that_fit(&columns, &rows, Some(30)), [0, 1, 3, 4], "the policy is the same in both");
-        assert_eq!(that_fit(&columns, &rows, Some(20)), [0, 1, 3]);
-        assert_eq!(that_fit(&columns, &rows, Some(1)), [0, 1]);
+    fn minor_then_uniform_columns_are_dropped_first() {
+        let headings = ["NAME", "GROUP", "CREATED", "WEIGHT", "RTT", "STATE"];
+        let rows =
+            rows(&[["db", "site", "1h", "100", "1", "Down"], ["web", "site", "2h", "100", "2", "Down"]]);
+        let kept = |width| fit(&headings, &rows, width).iter().map(|column| column.index).collect::<Vec<_>>();
+        assert_eq!(kept(None), [0, 1, 2, 3, 4, 5]);
+        assert_eq!(kept(Some(40)), [0, 1, 2, 3, 4, 5]);
+        assert_eq!(kept(Some(39)), [0, 1, 3, 4, 5]);
+        assert_eq!(kept(Some(30)), [0, 1, 4, 5], "the weight is the same in both rows");
+        assert_eq!(kept(Some(1)), [0, 1, 5], "the state is kept although it is uniform and last");
+    }
+
+    #[test]
+    fn free_text_wraps_instead_of_displacing_columns() {
+        let long = "word ".repeat(30);
+        let fitted =
+            fit(&["AGENT", "CHECK", "SINCE", "DETAIL"], &rows(&[["a", "db", "1h", &long]]), Some(80));
+        assert_eq!(fitted.iter().map(|column| column.wrap).collect::<Vec<_>>(), [None, None, None, Some(59)]);
+    }
+
+    #[test]
+    fn multiline_cell_is_as_wide_as_its_longest_line() {
+        assert_eq!(fit(&["A", "B", "C"], &rows(&[["1", "2", "one\ntwo"]]), Some(9)).len(), 3);
     }
 }
