@@ -168,7 +168,9 @@ pub const NEEDS_CA: &str = "pass the gateway's CA certificate with --ca";
 /// Adds a remedy to the most common mistake of a first start.
 fn with_advice(error: io::Error) -> io::Error {
     match tls::failure_reason(&error) {
-        "unknown_issuer" => io::Error::other(format!("{error} ({NEEDS_CA})")),
+        "unknown_issuer" => {
+            io::Error::other(format!("certificate is not signed by a trusted CA; {NEEDS_CA}"))
+        }
         _ => error,
     }
 }
