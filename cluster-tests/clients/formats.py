@@ -11,17 +11,11 @@ names = st.from_regex(r"\A[a-z][a-z0-9-]{0,9}[a-z0-9]\Z")
 ports = st.integers(1, 65_535)
 targets = st.builds("{}:{}".format, st.one_of(names, st.ip_addresses(v=4)), ports)
 networks = st.builds("{}/{}".format, st.ip_addresses(v=4), st.integers(0, 32))
-logins = st.builds("user={},password=secret:{}".format, names, names)
 
 FORMATS = {
     "target": targets,
     "listen": st.sampled_from(["", "0", "127.0.0.1:0"]),
-    "probe": st.one_of(st.sampled_from(["", "default", "off"]), st.builds("{}s".format, st.integers(1, 86_400))),
-    "callers": st.one_of(st.sampled_from(["", "open", "token"]), networks),
-    "postgres": logins,
-    "mysql": logins,
-    "sqlserver": logins,
-    "http": st.sampled_from(["on", "tls=on", "host=shop.corp"]),
+    "network": networks,
     "right": st.builds("{}/{}".format, st.one_of(st.just("site-1"), names), st.one_of(st.just("*"), names)),
     "cursor": st.one_of(st.just(""), st.builds("gwy-0k3v9m2xqd.{}.{}".format, ports, ports)),
     "config": st.one_of(
@@ -34,14 +28,40 @@ for name, strategy in FORMATS.items():
 
 # The fuzzer's own user is among these.
 SPARED = {user[field] for user in json.loads(pathlib.Path("users.json").read_text())["users"] for field in ("id", "name")}
-PROTOCOLS = ("postgres", "mysql", "sqlserver", "http")
+ACCOUNT = {"user": "app", "password": {"secret": "db"}}
+SETTINGS = {"postgres": ACCOUNT, "mysql": ACCOUNT, "sqlserver": ACCOUNT, "http": {}, "folder": {"name": "a"}, "commands": {"name": "a"}}
+
+
+def reconcile(body):
+    """Applies the rules between a resource's fields, which the OpenAPI document states only in prose."""
+    blocks = [name for name in SETTINGS if name in body]
+    kind = body.get("type", blocks[0] if blocks else "tcp")
+    if not isinstance(kind, str) or not all(isinstance(body[name], dict) for name in blocks):
+        return
+    for name in blocks:
+        del body[name]
+    if kind in SETTINGS:
+        body[kind] = SETTINGS[kind]
+    if kind in ("folder", "commands"):
+        if isinstance(body.get("target"), str):
+            del body["target"]
+    else:
+        body.setdefault("target", "db.corp:5432")
+    if kind in ("http", "folder", "commands") and body.get("proxy_protocol", True) is True:
+        body["proxy_protocol"] = False
+    if isinstance(body.get("health_check"), dict):
+        body["health_check"] = {"interval": "30s"}
+    if body.get("callers") in ("open", "token") and isinstance(body.get("allowed_networks"), list):
+        del body["allowed_networks"]
+    if body.get("callers") == "networks" and body.get("allowed_networks", []) == []:
+        body["allowed_networks"] = ["10.0.0.0/8"]
 
 
 @schemathesis.hook
 def map_body(context, body):
-    """A target speaks one protocol, and a user belongs to one thing. The document has no words for that."""
+    """Removes fields that exclude each other, which the OpenAPI document does not express."""
     if isinstance(body, dict):
-        for several in (PROTOCOLS, ("group", "customer"), ("org_only", "customer")):
+        for several in (("group", "customer"), ("org_only", "customer")):
             for name in [name for name in several if body.get(name)][1:]:
                 del body[name]
     return body
@@ -51,6 +71,9 @@ def map_body(context, body):
 def before_call(context, case, kwargs):
     """Bodies of the phase that goes through the document's examples and bounds have not come by `map_body`."""
     map_body(context, case.body)
+    is_resource = case.operation.path.endswith(("/resources", "/resources/{name}"))
+    if is_resource and isinstance(case.body, dict) and case.meta and case.meta.generation.mode.is_positive:
+        reconcile(case.body)
     if case.method.upper() != "GET" and str((case.path_parameters or {}).get("user")) in SPARED:
         case.path_parameters["user"] = "nobody"
     # A key is for one change. With the few that are drawn again and again, most changes would not be tried.

@@ -99,7 +99,6 @@ impl OnSite {
         let resource = Resource {
             name: MARK.to_owned(),
             target: self.target.clone(),
-            policy: "p2c".to_owned(),
             description: format!("edit-{document}"),
         };
         let ask = Ask {

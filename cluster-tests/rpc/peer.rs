@@ -58,8 +58,6 @@ pub struct Resource {
     pub name: String,
     #[prost(string, tag = "2")]
     pub target: String,
-    #[prost(string, tag = "3")]
-    pub policy: String,
     #[prost(string, tag = "4")]
     pub description: String,
 }

@@ -210,7 +210,7 @@ impl Api {
                 let at = at.map(|at| (self.host_of(at), at.port()));
                 // Other programs have to be told to use TLS.
                 let at = if speaks.is_some() { named.or(at) } else { at };
-                let login = resource.and_then(|resource| resource.login());
+                let login = resource.and_then(|resource| resource.database()).map(|database| &database.login);
                 ways.push(Way {
                     resource: format!("{}/{name}", group.label()),
                     port: at.as_ref().map_or(0, |(_, port)| u32::from(*port)),

@@ -6,7 +6,6 @@ use thiserror::Error;
 use tonic::{Code, Status, metadata::MetadataValue};
 use tracing::error;
 use warren_core::{
-    config::PolicyError,
     destination::DestinationError,
     id::NameError,
     text::{causes, cut_short},
@@ -162,7 +161,7 @@ macro_rules! invalid {
     };
 }
 
-invalid!(NameError, PolicyError, DestinationError, ConvertError, UserRoleError);
+invalid!(NameError, DestinationError, ConvertError, UserRoleError);
 
 #[cfg(test)]
 mod tests {

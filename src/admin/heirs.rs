@@ -145,7 +145,7 @@ mod tests {
             "resources: {db: {target: 'db:1'}, web: {target: 'old:1'}}\ndestinations: {deny: [10.0.0.0/8]}\n";
         let both = together(inherited, "resources: {web: {target: 'new:1'}}").unwrap();
         let both = GroupConfig::parse("t", &both).unwrap();
-        let targets: Vec<_> = both.resources.values().map(|resource| resource.target.to_string()).collect();
+        let targets: Vec<_> = both.resources.values().map(|resource| resource.kind.to_string()).collect();
         assert_eq!((targets, both.destinations.deny.len()), (vec!["db:1".to_owned(), "new:1".to_owned()], 1));
     }
 }

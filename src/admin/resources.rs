@@ -6,18 +6,18 @@ use std::{
 use tokio::time::sleep;
 use tonic::{Code, Request, Response, Status};
 use warren_core::{
-    config::Resource as Settings,
+    config::{Resource, spec::ResourceSpec},
     id::{AgentId, Name},
     state::Verdict,
 };
 use warren_store::{GroupRecord, Scope, UserRole};
 use warren_traffic::ingress::bind;
 use warren_wire::{
-    convert::{self, SnapshotResource},
+    convert::{self, ConvertError, ResourceMessage, SnapshotResource},
     v1::{
         ChangeResponse, CreateResourceRequest, DeleteResourceRequest, ListResourcesRequest,
-        ListResourcesResponse, Resource, ResourceView, ShowResourceRequest, TestResourceRequest,
-        TestResourceResponse, UpdateResourceRequest, config_change::Change, resources_server::Resources,
+        ListResourcesResponse, ResourceView, ShowResourceRequest, TestResourceRequest, TestResourceResponse,
+        UpdateResourceRequest, config_change::Change, resources_server::Resources,
     },
 };
 
@@ -45,8 +45,9 @@ impl Resources for Services {
         request: Request<CreateResourceRequest>,
     ) -> Result<Response<ResourceView>, Status> {
         let work = |api: Api, actor, asked| async move { api.create_resource(&actor, asked).await };
-        let subject =
-            |asked: &CreateResourceRequest| format!("{}/{} {}", asked.group, asked.name, asked.target);
+        let subject = |asked: &CreateResourceRequest| {
+            format!("{}/{} {}", asked.group, asked.name, asked.target).trim_end().to_owned()
+        };
         self.change(request, "resources.create", work, subject).await
     }
 
@@ -145,30 +146,15 @@ impl Api {
         asked: CreateResourceRequest,
     ) -> Result<ResourceView, Problem> {
         let group = self.find_group(&asked.group).await?;
-        let name: Name = asked.name.parse()?;
-        let resource = Resource {
-            name: asked.name,
-            target: asked.target,
-            policy: asked.policy,
-            description: asked.description,
-            revision: 0,
-            probe: asked.probe,
-            when_down: asked.when_down,
-            proxy_protocol: asked.proxy_protocol,
-            callers: asked.callers,
-            postgres: asked.postgres,
-            mysql: asked.mysql,
-            sqlserver: asked.sqlserver,
-            http: asked.http,
-        };
-        let settings = check(&resource)?;
+        let name: Name = asked.name.parse().map_err(|error| Problem::invalid(format!("name: {error}")))?;
+        let settings = check(asked.to_spec()?)?;
         let observed = self.context.registry.group(group.id);
         let view = observed.and_then(|observed| observed.view.clone());
         if view.is_some_and(|view| view.resources.contains_key(&name)) {
             return Err(Problem::new(
                 Code::AlreadyExists,
                 "resource_exists",
-                format!("resource `{name}` exists already"),
+                format!("resource `{name}` already exists"),
             ));
         }
         let listen =
@@ -176,7 +162,7 @@ impl Api {
         self.check_listen(actor, listen.as_deref().unwrap_or_default())?;
         let mut reservation = self.reserve(&group, actor, &name, listen.as_deref())?;
         reservation.keep().await?;
-        let change = Change::Create(resource);
+        let change = Change::Create(convert::resource(&name, &settings, 0));
         let revision = match self.change_config(&group, actor, asked.expected_revision, change).await {
             Ok(revision) => revision,
             Err(problem) => {
@@ -208,7 +194,7 @@ impl Api {
         let mut gathered = self.gather(group).await?;
         loop {
             let shown = shown(self, &gathered, name, resource);
-            if shown.members_looking == 0 || Instant::now() >= until {
+            if shown.pending_agents == 0 || Instant::now() >= until {
                 return Ok(shown);
             }
             sleep(LOOKED_POLL).await;
@@ -226,7 +212,7 @@ impl Api {
         }
         let named = config.listen.iter().chain([&config.host]).map(ToString::to_string);
         let message = format!(
-            "resources may not listen on {} here, only on {} (an admin without a scope may choose any address)",
+            "listen: address {} is not allowed on this gateway (allowed: {}); only an admin with access to all groups can use other addresses",
             address.ip(),
             named.collect::<Vec<_>>().join(", ")
         );
@@ -254,27 +240,14 @@ impl Api {
             let view = self.seen(&group).await?;
             let known = view.resources.get(&name).ok_or_else(unknown)?;
             let was = &known.resource;
-            let resource = Resource {
-                name: name.to_string(),
-                target: asked.target.clone().unwrap_or_else(|| was.target.to_string()),
-                policy: asked.policy.clone().unwrap_or_else(|| was.policy.to_string()),
-                description: asked.description.clone().unwrap_or_else(|| was.description.clone()),
-                revision: 0,
-                probe: asked.probe.clone().unwrap_or_else(|| was.probe.to_string()),
-                when_down: asked.when_down.clone().unwrap_or_else(|| was.when_down.to_string()),
-                proxy_protocol: asked.proxy_protocol.unwrap_or(was.proxy_protocol),
-                callers: asked.callers.clone().unwrap_or_else(|| was.callers.to_string()),
-                postgres: asked.postgres.clone().unwrap_or_else(|| shown_end(&was.postgres)),
-                mysql: asked.mysql.clone().unwrap_or_else(|| shown_end(&was.mysql)),
-                sqlserver: asked.sqlserver.clone().unwrap_or_else(|| shown_end(&was.sqlserver)),
-                http: asked.http.clone().unwrap_or_else(|| shown_end(&was.http)),
-            };
+            let resource = check(asked.to_spec()?.or_current(was))?;
             let expected = asked.expected_revision.unwrap_or(view.revision);
-            if check(&resource)? == *was && expected == view.revision {
+            if resource == *was && expected == view.revision {
                 // Only the port changes.
                 break;
             }
-            match self.change_config(&group, actor, Some(expected), Change::Put(resource)).await {
+            let change = Change::Put(convert::resource(&name, &resource, 0));
+            match self.change_config(&group, actor, Some(expected), change).await {
                 Ok(_) => break,
                 Err(problem)
                     if problem.reason == "revision_conflict"
@@ -302,12 +275,14 @@ impl Api {
     }
 }
 
-/// Reports mistakes here already, in terms of what the user typed.
-fn check(resource: &Resource) -> Result<Settings, Problem> {
-    if resource.description.len() > DESCRIPTION_BYTES_MAX {
-        return Err(Problem::invalid(format!("description is longer than {DESCRIPTION_BYTES_MAX} bytes")));
+/// Validates a resource before the group sees it, so that errors name the fields of the request.
+fn check(spec: ResourceSpec) -> Result<Resource, Problem> {
+    if spec.description.as_ref().is_some_and(|text| text.len() > DESCRIPTION_BYTES_MAX) {
+        return Err(Problem::invalid(format!(
+            "description: must be at most {DESCRIPTION_BYTES_MAX} bytes long"
+        )));
     }
-    Ok(convert::read_resource(resource)?)
+    Ok(Resource::try_from(spec).map_err(ConvertError::from)?)
 }
 
 pub(super) fn shown(
@@ -325,35 +300,25 @@ pub(super) fn shown(
     });
     let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
     let listen = api.context.ingress.address(gathered.group.id, name);
-    ResourceView {
+    // Unlike the config document, the API also shows default values.
+    let spec = ResourceSpec { when_down: Some(resource.resource.when_down), ..(&resource.resource).into() };
+    let view = ResourceView {
         name: name.to_string(),
         group: gathered.group.name.to_string(),
-        target: resource.resource.target.to_string(),
-        policy: resource.resource.policy.to_string(),
-        description: resource.resource.description.clone(),
         listen: listen.map(|listen| listen.to_string()).unwrap_or_default(),
+        auth: convert::auth(&resource.resource).into(),
         revision: resource.revision,
-        members_up: count(up.count()),
-        members: count(members.len()),
-        members_looking: count(looking.len()),
-        probe: resource.resource.probe.to_string(),
-        when_down: resource.resource.when_down.to_string(),
-        proxy_protocol: resource.resource.proxy_protocol,
-        callers: resource.resource.callers.to_string(),
-        postgres: shown_end(&resource.resource.postgres),
-        mysql: shown_end(&resource.resource.mysql),
-        sqlserver: shown_end(&resource.resource.sqlserver),
-        http: shown_end(&resource.resource.http),
+        healthy_agents: count(up.count()),
+        total_agents: count(members.len()),
+        pending_agents: count(looking.len()),
         host: api
             .host_name(&gathered.group.label(), name, &resource.resource)
             .map(|(host, port)| format!("{host}:{port}"))
             .unwrap_or_default(),
-        troubles: gathered.troubles_of(name),
+        problems: gathered.troubles_of(name),
         // The group's view may be behind what has just been changed.
         config_revision: gathered.view().map_or(0, |view| view.revision).max(resource.revision),
-    }
-}
-
-fn shown_end<T: ToString>(end: &Option<Box<T>>) -> String {
-    end.as_ref().map(|end| end.to_string()).unwrap_or_default()
+        ..Default::default()
+    };
+    view.with_spec(spec.with_callers(&resource.resource.callers))
 }

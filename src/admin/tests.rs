@@ -4,12 +4,12 @@ use warren_traffic::registry::Out;
 use warren_traffic::requester::REASON;
 use warren_traffic::testing::until;
 use warren_wire::v1::{
-    CreateCustomerRequest, CreateGroupRequest, CreateResourceRequest, CreateTokenRequest, CreateUserRequest,
-    DeleteGroupRequest, DeleteResourceRequest, DeleteUserRequest, DrillAgentRequest, GetConfigRequest,
-    GroupStatusRequest, Intent, ListAgentsRequest, ListAuditRequest, ListGroupsRequest, ListResourcesRequest,
-    ListTokensRequest, ListUsersRequest, RevokeAgentRequest, RevokeTokenRequest, RollbackConfigRequest,
-    RotateTokensRequest, SetAgentIntentRequest, SetAgentTierRequest, SetAgentWeightRequest, SetConfigRequest,
-    UpdateResourceRequest,
+    BalancingPolicy, CreateCustomerRequest, CreateGroupRequest, CreateResourceRequest, CreateTokenRequest,
+    CreateUserRequest, DeleteGroupRequest, DeleteResourceRequest, DeleteUserRequest, DrillAgentRequest,
+    GetConfigRequest, GroupStatusRequest, Intent, ListAgentsRequest, ListAuditRequest, ListGroupsRequest,
+    ListResourcesRequest, ListTokensRequest, ListUsersRequest, RevokeAgentRequest, RevokeTokenRequest,
+    RollbackConfigRequest, RotateTokensRequest, SetAgentIntentRequest, SetAgentTierRequest,
+    SetAgentWeightRequest, SetConfigRequest, UpdateResourceRequest,
 };
 
 use crate::revoked::Leavers;
@@ -223,7 +223,7 @@ async fn a_resource_lives_from_create_to_delete() {
     let admin = world.admin();
     let site = world.site("site").await;
     let made = admin.resources().create(create("127.0.0.1:0")).await.unwrap().into_inner();
-    assert_eq!((made.revision, made.policy.as_str(), made.members_up), (1, "p2c", 1));
+    assert_eq!((made.revision, made.policy(), made.healthy_agents), (1, BalancingPolicy::P2c, 1));
     let port = made.listen.strip_prefix("127.0.0.1:").unwrap().parse::<u16>().unwrap();
     assert_ne!(port, 0);
     // The resource is listed at once, and its port is open.
@@ -236,11 +236,14 @@ async fn a_resource_lives_from_create_to_delete() {
     let update = UpdateResourceRequest {
         group: "site".into(),
         name: "db".into(),
-        policy: Some("round-robin".into()),
+        policy: BalancingPolicy::RoundRobin.into(),
         ..Default::default()
     };
     let updated = admin.resources().update(update).await.unwrap().into_inner();
-    assert_eq!((updated.target, updated.policy, updated.revision), (made.target, "round-robin".into(), 2));
+    assert_eq!(
+        (updated.target, updated.policy, updated.revision),
+        (made.target, BalancingPolicy::RoundRobin.into(), 2)
+    );
     assert_eq!(updated.listen, made.listen);
     let stale = DeleteResourceRequest { group: "site".into(), name: "db".into(), expected_revision: Some(1) };
     let refused = admin.resources().delete(stale.clone()).await.unwrap_err();
@@ -266,7 +269,7 @@ async fn an_operator_opens_no_port_on_an_address_that_the_gateway_does_not_name(
         let user = world.client(&admin.users().create(asked).await.unwrap().into_inner().token);
         let denied = user.resources().create(create("0.0.0.0:0")).await.unwrap_err();
         assert_eq!(reason(&denied), (Code::PermissionDenied, "listen_denied"));
-        assert!(denied.message().contains("only on 127.0.0.1"), "{}", denied.message());
+        assert!(denied.message().contains("allowed: 127.0.0.1"), "{}", denied.message());
         user.resources().create(create("127.0.0.1:0")).await.unwrap();
         let gone = DeleteResourceRequest { group: "site".into(), name: "db".into(), expected_revision: None };
         user.resources().delete(gone).await.unwrap();
@@ -291,7 +294,7 @@ async fn what_the_group_refuses_leaves_no_port_behind() {
     assert_eq!(world.context.ingress.address(site.group, &name), None);
     for bad in [
         CreateResourceRequest { target: "db".into(), ..create("") },
-        CreateResourceRequest { policy: "best".into(), ..create("") },
+        CreateResourceRequest { policy: 99, ..create("") },
         CreateResourceRequest { name: "D B".into(), ..create("") },
     ] {
         let refused = admin.resources().create(bad).await.unwrap_err();

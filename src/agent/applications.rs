@@ -3,7 +3,7 @@
 //! A connection to the application is there before the gateway hears that the session is open. So an application that this
 //! member cannot reach costs no request: another member gets it.
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use hyper::header::{self, HeaderName, HeaderValue};
@@ -14,7 +14,7 @@ use warren_access::{
     target::{self, Judgement, OwnCertificate, TargetStream, TargetTlsError},
 };
 use warren_core::{
-    config::{Credentials, Http, HttpTls, OAuth, Resource},
+    config::{Credentials, Http, HttpTls, OAuth, Offer, ResourceKind},
     destination::Target,
     id::Name,
 };
@@ -60,10 +60,37 @@ enum Addition {
 
 /// An application, as its resource describes it.
 #[derive(Debug, Clone)]
-struct Application {
-    resource: Resource,
+pub(crate) struct Application {
     http: Http,
     key: Key,
+}
+
+/// What answers the requests to an HTTP-based resource.
+#[derive(Debug, Clone)]
+pub(crate) enum Upstream {
+    Application(Box<Application>),
+    Folder(Name),
+    Commands(Name),
+}
+
+impl Upstream {
+    /// `None` for what this agent serves itself.
+    fn application(&self) -> Option<&Application> {
+        match self {
+            Self::Application(application) => Some(application),
+            Self::Folder(_) | Self::Commands(_) => None,
+        }
+    }
+}
+
+impl fmt::Display for Upstream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Application(application) => application.key.target.fmt(f),
+            Self::Folder(name) => write!(f, "folder {name}"),
+            Self::Commands(name) => write!(f, "command set {name}"),
+        }
+    }
 }
 
 impl Applications {
@@ -75,26 +102,27 @@ impl Applications {
     /// Finds a connection for the request that is about to come. Further ones may come while `is_current` holds.
     pub(crate) async fn open(
         &self,
-        (name, resource): (&str, &Resource),
-        http: &Http,
+        (name, upstream): (&str, Upstream),
         preface: Preface,
         (within, is_current): (Duration, IsCurrent),
     ) -> Result<Exchange, LoginFailure> {
-        let application = self.application(resource, http, preface.is_http2);
-        let credentials = self.credentials(&application, within).await?;
+        let credentials = match upstream.application() {
+            Some(application) => self.credentials(application, within).await?,
+            None => None,
+        };
         // The application may close a kept connection just when the request arrives there.
         // Servers of gRPC keep theirs open, and a new one for each call would be dear.
         let may_keep = preface.may_repeat || preface.is_http2;
-        let kept = if may_keep { self.pool.take(&application.key) } else { None };
+        let kept = upstream.application().filter(|_| may_keep).and_then(|known| self.pool.take(&known.key));
         let is_kept = kept.is_some();
         let line = match kept {
             Some(line) => line,
-            None => self.dial(&application, within).await?,
+            None => self.dial(&upstream, within).await?,
         };
         let may_repeat = preface.may_repeat && is_kept;
         Ok(Exchange::new(
             self.clone(),
-            (name, application),
+            (name, upstream),
             (preface.is_http2, may_repeat),
             credentials,
             line,
@@ -105,31 +133,45 @@ impl Applications {
     /// Whether the application can be reached and the site's secret is there. It gets no request.
     pub(crate) async fn look(
         &self,
-        resource: &Resource,
+        target: &Target,
         http: &Http,
         within: Duration,
     ) -> Result<(), LoginFailure> {
-        let application = self.application(resource, http, false);
+        let application = self.application(target, http, false);
         self.credentials(&application, within).await?;
-        if let Some(offer) = resource.target.offer() {
-            return self.offers.look(offer, within).await.map_err(LoginFailure::NotOffered);
-        }
         match application.key.tls {
-            HttpTls::Off => Ok(self.targets.look(&resource.target, within).await?),
+            HttpTls::Off => Ok(self.targets.look(target, within).await?),
             _ => self.connect(&application, within).await.map(drop),
         }
     }
 
-    fn application(&self, resource: &Resource, http: &Http, is_http2: bool) -> Application {
+    /// Checks that this agent can serve a folder or a command set.
+    pub(crate) async fn check_offer(&self, offer: Offer<'_>, within: Duration) -> Result<(), LoginFailure> {
+        self.offers.look(offer, within).await.map_err(LoginFailure::NotOffered)
+    }
+
+    /// `None` for resources that are not served over HTTP.
+    pub(crate) fn upstream(&self, kind: &ResourceKind, is_http2: bool) -> Option<Upstream> {
+        match kind {
+            ResourceKind::Http(target, http) => {
+                Some(Upstream::Application(Box::new(self.application(target, http, is_http2))))
+            }
+            ResourceKind::Folder(name) => Some(Upstream::Folder(name.clone())),
+            ResourceKind::Commands(name) => Some(Upstream::Commands(name.clone())),
+            ResourceKind::Tcp(_) | ResourceKind::Database(_) => None,
+        }
+    }
+
+    fn application(&self, target: &Target, http: &Http, is_http2: bool) -> Application {
         let key = Key {
             rules: self.targets.rules(),
-            target: resource.target.clone(),
-            tls: http.tls_at(&resource.target),
+            target: target.clone(),
+            tls: http.tls_at(target),
             certificate: http.certificate.as_ref().map(|own| own.secret.clone()),
-            authority: http.authority_at(&resource.target),
+            authority: http.authority_at(target),
             is_http2,
         };
-        Application { resource: resource.clone(), http: http.clone(), key }
+        Application { http: http.clone(), key }
     }
 
     /// A secret, if it is for this server. Whoever makes resources could name a server of their own.
@@ -143,7 +185,7 @@ impl Applications {
 
     async fn certificate(&self, application: &Application) -> Result<Option<OwnCertificate>, LoginFailure> {
         let Some(name) = &application.key.certificate else { return Ok(None) };
-        let own = OwnCertificate::read(&self.secret_for(name, &application.resource.target).await?);
+        let own = OwnCertificate::read(&self.secret_for(name, &application.key.target).await?);
         own.map(Some).map_err(|source| LoginFailure::Certificate { secret: name.clone(), source })
     }
 
@@ -153,7 +195,7 @@ impl Applications {
         application: &Application,
         within: Duration,
     ) -> Result<Option<Addition>, LoginFailure> {
-        let target = &application.resource.target;
+        let target = &application.key.target;
         if let Some(name) = &application.key.certificate {
             // A kept connection has shown it already. The site may have taken it back since.
             self.secret_for(name, target).await?;
@@ -222,8 +264,7 @@ impl Applications {
                 (HttpTls::Ca(roots), true) => HttpTls::Ca(roots.clone()),
                 (_, true) => HttpTls::On,
             };
-            let resource = Resource::new(target.clone());
-            let server = self.application(&resource, &Http { tls: Some(tls), ..Http::default() }, false);
+            let server = self.application(target, &Http { tls: Some(tls), ..Http::default() }, false);
             let told = |why: String| unusable(&server, &why);
             if let Some(kept) = kept.as_ref().filter(|kept| kept.is_for(secret)) {
                 return kept.answer.clone().map_err(told);
@@ -237,21 +278,22 @@ impl Applications {
         timeout(within, fetching).await.map_err(late)?
     }
 
-    async fn dial(&self, application: &Application, within: Duration) -> Result<Line, LoginFailure> {
-        let line = match application.resource.target.offer() {
-            Some(offer) => {
-                let connected = self.offers.connect(offer, within).await;
-                Line::begin(connected.map_err(LoginFailure::NotOffered)?, false).await
-            }
-            None => {
+    async fn dial(&self, upstream: &Upstream, within: Duration) -> Result<Line, LoginFailure> {
+        let offer = match upstream {
+            Upstream::Application(application) => {
                 let mut stream = self.connect(application, within).await?;
                 let end_point = stream.end_point();
                 stream.avoid_copies();
                 let line = Line::begin(stream, application.key.is_http2).await;
-                line.map(|line| line.ending_at(end_point))
+                let line = line.map_err(|error| unusable(application, &error.to_string()))?;
+                return Ok(line.ending_at(end_point));
             }
+            Upstream::Folder(name) => Offer::Folder(name.as_str()),
+            Upstream::Commands(name) => Offer::Commands(name.as_str()),
         };
-        line.map_err(|error| unusable(application, &error.to_string()))
+        let stream = self.offers.connect(offer, within).await.map_err(LoginFailure::NotOffered)?;
+        let line = Line::begin(stream, false).await;
+        line.map_err(|error| LoginFailure::NotOffered(format!("failed to open {upstream}: {error}")))
     }
 
     async fn connect(
@@ -259,7 +301,7 @@ impl Applications {
         application: &Application,
         within: Duration,
     ) -> Result<TargetStream, LoginFailure> {
-        let target = &application.resource.target;
+        let target = &application.key.target;
         let socket = self.targets.dial(target, within).await?;
         let judgement = match &application.key.tls {
             HttpTls::Off => return Ok(TargetStream::Plain(socket)),
@@ -287,5 +329,5 @@ impl Applications {
 
 fn unusable(application: &Application, why: &str) -> LoginFailure {
     let source = LoginError::Refused(why.to_owned());
-    LoginFailure::Login { target: application.resource.target.to_string(), source }
+    LoginFailure::Login { target: application.key.target.to_string(), source }
 }

@@ -15,7 +15,7 @@ use warren_access::{
     target::{Judgement, OwnCertificate, OwnCertificateError, TargetStream},
 };
 use warren_core::{
-    config::{Login, Resource, Speaks, TargetTls},
+    config::{Database, Engine, Login, TargetTls},
     destination::Target,
     id::Name,
     judge::Evidence,
@@ -129,12 +129,12 @@ impl Logins {
     pub(crate) async fn log_in(
         &self,
         socket: TcpStream,
-        (resource, login): (&Resource, &Login),
+        (resource, login): (&Database, &Login),
         (preface, caller): (&[u8], &str),
         within: Duration,
     ) -> Result<Reached, LoginFailure> {
         let work = async {
-            if resource.speaks() == Some(Speaks::Sqlserver) {
+            if resource.engine == Engine::Sqlserver {
                 return self.log_in_sqlserver(socket, (resource, login), (preface, caller), within).await;
             }
             match First::parse(preface)? {
@@ -157,19 +157,19 @@ impl Logins {
     /// Whether the site's account can log in.
     pub(crate) async fn look(
         &self,
-        resource: &Resource,
+        resource: &Database,
         login: &Login,
         within: Duration,
     ) -> Result<(), LoginFailure> {
         let socket = self.targets.dial(&resource.target, within).await?;
-        if resource.speaks() == Some(Speaks::Mysql) {
+        if resource.engine == Engine::Mysql {
             return match self.greet(socket, (resource, login), within).await? {
                 Ok(greeted) => greeted.look().await,
                 // A server that is full answers: it is up.
                 Err(_) => Ok(()),
             };
         }
-        let (preface, goodbye) = if resource.speaks() == Some(Speaks::Sqlserver) {
+        let (preface, goodbye) = if resource.engine == Engine::Sqlserver {
             (Wish::of_program("warren-probe").to_preface(), &[][..])
         } else {
             let mut startup = Startup::new("warren");
@@ -196,7 +196,7 @@ impl Logins {
     async fn start(
         &self,
         mut socket: TcpStream,
-        (resource, login): (&Resource, &Login),
+        (resource, login): (&Database, &Login),
         (startup, caller): (Startup, &str),
         within: Duration,
     ) -> Result<Reached, LoginFailure> {
@@ -254,7 +254,7 @@ impl Logins {
     async fn secure(
         &self,
         socket: TcpStream,
-        resource: &Resource,
+        resource: &Database,
         login: &Login,
     ) -> Result<(TargetStream, Rules), LoginFailure> {
         let Terms { judgement, required, rules } = self.terms(&socket, resource, login).await?;
@@ -265,7 +265,7 @@ impl Logins {
     async fn terms(
         &self,
         socket: &TcpStream,
-        resource: &Resource,
+        resource: &Database,
         login: &Login,
     ) -> Result<Terms, LoginFailure> {
         let (target, address) = (&resource.target, socket.peer_addr().ok().map(|address| address.ip()));
@@ -310,7 +310,7 @@ fn account<'a>(login: &'a Login, password: &'a Secret, caller: &'a str) -> Accou
     }
 }
 
-fn failed(resource: &Resource, source: LoginError) -> LoginFailure {
+fn failed(resource: &Database, source: LoginError) -> LoginFailure {
     LoginFailure::Login { target: resource.target.to_string(), source }
 }
 

@@ -283,8 +283,12 @@ fn read_introduction(answer: v1::DiscoverResponse, me: AgentId) -> Introduction 
 /// The command that gives the group the app's resource; `None` if the group has it.
 fn declaration(view: &GroupView, app: &App) -> Option<Command> {
     let resource = match view.state.config.resources.get(&app.name) {
-        Some(known) if known.target == app.target => return None,
-        Some(known) => Resource { target: app.target.clone(), ..known.clone() },
+        Some(known) if known.target() == Some(&app.target) => return None,
+        Some(known) => {
+            // The group rejects this for anything but a TCP resource that this agent declared.
+            let kind = known.kind.with_target(app.target.clone()).unwrap_or_else(|| app.resource().kind);
+            Resource { kind, ..known.clone() }
+        }
         None => app.resource(),
     };
     let change = Change::PutResource { name: app.name.clone(), resource };
@@ -319,7 +323,8 @@ mod tests {
         state.config.resources.insert(app.name.clone(), known.clone());
         assert_eq!(declaration(&view(state.clone()), &app), None);
 
-        state.config.resources.get_mut(&app.name).unwrap().target = "old:1".parse().unwrap();
+        state.config.resources.get_mut(&app.name).unwrap().kind =
+            Resource::new("old:1".parse().unwrap()).kind;
         let Some(Command::Config { change: Change::PutResource { resource, .. }, .. }) =
             declaration(&view(state), &app)
         else {

@@ -4,9 +4,8 @@
 //! request ─▶ exchange ─┬▶ POST /reindex, POST /mcp ─▶ values checked ─▶ program ─▶ its output and exit code
 //!                      └▶ GET, PUT, PROPFIND …     ─▶ files below one folder
 //! ```
-//! An offer is an HTTP application within the agent. A resource names it by a target such as `tools.commands.warren:80`. No name
-//! server is asked for that name, and no port is opened. So the group's config can say who may call, and never what is run or
-//! read.
+//! An offer is an HTTP application within the agent. A resource of type `folder` or `commands` refers to it by name, and
+//! no port is opened. So the group's config can say who may call, and never what is run or read.
 
 use std::{
     collections::BTreeMap,
@@ -27,7 +26,7 @@ use tokio::{
     time::timeout,
 };
 use warren_access::commands::Command;
-use warren_core::{destination::Offer, id::Name};
+use warren_core::{config::Offer, id::Name};
 
 use crate::config::Live;
 
@@ -46,7 +45,7 @@ use resident::Residents;
 /// Bytes between the exchange and the offer.
 const BUFFER: usize = 256 << 10;
 
-/// Commands that callers reach under one target.
+/// Commands that callers reach through one resource.
 pub(crate) type Set = BTreeMap<Name, Command>;
 
 /// Cheap to clone.

@@ -17,7 +17,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use warren_core::{
     backoff::Backoff,
-    destination::Target,
+    config::ResourceKind,
     id::Name,
     judge::Evidence,
     state::{Command, RequestId, Verdict, VerdictChange},
@@ -70,7 +70,7 @@ pub(crate) struct Ears {
 #[derive(Debug)]
 struct Look {
     name: Name,
-    target: Target,
+    kind: ResourceKind,
     evidence: Evidence,
     detail: String,
 }
@@ -135,7 +135,7 @@ impl Probes {
 
     fn begin_due(&mut self) {
         while self.looking.len() < PROBING_MAX
-            && let Some((name, target)) = self.board.take_due(Instant::now())
+            && let Some((name, kind)) = self.board.take_due(Instant::now())
         {
             let looker = self.looker.clone();
             self.looking.spawn(async move {
@@ -143,7 +143,7 @@ impl Probes {
                     Ok(()) => (Evidence::Good, String::new()),
                     Err(failure) => (failure.evidence(), short(failure.to_string())),
                 };
-                Look { name, target, evidence, detail }
+                Look { name, kind, evidence, detail }
             });
         }
     }
@@ -154,10 +154,10 @@ impl Probes {
     }
 
     fn judge(&mut self, look: Look) {
-        let Look { name, target, evidence, detail } = look;
+        let Look { name, kind, evidence, detail } = look;
         let interval = self.live.borrow().probe_interval;
         let now = Instant::now();
-        let changed = self.board.judge(&name, &target, evidence, &detail, interval, now, rand::random());
+        let changed = self.board.judge(&name, &kind, evidence, &detail, interval, now, rand::random());
         tracing::trace!(resource = %name, success = evidence == Evidence::Good, "health check finished");
         self.tell(&name, changed, &detail);
     }

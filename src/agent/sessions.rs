@@ -18,7 +18,7 @@ use tokio::{
 };
 use warren_access::{account::ServerError, http::Preface, mysql, sqlserver::Wish, target::TargetStream};
 use warren_core::{
-    config::{Resource, Speaks},
+    config::{Engine, Resource, ResourceKind},
     id::Name,
     state::Revision,
     trace::{TraceId, Tracer},
@@ -226,9 +226,11 @@ impl Sessions {
         let within = request.deadline.min(self.0.live.borrow().dial_timeout);
         let name: Name = request.name.parse().map_err(|_| DialFailure::Unknown(request.name.clone()))?;
         let resource = self.0.view.borrow().state.config.resources.get(&name).cloned();
-        if let Some(resource) = resource.filter(|resource| {
+        if let Some(resource) = resource.filter(|resource| match resource.kind {
             // There is nothing to dial for what this agent serves itself.
-            resource.target.offer().is_some() || resource.http.is_some() && request.preface > 0
+            ResourceKind::Folder(_) | ResourceKind::Commands(_) => true,
+            ResourceKind::Http(..) => request.preface > 0,
+            ResourceKind::Tcp(_) | ResourceKind::Database(_) => false,
         }) {
             let exchange = self.exchange(incoming, &resource, within).await;
             return exchange.map(|exchange| (seat, Target::Application(Box::new(exchange))));
@@ -243,15 +245,15 @@ impl Sessions {
         self.0.meters.dial.record(took);
         let resource = self.0.view.borrow().state.config.resources.get(&name).cloned();
         let Some((resource, login)) =
-            resource.as_ref().and_then(|resource| Some((resource, resource.login()?)))
+            resource.as_ref().and_then(Resource::database).map(|database| (database, &database.login))
         else {
             // The gateway has heard of a login that is not here any more, or not yet.
             return if request.preface == 0 { Ok((seat, Target::Socket(socket))) } else { Err(differs()) };
         };
         let preface = incoming.preface().await.map_err(|cut| busy(&cut.to_string()))?;
         let left = within.saturating_sub(begun.elapsed());
-        let reached = match resource.speaks() {
-            Some(Speaks::Mysql) if *preface == *mysql::GREET => {
+        let reached = match resource.engine {
+            Engine::Mysql if *preface == *mysql::GREET => {
                 let greeted = self.0.logins.greet(socket, (resource, login), left).await;
                 greeted.map(|greeted| match greeted {
                     Ok(greeted) => Target::Greeted(Box::new(greeted)),
@@ -261,8 +263,8 @@ impl Sessions {
                     }
                 })
             }
-            Some(speaks @ (Speaks::Postgres | Speaks::Sqlserver))
-                if *preface != *mysql::GREET && Wish::is_in(&preface) == (speaks == Speaks::Sqlserver) =>
+            engine @ (Engine::Postgres | Engine::Sqlserver)
+                if *preface != *mysql::GREET && Wish::is_in(&preface) == (engine == Engine::Sqlserver) =>
             {
                 let caller = (&*preface, &*request.caller_name);
                 self.0.logins.log_in(socket, (resource, login), caller, left).await.map(Target::LoggedIn)
@@ -281,16 +283,16 @@ impl Sessions {
     ) -> Result<Exchange, No> {
         let busy = |detail: String| No { result: OpenResult::Busy, detail };
         let preface = incoming.preface().await.map_err(|cut| busy(cut.to_string()))?;
-        let (Some(preface), Some(http)) = (Preface::parse(&preface), &resource.http) else {
-            return Err(differs());
-        };
+        let preface = Preface::parse(&preface).ok_or_else(differs)?;
+        let upstream =
+            self.0.logins.applications.upstream(&resource.kind, preface.is_http2).ok_or_else(differs)?;
         let (view, name, first) = (self.0.view.clone(), incoming.request().name.clone(), resource.clone());
         let is_current = Box::new(move || {
             let name: Result<Name, _> = name.parse();
             name.is_ok_and(|name| view.borrow().state.config.resources.get(&name) == Some(&first))
         });
-        let named = (&*incoming.request().name, resource);
-        let opened = self.0.logins.applications.open(named, http, preface, (within, is_current)).await;
+        let named = (&*incoming.request().name, upstream);
+        let opened = self.0.logins.applications.open(named, preface, (within, is_current)).await;
         opened.map_err(|failure| No::of(&incoming.request().name, &failure))
     }
 
@@ -303,7 +305,7 @@ impl Sessions {
         took: Duration,
     ) -> Dial {
         let view = self.0.view.borrow();
-        let target = view.state.config.resources.get(name).map(|resource| resource.target.clone());
+        let target = view.state.config.resources.get(name).and_then(Resource::target).cloned();
         let (peer, result, detail) = match dialled {
             Ok(socket) => (socket.peer_addr().ok(), OpenResult::Ok, String::new()),
             Err(failure) => (None, failure.result(), failure.to_string()),

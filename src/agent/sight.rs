@@ -195,7 +195,7 @@ impl Sight {
             SeenResource {
                 name: name.to_string(),
                 description: resource.description.clone(),
-                target: resource.target.to_string(),
+                target: resource.kind.to_string(),
                 agent_health: verdicts.collect(),
             }
         });

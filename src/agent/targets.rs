@@ -91,17 +91,17 @@ impl Targets {
         let view = self.view.borrow().clone();
         let found = view.state.config.resources.get(resource);
         let found = found.ok_or_else(|| DialFailure::Unknown(resource.to_string()))?;
-        let mut dialled = self.dial(&found.target, within).await;
+        let target = found.target().ok_or_else(|| DialFailure::Unknown(resource.to_string()))?;
+        let mut dialled = self.dial(target, within).await;
         if let (true, Ok(socket)) = (found.proxy_protocol, &mut dialled)
             && let Err(source) = introduce(socket, caller).await
         {
-            dialled = Err(DialFailure::Internal { target: found.target.clone(), source });
+            dialled = Err(DialFailure::Internal { target: target.clone(), source });
         }
         if let (Probe::Off, Some(hears)) = (found.probe, &self.hears) {
             let failure = dialled.as_ref().err().map(ToString::to_string);
             // A full channel already holds enough reports.
-            let _ =
-                hears.try_send(Heard { resource: resource.clone(), target: found.target.clone(), failure });
+            let _ = hears.try_send(Heard { resource: resource.clone(), target: target.clone(), failure });
         }
         dialled
     }

@@ -1,10 +1,9 @@
 //! The configuration that the members of a group share: resources, and the allowed destinations.
 
-use std::{collections::BTreeMap, fmt, net::IpAddr, str::FromStr};
+use std::{collections::BTreeMap, fmt, net::IpAddr};
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 use serde_json::Value;
-use thiserror::Error;
 
 use crate::{
     destination::{Rules, Target},
@@ -14,17 +13,26 @@ use crate::{
 
 mod admits;
 mod document;
+mod flags;
 mod http;
+mod keyword;
+mod kind;
 mod login;
 mod oauth;
 mod options;
+pub mod spec;
 
 pub use admits::{Admits, AdmitsError};
 pub use document::{Document, Listen, ListenError};
-pub use http::{Credentials, Host, Http, HttpError, HttpTls};
-pub use login::{Login, LoginError, SecretRef, Speaks, TargetTls};
+pub use flags::SettingsError;
+pub use http::{Credentials, Host, Http, HttpTls};
+pub use keyword::KeywordError;
+use keyword::keywords;
+pub use kind::{Database, Engine, Offer, ResourceKind, ResourceType};
+pub use login::{Login, SecretRef, Speaks, TargetTls};
 pub use oauth::{OAuth, TokenUrl, TokenUrlError};
-pub use options::{Probe, ProbeError, WhenDown, WhenDownError};
+pub use options::{Probe, ProbeError, WhenDown};
+use spec::{ResourceSpec, SpecError};
 
 /// The most resources in one group. The whole state fits in one snapshot, and each gateway watches it.
 pub const RESOURCES_MAX: usize = 1_000;
@@ -40,84 +48,33 @@ pub struct GroupConfig {
     pub destinations: Rules,
 }
 
-/// A named service behind the firewall.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+/// A named service behind the firewall. [`ResourceSpec`] is its serialized form.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Deserialize)]
+#[serde(try_from = "ResourceSpec")]
 pub struct Resource {
-    pub target: Target,
-    #[serde(default)]
+    pub kind: ResourceKind,
     pub policy: Policy,
-    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub description: String,
-    #[serde(default, skip_serializing_if = "Probe::is_usual")]
     pub probe: Probe,
-    #[serde(default, skip_serializing_if = "WhenDown::is_refuse")]
     pub when_down: WhenDown,
     /// Sends the caller's address to the target first, by the PROXY protocol, version 2. The target must
     /// expect that.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub proxy_protocol: bool,
     /// Who may connect to the resource's port.
-    #[serde(default, skip_serializing_if = "Admits::is_open")]
     pub callers: Admits,
-    /// The target is a PostgreSQL server. Callers log in with their tokens, and agents with this account.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub postgres: Option<Box<Login>>,
-    /// The same for a server of MySQL or MariaDB.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub mysql: Option<Box<Login>>,
-    /// The same for a SQL Server.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub sqlserver: Option<Box<Login>>,
-    /// The target is an HTTP application. Each request is a session. A resource has one of the four at most.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub http: Option<Box<Http>>,
 }
 
-/// How the sessions of a resource are distributed over the members.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Policy {
-    /// Draws two members at random and takes the better one.
-    #[default]
-    P2c,
-    RoundRobin,
-    LeastSessions,
-    /// Sends the same caller to the same member.
-    Sticky,
-}
-
-impl Policy {
-    pub const ALL: [Self; 4] = [Self::P2c, Self::RoundRobin, Self::LeastSessions, Self::Sticky];
-
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::P2c => "p2c",
-            Self::RoundRobin => "round-robin",
-            Self::LeastSessions => "least-sessions",
-            Self::Sticky => "sticky",
-        }
-    }
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("`{0}` is not a policy, expected p2c, round-robin, least-sessions or sticky")]
-pub struct PolicyError(String);
-
-impl FromStr for Policy {
-    type Err = PolicyError;
-
-    fn from_str(text: &str) -> Result<Self, PolicyError> {
-        Self::ALL
-            .into_iter()
-            .find(|policy| policy.as_str() == text)
-            .ok_or_else(|| PolicyError(text.to_owned()))
-    }
-}
-
-impl fmt::Display for Policy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
+keywords! {
+    /// How the sessions of a resource are distributed over the agents.
+    #[derive(Default)]
+    Policy {
+        /// Power of two choices: picks two agents at random and uses the better one.
+        #[default]
+        P2c = "p2c",
+        RoundRobin = "round_robin",
+        LeastSessions = "least_sessions",
+        /// Sends the same caller to the same agent.
+        Sticky = "sticky",
     }
 }
 
@@ -129,7 +86,8 @@ impl GroupConfig {
 
     /// Writes the document that [`Self::parse`] can read.
     pub fn to_yaml(&self) -> String {
-        serde_saphyr::to_string(self).unwrap_or_else(|error| format!("# cannot be shown: {error}\n"))
+        serde_saphyr::to_string(self)
+            .unwrap_or_else(|error| format!("# failed to serialize the config: {error}\n"))
     }
 
     /// One readable line for each difference: `+ resource db ...`.
@@ -160,41 +118,52 @@ impl GroupConfig {
 }
 
 impl Resource {
-    /// A resource with the default settings.
+    /// A TCP resource with the default settings.
     pub fn new(target: Target) -> Self {
         Self {
-            target,
+            kind: ResourceKind::Tcp(target),
             policy: Policy::default(),
             description: String::new(),
             probe: Probe::default(),
             when_down: WhenDown::default(),
             proxy_protocol: false,
             callers: Admits::default(),
-            postgres: None,
-            mysql: None,
-            sqlserver: None,
-            http: None,
         }
     }
 
-    /// The site's account at the target, if the gateway takes callers' logins.
-    pub fn login(&self) -> Option<&Login> {
-        self.postgres.as_deref().or(self.mysql.as_deref()).or(self.sqlserver.as_deref())
+    pub fn resource_type(&self) -> ResourceType {
+        self.kind.resource_type()
+    }
+
+    /// The address that agents connect to. `None` for folders and commands.
+    pub fn target(&self) -> Option<&Target> {
+        self.kind.target()
+    }
+
+    /// The database server and the site's account, for the three database types.
+    pub fn database(&self) -> Option<&Database> {
+        match &self.kind {
+            ResourceKind::Database(database) => Some(database),
+            ResourceKind::Tcp(_)
+            | ResourceKind::Http(..)
+            | ResourceKind::Folder(_)
+            | ResourceKind::Commands(_) => None,
+        }
     }
 
     /// The protocol that the gateway speaks with callers. `None` if it passes their bytes on unread.
     pub fn speaks(&self) -> Option<Speaks> {
-        let mysql = self.mysql.as_ref().map(|_| Speaks::Mysql);
-        let sqlserver = self.sqlserver.as_ref().map(|_| Speaks::Sqlserver);
-        let http = self.http.as_ref().map(|_| Speaks::Http);
-        self.postgres.as_ref().map(|_| Speaks::Postgres).or(mysql).or(sqlserver).or(http)
+        self.resource_type().protocol()
     }
 
-    /// Whether callers at the resource's port must show a token. The site's own secrets, programs and folders are for known callers only.
+    /// Whether every caller needs a token. That is always so when a resource uses the site's credentials, files or commands.
     pub fn wants_token(&self) -> bool {
-        let has_credentials = self.http.as_ref().is_some_and(|http| http.secrets().next().is_some());
-        let is_sites_own = self.login().is_some() || has_credentials || self.target.offer().is_some();
-        self.callers == Admits::Token || is_sites_own
+        let is_privileged = match &self.kind {
+            ResourceKind::Tcp(_) => false,
+            ResourceKind::Http(_, http) => http.secrets().next().is_some(),
+            ResourceKind::Database(_) | ResourceKind::Folder(_) | ResourceKind::Commands(_) => true,
+        };
+        is_privileged || self.callers == Admits::Token
     }
 
     /// Who may connect to the resource's port. Where the gateway takes tokens there, `token` closes no port.
@@ -213,56 +182,34 @@ impl Resource {
         self.callers == Admits::Token && self.speaks().is_none()
     }
 
-    /// Checks what no single setting can show.
-    pub fn check(&self) -> Result<(), HttpError> {
-        let logins = [&self.postgres, &self.mysql, &self.sqlserver].map(|login| login.is_some());
-        let protocols = logins.into_iter().chain([self.http.is_some()]);
-        if protocols.filter(|is_spoken| *is_spoken).count() > 1 {
-            return Err(LoginError::Several.into());
-        }
-        if self.http.is_some() && self.proxy_protocol {
-            return Err(HttpError::ProxyProtocol);
-        }
-        if self.http.is_none() && self.target.offer().is_some() {
-            return Err(HttpError::Offer);
-        }
-        if let Some(http) = &self.http
-            && http.certificate.is_some()
-            && http.tls_at(&self.target) == HttpTls::Off
-        {
-            return Err(HttpError::Certificate);
-        }
-        Ok(())
-    }
-
     /// Whether the resource uses settings of feature level 3.
     pub fn has_options(&self) -> bool {
         !self.probe.is_usual() || !self.when_down.is_refuse() || self.proxy_protocol
     }
 }
 
+impl Serialize for Resource {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        ResourceSpec::from(self).serialize(serializer)
+    }
+}
+
 impl fmt::Display for Resource {
+    /// One line in the style of a YAML flow mapping: `{type: tcp, target: db:5432, policy: p2c}`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "target={} policy={}", self.target, self.policy)?;
-        if !self.probe.is_usual() {
-            write!(f, " probe={}", self.probe)?;
+        // Unlike `Value`, JSON text keeps the order of the fields.
+        let json = serde_json::to_string(self).map_err(|_| fmt::Error)?;
+        let mut rest = json.as_str();
+        while let Some((structure, string)) = rest.find('"').map(|at| rest.split_at(at)) {
+            f.write_str(&structure.replace(':', ": ").replace(',', ", "))?;
+            let mut strings = serde_json::Deserializer::from_str(string).into_iter::<String>();
+            let text = strings.next().and_then(Result::ok).ok_or(fmt::Error)?;
+            let quoted;
+            (quoted, rest) = string.split_at(strings.byte_offset());
+            let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.:/".contains(&byte));
+            f.write_str(if is_plain { &text } else { quoted })?;
         }
-        if !self.when_down.is_refuse() {
-            write!(f, " when_down={}", self.when_down)?;
-        }
-        if self.proxy_protocol {
-            f.write_str(" proxy_protocol=true")?;
-        }
-        if !self.callers.is_open() {
-            write!(f, " callers={}", self.callers)?;
-        }
-        if let (Some(login), Some(speaks)) = (self.login(), self.speaks()) {
-            write!(f, " {}={login}", speaks.as_str())?;
-        }
-        if let Some(http) = &self.http {
-            write!(f, " http={http}")?;
-        }
-        if self.description.is_empty() { Ok(()) } else { write!(f, " description={:?}", self.description) }
+        f.write_str(&rest.replace(':', ": "))
     }
 }
 
@@ -291,7 +238,10 @@ fn read(origin: &str, text: &str, ports: &mut impl Ports) -> Result<GroupConfig,
     let mut root = Fields::root(parse_yaml(origin, text)?, &problems);
     let resources = root.section("resources").entries();
     if resources.len() > RESOURCES_MAX {
-        problems.note("resources", format!("{} resources, at most {RESOURCES_MAX} fit", resources.len()));
+        problems.note(
+            "resources",
+            format!("too many resources: {} (the limit is {RESOURCES_MAX})", resources.len()),
+        );
     }
     let resources =
         resources.into_iter().filter_map(|(name, value)| read_resource(&name, value, ports, &problems));
@@ -315,59 +265,14 @@ fn read_resource(
     let path = format!("resources.{name}");
     let mut fields = Fields::at(path.clone(), value, problems);
     let name = name.parse::<Name>().map_err(|error| problems.note(path, error)).ok();
-    if !fields.has("target") {
-        fields.note("target", "missing, expected HOST:PORT");
-    }
-    let target = fields.parse("target");
-    let policy = fields.parse("policy").unwrap_or_default();
-    let description = fields.text("description").unwrap_or_default();
-    // Many YAML readers take `off` for false, and write false back.
-    let probe = if fields.is_false("probe") { Probe::Off } else { fields.parse("probe").unwrap_or_default() };
-    let when_down = fields.parse("when_down").unwrap_or_default();
-    let proxy_protocol = fields.flag("proxy_protocol").unwrap_or_default();
-    let callers = fields.parse("callers").unwrap_or_default();
-    let [postgres, mysql, sqlserver] = ["postgres", "mysql", "sqlserver"].map(|key| login(&mut fields, key));
-    let http = http(&mut fields);
+    let resource = Resource::try_from(spec::read_spec(&mut fields)).map_err(|SpecError(errors)| {
+        errors.iter().for_each(|error| fields.note(&error.field, &error.message));
+    });
     if let Some(name) = &name {
         ports.read(name, &mut fields);
     }
-    let resource = target.map(|target| Resource {
-        policy,
-        description,
-        probe,
-        when_down,
-        proxy_protocol,
-        callers,
-        postgres,
-        mysql,
-        sqlserver,
-        http,
-        ..Resource::new(target)
-    });
-    if let Some(Err(error)) = resource.as_ref().map(Resource::check) {
-        fields.note("http", error);
-    }
     fields.finish();
-    Some((name?, resource?))
-}
-
-/// `on`, a text such as `tls=ca:corp-ca`, or a section.
-fn http(fields: &mut Fields<'_>) -> Option<Box<Http>> {
-    let read = match fields.take("http")? {
-        // Many YAML readers take `on` for true.
-        Value::Bool(true) => Ok(Http::default()),
-        Value::String(text) => text.parse().map_err(|error: HttpError| error.to_string()),
-        section => serde_json::from_value(section).map_err(|error| error.to_string()),
-    };
-    read.map_err(|error| fields.note("http", error)).ok().map(Box::new)
-}
-
-fn login(fields: &mut Fields<'_>, key: &'static str) -> Option<Box<Login>> {
-    let read = match fields.take(key)? {
-        Value::String(text) => text.parse().map_err(|error: LoginError| error.to_string()),
-        section => serde_json::from_value(section).map_err(|error| error.to_string()),
-    };
-    read.map_err(|error| fields.note(key, error)).ok().map(Box::new)
+    Some((name?, resource.ok()?))
 }
 
 #[cfg(test)]
@@ -375,9 +280,9 @@ mod tests {
     use super::*;
 
     const DOCUMENT: &str = "resources:\n  db:\n    target: db.corp:5432\n  web:\n    target: 10.0.0.2:80\n    \
-                            policy: round-robin\n    description: intranet\n    \
+                            policy: round_robin\n    description: intranet\n    \
                             postgres:\n      user: app\n      password: {secret: web}\n    \
-                            probe: off\n    when_down: accept\n    proxy_protocol: true\ndestinations:\n  deny: [10.9.0.0/16]\n";
+                            health_check: {disabled: true}\n    when_down: accept\n    proxy_protocol: true\ndestinations:\n  deny: [10.9.0.0/16]\n";
 
     #[test]
     fn a_document_reads_back_what_it_shows() {
@@ -387,10 +292,6 @@ mod tests {
         let json = serde_json::to_string(&config).unwrap();
         assert_eq!(GroupConfig::parse("t", &json).unwrap(), config);
         assert_eq!(serde_json::from_str::<GroupConfig>(&json).unwrap(), config);
-        // Some older YAML writers turn `off` into `false`. That must still be read.
-        let older = config.to_yaml().replace("\"off\"", "false");
-        assert!(older.contains("probe: false"), "{older}");
-        assert_eq!(GroupConfig::parse("t", &older).unwrap(), config);
     }
 
     #[test]
@@ -399,8 +300,8 @@ mod tests {
         let error = GroupConfig::parse("site.yaml", text).unwrap_err().to_string();
         for part in [
             "resources.DB: `DB` is not a name",
-            "resources.web.target: missing",
-            "`best` is not a policy",
+            "resources.web.target: required",
+            "resources.web.policy: invalid value `best`",
             "resources.ok.tarket: unknown key, did you mean `target`?",
             "extra: unknown key",
         ] {
@@ -415,7 +316,17 @@ mod tests {
         let mut new = old.clone();
         new.resources.remove("db".parse::<Name>().as_ref().unwrap());
         new.destinations.deny.clear();
-        assert_eq!(old.diff(&new), ["- resource db target=db.corp:5432 policy=p2c", "- deny 10.9.0.0/16"]);
+        assert_eq!(
+            old.diff(&new),
+            ["- resource db {type: tcp, target: db.corp:5432, policy: p2c}", "- deny 10.9.0.0/16"]
+        );
         assert!(old.diff(&old).is_empty());
+        let folder = r#"resources: {f: {folder: invoices, description: "a, \"b\"\nc"}}"#;
+        assert_eq!(
+            GroupConfig::default().diff(&GroupConfig::parse("t", folder).unwrap()),
+            [
+                r#"+ resource f {type: folder, folder: {name: invoices}, policy: p2c, description: "a, \"b\"\nc"}"#
+            ]
+        );
     }
 }

@@ -23,13 +23,6 @@ pub struct Target {
     port: u16,
 }
 
-/// Something that agents serve themselves, by its name in their files.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Offer<'a> {
-    Commands(&'a str),
-    Folder(&'a str),
-}
-
 /// Why a text is not a target or a pattern.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum DestinationError {
@@ -53,12 +46,6 @@ impl Target {
 
     pub fn host(&self) -> &str {
         &self.host
-    }
-
-    /// What the target stands for in the agents' own files, as `tools.commands.warren:80` and `invoices.folders.warren:80` do.
-    pub fn offer(&self) -> Option<Offer<'_>> {
-        let commands = self.host.strip_suffix(".commands.warren").map(Offer::Commands);
-        commands.or_else(|| self.host.strip_suffix(".folders.warren").map(Offer::Folder))
     }
 
     pub fn port(&self) -> u16 {

@@ -5,7 +5,7 @@
 //! The author is then the one that the gateway names, and history names the member as well.
 
 use warren_core::{
-    config::{RESOURCES_MAX, Resource},
+    config::{RESOURCES_MAX, Resource, ResourceKind},
     id::{AgentId, Name},
     state::{Change, Command, GroupState, Level, Proposal, Refusal, Revision},
 };
@@ -88,14 +88,15 @@ fn may_ask(command: &Command, from: AgentId, state: &GroupState) -> Result<(), R
             // The proposal must apply to the same revision that is checked here.
             current(*expected, state.revision)?;
             // A login would have every member send the site's password where this one wants it.
-            if resource.speaks().is_some() {
+            let ResourceKind::Tcp(target) = &resource.kind else {
                 return Err(Refusal::NotPermitted(from));
-            }
+            };
             match state.config.resources.get(name) {
                 // Once people or other agents change a resource, it is theirs.
                 Some(known) => {
-                    let moved = Resource { target: resource.target.clone(), ..known.clone() };
-                    declared(name) && *resource == moved
+                    let moved =
+                        known.kind.with_target(target.clone()).map(|kind| Resource { kind, ..known.clone() });
+                    declared(name) && moved.as_ref() == Some(resource)
                 }
                 None => {
                     let declared = state.config.resources.keys().filter(|name| declared(name)).count();

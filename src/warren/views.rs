@@ -34,7 +34,7 @@ pub(crate) use resource::Resource;
 pub(crate) use secret::Secret;
 pub(crate) use session::Session;
 pub(crate) use token::{NewToken, Token};
-pub(crate) use trial::Trial;
+pub(crate) use trial::ProbeResult;
 
 /// The result of a change: the changed thing, and the config revision after the change.
 #[derive(Debug, Serialize)]

@@ -4,13 +4,10 @@ use std::sync::Arc;
 
 use thiserror::Error;
 use warren_core::{
-    config::{
-        AdmitsError, GroupConfig, Http, HttpError, LoginError, PolicyError, ProbeError, Resource,
-        WhenDownError,
-    },
+    config::{GroupConfig, spec::SpecError},
     destination::DestinationError,
     fields::ConfigError,
-    id::{AgentId, IdError, Name, NameError},
+    id::{AgentId, IdError, NameError},
     state::{HistoryEntry, Intent, Judged, RequestIdError, Verdict},
     view::Role,
 };
@@ -19,11 +16,15 @@ use crate::v1;
 
 mod command;
 mod difference;
+mod resources;
 mod snapshot;
 mod vitals;
 
 pub use command::{Asked, Request, read_ask};
 pub use difference::{ReportedConfig, SentConfig};
+pub use resources::{
+    ResourceMessage, auth, callers, policy, read_resource, resource, resource_type, tls_mode, when_down,
+};
 pub use snapshot::{
     MEMBERS_MAX, Snapshot, SnapshotMember, SnapshotResource, lasting, read_snapshot, snapshot,
 };
@@ -48,17 +49,7 @@ pub enum ConvertError {
     #[error(transparent)]
     RequestId(#[from] RequestIdError),
     #[error(transparent)]
-    Policy(#[from] PolicyError),
-    #[error(transparent)]
-    Probe(#[from] ProbeError),
-    #[error(transparent)]
-    WhenDown(#[from] WhenDownError),
-    #[error(transparent)]
-    Admits(#[from] AdmitsError),
-    #[error(transparent)]
-    Login(#[from] LoginError),
-    #[error(transparent)]
-    Http(#[from] HttpError),
+    Resource(#[from] SpecError),
     #[error(transparent)]
     Destination(#[from] DestinationError),
     #[error(transparent)]
@@ -76,56 +67,6 @@ pub enum ConvertError {
 /// An agent id, or `None` for the empty text.
 pub fn read_agent(text: &str) -> Result<Option<AgentId>, ConvertError> {
     if text.is_empty() { Ok(None) } else { Ok(Some(text.parse()?)) }
-}
-
-/// A resource without its name; an empty policy is the default one.
-pub fn read_resource(resource: &v1::Resource) -> Result<Resource, ConvertError> {
-    let login = |text: &str| match text {
-        "" => Ok(None),
-        text => text.parse().map(Box::new).map(Some),
-    };
-    let http = match resource.http.as_str() {
-        "" => None,
-        text => Some(Box::new(text.parse::<Http>()?)),
-    };
-    let policy = if resource.policy.is_empty() { Default::default() } else { resource.policy.parse()? };
-    let read = Resource {
-        target: resource.target.parse()?,
-        policy,
-        description: resource.description.clone(),
-        probe: resource.probe.parse()?,
-        when_down: resource.when_down.parse()?,
-        proxy_protocol: resource.proxy_protocol,
-        callers: resource.callers.parse()?,
-        postgres: login(&resource.postgres)?,
-        mysql: login(&resource.mysql)?,
-        sqlserver: login(&resource.sqlserver)?,
-        http,
-    };
-    read.check()?;
-    Ok(read)
-}
-
-/// A resource as a protocol message; `revision` is that of its last change.
-pub fn resource(name: &Name, resource: &Resource, revision: u64) -> v1::Resource {
-    let of_default = |is_default: bool, text: &dyn std::fmt::Display| {
-        if is_default { String::new() } else { text.to_string() }
-    };
-    v1::Resource {
-        name: name.to_string(),
-        target: resource.target.to_string(),
-        policy: resource.policy.to_string(),
-        description: resource.description.clone(),
-        revision,
-        probe: of_default(resource.probe.is_usual(), &resource.probe),
-        when_down: of_default(resource.when_down.is_refuse(), &resource.when_down),
-        proxy_protocol: resource.proxy_protocol,
-        callers: of_default(resource.callers.is_open(), &resource.callers),
-        postgres: resource.postgres.as_ref().map(ToString::to_string).unwrap_or_default(),
-        mysql: resource.mysql.as_ref().map(ToString::to_string).unwrap_or_default(),
-        sqlserver: resource.sqlserver.as_ref().map(ToString::to_string).unwrap_or_default(),
-        http: resource.http.as_ref().map(ToString::to_string).unwrap_or_default(),
-    }
 }
 
 pub fn history_entry(entry: &Arc<HistoryEntry>) -> v1::HistoryEntry {

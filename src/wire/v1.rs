@@ -11,47 +11,208 @@ pub struct Judged {
     #[prost(string, tag = "3")]
     pub detail: ::prost::alloc::string::String,
 }
-/// A named thing behind the firewall.
+/// A reference to a secret. Secret values are never stored in the config.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Resource {
-    /// 1 to 63 of a-z 0-9 - _ . starting with a letter or digit.
+pub struct SecretRef {
+    /// The name of the secret.
+    #[prost(string, tag = "1")]
+    pub secret: ::prost::alloc::string::String,
+}
+/// TLS between agents and the target.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TlsSettings {
+    /// Defaults to `verify` when `ca` or `pin` is set. `prefer` and `require` apply only to databases and do not verify the
+    /// certificate. With `verify`, databases need `ca` or `pin`, and HTTP falls back to the agent's system CA certificates.
+    #[prost(enumeration = "TlsMode", optional, tag = "1")]
+    pub mode: ::core::option::Option<i32>,
+    /// The secret that holds the trusted CA certificates, in PEM format.
+    #[prost(message, optional, tag = "2")]
+    pub ca: ::core::option::Option<SecretRef>,
+    /// The SHA-256 fingerprint of the server's certificate, in hexadecimal. Cannot be combined with `ca`.
+    #[prost(string, optional, tag = "3")]
+    pub pin: ::core::option::Option<::prost::alloc::string::String>,
+}
+/// The account that agents use to log in to a database.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DatabaseSettings {
+    /// The database user.
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// The secret that holds the user's password. Required.
+    #[prost(message, optional, tag = "2")]
+    pub password: ::core::option::Option<SecretRef>,
+    /// The database to use when the caller does not specify one.
+    #[prost(string, optional, tag = "3")]
+    pub database: ::core::option::Option<::prost::alloc::string::String>,
+    /// Defaults to mode `prefer`.
+    #[prost(message, optional, tag = "4")]
+    pub tls: ::core::option::Option<TlsSettings>,
+}
+/// How agents connect to an HTTP application.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HttpSettings {
+    /// Defaults to mode `verify` on ports 443 and 8443, and to `disable` on other ports.
+    #[prost(message, optional, tag = "1")]
+    pub tls: ::core::option::Option<TlsSettings>,
+    /// The Host header and TLS server name to send. Defaults to the target's host.
+    #[prost(string, optional, tag = "2")]
+    pub host: ::core::option::Option<::prost::alloc::string::String>,
+    /// Forward the caller's Host header unchanged. Cannot be combined with `host`.
+    #[prost(bool, optional, tag = "3")]
+    pub preserve_host: ::core::option::Option<bool>,
+    /// The secret that holds the client certificate and private key for mTLS, in PEM format.
+    #[prost(message, optional, tag = "4")]
+    pub client_certificate: ::core::option::Option<SecretRef>,
+    /// The credentials that agents add to each request. Set exactly one method.
+    #[prost(message, optional, tag = "5")]
+    pub auth: ::core::option::Option<HttpAuth>,
+}
+/// How agents authenticate to an HTTP application.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HttpAuth {
+    #[prost(oneof = "http_auth::Method", tags = "1, 2, 3, 4, 5")]
+    pub method: ::core::option::Option<http_auth::Method>,
+}
+/// Nested message and enum types in `HttpAuth`.
+pub mod http_auth {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Method {
+        /// HTTP Basic authentication.
+        #[prost(message, tag = "1")]
+        Basic(super::PasswordAuth),
+        /// A static bearer token.
+        #[prost(message, tag = "2")]
+        Bearer(super::BearerAuth),
+        /// NTLM authentication.
+        #[prost(message, tag = "3")]
+        Ntlm(super::PasswordAuth),
+        /// A custom header, such as an API key.
+        #[prost(message, tag = "4")]
+        Header(super::HeaderAuth),
+        /// An access token obtained with the OAuth 2.0 client credentials grant.
+        #[prost(message, tag = "5")]
+        Oauth(super::OAuthClientCredentials),
+    }
+}
+/// A user name and password.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PasswordAuth {
+    /// The user name. For NTLM, it can include a domain.
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// The secret that holds the password. Required.
+    #[prost(message, optional, tag = "2")]
+    pub password: ::core::option::Option<SecretRef>,
+}
+/// A static bearer token.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BearerAuth {
+    /// The secret that holds the token. Required.
+    #[prost(message, optional, tag = "1")]
+    pub token: ::core::option::Option<SecretRef>,
+}
+/// A custom authentication header.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HeaderAuth {
+    /// The header name, such as `x-api-key`.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// HOST:PORT as the agents reach it.
+    /// The secret that holds the header value. Required.
+    #[prost(message, optional, tag = "2")]
+    pub value: ::core::option::Option<SecretRef>,
+}
+/// The OAuth 2.0 client credentials grant (RFC 6749, section 4.4).
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OAuthClientCredentials {
+    /// The URL of the token endpoint.
+    #[prost(string, tag = "1")]
+    pub token_url: ::prost::alloc::string::String,
+    /// The client ID.
+    #[prost(string, tag = "2")]
+    pub client_id: ::prost::alloc::string::String,
+    /// The secret that holds the client secret. Required.
+    #[prost(message, optional, tag = "3")]
+    pub client_secret: ::core::option::Option<SecretRef>,
+    /// The scopes to request.
+    #[prost(string, repeated, tag = "4")]
+    pub scopes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// A directory that agents serve.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FolderSettings {
+    /// The name of an entry under `folders` in the agents' config files.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+/// A set of commands that agents run.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CommandsSettings {
+    /// The name of an entry under `commands` in the agents' config files.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+/// How often agents check that the target is reachable.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HealthCheck {
+    /// Turn off health checks. Health is then based on the outcome of sessions.
+    #[prost(bool, optional, tag = "1")]
+    pub disabled: ::core::option::Option<bool>,
+    /// The time between checks, in whole seconds from 1 second to 1 day. Defaults to the interval in each agent's config file.
+    #[prost(message, optional, tag = "2")]
+    pub interval: ::core::option::Option<::prost_types::Duration>,
+}
+/// A service in the site's network that callers can reach through the gateway. The fields are documented in ResourceView.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Resource {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub target: ::prost::alloc::string::String,
-    /// p2c, round-robin, least-sessions or sticky.
-    #[prost(string, tag = "3")]
-    pub policy: ::prost::alloc::string::String,
+    #[prost(enumeration = "ResourceType", tag = "3")]
+    pub r#type: i32,
     #[prost(string, tag = "4")]
     pub description: ::prost::alloc::string::String,
-    /// The config revision at which it last changed.
+    /// The config revision in which the resource last changed.
     #[prost(uint64, tag = "5")]
     pub revision: u64,
-    /// How often members look whether it takes connections: off, a time such as 30s, or empty for as often as usual.
-    #[prost(string, tag = "6")]
-    pub probe: ::prost::alloc::string::String,
-    /// What the port does while no member reaches the target: refuse (also when empty) or accept.
-    #[prost(string, tag = "7")]
-    pub when_down: ::prost::alloc::string::String,
-    /// The target is told by the PROXY protocol, version 2, who the caller is.
-    #[prost(bool, tag = "8")]
+    #[prost(enumeration = "BalancingPolicy", tag = "6")]
+    pub policy: i32,
+    #[prost(message, optional, tag = "7")]
+    pub health_check: ::core::option::Option<HealthCheck>,
+    #[prost(enumeration = "WhenDown", tag = "8")]
+    pub when_down: i32,
+    #[prost(bool, tag = "9")]
     pub proxy_protocol: bool,
-    /// Who may come to its port: open (also when empty), token for nobody, or networks with commas between them.
-    #[prost(string, tag = "9")]
-    pub callers: ::prost::alloc::string::String,
-    /// The site's account at a PostgreSQL server, such as user=app,password=secret:orders-db; empty for none.
-    #[prost(string, tag = "10")]
-    pub postgres: ::prost::alloc::string::String,
-    /// The same at a server of MySQL or MariaDB.
-    #[prost(string, tag = "11")]
-    pub mysql: ::prost::alloc::string::String,
-    /// The target is an HTTP application: on, or such as tls=ca:corp-ca,bearer=secret:erp; empty if it is none.
-    #[prost(string, tag = "12")]
-    pub http: ::prost::alloc::string::String,
-    /// As postgres, at a SQL Server.
-    #[prost(string, tag = "13")]
-    pub sqlserver: ::prost::alloc::string::String,
+    #[prost(enumeration = "CallerAccess", tag = "10")]
+    pub callers: i32,
+    #[prost(string, repeated, tag = "11")]
+    pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(oneof = "resource::Settings", tags = "12, 13, 14, 15, 16, 17")]
+    pub settings: ::core::option::Option<resource::Settings>,
+}
+/// Nested message and enum types in `Resource`.
+pub mod resource {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Settings {
+        /// Settings for type `postgres`.
+        #[prost(message, tag = "12")]
+        Postgres(super::DatabaseSettings),
+        /// Settings for type `mysql`.
+        #[prost(message, tag = "13")]
+        Mysql(super::DatabaseSettings),
+        /// Settings for type `sqlserver`.
+        #[prost(message, tag = "14")]
+        Sqlserver(super::DatabaseSettings),
+        /// Settings for type `http`.
+        #[prost(message, tag = "15")]
+        Http(super::HttpSettings),
+        /// Settings for type `folder`.
+        #[prost(message, tag = "16")]
+        Folder(super::FolderSettings),
+        /// Settings for type `commands`.
+        #[prost(message, tag = "17")]
+        Commands(super::CommandsSettings),
+    }
 }
 /// An agent as its group sees it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -220,6 +381,236 @@ impl Role {
             "ROLE_UNSPECIFIED" => Some(Self::Unspecified),
             "ROLE_VOTER" => Some(Self::Voter),
             "ROLE_LEARNER" => Some(Self::Learner),
+            _ => None,
+        }
+    }
+}
+/// The kind of service that a resource exposes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ResourceType {
+    Unspecified = 0,
+    /// Any TCP service. Bytes are forwarded without inspection.
+    Tcp = 1,
+    /// PostgreSQL. Callers log in with a token, and agents log in with the site's account.
+    Postgres = 2,
+    /// MySQL or MariaDB. Logins work as they do for PostgreSQL.
+    Mysql = 3,
+    /// Microsoft SQL Server. Logins work as they do for PostgreSQL.
+    Sqlserver = 4,
+    /// An HTTP application. Each request is load balanced separately.
+    Http = 5,
+    /// A directory that agents serve over WebDAV and S3.
+    Folder = 6,
+    /// A set of commands that agents run on request.
+    Commands = 7,
+}
+impl ResourceType {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "RESOURCE_TYPE_UNSPECIFIED",
+            Self::Tcp => "RESOURCE_TYPE_TCP",
+            Self::Postgres => "RESOURCE_TYPE_POSTGRES",
+            Self::Mysql => "RESOURCE_TYPE_MYSQL",
+            Self::Sqlserver => "RESOURCE_TYPE_SQLSERVER",
+            Self::Http => "RESOURCE_TYPE_HTTP",
+            Self::Folder => "RESOURCE_TYPE_FOLDER",
+            Self::Commands => "RESOURCE_TYPE_COMMANDS",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "RESOURCE_TYPE_UNSPECIFIED" => Some(Self::Unspecified),
+            "RESOURCE_TYPE_TCP" => Some(Self::Tcp),
+            "RESOURCE_TYPE_POSTGRES" => Some(Self::Postgres),
+            "RESOURCE_TYPE_MYSQL" => Some(Self::Mysql),
+            "RESOURCE_TYPE_SQLSERVER" => Some(Self::Sqlserver),
+            "RESOURCE_TYPE_HTTP" => Some(Self::Http),
+            "RESOURCE_TYPE_FOLDER" => Some(Self::Folder),
+            "RESOURCE_TYPE_COMMANDS" => Some(Self::Commands),
+            _ => None,
+        }
+    }
+}
+/// The authentication that the gateway requires from callers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Auth {
+    Unspecified = 0,
+    /// Clients can connect to the port without a token.
+    None = 1,
+    /// A caller token is required.
+    Token = 2,
+}
+impl Auth {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "AUTH_UNSPECIFIED",
+            Self::None => "AUTH_NONE",
+            Self::Token => "AUTH_TOKEN",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "AUTH_UNSPECIFIED" => Some(Self::Unspecified),
+            "AUTH_NONE" => Some(Self::None),
+            "AUTH_TOKEN" => Some(Self::Token),
+            _ => None,
+        }
+    }
+}
+/// How sessions are distributed across agents.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum BalancingPolicy {
+    Unspecified = 0,
+    /// Power of two choices: pick two agents at random and use the better one.
+    P2c = 1,
+    RoundRobin = 2,
+    LeastSessions = 3,
+    /// Route the same caller to the same agent.
+    Sticky = 4,
+}
+impl BalancingPolicy {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "BALANCING_POLICY_UNSPECIFIED",
+            Self::P2c => "BALANCING_POLICY_P2C",
+            Self::RoundRobin => "BALANCING_POLICY_ROUND_ROBIN",
+            Self::LeastSessions => "BALANCING_POLICY_LEAST_SESSIONS",
+            Self::Sticky => "BALANCING_POLICY_STICKY",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "BALANCING_POLICY_UNSPECIFIED" => Some(Self::Unspecified),
+            "BALANCING_POLICY_P2C" => Some(Self::P2c),
+            "BALANCING_POLICY_ROUND_ROBIN" => Some(Self::RoundRobin),
+            "BALANCING_POLICY_LEAST_SESSIONS" => Some(Self::LeastSessions),
+            "BALANCING_POLICY_STICKY" => Some(Self::Sticky),
+            _ => None,
+        }
+    }
+}
+/// What the port of a TCP resource does while no agent can reach the target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum WhenDown {
+    Unspecified = 0,
+    /// Refuse connections, so that clients with several hosts try the next one.
+    Refuse = 1,
+    /// Accept connections, and try the target again for each one.
+    Accept = 2,
+}
+impl WhenDown {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "WHEN_DOWN_UNSPECIFIED",
+            Self::Refuse => "WHEN_DOWN_REFUSE",
+            Self::Accept => "WHEN_DOWN_ACCEPT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "WHEN_DOWN_UNSPECIFIED" => Some(Self::Unspecified),
+            "WHEN_DOWN_REFUSE" => Some(Self::Refuse),
+            "WHEN_DOWN_ACCEPT" => Some(Self::Accept),
+            _ => None,
+        }
+    }
+}
+/// Who can connect to a resource's port on the gateway.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum CallerAccess {
+    Unspecified = 0,
+    /// Any address. The resource's type or settings may still require a token.
+    Open = 1,
+    /// Only callers with a token. For a TCP resource, this closes the port.
+    Token = 2,
+    /// Only addresses in `allowed_networks`.
+    Networks = 3,
+}
+impl CallerAccess {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "CALLER_ACCESS_UNSPECIFIED",
+            Self::Open => "CALLER_ACCESS_OPEN",
+            Self::Token => "CALLER_ACCESS_TOKEN",
+            Self::Networks => "CALLER_ACCESS_NETWORKS",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CALLER_ACCESS_UNSPECIFIED" => Some(Self::Unspecified),
+            "CALLER_ACCESS_OPEN" => Some(Self::Open),
+            "CALLER_ACCESS_TOKEN" => Some(Self::Token),
+            "CALLER_ACCESS_NETWORKS" => Some(Self::Networks),
+            _ => None,
+        }
+    }
+}
+/// Whether agents use TLS to connect to the target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum TlsMode {
+    Unspecified = 0,
+    /// Do not use TLS.
+    Disable = 1,
+    /// Use TLS if the server supports it, without verifying the certificate. Databases only.
+    Prefer = 2,
+    /// Require TLS, without verifying the certificate. Databases only.
+    Require = 3,
+    /// Require TLS and verify the certificate.
+    Verify = 4,
+}
+impl TlsMode {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "TLS_MODE_UNSPECIFIED",
+            Self::Disable => "TLS_MODE_DISABLE",
+            Self::Prefer => "TLS_MODE_PREFER",
+            Self::Require => "TLS_MODE_REQUIRE",
+            Self::Verify => "TLS_MODE_VERIFY",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "TLS_MODE_UNSPECIFIED" => Some(Self::Unspecified),
+            "TLS_MODE_DISABLE" => Some(Self::Disable),
+            "TLS_MODE_PREFER" => Some(Self::Prefer),
+            "TLS_MODE_REQUIRE" => Some(Self::Require),
+            "TLS_MODE_VERIFY" => Some(Self::Verify),
             _ => None,
         }
     }
@@ -3159,94 +3550,170 @@ pub struct ChangeResponse {
     #[prost(uint64, tag = "1")]
     pub revision: u64,
 }
+/// A resource's settings and current health.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ResourceView {
+    /// The resource name, unique within its group.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
+    /// The name of the group.
     #[prost(string, tag = "2")]
     pub group: ::prost::alloc::string::String,
-    #[prost(string, tag = "3")]
-    pub target: ::prost::alloc::string::String,
+    /// The kind of service that the resource exposes.
+    #[prost(enumeration = "ResourceType", tag = "3")]
+    pub r#type: i32,
+    /// The HOST:PORT that agents connect to. Empty for folders and commands.
     #[prost(string, tag = "4")]
-    pub policy: ::prost::alloc::string::String,
+    pub target: ::prost::alloc::string::String,
+    /// A free-form description.
     #[prost(string, tag = "5")]
     pub description: ::prost::alloc::string::String,
-    /// host:port where callers connect.
+    /// The address of the resource's port on the gateway.
     #[prost(string, tag = "6")]
     pub listen: ::prost::alloc::string::String,
-    #[prost(uint64, tag = "7")]
-    pub revision: u64,
-    /// Members that judge it Up, and how many there are.
-    #[prost(uint32, tag = "8")]
-    pub members_up: u32,
-    #[prost(uint32, tag = "9")]
-    pub members: u32,
-    /// As in Resource.
-    #[prost(string, tag = "10")]
-    pub probe: ::prost::alloc::string::String,
-    #[prost(string, tag = "11")]
-    pub when_down: ::prost::alloc::string::String,
-    #[prost(bool, tag = "12")]
-    pub proxy_protocol: bool,
-    /// Members that serve and have not looked at it since it was made or changed.
-    #[prost(uint32, tag = "13")]
-    pub members_looking: u32,
-    /// As in Resource.
-    #[prost(string, tag = "14")]
-    pub callers: ::prost::alloc::string::String,
-    #[prost(string, tag = "15")]
-    pub postgres: ::prost::alloc::string::String,
-    #[prost(string, tag = "17")]
-    pub mysql: ::prost::alloc::string::String,
-    #[prost(string, tag = "18")]
-    pub http: ::prost::alloc::string::String,
-    /// One for each member that does not reach it, such as `agent-2: refused`.
-    #[prost(string, repeated, tag = "16")]
-    pub troubles: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Host name and port by which callers with a token reach it from anywhere, where the gateway has a domain.
-    #[prost(string, tag = "19")]
+    /// The public HOST:PORT of the resource. Empty if the gateway has no domain or cannot route this resource by host name.
+    #[prost(string, tag = "7")]
     pub host: ::prost::alloc::string::String,
-    /// Of the whole config, as `expected_revision` takes it.
+    /// Whether the gateway requires a caller token. Databases, folders, commands, and HTTP applications with stored credentials
+    /// always require one. Other resources require one only if `callers` is `token`.
+    #[prost(enumeration = "Auth", tag = "8")]
+    pub auth: i32,
+    /// Who can connect to the resource's port: any address (`open`), callers with a token (`token`), or addresses in
+    /// `allowed_networks` (`networks`).
+    #[prost(enumeration = "CallerAccess", tag = "9")]
+    pub callers: i32,
+    /// The CIDR ranges that can connect to the resource's port. Empty if there is no restriction.
+    #[prost(string, repeated, tag = "10")]
+    pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The load balancing policy.
+    #[prost(enumeration = "BalancingPolicy", tag = "11")]
+    pub policy: i32,
+    /// Health check settings. Omitted when the defaults apply.
+    #[prost(message, optional, tag = "12")]
+    pub health_check: ::core::option::Option<HealthCheck>,
+    /// Whether the port of a TCP resource refuses or accepts connections while no agent can reach the target.
+    #[prost(enumeration = "WhenDown", tag = "13")]
+    pub when_down: i32,
+    /// Whether agents send the client address to the target in a PROXY protocol v2 header.
+    #[prost(bool, tag = "14")]
+    pub proxy_protocol: bool,
+    /// The number of serving agents that can reach the resource.
+    #[prost(uint32, tag = "15")]
+    pub healthy_agents: u32,
+    /// The number of agents in the group.
+    #[prost(uint32, tag = "16")]
+    pub total_agents: u32,
+    /// The number of serving agents that have not checked the resource since it last changed.
+    #[prost(uint32, tag = "17")]
+    pub pending_agents: u32,
+    /// One message for each agent that cannot reach the resource, such as `agent-2: connection refused`.
+    #[prost(string, repeated, tag = "18")]
+    pub problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The config revision in which the resource last changed.
+    #[prost(uint64, tag = "19")]
+    pub revision: u64,
+    /// The current revision of the group's config, for use as `expected_revision`.
     #[prost(uint64, tag = "20")]
     pub config_revision: u64,
-    /// As in Resource.
-    #[prost(string, tag = "21")]
-    pub sqlserver: ::prost::alloc::string::String,
+    #[prost(oneof = "resource_view::Settings", tags = "21, 22, 23, 24, 25, 26")]
+    pub settings: ::core::option::Option<resource_view::Settings>,
+}
+/// Nested message and enum types in `ResourceView`.
+pub mod resource_view {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Settings {
+        /// Settings for type `postgres`.
+        #[prost(message, tag = "21")]
+        Postgres(super::DatabaseSettings),
+        /// Settings for type `mysql`.
+        #[prost(message, tag = "22")]
+        Mysql(super::DatabaseSettings),
+        /// Settings for type `sqlserver`.
+        #[prost(message, tag = "23")]
+        Sqlserver(super::DatabaseSettings),
+        /// Settings for type `http`.
+        #[prost(message, tag = "24")]
+        Http(super::HttpSettings),
+        /// Settings for type `folder`.
+        #[prost(message, tag = "25")]
+        Folder(super::FolderSettings),
+        /// Settings for type `commands`.
+        #[prost(message, tag = "26")]
+        Commands(super::CommandsSettings),
+    }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateResourceRequest {
+    /// The ID or name of the group.
     #[prost(string, tag = "1")]
     pub group: ::prost::alloc::string::String,
+    /// The resource name: 1 to 63 lowercase letters, digits, hyphens, underscores or periods, starting with a letter or digit.
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
+    /// The HOST:PORT that agents connect to. Not allowed for folders and commands, and required for all other types.
     #[prost(string, tag = "3")]
     pub target: ::prost::alloc::string::String,
-    #[prost(string, tag = "4")]
-    pub policy: ::prost::alloc::string::String,
+    /// The kind of service to expose. Defaults to the type of the settings provided, or to `tcp` if there are none.
+    #[prost(enumeration = "ResourceType", tag = "4")]
+    pub r#type: i32,
+    /// A free-form description.
     #[prost(string, tag = "5")]
     pub description: ::prost::alloc::string::String,
-    /// host:port; port 0 picks one and keeps it; empty lets the gateway choose the host too.
+    /// The address to listen on at the gateway, as PORT or IP:PORT. If it is omitted or the port is 0, the gateway assigns a
+    /// free port and keeps it.
     #[prost(string, tag = "6")]
     pub listen: ::prost::alloc::string::String,
+    /// Reject the request unless the group's config is at this revision.
     #[prost(uint64, optional, tag = "7")]
     pub expected_revision: ::core::option::Option<u64>,
-    /// As in Resource.
-    #[prost(string, tag = "8")]
-    pub probe: ::prost::alloc::string::String,
-    #[prost(string, tag = "9")]
-    pub when_down: ::prost::alloc::string::String,
-    #[prost(bool, tag = "10")]
+    /// The load balancing policy. Defaults to `p2c`.
+    #[prost(enumeration = "BalancingPolicy", tag = "8")]
+    pub policy: i32,
+    /// Health check settings. By default, each agent uses the interval in its config file.
+    #[prost(message, optional, tag = "9")]
+    pub health_check: ::core::option::Option<HealthCheck>,
+    /// Whether the port of a TCP resource refuses or accepts connections while no agent can reach the target. Defaults to `refuse`.
+    #[prost(enumeration = "WhenDown", tag = "10")]
+    pub when_down: i32,
+    /// Send the client address to the target in a PROXY protocol v2 header. The target must be configured to expect it.
+    #[prost(bool, tag = "11")]
     pub proxy_protocol: bool,
-    #[prost(string, tag = "11")]
-    pub callers: ::prost::alloc::string::String,
-    #[prost(string, tag = "12")]
-    pub postgres: ::prost::alloc::string::String,
-    #[prost(string, tag = "13")]
-    pub mysql: ::prost::alloc::string::String,
-    #[prost(string, tag = "14")]
-    pub http: ::prost::alloc::string::String,
-    #[prost(string, tag = "15")]
-    pub sqlserver: ::prost::alloc::string::String,
+    /// Who can connect to the resource's port. Defaults to `networks` if `allowed_networks` is set, and to `open` otherwise.
+    /// For a TCP resource, `token` closes the port, and callers connect through the gateway's main port instead.
+    #[prost(enumeration = "CallerAccess", tag = "12")]
+    pub callers: i32,
+    /// The IP addresses or CIDR ranges that can connect to the resource's port.
+    #[prost(string, repeated, tag = "13")]
+    pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(
+        oneof = "create_resource_request::Settings",
+        tags = "14, 15, 16, 17, 18, 19"
+    )]
+    pub settings: ::core::option::Option<create_resource_request::Settings>,
+}
+/// Nested message and enum types in `CreateResourceRequest`.
+pub mod create_resource_request {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Settings {
+        /// Settings for type `postgres`.
+        #[prost(message, tag = "14")]
+        Postgres(super::DatabaseSettings),
+        /// Settings for type `mysql`.
+        #[prost(message, tag = "15")]
+        Mysql(super::DatabaseSettings),
+        /// Settings for type `sqlserver`.
+        #[prost(message, tag = "16")]
+        Sqlserver(super::DatabaseSettings),
+        /// Settings for type `http`.
+        #[prost(message, tag = "17")]
+        Http(super::HttpSettings),
+        /// Settings for type `folder`.
+        #[prost(message, tag = "18")]
+        Folder(super::FolderSettings),
+        /// Settings for type `commands`.
+        #[prost(message, tag = "19")]
+        Commands(super::CommandsSettings),
+    }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListResourcesRequest {
@@ -3280,40 +3747,77 @@ pub struct ShowResourceRequest {
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
 }
+/// Omitted fields keep their values. A settings object replaces all previous settings and sets the type.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UpdateResourceRequest {
+    /// The ID or name of the group.
     #[prost(string, tag = "1")]
     pub group: ::prost::alloc::string::String,
+    /// The resource name.
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
+    /// The HOST:PORT that agents connect to.
     #[prost(string, optional, tag = "3")]
     pub target: ::core::option::Option<::prost::alloc::string::String>,
-    #[prost(string, optional, tag = "4")]
-    pub policy: ::core::option::Option<::prost::alloc::string::String>,
+    /// Changing the type discards the settings of the previous type. Changing it to `folder` or `commands` also discards the target.
+    #[prost(enumeration = "ResourceType", tag = "4")]
+    pub r#type: i32,
+    /// A free-form description.
     #[prost(string, optional, tag = "5")]
     pub description: ::core::option::Option<::prost::alloc::string::String>,
-    #[prost(uint64, optional, tag = "6")]
-    pub expected_revision: ::core::option::Option<u64>,
-    #[prost(string, optional, tag = "7")]
-    pub probe: ::core::option::Option<::prost::alloc::string::String>,
-    #[prost(string, optional, tag = "8")]
-    pub when_down: ::core::option::Option<::prost::alloc::string::String>,
-    #[prost(bool, optional, tag = "9")]
-    pub proxy_protocol: ::core::option::Option<bool>,
-    /// Where callers connect from now on, as when a resource is made; empty for where they do. Open sessions go on.
-    #[prost(string, optional, tag = "10")]
+    /// The new address to listen on at the gateway, as PORT or IP:PORT. Open sessions are not interrupted.
+    #[prost(string, optional, tag = "6")]
     pub listen: ::core::option::Option<::prost::alloc::string::String>,
-    #[prost(string, optional, tag = "11")]
-    pub callers: ::core::option::Option<::prost::alloc::string::String>,
-    /// Empty takes the account away.
-    #[prost(string, optional, tag = "12")]
-    pub postgres: ::core::option::Option<::prost::alloc::string::String>,
-    #[prost(string, optional, tag = "13")]
-    pub mysql: ::core::option::Option<::prost::alloc::string::String>,
-    #[prost(string, optional, tag = "14")]
-    pub http: ::core::option::Option<::prost::alloc::string::String>,
-    #[prost(string, optional, tag = "15")]
-    pub sqlserver: ::core::option::Option<::prost::alloc::string::String>,
+    /// Reject the request unless the group's config is at this revision.
+    #[prost(uint64, optional, tag = "7")]
+    pub expected_revision: ::core::option::Option<u64>,
+    /// The load balancing policy.
+    #[prost(enumeration = "BalancingPolicy", tag = "8")]
+    pub policy: i32,
+    /// Health check settings. An empty object restores the defaults.
+    #[prost(message, optional, tag = "9")]
+    pub health_check: ::core::option::Option<HealthCheck>,
+    /// Whether the port of a TCP resource refuses or accepts connections while no agent can reach the target.
+    #[prost(enumeration = "WhenDown", tag = "10")]
+    pub when_down: i32,
+    /// Send the client address to the target in a PROXY protocol v2 header.
+    #[prost(bool, optional, tag = "11")]
+    pub proxy_protocol: ::core::option::Option<bool>,
+    /// Who can connect to the resource's port. Setting `open` or `token` clears `allowed_networks`.
+    #[prost(enumeration = "CallerAccess", tag = "12")]
+    pub callers: i32,
+    /// Replaces the allowed networks and sets `callers` to `networks`. An empty list changes nothing.
+    #[prost(string, repeated, tag = "13")]
+    pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(
+        oneof = "update_resource_request::Settings",
+        tags = "14, 15, 16, 17, 18, 19"
+    )]
+    pub settings: ::core::option::Option<update_resource_request::Settings>,
+}
+/// Nested message and enum types in `UpdateResourceRequest`.
+pub mod update_resource_request {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Settings {
+        /// Settings for type `postgres`.
+        #[prost(message, tag = "14")]
+        Postgres(super::DatabaseSettings),
+        /// Settings for type `mysql`.
+        #[prost(message, tag = "15")]
+        Mysql(super::DatabaseSettings),
+        /// Settings for type `sqlserver`.
+        #[prost(message, tag = "16")]
+        Sqlserver(super::DatabaseSettings),
+        /// Settings for type `http`.
+        #[prost(message, tag = "17")]
+        Http(super::HttpSettings),
+        /// Settings for type `folder`.
+        #[prost(message, tag = "18")]
+        Folder(super::FolderSettings),
+        /// Settings for type `commands`.
+        #[prost(message, tag = "19")]
+        Commands(super::CommandsSettings),
+    }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteResourceRequest {
@@ -3326,32 +3830,37 @@ pub struct DeleteResourceRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TestResourceRequest {
+    /// The ID or name of the group.
     #[prost(string, tag = "1")]
     pub group: ::prost::alloc::string::String,
+    /// The resource name.
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TestResourceResponse {
+    /// One result for each agent in the group.
     #[prost(message, repeated, tag = "1")]
-    pub trials: ::prost::alloc::vec::Vec<Trial>,
+    pub results: ::prost::alloc::vec::Vec<ProbeResult>,
 }
-/// What came of one member's try.
+/// The result of one agent's attempt to reach a resource.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Trial {
-    /// Agent id.
+pub struct ProbeResult {
+    /// The agent's ID.
     #[prost(string, tag = "1")]
-    pub member: ::prost::alloc::string::String,
+    pub agent_id: ::prost::alloc::string::String,
+    /// The agent's name.
     #[prost(string, tag = "2")]
-    pub member_name: ::prost::alloc::string::String,
-    /// ok, or what a session would be refused with: refused, timeout, login, ...; no_tunnel for a member that is not connected.
+    pub agent_name: ::prost::alloc::string::String,
+    /// `ok`, or an error code such as `refused` or `timeout`. `no_tunnel` means that the agent is not connected to this gateway.
     #[prost(string, tag = "3")]
     pub result: ::prost::alloc::string::String,
-    /// Why, in words for people; empty when it was reached.
+    /// A description of the error. Empty on success.
     #[prost(string, tag = "4")]
-    pub detail: ::prost::alloc::string::String,
-    #[prost(uint64, tag = "5")]
-    pub took_us: u64,
+    pub message: ::prost::alloc::string::String,
+    /// How long the attempt took. Omitted if the agent is not connected.
+    #[prost(message, optional, tag = "5")]
+    pub duration: ::core::option::Option<::prost_types::Duration>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Token {
@@ -3540,7 +4049,7 @@ pub struct Attempt {
     pub candidates: ::prost::alloc::vec::Vec<Candidate>,
     #[prost(string, tag = "2")]
     pub chosen: ::prost::alloc::string::String,
-    /// Why this one: p2c, round-robin, least-sessions, sticky, panic, only.
+    /// Why this one: p2c, round_robin, least_sessions, sticky, panic, only.
     #[prost(string, tag = "3")]
     pub rule: ::prost::alloc::string::String,
     /// ok, or the typed result of the open.

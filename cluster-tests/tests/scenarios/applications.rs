@@ -144,7 +144,8 @@ fn an_application_gets_tokens_of_the_sites_login_server() {
     site.wait_for_members(1);
     // base64 of `warren:hun%20ter2`
     let login = application::login_server("Basic d2FycmVuOmh1biUyMHRlcjI=");
-    let oauth = format!("oauth=http://{login}/token,client=warren,client_secret=secret:erp,scope=orders");
+    let oauth =
+        format!("token_url=http://{login}/token,client_id=warren,client_secret=secret:erp,scope=orders");
     let at = site.resource_with("erp", application::mirror(), &["--http", &oauth]);
     let token = new_token(&site, "etl", "site/erp");
     let get = |path: &str| {

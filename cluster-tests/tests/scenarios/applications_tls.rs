@@ -53,17 +53,17 @@ fn the_sites_certificate_is_shown_where_its_secret_says_and_for_its_resource_onl
             curl(&site, &["-u", &login, url]).contains(words).then_some(())
         });
     };
-    let (with, without) = (resource("with", ",certificate=secret:own"), resource("without", ""));
+    let (with, without) = (resource("with", ",client_certificate=secret:own"), resource("without", ""));
     says(&with, "hello, site");
     assert!(curl(&site, &[&without]).contains("hello, stranger"));
     assert!(curl(&site, &[&with]).contains("a caller's token is needed"));
     says(&resource("misnamed", ",host=other.corp"), "not valid for name");
-    says(&resource("mixed", ",certificate=secret:mixed"), "the private key does not match");
+    says(&resource("mixed", ",client_certificate=secret:mixed"), "the private key does not match");
     says(&resource("thief", ",user=x,password=secret:own"), "contains a private key");
     set("own", &whole, "other.corp:443");
     says(&with, "is not allowed to be sent to");
-    let clear = site.run(&["resources", "update", "with", "--http", "tls=off,certificate=secret:own"]);
-    assert!(format!("{clear:?}").contains("shown in TLS only"), "{clear:?}");
+    let clear = site.run(&["resources", "update", "with", "--http", "tls=off,client_certificate=secret:own"]);
+    assert!(format!("{clear:?}").contains("http.client_certificate: requires TLS"), "{clear:?}");
 }
 
 /// Tells each caller whether it has shown the site's certificate.

@@ -192,7 +192,7 @@ fn a_member_without_the_program_leaves_it_to_the_others() {
         assert_eq!(world.post("where", &Value::Null).1["stdout"], "here\n");
     }
     let (troubles, _) = eventually("the others say why", SOON, || {
-        let troubles = world.site.json(&["resources", "show", "tools"])["troubles"].clone();
+        let troubles = world.site.json(&["resources", "show", "tools"])["problems"].clone();
         (troubles.as_array().unwrap().len() == 2).then(|| troubles.to_string())
     });
     assert!(

@@ -40,7 +40,10 @@ impl Share {
             site.add_agent(&format!("agent-{number}"), &["--config", file.to_str().unwrap()]);
         }
         site.wait_for_members(agents);
-        let at = site.resource_with("drop", "drop.folders.warren:80", &["--http", "on"]);
+        let create = ["resources", "create", "drop", "--group", "site", "--folder", "drop"];
+        let created = site.json(&[&create[..], &["--listen", "127.0.0.1:0"]].concat());
+        assert_eq!((created["type"].as_str(), created["auth"].as_str()), (Some("folder"), Some("token")));
+        let at = created["listen"].as_str().unwrap().to_owned();
         let token = new_token(&site, "etl", "site/drop");
         Self { site, folder, url: format!("https://{at}"), token }
     }

@@ -170,7 +170,7 @@ fn a_member_with_a_wrong_password_takes_itself_out() {
     (0..6).for_each(|_| assert_eq!(world.ask("SELECT 1"), "1"));
     let (told, _) = eventually("its verdict is told", SOON, || {
         let shown = world.site.json(&["resources", "show", "shop"]);
-        (shown["members_up"] == 1).then(|| shown["troubles"].to_string())
+        (shown["healthy_agents"] == 1).then(|| shown["problems"].to_string())
     });
     assert!(told.contains("agent-1") && told.contains("rejected the login for user `app`"), "{told}");
     let trials = world.site.json(&["resources", "test", "shop"]);
@@ -186,7 +186,7 @@ fn a_member_with_a_wrong_password_takes_itself_out() {
 fn callers_are_told_why_no_member_can_log_in_and_the_account_is_not_locked() {
     let Some(world) = World::new(&["wrong"]) else { return };
     eventually("the member takes itself out", SOON, || {
-        (world.site.json(&["resources", "show", "shop"])["members_up"] == 0).then_some(())
+        (world.site.json(&["resources", "show", "shop"])["healthy_agents"] == 0).then_some(())
     });
     // Its port stays open, and says more than a reset would.
     for _ in 0..5 {
@@ -307,7 +307,7 @@ fn a_secret_that_the_group_keeps_is_for_agents_with_the_sites_key() {
     world.site.run(&["resources", "update", "shop", "--postgres", login]).ok();
     (0..4).for_each(|_| assert_eq!(world.ask("SELECT 1"), "1"));
     let (told, _) = eventually("the other takes itself out", SOON, || {
-        let troubles = world.site.json(&["resources", "show", "shop"])["troubles"].to_string();
+        let troubles = world.site.json(&["resources", "show", "shop"])["problems"].to_string();
         (troubles != "[]").then_some(troubles)
     });
     assert!(told.contains("this agent has no site key"), "{told}");

@@ -138,7 +138,7 @@ fn a_full_server_is_not_down() {
         );
     }
     hold("the resource stays up", Duration::from_secs(4), || {
-        world.site.json(&["resources", "show", "shop"])["members_up"] == 3
+        world.site.json(&["resources", "show", "shop"])["healthy_agents"] == 3
     });
     assert!(sleepers[0].try_wait().unwrap().is_none(), "open sessions go on");
     world.wake(sleepers);

@@ -137,8 +137,8 @@ fn a_member_with_a_wrong_password_leaves_mariadb_to_the_others() {
     let Some(world) = World::new(&[PASSWORD, "wrong"]) else { return };
     eventually("its verdict is told", SOON, || {
         let shown = world.site.json(&["resources", "show", "shop"]);
-        (shown["members_up"] == 1
-            && shown["troubles"].to_string().contains("rejected the login for user `app`"))
+        (shown["healthy_agents"] == 1
+            && shown["problems"].to_string().contains("rejected the login for user `app`"))
         .then_some(())
     });
     (0..6).for_each(|_| assert_eq!(world.ask(&world.token, &[], "SELECT 1").unwrap(), "1"));

@@ -135,8 +135,8 @@ fn a_member_with_a_wrong_password_leaves_sql_server_to_the_others() {
     let Some(world) = World::new(SqlServer::start("app", PASSWORD), &[PASSWORD, "wrong"]) else { return };
     eventually("its verdict is told", SOON, || {
         let shown = world.site.json(&["resources", "show", "shop"]);
-        let troubles = shown["troubles"].to_string();
-        (shown["members_up"] == 1 && troubles.contains("rejected the login for user `app`")).then_some(())
+        let troubles = shown["problems"].to_string();
+        (shown["healthy_agents"] == 1 && troubles.contains("rejected the login for user `app`")).then_some(())
     });
     (0..6).for_each(|_| assert_eq!(world.by_name().ask("SELECT 'x'").unwrap(), ["x"]));
 }

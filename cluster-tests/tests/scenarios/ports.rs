@@ -42,7 +42,8 @@ fn a_resource_is_looked_at_before_it_is_called_up() {
     let site = Site::with_agents(2);
     let place = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     let create = |name, target: &str| {
-        site.json(&["resources", "create", name, "--group", GROUP, "--target", target])["members_up"].clone()
+        site.json(&["resources", "create", name, "--group", GROUP, "--target", target])["healthy_agents"]
+            .clone()
     };
     assert_eq!(create("down", &place), 0);
     assert_eq!(create("up", &target::echo().to_string()), 2);

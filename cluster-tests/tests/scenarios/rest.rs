@@ -24,7 +24,7 @@ fn a_resource_is_made_used_and_deleted_by_curl() {
     let site = Site::with_agents(1);
     let resource = json!({ "name": "echo", "target": target::echo().to_string() }).to_string();
     let (status, made) = curl(&site, &["--data", &resource], "/v1/groups/site/resources");
-    assert_eq!((status.as_str(), made["members_up"].as_u64()), ("201", Some(1)), "{made}");
+    assert_eq!((status.as_str(), made["healthy_agents"].as_u64()), ("201", Some(1)), "{made}");
     caller::echo_whole(made["listen"].as_str().unwrap().parse().unwrap(), 100_000).unwrap();
     let (_, sessions) = curl(&site, &["--http1.1"], "/v1/sessions?all=true&resource=echo");
     assert_eq!(sessions["sessions"][0]["bytes_up"], 100_000, "{sessions}");

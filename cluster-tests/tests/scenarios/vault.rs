@@ -77,7 +77,7 @@ impl World {
 
     fn wait_for_members(&self, up: u64) {
         eventually("members log in", SOON, || {
-            (self.site.json(&["resources", "show", "shop"])["members_up"] == up).then_some(())
+            (self.site.json(&["resources", "show", "shop"])["healthy_agents"] == up).then_some(())
         });
     }
 }

@@ -71,6 +71,11 @@ impl Faces {
         Self { outside, inside, keeps_host: http.host == Host::Keep }
     }
 
+    /// For folders and commands, which agents serve themselves and which have no address of their own.
+    pub fn served_by_agent(outside: Origin) -> Self {
+        Self { outside, inside: Origin::new(false, "localhost"), keeps_host: false }
+    }
+
     /// Where the application is for itself: the value of its `Host`.
     pub fn authority(&self) -> &str {
         if self.keeps_host && !self.outside.authority.is_empty() {

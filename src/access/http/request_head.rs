@@ -171,7 +171,7 @@ mod tests {
 
     #[test]
     fn a_kept_host_comes_with_what_proxies_say() {
-        let head = inward(&faces("host=keep"), &[("host", "x"), ("origin", "https://other.example")]);
+        let head = inward(&faces("preserve_host=on"), &[("host", "x"), ("origin", "https://other.example")]);
         assert_eq!(head.headers["host"], "gw.example.com:18080");
         assert_eq!(head.headers["x-forwarded-proto"], "https");
         assert_eq!(head.headers["x-forwarded-host"], "gw.example.com:18080");
@@ -213,6 +213,6 @@ mod tests {
                 .into_iter()
                 .all(|origin| foreign(&own, origin))
         );
-        assert!(!foreign(&faces("host=keep"), "https://evil.example"));
+        assert!(!foreign(&faces("preserve_host=on"), "https://evil.example"));
     }
 }

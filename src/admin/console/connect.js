@@ -24,5 +24,5 @@ function program(resource) {
   if (!port) return '';
   if (resource.postgres) return `PGPASSWORD=${token} psql "host=${host} port=${port} user=caller sslmode=verify-full sslrootcert=ca.pem"`;
   if (resource.mysql) return `MYSQL_PWD=${token} mariadb --host=${host} --port=${port} --user=caller --ssl-ca=ca.pem --ssl-verify-server-cert`;
-  return resource.http ? `curl --cacert ca.pem -u caller:${token} https://${host}:${port}/` : '';
+  return ['http', 'folder', 'commands'].includes(resource.type) ? `curl --cacert ca.pem -u caller:${token} https://${host}:${port}/` : '';
 }

@@ -60,10 +60,12 @@ function members(status, refresh) {
 function resources(own, status, refresh) {
   return make('section', {}, make('h2', {}, t`Resources`), table(t`Resources`, [
     [t`Name`, (resource) => [resource.name, make('div', { class: 'soft' }, resource.description)]],
-    [t`Target`, (resource) => make('code', {}, resource.target)],
+    [t`Type`, (resource) => resource.type],
+    [t`Target`, (resource) => make('code', {}, resource.target || (resource.folder ?? resource.commands)?.name || '')],
+    [t`Authentication`, authOf],
     [t`Endpoint`, (resource) => make('code', {}, resource.host || resource.listen)],
     [t`Reachable from`, (resource) => [
-      badgeOf(resource), ...resource.troubles.map((trouble) => make('div', { class: 'soft' }, trouble)),
+      badgeOf(resource), ...resource.problems.map((problem) => make('div', { class: 'soft' }, problem)),
     ]],
     [t`Actions`, (resource) => make('div', { class: 'row' },
       action(t`Connect`, async () => (await import('./connect.js')).connect(status, resource), { about: resource.name }),
@@ -75,11 +77,16 @@ function resources(own, status, refresh) {
 // The group tells of troubles only. Their absence means nothing for a member that is away, or that may not have looked yet.
 function judge(member, resource) {
   const judged = member.troubles.find((trouble) => trouble.resource === resource.name)?.judged;
-  const isKnown = member.tunnels > 0 && member.status !== 'No response' && (judged || !resource.members_looking);
+  const isKnown = member.tunnels > 0 && member.status !== 'No response' && (judged || !resource.pending_agents);
   return isKnown ? judged ?? { verdict: 'up' } : { detail: judged?.detail };
 }
 
-function badgeOf({ members_up: up, members: all }) {
+function authOf({ auth, allowed_networks: networks }) {
+  const label = auth === 'token' ? t`Token required` : make('span', { class: networks.length ? 'badge' : 'badge warn' }, t`None`);
+  return [label, networks.length ? make('div', { class: 'soft' }, t`Only from ${networks.join(', ')}`) : ''];
+}
+
+function badgeOf({ healthy_agents: up, total_agents: all }) {
   const kind = up === 0 ? 'bad' : up < all ? 'warn' : 'good';
   return make('span', { class: `badge ${kind}` }, all === 1 ? t`${up} of 1 agent` : t`${up} of ${all} agents`);
 }
@@ -104,13 +111,13 @@ function addResource(own, refresh) {
 }
 
 async function test(own, resource) {
-  const { trials } = await post(`${own}/${path('resources', resource.name)}/test`, {});
+  const { results } = await post(`${own}/${path('resources', resource.name)}/test`, {});
   open(t`Connection test for ${resource.name}`, table(t`Test results`, [
-    [t`Agent`, (trial) => trial.member_name],
-    [t`Result`, (trial) => outcomeBadge(trial.result)],
-    [t`Duration`, (trial) => (trial.took_us ? `${(trial.took_us / 1000).toFixed(1)} ms` : ''), 'number'],
-    [t`Details`, (trial) => trial.detail],
-  ], trials, t`This group has no agents.`), close(t`Done`));
+    [t`Agent`, (probe) => probe.agent_name],
+    [t`Result`, (probe) => outcomeBadge(probe.result)],
+    [t`Duration`, (probe) => (probe.duration ? `${(parseFloat(probe.duration) * 1000).toFixed(1)} ms` : ''), 'number'],
+    [t`Details`, (probe) => probe.message],
+  ], results, t`This group has no agents.`), close(t`Done`));
 }
 
 function discard(own, resource, refresh) {

@@ -11,8 +11,8 @@ const PAGE = 50;
 // Why an agent was selected, by routing rule.
 const RULES = {
   p2c: 'better of two random agents',
-  'round-robin': 'round robin',
-  'least-sessions': 'fewest sessions',
+  round_robin: 'round robin',
+  least_sessions: 'fewest sessions',
   sticky: 'session affinity',
   only: 'only eligible agent',
   panic: 'last resort, no healthy agents',

@@ -56,7 +56,7 @@ export function sessionRows(sessions, name) {
 // Which member reaches which resource, those with most troubles first. `judge` gives a `verdict` and its `detail`, or nothing.
 export function reach({ members, resources }, judge) {
   if (!members.length || !resources.length) return [];
-  const rows = resources.toSorted((one, other) => other.troubles.length - one.troubles.length).slice(0, ROWS_MAX);
+  const rows = resources.toSorted((one, other) => other.problems.length - one.problems.length).slice(0, ROWS_MAX);
   const columns = members.map((member) => [member.name || member.id, (resource) => verdict(judge(member, resource))]);
   return [make('section', {}, make('h2', {}, t`Resource health by agent`),
     table(t`Resource health by agent`, [[t`Resource`, (resource) => resource.name], ...columns], rows),

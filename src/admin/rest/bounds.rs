@@ -1,10 +1,7 @@
 //! What the fields of requests may be, where their types in the protocol do not say it. Clients read it in the OpenAPI document.
 
 use serde_json::{Value, json};
-use warren_core::{
-    config::Policy,
-    state::{TIER_MAX, WEIGHT_MAX},
-};
+use warren_core::state::{TIER_MAX, WEIGHT_MAX};
 use warren_store::UserRole;
 
 use crate::{callers, drill, resources, tokens, users};
@@ -23,12 +20,9 @@ pub(super) fn of(call: &str, field: &str) -> Value {
         ("Resources" | "Secrets", "name") => json!({ "pattern": NAME }),
         (_, "name") if call.ends_with("/Create") => json!({ "pattern": NAME }),
         ("Resources", "target") => json!({ "format": "target" }),
-        ("Resources", "policy") => words(&[&[""], &Policy::ALL.map(Policy::as_str)[..]].concat()),
-        ("Resources", "when_down") => words(&["", "refuse", "accept"]),
         ("Resources", "description") => json!({ "maxLength": resources::DESCRIPTION_BYTES_MAX }),
-        ("Resources", "listen" | "probe" | "callers" | "postgres" | "mysql" | "sqlserver" | "http") => {
-            json!({ "format": field })
-        }
+        ("Resources", "listen") => json!({ "format": "listen" }),
+        ("Resources", "allowed_networks") => json!({ "items": { "type": "string", "format": "network" } }),
         ("Agents", "weight") => json!({ "minimum": 1, "maximum": WEIGHT_MAX }),
         ("Agents", "tier") => json!({ "maximum": TIER_MAX }),
         ("Agents", "seconds") => json!({ "maximum": drill::SECONDS_MAX }),

@@ -26,7 +26,7 @@ const NEEDED: [(&str, &[&str]); 13] = [
     ("Agents/SetIntent", &["intent"]),
     ("Agents/SetWeight", &["weight"]),
     ("Agents/SetTier", &["tier"]),
-    ("Resources/Create", &["name", "target"]),
+    ("Resources/Create", &["name"]),
     ("Tokens/Create", &["group"]),
     ("Config/Set", &["document"]),
     ("Config/Rollback", &["revision"]),

@@ -119,7 +119,14 @@ fn long(kind: &EnumDescriptor, word: &str) -> String {
 }
 
 fn prefix(kind: &EnumDescriptor) -> String {
-    format!("{}_", kind.name().to_uppercase())
+    let mut prefix = String::new();
+    for letter in kind.name().chars() {
+        if letter.is_ascii_uppercase() && !prefix.is_empty() {
+            prefix.push('_');
+        }
+        prefix.push(letter.to_ascii_uppercase());
+    }
+    prefix + "_"
 }
 
 #[cfg(test)]

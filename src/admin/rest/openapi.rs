@@ -173,7 +173,9 @@ fn define(kind: &MessageDescriptor, schemas: &mut BTreeMap<String, Value>) {
     let schema = json!({ "type": "object", "properties": properties, "required": required });
     schemas.insert(called(kind).to_owned(), schema);
     for field in kind.fields() {
-        if let Kind::Message(inner) = field.kind() {
+        if let Kind::Message(inner) = field.kind()
+            && inner.package_name() != "google.protobuf"
+        {
             define(&inner, schemas);
         }
     }
@@ -204,6 +206,9 @@ fn schema(field: &FieldDescriptor) -> Value {
         Kind::Enum(kind) => {
             let words: Vec<_> = kind.values().map(|value| short(&kind, value.name())).collect();
             json!({ "type": "string", "enum": words })
+        }
+        Kind::Message(kind) if kind.full_name() == "google.protobuf.Duration" => {
+            json!({ "type": "string", "pattern": "^[0-9]+(\\.[0-9]{1,9})?s$" })
         }
         Kind::Message(kind) => reference(called(&kind)),
         _ => json!({ "type": "integer", "format": "int64", "minimum": 0, "maximum": NUMBER_MAX }),

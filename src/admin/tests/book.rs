@@ -38,16 +38,16 @@ async fn an_entry_tells_from_where_by_whom_and_what_was_before() {
     assert!(told.iter().all(|entry| entry.address == "192.0.2.1:4711" && entry.who_id.starts_with("usr-")));
     assert!(told[0].changes[0].starts_with(&format!("+ token {token}, 1 uses, ends 20")), "{:?}", told[0]);
     let changes: Vec<_> = told[1..].iter().map(|entry| (&*entry.action, entry.changes.join("; "))).collect();
-    let db = "resource db target=db";
+    let db = "resource db {type: tcp, target: db";
     let listen = &made.listen;
     let expected = [
-        ("resources.delete", format!("+ revision 3; - {db}2.corp:5432 policy=p2c; - listen {listen}")),
+        ("resources.delete", format!("+ revision 3; - {db}2.corp:5432, policy: p2c}}; - listen {listen}")),
         ("agents.set-weight", "- weight 100; + weight 7".to_owned()),
         (
             "resources.update",
-            format!("+ revision 2; - {db}.corp:5432 policy=p2c; + {db}2.corp:5432 policy=p2c"),
+            format!("+ revision 2; - {db}.corp:5432, policy: p2c}}; + {db}2.corp:5432, policy: p2c}}"),
         ),
-        ("resources.create", format!("+ revision 1; + {db}.corp:5432 policy=p2c; + listen {listen}")),
+        ("resources.create", format!("+ revision 1; + {db}.corp:5432, policy: p2c}}; + listen {listen}")),
     ];
     assert_eq!(changes, expected);
 
@@ -68,7 +68,7 @@ async fn an_entry_tells_which_rules_have_changed_with_the_resources() {
     for (document, expected) in [
         (
             "{resources: {db: {target: 'db:1'}}, destinations: {deny: [10.0.0.0/8]}}",
-            "+ revision 1; + resource db target=db:1 policy=p2c; + deny 10.0.0.0/8",
+            "+ revision 1; + resource db {type: tcp, target: db:1, policy: p2c}; + deny 10.0.0.0/8",
         ),
         ("{resources: {db: {target: 'db:1'}}}", "+ revision 2; - deny 10.0.0.0/8"),
     ] {

@@ -45,7 +45,7 @@ async fn a_resource_lives_from_post_to_delete() {
     let (status, tag, made) =
         ask("POST /v1/groups/site/resources", json!({ "name": "db", "target": "db.corp:5432" })).await;
     assert_eq!(
-        (status, made["target"].as_str(), made["members"].as_u64()),
+        (status, made["target"].as_str(), made["total_agents"].as_u64()),
         (201, Some("db.corp:5432"), Some(1))
     );
     assert_eq!(tag, format!("\"{}\"", made["revision"]));
@@ -168,4 +168,49 @@ async fn nothing_is_read_from_a_stranger() {
     let body = Body::from_stream(stream::once(body));
     assert_eq!(ask_if(&world, "wrn_guess", "POST /v1/groups", body, "").await.0, 401);
     assert!(!was_read.load(SeqCst));
+}
+
+#[tokio::test]
+async fn resource_settings_are_typed_and_can_change_type() {
+    let world = World::new().await;
+    let _site = world.site("site").await;
+    let ask = async |request, body| ask(&world, world.admin_token(), request, body).await;
+    let (create, update) = ("POST /v1/groups/site/resources", "PATCH /v1/groups/site/resources/it");
+    let postgres = json!({ "user": "app", "password": { "secret": "db" }, "tls": { "mode": "require" } });
+    let body = json!({
+        "name": "it",
+        "target": "db.corp:5432",
+        "postgres": postgres,
+        "policy": "round_robin",
+        "health_check": { "interval": "30s" },
+    });
+    let (status, _, created) = ask(create, body).await;
+    assert_eq!(
+        (status, &created["type"], &created["auth"]),
+        (201, &json!("postgres"), &json!("token")),
+        "{created}"
+    );
+    assert_eq!((&created["postgres"], &created["policy"]), (&postgres, &json!("round_robin")));
+    assert_eq!(created["health_check"], json!({ "interval": "30s" }));
+
+    let tcp = ask(update, json!({ "type": "tcp", "allowed_networks": ["10.0.0.0/8"] })).await.2;
+    assert_eq!((&tcp["type"], &tcp["auth"], &tcp["postgres"]), (&json!("tcp"), &json!("none"), &Value::Null));
+    assert_eq!((&tcp["callers"], &tcp["target"]), (&json!("networks"), &created["target"]));
+    let closed = ask(update, json!({ "callers": "token" })).await.2;
+    assert_eq!((&closed["auth"], &closed["allowed_networks"]), (&json!("token"), &json!([])));
+    let folder = ask(update, json!({ "folder": { "name": "invoices" } })).await.2;
+    assert_eq!((&folder["type"], &folder["target"]), (&json!("folder"), &json!("")), "{folder}");
+
+    for (body, field) in [
+        (json!({ "name": "a" }), "target: required"),
+        (
+            json!({ "name": "a", "target": "a:1", "postgres": { "password": { "secret": "db" } } }),
+            "postgres.user: ",
+        ),
+        (json!({ "name": "a", "target": "a:1", "type": "mysql", "http": {} }), "http: not allowed"),
+        (json!({ "name": "a", "type": "folder" }), "folder.name: required"),
+    ] {
+        let (status, _, problem) = ask(create, body).await;
+        assert!(status == 400 && problem["detail"].as_str().unwrap().contains(field), "{problem}");
+    }
 }

@@ -33,7 +33,7 @@ use warren_tunnel::{
     splice::{SpliceEnd, SpliceReport},
 };
 
-use super::{Addition, Application, Applications, Line, answers::Answers, line::Body, ntlm};
+use super::{Addition, Application, Applications, Line, Upstream, answers::Answers, line::Body, ntlm};
 
 /// How long a connection may take to be free for the next request.
 const FREE_WITHIN: Duration = Duration::from_secs(1);
@@ -44,7 +44,7 @@ const BUFFER_MAX: usize = 64 << 10;
 /// A connection to an application, for the requests of one session.
 pub(crate) struct Exchange {
     applications: Applications,
-    application: Application,
+    upstream: Upstream,
     is_http2: bool,
     /// The request may be sent again, as the application may have closed the connection meanwhile.
     may_repeat: bool,
@@ -77,14 +77,14 @@ struct State {
 
 impl fmt::Debug for Exchange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Exchange").field("application", &self.application).finish_non_exhaustive()
+        f.debug_struct("Exchange").field("upstream", &self.upstream).finish_non_exhaustive()
     }
 }
 
 impl Exchange {
     pub(super) fn new(
         applications: Applications,
-        (name, application): (&str, Application),
+        (name, upstream): (&str, Upstream),
         (is_http2, may_repeat): (bool, bool),
         credentials: Option<Addition>,
         line: Line,
@@ -93,7 +93,7 @@ impl Exchange {
         let state = Mutex::new(State { line: Some(line), ..State::default() });
         Self {
             applications,
-            application,
+            upstream,
             is_http2,
             may_repeat,
             credentials,
@@ -124,7 +124,7 @@ impl Exchange {
         } else {
             let mut builder = http1::Builder::new();
             // What the agent's file offers may be another thing at the next request.
-            builder.keep_alive(exchange.application.resource.target.offer().is_none());
+            builder.keep_alive(exchange.upstream.application().is_some());
             builder.preserve_header_case(true).auto_date_header(false);
             builder.max_headers(HEADERS_MAX).max_buf_size(BUFFER_MAX);
             let mut connection = builder.serve_connection(TokioIo::new(session), service);
@@ -183,9 +183,10 @@ impl Exchange {
         let mut response = match answered {
             Ok(mut response) => {
                 is_bound |= binds_connection(response.headers());
-                if let (StatusCode::UNAUTHORIZED, Some(Credentials::OAuth(account))) =
-                    (response.status(), &self.application.http.credentials)
-                {
+                if let (StatusCode::UNAUTHORIZED, Some(Credentials::OAuth(account))) = (
+                    response.status(),
+                    self.upstream.application().and_then(|known| known.http.credentials.as_ref()),
+                ) {
                     self.applications.tokens.forget(account);
                 }
                 if response.headers().contains_key(header::TRANSFER_ENCODING) {
@@ -198,8 +199,8 @@ impl Exchange {
                 response.map(BodyExt::boxed_unsync)
             }
             Err(why) => {
-                tracing::debug!(target = %self.application.resource.target, error = why, "upstream request failed");
-                no_answer(format!("upstream request to {} failed: {why}\n", self.application.resource.target))
+                tracing::debug!(target = %self.upstream, error = why, "upstream request failed");
+                no_answer(format!("upstream request to {} failed: {why}\n", self.upstream))
             }
         };
         self.answers.count(response.status());
@@ -213,8 +214,8 @@ impl Exchange {
 
     /// What the site adds to a further request. The site's file, its secrets and the resource may have changed since the last one.
     async fn renew(&self) -> Result<Option<Addition>, Stale> {
-        let Application { resource, http, key } = &self.application;
-        let now = self.applications.application(resource, http, self.is_http2);
+        let Application { http, key } = self.upstream.application().ok_or(Stale)?;
+        let now = self.applications.application(&key.target, http, self.is_http2);
         if !(self.is_current)() || now.key != *key || self.lock().line.is_none() {
             return Err(Stale);
         }
@@ -235,7 +236,7 @@ impl Exchange {
             (Ok(response), _) => (response, line),
             (Err(why), None) => return Err(why),
             (Err(_), Some(head)) => {
-                let dialled = self.applications.dial(&self.application, self.within).await;
+                let dialled = self.applications.dial(&self.upstream, self.within).await;
                 let mut line = dialled.map_err(|failure| failure.to_string())?;
                 let empty = Empty::new().map_err(|never: Infallible| match never {}).boxed_unsync();
                 (self.ask(&mut line, head, empty, login).await?, line)
@@ -267,10 +268,10 @@ impl Exchange {
             return;
         };
         // What the agent's file offers may be another thing at the next request.
-        let Some(mut line) = line.filter(|_| self.application.resource.target.offer().is_none()) else {
+        let Some((mut line, application)) = line.zip(self.upstream.application()) else {
             return;
         };
-        let key = self.application.key.clone();
+        let key = application.key.clone();
         let pool = self.applications.pool.clone();
         if line.is_ready() {
             return pool.put(key, line);

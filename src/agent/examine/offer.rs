@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tokio::sync::watch;
-use warren_core::destination::Offer;
+use warren_core::config::Offer;
 
 use super::{
     FOLDER_WITHIN, Sheet,

@@ -17,7 +17,7 @@ use warren_access::{
     postgres::Refusal,
     target::TargetStream,
 };
-use warren_core::config::{Login, Resource};
+use warren_core::config::{Database, Login};
 use warren_tunnel::SessionStream;
 
 use super::{LoginFailure, Logins, Reached, Terms, account, failed, user_of};
@@ -32,7 +32,7 @@ const LOGIN_WITHIN: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(crate) struct Greeted {
     logins: Logins,
-    resource: Resource,
+    resource: Database,
     login: Login,
     password: Secret,
     socket: TcpStream,
@@ -46,7 +46,7 @@ impl Logins {
     pub(crate) async fn greet(
         &self,
         mut socket: TcpStream,
-        (resource, login): (&Resource, &Login),
+        (resource, login): (&Database, &Login),
         within: Duration,
     ) -> Result<Result<Greeted, ServerError>, LoginFailure> {
         let until = Instant::now() + within;

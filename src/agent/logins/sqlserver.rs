@@ -9,7 +9,7 @@ use warren_access::{
     sqlserver::{self, Way, Wish},
 };
 use warren_core::{
-    config::{Login, Resource},
+    config::{Database, Login},
     destination::Target,
 };
 
@@ -24,7 +24,7 @@ impl Logins {
     pub(super) async fn log_in_sqlserver(
         &self,
         socket: TcpStream,
-        (resource, login): (&Resource, &Login),
+        (resource, login): (&Database, &Login),
         (preface, caller): (&[u8], &str),
         within: Duration,
     ) -> Result<Reached, LoginFailure> {
@@ -70,7 +70,7 @@ impl Logins {
     async fn enter(
         &self,
         socket: TcpStream,
-        (resource, wish): (&Resource, &Wish),
+        (resource, wish): (&Database, &Wish),
         asking: Asking<'_>,
         password: &Secret,
     ) -> Result<Reached, LoginFailure> {
@@ -101,7 +101,7 @@ impl Logins {
     async fn try_at(
         &self,
         mut socket: TcpStream,
-        (resource, server): (&Resource, &str),
+        (resource, server): (&Database, &str),
         wish: &Wish,
         (login, caller, within): Asking<'_>,
         password: &Secret,

@@ -7,7 +7,7 @@ use std::{
 
 use tokio::sync::watch;
 use warren_core::{
-    config::{Http, Login, Probe, Resource},
+    config::{Probe, Resource, ResourceKind},
     destination::{Rules, Target},
     id::Name,
     judge::{Evidence, Judge},
@@ -61,9 +61,7 @@ pub(super) struct Board {
 
 #[derive(Debug)]
 struct Watched {
-    target: Target,
-    login: Option<Login>,
-    http: Option<Box<Http>>,
+    kind: ResourceKind,
     /// When the group last changed the login's password.
     password_at: Option<u64>,
     probe: Probe,
@@ -94,10 +92,7 @@ impl Board {
         let mut gone = Vec::new();
         self.resources.retain(|name, watched| match resources.get(name) {
             Some(resource) => {
-                resource.target == watched.target
-                    && resource.login() == watched.login.as_ref()
-                    && resource.http == watched.http
-                    && password_at(resource, view) == watched.password_at
+                resource.kind == watched.kind && password_at(resource, view) == watched.password_at
             }
             None => {
                 gone.push(name.clone());
@@ -107,9 +102,7 @@ impl Board {
         let dropped = self.resources.len() < before;
         for (name, resource) in resources {
             let watched = self.resources.entry(name.clone()).or_insert_with(|| Watched {
-                target: resource.target.clone(),
-                login: resource.login().cloned(),
-                http: resource.http.clone(),
+                kind: resource.kind.clone(),
                 password_at: password_at(resource, view),
                 probe: Probe::Usual,
                 // A restarted agent continues from its last reported verdict.
@@ -162,11 +155,11 @@ impl Board {
     }
 
     /// Takes a resource whose probe is due at `now`. The probe counts as running from then on.
-    pub(super) fn take_due(&mut self, now: Instant) -> Option<(Name, Target)> {
+    pub(super) fn take_due(&mut self, now: Instant) -> Option<(Name, ResourceKind)> {
         let due = |watched: &Watched| watched.due.is_some_and(|due| due <= now);
         let (name, watched) = self.resources.iter_mut().find(|(_, watched)| due(watched))?;
         watched.due = None;
-        Some((name.clone(), watched.target.clone()))
+        Some((name.clone(), watched.kind.clone()))
     }
 
     /// When there is something to do next.
@@ -178,7 +171,7 @@ impl Board {
     /// verdict if it changed.
     pub(super) fn hear(&mut self, heard: &Heard, now: Instant) -> Option<Verdict> {
         let watched = self.resources.get_mut(&heard.resource)?;
-        if watched.target != heard.target || watched.probe != Probe::Off {
+        if watched.kind.target() != Some(&heard.target) || watched.probe != Probe::Off {
             return None;
         }
         let verdict = if heard.failure.is_some() { Verdict::Suspect } else { Verdict::Up };
@@ -208,19 +201,19 @@ impl Board {
     }
 
     /// Evaluates a probe, and plans the next one after `interval`, plus or minus a fifth. A probe of the
-    /// resource's former target does not count.
+    /// resource's former target or settings does not count.
     #[expect(clippy::too_many_arguments, reason = "a parameter struct would have only one use")]
     pub(super) fn judge(
         &mut self,
         name: &Name,
-        target: &Target,
+        kind: &ResourceKind,
         evidence: Evidence,
         detail: &str,
         interval: Duration,
         now: Instant,
         random: u64,
     ) -> Option<Verdict> {
-        let watched = self.resources.get_mut(name).filter(|watched| watched.target == *target)?;
+        let watched = self.resources.get_mut(name).filter(|watched| watched.kind == *kind)?;
         let interval = match watched.probe {
             // The setting changed while the probe was running.
             Probe::Off => return None,
@@ -255,8 +248,7 @@ impl Watched {
 }
 
 fn password_at(resource: &Resource, view: &GroupView) -> Option<u64> {
-    let of_application = resource.http.iter().flat_map(|http| http.secrets());
-    let secrets = of_application.chain(resource.login().map(|login| &login.password.secret));
+    let secrets = resource.kind.credentials().into_iter();
     secrets.filter_map(|secret| Some(view.state.secrets.get(secret)?.at_ms)).max()
 }
 
@@ -341,8 +333,8 @@ mod tests {
     }
 
     fn look(board: &mut Board, evidence: Evidence, now: Instant) -> Option<Verdict> {
-        let Some((name, target)) = board.take_due(now) else { panic!("nothing is due") };
-        board.judge(&name, &target, evidence, "refused", INTERVAL, now, u64::MAX / 2)
+        let Some((name, kind)) = board.take_due(now) else { panic!("nothing is due") };
+        board.judge(&name, &kind, evidence, "refused", INTERVAL, now, u64::MAX / 2)
     }
 
     fn differing(board: &Board, site: &Site) -> Vec<Verdict> {
@@ -383,7 +375,7 @@ mod tests {
         site.put("db:1");
         board.follow(&site.view(), now);
         look(&mut board, Evidence::Certain, now);
-        let (name, old): (Name, Target) = (db(), "db:1".parse().unwrap());
+        let (name, old) = (db(), ResourceKind::Tcp("db:1".parse().unwrap()));
         site.put("db:2");
         assert_eq!(board.follow(&site.view(), now), [], "changed is not gone");
         assert_eq!(board.verdict(&db()), Some(Verdict::Up));

@@ -3,7 +3,11 @@
 use std::{sync::Arc, time::Duration};
 
 use tokio::sync::watch;
-use warren_core::{config::Resource, id::Name, view::GroupView};
+use warren_core::{
+    config::{Offer, Resource, ResourceKind},
+    id::Name,
+    view::GroupView,
+};
 
 use crate::{
     config::Live,
@@ -32,12 +36,17 @@ impl Looker {
     }
 
     async fn reach(&self, resource: &Resource, within: Duration) -> Result<(), LoginFailure> {
-        if let Some(login) = resource.login() {
-            return self.logins.look(resource, login, within).await;
-        }
-        match &resource.http {
-            Some(http) => self.logins.applications.look(resource, http, within).await,
-            None => Ok(self.targets.look(&resource.target, within).await?),
+        let applications = &self.logins.applications;
+        match &resource.kind {
+            ResourceKind::Tcp(target) => Ok(self.targets.look(target, within).await?),
+            ResourceKind::Database(database) => self.logins.look(database, &database.login, within).await,
+            ResourceKind::Http(target, http) => applications.look(target, http, within).await,
+            ResourceKind::Folder(name) => {
+                applications.check_offer(Offer::Folder(name.as_str()), within).await
+            }
+            ResourceKind::Commands(name) => {
+                applications.check_offer(Offer::Commands(name.as_str()), within).await
+            }
         }
     }
 }

@@ -1,14 +1,12 @@
 //! Who may connect to a resource's port. Groups know this setting since feature level 4.
 
-use std::{fmt, net::IpAddr, str::FromStr};
+use std::{net::IpAddr, str::FromStr};
 
 use ipnet::IpNet;
-use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 /// Who may connect to a resource's port. Callers with a token for the resource use another port in any case.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(into = "String", try_from = "String")]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub enum Admits {
     /// Every caller that can reach the port.
     #[default]
@@ -20,8 +18,8 @@ pub enum Admits {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("`{0}` is not who may come, expected open, token, or networks such as 10.1.0.0/16,192.168.7.4")]
-pub struct AdmitsError(String);
+#[error("expected `open`, `token`, or comma-separated networks such as 10.1.0.0/16,192.168.7.4")]
+pub struct AdmitsError;
 
 impl Admits {
     pub fn is_open(&self) -> bool {
@@ -44,44 +42,22 @@ impl Admits {
 impl FromStr for Admits {
     type Err = AdmitsError;
 
+    /// Parses the value of `--callers`.
     fn from_str(text: &str) -> Result<Self, AdmitsError> {
-        let network = |word: &str| word.parse().or_else(|_| word.parse().map(|ip: IpAddr| IpNet::from(ip)));
         match text {
-            "" | "open" => Ok(Self::Open),
+            "open" => Ok(Self::Open),
             "token" => Ok(Self::Token),
             _ => {
-                let networks = text.split(',').map(|word| network(word.trim())).collect::<Result<_, _>>();
-                networks.map(Self::Networks).map_err(|_| AdmitsError(text.to_owned()))
+                let networks = text.split(',').map(|word| parse_network(word.trim())).collect::<Option<_>>();
+                networks.map(Self::Networks).ok_or(AdmitsError)
             }
         }
     }
 }
 
-impl fmt::Display for Admits {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Open => f.write_str("open"),
-            Self::Token => f.write_str("token"),
-            Self::Networks(networks) => {
-                let networks: Vec<_> = networks.iter().map(ToString::to_string).collect();
-                f.write_str(&networks.join(","))
-            }
-        }
-    }
-}
-
-impl From<Admits> for String {
-    fn from(admits: Admits) -> Self {
-        admits.to_string()
-    }
-}
-
-impl TryFrom<String> for Admits {
-    type Error = AdmitsError;
-
-    fn try_from(text: String) -> Result<Self, AdmitsError> {
-        text.parse()
-    }
+/// A CIDR range or a single address.
+pub(super) fn parse_network(text: &str) -> Option<IpNet> {
+    text.parse().or_else(|_| text.parse().map(|ip: IpAddr| IpNet::from(ip))).ok()
 }
 
 #[cfg(test)]
@@ -91,8 +67,8 @@ mod tests {
     #[test]
     fn networks_let_in_who_comes_from_them() {
         let admits: Admits = "10.1.0.0/16, 192.168.7.4,2001:db8::/32".parse().unwrap();
-        assert_eq!(admits.to_string(), "10.1.0.0/16,192.168.7.4/32,2001:db8::/32");
-        assert_eq!(admits.to_string().parse(), Ok(admits.clone()));
+        let networks = ["10.1.0.0/16", "192.168.7.4/32", "2001:db8::/32"].map(|net| net.parse().unwrap());
+        assert_eq!(admits, Admits::Networks(networks.into()));
         let lets_in = |text: &str| admits.lets_in(text.parse().unwrap());
         assert!(["10.1.255.1", "::ffff:10.1.0.9", "192.168.7.4", "2001:db8::1"].into_iter().all(lets_in));
         assert!(!["10.2.0.1", "192.168.7.5", "::1"].into_iter().any(lets_in));

@@ -58,7 +58,7 @@ impl Document {
         // Blank, or the `null` that programs write for an empty value.
         if is_blank(text) || parse_yaml(origin, text)?.is_null() {
             let problems = Problems::default();
-            problems.note("", "the document is empty; write {} to delete every resource");
+            problems.note("", "the document is empty; to delete all resources, use {} as the document");
             return problems.into_result(origin, Self::default());
         }
         let mut listen = BTreeMap::new();
@@ -72,7 +72,8 @@ impl Document {
             (name, ShownResource { resource, listen: self.listen.get(name).map(ToString::to_string) })
         });
         let shown = Shown { resources: resources.collect(), destinations: &self.config.destinations };
-        serde_saphyr::to_string(&shown).unwrap_or_else(|error| format!("# cannot be shown: {error}\n"))
+        serde_saphyr::to_string(&shown)
+            .unwrap_or_else(|error| format!("# failed to serialize the config: {error}\n"))
     }
 }
 
@@ -110,9 +111,7 @@ impl fmt::Display for Listen {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "`{0}` is not an address to listen on, expected PORT, or HOST:PORT with an IP address such as 127.0.0.1:5432"
-)]
+#[error("invalid listen address `{0}`, expected PORT or IP:PORT, such as 127.0.0.1:5432")]
 pub struct ListenError(String);
 
 #[cfg(test)]
@@ -132,7 +131,7 @@ mod tests {
         assert!(told.contains("resources.db.listen: unknown key"), "{told}");
         let wrong =
             Document::parse("t", "resources: {db: {target: 'db:1', listen: here}}").unwrap_err().to_string();
-        assert!(wrong.contains("resources.db.listen: `here` is not an address"), "{wrong}");
+        assert!(wrong.contains("resources.db.listen: invalid listen address `here`"), "{wrong}");
     }
 
     #[test]

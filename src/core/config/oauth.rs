@@ -2,7 +2,6 @@
 
 use std::{fmt, str::FromStr};
 
-use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::login::{SecretRef, Text};
@@ -19,8 +18,7 @@ pub struct OAuth {
 }
 
 /// Where the login server gives tokens, such as `https://login.corp.internal/oauth2/token`.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(into = "String", try_from = "String")]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct TokenUrl {
     pub target: Target,
     pub is_tls: bool,
@@ -29,9 +27,7 @@ pub struct TokenUrl {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error(
-    "`{0}` is not where a login server gives tokens, expected such as https://login.corp.internal/oauth2/token"
-)]
+#[error("invalid token URL `{0}`, expected a URL such as https://login.corp.internal/oauth2/token")]
 pub struct TokenUrlError(String);
 
 impl FromStr for TokenUrl {
@@ -61,20 +57,6 @@ impl fmt::Display for TokenUrl {
         let (scheme, usual) = if self.is_tls { ("https", ":443") } else { ("http", ":80") };
         let place = self.target.to_string();
         write!(f, "{scheme}://{}{}", place.strip_suffix(usual).unwrap_or(&place), self.path)
-    }
-}
-
-impl From<TokenUrl> for String {
-    fn from(url: TokenUrl) -> Self {
-        url.to_string()
-    }
-}
-
-impl TryFrom<String> for TokenUrl {
-    type Error = TokenUrlError;
-
-    fn try_from(text: String) -> Result<Self, TokenUrlError> {
-        text.parse()
     }
 }
 

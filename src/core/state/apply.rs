@@ -259,7 +259,7 @@ mod tests {
         assert_eq!(group.change(Change::DeleteResource { name: name("db") }), Ok(Accepted { revision: 2 }));
         assert_eq!(group.change(Change::Rollback { to: 1 }), Ok(Accepted { revision: 3 }));
         assert_eq!(group.state.config.resources.len(), 1);
-        assert_eq!(group.state.history[2].diff, ["+ resource db target=db:5432 policy=p2c"]);
+        assert_eq!(group.state.history[2].diff, ["+ resource db {type: tcp, target: db:5432, policy: p2c}"]);
         assert_eq!(group.state.resource_revisions[&name("db")], 3);
         assert_eq!(group.change(Change::Rollback { to: 9 }), Err(Refusal::UnknownRevision(9)));
     }

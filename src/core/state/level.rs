@@ -11,14 +11,14 @@
 //! | 0 | everything from before levels existed |
 //! | 1 | tiers, the policy `sticky`, protection of the last member that reaches a resource |
 //! | 2 | history names the member to which a gateway sent a change |
-//! | 3 | resources with `probe`, `when_down` or `proxy_protocol` |
+//! | 3 | resources with `health_check`, `when_down` or `proxy_protocol` |
 //! | 4 | resources with `callers` |
 //! | 5 | resources with `postgres` or `mysql`, secrets |
-//! | 6 | resources with `http` |
+//! | 6 | resources of type `http`, `folder` or `commands` |
 //! | 7 | applications with `oauth` |
 //! | 8 | resources with `sqlserver` |
 //! | 9 | applications with `ntlm` |
-//! | 10 | applications with `certificate` |
+//! | 10 | applications with `client_certificate` |
 //!
 //! Data of a level is never written below that level (fields with default values are left out): a program
 //! that does not know a field refuses to read the whole entry.
@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::{Change, Command};
-use crate::config::{Policy, Resource};
+use crate::config::{Engine, Policy, Resource, ResourceKind};
 
 /// The feature level of a program or of a group. A level that this program does not know cannot be read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -106,17 +106,19 @@ impl Command {
 
 impl Change {
     fn level(&self) -> Level {
-        let of = |resource: &Resource| match resource.policy {
-            _ if resource.http.as_ref().is_some_and(|http| http.certificate.is_some()) => Level::CERTIFICATE,
-            _ if resource.http.as_ref().is_some_and(|http| http.has_ntlm()) => Level::NTLM,
-            _ if resource.sqlserver.is_some() => Level::SQLSERVER,
-            _ if resource.http.as_ref().is_some_and(|http| http.has_oauth()) => Level::OAUTH,
-            _ if resource.http.is_some() => Level::HTTP,
-            _ if resource.login().is_some() => Level::LOGINS,
-            _ if !resource.callers.is_open() => Level::CALLERS,
-            _ if resource.has_options() => Level::OPTIONS,
-            Policy::Sticky => Level::TIERS,
-            _ => Level::OLDEST,
+        let of = |resource: &Resource| match &resource.kind {
+            ResourceKind::Http(_, http) if http.certificate.is_some() => Level::CERTIFICATE,
+            ResourceKind::Http(_, http) if http.has_ntlm() => Level::NTLM,
+            ResourceKind::Http(_, http) if http.has_oauth() => Level::OAUTH,
+            ResourceKind::Http(..) | ResourceKind::Folder(_) | ResourceKind::Commands(_) => Level::HTTP,
+            ResourceKind::Database(database) => match database.engine {
+                Engine::Postgres | Engine::Mysql => Level::LOGINS,
+                Engine::Sqlserver => Level::SQLSERVER,
+            },
+            ResourceKind::Tcp(_) if !resource.callers.is_open() => Level::CALLERS,
+            ResourceKind::Tcp(_) if resource.has_options() => Level::OPTIONS,
+            ResourceKind::Tcp(_) if resource.policy == Policy::Sticky => Level::TIERS,
+            ResourceKind::Tcp(_) => Level::OLDEST,
         };
         match self {
             Self::CreateResource { resource, .. } | Self::PutResource { resource, .. } => of(resource),
@@ -155,7 +157,7 @@ mod tests {
         };
         assert_eq!(put("policy", "p2c".into()), [0, 0]);
         assert_eq!(put("policy", "sticky".into()), [1, 1]);
-        assert_eq!(put("probe", "off".into()), [3, 3]);
+        assert_eq!(put("health_check", json!({ "disabled": true })), [3, 3]);
         assert_eq!(put("when_down", "accept".into()), [3, 3]);
         assert_eq!(put("proxy_protocol", true.into()), [3, 3]);
         assert_eq!(put("callers", "token".into()), [4, 4]);
@@ -164,11 +166,13 @@ mod tests {
         assert_eq!(put("mysql", login.clone()), [5, 5]);
         assert_eq!(put("sqlserver", login), [8, 8]);
         assert_eq!(put("http", json!({})), [6, 6]);
-        let oauth = json!({ "oauth": "https://l/t", "client": "a", "client_secret": { "secret": "b" } });
-        assert_eq!(put("http", oauth), [7, 7]);
-        let ntlm = json!({ "user": "a", "password": { "secret": "b" }, "ntlm": true });
-        assert_eq!(put("http", ntlm), [9, 9]);
-        assert_eq!(put("http", json!({ "tls": "on", "certificate": { "secret": "b" } })), [10, 10]);
+        let oauth =
+            json!({ "token_url": "https://l/t", "client_id": "a", "client_secret": { "secret": "b" } });
+        assert_eq!(put("http", json!({ "auth": { "oauth": oauth } })), [7, 7]);
+        let ntlm = json!({ "user": "a", "password": { "secret": "b" } });
+        assert_eq!(put("http", json!({ "auth": { "ntlm": ntlm } })), [9, 9]);
+        let mtls = json!({ "tls": { "mode": "verify" }, "client_certificate": { "secret": "b" } });
+        assert_eq!(put("http", mtls), [10, 10]);
     }
 
     #[test]
@@ -216,7 +220,7 @@ mod tests {
         assert_eq!(keys(&written), known);
         let member = ["intent", "name", "peer_address", "verdict", "version", "weight"];
         assert_eq!(keys(&written["members"]["agt-0000000001"]), member);
-        assert_eq!(keys(&written["config"]["resources"]["db"]), ["policy", "target"]);
+        assert_eq!(keys(&written["config"]["resources"]["db"]), ["policy", "target", "type"]);
         assert_eq!(keys(&written["history"][0]), ["at_ms", "author", "config", "diff", "revision"]);
     }
 }

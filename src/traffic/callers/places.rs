@@ -54,7 +54,9 @@ impl Shared {
         }
         if found.is_empty() {
             let target = port.map_or_else(|| text.to_owned(), |port| format!("{text}:{port}"));
-            let is_it = |resource: &Resource| resource.target.to_string().eq_ignore_ascii_case(&target);
+            let is_it = |resource: &Resource| {
+                resource.target().is_some_and(|own| own.to_string().eq_ignore_ascii_case(&target))
+            };
             found = self.resources_of(who, is_it).into_iter().map(|way| way.wanted).collect();
         }
         found.sort();
@@ -93,8 +95,9 @@ impl Shared {
                 .filter(|(name, known)| may.covers(group, name) && is_wanted(&known.resource));
             ways.extend(may_use.map(|(name, known)| Way {
                 resource: format!("{label}/{name}"),
-                port: known.resource.target.port(),
-                is_beside_agent: is_loopback(known.resource.target.host()),
+                // Folders and commands are served over HTTP.
+                port: known.resource.target().map_or(80, |target| target.port()),
+                is_beside_agent: known.resource.target().is_some_and(|target| is_loopback(target.host())),
                 description: known.resource.description.clone(),
                 wanted: (group, name.clone()),
             }));

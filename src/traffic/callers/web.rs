@@ -40,7 +40,7 @@ use warren_access::{
     http::{Faces, Origin},
     s3::is_signed,
 };
-use warren_core::{config::Resource, destination::Offer};
+use warren_core::config::{Resource, ResourceKind};
 use warren_identity::secret;
 use warren_tunnel::tls::TlsStream;
 
@@ -396,14 +396,20 @@ impl Visit {
     }
 
     fn aim(&self, resource: &Resource, host: &str) -> Option<Aim> {
-        let faces = Faces::new(&resource.target, resource.http.as_deref()?, Origin::new(self.is_tls, host));
+        let outside = Origin::new(self.is_tls, host);
+        let faces = match &resource.kind {
+            ResourceKind::Http(target, http) => Faces::new(target, http, outside),
+            ResourceKind::Folder(_) | ResourceKind::Commands(_) => Faces::served_by_agent(outside),
+            ResourceKind::Tcp(_) | ResourceKind::Database(_) => return None,
+        };
         let label = self.shared.registry.label(self.wanted.group);
         let name = format!("{}.{}", label.rsplit('/').next().unwrap_or_default(), self.wanted.resource);
-        let is_own_host = faces.is_own_host(&[&name, resource.target.host()]);
+        let is_own_host =
+            faces.is_own_host(&[&name, resource.target().map_or(&name, |target| target.host())]);
         let is_welcome = self.shared.admits_networks && resource.name_lets_in(self.from.ip());
         let is_stranger = self.name.is_some() && !is_welcome;
-        let is_folder = matches!(resource.target.offer(), Some(Offer::Folder(_)));
-        let has_commands = matches!(resource.target.offer(), Some(Offer::Commands(_)));
+        let is_folder = matches!(resource.kind, ResourceKind::Folder(_));
+        let has_commands = matches!(resource.kind, ResourceKind::Commands(_));
         let wants_token = resource.wants_token() || is_stranger;
         Some(Aim { faces, wants_token, is_own_host, is_folder, has_commands })
     }

@@ -1,14 +1,12 @@
 //! `warren resources`
 
-use std::str::FromStr;
-
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 use warren_core::{
-    config::{Admits, Http, Login, Policy, Probe, WhenDown},
+    config::{Admits, Http, Login, Policy, Probe, ResourceType, WhenDown, spec::ResourceSpec},
     destination::Target,
     id::Name,
 };
-use warren_wire::v1;
+use warren_wire::{convert::ResourceMessage, v1};
 
 mod announces;
 mod hosts;
@@ -21,200 +19,203 @@ use crate::{
     client::answer,
     exit::{Exit, Failure},
     output::{Format, List, Part, print, talk},
-    views::{Changed, Resource, Trial},
+    views::{Changed, ProbeResult, Resource},
 };
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Make a target reachable
+    /// Create a resource
     ///
-    /// Prints where callers connect. Usable through every member as soon as each has the new revision.
+    /// Makes a service in the site's network reachable through the gateway, and prints the address that clients connect to.
     #[command(
-        after_help = "Example:\n  warren resources create db --group site-1 --target db.internal:5432 --listen 127.0.0.1:0"
+        after_help = "Examples:\n  warren resources create ssh --group site-1 --target bastion.internal:22 --callers token\n  \
+                      warren resources create orders --group site-1 --target db.internal:5432 --postgres user=app,password=secret:orders-db\n  \
+                      warren resources create erp --group site-1 --target erp.internal:443 --http bearer=secret:erp\n  \
+                      warren resources create invoices --group site-1 --folder invoices"
     )]
     Create(Box<CreateArgs>),
     /// List resources
     List {
-        /// Only those of this group, id or name
+        /// Only include resources in this group (name or ID)
         #[arg(long, value_name = "GROUP")]
         group: Option<String>,
-        /// Only those with this in their name
+        /// Only include resources whose name contains this text
         #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
         search: String,
         #[command(flatten)]
         part: Part,
     },
-    /// Show one resource
+    /// Show a resource's settings and health
     Show {
-        /// As listed
+        /// Resource name
         name: String,
-        /// Id or name; needed where several groups have a resource of that name
+        /// Group name or ID; required if the resource name exists in several groups
         #[arg(long, value_name = "GROUP")]
         group: Option<String>,
     },
-    /// Have every member try now to reach it, and say what came of it
+    /// Test the connection to a resource from every agent
     ///
-    /// A resource with a login is tried with it. Ends with 1 if no member reaches the target.
+    /// For a database resource, agents also test the login. Exits with code 1 if no agent can reach the resource.
     #[command(after_help = "Example:\n  warren resources test orders")]
     Test {
-        /// As listed
+        /// Resource name
         name: String,
-        /// Id or name; needed where several groups have a resource of that name
+        /// Group name or ID; required if the resource name exists in several groups
         #[arg(long, value_name = "GROUP")]
         group: Option<String>,
     },
-    /// Print lines for a hosts file, for callers that know servers by their private names
+    /// Print hosts file entries that map private host names to the gateway
     ///
-    /// A line leads a private name to the gateway. It works for resources whose port at the gateway is the target's own.
+    /// An entry is printed for each resource that listens on the same port number as its target.
     #[command(after_help = "Example:\n  warren resources hosts --group site-1 | sudo tee -a /etc/hosts")]
     Hosts {
-        /// Only those of this group, id or name
+        /// Only include resources in this group (name or ID)
         #[arg(long, value_name = "GROUP")]
         group: Option<String>,
     },
-    /// Change a resource; what is not given stays
+    /// Update a resource
+    ///
+    /// Omitted options keep their values. Each of --postgres, --mysql, --sqlserver, --http, --folder and --commands sets the type and
+    /// replaces all previous settings for it. Use --type tcp to change a resource back to plain TCP.
     Update(Box<UpdateArgs>),
     /// Delete a resource and close its port
     Delete {
-        /// As listed
+        /// Resource name
         name: String,
-        /// Id or name; needed where several groups have a resource of that name
+        /// Group name or ID; required if the resource name exists in several groups
         #[arg(long, value_name = "GROUP")]
         group: Option<String>,
-        /// Refuse when the group's config has another revision
+        /// Fail unless the group's config is at this revision
         #[arg(long, value_name = "N")]
         expect_revision: Option<u64>,
-        /// Do not ask back when callers use it
+        /// Skip the confirmation prompt when the resource has open sessions
         #[arg(long)]
         force: bool,
     },
 }
 
 #[derive(Debug, Args)]
+#[command(group = ArgGroup::new("destination").required(true).args(["target", "folder", "commands"]))]
 pub(crate) struct CreateArgs {
-    /// 1 to 63 of a-z 0-9 - _ . starting with a letter or digit
+    /// Resource name: up to 63 lowercase letters, digits, hyphens, underscores or periods
     name: String,
-    /// Id or name
+    /// Group name or ID
     #[arg(long, value_name = "GROUP")]
     group: String,
-    /// HOST:PORT as the agents reach it
-    #[arg(long, value_name = "HOST:PORT", required_unless_present_any = ["commands", "folder"])]
-    target: Option<Target>,
-    /// Programs that the agents' own files offer under this name, instead of a target
-    #[arg(long, value_name = "SET", conflicts_with_all = ["target", "http", "postgres", "mysql", "sqlserver"])]
-    commands: Option<Name>,
-    /// A folder that the agents' own files offer under this name, instead of a target
-    #[arg(long, value_name = "NAME", conflicts_with_all = ["target", "commands", "http", "postgres", "mysql", "sqlserver"])]
-    folder: Option<Name>,
-    /// How sessions are spread: p2c, round-robin, least-sessions or sticky
-    #[arg(long, default_value_t)]
-    policy: Policy,
-    /// A few words for people
-    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
-    description: String,
-    /// How often agents look whether the target takes connections: default, off, or a time such as 30s
-    #[arg(long, value_name = "TIME")]
-    probe: Option<Probe>,
-    /// What the port does while no agent reaches the target: refuse or accept [default: refuse]
-    #[arg(long, value_name = "WHAT")]
-    when_down: Option<WhenDown>,
-    /// Whether the target is told who the caller is, by the PROXY protocol, version 2; it must expect that
-    #[arg(long, value_name = "YES", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    proxy_protocol: Option<bool>,
-    /// Who may come to the port: open, token (nobody, but callers with a token from anywhere), or networks such as 10.1.0.0/16
-    #[arg(long, value_name = "WHO")]
-    callers: Option<Admits>,
-    /// The target is PostgreSQL: callers log in with their tokens, agents with this account, such as user=app,password=secret:orders-db
-    #[arg(long, value_name = "LOGIN")]
-    postgres: Option<Login>,
-    /// The same for a target that is MySQL or MariaDB
-    #[arg(long, value_name = "LOGIN", conflicts_with = "postgres")]
-    mysql: Option<Login>,
-    /// The same for a target that is SQL Server
-    #[arg(long, value_name = "LOGIN", conflicts_with_all = ["postgres", "mysql"])]
-    sqlserver: Option<Login>,
-    /// The target is an HTTP application: on, or settings such as tls=ca:corp-ca,bearer=secret:erp. Each request goes to the best agent
-    #[arg(long, value_name = "SETTINGS", conflicts_with_all = ["postgres", "mysql", "sqlserver"])]
-    http: Option<Http>,
-    /// Where callers connect at the gateway; port 0 picks one and keeps it [default: a port of the gateway's choice]
-    #[arg(long, value_name = "HOST:PORT")]
-    listen: Option<String>,
-    /// Refuse when the group's config has another revision
+    #[command(flatten)]
+    options: Options,
+    /// Fail unless the group's config is at this revision
     #[arg(long, value_name = "N")]
     expect_revision: Option<u64>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct UpdateArgs {
-    /// As listed
+    /// Resource name
     name: String,
-    /// Id or name; needed where several groups have a resource of that name
+    /// Group name or ID; required if the resource name exists in several groups
     #[arg(long, value_name = "GROUP")]
     group: Option<String>,
     #[command(flatten)]
-    what: What,
-    /// Refuse when the group's config has another revision
+    options: Options,
+    /// Fail unless the group's config is at this revision
     #[arg(long, value_name = "N")]
     expect_revision: Option<u64>,
 }
 
+// The options that `create` and `update` share.
 #[derive(Debug, Args)]
 #[group(required = true, multiple = true)]
-struct What {
-    /// HOST:PORT as the agents reach it
-    #[arg(long, value_name = "HOST:PORT")]
+#[command(group = ArgGroup::new("settings").args(["postgres", "mysql", "sqlserver", "http", "folder", "commands"]))]
+struct Options {
+    /// Address that agents connect to
+    #[arg(long, value_name = "HOST:PORT", conflicts_with_all = ["folder", "commands"])]
     target: Option<Target>,
-    /// How sessions are spread: p2c, round-robin, least-sessions or sticky
+    /// Resource type: tcp, postgres, mysql, sqlserver, http, folder or commands; usually implied by the options below
+    #[arg(long = "type", value_name = "TYPE")]
+    resource_type: Option<ResourceType>,
+    /// Proxy PostgreSQL logins: callers use a token, and agents use this account, such as user=app,password=secret:orders-db
+    ///
+    /// Keys: user, password=secret:NAME, database, tls=prefer|require|off|ca:SECRET|pin:SHA256.
+    #[arg(long, value_name = "SETTINGS")]
+    postgres: Option<Login>,
+    /// Proxy MySQL or MariaDB logins; takes the same settings as --postgres
+    #[arg(long, value_name = "SETTINGS")]
+    mysql: Option<Login>,
+    /// Proxy SQL Server logins; takes the same settings as --postgres
+    #[arg(long, value_name = "SETTINGS")]
+    sqlserver: Option<Login>,
+    /// Proxy HTTP requests: `on`, or settings such as tls=ca:corp-ca,bearer=secret:erp
+    ///
+    /// Connection keys: tls=on|off|ca:SECRET|pin:SHA256, host=NAME, preserve_host=on, client_certificate=secret:NAME.
+    ///
+    /// To authenticate to the application, use one of: user and password=secret:NAME (add ntlm=on for NTLM); bearer=secret:NAME;
+    /// header and value=secret:NAME; or, for OAuth, token_url, client_id, client_secret=secret:NAME and optionally scope.
+    #[arg(long, value_name = "SETTINGS")]
+    http: Option<Http>,
+    /// Serve a folder that is defined in the agents' config files
+    #[arg(long, value_name = "NAME")]
+    folder: Option<Name>,
+    /// Serve a command set that is defined in the agents' config files
+    #[arg(long, value_name = "NAME")]
+    commands: Option<Name>,
+    /// Who can connect to the port: open (the default), token, or comma-separated networks such as 10.1.0.0/16
+    ///
+    /// Databases, folders, commands and HTTP applications with stored credentials always require a token. For a TCP resource, `token`
+    /// closes the port, and callers use `warren connect` instead.
+    #[arg(long, value_name = "ACCESS")]
+    callers: Option<Admits>,
+    /// Address to listen on at the gateway; if omitted or if the port is 0, a new resource is assigned a free port
+    #[arg(long, value_name = "[IP:]PORT")]
+    listen: Option<String>,
+    /// Load balancing policy: p2c (the default), round_robin, least_sessions or sticky
     #[arg(long)]
     policy: Option<Policy>,
-    /// A few words for people
+    /// Health check interval, such as 30s; `off` disables health checks, and `default` uses each agent's own setting
+    #[arg(long, value_name = "INTERVAL")]
+    health_check: Option<Probe>,
+    /// How a TCP port treats connections while no agent can reach the target: refuse (the default) or accept
+    #[arg(long, value_name = "ACTION")]
+    when_down: Option<WhenDown>,
+    /// Send the client address to the target in a PROXY protocol v2 header; the target must expect it
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    proxy_protocol: Option<bool>,
+    /// Free-form description
     #[arg(long, value_name = "TEXT")]
     description: Option<String>,
-    /// How often agents look whether the target takes connections: default, off, or a time such as 30s
-    #[arg(long, value_name = "TIME")]
-    probe: Option<Probe>,
-    /// What the port does while no agent reaches the target: refuse or accept
-    #[arg(long, value_name = "WHAT")]
-    when_down: Option<WhenDown>,
-    /// Whether the target is told who the caller is, by the PROXY protocol, version 2; it must expect that
-    #[arg(long, value_name = "YES", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    proxy_protocol: Option<bool>,
-    /// Who may come to the port: open, token (nobody, but callers with a token from anywhere), or networks such as 10.1.0.0/16
-    #[arg(long, value_name = "WHO")]
-    callers: Option<Admits>,
-    /// The target is PostgreSQL: callers log in with their tokens, agents with this account; off for callers that log in there themselves
-    #[arg(long, value_name = "LOGIN")]
-    postgres: Option<OrOff<Login>>,
-    /// The same for a target that is MySQL or MariaDB
-    #[arg(long, value_name = "LOGIN")]
-    mysql: Option<OrOff<Login>>,
-    /// The same for a target that is SQL Server
-    #[arg(long, value_name = "LOGIN")]
-    sqlserver: Option<OrOff<Login>>,
-    /// The target is an HTTP application: on, or settings such as tls=ca:corp-ca,bearer=secret:erp; off for bytes that pass unread
-    #[arg(long, value_name = "SETTINGS")]
-    http: Option<OrOff<Http>>,
-    /// Where callers connect at the gateway from now on; open sessions go on
-    #[arg(long, value_name = "HOST:PORT")]
-    listen: Option<String>,
 }
 
-/// What the gateway speaks at the port, or `off`.
-#[derive(Debug, Clone)]
-struct OrOff<T>(Option<T>);
-
-impl<T: ToString> OrOff<T> {
-    fn told(self) -> String {
-        self.0.map(|end| end.to_string()).unwrap_or_default()
+impl Options {
+    fn to_spec(&self) -> ResourceSpec {
+        let spec = ResourceSpec {
+            r#type: self.resource_type,
+            target: self.target.as_ref().map(ToString::to_string),
+            postgres: self.postgres.as_ref().map(Into::into),
+            mysql: self.mysql.as_ref().map(Into::into),
+            sqlserver: self.sqlserver.as_ref().map(Into::into),
+            http: self.http.as_ref().map(Into::into),
+            folder: self.folder.as_ref().map(Into::into),
+            commands: self.commands.as_ref().map(Into::into),
+            policy: self.policy,
+            health_check: self.health_check.map(Into::into),
+            when_down: self.when_down,
+            proxy_protocol: self.proxy_protocol,
+            description: self.description.clone(),
+            ..ResourceSpec::default()
+        };
+        match &self.callers {
+            Some(callers) => spec.with_callers(callers),
+            None => spec,
+        }
     }
 }
 
-impl<T: FromStr> FromStr for OrOff<T> {
-    type Err = T::Err;
-
-    fn from_str(text: &str) -> Result<Self, T::Err> {
-        if text == "off" { Ok(Self(None)) } else { text.parse().map(Some).map(Self) }
-    }
+/// Prints a resource, and warns on standard error if its port has no authentication.
+fn show(view: v1::ResourceView, format: Format) -> anyhow::Result<()> {
+    let resource = Resource::from(view);
+    format.show(&resource)?;
+    resource.warning().iter().flat_map(|warning| warning.lines()).for_each(talk);
+    Ok(())
 }
 
 pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> {
@@ -222,31 +223,17 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
     let mut resources = api.resources();
     match noun.verb {
         Verb::Create(args) => {
-            let http = args.http.map(|http| http.to_string());
-            let commands = args.commands.as_ref().map(|set| format!("{set}.commands.warren:80"));
-            let offer =
-                commands.or_else(|| args.folder.as_ref().map(|name| format!("{name}.folders.warren:80")));
-            let http = if offer.is_some() { "on".to_owned() } else { http.unwrap_or_default() };
-            let target = offer.or_else(|| args.target.as_ref().map(ToString::to_string)).unwrap_or_default();
+            let spec = args.options.to_spec();
             let request = v1::CreateResourceRequest {
                 group: args.group,
                 name: args.name,
-                target,
-                policy: args.policy.to_string(),
-                description: args.description,
-                listen: args.listen.unwrap_or_default(),
+                listen: args.options.listen.unwrap_or_default(),
                 expected_revision: args.expect_revision,
-                probe: args.probe.unwrap_or_default().to_string(),
-                when_down: args.when_down.unwrap_or_default().to_string(),
-                proxy_protocol: args.proxy_protocol.unwrap_or_default(),
-                callers: args.callers.unwrap_or_default().to_string(),
-                postgres: args.postgres.map(|login| login.to_string()).unwrap_or_default(),
-                mysql: args.mysql.map(|login| login.to_string()).unwrap_or_default(),
-                sqlserver: args.sqlserver.map(|login| login.to_string()).unwrap_or_default(),
-                http,
+                ..Default::default()
             };
+            let request = request.with_spec(spec);
             let announced = announces::advice(request.target.as_str());
-            format.show(&Resource::from(answer(resources.create(request)).await?))?;
+            show(answer(resources.create(request)).await?, format)?;
             announced.into_iter().for_each(talk);
             Ok(())
         }
@@ -265,52 +252,43 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
         Verb::Show { name, group } => {
             let group = group_of(&api, group, &name).await?;
             let found = answer(resources.show(v1::ShowResourceRequest { group, name })).await?;
-            format.show(&Resource::from(found))
+            show(found, format)
         }
         Verb::Test { name, group } => {
             let group = group_of(&api, group, &name).await?;
             let request = v1::TestResourceRequest { group, name: name.clone() };
             let trials: List<_> =
-                answer(resources.test(request)).await?.trials.into_iter().map(Trial::from).collect();
+                answer(resources.test(request)).await?.results.into_iter().map(ProbeResult::from).collect();
             format.show(&trials)?;
-            if !trials.0.iter().any(Trial::is_ok) {
-                let told = match trials.0.iter().any(Trial::is_unasked) {
-                    true => "no member that is connected to this gateway reaches",
-                    false => "no member reaches",
+            if !trials.0.iter().any(ProbeResult::is_ok) {
+                let told = match trials.0.iter().any(ProbeResult::is_unasked) {
+                    true => "no agent connected to this gateway can reach resource",
+                    false => "no agent can reach resource",
                 };
-                return Err(Failure::new(Exit::Failed, format!("{told} {name}")).into());
+                return Err(Failure::new(Exit::Failed, format!("{told} `{name}`")).into());
             }
             Ok(())
         }
         Verb::Update(args) => {
+            let spec = args.options.to_spec();
             let request = v1::UpdateResourceRequest {
                 group: group_of(&api, args.group, &args.name).await?,
                 name: args.name,
-                target: args.what.target.map(|target| target.to_string()),
-                policy: args.what.policy.map(|policy| policy.to_string()),
-                description: args.what.description,
+                listen: args.options.listen,
                 expected_revision: args.expect_revision,
-                probe: args.what.probe.map(|probe| probe.to_string()),
-                when_down: args.what.when_down.map(|what| what.to_string()),
-                proxy_protocol: args.what.proxy_protocol,
-                callers: args.what.callers.map(|callers| callers.to_string()),
-                postgres: args.what.postgres.map(OrOff::told),
-                mysql: args.what.mysql.map(OrOff::told),
-                sqlserver: args.what.sqlserver.map(OrOff::told),
-                http: args.what.http.map(OrOff::told),
-                listen: args.what.listen,
+                ..Default::default()
             };
-            format.show(&Resource::from(answer(resources.update(request)).await?))
+            show(answer(resources.update(request.with_spec(spec))).await?, format)
         }
         Verb::Delete { name, group, expect_revision, force } => {
             let group = group_of(&api, group, &name).await?;
             if !force && !is_given_up(&api, &group, &name).await? {
-                return Err(Failure::usage("nothing was deleted; --force does it without asking").into());
+                return Err(Failure::usage("deletion canceled; use --force to skip the confirmation").into());
             }
             let request =
                 v1::DeleteResourceRequest { group, name: name.clone(), expected_revision: expect_revision };
             let changed = answer(resources.delete(request)).await?;
-            let told = format!("resource {name} is deleted, revision {}", changed.revision);
+            let told = format!("Deleted resource {name} (revision {})", changed.revision);
             format.done(&Changed { id: &name, revision: changed.revision }, told)
         }
     }

@@ -50,7 +50,7 @@ function healthAt(resource, agentId) {
 // The last report of an unresponsive agent may be stale, so it is not shown.
 function healthByAgent(seen) {
   const isUnhealthy = ({ health }) => health !== 'up';
-  const all = seen.resources.map((resource) => ({ ...resource, troubles: Object.values(resource.agent_health).filter(isUnhealthy) }));
+  const all = seen.resources.map((resource) => ({ ...resource, problems: Object.values(resource.agent_health).filter(isUnhealthy) }));
   return reach({ members: seen.agents, resources: all }, (agent, resource) => (agent.status === 'No response' ? undefined : healthAt(resource, agent.id)));
 }
 

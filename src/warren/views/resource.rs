@@ -1,7 +1,11 @@
 //! Resources and their addresses for callers.
 
 use serde::Serialize;
-use warren_wire::v1;
+use warren_core::config::{
+    ResourceType, WhenDown,
+    spec::{AuthSpec, HealthCheckSpec, ResourceSpec, SecretSpec, TlsSpec},
+};
+use warren_wire::{convert::ResourceMessage, v1};
 
 use crate::output::{Page, Row, View};
 
@@ -12,134 +16,204 @@ pub(crate) struct Resource {
     pub(crate) group: String,
     pub(crate) listen: String,
     pub(crate) revision: u64,
-    target: String,
-    policy: String,
-    description: String,
-    members_up: u32,
-    members: u32,
-    members_looking: u32,
-    probe: String,
-    when_down: String,
-    proxy_protocol: bool,
-    callers: String,
+    /// The same keys as in the group's config.
+    #[serde(flatten)]
+    spec: Box<ResourceSpec>,
+    auth: Auth,
     #[serde(skip_serializing_if = "String::is_empty")]
     host: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    postgres: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    mysql: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    sqlserver: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    http: String,
-    troubles: Vec<String>,
+    healthy_agents: u32,
+    total_agents: u32,
+    pending_agents: u32,
+    problems: Vec<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Auth {
+    None,
+    Token,
+    Unknown,
 }
 
 impl From<v1::ResourceView> for Resource {
     fn from(view: v1::ResourceView) -> Self {
-        let v1::ResourceView {
-            name,
-            group,
-            target,
-            policy,
-            description,
-            listen,
-            revision,
-            members_up,
-            members,
-            members_looking,
-            probe,
-            when_down,
-            proxy_protocol,
-            callers,
-            postgres,
-            mysql,
-            sqlserver,
-            http,
-            troubles,
-            host,
-            config_revision: _,
-        } = view;
         Self {
-            name,
-            group,
-            listen,
-            revision,
-            target,
-            policy,
-            description,
-            members_up,
-            members,
-            members_looking,
-            probe,
-            when_down,
-            proxy_protocol,
-            callers,
-            postgres,
-            mysql,
-            sqlserver,
-            http,
-            troubles,
-            host,
+            // A newer gateway may send a type that this client does not know. The rest is still worth showing.
+            spec: Box::new(view.to_spec().unwrap_or_default()),
+            auth: match view.auth() {
+                v1::Auth::None => Auth::None,
+                v1::Auth::Token => Auth::Token,
+                v1::Auth::Unspecified => Auth::Unknown,
+            },
+            name: view.name,
+            group: view.group,
+            listen: view.listen,
+            revision: view.revision,
+            host: view.host,
+            healthy_agents: view.healthy_agents,
+            total_agents: view.total_agents,
+            pending_agents: view.pending_agents,
+            problems: view.problems,
         }
     }
 }
 
+impl Resource {
+    /// A warning if any client that can reach the resource's port can use it.
+    pub(crate) fn warning(&self) -> Option<String> {
+        let Self { name, listen, .. } = self;
+        (self.auth == Auth::None && self.spec.allowed_networks.is_empty() && !listen.is_empty()).then(|| {
+            format!(
+                "warning: resource `{name}` has no authentication at the gateway: anyone who can reach {listen} can connect to it\n\
+                 hint: restrict it with `warren resources update {name} --callers token` or `--callers CIDR`"
+            )
+        })
+    }
+
+    fn auth(&self) -> String {
+        let auth = match self.auth {
+            Auth::None => "none",
+            Auth::Token => "token required",
+            Auth::Unknown => "unknown",
+        };
+        match &self.spec.allowed_networks[..] {
+            [] => auth.to_owned(),
+            networks => format!("{auth} (from {})", networks.join(", ")),
+        }
+    }
+
+    /// The name of the folder or command set.
+    fn served(&self) -> Option<String> {
+        self.spec.folder.as_ref().or(self.spec.commands.as_ref())?.name.clone()
+    }
+
+    fn settings(&self, page: &mut Page) {
+        let spec = &*self.spec;
+        page.field("target", text(&spec.target));
+        page.field(if spec.folder.is_some() { "folder" } else { "command set" }, text(&self.served()));
+        if let Some(database) = spec.postgres.as_ref().or(spec.mysql.as_ref()).or(spec.sqlserver.as_ref()) {
+            page.field("user", text(&database.user));
+            page.field("password", secret(&database.password));
+            page.field("database", text(&database.database));
+            page.field("target TLS", database.tls.as_ref().map_or_else(|| "prefer".to_owned(), tls));
+        }
+        if let Some(http) = &spec.http {
+            page.field("target TLS", text(&http.tls.as_ref().map(tls)));
+            page.field(
+                "host header",
+                if http.preserve_host { "preserved".to_owned() } else { text(&http.host) },
+            );
+            page.field("client certificate", secret(&http.client_certificate));
+            page.field("target auth", text(&http.auth.as_ref().and_then(target_auth)));
+        }
+    }
+}
+
+fn text(value: &Option<impl ToString>) -> String {
+    value.as_ref().map(ToString::to_string).unwrap_or_default()
+}
+
+fn secret(spec: &Option<SecretSpec>) -> String {
+    text(&spec.as_ref().map(|spec| format!("from secret {}", spec.secret)))
+}
+
+fn tls(spec: &TlsSpec) -> String {
+    match (&spec.ca, &spec.pin) {
+        (Some(_), _) => format!("verify (CA {})", secret(&spec.ca)),
+        (None, Some(pin)) => format!("verify (pinned to {pin})"),
+        (None, None) => text(&spec.mode),
+    }
+}
+
+fn target_auth(auth: &AuthSpec) -> Option<String> {
+    let AuthSpec { basic, ntlm, bearer, header, oauth } = auth;
+    if let Some(account) = basic.as_ref().or(ntlm.as_ref()) {
+        let scheme = if basic.is_some() { "Basic" } else { "NTLM" };
+        Some(format!("{scheme}, user {}, password {}", text(&account.user), secret(&account.password)))
+    } else if let Some(bearer) = bearer {
+        Some(format!("bearer token {}", secret(&bearer.token)))
+    } else if let Some(header) = header {
+        Some(format!("header {} {}", text(&header.name), secret(&header.value)))
+    } else {
+        let oauth = oauth.as_ref()?;
+        let (client, url) = (text(&oauth.client_id), text(&oauth.token_url));
+        Some(format!("OAuth client {client} at {url}, credentials {}", secret(&oauth.client_secret)))
+    }
+}
+
 impl Row for Resource {
-    const COLUMNS: &'static [&'static str] =
-        &["RESOURCE", "GROUP", "LISTEN", "TARGET", "POLICY", "UP", "REVISION", "DESCRIPTION"];
+    const COLUMNS: &'static [&'static str] = &[
+        "RESOURCE",
+        "GROUP",
+        "TYPE",
+        "LISTEN",
+        "AUTH",
+        "HEALTHY",
+        "TARGET",
+        "POLICY",
+        "REVISION",
+        "DESCRIPTION",
+    ];
 
     fn cells(&self) -> Vec<String> {
         vec![
             self.name.clone(),
             self.group.clone(),
+            text(&self.spec.r#type),
             self.listen.clone(),
-            self.target.clone(),
-            self.policy.clone(),
-            format!("{}/{}", self.members_up, self.members),
+            self.auth(),
+            format!("{}/{}", self.healthy_agents, self.total_agents),
+            text(&self.spec.target.clone().or_else(|| self.served())),
+            text(&self.spec.policy),
             self.revision.to_string(),
-            self.description.clone(),
+            text(&self.spec.description),
         ]
     }
 }
 
 impl View for Resource {
     fn page(&self, page: &mut Page) {
+        let spec = &*self.spec;
+        let is_tcp = spec.r#type == Some(ResourceType::Tcp);
         page.field("resource", &self.name);
         page.field("group", &self.group);
-        page.field("listen", &self.listen);
-        if !self.host.is_empty() {
-            page.field("by name", &self.host);
+        page.field("type", text(&spec.r#type));
+        page.field("description", text(&spec.description));
+        if is_tcp && self.auth == Auth::Token {
+            page.field("listen", format!("{} (closed; use `warren connect` with a token)", self.listen));
+        } else {
+            page.field("listen", &self.listen);
         }
-        page.field("target", &self.target);
-        page.field("policy", &self.policy);
-        page.field("description", &self.description);
-        let up = format!("through {} of {} members", self.members_up, self.members);
+        page.field("public address", &self.host);
+        page.field("auth", self.auth());
+        self.settings(page);
+        page.field("policy", text(&spec.policy));
+        let healthy = format!("{} of {}", self.healthy_agents, self.total_agents);
         page.field(
-            "up",
-            match self.members_looking {
-                0 => up,
-                looking => format!("{up}; {looking} did not look at it yet"),
+            "healthy agents",
+            match self.pending_agents {
+                0 => healthy,
+                pending => format!("{healthy} ({pending} pending)"),
             },
         );
-        self.troubles.iter().for_each(|trouble| page.field("not by", trouble));
-        page.field("probe", &self.probe);
-        page.field("callers", &self.callers);
-        let spoken = [
-            ("postgres", &self.postgres),
-            ("mysql", &self.mysql),
-            ("sqlserver", &self.sqlserver),
-            ("http", &self.http),
-        ];
-        let spoken = spoken.into_iter().find(|(_, settings)| !settings.is_empty());
-        if let Some((protocol, settings)) = spoken {
-            page.field(protocol, settings);
+        self.problems.iter().for_each(|problem| page.field("unreachable from", problem));
+        page.field(
+            "health check",
+            match spec.health_check {
+                Some(HealthCheckSpec { disabled: true, .. }) => "off".to_owned(),
+                Some(HealthCheckSpec { interval: Some(interval), .. }) => {
+                    format!("every {}", String::from(interval))
+                }
+                _ => "default".to_owned(),
+            },
+        );
+        // The other types answer with an error in their own protocol.
+        if is_tcp {
+            page.field("when down", format!("{} connections", spec.when_down.unwrap_or(WhenDown::Refuse)));
         }
-        let port =
-            if spoken.is_some() { "callers are told why" } else { &format!("port {}s", self.when_down) };
-        page.field("when down", port);
-        if self.proxy_protocol {
-            page.field("caller", "told to the target by the PROXY protocol");
+        if spec.proxy_protocol == Some(true) {
+            page.field("PROXY protocol", "v2");
         }
         page.field("revision", self.revision);
     }
@@ -147,21 +221,42 @@ impl View for Resource {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
-    #[test]
-    fn a_created_resource_has_what_scripts_read() {
+    fn view(auth: v1::Auth, spec: serde_json::Value) -> Resource {
         let view = v1::ResourceView {
             name: "db".into(),
             group: "demo".into(),
             listen: "127.0.0.1:5432".into(),
             revision: 3,
+            auth: auth.into(),
             ..Default::default()
         };
-        let value = serde_json::to_value(Resource::from(view)).unwrap();
+        view.with_spec(serde_json::from_value(spec).unwrap()).into()
+    }
+
+    #[test]
+    fn a_created_resource_has_what_scripts_read() {
+        let resource = view(v1::Auth::Token, json!({ "type": "folder", "folder": { "name": "invoices" } }));
+        let value = serde_json::to_value(resource).unwrap();
         assert_eq!(value["name"], "db");
         assert_eq!(value["group"], "demo");
         assert_eq!(value["listen"], "127.0.0.1:5432");
         assert_eq!(value["revision"], 3);
+        assert_eq!((&value["type"], &value["auth"]), (&json!("folder"), &json!("token")));
+        assert_eq!((&value["folder"]["name"], &value["target"]), (&json!("invoices"), &json!(null)));
+    }
+
+    #[test]
+    fn only_an_unrestricted_port_without_authentication_gets_a_warning() {
+        let open = view(v1::Auth::None, json!({ "type": "tcp" }));
+        assert!(open.warning().unwrap().contains("anyone who can reach 127.0.0.1:5432"));
+        assert_eq!(open.auth(), "none");
+        let restricted = view(v1::Auth::None, json!({ "allowed_networks": ["10.0.0.0/8"] }));
+        assert_eq!((restricted.warning(), restricted.auth()), (None, "none (from 10.0.0.0/8)".to_owned()));
+        let guarded = view(v1::Auth::Token, json!({ "type": "postgres" }));
+        assert_eq!((guarded.warning(), guarded.auth()), (None, "token required".to_owned()));
     }
 }

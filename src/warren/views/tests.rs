@@ -121,22 +121,24 @@ fn resources() {
             name: "db".into(),
             group: "site".into(),
             target: "db.corp:5432".into(),
-            policy: "p2c".into(),
+            r#type: v1::ResourceType::Tcp.into(),
+            auth: v1::Auth::None.into(),
+            policy: v1::BalancingPolicy::P2c.into(),
             listen: "127.0.0.1:5432".into(),
             revision: 4,
-            members_up: 2,
-            members: 3,
+            healthy_agents: 2,
+            total_agents: 3,
             ..Default::default()
         })
     };
     assert_eq!(
         table(resource()),
-        "RESOURCE  GROUP  LISTEN          TARGET        POLICY  UP   REVISION  DESCRIPTION\n\
-         db        site   127.0.0.1:5432  db.corp:5432  p2c     2/3  4         -\n"
+        "RESOURCE  GROUP  TYPE  LISTEN          AUTH  HEALTHY  TARGET        POLICY  REVISION  DESCRIPTION\n\
+         db        site   tcp   127.0.0.1:5432  none  2/3      db.corp:5432  p2c     4         -\n"
     );
-    assert!(page(&resource()).contains("through 2 of 3 members\n"));
+    assert!(page(&resource()).contains("healthy agents  2 of 3\n"));
     assert_eq!(
-        (data(&resource())["members_up"].clone(), data(&resource())["members"].clone()),
+        (data(&resource())["healthy_agents"].clone(), data(&resource())["total_agents"].clone()),
         (json!(2), json!(3))
     );
 }

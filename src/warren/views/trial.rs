@@ -8,15 +8,15 @@ use warren_wire::v1;
 use crate::output::Row;
 
 #[derive(Debug, Serialize)]
-pub(crate) struct Trial {
-    member: String,
-    name: String,
+pub(crate) struct ProbeResult {
+    agent_id: String,
+    agent_name: String,
     result: String,
-    detail: String,
-    took_us: u64,
+    message: String,
+    duration_us: Option<u64>,
 }
 
-impl Trial {
+impl ProbeResult {
     /// The member has no tunnel to the gateway that was asked.
     pub(crate) fn is_unasked(&self) -> bool {
         self.result == "no_tunnel"
@@ -27,18 +27,21 @@ impl Trial {
     }
 }
 
-impl From<v1::Trial> for Trial {
-    fn from(trial: v1::Trial) -> Self {
-        let v1::Trial { member, member_name: name, result, detail, took_us } = trial;
-        Self { member, name, result, detail, took_us }
+impl From<v1::ProbeResult> for ProbeResult {
+    fn from(probe: v1::ProbeResult) -> Self {
+        let v1::ProbeResult { agent_id, agent_name, result, message, duration } = probe;
+        let duration = duration.and_then(|duration| Duration::try_from(duration).ok());
+        let duration_us = duration.and_then(|duration| duration.as_micros().try_into().ok());
+        Self { agent_id, agent_name, result, message, duration_us }
     }
 }
 
-impl Row for Trial {
+impl Row for ProbeResult {
     const COLUMNS: &'static [&'static str] = &["AGENT", "RESULT", "DURATION", "DETAIL"];
 
     fn cells(&self) -> Vec<String> {
-        let took = format!("{:.1?}", Duration::from_micros(self.took_us));
-        vec![self.name.clone(), self.result.clone(), took, self.detail.clone()]
+        let duration =
+            self.duration_us.map(|us| format!("{:.1} ms", us as f64 / 1_000.0)).unwrap_or_default();
+        vec![self.agent_name.clone(), self.result.clone(), duration, self.message.clone()]
     }
 }

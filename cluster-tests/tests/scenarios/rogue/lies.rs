@@ -68,7 +68,6 @@ impl Liar {
         let resources = names.iter().map(|name| v1::Resource {
             name: name.clone(),
             target: "127.0.0.1:9".into(),
-            policy: String::new(),
             revision: self.number(),
             ..Default::default()
         });

@@ -9,9 +9,10 @@ use warren_core::state::Level;
 use super::*;
 use crate::config::AgentConfig;
 
-/// Makes a resource for the target, and sends one request to it. Returns the answer, or why there is none.
+/// Creates a resource such as `folder drop`, and sends one request to it. Returns the answer, or why there is none.
 async fn send(agent: &Agent, target: &str, line: &str, header: &str, body: &str) -> String {
-    let resource = serde_json::from_value(json!({ "target": format!("{target}.warren:80"), "http": {} }));
+    let (kind, name) = target.split_once(' ').unwrap();
+    let resource = serde_json::from_value(json!({ kind: { "name": name } }));
     agent.member.put_resource("any", resource.unwrap()).await;
     let open = OpenRequest { preface: 3, ..OpenRequest::resource("any") };
     let (mut session, opened) = agent.gateway.open_early(open).await.unwrap();
@@ -47,17 +48,17 @@ async fn a_rogue_gateway_reaches_no_program_and_no_path_that_the_file_does_not_o
 
     // The group's config has no place for a program or a path.
     for resource in [
-        json!({ "target": "/bin/sh.commands.warren:80", "http": {} }),
-        json!({ "target": "../beside.folders.warren:80", "http": {} }),
-        json!({ "target": "tools.commands.warren:80", "http": {}, "run": ["/bin/sh"] }),
-        json!({ "target": "drop.folders.warren:80", "http": { "path": "/" } }),
-        json!({ "target": "erp:80", "http": { "bearer": { "secret": "exec:/bin/sh" } } }),
-        json!({ "target": "erp:443", "http": { "certificate": { "secret": "file:/etc/key" } } }),
+        json!({ "commands": { "name": "/bin/sh" } }),
+        json!({ "folder": { "name": "../beside" } }),
+        json!({ "commands": { "name": "tools", "run": ["/bin/sh"] } }),
+        json!({ "folder": { "name": "drop", "path": "/" } }),
+        json!({ "target": "erp:80", "http": { "auth": { "bearer": { "token": { "secret": "exec:/bin/sh" } } } } }),
+        json!({ "target": "erp:443", "http": { "client_certificate": { "secret": "file:/etc/key" } } }),
     ] {
         assert!(serde_json::from_value::<Resource>(resource.clone()).is_err(), "{resource}");
     }
 
-    let (tools, files) = ("tools.commands", "drop.folders");
+    let (tools, files) = ("commands tools", "folder drop");
     let tool = r#"{"id": 1, "method": "tools/call", "params": {"name": "/bin/sh"}}"#;
     for (target, line, header, body, expected) in [
         (tools, "POST /say", "", r#"{"what": "$(cat a); touch b"}"#, "$(cat a); touch b"),
@@ -65,15 +66,18 @@ async fn a_rogue_gateway_reaches_no_program_and_no_path_that_the_file_does_not_o
         (tools, "POST /say", "", r#"{"what": "--help"}"#, "must not start with a dash"),
         (tools, "POST /../bin/sh", "", "", "command `../bin/sh` not found"),
         (tools, "POST /mcp", "", tool, "unknown tool"),
-        ("sh.commands", "POST /sh", "", "", "command set `sh` is not defined"),
-        ("beside.folders", "GET /a", "", "", "folder `beside` is not defined"),
-        ("shown.folders", "PUT /b", "", "", "HTTP/1.1 405"),
+        ("commands sh", "POST /sh", "", "", "command set `sh` is not defined"),
+        ("folder beside", "GET /a", "", "", "folder `beside` is not defined"),
+        ("folder shown", "PUT /b", "", "", "HTTP/1.1 405"),
         (files, "GET /a", "", "", "offered"),
         (files, &format!("GET {PLACE}/drop/a"), "", "", "offered"),
     ] {
         let answer = send(&agent, target, line, header, body).await;
         assert!(answer.contains(expected), "{line}: {answer}");
     }
+    // A host name never selects a folder.
+    let by_host = serde_json::from_value(json!({ "type": "http", "target": "drop.folders.warren:80" }));
+    assert!(matches!(by_host, Ok(Resource { kind: ResourceKind::Http(..), .. })));
     for way in ["/../beside", "/%2e%2e/beside", "/..%2fbeside", "/link", &format!("/{}", beside.display())] {
         for (line, header) in [
             (format!("GET {way}/a"), String::new()),

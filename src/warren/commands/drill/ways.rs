@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use warren_wire::v1;
+use warren_wire::v1::{self, ResourceType};
 
 use crate::exit::Failure;
 
@@ -38,7 +38,10 @@ impl Ways {
                 None => used.push(Way {
                     name: resource.name.clone(),
                     path: format!("{}/{}", status.group_id, resource.name),
-                    is_http: !resource.http.is_empty(),
+                    is_http: matches!(
+                        resource.r#type(),
+                        ResourceType::Http | ResourceType::Folder | ResourceType::Commands
+                    ),
                 }),
             }
         }
@@ -53,10 +56,9 @@ impl Ways {
 }
 
 fn unfit(resource: &v1::ResourceView, is_named: bool) -> Option<&'static str> {
-    let logins = [&resource.postgres, &resource.mysql, &resource.sqlserver];
-    if logins.iter().any(|login| !login.is_empty()) {
+    if matches!(resource.r#type(), ResourceType::Postgres | ResourceType::Mysql | ResourceType::Sqlserver) {
         Some("requires a database login")
-    } else if resource.members_up == 0 {
+    } else if resource.healthy_agents == 0 {
         Some("not reachable from any agent")
     } else if resource.target.ends_with(MYSQL) && !is_named {
         Some("MySQL blocks hosts that repeatedly connect without logging in")
@@ -75,11 +77,12 @@ mod tests {
         let resource = |name: &str, target: &str| v1::ResourceView {
             name: name.into(),
             target: target.into(),
-            members_up: 2,
+            healthy_agents: 2,
             ..Default::default()
         };
-        let login = v1::ResourceView { postgres: "user=app".into(), ..resource("orders", "db:5432") };
-        let away = v1::ResourceView { members_up: 0, ..resource("old", "x:1") };
+        let login =
+            v1::ResourceView { r#type: ResourceType::Postgres.into(), ..resource("orders", "db:5432") };
+        let away = v1::ResourceView { healthy_agents: 0, ..resource("old", "x:1") };
         let resources = vec![resource("files", "nas:22"), resource("shop", "db:3306"), login, away];
         let status = v1::GroupStatus { group: "site".into(), resources, ..Default::default() };
         let ways =

@@ -2,14 +2,14 @@
 
 /// Port, server, and what it does.
 const ANNOUNCE: [(&str, &str, &str); 8] = [
-    ("9092", "Kafka", "sends its clients to each broker's own address"),
-    ("9093", "Kafka", "sends its clients to each broker's own address"),
-    ("27017", "MongoDB", "sends its clients to the addresses of its replica set"),
-    ("4222", "NATS", "tells its clients the addresses of its cluster"),
-    ("61616", "Artemis", "sends its clients to the address of its connector"),
-    ("7000", "Redis Cluster", "sends its clients to each node's own address"),
-    ("7001", "Redis Cluster", "sends its clients to each node's own address"),
-    ("21", "FTP", "opens another port for each transfer"),
+    ("9092", "Kafka", "redirects clients to each broker's advertised address"),
+    ("9093", "Kafka", "redirects clients to each broker's advertised address"),
+    ("27017", "MongoDB", "redirects clients to the addresses of its replica set members"),
+    ("4222", "NATS", "advertises the addresses of its cluster to clients"),
+    ("61616", "Artemis", "redirects clients to the address of its connector"),
+    ("7000", "Redis Cluster", "redirects clients to each node's own address"),
+    ("7001", "Redis Cluster", "redirects clients to each node's own address"),
+    ("21", "FTP", "opens a separate port for each transfer"),
 ];
 
 /// What somebody should know who makes a resource for `target`, `HOST:PORT`.
@@ -17,9 +17,9 @@ pub(super) fn advice(target: &str) -> Option<String> {
     let port = target.rsplit(':').next()?;
     let (_, server, does) = ANNOUNCE.iter().find(|(usual, ..)| *usual == port)?;
     let way = if *server == "FTP" {
-        "docs/connect.md has a recipe"
+        "see docs/guides/clients.md for the required setup"
     } else {
-        "`warren connect --proxy` serves private addresses, and docs/connect.md has other ways"
+        "use `warren connect --proxy` to reach private addresses, or see docs/guides/clients.md for alternatives"
     };
     Some(format!("note: if this is {server}, it {does}; {way}"))
 }
@@ -30,8 +30,8 @@ mod tests {
 
     #[test]
     fn only_servers_that_announce_addresses_are_told_of() {
-        assert!(advice("kafka.corp:9092").unwrap().contains("each broker's own address"));
-        assert!(advice("files.corp:21").unwrap().contains("recipe"));
+        assert!(advice("kafka.corp:9092").unwrap().contains("each broker's advertised address"));
+        assert!(advice("files.corp:21").unwrap().contains("required setup"));
         assert_eq!(advice("db.corp:5432"), None);
     }
 }

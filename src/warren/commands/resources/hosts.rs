@@ -15,11 +15,15 @@ pub(super) fn lines(resources: &[v1::ResourceView]) -> String {
         }
         let Ok(at) = resource.listen.parse::<SocketAddr>() else { continue };
         if at.port().to_string() != port {
-            others.push(format!("# {host}:{port} is at {at}, which is another port"));
+            others.push(format!("# skipped {host}:{port}: the gateway listens on a different port ({at})"));
         } else if at.ip().is_unspecified() {
-            others.push(format!("# {host}:{port}: put the gateway's address before {host}"));
+            others.push(format!(
+                "# skipped {host}:{port}: the gateway listens on all addresses; map {host} to one of them"
+            ));
         } else if *hosts.entry(host).or_insert(at.ip()) != at.ip() {
-            others.push(format!("# {host}:{port} is at {at}, which is another address than above"));
+            others.push(format!(
+                "# skipped {host}:{port}: it listens on {at}, but {host} is already mapped to another address"
+            ));
         }
     }
     let hosts = hosts.into_iter().map(|(host, at)| format!("{at} {host}"));
@@ -45,7 +49,7 @@ mod tests {
         ];
         assert_eq!(
             lines(&all),
-            "10.0.3.7 shop.corp\n# db.corp:5432 is at 10.0.3.7:15432, which is another port"
+            "10.0.3.7 shop.corp\n# skipped db.corp:5432: the gateway listens on a different port (10.0.3.7:15432)"
         );
     }
 }

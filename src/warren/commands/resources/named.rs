@@ -25,8 +25,9 @@ pub(super) async fn is_given_up(api: &Api, group: &str, resource: &str) -> anyho
         true => answer(api.sessions().list(request)).await?.sessions.len(),
         false => 0,
     };
-    let told = format_args!("open sessions: {used}; they go on, and new callers are refused");
-    Ok(used == 0 || confirmed(format_args!("{told}\ndelete {resource}? type yes"), true)?)
+    let told =
+        format_args!("Open sessions: {used}. They will continue, but new connections will be refused.");
+    Ok(used == 0 || confirmed(format_args!("{told}\nDelete resource {resource}? Type yes to confirm"), true)?)
 }
 
 /// The given group, or the only group that has a resource of this name.
@@ -38,12 +39,15 @@ pub(super) async fn group_of(api: &Api, given: Option<String>, resource: &str) -
     let groups: Vec<_> = found.into_iter().filter(|one| one.name == resource).map(|one| one.group).collect();
     match <[String; 1]>::try_from(groups) {
         Ok([group]) => Ok(group),
-        Err(groups) if groups.is_empty() => {
-            Err(Failure::usage(format!("no group has a resource `{resource}`, see `warren resources list`"))
-                .into())
-        }
+        Err(groups) if groups.is_empty() => Err(Failure::usage(format!(
+            "resource `{resource}` not found in any group; run `warren resources list` to see all resources"
+        ))
+        .into()),
         Err(groups) => {
-            let told = format!("groups {} have a resource `{resource}`: give --group", groups.join(", "));
+            let told = format!(
+                "resource `{resource}` exists in several groups ({}); specify one with --group",
+                groups.join(", ")
+            );
             Err(Failure::usage(told).into())
         }
     }

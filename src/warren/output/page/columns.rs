@@ -19,6 +19,7 @@ const ESSENTIAL: &[&str] = &[
     "EXPIRES",
     "FAILED",
     "HEALTH",
+    "HEALTHY",
     "INTERRUPTED",
     "LAST ERROR",
     "LISTEN",
@@ -34,7 +35,6 @@ const ESSENTIAL: &[&str] = &[
     "STATE",
     "STATUS",
     "TYPE",
-    "UP",
     "VERSION",
 ];
 /// Columns that are dropped before all others.

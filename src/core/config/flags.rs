@@ -1,0 +1,250 @@
+//! The `key=value,...` syntax of the `--postgres`, `--mysql`, `--sqlserver` and `--http` flags.
+//!
+//! Only the command line uses this syntax. It is parsed into the same specs as YAML and the API.
+
+use std::str::FromStr;
+
+use thiserror::Error;
+
+use super::{
+    Http, Login,
+    spec::{AuthSpec, DatabaseSpec, HttpSpec, OAuthSpec, SecretSpec, SpecError, TlsMode, TlsSpec},
+};
+
+const DATABASE_KEYS: &str = "user, password, database, tls";
+const HTTP_KEYS: &str = "tls, host, preserve_host, client_certificate, user, password, ntlm, bearer, header, value, \
+                         token_url, client_id, client_secret, scope";
+
+/// Why the value of a settings flag is invalid.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub enum SettingsError {
+    #[error("expected comma-separated KEY=VALUE pairs, such as user=app,password=secret:orders-db")]
+    Syntax,
+    #[error("unknown key `{key}`, expected one of: {expected}")]
+    Key { key: String, expected: &'static str },
+    #[error("invalid value `{value}` for `{key}`, expected {expected}")]
+    Value { key: String, value: String, expected: &'static str },
+    #[error("expected {0}=secret:NAME; secret values are never stored in the config")]
+    Secret(String),
+    #[error(transparent)]
+    Spec(#[from] SpecError),
+}
+
+impl FromStr for Login {
+    type Err = SettingsError;
+
+    /// Parses settings such as `user=app,password=secret:orders-db`.
+    fn from_str(text: &str) -> Result<Self, SettingsError> {
+        let mut spec = DatabaseSpec::default();
+        for pair in text.split(',') {
+            let pair = Pair::parse(pair)?;
+            match pair.key {
+                "user" => spec.user = pair.text(),
+                "password" => spec.password = Some(pair.secret()?),
+                "database" => spec.database = pair.text(),
+                "tls" => {
+                    let modes = [
+                        ("off", TlsMode::Disable),
+                        ("prefer", TlsMode::Prefer),
+                        ("require", TlsMode::Require),
+                    ];
+                    spec.tls = Some(pair.tls(&modes, "prefer, require, off, ca:SECRET or pin:SHA256")?);
+                }
+                _ => return Err(pair.unknown(DATABASE_KEYS)),
+            }
+        }
+        Ok(spec.try_into()?)
+    }
+}
+
+impl FromStr for Http {
+    type Err = SettingsError;
+
+    /// Parses `on`, or settings such as `tls=ca:corp-ca,bearer=secret:erp`.
+    fn from_str(text: &str) -> Result<Self, SettingsError> {
+        let (mut spec, mut auth, mut is_ntlm) = (HttpSpec::default(), AuthSpec::default(), false);
+        for pair in text.split(',').filter(|_| text != "on") {
+            let pair = Pair::parse(pair)?;
+            match pair.key {
+                "tls" => {
+                    let modes = [("off", TlsMode::Disable), ("on", TlsMode::Verify)];
+                    spec.tls = Some(pair.tls(&modes, "on, off, ca:SECRET or pin:SHA256")?);
+                }
+                "host" => spec.host = pair.text(),
+                "preserve_host" => spec.preserve_host = pair.switch()?,
+                "client_certificate" => spec.client_certificate = Some(pair.secret()?),
+                "user" => auth.basic.get_or_insert_default().user = pair.text(),
+                "password" => auth.basic.get_or_insert_default().password = Some(pair.secret()?),
+                "ntlm" => is_ntlm = pair.switch()?,
+                "bearer" => auth.bearer.get_or_insert_default().token = Some(pair.secret()?),
+                "header" => auth.header.get_or_insert_default().name = pair.text(),
+                "value" => auth.header.get_or_insert_default().value = Some(pair.secret()?),
+                "token_url" => oauth(&mut auth).token_url = pair.text(),
+                "client_id" => oauth(&mut auth).client_id = pair.text(),
+                "client_secret" => oauth(&mut auth).client_secret = Some(pair.secret()?),
+                "scope" => oauth(&mut auth).scopes.extend(pair.text()),
+                _ => return Err(pair.unknown(HTTP_KEYS)),
+            }
+        }
+        if is_ntlm {
+            auth.ntlm = Some(auth.basic.take().unwrap_or_default());
+        }
+        spec.auth = Some(auth).filter(|auth| *auth != AuthSpec::default());
+        Ok(spec.try_into()?)
+    }
+}
+
+fn oauth(auth: &mut AuthSpec) -> &mut OAuthSpec {
+    auth.oauth.get_or_insert_default()
+}
+
+struct Pair<'a> {
+    key: &'a str,
+    value: &'a str,
+}
+
+impl<'a> Pair<'a> {
+    fn parse(text: &'a str) -> Result<Self, SettingsError> {
+        let (key, value) = text.split_once('=').ok_or(SettingsError::Syntax)?;
+        Ok(Self { key: key.trim(), value })
+    }
+
+    fn text(&self) -> Option<String> {
+        Some(self.value.to_owned())
+    }
+
+    fn secret(&self) -> Result<SecretSpec, SettingsError> {
+        let name =
+            self.value.strip_prefix("secret:").ok_or_else(|| SettingsError::Secret(self.key.to_owned()))?;
+        Ok(SecretSpec { secret: name.to_owned() })
+    }
+
+    fn switch(&self) -> Result<bool, SettingsError> {
+        match self.value {
+            "on" | "true" => Ok(true),
+            "off" | "false" => Ok(false),
+            _ => Err(self.invalid("on or off")),
+        }
+    }
+
+    /// Accepts the words in `modes`, and also the names that those modes have in YAML.
+    fn tls(&self, modes: &[(&str, TlsMode)], expected: &'static str) -> Result<TlsSpec, SettingsError> {
+        let spec = match self.value.split_once(':') {
+            Some(("ca", name)) => {
+                Some(TlsSpec { ca: Some(SecretSpec { secret: name.to_owned() }), ..TlsSpec::default() })
+            }
+            Some(("pin", digest)) => Some(TlsSpec { pin: Some(digest.to_owned()), ..TlsSpec::default() }),
+            _ => modes
+                .iter()
+                .find(|(word, mode)| [*word, mode.as_str()].contains(&self.value))
+                .map(|(_, mode)| (*mode).into()),
+        };
+        spec.ok_or_else(|| self.invalid(expected))
+    }
+
+    fn invalid(&self, expected: &'static str) -> SettingsError {
+        SettingsError::Value { key: self.key.to_owned(), value: self.value.to_owned(), expected }
+    }
+
+    fn unknown(&self, expected: &'static str) -> SettingsError {
+        SettingsError::Key { key: self.key.to_owned(), expected }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn database_flags_are_parsed_into_typed_settings() {
+        let pin = "0a".repeat(32);
+        let colons = format!(",tls=pin:{}", ["0A"; 32].join(":"));
+        for (flag, tls) in [
+            ("", json!(null)),
+            (",tls=prefer", json!(null)),
+            (",tls=require", json!({ "mode": "require" })),
+            (",tls=off", json!({ "mode": "disable" })),
+            (",tls=disable", json!({ "mode": "disable" })),
+            (",tls=ca:corp-ca", json!({ "mode": "verify", "ca": { "secret": "corp-ca" } })),
+            (&format!(",tls=pin:{pin}"), json!({ "mode": "verify", "pin": pin })),
+            (&colons, json!({ "mode": "verify", "pin": pin })),
+        ] {
+            let login: Login =
+                format!("user=app,password=secret:orders-db,database=shop{flag}").parse().unwrap();
+            let spec = DatabaseSpec::from(&login);
+            let json = serde_json::to_value(&spec).unwrap();
+            assert_eq!((&json["user"], &json["database"]), (&json!("app"), &json!("shop")));
+            assert_eq!((&json["password"], &json["tls"]), (&json!({ "secret": "orders-db" }), &tls));
+            assert_eq!(Login::try_from(spec), Ok(login));
+        }
+    }
+
+    #[test]
+    fn http_flags_are_parsed_into_typed_settings() {
+        let secret = json!({ "secret": "erp" });
+        let account = json!({ "user": "app", "password": secret });
+        let oauth = json!({ "token_url": "https://l/t", "client_id": "w", "client_secret": secret, "scopes": ["a", "b"] });
+        for (flag, expected) in [
+            ("on", json!({})),
+            ("tls=off", json!({ "tls": { "mode": "disable" } })),
+            ("tls=on,host=Shop.corp", json!({ "tls": { "mode": "verify" }, "host": "shop.corp" })),
+            ("preserve_host=on", json!({ "preserve_host": true })),
+            ("client_certificate=secret:erp", json!({ "client_certificate": secret })),
+            ("bearer=secret:erp", json!({ "auth": { "bearer": { "token": secret } } })),
+            ("user=app,password=secret:erp", json!({ "auth": { "basic": account } })),
+            ("user=app,password=secret:erp,ntlm=on", json!({ "auth": { "ntlm": account } })),
+            (
+                "header=X-Key,value=secret:erp",
+                json!({ "auth": { "header": { "name": "x-key", "value": secret } } }),
+            ),
+            (
+                "token_url=https://l/t,client_id=w,client_secret=secret:erp,scope=a b",
+                json!({ "auth": { "oauth": oauth } }),
+            ),
+        ] {
+            let http: Http = flag.parse().unwrap();
+            let spec = HttpSpec::from(&http);
+            assert_eq!(serde_json::to_value(&spec).unwrap(), expected, "{flag}");
+            assert_eq!(Http::try_from(spec), Ok(http));
+        }
+    }
+
+    #[test]
+    fn errors_name_the_key_but_never_a_secret_value() {
+        let check = |error: SettingsError, part: &str| {
+            let error = error.to_string();
+            assert!(error.contains(part) && !error.contains("hunter2"), "{part} in {error}");
+        };
+        for (flag, part) in [
+            ("user=app,password=hunter2", "expected password=secret:NAME"),
+            ("user=app", "password: required"),
+            ("app:hunter2", "such as user=app"),
+            ("user=,password=secret:a", "1 to 128 bytes"),
+            ("user=a,password=secret:a,tls=yes", "expected prefer"),
+        ] {
+            check(flag.parse::<Login>().unwrap_err(), part);
+        }
+        for (flag, part) in [
+            ("bearer=hunter2", "never stored in the config"),
+            ("client_certificate=hunter2", "never stored in the config"),
+            ("user=app", "auth.basic.password: required"),
+            ("bearer=secret:a,user=app,password=secret:b", "exactly one of"),
+            ("header=Host,value=secret:a", "header name `Host`"),
+            ("token_url=https://login.corp/token,client_id=a", "client_secret: required"),
+            ("token_url=login.corp,client_id=a,client_secret=secret:b", "invalid token URL"),
+            ("ntlm=on", "auth.ntlm.user: required"),
+            ("bearer=secret:a,ntlm=on", "exactly one of"),
+            ("ntlm=v1", "expected on or off"),
+            ("scope=a", "token_url: required"),
+            ("bearer=secret:a,token_url=https://l/t,client_id=a,client_secret=secret:b", "exactly one of"),
+            ("tls=ignore", "expected on, off"),
+            ("host=a b", "invalid host `a b`"),
+            ("color=red", "unknown key `color`"),
+            ("yes", "KEY=VALUE"),
+        ] {
+            check(flag.parse::<Http>().unwrap_err(), part);
+        }
+    }
+}

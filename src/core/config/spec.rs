@@ -1,0 +1,353 @@
+//! A resource as it is written in YAML, in the API and on disk, before validation.
+//!
+//! Every format is converted to a [`ResourceSpec`] first, so all of them share one set of rules and field names.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    Admits, Credentials, Engine, Host, Http, HttpTls, Login, Policy, Probe, Resource, ResourceKind,
+    ResourceType, SecretRef, TargetTls, WhenDown, keyword::keywords,
+};
+use crate::id::Name;
+
+mod read;
+mod validate;
+
+pub(super) use read::read_spec;
+pub use validate::{FieldError, SpecError};
+
+keywords! {
+    /// Who may connect to a resource's port.
+    CallerAccess {
+        Open = "open",
+        Token = "token",
+        /// Only addresses in `allowed_networks`.
+        Networks = "networks",
+    }
+}
+
+keywords! {
+    /// Whether agents use TLS to the target, and whether they verify its certificate.
+    TlsMode {
+        Disable = "disable",
+        Prefer = "prefer",
+        Require = "require",
+        Verify = "verify",
+    }
+}
+
+/// Defines structs whose fields are all optional, and are left out of the output when they are not set.
+macro_rules! specs {
+    ($($(#[$meta:meta])* $name:ident { $($field:ident: $type:ty,)+ })+) => {$(
+        $(#[$meta])*
+        #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+        #[serde(deny_unknown_fields, default)]
+        pub struct $name {
+            $(#[serde(skip_serializing_if = "is_default")] pub $field: $type,)+
+        }
+    )+};
+}
+
+specs! {
+    /// The fields of a resource. At most one of the six settings blocks may be set.
+    ResourceSpec {
+        r#type: Option<ResourceType>,
+        target: Option<String>,
+        postgres: Option<DatabaseSpec>,
+        mysql: Option<DatabaseSpec>,
+        sqlserver: Option<DatabaseSpec>,
+        http: Option<HttpSpec>,
+        folder: Option<NameSpec>,
+        commands: Option<NameSpec>,
+        policy: Option<Policy>,
+        health_check: Option<HealthCheckSpec>,
+        when_down: Option<WhenDown>,
+        proxy_protocol: Option<bool>,
+        callers: Option<CallerAccess>,
+        allowed_networks: Vec<String>,
+        description: Option<String>,
+    }
+    /// The settings of `postgres`, `mysql` and `sqlserver`.
+    DatabaseSpec {
+        user: Option<String>,
+        password: Option<SecretSpec>,
+        database: Option<String>,
+        tls: Option<TlsSpec>,
+    }
+    /// The settings of `http`.
+    HttpSpec {
+        tls: Option<TlsSpec>,
+        host: Option<String>,
+        preserve_host: bool,
+        client_certificate: Option<SecretSpec>,
+        auth: Option<AuthSpec>,
+    }
+    /// The settings of `folder` and `commands`.
+    NameSpec {
+        name: Option<String>,
+    }
+    /// A reference to a secret.
+    SecretSpec {
+        secret: String,
+    }
+    /// TLS between agents and the target.
+    TlsSpec {
+        mode: Option<TlsMode>,
+        ca: Option<SecretSpec>,
+        pin: Option<String>,
+    }
+    /// How agents authenticate to an HTTP application. Exactly one field must be set.
+    AuthSpec {
+        basic: Option<PasswordSpec>,
+        ntlm: Option<PasswordSpec>,
+        bearer: Option<BearerSpec>,
+        header: Option<HeaderSpec>,
+        oauth: Option<OAuthSpec>,
+    }
+    /// Basic or NTLM authentication.
+    PasswordSpec {
+        user: Option<String>,
+        password: Option<SecretSpec>,
+    }
+    /// A bearer token (RFC 6750).
+    BearerSpec {
+        token: Option<SecretSpec>,
+    }
+    /// A custom request header.
+    HeaderSpec {
+        name: Option<String>,
+        value: Option<SecretSpec>,
+    }
+    /// The client credentials grant (RFC 6749, section 4.4).
+    OAuthSpec {
+        token_url: Option<String>,
+        client_id: Option<String>,
+        client_secret: Option<SecretSpec>,
+        scopes: Vec<String>,
+    }
+    /// How often agents check the target.
+    HealthCheckSpec {
+        disabled: bool,
+        interval: Option<Interval>,
+    }
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// A duration that is written in whole seconds, such as `30s`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub struct Interval(pub Duration);
+
+impl From<Interval> for String {
+    fn from(interval: Interval) -> Self {
+        format!("{}s", interval.0.as_secs())
+    }
+}
+
+impl TryFrom<String> for Interval {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        crate::fields::parse_duration(&text).map(Self).ok_or("invalid duration")
+    }
+}
+
+impl ResourceSpec {
+    /// The types whose settings blocks are set.
+    fn blocks(&self) -> impl Iterator<Item = ResourceType> {
+        ResourceType::ALL.into_iter().filter(|kind| match kind {
+            ResourceType::Tcp => false,
+            ResourceType::Postgres => self.postgres.is_some(),
+            ResourceType::Mysql => self.mysql.is_some(),
+            ResourceType::Sqlserver => self.sqlserver.is_some(),
+            ResourceType::Http => self.http.is_some(),
+            ResourceType::Folder => self.folder.is_some(),
+            ResourceType::Commands => self.commands.is_some(),
+        })
+    }
+
+    /// Treats `self` as a partial update, and fills in the fields that it omits from `current`.
+    ///
+    /// A settings block replaces the current one as a whole. A new type drops the settings of the old type, and
+    /// the target too if the new type has none. `callers` and `allowed_networks` are replaced together.
+    #[must_use]
+    pub fn or_current(self, current: &Resource) -> Self {
+        let old_type = current.resource_type();
+        let block = self.blocks().next();
+        let new_type = self.r#type.or(block).unwrap_or(old_type);
+        let old = Self::from(current);
+        let access = if self.callers.is_some() || !self.allowed_networks.is_empty() { &self } else { &old };
+        let settings = if block.is_none() && new_type == old_type { &old } else { &self };
+        Self {
+            r#type: Some(new_type),
+            callers: access.callers,
+            allowed_networks: access.allowed_networks.clone(),
+            target: self.target.clone().or_else(|| old.target.clone().filter(|_| new_type.has_target())),
+            policy: self.policy.or(old.policy),
+            health_check: self.health_check.clone().or_else(|| old.health_check.clone()),
+            when_down: self.when_down.or(old.when_down),
+            proxy_protocol: self.proxy_protocol.or(old.proxy_protocol),
+            description: self.description.clone().or_else(|| old.description.clone()),
+            ..settings.clone()
+        }
+    }
+
+    /// Sets `callers` and `allowed_networks`.
+    #[must_use]
+    pub fn with_callers(self, callers: &Admits) -> Self {
+        let (callers, allowed_networks) = match callers {
+            Admits::Open => (CallerAccess::Open, Vec::new()),
+            Admits::Token => (CallerAccess::Token, Vec::new()),
+            Admits::Networks(all) => (CallerAccess::Networks, all.iter().map(ToString::to_string).collect()),
+        };
+        Self { callers: Some(callers), allowed_networks, ..self }
+    }
+}
+
+impl From<&Resource> for ResourceSpec {
+    /// Omits fields that have their default values, except `type` and `policy`.
+    fn from(resource: &Resource) -> Self {
+        let mut spec = Self {
+            r#type: Some(resource.resource_type()),
+            target: resource.target().map(ToString::to_string),
+            policy: Some(resource.policy),
+            health_check: (!resource.probe.is_usual()).then(|| resource.probe.into()),
+            when_down: (!resource.when_down.is_refuse()).then_some(resource.when_down),
+            proxy_protocol: resource.proxy_protocol.then_some(true),
+            description: Some(resource.description.clone()).filter(|text| !text.is_empty()),
+            ..Self::default()
+        };
+        match &resource.kind {
+            ResourceKind::Tcp(_) => {}
+            ResourceKind::Database(database) => {
+                let block = match database.engine {
+                    Engine::Postgres => &mut spec.postgres,
+                    Engine::Mysql => &mut spec.mysql,
+                    Engine::Sqlserver => &mut spec.sqlserver,
+                };
+                *block = Some((&database.login).into());
+            }
+            ResourceKind::Http(_, http) => {
+                spec.http = Some(HttpSpec::from(&**http)).filter(|http| !is_default(http));
+            }
+            ResourceKind::Folder(name) => spec.folder = Some(name.into()),
+            ResourceKind::Commands(name) => spec.commands = Some(name.into()),
+        }
+        if resource.callers.is_open() { spec } else { spec.with_callers(&resource.callers) }
+    }
+}
+
+impl From<Probe> for HealthCheckSpec {
+    fn from(probe: Probe) -> Self {
+        match probe {
+            Probe::Usual => Self::default(),
+            Probe::Off => Self { disabled: true, interval: None },
+            Probe::Every(interval) => Self { disabled: false, interval: Some(Interval(interval)) },
+        }
+    }
+}
+
+impl From<&Name> for NameSpec {
+    fn from(name: &Name) -> Self {
+        Self { name: Some(name.to_string()) }
+    }
+}
+
+impl From<&SecretRef> for SecretSpec {
+    fn from(reference: &SecretRef) -> Self {
+        Self { secret: reference.secret.to_string() }
+    }
+}
+
+impl From<&Login> for DatabaseSpec {
+    fn from(login: &Login) -> Self {
+        Self {
+            user: Some(login.user.as_str().to_owned()),
+            password: Some((&login.password).into()),
+            database: login.database.clone().map(String::from),
+            tls: match &login.tls {
+                TargetTls::Prefer => None,
+                TargetTls::Off => Some(TlsMode::Disable.into()),
+                TargetTls::Require => Some(TlsMode::Require.into()),
+                TargetTls::Ca(secret) => Some(TlsSpec::with_ca(secret)),
+                TargetTls::Pin(digest) => Some(TlsSpec::with_pin(digest)),
+            },
+        }
+    }
+}
+
+impl From<&Http> for HttpSpec {
+    fn from(http: &Http) -> Self {
+        Self {
+            tls: http.tls.as_ref().map(|tls| match tls {
+                HttpTls::Off => TlsMode::Disable.into(),
+                HttpTls::On => TlsMode::Verify.into(),
+                HttpTls::Ca(secret) => TlsSpec::with_ca(secret),
+                HttpTls::Pin(digest) => TlsSpec::with_pin(digest),
+            }),
+            host: match &http.host {
+                Host::Named(name) => Some(name.clone()),
+                Host::Own | Host::Keep => None,
+            },
+            preserve_host: http.host == Host::Keep,
+            client_certificate: http.certificate.as_ref().map(Into::into),
+            auth: http.credentials.as_ref().map(Into::into),
+        }
+    }
+}
+
+impl From<&Credentials> for AuthSpec {
+    fn from(credentials: &Credentials) -> Self {
+        let secret = Some(SecretSpec { secret: credentials.secret().to_string() });
+        let mut spec = Self::default();
+        match credentials {
+            Credentials::Basic { user, .. } => {
+                spec.basic = Some(PasswordSpec { user: Some(user.as_str().to_owned()), password: secret });
+            }
+            Credentials::Ntlm { user, .. } => {
+                spec.ntlm = Some(PasswordSpec { user: Some(user.as_str().to_owned()), password: secret });
+            }
+            Credentials::Bearer(_) => spec.bearer = Some(BearerSpec { token: secret }),
+            Credentials::Header { name, .. } => {
+                spec.header = Some(HeaderSpec { name: Some(name.clone()), value: secret });
+            }
+            Credentials::OAuth(oauth) => {
+                let scopes = oauth.scope.iter().flat_map(|scope| scope.as_str().split(' '));
+                spec.oauth = Some(OAuthSpec {
+                    token_url: Some(oauth.url.to_string()),
+                    client_id: Some(oauth.client.as_str().to_owned()),
+                    client_secret: secret,
+                    scopes: scopes.map(str::to_owned).collect(),
+                });
+            }
+        }
+        spec
+    }
+}
+
+impl From<TlsMode> for TlsSpec {
+    fn from(mode: TlsMode) -> Self {
+        Self { mode: Some(mode), ca: None, pin: None }
+    }
+}
+
+impl TlsSpec {
+    fn with_ca(secret: &Name) -> Self {
+        Self { ca: Some(SecretSpec { secret: secret.to_string() }), ..TlsMode::Verify.into() }
+    }
+
+    fn with_pin(digest: &[u8; 32]) -> Self {
+        Self {
+            pin: Some(digest.iter().map(|byte| format!("{byte:02x}")).collect()),
+            ..TlsMode::Verify.into()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,143 @@
+use super::*;
+use crate::config::GroupConfig;
+
+fn parse(resource: &str) -> Result<Resource, String> {
+    let config = GroupConfig::parse("t", &format!("resources:\n  r: {resource}\n"));
+    Ok(config.map_err(|error| error.to_string())?.resources.into_values().next().unwrap())
+}
+
+const ACCOUNT: &str = "{user: app, password: {secret: db}}";
+
+#[test]
+fn every_type_round_trips_through_yaml_and_json() {
+    let http = |settings: &str| format!("{{target: 'a:1', http: {settings}}}");
+    let oauth = "{token_url: 'https://l/t', client_id: '007', client_secret: {secret: s}, scopes: [a, b]}";
+    for (text, expected) in [
+        ("{target: 'a:1'}".to_owned(), ResourceType::Tcp),
+        ("{target: '[fd00::1]:1', allowed_networks: [10.0.0.0/8, '::1']}".to_owned(), ResourceType::Tcp),
+        (
+            "{target: 'a:1', health_check: {interval: 5m}, description: 'a, \"b\": c'}".to_owned(),
+            ResourceType::Tcp,
+        ),
+        (format!("{{target: 'a:1', postgres: {ACCOUNT}}}"), ResourceType::Postgres),
+        (format!("{{type: mysql, target: 'a:1', mysql: {ACCOUNT}}}"), ResourceType::Mysql),
+        (format!("{{target: 'a:1', sqlserver: {ACCOUNT}, callers: token}}"), ResourceType::Sqlserver),
+        ("{type: http, target: 'a:1'}".to_owned(), ResourceType::Http),
+        (http("{tls: disable, preserve_host: true}"), ResourceType::Http),
+        (http(&format!("{{tls: {{pin: '{}'}}}}", "12".repeat(32))), ResourceType::Http),
+        (http("{tls: {ca: {secret: ca}}, client_certificate: {secret: c}}"), ResourceType::Http),
+        (http(&format!("{{auth: {{ntlm: {ACCOUNT}}}}}")), ResourceType::Http),
+        (http(&format!("{{auth: {{oauth: {oauth}}}}}")), ResourceType::Http),
+        ("{folder: invoices}".to_owned(), ResourceType::Folder),
+        ("{type: folder, folder: {name: 'off'}}".to_owned(), ResourceType::Folder),
+        ("{commands: tools}".to_owned(), ResourceType::Commands),
+    ] {
+        let resource = parse(&text).unwrap();
+        assert_eq!(resource.resource_type(), expected, "{text}");
+        let json = serde_json::to_string(&resource).unwrap();
+        assert_eq!(serde_json::from_str::<Resource>(&json).unwrap(), resource);
+        assert_eq!(parse(&json).unwrap(), resource);
+        let config =
+            GroupConfig { resources: [("r".parse().unwrap(), resource)].into(), ..Default::default() };
+        let yaml = config.to_yaml();
+        assert!(yaml.contains(&format!("type: {expected}")), "{yaml}");
+        assert_eq!(GroupConfig::parse("t", &yaml).unwrap(), config, "{yaml}");
+    }
+}
+
+#[test]
+fn errors_name_the_field() {
+    let http = |settings: &str| format!("{{target: 'a:1', http: {settings}}}");
+    let postgres = |settings: &str| format!("{{target: 'a:1', postgres: {{user: a, {settings}}}}}");
+    for (text, expected) in [
+        ("{type: udp, target: 'a:1'}".to_owned(), "type: invalid value `udp`"),
+        ("{type: postgres, target: 'a:1'}".to_owned(), "postgres.user: required"),
+        ("{type: folder}".to_owned(), "folder.name: required"),
+        ("{folder: a, target: 'a:1'}".to_owned(), "target: not allowed for a resource of type folder"),
+        ("{folder: a, commands: b}".to_owned(), "commands: not allowed for a resource of type folder"),
+        ("{folder: a, proxy_protocol: true}".to_owned(), "proxy_protocol: not supported"),
+        (format!("{{type: tcp, target: 'a:1', mysql: {ACCOUNT}}}"), "mysql: not allowed"),
+        ("{target: 'a:1', postgres: 'user=a,password=hunter2'}".to_owned(), "postgres: expected"),
+        (postgres("password: hunter2"), "postgres.password: expected the name of a secret"),
+        (postgres("password: 7"), "postgres.password: expected the name of a secret"),
+        (postgres("pasword: {secret: a}"), "postgres.pasword: unknown key"),
+        (postgres("password: {secret: a}, tls: verify"), "postgres.tls: mode `verify` requires"),
+        (postgres("password: {secret: a}, tls: 'ca:corp'"), "postgres.tls: invalid value"),
+        (http("{tls: {mode: disable, ca: {secret: a}}}"), "http.tls.mode: must be `verify`"),
+        (http("{tls: prefer}"), "http.tls.mode: must be `disable` or `verify`"),
+        (http("{tls: {pin: abc}}"), "http.tls.pin: expected a SHA-256"),
+        (http("{client_certificate: {secret: a}}"), "http.client_certificate: requires TLS"),
+        (http("{host: a, preserve_host: true}"), "http.host: cannot be combined"),
+        (http("{auth: {}}"), "http.auth: expected exactly one of"),
+        (http("{auth: {bearer: {tokn: {secret: a}}}}"), "http.auth.bearer.tokn: unknown key"),
+        ("{target: 'a:1', health_check: {interval: 2d}}".to_owned(), "health_check.interval: must be"),
+        ("{target: 'a:1', callers: networks}".to_owned(), "allowed_networks: required"),
+        ("{target: 'a:1', allowed_networks: []}".to_owned(), "allowed_networks: must not be empty"),
+        ("{target: 'a:1', allowed_networks: ['::1', x]}".to_owned(), "allowed_networks[1]: invalid network"),
+        (
+            "{target: 'a:1', callers: open, allowed_networks: ['::1']}".to_owned(),
+            "allowed_networks: not allowed",
+        ),
+    ] {
+        let error = parse(&text).unwrap_err();
+        assert!(error.contains(&format!("resources.r.{expected}")), "{text}: {error}");
+        assert!(!error.contains("hunter2"), "{error}");
+    }
+}
+
+#[test]
+fn an_update_changes_only_what_it_names() {
+    let update = |current: &str, patch: &str| {
+        let patch: ResourceSpec = serde_saphyr::from_str(patch).unwrap();
+        Resource::try_from(patch.or_current(&parse(current).unwrap())).map_err(|error| error.to_string())
+    };
+    let database = format!("{{target: 'a:1', postgres: {ACCOUNT}, policy: sticky}}");
+    let restricted = "{target: 'a:1', allowed_networks: ['::1'], health_check: {disabled: true}}";
+    for (current, patch, expected) in [
+        (&*database, "{}", &*database),
+        (&database, "{type: postgres}", &database),
+        (&database, "{target: 'b:2'}", &database.replace("a:1", "b:2")),
+        (&database, &format!("{{mysql: {ACCOUNT}}}"), &database.replace("postgres", "mysql")),
+        (&database, "{type: tcp}", "{target: 'a:1', policy: sticky}"),
+        (&database, "{type: http}", "{type: http, target: 'a:1', policy: sticky}"),
+        (&database, "{folder: {name: f}}", "{folder: f, policy: sticky}"),
+        ("{folder: f}", "{type: tcp, target: 'a:1'}", "{target: 'a:1'}"),
+        ("{target: 'a:1', http: {host: b}}", "{http: {}}", "{type: http, target: 'a:1'}"),
+        (restricted, "{policy: p2c}", restricted),
+        (restricted, "{callers: open, health_check: {}}", "{target: 'a:1'}"),
+        (
+            "{folder: f, callers: token}",
+            "{allowed_networks: ['::1']}",
+            "{folder: f, allowed_networks: ['::1']}",
+        ),
+    ] {
+        assert_eq!(update(current, patch), Ok(parse(expected).unwrap()), "{current} + {patch}");
+    }
+    for (current, patch, expected) in [
+        (&*database, "{type: mysql}", "mysql.user: required"),
+        (&database, "{type: tcp, http: {}}", "http: not allowed"),
+        ("{folder: f}", "{type: tcp}", "target: required"),
+        ("{folder: f}", "{target: 'a:1'}", "target: not allowed"),
+    ] {
+        let error = update(current, patch).unwrap_err();
+        assert!(error.starts_with(expected), "{error}");
+    }
+}
+
+#[test]
+fn a_token_is_required_wherever_site_credentials_or_files_are_exposed() {
+    for (text, expected) in [
+        ("{target: 'a:1'}", false),
+        ("{target: 'a:1', allowed_networks: ['::1']}", false),
+        ("{target: 'a:1', callers: token}", true),
+        ("{type: http, target: 'a:1'}", false),
+        ("{type: http, target: 'a:1', callers: token}", true),
+        ("{target: 'a:1', http: {auth: {bearer: {token: {secret: a}}}}}", true),
+        ("{target: 'a:443', http: {client_certificate: {secret: a}}}", true),
+        (&format!("{{target: 'a:1', postgres: {ACCOUNT}}}"), true),
+        ("{folder: f}", true),
+        ("{commands: c}", true),
+    ] {
+        assert_eq!(parse(text).unwrap().wants_token(), expected, "{text}");
+    }
+}

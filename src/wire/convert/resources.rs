@@ -1,0 +1,335 @@
+//! Converts between the four messages that describe a resource and core's [`ResourceSpec`].
+
+use warren_core::{
+    config::{
+        Policy, Resource, ResourceType, WhenDown,
+        spec::{
+            AuthSpec, BearerSpec, CallerAccess, DatabaseSpec, HeaderSpec, HealthCheckSpec, HttpSpec,
+            Interval, NameSpec, OAuthSpec, PasswordSpec, ResourceSpec, SecretSpec, TlsMode, TlsSpec,
+        },
+    },
+    id::Name,
+};
+
+use super::ConvertError;
+use crate::v1::{self, http_auth::Method};
+
+/// A message that carries the settings of a resource.
+pub trait ResourceMessage {
+    /// The settings in the message, not yet validated.
+    ///
+    /// # Errors
+    /// If an enum field has an unknown value.
+    fn to_spec(&self) -> Result<ResourceSpec, ConvertError>;
+
+    /// Replaces the settings in the message, and keeps its other fields.
+    #[must_use]
+    fn with_spec(self, spec: ResourceSpec) -> Self;
+}
+
+/// Validates a resource. Its name and revision are not read.
+pub fn read_resource(resource: &v1::Resource) -> Result<Resource, ConvertError> {
+    Ok(resource.to_spec()?.try_into()?)
+}
+
+/// A resource as a protocol message; `revision` is that of its last change.
+pub fn resource(name: &Name, resource: &Resource, revision: u64) -> v1::Resource {
+    v1::Resource { name: name.to_string(), revision, ..Default::default() }.with_spec(resource.into())
+}
+
+/// The authentication that the gateway requires for a resource.
+pub fn auth(resource: &Resource) -> v1::Auth {
+    if resource.wants_token() { v1::Auth::Token } else { v1::Auth::None }
+}
+
+/// Defines the conversions of an enum. The unspecified value reads as `None`.
+macro_rules! enumeration {
+    ($write:ident, $read:ident, $core:ident, $wire:ident, $field:literal, [$($variant:ident),+]) => {
+        pub fn $write(value: $core) -> v1::$wire {
+            match value {
+                $($core::$variant => v1::$wire::$variant,)+
+            }
+        }
+
+        fn $read(value: i32) -> Result<Option<$core>, ConvertError> {
+            match v1::$wire::try_from(value) {
+                Ok(v1::$wire::Unspecified) => Ok(None),
+                $(Ok(v1::$wire::$variant) => Ok(Some($core::$variant)),)+
+                Err(_) => Err(ConvertError::Unknown { field: $field, value }),
+            }
+        }
+    };
+}
+
+enumeration!(
+    resource_type,
+    read_type,
+    ResourceType,
+    ResourceType,
+    "type",
+    [Tcp, Postgres, Mysql, Sqlserver, Http, Folder, Commands]
+);
+enumeration!(
+    policy,
+    read_policy,
+    Policy,
+    BalancingPolicy,
+    "policy",
+    [P2c, RoundRobin, LeastSessions, Sticky]
+);
+enumeration!(when_down, read_when_down, WhenDown, WhenDown, "when_down", [Refuse, Accept]);
+enumeration!(callers, read_callers, CallerAccess, CallerAccess, "callers", [Open, Token, Networks]);
+enumeration!(tls_mode, read_tls_mode, TlsMode, TlsMode, "tls.mode", [Disable, Prefer, Require, Verify]);
+
+/// A scalar field that is `optional` in an update request, and plain in the other messages.
+trait Scalar<T> {
+    fn from_option(value: Option<T>) -> Self;
+}
+
+impl<T: Default> Scalar<T> for T {
+    fn from_option(value: Option<T>) -> Self {
+        value.unwrap_or_default()
+    }
+}
+
+impl<T> Scalar<T> for Option<T> {
+    fn from_option(value: Self) -> Self {
+        value
+    }
+}
+
+/// Protobuf cannot share a `oneof` between messages, so each has its own `Settings` enum with the same variants.
+macro_rules! resource_message {
+    ($message:ident, $module:ident) => {
+        impl ResourceMessage for v1::$message {
+            fn to_spec(&self) -> Result<ResourceSpec, ConvertError> {
+                use v1::$module::Settings;
+                let target: Option<String> = self.target.clone().into();
+                let mut spec = ResourceSpec {
+                    r#type: read_type(self.r#type)?,
+                    target: target.filter(|target| !target.is_empty()),
+                    policy: read_policy(self.policy)?,
+                    health_check: self.health_check.as_ref().map(read_health_check),
+                    when_down: read_when_down(self.when_down)?,
+                    proxy_protocol: self.proxy_protocol.into(),
+                    callers: read_callers(self.callers)?,
+                    allowed_networks: self.allowed_networks.clone(),
+                    description: self.description.clone().into(),
+                    ..ResourceSpec::default()
+                };
+                match self.settings.clone() {
+                    None => {}
+                    Some(Settings::Postgres(settings)) => spec.postgres = Some(read_database(settings)?),
+                    Some(Settings::Mysql(settings)) => spec.mysql = Some(read_database(settings)?),
+                    Some(Settings::Sqlserver(settings)) => spec.sqlserver = Some(read_database(settings)?),
+                    Some(Settings::Http(settings)) => spec.http = Some(read_http(settings)?),
+                    Some(Settings::Folder(folder)) => {
+                        spec.folder = Some(NameSpec { name: text(folder.name) })
+                    }
+                    Some(Settings::Commands(set)) => spec.commands = Some(NameSpec { name: text(set.name) }),
+                }
+                Ok(spec)
+            }
+
+            fn with_spec(self, spec: ResourceSpec) -> Self {
+                use v1::$module::Settings;
+                let name = |spec: NameSpec| spec.name.unwrap_or_default();
+                let settings = (spec.postgres.map(database).map(Settings::Postgres))
+                    .or_else(|| spec.mysql.map(database).map(Settings::Mysql))
+                    .or_else(|| spec.sqlserver.map(database).map(Settings::Sqlserver))
+                    .or_else(|| spec.http.map(http).map(Settings::Http))
+                    .or_else(|| {
+                        spec.folder.map(name).map(|name| Settings::Folder(v1::FolderSettings { name }))
+                    })
+                    .or_else(|| {
+                        spec.commands.map(name).map(|name| Settings::Commands(v1::CommandsSettings { name }))
+                    });
+                Self {
+                    r#type: spec.r#type.map(resource_type).unwrap_or_default().into(),
+                    target: Scalar::from_option(spec.target),
+                    policy: spec.policy.map(policy).unwrap_or_default().into(),
+                    health_check: spec.health_check.map(health_check),
+                    when_down: spec.when_down.map(when_down).unwrap_or_default().into(),
+                    proxy_protocol: Scalar::from_option(spec.proxy_protocol),
+                    callers: spec.callers.map(callers).unwrap_or_default().into(),
+                    allowed_networks: spec.allowed_networks,
+                    description: Scalar::from_option(spec.description),
+                    settings,
+                    ..self
+                }
+            }
+        }
+    };
+}
+
+resource_message!(Resource, resource);
+resource_message!(ResourceView, resource_view);
+resource_message!(CreateResourceRequest, create_resource_request);
+resource_message!(UpdateResourceRequest, update_resource_request);
+
+/// A required string is missing when it is empty.
+fn text(text: String) -> Option<String> {
+    (!text.is_empty()).then_some(text)
+}
+
+fn read_secret(secret: Option<v1::SecretRef>) -> Option<SecretSpec> {
+    secret.map(|v1::SecretRef { secret }| SecretSpec { secret })
+}
+
+fn secret(spec: Option<SecretSpec>) -> Option<v1::SecretRef> {
+    spec.map(|SecretSpec { secret }| v1::SecretRef { secret })
+}
+
+fn read_health_check(check: &v1::HealthCheck) -> HealthCheckSpec {
+    // A negative duration becomes zero, which validation rejects.
+    let interval = check.interval.map(|interval| Interval(interval.try_into().unwrap_or_default()));
+    HealthCheckSpec { disabled: check.disabled(), interval }
+}
+
+fn health_check(spec: HealthCheckSpec) -> v1::HealthCheck {
+    v1::HealthCheck {
+        disabled: spec.disabled.then_some(true),
+        interval: spec.interval.map(|Interval(interval)| interval.try_into().unwrap_or_default()),
+    }
+}
+
+fn read_tls(tls: v1::TlsSettings) -> Result<TlsSpec, ConvertError> {
+    Ok(TlsSpec { mode: read_tls_mode(tls.mode.unwrap_or_default())?, ca: read_secret(tls.ca), pin: tls.pin })
+}
+
+fn tls(spec: TlsSpec) -> v1::TlsSettings {
+    v1::TlsSettings { mode: spec.mode.map(|mode| tls_mode(mode).into()), ca: secret(spec.ca), pin: spec.pin }
+}
+
+fn read_database(settings: v1::DatabaseSettings) -> Result<DatabaseSpec, ConvertError> {
+    Ok(DatabaseSpec {
+        user: text(settings.user),
+        password: read_secret(settings.password),
+        database: settings.database,
+        tls: settings.tls.map(read_tls).transpose()?,
+    })
+}
+
+fn database(spec: DatabaseSpec) -> v1::DatabaseSettings {
+    v1::DatabaseSettings {
+        user: spec.user.unwrap_or_default(),
+        password: secret(spec.password),
+        database: spec.database,
+        tls: spec.tls.map(tls),
+    }
+}
+
+fn read_http(settings: v1::HttpSettings) -> Result<HttpSpec, ConvertError> {
+    Ok(HttpSpec {
+        tls: settings.tls.map(read_tls).transpose()?,
+        host: settings.host,
+        preserve_host: settings.preserve_host.unwrap_or_default(),
+        client_certificate: read_secret(settings.client_certificate),
+        auth: settings.auth.map(read_http_auth),
+    })
+}
+
+fn http(spec: HttpSpec) -> v1::HttpSettings {
+    v1::HttpSettings {
+        tls: spec.tls.map(tls),
+        host: spec.host,
+        preserve_host: spec.preserve_host.then_some(true),
+        client_certificate: secret(spec.client_certificate),
+        auth: spec.auth.map(http_auth),
+    }
+}
+
+fn read_http_auth(auth: v1::HttpAuth) -> AuthSpec {
+    let password =
+        |auth: v1::PasswordAuth| PasswordSpec { user: text(auth.user), password: read_secret(auth.password) };
+    let mut spec = AuthSpec::default();
+    match auth.method {
+        None => {}
+        Some(Method::Basic(auth)) => spec.basic = Some(password(auth)),
+        Some(Method::Ntlm(auth)) => spec.ntlm = Some(password(auth)),
+        Some(Method::Bearer(auth)) => spec.bearer = Some(BearerSpec { token: read_secret(auth.token) }),
+        Some(Method::Header(auth)) => {
+            spec.header = Some(HeaderSpec { name: text(auth.name), value: read_secret(auth.value) });
+        }
+        Some(Method::Oauth(auth)) => {
+            spec.oauth = Some(OAuthSpec {
+                token_url: text(auth.token_url),
+                client_id: text(auth.client_id),
+                client_secret: read_secret(auth.client_secret),
+                scopes: auth.scopes,
+            });
+        }
+    }
+    spec
+}
+
+fn http_auth(spec: AuthSpec) -> v1::HttpAuth {
+    let password = |spec: PasswordSpec| v1::PasswordAuth {
+        user: spec.user.unwrap_or_default(),
+        password: secret(spec.password),
+    };
+    let header =
+        |spec: HeaderSpec| v1::HeaderAuth { name: spec.name.unwrap_or_default(), value: secret(spec.value) };
+    let oauth = |spec: OAuthSpec| v1::OAuthClientCredentials {
+        token_url: spec.token_url.unwrap_or_default(),
+        client_id: spec.client_id.unwrap_or_default(),
+        client_secret: secret(spec.client_secret),
+        scopes: spec.scopes,
+    };
+    let method = (spec.basic.map(password).map(Method::Basic))
+        .or_else(|| spec.ntlm.map(password).map(Method::Ntlm))
+        .or_else(|| spec.bearer.map(|spec| Method::Bearer(v1::BearerAuth { token: secret(spec.token) })))
+        .or_else(|| spec.header.map(header).map(Method::Header))
+        .or_else(|| spec.oauth.map(oauth).map(Method::Oauth));
+    v1::HttpAuth { method }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_core::config::GroupConfig;
+
+    use super::*;
+
+    const CONFIG: &str = "
+resources:
+  tcp: {target: 'a:1', policy: sticky, when_down: accept, proxy_protocol: true, description: d, callers: token}
+  networks: {target: 'a:1', allowed_networks: [10.0.0.0/8], health_check: {interval: 30s}}
+  postgres: {target: 'a:1', postgres: {user: u, password: {secret: p}, database: d, tls: require}}
+  mysql: {target: 'a:1', mysql: {user: u, password: {secret: p}, tls: {ca: {secret: ca}}}}
+  sqlserver: {target: 'a:1', sqlserver: {user: u, password: {secret: p}}, health_check: {disabled: true}}
+  http: {type: http, target: 'a:1'}
+  basic: {target: 'a:1', http: {host: h, auth: {basic: {user: u, password: {secret: p}}}}}
+  ntlm: {target: 'a:1', http: {preserve_host: true, auth: {ntlm: {user: u, password: {secret: p}}}}}
+  bearer: {target: 'a:443', http: {client_certificate: {secret: c}, auth: {bearer: {token: {secret: p}}}}}
+  header: {target: 'a:1', http: {tls: verify, auth: {header: {name: x-key, value: {secret: p}}}}}
+  oauth:
+    target: a:1
+    http: {auth: {oauth: {token_url: 'https://l/t', client_id: c, client_secret: {secret: p}, scopes: [a, b]}}}
+  folder: {folder: invoices}
+  commands: {commands: tools}
+";
+
+    #[test]
+    fn every_type_round_trips_through_protobuf() {
+        for (name, expected) in GroupConfig::parse("t", CONFIG).unwrap().resources {
+            assert_eq!(read_resource(&resource(&name, &expected, 1)).unwrap(), expected);
+        }
+    }
+
+    #[test]
+    fn an_empty_update_sets_nothing() {
+        assert_eq!(v1::UpdateResourceRequest::default().to_spec().unwrap(), ResourceSpec::default());
+        assert_eq!(
+            v1::UpdateResourceRequest::default().with_spec(ResourceSpec::default()),
+            Default::default()
+        );
+    }
+
+    #[test]
+    fn errors_name_the_field() {
+        let settings = Some(v1::resource::Settings::Postgres(v1::DatabaseSettings::default()));
+        let message = v1::Resource { target: "a:1".into(), settings, ..Default::default() };
+        let error = read_resource(&message).unwrap_err().to_string();
+        assert_eq!(error, "postgres.user: required; postgres.password: required");
+    }
+}
