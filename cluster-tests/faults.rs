@@ -2,7 +2,7 @@
 //!
 //! Most rows are run here and give figures. One run of a short row is a scenario of the test suite.
 //! `prove faults` runs any row many times and keeps the worst value. The other rows name the tests that cover
-//! them. The table in the README is written from this catalogue and from the figures in `faults/seen.json`; a
+//! them. The table in `FAULTS.md` is written from this catalogue and from the figures in `faults/seen.json`; a
 //! test compares them.
 
 use std::{

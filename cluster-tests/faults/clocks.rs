@@ -23,7 +23,7 @@ pub(super) fn set_on_one(seen: &mut Seen) {
     });
     let echo = site.resource("echo", target::echo());
     let mut held = Held::open(&site, "echo", echo, 30);
-    seen.counted("it led the group", usize::from(site.leader() == 0));
+    seen.counted("affected member was leader", usize::from(site.leader() == 0));
     let (metrics, gateway) = (metrics(&mut site), site.gateway.address("metrics"));
     let all = || metrics.iter().filter_map(|address| said(*address)).collect::<Vec<_>>();
     let ended = || http::sum(&http::metrics(gateway), "warren_tunnel_closed_total", "") as usize;
@@ -36,7 +36,7 @@ pub(super) fn set_on_one(seen: &mut Seen) {
     }
     let terms = |all: &[super::reach::Said]| all.iter().map(|said| said.term).max().unwrap_or(0);
     seen.count("elections", (terms(&all()) - terms(&before)) as usize, 0);
-    seen.count("tunnels that ended", ended() - ended_before, 0);
+    seen.count("tunnels closed", ended() - ended_before, 0);
     seen.count("sessions lost", held.lost(), 0);
 }
 

@@ -42,18 +42,18 @@ pub(super) fn full(seen: &mut Seen) {
     });
     let log = site.agents[0].process.log();
     assert!(log.contains("takes no part in its group until there is space"), "it says so aloud: {log}");
-    seen.counted("writes until it was full", number);
-    seen.told("noticed", start.elapsed());
+    seen.counted("writes until the disk was full", number);
+    seen.told("fault detected", start.elapsed());
     let start = Instant::now();
     writable(&site, "after");
-    seen.time("config written", start.elapsed(), WRITABLE, SOON);
-    seen.counted("it led the group", usize::from(was_leader));
+    seen.time("next write", start.elapsed(), WRITABLE, SOON);
+    seen.counted("affected member was leader", usize::from(was_leader));
     seen.count("sessions lost", held.lost(), 0);
     caller::open_echo(echo).expect("callers are served");
     disk.free();
     let start = Instant::now();
     eventually("it takes part again", SOON, || said(own).filter(|said| !said.stopped));
-    seen.time("back once there is room, by itself", start.elapsed(), Duration::from_secs(5), SOON);
+    seen.time("recovery after freeing space", start.elapsed(), Duration::from_secs(5), SOON);
     site.wait_for_members(3);
 }
 
@@ -88,11 +88,11 @@ pub(super) fn slow(seen: &mut Seen) {
     let late = || appending(addresses[slow]).saturating_sub(before_syncs);
     eventually("its disk is felt to be slow", SOON, || (late() >= SLOW).then_some(()));
     drop(syncs);
-    seen.time("config written meanwhile", written, WRITABLE, SOON);
-    seen.time("slowest answer of its own metrics", longest, Duration::from_millis(500), SOON);
+    seen.time("write during the fault", written, WRITABLE, SOON);
+    seen.time("slowest metrics response", longest, Duration::from_millis(500), SOON);
     site.wait_for_members(3);
     let after = said(addresses[leader]).expect("it answers");
-    seen.counted("terms more", (after.term - before.term) as usize);
+    seen.counted("additional terms", (after.term - before.term) as usize);
     let syncs = Syncs::failing(&site.agents[slow].process);
     let mut number = 0;
     eventually("it takes no part any more", SOON, || {
@@ -101,13 +101,13 @@ pub(super) fn slow(seen: &mut Seen) {
         said(addresses[slow]).filter(|said| said.stopped)
     });
     drop(syncs);
-    seen.time("config written while they fail", written, WRITABLE, SOON);
+    seen.time("write while fsync fails", written, WRITABLE, SOON);
     seen.count("sessions lost", held.lost(), 0);
     let start = Instant::now();
     site.agents[slow].restart();
     site.agents[slow].process.ready();
     site.wait_for_members(3);
-    seen.time("back by a start", start.elapsed(), Duration::from_secs(5), SOON);
+    seen.time("recovery after restart", start.elapsed(), Duration::from_secs(5), SOON);
 }
 
 /// Row 11.
@@ -135,7 +135,7 @@ pub(super) fn damaged(seen: &mut Seen) {
     seen.count("panics", log.matches("panicked").count(), 0);
     let start = Instant::now();
     writable(&site, "without-it");
-    seen.time("config written without it", start.elapsed(), WRITABLE, SOON);
+    seen.time("write without the member", start.elapsed(), WRITABLE, SOON);
     // The remedy that the documentation gives.
     let agent = &site.agents[damaged];
     fs::rename(agent.data(), agent.data().with_extension("damaged")).expect("an agent's folder");
@@ -151,12 +151,12 @@ fn enrolled_anew(seen: &mut Seen, site: &mut Site, index: usize) {
     let fresh = agent.process.ready()["id"].as_str().expect("an id").to_owned();
     assert_ne!(fresh, old, "ids are never used twice");
     eventually("it is a voter", SOON, || (site.member(&fresh)["role"] == "voter").then_some(()));
-    seen.told("back under another id, a voter", start.elapsed());
+    seen.told("voter again with a new ID", start.elapsed());
     let start = Instant::now();
     site.run(&["agents", "revoke", &old]).ok();
     site.agents[index].id = fresh;
     site.wait_for_members(3);
-    seen.told("the old id revoked", start.elapsed());
+    seen.told("old ID revoked", start.elapsed());
 }
 
 /// Row 13.

@@ -33,14 +33,14 @@ pub(super) fn leader_killed(seen: &mut Seen) {
     eventually("edits are made again", SOON, || (editing.made_since(Some(dead)) > 20).then_some(()));
     let edits = editing.finish();
     let again = writable_again(&edits, killed.instant) - killed.instant;
-    seen.time("config writable again", again, WRITABLE, SOON);
+    seen.time("writes resume", again, WRITABLE, SOON);
     // The parts of this time, from the survivors' logs.
     let logs = site.agents.iter().map(|agent| agent.process.log()).collect::<String>();
     let stood = killed.first_after(&logs, "standing for election");
     let led = killed.last_after(&logs, "leader leader=");
-    seen.told("of it until one stands for election", stood);
-    seen.told("of it the election", led.saturating_sub(stood));
-    seen.told("of it until an edit is made", again.saturating_sub(led));
+    seen.told("time to start an election", stood);
+    seen.told("election duration", led.saturating_sub(stood));
+    seen.told("election to first write", again.saturating_sub(led));
     let made = edits.iter().filter(|edit| edit.outcome.is_ok()).count();
     let failures = edits.iter().filter_map(|edit| edit.outcome.as_ref().err());
     let unsure = failures.clone().filter(|failure| match failure {
@@ -49,16 +49,16 @@ pub(super) fn leader_killed(seen: &mut Seen) {
         Failure::Silence(_) => true,
     });
     let unsure = unsure.count();
-    seen.counted("edits told as unsure", unsure);
-    seen.counted("edits refused", failures.count() - unsure);
+    seen.counted("indeterminate writes", unsure);
+    seen.counted("rejected writes", failures.count() - unsure);
     let now = site.status()["revision"].as_u64().expect("a number");
     let more = (now - revision) as usize;
     assert!(more >= made, "{made} were acknowledged, {more} are there");
-    seen.count("edits made twice, or told as not made", (more - made).saturating_sub(unsure), 0);
+    seen.count("writes duplicated or applied despite rejection", (more - made).saturating_sub(unsure), 0);
     // The dead leader's sessions end at its next start.
     leader.restart();
     held.cut(&leader.id, SOON);
-    seen.count("sessions lost on the others", held.lost(), 0);
+    seen.count("sessions lost on other agents", held.lost(), 0);
 }
 
 /// Row 2.
@@ -75,10 +75,10 @@ pub(super) fn leader_killed_in_a_change(seen: &mut Seen) {
     let killed = Instant::now();
     site.agents[leader].process.kill();
     writable(&site, "after");
-    seen.time("config writable after it", killed.elapsed(), WRITABLE, SOON);
+    seen.time("writes resume after the change", killed.elapsed(), WRITABLE, SOON);
     let (_, took) =
         eventually("it becomes a voter", SOON, || (site.member(&id)["role"] == "voter").then_some(()));
-    seen.told("the newcomer a voter", took);
+    seen.told("new member promoted", took);
     site.agents[leader].restart();
     site.agents[leader].process.ready();
     newcomer.id = id;
@@ -105,21 +105,21 @@ pub(super) fn quorum_lost(seen: &mut Seen) {
         site.agents[*index].process.kill();
     }
     let lost = Instant::now();
-    seen.told("an edit refused, with the reason", refused_without_quorum(&site, "meanwhile"));
+    seen.told("write rejected with a reason", refused_without_quorum(&site, "meanwhile"));
     eventually("it lasts", lasts + SOON, || (lost.elapsed() >= lasts).then_some(()));
     let done = opens.finish();
     let after = done.iter().filter(|opened| opened.begun >= lost).count();
     assert!(after as u128 > lasts.as_millis() / 20, "only {after} came");
-    seen.counted("opens without a quorum", after);
+    seen.counted("opens without quorum", after);
     count_failed(seen, &site, &done, &deaths);
     gone.iter().for_each(|index| site.agents[*index].restart());
     let back = Instant::now();
     writable(&site, "after");
-    seen.time("config writable after their start", back.elapsed(), Duration::from_secs(5), SOON);
+    seen.time("writes resume after restart", back.elapsed(), Duration::from_secs(5), SOON);
     for index in gone {
         held.cut(&site.agents[index].id.clone(), SOON);
     }
-    seen.count("sessions lost on the one that stayed", held.lost(), 0);
+    seen.count("sessions lost on the survivor", held.lost(), 0);
     site.wait_for_members(3);
     caller::open_echo(echo).expect("a group that is well");
 }
@@ -133,7 +133,7 @@ pub(super) fn leader_frozen(seen: &mut Seen) {
     let frozen = Instant::now();
     site.agents[old].process.freeze();
     writable(&site, "meanwhile");
-    seen.time("config written meanwhile", frozen.elapsed(), Duration::from_secs(2), SOON);
+    seen.time("write during the fault", frozen.elapsed(), Duration::from_secs(2), SOON);
     site.agents[old].process.thaw();
     let thawed = Instant::now();
     // Whichever member gets the edit must know the current revision. An edit of an old revision is refused,
@@ -148,7 +148,7 @@ pub(super) fn leader_frozen(seen: &mut Seen) {
     }
     assert_eq!(resources(&site), ["meanwhile"]);
     eventually("it follows", SOON, || said(metrics[old]).filter(|said| !said.leads && said.revision == 1));
-    seen.time("it follows after the thaw", thawed.elapsed(), Duration::from_secs(2), SOON);
+    seen.time("old leader follows after SIGCONT", thawed.elapsed(), Duration::from_secs(2), SOON);
     site.wait_for_members(3);
 }
 
@@ -162,11 +162,11 @@ pub(super) fn restarted_where_it_was(seen: &mut Seen) {
     site.agents[follower].restart();
     let metrics = site.agents[follower].process.address("metrics");
     eventually("it has caught up", SOON, || said(metrics).filter(|said| said.revision == 1));
-    seen.time("caught up, the start included", start.elapsed(), Duration::from_secs(2), SOON);
+    seen.time("restart and catch-up", start.elapsed(), Duration::from_secs(2), SOON);
     writable(&site, "next");
     let next = Instant::now();
     eventually("it follows", SOON, || said(metrics).filter(|said| said.revision == 2));
-    seen.time("the next write known there", next.elapsed(), Duration::from_secs(1), SOON);
+    seen.time("next write replicated", next.elapsed(), Duration::from_secs(1), SOON);
     site.wait_for_members(3);
 }
 
@@ -191,7 +191,7 @@ pub(super) fn snapshot_while_the_leader_dies(seen: &mut Seen) {
     site.agents[leader].process.kill();
     let own = site.agents[late].process.address("metrics");
     eventually("it has caught up", SOON, || said(own).filter(|said| said.revision >= revision));
-    seen.time("caught up, the start included", start.elapsed(), Duration::from_secs(5), SOON);
+    seen.time("restart and catch-up", start.elapsed(), Duration::from_secs(5), SOON);
     writable(&site, "after");
     site.agents[leader].restart();
     site.wait_for_members(3);
@@ -217,7 +217,7 @@ pub(super) fn swapped_addresses(seen: &mut Seen) {
     eventually("all know of it", SOON, || {
         metrics.iter().all(|address| said(*address).is_some_and(|said| said.revision == 1)).then_some(())
     });
-    seen.time("config written, and known to all", start.elapsed(), Duration::from_secs(10), SOON);
+    seen.time("write replicated to all members", start.elapsed(), Duration::from_secs(10), SOON);
     site.wait_for_members(3);
     let logs = site.agents.iter().map(|agent| agent.process.log()).collect::<String>();
     seen.count("panics", logs.matches("panicked").count(), 0);

@@ -15,15 +15,15 @@ pub(super) fn revoked(seen: &mut Seen) {
     let echo = site.resource("echo", target::echo());
     let mut held = Held::open(&site, "echo", echo, 60);
     site.run(&["tokens", "rotate", "--group", GROUP]).ok();
-    seen.count("sessions lost by a rotation of the token", held.lost(), 0);
+    seen.count("sessions lost to token rotation", held.lost(), 0);
     let revoked = site.agents[2].id.clone();
     let start = Instant::now();
     site.run(&["agents", "revoke", &revoked]).ok();
     let cut = held.cut(&revoked, SOON) - start;
-    seen.time("its sessions cut", cut, BOUND, SOON);
-    eventually("it has left the group", SOON, || site.member(&revoked).is_null().then_some(()));
-    seen.time("it has left the group", start.elapsed(), BOUND, SOON);
-    seen.count("sessions lost on the others", held.lost(), 0);
+    seen.time("revoked agent's sessions reset", cut, BOUND, SOON);
+    eventually("removed from the group", SOON, || site.member(&revoked).is_null().then_some(()));
+    seen.time("removed from the group", start.elapsed(), BOUND, SOON);
+    seen.count("sessions lost on other agents", held.lost(), 0);
     writable(&site, "after");
 }
 
@@ -39,13 +39,13 @@ pub(super) fn there_twice(seen: &mut Seen) {
         let log = site.agents[copied].process.log();
         log.contains("another process is using this agent's identity").then_some(())
     });
-    seen.time("the earlier one says so, the start included", start.elapsed(), Duration::from_secs(2), SOON);
+    seen.time("startup and conflict report", start.elapsed(), Duration::from_secs(2), SOON);
     let later = twin.process.address("metrics");
     let lost = || http::sum(&http::metrics(later), "warren_agent_reconnects_total", "") as usize;
     let before = lost();
     // The earlier process tries to connect again meanwhile.
     hold("callers are served", Duration::from_secs(7), || caller::open_echo(echo).is_ok());
-    seen.count("tunnels that the later one lost again", lost() - before, 0);
+    seen.count("tunnels lost by the newer process", lost() - before, 0);
     writable(&site, "after");
     site.agents[copied].process.kill();
     site.wait_for_members(3);
@@ -78,6 +78,6 @@ pub(super) fn expired(seen: &mut Seen) {
     eventually("it came by its token", SOON, || {
         agent.log().contains("re-enrolled with the same ID").then_some(())
     });
-    seen.time("back once it can be renewed", healed.elapsed(), Duration::from_secs(10), SOON * 3);
+    seen.time("recovery once renewal is possible", healed.elapsed(), Duration::from_secs(10), SOON * 3);
     seen.count("sessions lost", held.lost(), 0);
 }

@@ -48,17 +48,17 @@ pub(super) fn killed(seen: &mut Seen) {
     seen.time("next open", next.expect("it is served by the others"), NEXT_OPEN, Duration::from_secs(3));
     seen.told("slowest of the next 400", answered.map(|opened| opened.took).max().unwrap_or_default());
     count_failed(seen, &site, &done, &[(id.clone(), dying)]);
-    seen.count("sessions lost on the others", held.lost_but(&id), 0);
+    seen.count("sessions lost on other agents", held.lost_but(&id), 0);
     // The load on the other members, after as many new sessions as the dead member had carried.
     let more = Held::open(&site, "echo", echo, held.on(&id));
     let loads = others.iter().map(|other| (held.on(other) + more.on(other)) as f64).collect::<Vec<_>>();
     let uneven = (loads[0] - loads[1]).abs() * 100.0 / (loads[0] + loads[1]);
-    seen.percent("load of the others off their mean", uneven, 15.0, 100.0);
+    seen.percent("load imbalance among other agents", uneven, 15.0, 100.0);
     // These sessions wait for the member until its next start, because a broken tunnel looks the same.
     let start = Instant::now();
     site.agents[victim].restart();
     let cut = held.cut(&id, SOON) - start;
-    seen.time("its sessions cut by its next start", cut, Duration::from_secs(2), SOON);
+    seen.time("sessions reset after restart", cut, Duration::from_secs(2), SOON);
 }
 
 /// Row 41.
@@ -75,7 +75,7 @@ pub(super) fn restarted_in_turn(seen: &mut Seen) {
     }
     let all = Instant::now();
     writable(&site, "after");
-    seen.time("config writable after the last", all.elapsed(), Duration::from_secs(2), SOON);
+    seen.time("writes resume after the last restart", all.elapsed(), Duration::from_secs(2), SOON);
     site.wait_for_members(3);
     count_failed(seen, &site, &opens.finish(), &deaths);
 }
@@ -94,7 +94,7 @@ pub(super) fn slow(seen: &mut Seen) {
     seen.count("failed opens", failed(&opens.finish()), 0);
     let count = |id: &String| (after.get(id).unwrap_or(&0) - before.get(id).unwrap_or(&0)) as f64;
     let all: f64 = after.keys().map(count).sum();
-    seen.percent("share of the slow one", count(&slow) * 100.0 / all, 5.0, 15.0);
+    seen.percent("slow agent's share", count(&slow) * 100.0 / all, 5.0, 15.0);
 }
 
 /// Row 42.
@@ -107,7 +107,7 @@ pub(super) fn scaled(seen: &mut Seen) {
         site.add_agent(name, &[]);
     }
     site.wait_for_members(5);
-    seen.told("three become five", start.elapsed());
+    seen.told("growth to five members", start.elapsed());
     // The leader and one more member leave for good.
     let leader = site.leader();
     let start = Instant::now();
@@ -121,14 +121,14 @@ pub(super) fn scaled(seen: &mut Seen) {
         let status = site.run(&["groups", "status", GROUP]).try_json()?;
         (status["members"].as_array()?.len() == 3 && status["quorum"] == true).then_some(())
     });
-    seen.told("five become three, their leader among those that leave", start.elapsed());
+    seen.told("reduction to three members", start.elapsed());
     let start = Instant::now();
     writable(&site, "after");
-    seen.time("config writable after it", start.elapsed(), WRITABLE, SOON);
+    seen.time("writes resume after the change", start.elapsed(), WRITABLE, SOON);
     for agent in &gone {
         held.cut(&agent.id, SOON);
     }
-    seen.count("sessions lost on those that stay", held.lost(), 0);
+    seen.count("sessions lost on remaining agents", held.lost(), 0);
     for agent in &mut gone {
         agent.restart();
     }
@@ -169,7 +169,7 @@ pub(super) fn cut_from_its_target(seen: &mut Seen) {
         let done: Vec<_> = opens.finish().into_iter().filter(|opened| opened.begun > cut).collect();
         seen.count("failed opens", failed(&done), 0);
         let tried = site.sessions("echo").iter().filter(|session| refused_by(session, &hurt)).count();
-        seen.count("opens tried on it in vain", tried, 5);
+        seen.count("failed attempts on the agent", tried, 5);
         hosts[0].heals();
         let (_, took) = eventually("it is a candidate again", Duration::from_secs(60), || {
             caller::open_echo(echo).expect("the others serve");
@@ -178,7 +178,7 @@ pub(super) fn cut_from_its_target(seen: &mut Seen) {
             let it = candidates.into_iter().find(|candidate| candidate["member"] == hurt.as_str())?;
             it["excluded"].is_null().then_some(())
         });
-        seen.time("a candidate again after the end", took, Duration::from_secs(15), Duration::from_secs(60));
+        seen.time("eligible again after healing", took, Duration::from_secs(15), Duration::from_secs(60));
     });
 }
 
@@ -205,7 +205,7 @@ pub(super) fn count_failed(seen: &mut Seen, site: &Site, opens: &[Opened], death
     let failed = opens.iter().filter(|opened| opened.outcome.is_err());
     let (under_way, others): (Vec<_>, Vec<_>) =
         failed.partition(|opened| member(opened).is_some_and(|id| died_with(opened, &id, deaths)));
-    seen.counted("failed opens under way on it", under_way.len());
+    seen.counted("failed opens in flight on a killed agent", under_way.len());
     let others: Vec<_> = others.into_iter().map(|opened| (opened, member(opened))).collect();
     seen.none("other failed opens", &others);
 }

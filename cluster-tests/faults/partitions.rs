@@ -38,11 +38,11 @@ pub(super) fn one_way(seen: &mut Seen) {
             }
             (!leads(old) && (0..3).any(leads)).then_some(())
         });
-        seen.time("another leads", cut.elapsed(), WRITABLE, SOON);
+        seen.time("new leader elected", cut.elapsed(), WRITABLE, SOON);
         let elected = cut.elapsed();
-        seen.time("it does not say so any more", stepped_down.unwrap_or_default(), WRITABLE, SOON);
+        seen.time("old leader steps down", stepped_down.unwrap_or_default(), WRITABLE, SOON);
         writable(&site, "through-the-others");
-        seen.told("config written after that", cut.elapsed() - elected);
+        seen.told("next write", cut.elapsed() - elected);
         let stood: u64 = (0..3).filter_map(|member| said(metrics[member])).map(|said| said.stood).sum();
         seen.counted("elections", (stood - stood_before) as usize);
         for (member, address) in metrics.iter().enumerate() {
@@ -51,7 +51,7 @@ pub(super) fn one_way(seen: &mut Seen) {
         hosts.iter().for_each(netns::Host::heals);
         let healed = Instant::now();
         site.wait_for_members(3);
-        seen.time("all agree after the end", healed.elapsed(), HEALED, SOON);
+        seen.time("agreement after healing", healed.elapsed(), HEALED, SOON);
         assert_eq!(resources(&site), ["through-the-others"]);
     });
 }
@@ -67,18 +67,18 @@ pub(super) fn isolated(seen: &mut Seen) {
         hosts[lonely].is_isolated();
         let cut = Instant::now();
         let took = writable(&site, "meanwhile");
-        seen.time("config written meanwhile", took, WRITABLE, SOON);
+        seen.time("write during the fault", took, WRITABLE, SOON);
         hold("it is alone", CUT.saturating_sub(cut.elapsed()), || true);
         let expected = said(metrics[leader]).expect("it answers").revision;
         hosts[lonely].heals();
         let (_, took) = eventually("it has caught up", SOON, || {
             said(metrics[lonely]).filter(|said| said.revision == expected)
         });
-        seen.time("caught up after the end", took, HEALED, SOON);
+        seen.time("catch-up after healing", took, HEALED, SOON);
         site.wait_for_members(3);
         let after = said(metrics[lonely]).expect("it answers");
-        seen.count("times that it stood for election", (after.stood - stood) as usize, 0);
-        seen.counted("terms more", (after.term - before.term) as usize);
+        seen.count("elections started by the follower", (after.stood - stood) as usize, 0);
+        seen.counted("additional terms", (after.term - before.term) as usize);
     });
 }
 
@@ -92,7 +92,7 @@ pub(super) fn each_alone(seen: &mut Seen) {
             hosts[one + 1..].iter().for_each(|other| host.is_cut_from(other));
         }
         let cut = Instant::now();
-        seen.told("a write refused, with the reason", refused_without_quorum(&site, "alone"));
+        seen.told("write rejected with a reason", refused_without_quorum(&site, "alone"));
         let mut opened = 0;
         let rest = CUT.saturating_sub(cut.elapsed()).max(Duration::from_secs(1));
         hold("callers are served", rest, || {
@@ -103,7 +103,7 @@ pub(super) fn each_alone(seen: &mut Seen) {
         hosts.iter().for_each(netns::Host::heals);
         let healed = Instant::now();
         writable(&site, "after");
-        seen.time("config written after the end", healed.elapsed(), HEALED, SOON);
+        seen.time("write after healing", healed.elapsed(), HEALED, SOON);
         seen.count("sessions lost", held.lost(), 0);
         site.wait_for_members(3);
         // The refused edit may have been in a log before the cut, so the resource may exist once.

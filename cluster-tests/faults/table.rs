@@ -175,10 +175,10 @@ fn round(value: f64) -> f64 {
     (value * 10.0).round() / 10.0
 }
 
-/// The table of the README.
+/// The table in `FAULTS.md`.
 pub fn table(figures: &Figures) -> String {
     let mut text = String::from(
-        "| | fault | how it is made | promised | worst seen | shown by |\n|---|---|---|---|---|---|\n",
+        "| # | Fault | Injection | Expected behavior | Worst result | Tests |\n|---|---|---|---|---|---|\n",
     );
     for row in &ROWS {
         let _ = writeln!(
@@ -200,7 +200,7 @@ fn seen(row: &Row, figures: &Figures) -> String {
     let Some(figure) = figures.0.get(&row.number) else { return "not measured yet".to_owned() };
     let value = |worst: &Worst| {
         let missed = if worst.is_missed() { ", **missed**" } else { "" };
-        format!("{} {}{missed}", worst.what, worst.unit.show(worst.worst))
+        format!("{}: {}{missed}", worst.what, worst.unit.show(worst.worst))
     };
     let values: Vec<_> = figure.values.iter().map(value).collect();
     let Figure { date, build, runs, failed, .. } = figure;
@@ -228,19 +228,19 @@ mod tests {
     const END: &str = "<!-- end: faults -->";
 
     #[test]
-    fn the_readme_shows_the_catalogue_with_its_figures() {
+    fn faults_page_matches_the_catalog() {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
         let figures = Figures::read(&fs::read_to_string(folder.join("faults/seen.json")).unwrap()).unwrap();
-        let path = folder.join("README.md");
-        let readme = fs::read_to_string(&path).unwrap();
-        let (before, rest) = readme.split_once(BEGIN).unwrap();
+        let path = folder.join("FAULTS.md");
+        let page = fs::read_to_string(&path).unwrap();
+        let (before, rest) = page.split_once(BEGIN).unwrap();
         let (known, after) = rest.split_once(END).unwrap();
         let wanted = table(&figures);
         if std::env::var_os("UPDATE").is_some() {
             fs::write(&path, format!("{before}{BEGIN}{wanted}{END}{after}")).unwrap();
             return;
         }
-        assert_eq!(known, wanted, "UPDATE=1 writes it anew");
+        assert_eq!(known, wanted, "run with UPDATE=1 to regenerate FAULTS.md");
     }
 
     #[test]
@@ -281,7 +281,7 @@ mod tests {
         figures.put(23, "2026-11-26", "debug", &[run(9, End::Skipped("no root".to_owned()))]);
         figures.put(9, "2026-11-26", "debug", &[run(9, End::Skipped("no root".to_owned()))]);
         let table = table(&Figures::read(&figures.write()).unwrap());
-        assert!(table.contains("lost 3 (n = 2, **1 failed**, 2026-11-25, debug)"), "{table}");
+        assert!(table.contains("lost: 3 (n = 2, **1 failed**, 2026-11-25, debug)"), "{table}");
         assert_eq!(figures.write().matches("\"runs\"").count(), 1, "row 9 was never run");
     }
 

@@ -24,7 +24,7 @@ pub(super) fn refuses(seen: &mut Seen) {
         assert!(caller::ends_silently(refusing), "nothing answers there");
         slowest = slowest.max(start.elapsed());
     }
-    seen.time("the caller told", slowest, Duration::from_millis(100), DIAL);
+    seen.time("error returned to the caller", slowest, Duration::from_millis(100), DIAL);
     let records = site.sessions("refusing");
     assert!(records.iter().all(|record| record["outcome"] == "refused"), "{records:?}");
     let (_, _) = eventually("both members carry sessions to another target", SOON, || {
@@ -44,7 +44,7 @@ pub(super) fn silent(seen: &mut Seen) {
     let record = &site.sessions("hole")[0];
     assert_eq!(record["outcome"], "timeout", "{record}");
     assert!(took > DIAL / 2, "it was tried: {took:?}");
-    seen.time("the caller told", took, DIAL * 2 + Duration::from_millis(500), DIAL * 4);
+    seen.time("error returned to the caller", took, DIAL * 2 + Duration::from_millis(500), DIAL * 4);
     let done = opens.finish();
     seen.time("slowest open to another target", slowest(&done), Duration::from_millis(100), DIAL);
     seen.count("failed opens to another target", failed(&done), 0);

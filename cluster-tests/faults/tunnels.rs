@@ -49,8 +49,8 @@ fn silent(seen: &mut Seen, ways: &[Way]) {
     // give up itself.
     let is_deaf = *ways == [Way::ToAgent];
     let (given_up, last_new) = match is_deaf {
-        true => ("a deaf one's tunnels given up", "last new session to a deaf one"),
-        false => ("its tunnels given up", "last new session to it"),
+        true => ("send-only agent's tunnels closed after", "last session routed to a send-only agent"),
+        false => ("tunnels closed after", "last session routed to the agent"),
     };
     let opens = Opens::start(echo, 8, Duration::from_millis(100));
     eventually("callers come", SOON, || (opens.count() > 50).then_some(()));
@@ -62,7 +62,7 @@ fn silent(seen: &mut Seen, ways: &[Way]) {
     let (quiet, lively): (Vec<_>, Vec<_>) =
         held.sessions.drain(..).zip(held.members.drain(..)).partition(|(_, member)| *member == silent);
     (held.sessions, held.members) = lively.into_iter().unzip();
-    seen.count("sessions lost on the others", held.lost(), 0);
+    seen.count("sessions lost on other agents", held.lost(), 0);
     let done: Vec<_> = opens.finish().into_iter().filter(|opened| opened.begun > hole).collect();
     let tried = tried_on(&site, &silent);
     let on_it = |opened: &&Opened| opened.from.is_some_and(|from| tried.contains_key(&from.to_string()));
@@ -70,14 +70,14 @@ fn silent(seen: &mut Seen, ways: &[Way]) {
     let noticed = if is_deaf { DEAD + Duration::from_secs(1) } else { SUSPECT + TICK };
     seen.time(last_new, last, noticed, noticed + Duration::from_secs(2));
     let late: Vec<_> = done.iter().filter(|opened| opened.begun > hole + noticed).cloned().collect();
-    seen.count("failed opens begun after that", failed(&late), 0);
-    seen.counted("failed opens begun before", failed(&done) - failed(&late));
+    seen.count("failed opens after detection", failed(&late), 0);
+    seen.counted("failed opens before detection", failed(&done) - failed(&late));
     let healed = Instant::now();
     relay.heal();
     eventually("it is taken back", SOON, || (site.member_status(&silent) == "Active").then_some(()));
-    seen.time("back after the end", healed.elapsed(), RETURN, SOON);
+    seen.time("recovery after healing", healed.elapsed(), RETURN, SOON);
     (held.sessions, held.members) = quiet.into_iter().unzip();
-    seen.count("its own sessions lost", held.lost(), 0);
+    seen.count("sessions lost on the agent", held.lost(), 0);
 }
 
 /// Addresses of callers whose session was tried on this member.
@@ -113,9 +113,9 @@ pub(super) fn idle(seen: &mut Seen) {
         }
         true
     });
-    seen.time("longest silence of a tunnel one way", longest, CUT_AFTER / 10, CUT_AFTER);
+    seen.time("longest gap in tunnel traffic", longest, CUT_AFTER / 10, CUT_AFTER);
     seen.count("sessions lost", held.lost(), 0);
-    seen.count("tunnels made anew", relay.connections().len().abs_diff(connections.len()), 0);
+    seen.count("tunnel reconnects", relay.connections().len().abs_diff(connections.len()), 0);
 }
 
 /// Row 22, with few agents.
@@ -134,12 +134,12 @@ pub(super) fn gateway_lost(seen: &mut Seen) {
     site.restart_gateway();
     let back = Instant::now();
     let (_, took) = eventually("callers are served", SOON, || caller::open_echo(echo).ok());
-    seen.time("an open served after its return", took, RETURN, SOON);
+    seen.time("first session after restart", took, RETURN, SOON);
     eventually("all are back", SOON, || {
         let (_, text) = http::get(site.gateway.address("metrics"), "/metrics").ok()?;
         (http::sum(&text, "warren_gateway_tunnels", "") == 10.0).then_some(())
     });
-    seen.time("all tunnels back after its return", back.elapsed(), RETURN, SOON);
+    seen.time("all tunnels reconnected", back.elapsed(), RETURN, SOON);
 }
 
 /// Row 28, packet loss.
@@ -163,9 +163,9 @@ pub(super) fn lossy(seen: &mut Seen) {
         seen.told("16 MiB each way without loss", run());
         cloud.loses(5);
         home.loses(5);
-        seen.told("and with loss", run());
+        seen.told("16 MiB each way with loss", run());
         let ended =
             http::sum(&http::metrics(site.gateway.address("metrics")), "warren_tunnel_closed_total", "");
-        seen.count("tunnels that ended", ended as usize, 0);
+        seen.count("tunnels closed", ended as usize, 0);
     });
 }

@@ -125,7 +125,7 @@ impl Args {
             return Ok(made);
         }
         match self.rows.iter().find(|row| !made.contains(row)) {
-            Some(row) => Err(format!("row {row} is not made here; see cluster-tests/README.md")),
+            Some(row) => Err(format!("row {row} is covered by other tests; see cluster-tests/FAULTS.md")),
             None => Ok(self.rows.clone()),
         }
     }

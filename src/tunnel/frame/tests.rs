@@ -327,7 +327,7 @@ fn every_frame_stands_in_the_readme() {
         Frame::ResumeDone { epoch: 0 },
     ];
     assert_eq!(frames.each_ref().map(Frame::frame_type), FrameType::ALL, "one of each kind");
-    let table = text.lines().skip_while(|line| *line != "| frame | offset | size | field |").skip(2);
+    let table = text.lines().skip_while(|line| *line != "| Frame | Offset | Size | Field |").skip(2);
     let mut lengths = Vec::new();
     for row in table.take_while(|line| line.starts_with('|')) {
         let cells: Vec<_> = row.split('|').map(str::trim).collect();

@@ -1,7 +1,7 @@
 //! A thousand to a hundred thousand agents lose their gateway at once: when they are back, and what it costs.
 //!
 //! Each agent is a real [`Uplink`](warren_core::uplink::Uplink) with two tunnels. The gateway is [a
-//! port](port::Port) with a few cores, where each connection costs the measured CPU time. `docs/scale.md` has
+//! port](port::Port) with a few cores, where each connection costs the measured CPU time. `docs/performance.md` has
 //! the table that this test prints.
 
 mod fleet;
@@ -51,7 +51,7 @@ fn a_gateway_that_was_away_for_long_is_not_stormed() {
     assert!(back.busiest < 1_000, "{} of 4000 tunnels were dialled within one second", back.busiest);
 }
 
-/// Checks the table in `docs/scale.md`; `UPDATE=1` rewrites it.
+/// Checks the table in `docs/performance.md`; `UPDATE=1` rewrites it.
 #[test]
 #[ignore = "a minute; run it when the uplink's waits or the measured costs change"]
 fn the_page_tells_what_the_play_shows() {
@@ -70,16 +70,16 @@ fn the_page_tells_what_the_play_shows() {
             );
         }
     }
-    let page = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/scale.md");
+    let page = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/performance.md");
     let text = std::fs::read_to_string(&page).unwrap();
     let (before, rest) = text.split_once("<!-- begin: storms -->\n").unwrap();
     let (_, after) = rest.split_once("<!-- end: storms -->").unwrap();
-    let head = "| agents | cores | away | half back | 99 % back | all back | most dials in a second | handshakes for nothing | evicted |\n|---|---|---|---|---|---|---|---|---|\n";
+    let head = "| Agents | Cores | Outage | 50% reconnected | 99% reconnected | All reconnected | Peak dials/s | Wasted handshakes | Evicted handshakes |\n|---|---|---|---|---|---|---|---|---|\n";
     let expected = format!("{before}<!-- begin: storms -->\n{head}{rows}<!-- end: storms -->{after}");
     if std::env::var_os("UPDATE").is_some() {
         std::fs::write(&page, expected).unwrap();
     } else {
-        assert_eq!(text, expected, "UPDATE=1 writes the page anew");
+        assert_eq!(text, expected, "run with UPDATE=1 to regenerate the table");
     }
 }
 
