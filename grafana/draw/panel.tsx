@@ -78,9 +78,9 @@ function lines({ panel, frames }: Props): DataFrame[] {
 
 /** A state timeline: one row per series, colored by the panel's value mappings. */
 function Timeline({ panel, frames, range, width, height }: Props) {
-  const [left, axis, legend] = [120, 20, 24];
   const rows = namedSeries(frames);
-  const states: Record<string, { text: string; color: string }> = panel.fieldConfig.defaults.mappings[0].options;
+  const [left, axis, legend] = [12 + 6.5 * Math.max(...rows.map(({ name }) => name.length)), 20, 24];
+  const states: Record<string, { text: string; color: string; index: number }> = panel.fieldConfig.defaults.mappings[0].options;
   const color = (state: { color: string }) => theme.visualization.getColorByName(state.color);
   const [from, to] = [range.from.unix(), range.to.unix()];
   const x = (time: number) => left + ((time - from) / (to - from)) * (width - left);
@@ -99,8 +99,8 @@ function Timeline({ panel, frames, range, width, height }: Props) {
       {ticks.map((time) => (
         <text key={time} x={x(time)} y={height - legend - 4} textAnchor="middle">{new Date(time * 1000).toISOString().slice(11, 16)}</text>
       ))}
-      {Object.values(states).map((state, index) => (
-        <g key={state.text} transform={`translate(${4 + index * 100} ${height - 8})`}>
+      {Object.values(states).map((state) => (
+        <g key={state.text} transform={`translate(${4 + state.index * 100} ${height - 8})`}>
           <rect y={-6} width={14} height={4} fill={color(state)} />
           <text x={22}>{state.text}</text>
         </g>
