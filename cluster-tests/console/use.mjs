@@ -47,7 +47,7 @@ await button('Sign in').click();
 await button('Create group').click();
 await page.getByLabel('Name').fill('Plant 1');
 await button('Create').click();
-await page.getByText('is not a name').waitFor();
+await page.getByText('invalid name').waitFor();
 await page.getByLabel('Name').fill('plant-1');
 await button('Create').click();
 await page.getByText('to get an install command').waitFor();
@@ -59,7 +59,7 @@ await judge('agent');
 await button('Done').click();
 
 await go('Groups');
-await page.getByText('no agent has joined yet').waitFor();
+await page.getByText('no agents have joined yet').waitFor();
 await judge('groups');
 await go('plant-1');
 console.log(install);

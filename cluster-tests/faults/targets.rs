@@ -64,7 +64,7 @@ pub(super) fn looks_dead(seen: &mut Seen) {
     let echo = target::SleepingEcho::new();
     let port = site.resource("echo", echo.address);
     eventually("all members say that it is down", SOON, || {
-        (site.status()["reason"].to_string().contains("down from every member")).then_some(())
+        (site.status()["reason"].to_string().contains("unreachable from all agents")).then_some(())
     });
     echo.wake();
     let start = Instant::now();

@@ -433,7 +433,7 @@ async fn a_call_about_agents_that_are_elsewhere_is_answered_there() {
     let config = GetConfigRequest { group: "site".into(), revision: None };
     let nobody = admin.config().get(config).await.unwrap_err();
     assert_eq!(reason(&nobody), (Code::Unavailable, "no_agent_available"));
-    assert!(nobody.message().contains("or to another one"), "{}", nobody.message());
+    assert!(nobody.message().contains("or to a reachable peer gateway"), "{}", nobody.message());
     let told = admin.groups().status(status()).await.unwrap().into_inner();
     assert_eq!((told.state.as_str(), told.members[0].tunnels), ("Down", 0));
 }

@@ -299,7 +299,7 @@ mod tests {
         let text = "resources:\n  DB: {target: 'x:1'}\n  web: {policy: best}\n  ok: {target: 'a:1', tarket: 2}\nextra: 1\n";
         let error = GroupConfig::parse("site.yaml", text).unwrap_err().to_string();
         for part in [
-            "resources.DB: `DB` is not a name",
+            "resources.DB: invalid name `DB`",
             "resources.web.target: required",
             "resources.web.policy: invalid value `best`",
             "resources.ok.tarket: unknown key, did you mean `target`?",

@@ -26,10 +26,11 @@ pub struct Target {
 /// Why a text is not a target or a pattern.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum DestinationError {
-    #[error("`{0}` is not a target, expected HOST:PORT such as db.corp:5432 or [fd00::1]:443")]
+    #[error("invalid target `{0}`: expected HOST:PORT, such as db.corp:5432 or [fd00::1]:443")]
     Target(String),
     #[error(
-        "`{0}` is not a pattern, expected a CIDR, an address, a host name or *.suffix, with :PORT or :LOW-HIGH if wanted"
+        "invalid pattern `{0}`: expected a CIDR, IP address, hostname or *.suffix, optionally followed by \
+         :PORT or :LOW-HIGH"
     )]
     Pattern(String),
 }

@@ -21,7 +21,7 @@ const DOMAIN_MAX: usize = 180;
 pub struct Domain(String);
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("`{0}` is not a domain, expected such as apps.example.com, without `*.`")]
+#[error("invalid domain `{0}`: expected a name such as apps.example.com, without a leading `*.`")]
 pub struct DomainError(String);
 
 /// How well a host name fits a resource.

@@ -14,7 +14,7 @@ const BITS: u32 = 50;
 
 /// Why a text is not an id.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("`{text}` is not {what} id, expected `{prefix}-` and ten characters")]
+#[error("`{text}` is not {what} ID: expected `{prefix}-` followed by 10 characters")]
 pub struct IdError {
     text: String,
     what: &'static str,
@@ -143,7 +143,10 @@ pub struct Name(Arc<str>);
 
 /// Why a text is not a name.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("`{0}` is not a name, expected 1 to 63 of a-z 0-9 - _ . starting with a letter or digit")]
+#[error(
+    "invalid name `{0}`: use 1 to 63 lowercase letters, digits, hyphens, underscores or periods, \
+         starting with a letter or digit"
+)]
 pub struct NameError(String);
 
 impl Name {
@@ -235,7 +238,7 @@ mod tests {
     fn an_id_of_another_kind_is_refused() {
         let agent = AgentId::from_random(7).to_string();
         let error = agent.parse::<GroupId>().unwrap_err().to_string();
-        assert_eq!(error, "`agt-0000000007` is not a group id, expected `grp-` and ten characters");
+        assert_eq!(error, "`agt-0000000007` is not a group ID: expected `grp-` followed by 10 characters");
     }
 
     #[test]

@@ -1,6 +1,23 @@
 //! Prepares texts for logs and records.
 
-use std::{borrow::Cow, error::Error};
+use std::{
+    borrow::Cow,
+    error::Error,
+    time::{Duration, SystemTime},
+};
+
+use jiff::{SignedDuration, Timestamp};
+
+/// Formats a duration for a message, truncated to milliseconds: `250ms`, `5s`, `1h 30m`.
+pub fn duration(duration: Duration) -> String {
+    let millis = i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
+    format!("{:#}", SignedDuration::from_millis(millis))
+}
+
+/// Formats a time for a message as RFC 3339 in UTC, truncated to seconds.
+pub fn timestamp(time: SystemTime) -> String {
+    format!("{:.0}", Timestamp::try_from(time).unwrap_or(Timestamp::MAX))
+}
 
 /// Cuts a text that is longer than `bytes_max`, and marks the cut.
 pub fn cut_short(text: &str, bytes_max: usize) -> Cow<'_, str> {
@@ -26,6 +43,19 @@ pub fn causes(error: &(dyn Error + 'static)) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn durations_are_formatted_with_units() {
+        assert_eq!(duration(Duration::from_micros(250_900)), "250ms");
+        assert_eq!(duration(Duration::from_secs(5)), "5s");
+        assert_eq!(duration(Duration::from_secs(5_400)), "1h 30m");
+    }
+
+    #[test]
+    fn timestamps_are_formatted_as_rfc_3339() {
+        let time = SystemTime::UNIX_EPOCH + Duration::from_millis(1_700_000_000_250);
+        assert_eq!(timestamp(time), "2023-11-14T22:13:20Z");
+    }
 
     #[test]
     fn a_long_text_is_cut_between_characters() {

@@ -13,7 +13,7 @@ pub struct Threads(usize);
 
 /// Why a text is not a number of threads.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("`{0}` is no count of threads, expected a whole number from 1 to {THREADS_MAX}")]
+#[error("invalid thread count `{0}`: expected an integer from 1 to {THREADS_MAX}")]
 pub struct ThreadsError(String);
 
 impl Threads {

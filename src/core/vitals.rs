@@ -61,6 +61,16 @@ impl Vital {
         }
     }
 
+    /// The name used in status messages.
+    const fn label(self) -> &'static str {
+        match self {
+            Self::Cpu => "CPU",
+            Self::Memory => "memory",
+            Self::Files => "file descriptor",
+            Self::Disk => "disk",
+        }
+    }
+
     /// The thresholds for Suspect and Down, thousandths in use.
     const fn marks(self) -> (u64, u64) {
         match self {
@@ -110,10 +120,10 @@ impl Vitals {
         self.memory.verdict == Verdict::Down || self.files.verdict == Verdict::Down
     }
 
-    /// The readings that are not Up, such as `files 96 % used`.
+    /// The readings that are not Up, such as `file descriptor usage at 96%`.
     pub fn troubles(&self) -> impl Iterator<Item = (Vital, &Reading, String)> {
         Vital::ALL.into_iter().map(|vital| (vital, self.of(vital))).filter_map(|(vital, reading)| {
-            let told = || format!("{} {} % used", vital.as_str(), reading.permille() / 10);
+            let told = || format!("{} usage at {}%", vital.label(), reading.permille() / 10);
             (reading.verdict != Verdict::Up).then(|| (vital, reading, told()))
         })
     }
@@ -194,7 +204,7 @@ mod tests {
         assert_eq!(vitals.read(Vital::Memory, 94, 100, 9), None);
         assert_eq!(vitals.memory.since_ms, 8);
         let told: Vec<_> = vitals.troubles().map(|(_, _, told)| told).collect();
-        assert_eq!(told, ["memory 94 % used"]);
+        assert_eq!(told, ["memory usage at 94%"]);
     }
 
     proptest! {

@@ -199,7 +199,7 @@ impl Callers {
         };
         answered.unwrap_or_else(|refused| {
             refused_call(refused.reason());
-            info!(from = %from.address, reason = refused.reason(), error = &refused as &dyn Error, "caller refused");
+            info!(remote_addr = %from.address, reason = refused.reason(), error = &refused as &dyn Error, "caller rejected");
             refused.into_response(matches!(asks, Asks::Session))
         })
     }

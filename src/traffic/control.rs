@@ -49,17 +49,17 @@ const SNAPSHOT_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Debug, Error)]
 enum ControlError {
-    #[error("control session was not opened")]
+    #[error("failed to open control session")]
     Open(#[from] OpenError),
-    #[error("control session is not gRPC")]
+    #[error("gRPC handshake failed on control session")]
     Connect(#[from] tonic::transport::Error),
-    #[error("agent's control service failed")]
+    #[error("control request to the agent failed")]
     Call(#[source] Box<tonic::Status>),
-    #[error("nothing was said within {} s", FIRST_WORD_WITHIN.as_secs())]
+    #[error("no response from the agent within {}s", FIRST_WORD_WITHIN.as_secs())]
     Silent,
-    #[error("snapshot cannot be understood")]
+    #[error("invalid group snapshot")]
     Snapshot(#[from] ConvertError),
-    #[error("agent speaks for {0}, not for itself")]
+    #[error("the agent sent a snapshot that belongs to another agent ({0})")]
     Impostor(AgentId),
 }
 
@@ -79,12 +79,12 @@ pub(crate) async fn keep(registry: Registry, store: Arc<dyn Store>, tunnel: Arc<
         let ended = watch(&registry, &*store, &tunnel).await;
         group.clear_control(&tunnel);
         match ended {
-            Ok(()) => debug!(member = %tunnel.agent, "control session ended"),
+            Ok(()) => debug!(agent = %tunnel.agent, "control session closed"),
             Err(ControlError::Snapshot(error)) => {
-                warn!(member = %tunnel.agent, error = %error, "what the agent says of its group cannot be understood");
+                warn!(agent = %tunnel.agent, error = %error, "agent sent an invalid group snapshot");
             }
             Err(error) => {
-                debug!(member = %tunnel.agent, error = &error as &dyn Error, "control session failed")
+                debug!(agent = %tunnel.agent, error = &error as &dyn Error, "control session failed")
             }
         }
         sleep(RETRY_AFTER).await;
@@ -155,7 +155,7 @@ async fn inform(registry: &Registry, store: &dyn Store, tunnel: &Tunnel, mut cli
 }
 
 async fn not_informed(tunnel: &Tunnel, error: &(dyn Error + Send + Sync + 'static)) {
-    warn!(member = %tunnel.agent, error = error as &dyn Error, "member not told whom to refuse, again soon");
+    warn!(agent = %tunnel.agent, error = error as &dyn Error, "failed to send revocation list to agent, retrying");
     sleep(RETRY_AFTER).await;
 }
 
@@ -173,5 +173,5 @@ async fn connect(tunnel: &Tunnel) -> Result<ControlClient<Channel>, ControlError
 }
 
 fn gone() -> io::Error {
-    io::Error::new(io::ErrorKind::NotConnected, "the tunnel's session is gone")
+    io::Error::new(io::ErrorKind::NotConnected, "the control session is closed")
 }

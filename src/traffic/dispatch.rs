@@ -68,7 +68,7 @@ pub(crate) use leg::Leg;
 use pass_on::{Asked as Elsewhere, Taken};
 use room::Room;
 
-const DENIED: &str = "callers of this resource do not come from there, as its `callers` says";
+const DENIED: &str = "the source address is not in this resource's allowed networks";
 /// Open sessions of one address that are searched for the one that a cancel means.
 const SESSIONS_LOOKED_AT: usize = 1_000;
 static NO_PREFACE: Bytes = Bytes::new();
@@ -176,7 +176,7 @@ struct OpenOptions<'a> {
 
 impl Lost {
     fn stopping() -> Self {
-        Self { failure: Failure::Stopping, detail: "gateway stops".to_owned() }
+        Self { failure: Failure::Stopping, detail: "gateway is shutting down".to_owned() }
     }
 }
 
@@ -365,7 +365,7 @@ impl Shared {
             detail,
             up,
             down,
-            "session ended"
+            "session closed"
         );
         entry.end(outcome, detail);
         drop(carried.held);
@@ -421,6 +421,9 @@ impl Shared {
                 }
             };
             let member = lease.tunnel.agent;
+            // Agent names go to authenticated callers only. A raw TCP caller is never sent the detail.
+            let may_name = matches!(caller, Caller::Socket(_)) || !entry.caller_name().is_empty();
+            let shown = if may_name && !name.is_empty() { name.clone() } else { "the agent".to_owned() };
             entry.tries(member, name);
             let request = OpenRequest {
                 deadline: options.open_within,
@@ -458,9 +461,9 @@ impl Shared {
             drop(lease);
             entry.attempted(tried_so);
             let trace = TraceId(entry.trace());
-            debug!(session = entry.id(), %trace, %member, result, detail = %failed, "open failed");
+            let detail = failed.describe(&shown);
+            debug!(session = entry.id(), %trace, agent = %member, result, detail, "session attempt failed");
             if options.is_strangers {
-                let detail = failed.to_string();
                 return Err(Lost { failure: failed.failure(), detail });
             }
             if failed.is_members_fault() {
@@ -470,7 +473,7 @@ impl Shared {
             }
             tried.push(member);
             let may_retry = failed.may_retry(options.may_repeat) && tried.len() <= RETRIES_MAX && now < until;
-            let lost = Lost { failure: failed.failure(), detail: failed.to_string() };
+            let lost = Lost { failure: failed.failure(), detail };
             if !(may_retry && group.may_retry(now)) {
                 return Err(lost);
             }
@@ -489,7 +492,7 @@ impl Shared {
             trace = %TraceId(entry.trace()),
             reason = failure.as_str(),
             detail,
-            "caller reset, no session could be opened"
+            "failed to open session, resetting caller connection"
         );
         entry.end(Outcome::NotOpened(failure), detail);
         // Fails only when the caller is gone already.

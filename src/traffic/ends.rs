@@ -17,16 +17,16 @@ use warren_tunnel::{
 /// The connection must be handed over within this time.
 const UPGRADE_WITHIN: Duration = Duration::from_secs(5);
 /// What peers and people read when the gateway stops.
-const STOPS: &str = "gateway stops";
+const STOPS: &str = "gateway is shutting down";
 
 /// Why a granted request has not led to a tunnel.
 #[derive(Debug, Error)]
 pub(crate) enum NoTunnel {
-    #[error("upgrade failed")]
+    #[error("WebSocket upgrade failed")]
     Upgrade(#[from] UpgradeError),
-    #[error("upgrade took too long")]
+    #[error("WebSocket upgrade timed out")]
     Slow,
-    #[error("no hello")]
+    #[error("tunnel handshake failed")]
     Hello(#[source] Closed),
 }
 

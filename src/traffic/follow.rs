@@ -57,12 +57,15 @@ impl Follower {
             match self.look().await {
                 Ok(()) if self.away => {
                     self.away = false;
-                    info!("store answers again");
+                    info!("store is available again");
                 }
                 Ok(()) => {}
                 Err(error) => {
                     if !std::mem::replace(&mut self.away, true) {
-                        warn!(error = &error as &dyn Error, "news of the store not read, sessions go on");
+                        warn!(
+                            error = &error as &dyn Error,
+                            "failed to read changes from the store; sessions are not affected"
+                        );
                     }
                 }
             }
@@ -95,7 +98,7 @@ impl Follower {
         for Revocation { number, group, agent } in self.store.revocations(self.revocation).await? {
             let cut = self.registry.cut_agent(group, agent, CloseReason::Revoked);
             if cut > 0 {
-                info!(%group, member = %agent, tunnels = cut, "agent revoked, its tunnels are cut");
+                info!(%group, %agent, tunnels = cut, "agent revoked, closing its tunnels");
             }
             self.revocation = self.revocation.max(number);
         }
@@ -110,7 +113,7 @@ impl Follower {
             self.registry.name_group(group);
         }
         for gone in before.into_iter().filter(|id| groups.iter().all(|group| group.id != *id)) {
-            info!(group = %gone, "group is gone, its tunnels are cut");
+            info!(group = %gone, "group deleted, closing its tunnels");
             self.registry.cut_group(gone, CloseReason::Revoked);
         }
         Ok(())

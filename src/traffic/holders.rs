@@ -68,7 +68,7 @@ pub async fn note(
             },
             Shown::Copy => {
                 if agent.copied_s.is_none() && store.mark_copied(agent.id, now_s).await? {
-                    warn!(member = %agent.id, group = %agent.group, name = %agent.name, serial, held = agent.held, "{}", advice(agent.id));
+                    warn!(agent = %agent.id, group = %agent.group, name = %agent.name, serial, current_serial = agent.held, "{}", advice(agent.id));
                     let subject = format!("{} {}", agent.id, agent.name);
                     audit::write(store, "gateway", "agents.clone-detected", &subject, &advice(agent.id))
                         .await;
@@ -84,8 +84,9 @@ pub async fn note(
 /// What has happened to a copied identity, and what people should do.
 pub fn advice(agent: AgentId) -> String {
     format!(
-        "identity of {agent} was copied, or its data folder restored from a copy: two hold it, and neither gets another \
-         certificate. Revoke it (`warren agents revoke {agent}`), empty the data folder and enrol the agent anew"
+        "two agents are using the identity {agent} (its data directory was cloned or restored from a \
+         backup), so its certificate will not be renewed; revoke the agent, clear its data directory and \
+         enroll it again"
     )
 }
 
@@ -167,7 +168,11 @@ mod tests {
             let audit = store.audit(&AuditFilter::newest(9)).await.unwrap();
             let [told] = &audit[..] else { panic!("told {} times", audit.len()) };
             assert_eq!(told.action, "agents.clone-detected");
-            assert!(told.outcome.contains(&format!("warren agents revoke {id}")), "{}", told.outcome);
+            assert!(
+                told.outcome.contains(&id.to_string()) && told.outcome.contains("revoke the agent"),
+                "{}",
+                told.outcome
+            );
         }
     }
 

@@ -51,31 +51,32 @@ pub use reservation::Reservation;
 /// Why a resource has no address.
 #[derive(Debug, Error)]
 pub enum IngressError {
-    #[error(
-        "`{text}` is not an address to listen on, expected HOST:PORT with an IP address, such as 127.0.0.1:5432"
-    )]
+    #[error("invalid listen address `{text}`: expected IP:PORT, such as 127.0.0.1:5432")]
     Address { text: String },
-    #[error("{address} is in use, choose another one or port 0")]
+    #[error("{address} is already in use; choose another address, or use port 0 to pick a free port")]
     InUse { address: SocketAddr },
-    #[error("{address} is where resource `{resource}` of this group listens, choose another one or port 0")]
+    #[error(
+        "{address} is already used by resource `{resource}` in this group; choose another address, or use \
+         port 0 to pick a free port"
+    )]
     Ours { address: SocketAddr, resource: Name },
-    #[error("this gateway's machine has no address {ip}, choose one of its own")]
+    #[error("{ip} is not a local address on the gateway host")]
     NotHere { ip: IpAddr },
-    #[error("resource `{resource}` listens on {address} already")]
+    #[error("resource `{resource}` is already listening on {address}")]
     Listening { resource: Name, address: SocketAddr },
     #[error(
-        "callers of another resource came to {address} of late: it rests until {until}, choose another one (an admin \
-         without a scope may take it)"
+        "{address} was recently used by another resource and is quarantined until {until}; choose another \
+         address, or ask an unscoped admin to assign it"
     )]
     Resting { address: SocketAddr, until: String },
-    #[error("no port from {low} to {high} is free, widen ingress.ports")]
+    #[error("no free port in the range {low}-{high}; widen ingress.ports in the gateway's config file")]
     NoPort { low: u16, high: u16 },
     #[error(
-        "group, or its customer, has {held} ports already, with those that rest after their resources, and the others \
-         are for others: have somebody without a scope make the resource, or widen ingress.ports"
+        "port quota reached: this group or its customer already holds {held} ports, including quarantined \
+         ones; ask an unscoped admin to create the resource, or widen ingress.ports"
     )]
     NoShare { held: usize },
-    #[error("cannot listen on {address}")]
+    #[error("failed to listen on {address}")]
     Bind {
         address: SocketAddr,
         #[source]
@@ -83,7 +84,7 @@ pub enum IngressError {
     },
     #[error(transparent)]
     Store(#[from] StoreError),
-    #[error("gateway stops")]
+    #[error("gateway is shutting down")]
     Stopping,
 }
 
@@ -280,7 +281,8 @@ impl Shared {
         // The listener may have been closed meanwhile.
         let Some(open) = open else { return };
         let (group, resource) = key;
-        info!(%group, %resource, address = ?listener.local_addr().ok(), "resource listens");
+        let address = listener.local_addr().ok().map(tracing::field::display);
+        info!(%group, %resource, address, "resource listener started");
         let shared = self.clone();
         self.tasks.spawn(async move {
             let mut meters = SessionMeters::of(shared.registry.label(group));
@@ -321,7 +323,7 @@ impl Shared {
         entry.stop.cancel();
         self.rest(key, &entry);
         let (group, resource) = key;
-        info!(%group, %resource, "resource closed to callers");
+        info!(%group, %resource, "resource listener stopped");
         self.forget(key).await;
     }
 
@@ -334,7 +336,7 @@ impl Shared {
     async fn forget(&self, key: &Key) {
         let (group, resource) = key;
         if let Err(error) = self.store.delete_listener(*group, resource).await {
-            warn!(%group, %resource, error = &error as &dyn Error, "listener not forgotten by the store");
+            warn!(%group, %resource, error = &error as &dyn Error, "failed to delete listener from the store");
         }
     }
 }

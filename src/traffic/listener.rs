@@ -167,7 +167,7 @@ impl Front {
             Ok(Ok(Greeted::Named(stream, named))) => return self.callers.take_named(*stream, from, named),
             Ok(Err(error)) => {
                 rejected(Rejected::HandshakeFailed(failure_reason(&error)));
-                return debug!(%from, error = &error as &dyn Error, "TLS handshake failed");
+                return debug!(remote_addr = %from, error = &error as &dyn Error, "TLS handshake failed");
             }
             Err(_) => return rejected(Rejected::HandshakeTimeout),
         };
@@ -244,7 +244,7 @@ impl Front {
             if error.downcast_ref().is_some_and(hyper::Error::is_parse_too_large) {
                 refuse(Rejected::HeadTooLarge, &peer);
             }
-            trace!(from = %peer.caller.address, error = &*error, "connection ended with an error");
+            trace!(remote_addr = %peer.caller.address, error = &*error, "connection closed with an error");
         }
     }
 
@@ -262,7 +262,7 @@ impl Front {
         if request.version() == Version::HTTP_11 && uri.scheme().is_some() {
             return Some(plain(
                 StatusCode::METHOD_NOT_ALLOWED,
-                "this proxy tunnels: use CONNECT, as `curl --proxytunnel` does\n",
+                "this proxy only supports CONNECT (with curl, use --proxytunnel)\n",
             ));
         }
         // A client that asked for a resource in TLS, and may not have it, must not get pages of ours instead.
@@ -302,7 +302,7 @@ impl Front {
                 response
             }
             Ok(Err(never)) => match never {},
-            Err(_) => plain(StatusCode::GATEWAY_TIMEOUT, "took too long\n"),
+            Err(_) => plain(StatusCode::GATEWAY_TIMEOUT, "request timed out\n"),
         }
     }
 }
@@ -327,7 +327,7 @@ enum Greeted {
 
 fn refuse(reason: Rejected, peer: &Peer) {
     rejected(reason);
-    debug!(from = %peer.caller.address, reason = reason.as_str(), "request refused");
+    debug!(remote_addr = %peer.caller.address, reason = reason.as_str(), "request rejected");
 }
 
 fn plain(status: StatusCode, text: &'static str) -> Response<Body> {

@@ -86,17 +86,19 @@ pub struct TunnelLimits {
 enum Refused {
     #[error("{0}")]
     NoIdentity(IdentityError),
-    #[error("{0} was revoked, it must enrol again as a new agent")]
+    #[error("agent {0} has been revoked and must be enrolled as a new agent")]
     Revoked(AgentId),
-    #[error("{0} is not known to this gateway, it must enrol again")]
+    #[error("agent {0} is unknown to this gateway and must be enrolled again")]
     Unknown(AgentId),
-    #[error("gateway stops, connect to another one")]
+    #[error("gateway is shutting down; connect to another gateway")]
     Stopping,
-    #[error("agent is out for a drill, for {} s more", .0.as_secs() + 1)]
+    #[error("the agent is out of service for a drill ({}s remaining)", .0.as_secs() + 1)]
     Drill(Duration),
-    #[error("gateway has few tunnels left, and the group has {held} already: connect to another one")]
+    #[error(
+        "the gateway is near its tunnel limit and this group already has {held} tunnels; connect to another gateway"
+    )]
     Full { held: usize },
-    #[error("gateway's store does not answer")]
+    #[error("the gateway's store is unavailable")]
     Store(#[source] StoreError),
     #[error(transparent)]
     Upgrade(#[from] UpgradeError),
@@ -141,7 +143,7 @@ impl Tunnels {
             Ok(response) => response,
             Err(refused) => {
                 rejected(refused.metric());
-                debug!(error = &refused as &dyn Error, "tunnel refused");
+                debug!(error = &refused as &dyn Error, "tunnel rejected");
                 refused.response()
             }
         }
@@ -215,7 +217,7 @@ impl Shared {
             Err(StoreError::Away { .. } | StoreError::Database { .. })
                 if self.known.vouches(identity.agent, Instant::now()) =>
             {
-                info!(member = %identity.agent, "store does not answer, agent is taken back as one that was good a while ago");
+                info!(agent = %identity.agent, "store is unavailable, accepting agent based on cached authorization");
                 Ok(())
             }
             Err(error) => Err(Refused::Store(error)),
@@ -232,7 +234,7 @@ impl Shared {
         self.tasks.spawn(async move {
             let member = record.id;
             if let Err(error) = holders::note(&*store, record, &serial, now_s).await {
-                debug!(%member, error = &error as &dyn Error, "not noted with which certificate an agent has come");
+                debug!(agent = %member, error = &error as &dyn Error, "failed to record the agent's current certificate");
             }
         });
     }
@@ -244,12 +246,12 @@ impl Shared {
                 match &no_tunnel {
                     NoTunnel::Hello(Closed { reason: CloseReason::VersionMismatch, detail, .. }) => {
                         rejected(Rejected::VersionMismatch);
-                        return warn!(group = %identity.group, member = %identity.agent, detail, "no tunnel, gateway and agent have no protocol version in common");
+                        return warn!(group = %identity.group, agent = %identity.agent, detail, "tunnel rejected: gateway and agent have no protocol version in common");
                     }
                     NoTunnel::Hello(_) => rejected(Rejected::Unverified),
                     NoTunnel::Upgrade(_) | NoTunnel::Slow => {}
                 }
-                return debug!(member = %identity.agent, error = &no_tunnel as &dyn Error, "no tunnel");
+                return debug!(agent = %identity.agent, error = &no_tunnel as &dyn Error, "tunnel handshake failed");
             }
         };
         let (handle, driver) = self.bundles.join(identity.agent.number(), greeted);
@@ -267,7 +269,7 @@ impl Shared {
             Err(why) => {
                 rejected(Rejected::Unverified);
                 handle.close(CloseReason::NotAlive, &why);
-                return debug!(%member, why, "tunnel could not be verified");
+                return debug!(agent = %member, error = why, "tunnel verification failed");
             }
         };
         let tunnel = match self.registry.admit(&identity, hello, handle.clone()) {
@@ -275,10 +277,10 @@ impl Shared {
             Err(refused) => {
                 rejected(Rejected::NotAdmitted(refused));
                 handle.close(refused.close_reason(), &refused.to_string());
-                return info!(%member, reason = refused.as_str(), "tunnel refused");
+                return info!(agent = %member, reason = refused.as_str(), "tunnel rejected");
             }
         };
-        info!(group = %identity.group, %member, tunnel = tunnel.number, slot = hello.slot, "tunnel up");
+        info!(group = %identity.group, agent = %member, tunnel = tunnel.number, slot = hello.slot, "tunnel established");
         let closed = tokio::select! {
             closed = handle.closed() => closed,
             closed = self.watch_over(&tunnel, &identity) => closed,
@@ -287,7 +289,7 @@ impl Shared {
         self.registry.remove(&tunnel);
         self.tasks.spawn(self.clone().mourn(identity.group, member));
         let Closed { reason, detail, by_peer } = closed;
-        info!(group = %identity.group, %member, tunnel = tunnel.number, %reason, detail, by_peer, "tunnel down");
+        info!(group = %identity.group, agent = %member, tunnel = tunnel.number, %reason, detail, by_peer, "tunnel closed");
     }
 
     /// Resets the sessions of an agent without tunnels as soon as other members know that its process has
@@ -311,9 +313,9 @@ impl Shared {
             () = self.draining.cancelled() => false,
         };
         if ended {
-            let told = "the agent's process has ended, as the other members see";
+            let told = "agent process exited (confirmed by its peers)";
             let sessions = self.bundles.ended(agent.number(), told);
-            info!(member = %agent, sessions, "agent's process has ended, its sessions are reset");
+            info!(%agent, sessions, "agent process exited, resetting its sessions");
         }
     }
 
@@ -338,11 +340,11 @@ impl Shared {
                         Err(_) if status.borrow().closed.is_some() => return tunnel.handle.closed().await,
                         Err(error) => {
                             misses += 1;
-                            warn!(member = %identity.agent, tunnel = tunnel.number, misses, error = &error as &dyn Error, "echo missed");
+                            warn!(agent = %identity.agent, tunnel = tunnel.number, misses, error = &error as &dyn Error, "tunnel echo check failed");
                         }
                     }
                     if misses >= ECHO_MISSES_MAX {
-                        tunnel.handle.close(CloseReason::NotAlive, "does not carry data");
+                        tunnel.handle.close(CloseReason::NotAlive, "echo check failed");
                     } else if let Some(why) = self.expired(identity).await {
                         // The agent was not revoked. It gets the full reason when it dials again.
                         tunnel.handle.close(CloseReason::Recycled, &why);
@@ -361,10 +363,10 @@ impl Shared {
             Ok(Some(record)) if now_s() > record.not_after_s + EXPIRY_GRACE_S => {
                 Some("the agent's certificate has expired".to_owned())
             }
-            Ok(None) => Some("the agent is not known any more".to_owned()),
+            Ok(None) => Some("the agent is no longer enrolled".to_owned()),
             Ok(Some(_)) => None,
             Err(error) => {
-                warn!(member = %identity.agent, error = &error as &dyn Error, "certificate not checked");
+                warn!(agent = %identity.agent, error = &error as &dyn Error, "failed to check agent certificate expiry");
                 None
             }
         }
@@ -373,9 +375,11 @@ impl Shared {
 
 /// A tunnel counts once its hello has arrived and an echo went through it.
 async fn verify(handle: &Handle) -> Result<Hello, String> {
-    let ready = timeout(READY_WITHIN, handle.ready()).await.map_err(|_| "no hello came".to_owned())?;
-    let hello =
-        ready.map_err(|closed| format!("closed before its hello: {} {}", closed.reason, closed.detail))?;
+    let ready =
+        timeout(READY_WITHIN, handle.ready()).await.map_err(|_| "tunnel handshake timed out".to_owned())?;
+    let hello = ready.map_err(|closed| {
+        format!("tunnel closed during the handshake: {} ({})", closed.detail, closed.reason)
+    })?;
     check_echo(handle, READY_WITHIN).await.map_err(|error| error.to_string())?;
     Ok(hello)
 }

@@ -66,12 +66,12 @@ pub async fn keep(registry: Registry, store: Arc<dyn Store>) {
             match store.keep_view(&record(group, &settled)).await {
                 Ok(news) => {
                     if news && !kept.contains_key(&group) {
-                        info!(%group, voters = settled.electorate.voters.len(), "group is known by its voters");
+                        info!(%group, voters = settled.electorate.voters.len(), "stored initial group state");
                     }
                     kept.insert(group, Kept::new(settled, Instant::now()));
                 }
                 Err(error) => {
-                    warn!(%group, error = &error as &dyn Error, "group's view not kept, it is tried again");
+                    warn!(%group, error = &error as &dyn Error, "failed to store group state, retrying");
                 }
             }
         }
@@ -124,7 +124,7 @@ pub async fn read(registry: &Registry, store: &dyn Store) -> Result<()> {
             Some(view) => {
                 let snapshot = GroupSnapshot::decode(view.snapshot.as_slice()).ok();
                 let Some(snapshot) = snapshot.and_then(|wire| convert::read_snapshot(&wire).ok()) else {
-                    warn!(%group, "kept view cannot be read, the group is known by its founder");
+                    warn!(%group, "stored group state is unreadable, trusting only the group's bootstrap agent");
                     continue;
                 };
                 (snapshot.voters(), Some(snapshot))

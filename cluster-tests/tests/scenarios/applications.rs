@@ -59,7 +59,7 @@ fn an_application_sees_its_own_name_whatever_http_its_caller_speaks() {
     let away = curl(&site, &[&format!("https://{at}/away")]).to_lowercase();
     assert!(away.contains("\r\nlocation: /there\r\n"), "{away}");
     let foreign = curl(&site, &["-d", "x", "-H", "Origin: https://evil.example", &tls]);
-    assert!(foreign.contains("403") && foreign.contains("page of another site"), "{foreign}");
+    assert!(foreign.contains("403") && foreign.contains("cross-origin request rejected"), "{foreign}");
 
     let record = &site.sessions("shop")[0];
     assert_eq!((&record["outcome"], &record["detail"]), (&"closed".into(), &"GET /away 302".into()));
@@ -99,9 +99,9 @@ fn an_application_gets_the_sites_secret_and_no_token() {
     let bearer = |token: &str| format!("Authorization: Bearer {token}");
 
     let unknown = curl(&site, &[&url]);
-    assert!(unknown.contains("401") && unknown.contains("a caller's token is needed"), "{unknown}");
+    assert!(unknown.contains("401") && unknown.contains("token required"), "{unknown}");
     let clear = curl(&site, &["-H", &bearer(&token), "-d", "x", &format!("http://{at}/")]);
-    assert!(clear.contains("403") && clear.contains("only over TLS"), "{clear}");
+    assert!(clear.contains("403") && clear.contains("requires TLS"), "{clear}");
     // Whoever makes resources could name a server of their own.
     let withheld = curl(&site, &["-H", &bearer(&token), &url]);
     assert!(withheld.contains("502") && withheld.contains("is not allowed to be sent to"), "{withheld}");
@@ -247,7 +247,7 @@ fn a_known_caller_reads_whole_answers_and_leaves_with_its_token() {
     ];
     assert_eq!(curl(&site, &slowly), application::LARGE.to_string());
     let rebound = curl(&site, &["-H", "Host: evil.example", &format!("http://{local}/")]);
-    assert!(rebound.contains("421") && rebound.contains("any web page"), "{rebound}");
+    assert!(rebound.contains("421") && rebound.contains("DNS rebinding"), "{rebound}");
 
     let begun = Instant::now();
     let (never, bearer) = (format!("https://{at}/never"), format!("Authorization: Bearer {token}"));

@@ -73,7 +73,7 @@ fn a_caller_uses_what_it_may_by_name_and_nothing_else() {
         "{refused:?}"
     );
     let stranger = site.run_as(&["connect", "site/echo"], &[("WARREN_TOKEN", "wrn_unknown")]);
-    assert!(stranger.code == 3 && stranger.stderr.contains("not known"), "{stranger:?}");
+    assert!(stranger.code == 3 && stranger.stderr.contains("invalid token"), "{stranger:?}");
 
     // One member dies. The other one serves the next session.
     site.agents[0].process.kill();

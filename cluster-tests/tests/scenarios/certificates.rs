@@ -44,7 +44,7 @@ fn certificates_are_renewed_under_a_live_session() {
     let rest = (LIFE + Duration::from_secs(2)).saturating_sub(enrolled.elapsed());
     hold("sessions go on past the end of the first certificates", rest, &mut all_speak);
     let log = site.gateway.log();
-    assert!(!log.contains("tunnel down"), "no tunnel was made anew: {log}");
+    assert!(!log.contains("tunnel closed"), "no tunnel was made anew: {log}");
 
     // The first certificates have expired by now, so an agent that reconnects must have a renewed one.
     site.kill_gateway();

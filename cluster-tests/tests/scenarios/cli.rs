@@ -47,7 +47,7 @@ fn a_stale_edit_is_refused_and_nothing_is_lost() {
     let file = file.to_str().unwrap();
     let stale = site.run(&["config", "set", "--group", GROUP, "--file", file, "--expect-revision", "0"]);
     assert_eq!(stale.code, 3, "{stale:?}");
-    assert!(stale.stderr.contains("revision is 1, not 0"), "{stale:?}");
+    assert!(stale.stderr.contains("expected revision 0, but the current revision is 1"), "{stale:?}");
     assert_eq!(site.json(&["config", "get", "--group", GROUP])["revision"], 1);
 
     site.run(&["config", "set", "--group", GROUP, "--file", file, "--expect-revision", "1"]).ok();

@@ -19,7 +19,7 @@ fn begin(site: &Site, more: &[&str]) -> Child {
     drill.args(["--api", &site.url(), "--ca", &site.ca(), "--token", &site.admin_token()]);
     let drill = drill.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     eventually("the member is out", SOON, || {
-        (site.member(&member.id)["reason"] == "out for a drill").then_some(())
+        (site.member(&member.id)["reason"] == "out of service for a drill").then_some(())
     });
     drill
 }

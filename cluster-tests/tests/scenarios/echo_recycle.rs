@@ -50,7 +50,7 @@ fn a_tunnel_that_pings_and_no_longer_carries_is_recycled() {
         let Closed { reason, detail } = answering.join().unwrap().unwrap();
         let took = start.elapsed();
         assert!([NOT_ALIVE, RECYCLED].contains(&reason), "{reason}: {detail}");
-        assert!(detail.contains("does not carry"), "{detail}");
+        assert!(detail.contains("echo check failed"), "{detail}");
         assert!(took > Duration::from_secs(4), "one missed echo is forgiven: {took:?}");
     }
 }

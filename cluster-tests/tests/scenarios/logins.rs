@@ -132,12 +132,15 @@ fn a_caller_logs_in_with_its_token_and_the_site_with_its_own_account() {
     let told = |password: &str, more: &str| {
         read(&world.psql(password, more, "SELECT 1").output().unwrap()).unwrap_err()
     };
-    assert!(told("wrn_unknown", "").contains("FATAL:  token is not known"));
-    assert!(told(&world.token, "sslmode=disable").contains("takes logins over TLS only"));
+    assert!(told("wrn_unknown", "").contains("FATAL:  invalid token"));
+    assert!(told(&world.token, "sslmode=disable").contains("requires TLS"));
     assert!(told(&world.token, "dbname=nowhere").contains("database \"nowhere\" does not exist"));
     world.site.resource("echo", target::echo());
     let other = world.site.json(&["callers", "create", "other", "--allow", "site/echo"]);
-    assert!(told(other["token"].as_str().unwrap(), "").contains("`other` may use no resource `site/shop`"));
+    assert!(
+        told(other["token"].as_str().unwrap(), "")
+            .contains("resource `site/shop` does not exist or `other` is not allowed")
+    );
 
     world.cancel_at(world.at);
 
@@ -219,8 +222,8 @@ fn the_gateways_own_port_takes_logins_too() {
     let token = both["token"].as_str().unwrap();
     assert_eq!(ask(token, "dbname=site.other").unwrap(), "postgres");
     let said = ask(token, "").unwrap_err();
-    assert!(said.contains("name one of site.other, site.shop as the database"), "{said}");
-    assert!(ask("wrn_unknown", "").unwrap_err().contains("token is not known"));
+    assert!(said.contains("set the database name to one of site.other, site.shop"), "{said}");
+    assert!(ask("wrn_unknown", "").unwrap_err().contains("invalid token"));
 }
 
 #[test]
@@ -241,7 +244,7 @@ fn a_database_has_a_host_name_of_its_own() {
     assert_eq!(ask("other--site.db.example.com", "").unwrap(), "postgres");
     assert_eq!(ask("other--site.db.example.com", "dbname=shop").unwrap(), "shop");
     let said = ask("nobody--site.db.example.com", "").unwrap_err();
-    assert!(said.contains("no resource has the host name `nobody--site"), "{said}");
+    assert!(said.contains("no resource matches the hostname `nobody--site"), "{said}");
 
     // Nobody's mistake counts against the agents.
     world.site.resource("plain", format!("127.0.0.1:{}", world.database.port()));
@@ -251,7 +254,7 @@ fn a_database_has_a_host_name_of_its_own() {
     }
     let said =
         read(&world.psql_at(world.site.listen(), token, "dbname=site.plain", "SELECT 1").output().unwrap());
-    assert!(said.unwrap_err().contains("`site/plain` takes no logins here"));
+    assert!(said.unwrap_err().contains("`site/plain` does not accept database logins"));
     let failed = world.site.json(&["sessions", "list", "--failed"]);
     assert_eq!(failed.as_array().map(Vec::len), Some(0), "{failed}");
 }

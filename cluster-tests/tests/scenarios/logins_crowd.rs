@@ -66,7 +66,7 @@ fn a_thousand_silent_callers_keep_nobody_out_of_postgresql() {
         (0..3).for_each(|_| assert_eq!(world.ask("SELECT 1"), "1"));
         sizes.push(world.site.gateway.held_bytes());
         let told = ends(crowd);
-        let in_words = told.iter().filter(|told| holds(told, "takes logins over TLS only")).count();
+        let in_words = told.iter().filter(|told| holds(told, "requires TLS")).count();
         assert_eq!(in_words, CROWD / 4);
     }
     println!("{before} bytes before, with each crowd {sizes:?}");
@@ -99,7 +99,7 @@ fn a_caller_that_shows_no_token_is_told_that_it_is_late() {
     let mut told = Vec::new();
     stream.read_to_end(&mut told).unwrap();
     assert_eq!(&told[..9], &[b'R', 0, 0, 0, 8, 0, 0, 0, 3], "it is asked for a password");
-    assert!(holds(&told, "FATAL") && holds(&told, "no token came in time"), "{told:?}");
+    assert!(holds(&told, "FATAL") && holds(&told, "timed out waiting for a token"), "{told:?}");
 }
 
 #[test]
@@ -116,8 +116,8 @@ fn a_thousand_silent_callers_keep_nobody_out_of_mariadb() {
     let crowd = crowd(world.at, &[&[], &[32, 0, 0]]);
     eventually("a caller gets in", SOON, ask);
     let told = ends(crowd);
-    let full = told.iter().filter(|told| holds(told, "too many callers log in")).count();
-    let late = told.iter().filter(|told| holds(told, "no token came in time")).count();
+    let full = told.iter().filter(|told| holds(told, "too many concurrent logins")).count();
+    let late = told.iter().filter(|told| holds(told, "timed out waiting for a token")).count();
     println!("{late} told that they were late, {full} that there are too many");
     assert!(late + full > CROWD * 9 / 10 && late > 0 && full > 0);
     eventually("the server is rid of them", SOON, || (status("Threads_connected") < 10).then_some(()));

@@ -87,10 +87,10 @@ fn a_caller_logs_in_to_mariadb_with_its_token() {
 
     let refused = |password: &str, more: &[&str]| world.ask(password, more, "SELECT 1").unwrap_err();
     let told = refused("wrn_unknown", &[]);
-    assert!(told.contains("ERROR 1045 (28000)") && told.contains("token is not known"), "{told}");
-    assert!(refused("", &[]).contains("must be a caller's token"));
+    assert!(told.contains("ERROR 1045 (28000)") && told.contains("invalid token"), "{told}");
+    assert!(refused("", &[]).contains("use a caller token as the password"));
     let told = refused(&world.token, &["--skip-ssl", "--skip-ssl-verify-server-cert"]);
-    assert!(told.contains("takes logins over TLS only"), "{told}");
+    assert!(told.contains("requires TLS"), "{told}");
     let told = refused(&world.token, &["--database=nowhere"]);
     assert!(told.contains("ERROR 1044") || told.contains("ERROR 1049"), "{told}");
     eventually("the page of the agent tells of the refusal", SOON, || {
@@ -113,7 +113,7 @@ fn a_caller_logs_in_to_mariadb_with_its_token() {
     let aborted = || world.database.sql("SHOW GLOBAL STATUS LIKE 'Aborted_connects'");
     let before = aborted();
     drop(std::net::TcpStream::connect(world.at).unwrap());
-    assert!(refused("wrn_unknown", &[]).contains("token is not known"));
+    assert!(refused("wrn_unknown", &[]).contains("invalid token"));
     assert_eq!(world.ask(&world.token, &[], "SELECT 1").unwrap(), "1");
     assert_eq!(aborted(), before);
 }

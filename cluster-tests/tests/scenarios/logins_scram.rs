@@ -23,7 +23,7 @@ fn a_caller_proves_that_it_has_its_token() {
 
     // Nobody learns which names there are.
     let wrong = ask("wrn_unknown", strict).unwrap_err();
-    assert!(wrong.contains("no caller of this name has this token"), "{wrong}");
+    assert!(wrong.contains("invalid caller name or token"), "{wrong}");
     assert_eq!(ask(&world.token, "user=scram.nobody channel_binding=require").unwrap_err(), wrong);
 
     let made = world.site.run(&["callers", "create", "scram.etl", "--allow", "site/shop"]);
@@ -42,6 +42,7 @@ fn guessers_of_proofs_have_to_wait() {
     let ask = |token: &str| {
         read(&world.psql(token, "user=scram.etl channel_binding=require", WHO).output().unwrap())
     };
-    let waits = (0..60).any(|_| ask("wrn_unknown").unwrap_err().contains("too many wrong tokens"));
+    let waits =
+        (0..60).any(|_| ask("wrn_unknown").unwrap_err().contains("too many failed authentication attempts"));
     assert!(waits, "wrong proofs count as wrong tokens do");
 }

@@ -102,12 +102,12 @@ fn a_caller_logs_in_to_sql_server_with_its_token() {
 
     let refused = |password: &str, database: &str| world.ask(password, database, WHO).unwrap_err();
     let told = refused("wrn_unknown", "");
-    assert!(told.contains("18456") && told.contains("token is not known"), "{told}");
-    assert!(refused("", "").contains("no token received"));
+    assert!(told.contains("18456") && told.contains("invalid token"), "{told}");
+    assert!(refused("", "").contains("empty password"));
     world.site.resource("other", world.server.address());
     let other = world.site.json(&["callers", "create", "other", "--allow", "site/other"]);
     let told = refused(other["token"].as_str().unwrap(), "");
-    assert!(told.contains("`other` may use no resource"), "{told}");
+    assert!(told.contains("`other` is not allowed to use it"), "{told}");
     let told = refused(&world.token, "nowhere");
     assert!(told.contains("Cannot open database \"nowhere\""), "the server's own words: {told}");
 
@@ -123,7 +123,7 @@ fn a_sql_server_has_a_host_name_and_takes_windows_accounts_from_nobody() {
     let client = world.by_name();
     assert_eq!(client.ask(WHO).unwrap(), ["app", "shop", "test (etl)"]);
     let told = SqlClient { password: "wrn_unknown", ..client }.ask(WHO).unwrap_err();
-    assert!(told.contains("token is not known"), "{told}");
+    assert!(told.contains("invalid token"), "{told}");
     let told = SqlClient { by_ticket: true, ..client }.ask(WHO).unwrap_err();
     assert!(told.contains("Windows authentication is not supported"), "{told}");
     // The resource's own port takes the new version, too.
@@ -177,5 +177,8 @@ fn a_server_that_wants_tls_first_or_sends_its_clients_on_is_reached() {
     world.site.agents[0].process.hang_up();
     let (told, _) =
         eventually("the agent keeps the password", SOON, || world.ask(&world.token, "", WHO).err());
-    assert!(told.contains("is not allowed to be sent to") || told.contains("no member"), "{told}");
+    assert!(
+        told.contains("is not allowed to be sent to") || told.contains("no agent is available"),
+        "{told}"
+    );
 }

@@ -46,7 +46,7 @@ fn applications_share_the_gateways_port_by_name() {
     let bearer = format!("Authorization: Bearer {token}");
 
     // At its own port nobody needs a token. This port is for strangers, too.
-    assert!(curl(&[&url]).contains("a caller's token is needed"));
+    assert!(curl(&[&url]).contains("token required"));
     for version in ["--http1.1", "--http2"] {
         let got = curl(&[version, "-H", &bearer, &url]);
         assert!(got.contains("GET / HTTP/1.1\r\n"), "{got}");
@@ -54,22 +54,28 @@ fn applications_share_the_gateways_port_by_name() {
     let dotted = url.replace("--site", ".site");
     assert!(curl(&["-k", "-H", &bearer, &dotted]).contains("GET / HTTP/1.1\r\n"));
     let other = curl(&["-H", &bearer, &url.replace("shop", "wiki")]);
-    assert!(other.contains("403") && other.contains("`etl` may use no resource `site/wiki`"), "{other}");
+    assert!(
+        other.contains("403") && other.contains("`site/wiki` does not exist or `etl` is not allowed"),
+        "{other}"
+    );
     // A browser that uses one connection for two applications is sent to another connection.
     let host = format!("Host: wiki--site.{DOMAIN}");
     for version in ["--http1.1", "--http2"] {
         let reused = curl(&[version, "-H", &bearer, "-H", &host, &url]);
-        assert!(reused.contains("421") && reused.contains("this connection is for shop--site"), "{reused}");
+        assert!(
+            reused.contains("421") && reused.contains("established for a different host (shop--site"),
+            "{reused}"
+        );
     }
     let nobody = curl(&["-H", &bearer, &url.replace("shop", "nobody")]);
-    assert!(nobody.contains("404") && nobody.contains("no resource has this host name"), "{nobody}");
+    assert!(nobody.contains("404") && nobody.contains("no resource matches this hostname"), "{nobody}");
 
     // Rights can change while a caller is connected.
     site.run(&["callers", "update", "etl", "--allow", "site/wiki"]).ok();
     eventually("the caller may use the other", SOON, || {
         curl(&["-H", &bearer, &url.replace("shop", "wiki")]).contains("GET / HTTP/1.1\r\n").then_some(())
     });
-    assert!(curl(&["-H", &bearer, &url]).contains("`etl` may use no resource `site/shop`"));
+    assert!(curl(&["-H", &bearer, &url]).contains("`site/shop` does not exist or `etl` is not allowed"));
 }
 
 #[test]

@@ -206,7 +206,7 @@ fn an_agent_that_knows_one_gateway_is_reached_through_every_one() {
     assert!(world.passed_on() >= 4.0);
     let (mut session, _) = caller::open_echo(there(echo)).unwrap();
     let shown = world.at_other(&["sessions", "list"]).try_json().unwrap();
-    assert!(shown.to_string().contains("at gwy-"), "{shown}");
+    assert!(shown.to_string().contains("via gwy-"), "{shown}");
 
     // The only gateway with an agent is down.
     world.site.kill_gateway();
@@ -253,7 +253,7 @@ fn any_gateway_answers_for_a_group_whose_agents_have_tunnels_to_another_one() {
 
     world.site.kill_gateway();
     let nobody = world.at_other(&["config", "get", "--group", GROUP]);
-    assert!(nobody.code == 4 && nobody.stderr.contains("or to another one"), "{nobody:?}");
+    assert!(nobody.code == 4 && nobody.stderr.contains("or to a reachable peer gateway"), "{nobody:?}");
 }
 
 /// Each agent has two tunnels, so one of the three gateways has no tunnel to it. The next gateway restarts as

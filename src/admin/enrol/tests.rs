@@ -164,7 +164,7 @@ async fn a_copied_identity_gets_no_other_certificate_and_people_see_it() {
     for holder in [&thief, &owner, &thief] {
         let refused = renew(holder).await.unwrap_err();
         assert_eq!(reason(&refused), (Code::PermissionDenied, "identity_cloned"));
-        assert!(refused.message().contains(&format!("warren agents revoke {agent}")));
+        assert!(refused.message().contains(&format!("two agents are using the identity {agent}")));
     }
     let again = world.enrol_with(&token, "a", &own).await.unwrap_err();
     assert_eq!(reason(&again), (Code::PermissionDenied, "identity_cloned"), "the key is in other hands");

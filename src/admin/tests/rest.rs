@@ -147,7 +147,7 @@ async fn long_lists_come_in_parts() {
     let troubled = ask("GET /v1/groups?troubled=true&search=s", json!(null)).await;
     assert_eq!(
         (&troubled["troubled"], &troubled["groups"][0]["reason"]),
-        (&json!(1), &json!("only one member"))
+        (&json!(1), &json!("only one agent, so there is no failover"))
     );
     assert_eq!(parts("resources", "").await, told(&[("db web", 3), ("web-2", 3)]));
     assert_eq!(parts("resources", "&search=web&group=site").await, told(&[("web web-2", 2)]));

@@ -33,7 +33,7 @@ fn five_mistakes_are_told_at_once() {
         "gateways[0]: `http://gw.example.com` is not a gateway",
         "peer_listen: invalid socket address",
         "tunnels: expected a whole number from 1 to 8, found 9",
-        "veto.deny[0]: `10.0.0.0/40` is not a pattern",
+        "veto.deny[0]: invalid pattern `10.0.0.0/40`",
         "probe.interval: `soon` is not a time",
         "metrix: unknown key, did you mean `metrics`?",
     ] {
@@ -154,7 +154,7 @@ fn the_export_of_spans_may_be_wholly_in_the_environment_and_is_not_shown() {
     assert!(!format!("{}{config:?}", config.dump()).contains("hush"));
     std::fs::write(&path, "gateways: [https://a]\notlp: {sample: 0.5, ca: none.pem}\n").unwrap();
     let told = config.reload().unwrap_err().to_string();
-    assert!(told.contains("otlp.ca: only an https:// collector"), "{told}");
+    assert!(told.contains("otlp.ca: requires an https:// collector"), "{told}");
     std::fs::write(&path, "gateways: [https://a]\notlp: {sample: 1}\n").unwrap();
     assert_eq!(config.reload().unwrap().needs_restart, ["otlp"]);
 }

@@ -74,7 +74,10 @@ impl fmt::Display for Level {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("level {told} is of a newer program, this one knows {}", Level::NEWEST)]
+#[error(
+    "feature level {told} requires a newer version of Warren; this version supports up to level {}",
+    Level::NEWEST
+)]
 pub struct LevelError {
     told: u32,
 }
@@ -178,7 +181,12 @@ mod tests {
     #[test]
     fn what_a_newer_program_wrote_is_not_read() {
         let newer = command(json!({ "level": { "level": 11 } })).unwrap_err().to_string();
-        assert!(newer.contains("level 11 is of a newer program, this one knows 10"), "{newer}");
+        assert!(
+            newer.contains(
+                "level 11 requires a newer version of Warren; this version supports up to level 10"
+            ),
+            "{newer}"
+        );
         let unknown = command(json!({ "colour": { "member": "agt-0000000001" } })).unwrap_err();
         assert!(unknown.is_data());
         let weight = |more: &str| json!({ "weight": { "member": "agt-0000000001", "weight": 5, more: 1 } });

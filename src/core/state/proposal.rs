@@ -105,58 +105,64 @@ pub struct Accepted {
 #[derive(Debug, Clone, PartialEq, Eq, Error, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Refusal {
-    #[error("revision is {actual}, not {expected} as expected: read the config again")]
-    Stale { expected: Revision, actual: Revision },
-    #[error("resource `{0}` exists already")]
-    ResourceExists(Name),
-    #[error("there is no resource `{0}`")]
-    UnknownResource(Name),
-    #[error("there is no member {0}")]
-    UnknownMember(AgentId),
-    #[error("{0} left the group for good: empty its data directory and enrol it again, it gets a new id")]
-    Departed(AgentId),
-    #[error("revision {0} is not in the history")]
-    UnknownRevision(Revision),
     #[error(
-        "{0} is the last healthy member: new sessions would have nowhere to go (force it if that is meant)"
+        "revision conflict: expected revision {expected}, but the current revision is {actual}; reload the \
+         config and try again"
     )]
+    Stale { expected: Revision, actual: Revision },
+    #[error("resource `{0}` already exists")]
+    ResourceExists(Name),
+    #[error("resource `{0}` not found")]
+    UnknownResource(Name),
+    #[error("agent {0} not found in this group")]
+    UnknownMember(AgentId),
+    #[error(
+        "agent {0} was permanently removed from the group; clear its data directory and enroll it as a new agent"
+    )]
+    Departed(AgentId),
+    #[error("revision {0} not found in the config history")]
+    UnknownRevision(Revision),
+    #[error("{0} is the last healthy agent in the group, so new sessions would fail without it")]
     LastHealthyMember(AgentId),
     #[error(
-        "{member} is the last member that reaches resource `{resource}`: its sessions would have nowhere to go (force it if that is meant)"
+        "{member} is the only agent that can reach resource `{resource}`, so new sessions to that resource \
+         would fail without it"
     )]
     LastToReach { member: AgentId, resource: Name },
-    #[error("weight {0} is out of bounds, expected 1 to 1000")]
+    #[error("invalid weight {0}: must be between 1 and 1000")]
     Weight(u16),
-    #[error("tier {0} is out of bounds, expected 0 to 9")]
+    #[error("invalid tier {0}: must be between 0 and 9")]
     Tier(u8),
-    #[error("a group holds at most {0} resources")]
+    #[error("a group can have at most {0} resources")]
     TooManyResources(usize),
-    #[error("there is no secret `{0}`")]
+    #[error("secret `{0}` not found")]
     UnknownSecret(Name),
-    #[error("a group holds at most {0} secrets")]
+    #[error("a group can have at most {0} secrets")]
     TooManySecrets(usize),
-    #[error("a sealed secret has at most {0} bytes")]
+    #[error("the encrypted secret exceeds the limit of {0} bytes")]
     SecretTooLong(usize),
     /// Never enters the log.
-    #[error("{0} may not ask for this, only gateways may: use `warren` or the API")]
+    #[error("agent {0} is not allowed to make this change; it must be made through a gateway")]
     NotPermitted(AgentId),
     /// Never enters the log.
-    #[error("the group has {0} members, and takes no more: revoke those that are gone")]
+    #[error("the group has reached its limit of {0} agents; revoke agents that are no longer in use")]
     TooManyMembers(usize),
     /// Never enters the log.
-    #[error("no gateway has asked for this, by the signature that came with it")]
+    #[error("the request does not have a valid gateway signature")]
     NotAsked,
     /// Never enters the log.
-    #[error("this was asked too long ago: ask again")]
+    #[error("the request has expired; try again")]
     Late,
     /// Never enters the log.
     #[error(
-        "this needs feature level {needs}, and the group works at {level}: upgrade all of its agents, and revoke those that \
-         are gone"
+        "this change requires feature level {needs}, but the group is at level {level}; upgrade all of its \
+         agents and revoke any that are no longer in use"
     )]
     Level { needs: Level, level: Level },
     /// Never enters the log.
-    #[error("the group works at feature level {level}, and this agent's program knows {known}: upgrade it")]
+    #[error(
+        "the group is at feature level {level}, but this agent only supports up to level {known}; upgrade the agent"
+    )]
     Outdated { known: Level, level: Level },
 }
 
@@ -216,7 +222,7 @@ impl fmt::Debug for RequestId {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("`{0}` is not a request id, expected 32 hexadecimal digits")]
+#[error("invalid request ID `{0}`: expected 32 hexadecimal digits")]
 pub struct RequestIdError(String);
 
 impl FromStr for RequestId {

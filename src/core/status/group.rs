@@ -96,22 +96,24 @@ impl fmt::Display for Why {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let are = |count| counted(count, "resource is", "resources are");
         match self {
-            Self::NobodyJoined => write!(f, "no agent has joined yet"),
-            Self::NoTunnel => write!(f, "no agent has a tunnel to this gateway"),
-            Self::NoMembers => write!(f, "group has no members"),
-            Self::NobodyServes { members } => write!(f, "none of {members} members can take a session"),
-            Self::NoQuorum => write!(f, "no quorum: sessions go on, edits are refused"),
-            Self::ResourcesLost { resources } => write!(f, "{} down from every member", are(*resources)),
-            Self::OneMember => write!(f, "only one member"),
-            Self::OneServes { members } => write!(f, "1 of {members} members takes sessions"),
+            Self::NobodyJoined => write!(f, "no agents have joined yet"),
+            Self::NoTunnel => write!(f, "no agents are connected to this gateway"),
+            Self::NoMembers => write!(f, "the group has no agents"),
+            Self::NobodyServes { members } => {
+                write!(f, "0 of {} available", counted(*members, "agent", "agents"))
+            }
+            Self::NoQuorum => write!(f, "no quorum: sessions continue, but config changes are rejected"),
+            Self::ResourcesLost { resources } => write!(f, "{} unreachable from all agents", are(*resources)),
+            Self::OneMember => write!(f, "only one agent, so there is no failover"),
+            Self::OneServes { members } => write!(f, "only 1 of {members} agents available"),
             Self::QuorumThin { in_touch, voters } => {
-                write!(f, "one loss from losing quorum ({in_touch} of {voters} voters)")
+                write!(f, "one more agent failure will lose quorum ({in_touch} of {voters} voters reachable)")
             }
             Self::ResourcesThin { resources } => {
-                write!(f, "{} reached by one member only", are(*resources))
+                write!(f, "{} reachable from only one agent", are(*resources))
             }
             Self::SomeServe { serving, members } => {
-                write!(f, "{serving} of {members} members take sessions")
+                write!(f, "{serving} of {members} agents available")
             }
             Self::AllServe => Ok(()),
         }
@@ -204,38 +206,50 @@ mod tests {
         let three = || group(&[serving(), serving(), serving()]);
         let lost = |resources_lost, resources_thin| GroupFacts { resources_lost, resources_thin, ..three() };
         let table = [
-            (GroupFacts::default(), AwaitingSetup, "no agent has joined yet"),
-            (unknown(&[MemberFacts { tunnels: 1, ..enrolled() }]), AwaitingSetup, "no agent has joined yet"),
-            (unknown(&[enrolled()]), Down, "no agent has a tunnel to this gateway"),
-            (group(&[enrolled()]), Down, "group has no members"),
-            (group(&[dead(), dead(), dead()]), Down, "none of 3 members can take a session"),
+            (GroupFacts::default(), AwaitingSetup, "no agents have joined yet"),
+            (
+                unknown(&[MemberFacts { tunnels: 1, ..enrolled() }]),
+                AwaitingSetup,
+                "no agents have joined yet",
+            ),
+            (unknown(&[enrolled()]), Down, "no agents are connected to this gateway"),
+            (group(&[enrolled()]), Down, "the group has no agents"),
+            (group(&[dead(), dead(), dead()]), Down, "0 of 3 agents available"),
             (
                 GroupFacts { quorum: false, ..group(&[serving(), dead(), dead()]) },
                 Degraded,
-                "no quorum: sessions go on, edits are refused",
+                "no quorum: sessions continue, but config changes are rejected",
             ),
-            (lost(1, 1), Degraded, "1 resource is down from every member"),
-            (group(&[serving()]), AtRisk, "only one member"),
-            (group(&[serving(), dead()]), AtRisk, "1 of 2 members takes sessions"),
-            (group(&[serving(), serving()]), AtRisk, "one loss from losing quorum (2 of 2 voters)"),
-            (group(&[serving(), serving(), dead()]), AtRisk, "one loss from losing quorum (2 of 3 voters)"),
-            (lost(0, 2), AtRisk, "2 resources are reached by one member only"),
+            (lost(1, 1), Degraded, "1 resource is unreachable from all agents"),
+            (group(&[serving()]), AtRisk, "only one agent, so there is no failover"),
+            (group(&[serving(), dead()]), AtRisk, "only 1 of 2 agents available"),
+            (
+                group(&[serving(), serving()]),
+                AtRisk,
+                "one more agent failure will lose quorum (2 of 2 voters reachable)",
+            ),
+            (
+                group(&[serving(), serving(), dead()]),
+                AtRisk,
+                "one more agent failure will lose quorum (2 of 3 voters reachable)",
+            ),
+            (lost(0, 2), AtRisk, "2 resources are reachable from only one agent"),
             (
                 group(&[serving(), serving(), serving(), serving(), dead()]),
                 Healthy,
-                "4 of 5 members take sessions",
+                "4 of 5 agents available",
             ),
             (three(), Healthy, ""),
             // Connected to another gateway: its peers still reach it.
             (
                 group(&[serving(), serving(), MemberFacts { witness: heard(2, 2), ..dead() }]),
                 Healthy,
-                "2 of 3 members take sessions",
+                "2 of 3 agents available",
             ),
             (
                 group(&[serving(), serving(), MemberFacts { witness: heard(0, 2), ..serving() }]),
                 AtRisk,
-                "one loss from losing quorum (2 of 3 voters)",
+                "one more agent failure will lose quorum (2 of 3 voters reachable)",
             ),
         ];
         for (facts, status, reason) in table {

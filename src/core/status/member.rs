@@ -105,18 +105,15 @@ impl Witness {
     /// What is wrong with a member that has no tunnel. If another member is in contact with it, it is alive.
     fn explain(self) -> String {
         let Self { heard_by, asked, ended } = self;
+        let peers = counted(asked, "peer", "peers");
         if ended * 2 > asked {
-            return format!("its process has ended, say {ended} of {asked} members");
+            return format!("process exited (confirmed by {ended} of {peers})");
         }
         match (heard_by, asked) {
-            (_, 0) => {
-                "no tunnel to this gateway, and no other member that could say whether it lives".to_owned()
-            }
-            (0, _) => format!(
-                "no tunnel to this gateway, and none of {asked} members hears it: it is down or cut off"
-            ),
+            (_, 0) => "not connected to this gateway, and no peers are available to check on it".to_owned(),
+            (0, _) => format!("down or isolated: not connected to this gateway and unreachable from {peers}"),
             _ => {
-                format!("it lives, {heard_by} of {asked} members hear it: its way to this gateway is broken")
+                format!("running but not connected to this gateway (reachable from {heard_by} of {peers})")
             }
         }
     }
@@ -137,27 +134,27 @@ pub fn judge_member(facts: &MemberFacts) -> Judged<MemberStatus> {
         let reason = if !facts.trouble.is_empty() {
             &facts.trouble
         } else if facts.tunnels > 0 {
-            "has a tunnel, has not joined its group yet"
+            "connected, but has not joined its group yet"
         } else {
             "has not joined its group yet"
         };
         return told(MemberStatus::AwaitingSetup, reason);
     };
     match intent {
-        Intent::Disabled => return told(MemberStatus::Disabled, "disabled by people"),
-        Intent::Draining => return told(MemberStatus::Draining, "drained by people"),
+        Intent::Disabled => return told(MemberStatus::Disabled, "disabled by an operator"),
+        Intent::Draining => return told(MemberStatus::Draining, "drained by an operator"),
         Intent::Enabled if facts.drilled => {
             let status = if facts.tunnels == 0 { MemberStatus::NoResponse } else { MemberStatus::Draining };
-            return told(status, "out for a drill");
+            return told(status, "out of service for a drill");
         }
         Intent::Enabled if facts.tunnels == 0 => {
             return told(MemberStatus::NoResponse, &facts.witness.explain());
         }
         Intent::Enabled if facts.draining => {
-            return told(MemberStatus::Draining, "its agent is stopping");
+            return told(MemberStatus::Draining, "shutting down");
         }
         Intent::Enabled if facts.tunnels_serving == 0 => {
-            return told(MemberStatus::NoResponse, "its tunnels are silent");
+            return told(MemberStatus::NoResponse, "tunnels are not responding");
         }
         Intent::Enabled => {}
     }
@@ -166,13 +163,13 @@ pub fn judge_member(facts: &MemberFacts) -> Judged<MemberStatus> {
         reasons.push(facts.trouble.clone());
     }
     if facts.witness.is_unheard() {
-        reasons.push("no other member hears it: its way to them is broken".to_owned());
+        reasons.push("unreachable from all of its peers".to_owned());
     } else if facts.verdict != Verdict::Up {
-        reasons.push(format!("its peers judge it {}", facts.verdict.as_str()));
+        reasons.push(format!("reported as {} by its peers", facts.verdict.as_str()));
     }
     if facts.resources_down > 0 {
         reasons.push(format!(
-            "{} down from there",
+            "{} unreachable from this agent",
             counted(facts.resources_down, "resource is", "resources are")
         ));
     }
@@ -181,7 +178,7 @@ pub fn judge_member(facts: &MemberFacts) -> Judged<MemberStatus> {
     reasons.extend(out_of_it.map(|(_, _, told)| told));
     if facts.behind > 0 {
         let revisions = u32::try_from(facts.behind).unwrap_or(u32::MAX);
-        reasons.push(format!("{} behind", counted(revisions, "revision", "revisions")));
+        reasons.push(format!("config is {} behind", counted(revisions, "revision", "revisions")));
     }
     let status = if reasons.is_empty() { MemberStatus::Active } else { MemberStatus::Degraded };
     Judged { status, reason: reasons.join(", ") }
@@ -217,17 +214,17 @@ mod tests {
             assert_eq!(judge_member(&facts).status, expected, "{facts:?}");
         }
         let judged = judge_member(&MemberFacts { resources_down: 2, behind: 1, ..serving() });
-        assert_eq!(judged.reason, "2 resources are down from there, 1 revision behind");
+        assert_eq!(judged.reason, "2 resources are unreachable from this agent, config is 1 revision behind");
     }
 
     #[test]
     fn its_internet_is_down_is_told_from_it_is_down() {
         let table = [
-            (heard(0, 0), "no other member that could say whether it lives"),
-            (heard(0, 2), "none of 2 members hears it: it is down or cut off"),
-            (Witness { ended: 2, ..heard(2, 2) }, "its process has ended, say 2 of 2 members"),
-            (Witness { ended: 1, ..heard(1, 2) }, "it lives"),
-            (heard(1, 2), "it lives, 1 of 2 members hear it: its way to this gateway is broken"),
+            (heard(0, 0), "no peers are available to check on it"),
+            (heard(0, 2), "down or isolated: not connected to this gateway and unreachable from 2 peers"),
+            (Witness { ended: 2, ..heard(2, 2) }, "process exited (confirmed by 2 of 2 peers)"),
+            (Witness { ended: 1, ..heard(1, 2) }, "running but not connected"),
+            (heard(1, 2), "running but not connected to this gateway (reachable from 1 of 2 peers)"),
         ];
         for (witness, expected) in table {
             let judged = judge_member(&MemberFacts { witness, ..dead() });
@@ -236,7 +233,7 @@ mod tests {
         }
         let cut_off =
             judge_member(&MemberFacts { witness: heard(0, 2), verdict: Verdict::Down, ..serving() });
-        assert_eq!(cut_off.reason, "no other member hears it: its way to them is broken");
+        assert_eq!(cut_off.reason, "unreachable from all of its peers");
     }
 
     #[test]
@@ -244,7 +241,10 @@ mod tests {
         let mut facts = serving();
         facts.vitals.read(Vital::Files, 97, 100, 1);
         let judged = judge_member(&facts);
-        assert_eq!((judged.status, judged.reason.as_str()), (MemberStatus::Degraded, "files 97 % used"));
+        assert_eq!(
+            (judged.status, judged.reason.as_str()),
+            (MemberStatus::Degraded, "file descriptor usage at 97%")
+        );
         let mut busy = serving();
         busy.vitals.read(Vital::Cpu, 100, 100, 1);
         busy.vitals.read(Vital::Disk, 95, 100, 1);

@@ -19,7 +19,8 @@ pub struct Collector {
 /// The text is not shown: it may have a password in it.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error(
-    "not a collector, expected http://HOST[:PORT] or https://HOST[:PORT] of one that takes OTLP over gRPC, without a path"
+    "invalid collector URL: expected an OTLP/gRPC endpoint as http://HOST[:PORT] or https://HOST[:PORT], \
+         without a path"
 )]
 pub struct CollectorError;
 

@@ -40,31 +40,33 @@ enum Value {
 /// Why a header or its value cannot be used. A text that is no valid name may be a secret: it is not shown.
 #[derive(Debug, Error)]
 pub enum HeaderError {
-    #[error("not a header, expected NAME=@FILE, with the file that holds the value")]
+    #[error("invalid header: expected NAME=@FILE, where FILE contains the value")]
     Form,
     #[error(
-        "not a name of a header, which has lower-case letters, digits and - or _, such as authorization=@FILE"
+        "invalid header name: use lowercase letters, digits, hyphens and underscores, as in authorization=@FILE"
     )]
     Name,
-    #[error("a name that begins with a colon is kept by HTTP/2 for itself")]
+    #[error("header names that start with a colon are reserved by HTTP/2")]
     Pseudo,
-    #[error("`{0}` cannot be given: HTTP/2 and gRPC have their own use for it")]
+    #[error("header `{0}` is reserved by HTTP/2 or gRPC")]
     Reserved(String),
-    #[error("`{0}` cannot be given: gRPC keeps names that end in -bin for bytes")]
+    #[error("header `{0}` is not supported: gRPC reserves the -bin suffix for binary values")]
     Bytes(String),
     #[error(
-        "everybody on this machine can see the value of `{0}` on the command line: give {0}=@FILE, or WARREN_OTLP_HEADERS in the environment"
+        "the value of header `{0}` would be visible to other users in the process list; use {0}=@FILE or set \
+         WARREN_OTLP_HEADERS"
     )]
     Visible(String),
     #[error(
-        "the value of `{0}` is not percent-encoded, as values in the environment are: write %25 for a percent sign, %2C for a comma"
+        "the value of header `{0}` must be percent-encoded when set in the environment (%25 for a percent \
+         sign, %2C for a comma)"
     )]
     Encoding(String),
-    #[error("`{0}` has no value")]
+    #[error("header `{0}` has no value")]
     Empty(String),
-    #[error("the value of `{0}` is not one line of ASCII of at most {VALUE_MAX} bytes")]
+    #[error("the value of header `{0}` must be a single line of ASCII text, at most {VALUE_MAX} bytes long")]
     Text(String),
-    #[error("cannot read the value of `{name}` in `{}`", path.display())]
+    #[error("failed to read the value of header `{name}` from `{}`", path.display())]
     Unreadable {
         name: String,
         path: PathBuf,
@@ -244,11 +246,11 @@ mod tests {
     #[test]
     fn what_is_none_is_refused_by_its_reason_and_not_shown() {
         for (text, reason) in [
-            ("hush", "not a header"),
-            ("authorization: Bearer hush==", "not a name"),
-            ("Authorization=hush", "lower-case"),
-            ("=hush", "not a name"),
-            ("aHVzaA==hush", "not a name"),
+            ("hush", "invalid header: expected"),
+            ("authorization: Bearer hush==", "invalid header name"),
+            ("Authorization=hush", "lowercase"),
+            ("=hush", "invalid header name"),
+            ("aHVzaA==hush", "invalid header name"),
             (":path=hush", "colon"),
             ("te=hush", "`te`"),
             ("content-type=hush", "`content-type`"),
@@ -256,8 +258,8 @@ mod tests {
             ("trace-bin=hush", "`trace-bin`"),
             ("authorization=", "`authorization` has no value"),
             ("authorization=@", "`authorization` has no value"),
-            ("authorization=hush\nx: y", "`authorization` is not one line"),
-            ("authorization=hüsh", "`authorization` is not one line"),
+            ("authorization=hush\nx: y", "`authorization` must be a single line"),
+            ("authorization=hüsh", "`authorization` must be a single line"),
         ] {
             let told = text.parse::<Header>().unwrap_err().to_string();
             assert!(told.contains(reason) && !told.contains("hush"), "{text:?}: {told}");
@@ -270,7 +272,7 @@ mod tests {
     fn a_file_that_has_no_value_is_named() {
         let held: Header = "authorization=@/run/token".parse().unwrap();
         let told = held.value(|_| Err(io::ErrorKind::NotFound.into())).unwrap_err().to_string();
-        assert_eq!(told, "cannot read the value of `authorization` in `/run/token`");
+        assert_eq!(told, "failed to read the value of header `authorization` from `/run/token`");
         assert!(matches!(held.value(|_| Ok(" \n".to_owned())), Err(HeaderError::Empty(_))));
         assert!(matches!(held.value(|_| Ok("a\nb".to_owned())), Err(HeaderError::Text(_))));
     }

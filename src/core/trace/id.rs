@@ -16,7 +16,7 @@ pub struct SpanId(NonZeroU64);
 
 /// Why a text is not a trace id.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("`{0}` is not a trace, expected 32 hexadecimal digits")]
+#[error("invalid trace ID `{0}`: expected 32 hexadecimal digits")]
 pub struct TraceIdError(String);
 
 impl TraceId {

@@ -68,20 +68,22 @@ impl Otlp {
         let headers = read_headers(&mut section, given);
 
         let wrong = ca.as_deref().and_then(|path| match &url {
-            None if !is_named => Some("there is no collector to trust, give otlp.url".to_owned()),
-            Some(url) if !url.is_tls() => Some(format!("only an https:// collector is checked, not {url}")),
+            None if !is_named => Some("requires otlp.endpoint to be set".to_owned()),
+            Some(url) if !url.is_tls() => {
+                Some(format!("requires an https:// collector URL, but otlp.endpoint is {url}"))
+            }
             _ => check_ca(path, &read, check_roots).err(),
         });
         if let Some(wrong) = wrong {
             section.note("ca", wrong);
         }
         if !headers.is_empty() && !is_named {
-            section.note("headers", "there is no collector that they could go to, give otlp.url");
+            section.note("headers", "requires otlp.endpoint to be set");
         }
         for (index, header) in headers.iter().enumerate() {
             let name = header.name();
             if headers[..index].iter().any(|other| other.name() == name) {
-                section.note("headers", format!("`{name}` is given twice"));
+                section.note("headers", format!("duplicate header `{name}`"));
             }
         }
         section.finish();
@@ -114,7 +116,7 @@ fn check_ca<E: fmt::Display>(
     read: impl Fn(&Path) -> io::Result<String>,
     check_roots: impl FnOnce(&str) -> Result<(), E>,
 ) -> Result<(), String> {
-    let pem = read(path).map_err(|error| format!("cannot read `{}`: {error}", path.display()))?;
+    let pem = read(path).map_err(|error| format!("failed to read `{}`: {error}", path.display()))?;
     check_roots(&pem).map_err(|error| format!("`{}`: {error}", path.display()))
 }
 
@@ -203,12 +205,12 @@ mod tests {
     #[test]
     fn every_mistake_is_told_at_once() {
         for (text, wanted) in [
-            ("{url: 'http://otel', ca: ca.pem}", "otlp.ca: only an https:// collector"),
-            ("{url: 'https://otel', ca: none.pem}", "otlp.ca: cannot read `none.pem`"),
+            ("{url: 'http://otel', ca: ca.pem}", "otlp.ca: requires an https:// collector"),
+            ("{url: 'https://otel', ca: none.pem}", "otlp.ca: failed to read `none.pem`"),
             ("{url: 'https://otel', ca: token}", "otlp.ca: `token`: no certificate in it"),
-            ("{ca: ca.pem}", "otlp.ca: there is no collector"),
-            ("{headers: [a=b]}", "otlp.headers: there is no collector"),
-            ("{url: 'http://otel', headers: [a=b, a=c]}", "otlp.headers: `a` is given twice"),
+            ("{ca: ca.pem}", "otlp.ca: requires otlp.endpoint"),
+            ("{headers: [a=b]}", "otlp.headers: requires otlp.endpoint"),
+            ("{url: 'http://otel', headers: [a=b, a=c]}", "otlp.headers: duplicate header `a`"),
             ("{url: 'http://otel', headers: {a: hush}}", "otlp.headers: expected a list"),
             ("{url: 'http://otel', cas: ca.pem}", "otlp.cas: unknown key, did you mean `ca`?"),
         ] {

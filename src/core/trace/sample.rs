@@ -16,7 +16,7 @@ pub struct Sample(f64);
 
 /// Why a text is not a share.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("`{0}` is not a share of the traces, expected a number from 0 to 1 such as 0.05")]
+#[error("invalid sampling ratio `{0}`: expected a number from 0 to 1, such as 0.05")]
 pub struct SampleError(String);
 
 /// The share is never NaN.

@@ -179,7 +179,7 @@ async fn an_agent_enrols_carries_sessions_and_is_revoked() {
         panic!("a revoked agent came in")
     };
     assert_eq!(status, 403);
-    assert!(body.contains("was revoked"), "{body}");
+    assert!(body.contains("has been revoked"), "{body}");
     gateway.stop.cancel();
     gateway.task.await.unwrap();
 }

@@ -56,7 +56,8 @@ async fn a_group_does_what_its_lowest_member_knows() {
     site.tuning.level = Level::OLDEST;
     let group = site.start(3).await;
     let refused = group.join(&site.peers(), SOON).await;
-    let told = matches!(&refused, Err(JoinError::Refused { reason, .. }) if reason.contains("upgrade it"));
+    let told =
+        matches!(&refused, Err(JoinError::Refused { reason, .. }) if reason.contains("upgrade the agent"));
     assert!(told, "{refused:?}");
     site.end().await;
 }

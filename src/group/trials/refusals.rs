@@ -68,7 +68,7 @@ async fn an_agent_that_was_barred_before_it_came_stays_out() {
     for through in [1, 2] {
         let peer = vec![(agent(through), site.running[&through].address.to_string())];
         let refused = late.join(&peer, SOON).await;
-        let told = matches!(&refused, Err(JoinError::Refused { reason, .. }) if reason.contains("left the group for good"));
+        let told = matches!(&refused, Err(JoinError::Refused { reason, .. }) if reason.contains("permanently removed from the group"));
         assert!(told, "{refused:?}");
     }
     assert_eq!(site.group(1).watch().borrow().roles.len(), 2);

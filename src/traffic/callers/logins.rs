@@ -185,7 +185,7 @@ impl Shared {
             }
             Err(error) => {
                 refused_call("login_protocol_error");
-                debug!(%from, error = &error as &dyn std::error::Error, "no login");
+                debug!(remote_addr = %from, error = &error as &dyn std::error::Error, "database login failed");
                 None
             }
         }
@@ -382,7 +382,7 @@ impl Shared {
             match self.dispatcher.call(wanted, calling, Kind::Cancel(packet.clone())).await {
                 Ok(call) => call.finish(),
                 Err(not_opened) => {
-                    debug!(%from, %resource, detail = not_opened.detail, "cancel not passed on")
+                    debug!(remote_addr = %from, %resource, detail = not_opened.detail, "failed to forward cancel request")
                 }
             }
         }
@@ -404,7 +404,7 @@ fn late() -> Refusal {
 /// Counts a refused caller. Gives what it is told.
 fn told(refused: &Refused, from: SocketAddr) -> Refusal {
     refused_call(refused.reason());
-    info!(%from, reason = refused.reason(), error = refused as &dyn std::error::Error, "caller refused");
+    info!(remote_addr = %from, reason = refused.reason(), error = refused as &dyn std::error::Error, "caller rejected");
     errors::of(refused)
 }
 
@@ -452,7 +452,7 @@ async fn secure(mut socket: TcpStream, tls: Arc<ServerConfig>) -> Result<Secured
             First::Cancel(packet) => return Ok(Secured::Cancel(socket, packet)),
             First::Startup(_) => {
                 tell(&mut socket, &errors::no_tls()).await;
-                return Err(io::Error::other("the caller wants no TLS").into());
+                return Err(io::Error::other("the client did not request TLS").into());
             }
         }
     }

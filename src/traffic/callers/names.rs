@@ -94,10 +94,10 @@ impl Callers {
             Some(_) => ends::refused(
                 StatusCode::MISDIRECTED_REQUEST,
                 "host_mismatch",
-                "this connection is for another host",
+                "this connection was established for a different host",
             ),
             None => {
-                ends::refused(StatusCode::NOT_FOUND, "unknown_resource", "no resource has this host name")
+                ends::refused(StatusCode::NOT_FOUND, "unknown_resource", "no resource matches this hostname")
             }
         })
     }

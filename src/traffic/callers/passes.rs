@@ -83,7 +83,7 @@ impl Passes {
                 _ = looks.tick() => self.look(store).await,
                 _ = forgets.tick() => {
                     if let Err(error) = store.forget_callers(now_s().saturating_sub(SHOWN_S)).await {
-                        debug!(error = &error as &dyn Error, "callers that have ended not forgotten");
+                        debug!(error = &error as &dyn Error, "failed to delete expired callers");
                     }
                 }
             }
@@ -103,7 +103,7 @@ impl Passes {
             let has_ended =
                 self.who(hash).and_then(|who| who.expires_s).is_some_and(|ends_s| ends_s <= now_s);
             if has_ended {
-                self.end(hash, "caller's token has ended, and so do its sessions");
+                self.end(hash, "caller token expired, closing its sessions");
             }
             !has_ended
         });
@@ -112,13 +112,13 @@ impl Passes {
         }
         let good = match store.good_tokens(&hashes, now_s).await {
             Ok(good) => good,
-            Err(error) => return debug!(error = &error as &dyn Error, "callers' tokens not checked"),
+            Err(error) => return debug!(error = &error as &dyn Error, "failed to revalidate caller tokens"),
         };
         for hash in &hashes {
             match good.get(hash) {
-                None => self.end(hash, "caller's token is good no more, its sessions end"),
+                None => self.end(hash, "caller token is no longer valid, closing its sessions"),
                 Some(rights) if self.may_less(hash, rights) => {
-                    self.end(hash, "caller may use less than before, its sessions end");
+                    self.end(hash, "caller permissions were reduced, closing its sessions");
                 }
                 Some(_) => {}
             }

@@ -13,51 +13,55 @@ use crate::{ends, sessions::Failure};
 
 #[derive(Debug, Error)]
 pub(super) enum Refused {
-    #[error("a caller's token is needed, as the password of the login or as `Bearer TOKEN`")]
+    #[error("token required; send a caller token as the password or as `Bearer TOKEN`")]
     NoToken,
-    #[error("token is not known to this gateway")]
+    #[error("invalid token")]
     UnknownToken,
-    #[error(
-        "no caller of this name has this token; one from before the gateway's last upgrade may need `warren callers rotate`"
-    )]
+    #[error("invalid caller name or token")]
     WrongProof,
-    #[error("this token lets agents enrol; a caller's is made by `warren callers create`")]
+    #[error("this is an agent registration token; use a caller token instead")]
     Registration,
-    #[error("CONNECT is taken over HTTP/1.1 only")]
+    #[error("CONNECT requires HTTP/1.1")]
     Version,
-    #[error("token of `{who}` has ended")]
+    #[error("the token for `{who}` has expired")]
     Ended { who: String },
-    #[error("`{who}` is a viewer, whoever uses resources needs the role operator")]
+    #[error("`{who}` has the viewer role; connecting to resources requires the operator role")]
     Viewer { who: String },
-    #[error("too many wrong tokens came from this address, ask again in a few seconds")]
+    #[error("too many failed authentication attempts from this address; try again in a few seconds")]
     TooMany,
-    #[error("`{who}` may use no resource `{wanted}`; such as {example} would be one")]
+    #[error(
+        "resource `{wanted}` does not exist or `{who}` is not allowed to use it; allowed resources include {example}"
+    )]
     NoRight { who: String, wanted: String, example: String },
-    #[error("`{who}` may use no resource `{wanted}`, and none at all at this moment")]
+    #[error(
+        "resource `{wanted}` does not exist or `{who}` is not allowed to use it; no resources are currently \
+         available to this caller"
+    )]
     NoRights { who: String, wanted: String },
-    #[error("`{wanted}` may be any of {all}: name one")]
+    #[error("`{wanted}` is ambiguous; specify one of {all}")]
     Ambiguous { wanted: String, all: String },
-    #[error("this token is for several databases: name one of {all} as the database")]
+    #[error("this token has access to several databases; set the database name to one of {all}")]
     Database { all: String },
-    #[error("no resource has the host name `{host}`")]
+    #[error("no resource matches the hostname `{host}`")]
     NoHost { host: String },
     #[error(
-        "`{resource}` takes no logins here: use `warren connect {resource}`, or give the resource an account with --postgres or --sqlserver"
+        "resource `{resource}` does not accept database logins at the gateway; use `warren connect \
+         {resource}`, or configure a database account for the resource"
     )]
     NoLogin { resource: String },
-    #[error("the password that came is no caller's token, which begins with `wrn_`")]
+    #[error("invalid token: the password must be a caller token, which starts with `wrn_`")]
     NotAToken,
-    #[error("this access key is none of this gateway's: `warren s3-keys` prints those of a token")]
+    #[error("invalid access key; run `warren s3-keys` to get the S3 credentials for a token")]
     AccessKey,
     #[error(transparent)]
     Signature(#[from] SignatureError),
     #[error("{detail}")]
     NotOpened { failure: Failure, detail: String },
-    #[error("gateway stops or is restarted, try again in a moment")]
+    #[error("the gateway is shutting down or restarting; try again shortly")]
     Stopping,
-    #[error("gateway has as many tunnels of callers as it may")]
+    #[error("the gateway has reached its limit of caller tunnels")]
     Full,
-    #[error("gateway's store does not answer")]
+    #[error("the gateway's store is unavailable")]
     Store(#[source] StoreError),
     #[error(transparent)]
     Upgrade(#[from] UpgradeError),

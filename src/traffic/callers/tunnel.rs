@@ -57,7 +57,13 @@ impl Shared {
         let number = self.next_connection();
         let greeted = match ends::greet(&self.bundles, upgrading, Hello::new(self.boot, number, 0)).await {
             Ok(greeted) => greeted,
-            Err(error) => return debug!(caller = &*who.name, error = &error as &dyn Error, "no tunnel"),
+            Err(error) => {
+                return debug!(
+                    caller = &*who.name,
+                    error = &error as &dyn Error,
+                    "caller tunnel handshake failed"
+                );
+            }
         };
         // Identifies one process of one caller. Another caller cannot claim to be the same.
         let place = self.keys.hash_one((who.token_hash, greeted.peer.place));
@@ -66,9 +72,9 @@ impl Shared {
         self.lock().insert(number, (who.token_hash, handle.clone()));
         if self.draining.is_cancelled() {
             // The drain may have missed this tunnel.
-            handle.close(CloseReason::Shutdown, "gateway stops");
+            handle.close(CloseReason::Shutdown, "gateway is shutting down");
         }
-        info!(caller = &*who.name, %from, "tunnel of a caller up");
+        info!(caller = &*who.name, remote_addr = %from, "caller tunnel established");
         let pass = self.passes.enter(&who);
         tokio::select! {
             () = self.attend(&handle, &who, from, &pass) => {}
@@ -79,7 +85,7 @@ impl Shared {
         }
         self.lock().remove(&number);
         let closed = handle.closed().await;
-        info!(caller = &*who.name, %from, reason = %closed.reason, detail = closed.detail, "tunnel of a caller down");
+        info!(caller = &*who.name, remote_addr = %from, reason = %closed.reason, detail = closed.detail, "caller tunnel closed");
         drop(driving.await);
     }
 
@@ -95,7 +101,7 @@ impl Shared {
                 }
                 (_, Ok(aside)) => aside,
                 (_, Err(_)) => {
-                    incoming.refuse(OpenResult::Busy, "too many at once");
+                    incoming.refuse(OpenResult::Busy, "too many concurrent requests");
                     continue;
                 }
             };

@@ -146,7 +146,7 @@ impl Shared {
             }
             Ok(Err(error)) => {
                 refused_call("handshake_failed");
-                debug!(%from, error = &error as &dyn Error, "no TLS with a caller");
+                debug!(remote_addr = %from, error = &error as &dyn Error, "TLS handshake with caller failed");
             }
             Err(_) => refused_call("login_timeout"),
         }
@@ -187,7 +187,7 @@ impl Shared {
 fn limit_unsent(socket: &TcpStream) {
     #[cfg(target_os = "linux")]
     if let Err(error) = socket2::SockRef::from(socket).set_tcp_notsent_lowat(NOT_SENT_MAX) {
-        debug!(error = &error as &dyn Error, "a caller's socket holds as much as it likes");
+        debug!(error = &error as &dyn Error, "failed to set TCP_NOTSENT_LOWAT on caller socket");
     }
     #[cfg(not(target_os = "linux"))]
     let _ = socket;
@@ -261,7 +261,9 @@ impl Visit {
         };
         match ended {
             Ok(()) => watch.part(),
-            Err(error) => trace!(from = %self.from, error = &*error, "connection ended with an error"),
+            Err(error) => {
+                trace!(remote_addr = %self.from, error = &*error, "connection closed with an error")
+            }
         }
     }
 
@@ -313,12 +315,12 @@ impl Visit {
             return ends::refused(
                 StatusCode::BAD_GATEWAY,
                 "unknown_resource",
-                "no application is here any more",
+                "this HTTP resource no longer exists",
             );
         };
         if let Some(name) = self.name.as_deref().filter(|name| !is_for(name, &host)) {
             // Browsers use one connection for all hosts of a certificate, and come back on another one after this answer.
-            let text = format!("this connection is for {name}");
+            let text = format!("this connection was established for a different host ({name})");
             return ends::refused(StatusCode::MISDIRECTED_REQUEST, "host_mismatch", &text);
         }
         if aim.wants_token && !self.is_tls && !self.is_known {
@@ -327,13 +329,12 @@ impl Visit {
         // The resource may have been changed since the caller connected.
         let is_at_port = !self.is_known && self.name.is_none();
         if is_at_port && !self.shared.dispatcher.lets_in(&self.wanted, self.from.ip()) {
-            let text = "callers of this application do not come from there, as its `callers` says";
+            let text = "the source address is not in this resource's allowed networks";
             return ends::refused(StatusCode::FORBIDDEN, "caller_denied", text);
         }
         if self.is_known && !aim.is_own_host {
             refused_call("host_not_allowed");
-            let text =
-                "use 127.0.0.1, localhost or the application's own name: any web page could use another name";
+            let text = "Host header rejected to prevent DNS rebinding; use 127.0.0.1, localhost or the application's own hostname";
             return ends::refused(StatusCode::MISDIRECTED_REQUEST, "host_not_allowed", text);
         }
         let has_login = request.headers().contains_key(header::AUTHORIZATION);
@@ -358,7 +359,7 @@ impl Visit {
             Ok(known) => known,
             Err(refused) => {
                 refused_call(refused.reason());
-                info!(from = %self.from, reason = refused.reason(), error = &refused as &dyn Error, "caller refused");
+                info!(remote_addr = %self.from, reason = refused.reason(), error = &refused as &dyn Error, "caller rejected");
                 return refused.into_response(false);
             }
         };
@@ -368,19 +369,18 @@ impl Visit {
         let changes = !request.method().is_safe() || request.headers().contains_key(header::UPGRADE);
         if is_from_browser && changes && aim.faces.is_foreign(request.headers()) {
             refused_call("origin_not_allowed");
-            let text =
-                "a page of another site may not send this request; programs show their token as a bearer";
+            let text = "cross-origin request rejected; non-browser clients should send a bearer token";
             return ends::refused(StatusCode::FORBIDDEN, "origin_not_allowed", text);
         }
         if matches!(*request.method(), Method::CONNECT | Method::TRACE) {
             return ends::refused(
                 StatusCode::METHOD_NOT_ALLOWED,
                 "method_not_allowed",
-                "this is an application, and no proxy",
+                "CONNECT and TRACE are not allowed on an HTTP resource",
             );
         }
         if is_s3 && !s3::hand_over(&mut request, &self.wanted.resource) {
-            return ends::refused(StatusCode::URI_TOO_LONG, "uri_too_long", "the address is too long");
+            return ends::refused(StatusCode::URI_TOO_LONG, "uri_too_long", "the request URI is too long");
         }
         let mut response = self.exchange(request, aim, known).await;
         if is_s3 {
@@ -465,7 +465,7 @@ fn host_of<B>(request: &Request<B>) -> String {
 fn over_tls<B>(request: &Request<B>, host: &str) -> Response<Body> {
     refused_call("tls_required");
     let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
-    let text = "this port takes tokens, and only over TLS: use https://";
+    let text = "this port requires TLS; use https://";
     let is_plain_look = matches!(*request.method(), Method::GET | Method::HEAD) && !host.is_empty();
     let Some(Ok(place)) = is_plain_look.then(|| HeaderValue::from_str(&format!("https://{host}{path}")))
     else {

@@ -191,7 +191,7 @@ pub(super) async fn keep_facts(
             Ok(()) => kept = Some(version),
             Err(error) => {
                 let error: &(dyn std::error::Error + 'static) = &error;
-                warn!(member = %tunnel.agent, error, "agent's version not recorded");
+                warn!(agent = %tunnel.agent, error, "failed to record agent version");
             }
         }
     }

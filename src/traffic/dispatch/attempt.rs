@@ -1,6 +1,6 @@
 //! One try to open a session on one member.
 
-use std::{fmt, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::timeout;
@@ -76,7 +76,7 @@ async fn open(
                     }
                 }
                 Err(error) => {
-                    session.reset(ResetReason::CallerGone, "caller went away during the open");
+                    session.reset(ResetReason::CallerGone, "caller disconnected while the session was opening");
                     return Err(Failed::CallerGone(error));
                 }
             },
@@ -106,10 +106,10 @@ impl Failed {
         match error {
             OpenError::Answered { result, detail } => Self::Answered { result, detail },
             OpenError::Cut(cut) => {
-                Self::TunnelLost { said, detail: format!("{} {}", cut.reason, cut.detail) }
+                Self::TunnelLost { said, detail: format!("{} ({})", cut.detail, cut.reason) }
             }
             OpenError::TunnelLost(closed) => {
-                Self::TunnelLost { said, detail: format!("{} {}", closed.reason, closed.detail) }
+                Self::TunnelLost { said, detail: format!("{} ({})", closed.detail, closed.reason) }
             }
         }
     }
@@ -155,24 +155,33 @@ impl Failed {
     }
 }
 
-impl fmt::Display for Failed {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.told_of("member"))
+impl Failed {
+    /// Describes the failure for users. `peer` names the agent or gateway that the session was sent to.
+    pub(super) fn describe(&self, peer: &str) -> String {
+        match self {
+            Self::Answered { result, detail } if detail.is_empty() => summary(*result, peer),
+            Self::Answered { result, detail } => format!("{}: {detail}", summary(*result, peer)),
+            Self::TunnelLost { said: true, detail } => {
+                format!("lost the tunnel to {peer} with caller data in flight: {detail}")
+            }
+            Self::TunnelLost { said: false, detail } => format!("lost the tunnel to {peer}: {detail}"),
+            Self::NoAnswer { after, .. } => format!("{peer} did not respond within {}s", after.as_secs()),
+            Self::CallerGone(error) => format!("caller disconnected: {error}"),
+        }
     }
 }
 
-impl Failed {
-    /// Text for people; `who` is the side that was asked.
-    pub(super) fn told_of(&self, who: &str) -> String {
-        match self {
-            Self::Answered { result, detail } if detail.is_empty() => format!("{who} answered {result}"),
-            Self::Answered { result, detail } => format!("{who} answered {result}: {detail}"),
-            Self::TunnelLost { said: true, detail } => {
-                format!("tunnel lost while the caller's bytes were on their way: {detail}")
-            }
-            Self::TunnelLost { said: false, detail } => format!("tunnel lost: {detail}"),
-            Self::NoAnswer { after, .. } => format!("{who} did not answer within {} s", after.as_secs()),
-            Self::CallerGone(error) => format!("caller went away: {error}"),
-        }
+fn summary(result: OpenResult, peer: &str) -> String {
+    match result {
+        OpenResult::Refused => format!("connection failed on {peer}"),
+        OpenResult::Timeout => format!("connection timed out on {peer}"),
+        OpenResult::Dns => format!("DNS lookup failed on {peer}"),
+        OpenResult::Denied => format!("access denied by {peer}"),
+        OpenResult::Busy => format!("{peer} is at capacity"),
+        OpenResult::Draining => format!("{peer} is not accepting new sessions"),
+        OpenResult::Unknown => format!("resource not available on {peer}"),
+        OpenResult::Unreachable => format!("target unreachable from {peer}"),
+        OpenResult::Login => format!("login to the target failed on {peer}"),
+        OpenResult::Ok | OpenResult::Internal | OpenResult::Other(_) => format!("session failed on {peer}"),
     }
 }

@@ -23,7 +23,7 @@ use crate::sessions::{Entry, Failure, Outcome, Wanted};
 
 const CANCEL_WITHIN: Duration = Duration::from_secs(1);
 /// Why a session of a caller without a valid token is cut.
-pub(crate) const GONE: &str = "the caller's token is good no more";
+pub(crate) const GONE: &str = "the caller's token is no longer valid";
 
 #[derive(Debug, Clone)]
 pub(crate) struct Calling {
@@ -241,7 +241,7 @@ impl Call {
             // Dropping the splice cuts both sides.
             () = ended => (Outcome::Cut(ResetReason::Revoked), GONE.to_owned()),
         };
-        debug!(session = entry.id(), trace = %TraceId(entry.trace()), outcome = outcome.as_str(), detail, "call ended");
+        debug!(session = entry.id(), trace = %TraceId(entry.trace()), outcome = outcome.as_str(), detail, "caller session closed");
         entry.end(outcome, detail);
         drop(held);
     }

@@ -126,17 +126,18 @@ impl Shared {
     pub(super) fn choose_next(group: &Group, asked: Asked<'_>) -> Result<Chosen, Lost> {
         let (failure, detail) = match group.plan(asked, rand::random(), Instant::now()) {
             Planned::Chosen(chosen) => return Ok(chosen),
-            Planned::UnknownGroup => (Failure::NoMember, "no agent of the group has a tunnel".to_owned()),
+            Planned::UnknownGroup => (Failure::NoMember, "no agents in the group are connected".to_owned()),
             Planned::UnknownResource => {
-                (Failure::UnknownResource, format!("group has no resource `{}`", asked.resource))
+                (Failure::UnknownResource, format!("resource `{}` not found in the group", asked.resource))
             }
             Planned::Nobody(plan) => {
                 let why = |record: &warren_core::balance::CandidateRecord| {
                     let excluded = record.excluded.map_or("", |excluded| excluded.as_str());
-                    format!("{} {excluded}", record.member)
+                    format!("{}: {excluded}", record.member)
                 };
                 let all: Vec<_> = plan.records.iter().map(why).collect();
-                (Failure::NoMember, format!("no member takes sessions: {}", all.join(", ")))
+                let reasons = if all.is_empty() { String::new() } else { format!(" ({})", all.join(", ")) };
+                (Failure::NoMember, format!("no agent is available{reasons}"))
             }
         };
         Err(Lost { failure, detail })

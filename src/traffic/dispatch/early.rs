@@ -59,7 +59,7 @@ impl Early {
             Caller::Waits => std::future::pending().await,
             Caller::Guest(incoming) => {
                 incoming.cancelled().await;
-                Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the other gateway gave it up"))
+                Err(io::Error::new(io::ErrorKind::ConnectionAborted, "canceled by the peer gateway"))
             }
         }
     }
@@ -91,7 +91,7 @@ impl Early {
             self.ended = true;
         }
         caller.cancelled().await;
-        Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the caller gave it up"))
+        Err(io::Error::new(io::ErrorKind::ConnectionAborted, "canceled by the caller"))
     }
 
     fn take(&mut self, caller: &TcpStream, room: usize) -> io::Result<Option<Bytes>> {

@@ -96,7 +96,7 @@ impl Shared {
                     %trace,
                     outcome = outcome.as_str(),
                     detail,
-                    "guest's session ended"
+                    "forwarded session closed"
                 );
                 entry.end(outcome, detail);
                 drop(held);
@@ -115,7 +115,7 @@ impl Shared {
             Failure::TunnelLost | Failure::NoAnswer | Failure::CallerGone => OpenResult::Internal,
         };
         let trace = TraceId(entry.trace());
-        debug!(session = entry.id(), %trace, reason = failure.as_str(), detail, "guest not carried");
+        debug!(session = entry.id(), %trace, reason = failure.as_str(), detail, "failed to open forwarded session");
         incoming.refuse(result, &detail);
         entry.end(Outcome::NotOpened(failure), detail);
     }
@@ -123,6 +123,6 @@ impl Shared {
 
 impl Lost {
     fn late() -> Self {
-        Self { failure: Failure::NoAnswer, detail: "no member answered in time".to_owned() }
+        Self { failure: Failure::NoAnswer, detail: "timed out waiting for an agent to respond".to_owned() }
     }
 }

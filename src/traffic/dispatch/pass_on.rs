@@ -107,7 +107,7 @@ impl PassOn<'_> {
                 }
                 Err(failed) => failed,
             };
-            debug!(session = self.entry.id(), trace = %TraceId(self.entry.trace()), %gateway, result = failed.as_str(), detail = failed.told_of("it"), "not taken by another gateway");
+            debug!(session = self.entry.id(), trace = %TraceId(self.entry.trace()), %gateway, result = failed.as_str(), detail = failed.describe("the peer gateway"), "failed to forward session");
             if is_final(&failed) {
                 metrics::passed_on(failed.as_str());
                 return Err(Lost { failure: failed.failure(), detail: told(gateway, &failed) });
@@ -136,7 +136,7 @@ impl PassOn<'_> {
         let Neighbour { tunnel, room, .. } = to;
         let group = self.wanted.group;
         let (Ok(_open), Ok(share)) = (room.opens.take(group), room.sessions.take(group)) else {
-            let detail = "the group has its share of the tunnel there already".to_owned();
+            let detail = "the group has reached its session limit on the peer tunnel".to_owned();
             return Err(Failed::Answered { result: OpenResult::Busy, detail });
         };
         let request = OpenRequest {
@@ -165,7 +165,7 @@ impl PassOn<'_> {
                 Err(_) => Err(Failed::NoAnswer { said: false, after: within }),
             },
             () = silent => {
-                Err(Failed::TunnelLost { said: false, detail: "the other gateway is silent".to_owned() })
+                Err(Failed::TunnelLost { said: false, detail: "not responding".to_owned() })
             }
         }
     }
@@ -183,7 +183,13 @@ impl Lost {
 }
 
 fn told(gateway: GatewayId, failed: &Failed) -> String {
-    format!("{gateway}: {}", failed.told_of("it"))
+    match failed {
+        // The peer's detail already describes the failure.
+        Failed::Answered { detail, .. } if !detail.is_empty() => {
+            format!("forwarding to gateway {gateway} failed: {detail}")
+        }
+        _ => failed.describe(&format!("gateway {gateway}")),
+    }
 }
 
 /// Whether no other gateway would do better: this gateway had members for the session, but its target or the

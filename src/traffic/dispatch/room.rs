@@ -36,11 +36,12 @@ impl Room {
         let places = self.places;
         let full = |who: &str, held: usize| {
             format!(
-                "{who} {held} of the {places} sessions that this gateway may hold, the rest is for others"
+                "session limit reached: {who} is using {held} of this gateway's {places} sessions, and the rest are \
+         reserved for others"
             )
         };
-        let caller = self.callers.take(network(caller)).map_err(|held| full("caller's address has", held))?;
-        let group = self.groups.take(group).map_err(|held| full("group has", held))?;
+        let caller = self.callers.take(network(caller)).map_err(|held| full("this source address", held))?;
+        let group = self.groups.take(group).map_err(|held| full("this group", held))?;
         Ok(Place { _group: group, _caller: caller })
     }
 }
@@ -57,8 +58,8 @@ mod tests {
         let greedy: Vec<_> = std::iter::from_fn(|| take(1, 1).ok()).collect();
         assert_eq!(greedy.len(), 80);
         let refused = take(2, 1).unwrap_err();
-        assert!(refused.starts_with("caller's address has 80 of the 100"), "{refused}");
-        assert!(take(1, 2).unwrap_err().starts_with("group has 80"));
+        assert!(refused.contains("this source address is using 80 of this gateway's 100"), "{refused}");
+        assert!(take(1, 2).unwrap_err().contains("this group is using 80"));
         take(2, 2).unwrap();
         drop(greedy);
         take(1, 1).unwrap();

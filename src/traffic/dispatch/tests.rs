@@ -119,6 +119,24 @@ fn denied(incoming: Incoming) {
 }
 
 #[tokio::test]
+async fn a_failed_session_records_the_agent_name() {
+    let (bench, _members) = Bench::of(&[denied]).await;
+    assert!(say(bench.call().await, "hello").await.is_err());
+    assert_eq!(bench.record().await.detail, "access denied by a1: by the site's rules");
+}
+
+#[tokio::test]
+async fn only_authenticated_callers_learn_the_agent_name() {
+    let (bench, _members) = Bench::of(&[denied]).await;
+    for (caller, agent) in [("etl", "a1"), ("", "the agent")] {
+        let wanted = Wanted { group: group(), resource: name("db") };
+        let calling = Calling { from: ([127, 0, 0, 1], 1).into(), name: caller.into() };
+        let failed = bench.dispatcher.call(wanted, calling, Kind::Plain).await.err().unwrap();
+        assert_eq!(failed.detail, format!("access denied by {agent}: by the site's rules"));
+    }
+}
+
+#[tokio::test]
 async fn what_is_denied_is_not_asked_of_the_next() {
     let (bench, _members) = Bench::of(&[denied, denied]).await;
     assert!(say(bench.call().await, "hello").await.is_err());

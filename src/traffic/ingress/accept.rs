@@ -46,7 +46,7 @@ pub(crate) async fn run(
             Err(error) if is_peers(&error) => {}
             Err(error) => {
                 if !std::mem::replace(&mut full, true) {
-                    warn!(error = &error as &dyn Error, "cannot accept, trying on");
+                    warn!(error = &error as &dyn Error, "accept failed, retrying");
                 }
                 tokio::select! {
                     () = &mut stopped => return,
@@ -73,8 +73,8 @@ pub(super) async fn run_while(
             () = run(&listener, &mut take, stop) => return,
             () = closes => {}
         }
-        let address = listener.local_addr().ok();
-        info!(?address, "port refuses callers: no member reaches the target");
+        let address = listener.local_addr().ok().map(tracing::field::display);
+        info!(address, "listener paused because no agent can reach the target");
         let opened = tokio::select! {
             opened = refuse(listener, &mut open) => opened,
             () = stop.cancelled() => return,
@@ -82,10 +82,10 @@ pub(super) async fn run_while(
         listener = match opened {
             Ok(listener) => listener,
             Err(error) => {
-                return warn!(?address, error = &error as &dyn Error, "port cannot be opened again");
+                return warn!(address, error = &error as &dyn Error, "failed to resume listener");
             }
         };
-        info!(?address, "port takes callers again");
+        info!(address, "listener resumed");
     }
 }
 
@@ -105,7 +105,7 @@ async fn refuse(listener: TcpListener, open: &mut watch::Receiver<bool>) -> io::
             Ok(()) => return TcpListener::from_std(listener),
             Err(error) => {
                 if !std::mem::replace(&mut told, true) {
-                    warn!(error = &error as &dyn Error, "port cannot be opened again, trying on");
+                    warn!(error = &error as &dyn Error, "failed to resume listener, retrying");
                 }
                 sleep(FULL_PAUSE).await;
             }

@@ -57,7 +57,7 @@ impl Shared {
         let (now, mut let_go) = (Instant::now(), self.lock_let_go());
         let_go.retain(|_, at| now.duration_since(*at) < LET_GO_FOR);
         let_go.insert(key.clone(), now);
-        info!(group = %key.0, resource = %key.1, "resource closed to callers, by another gateway");
+        info!(group = %key.0, resource = %key.1, "resource listener removed by a peer gateway");
     }
 
     fn lock_let_go(&self) -> MutexGuard<'_, BTreeMap<Key, Instant>> {
@@ -81,7 +81,7 @@ impl Shared {
         };
         self.lock().insert(key.clone(), entry);
         let Err(error) = self.clone().bind_restored(&key) else { return };
-        warn!(resource = %key.1, %address, error = &error as &dyn Error, "address not free, it is tried again");
+        warn!(resource = %key.1, %address, error = &error as &dyn Error, "failed to bind resource listener, retrying");
         let shared = self.clone();
         self.tasks.spawn(async move {
             let patiently = async {

@@ -153,7 +153,7 @@ async fn open(shared: &Arc<Shared>, key: Key, refused: &mut BTreeSet<Key>) {
         Err(IngressError::Listening { .. } | IngressError::Stopping) => {}
         Err(error) => {
             if refused.insert(key.clone()) {
-                warn!(group = %key.0, resource = %key.1, error = &error as &dyn Error, "resource has no address");
+                warn!(group = %key.0, resource = %key.1, error = &error as &dyn Error, "failed to assign a listen address to resource");
             }
         }
     }

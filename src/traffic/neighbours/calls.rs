@@ -36,8 +36,8 @@ pub async fn serve(incoming: Incoming, api: Router) {
         Ok(Ok(())) => {}
         // The other side hangs up as soon as it has its answer.
         Ok(Err(error)) => {
-            debug!(error = &error as &dyn std::error::Error, "another gateway's call has ended")
+            debug!(error = &error as &dyn std::error::Error, "peer gateway API connection closed")
         }
-        Err(_) => debug!("another gateway's call took too long"),
+        Err(_) => debug!("peer gateway API request timed out"),
     }
 }

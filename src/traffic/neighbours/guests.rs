@@ -45,17 +45,19 @@ const CLOSE_WITHIN: Duration = Duration::from_secs(2);
 /// Why another gateway gets no tunnel.
 #[derive(Debug, Error)]
 enum Refused {
-    #[error("gateway stops")]
+    #[error("gateway is shutting down")]
     Stopping,
-    #[error("another process has this gateway's id, give each gateway a data directory of its own")]
+    #[error("another process is using this gateway's ID; give each gateway its own data directory")]
     OwnId,
-    #[error("certificate of {0} does not hold at this time, check its clock and this one's")]
+    #[error(
+        "the certificate of gateway {0} has expired or is not yet valid; check the clocks on both gateways"
+    )]
     Expired(GatewayId),
-    #[error("{0} is not one of the gateways on this store")]
+    #[error("gateway {0} is not registered in this store")]
     Unknown(GatewayId),
-    #[error("gateway's store does not answer")]
+    #[error("the gateway's store is unavailable")]
     Store(#[source] StoreError),
-    #[error("gateway has as many tunnels of other gateways as it may")]
+    #[error("the gateway has reached its limit of peer gateway tunnels")]
     Full,
     #[error(transparent)]
     Upgrade(#[from] UpgradeError),
@@ -123,7 +125,7 @@ impl Guests {
             Ok(response) => response,
             Err(refused) => {
                 rejected(refused.metric());
-                debug!(gateway = %identity.gateway, error = &refused as &dyn Error, "tunnel of another gateway refused");
+                debug!(gateway = %identity.gateway, error = &refused as &dyn Error, "inbound peer gateway tunnel rejected");
                 ends::refused(refused.status(), refused.metric().as_str(), &refused.to_string())
             }
         }
@@ -218,20 +220,22 @@ impl Shared {
         let hello = Hello { place: self.own.number(), ..Hello::new(self.boot, epoch, 0) };
         let greeted = match ends::greet(&self.bundles, upgrading, hello).await {
             Ok(greeted) => greeted,
-            Err(error) => return debug!(%gateway, error = &error as &dyn Error, "no tunnel"),
+            Err(error) => {
+                return debug!(%gateway, error = &error as &dyn Error, "peer gateway tunnel handshake failed");
+            }
         };
         let (handle, driver) = self.bundles.join(gateway.number(), greeted);
         let driving = self.tasks.spawn(driver.into_task());
         self.lock().insert(epoch, handle.clone());
         if self.draining.is_cancelled() {
             // The drain may have missed this tunnel.
-            handle.close(CloseReason::Shutdown, "gateway stops");
+            handle.close(CloseReason::Shutdown, "gateway is shutting down");
         }
-        info!(%gateway, "tunnel of another gateway up");
+        info!(%gateway, "inbound peer gateway tunnel established");
         self.attend(&handle, api).await;
         self.lock().remove(&epoch);
         let closed = handle.closed().await;
-        info!(%gateway, reason = %closed.reason, detail = closed.detail, "tunnel of another gateway down");
+        info!(%gateway, reason = %closed.reason, detail = closed.detail, "inbound peer gateway tunnel closed");
         drop(driving.await);
     }
 
@@ -250,10 +254,11 @@ impl Shared {
             SessionKind::Control => drop(self.tasks.spawn(calls::serve(incoming, api.clone()))),
             SessionKind::Resource => {
                 let Some((group, resource)) = of_place(&incoming.request().name) else {
-                    return incoming.refuse(OpenResult::Unknown, "not a resource of a group");
+                    return incoming.refuse(OpenResult::Unknown, "invalid group or resource name");
                 };
                 if !self.registry.has_tunnels(group) {
-                    return incoming.refuse(OpenResult::Busy, "no agent of the group has a tunnel here");
+                    return incoming
+                        .refuse(OpenResult::Busy, "no agents in the group are connected to that gateway");
                 }
                 self.dispatcher.take_guest(incoming, Wanted { group, resource }, from);
             }

@@ -97,7 +97,7 @@ impl Links {
             };
             if let Err(error) = looked {
                 // Known gateways stay known. Other code reports that the store is away.
-                debug!(error = &error as &dyn Error, "not known who else serves");
+                debug!(error = &error as &dyn Error, "failed to list peer gateways");
             }
         }
         for known in self.known.values() {
@@ -142,13 +142,13 @@ impl Dialer {
                 Ok(Closed { reason, detail, .. }) => {
                     told = false;
                     backoff.connected_for(begun.elapsed());
-                    info!(%gateway, %reason, detail, "tunnel to another gateway down");
+                    info!(%gateway, %reason, detail, "outbound peer gateway tunnel closed");
                 }
                 Err(error) if std::mem::replace(&mut told, true) => {
-                    debug!(%gateway, address, error = &*error, "no tunnel to another gateway");
+                    debug!(%gateway, address, error = &*error, "failed to connect to peer gateway");
                 }
                 Err(error) => {
-                    warn!(%gateway, address, error = causes(&*error), "no tunnel to another gateway, callers cannot be passed on to it; it is dialled again");
+                    warn!(%gateway, address, error = causes(&*error), "failed to connect to peer gateway, retrying; sessions cannot be forwarded to it");
                 }
             }
             tokio::select! {
@@ -164,11 +164,11 @@ impl Dialer {
         let (handle, driver) = self.dial(gateway, address).await?;
         let driving = tokio::spawn(driver.into_task());
         if let Err(error) = check_echo(&handle, ECHO_WITHIN).await {
-            handle.close(CloseReason::NotAlive, "does not carry data");
+            handle.close(CloseReason::NotAlive, "echo check failed");
             drop(driving.await);
             return Err(error.into());
         }
-        info!(%gateway, address, "tunnel to another gateway up");
+        info!(%gateway, address, "outbound peer gateway tunnel established");
         let number = self.neighbours.up(gateway, handle.clone());
         let closed = handle.closed().await;
         self.neighbours.down(gateway, number);

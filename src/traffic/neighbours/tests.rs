@@ -106,7 +106,7 @@ async fn a_caller_reaches_its_target_through_the_gateway_that_has_its_group() {
     let text: Vec<u8> = (0..50_000_u32).flat_map(u32::to_be_bytes).take(60_000).collect();
     assert!(say(caller, &text).await.unwrap() == text, "each byte once, in order");
     let (near, far) = (here.record(1).await, there.record(1).await);
-    assert_eq!((near.member, near.member_name), (None, format!("at {}", there.id)));
+    assert_eq!((near.member, near.member_name), (None, format!("via {}", there.id)));
     assert_eq!((near.outcome.as_str(), near.bytes_up, near.bytes_down), ("closed", 60_000, 60_000));
     assert_eq!((far.member, far.caller, far.trace), (Some(agent(1)), from, near.trace));
     assert_eq!((far.outcome.as_str(), far.bytes_up, far.bytes_down), ("closed", 60_000, 60_000));
@@ -134,7 +134,7 @@ async fn a_member_that_is_well_elsewhere_comes_before_one_here_that_is_not() {
     here.registry.observe(&member.tunnel, down);
     let elsewhere = there.has_agent(echoing).await;
     assert_eq!(say(here.call().await.0, b"hello").await.unwrap(), b"hello");
-    assert_eq!(here.record(1).await.member_name, format!("at {}", there.id));
+    assert_eq!(here.record(1).await.member_name, format!("via {}", there.id));
 
     // Without a member elsewhere, the member here is tried all the same.
     there.registry.remove(&elsewhere.tunnel);
@@ -219,7 +219,10 @@ async fn a_caller_for_whom_nobody_has_a_member_is_passed_on_once_and_reset_in_th
     assert!(say(here.call().await.0, b"hello").await.is_err());
     let record = here.record(1).await;
     assert_eq!(record.outcome.as_str(), "no_agent_available");
-    let answer = format!("{}: it answered busy: no agent of the group has a tunnel here", there.id);
+    let answer = format!(
+        "forwarding to gateway {} failed: no agents in the group are connected to that gateway",
+        there.id
+    );
     assert!(record.detail.ends_with(&answer), "{}", record.detail);
     assert!(here.sessions.get(2).is_none(), "it did not come back");
 }

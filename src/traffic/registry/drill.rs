@@ -47,7 +47,11 @@ impl Registry {
         if let Some(other) = known.lock().begin_drill(agent, out, now, time) {
             return Err(other);
         }
-        info!(%group, member = %agent, ?out, seconds = time.as_secs(), "member taken out for a drill");
+        let mode = match out {
+            Out::Drained => "drain",
+            Out::Cut => "disconnect",
+        };
+        info!(%group, %agent, mode, duration = %warren_core::text::duration(time), "drill started");
         if out == Out::Cut {
             known.cut(Some(agent), CloseReason::NotAlive);
         }
@@ -65,7 +69,7 @@ impl Registry {
     pub fn end_drill(&self, group: GroupId, agent: AgentId) {
         let ended = self.entry(group).lock().drill.take_if(|drill| drill.agent == agent);
         if ended.is_some() {
-            info!(%group, member = %agent, "drill ended");
+            info!(%group, %agent, "drill ended");
             self.touch(group);
         }
     }

@@ -112,7 +112,7 @@ impl Group {
     pub(super) fn touch(&self) {
         let back = self.lock().review_drill();
         if let Some(member) = back {
-            info!(group = %self.id, %member, "drill ended, no other member takes sessions");
+            info!(group = %self.id, agent = %member, "drill aborted because no other agent is available");
         }
         self.changed.send_modify(|changes| *changes += 1);
     }
@@ -168,7 +168,7 @@ impl Group {
         let mut cut = 0;
         for (id, member) in &state.members {
             if agent.is_none_or(|agent| agent == *id) {
-                member.tunnels.iter().for_each(|tunnel| tunnel.handle.close(reason, "cut by the gateway"));
+                member.tunnels.iter().for_each(|tunnel| tunnel.handle.close(reason, "closed by the gateway"));
                 cut += member.tunnels.len();
             }
         }
@@ -212,7 +212,7 @@ impl Group {
             && let Some(until) = after
         {
             let seconds = until.saturating_duration_since(now).as_secs();
-            info!(group = %self.id, member = %agent, seconds, "member ejected, opens on it failed again and again");
+            info!(group = %self.id, %agent, duration_seconds = seconds, "agent ejected from load balancing after repeated session failures");
         }
     }
 
@@ -371,8 +371,8 @@ impl Member {
         }
         let came = self.tunnels.is_empty() || restarted;
         for old in self.tunnels.extract_if(.., |old| fenced(old)) {
-            debug!(member = %old.agent, tunnel = old.number, slot = old.hello.slot, "tunnel fenced by a newer one");
-            old.handle.close(CloseReason::Fenced, "a newer connection of this agent took its place");
+            debug!(agent = %old.agent, tunnel = old.number, slot = old.hello.slot, "tunnel replaced by a newer connection");
+            old.handle.close(CloseReason::Fenced, "replaced by a newer connection from the same agent");
         }
         Ok(came)
     }

@@ -238,11 +238,11 @@ mod tests {
             judgement.members[&agent(3)].clone()
         };
         let table: [(_, &str); 4] = [
-            ([(true, Some(&[2][..])), (true, Some(&[1])), (false, None)], "none of 2 members hears it"),
-            ([(true, Some(&[2, 3])), (true, Some(&[1])), (false, None)], "it lives, 1 of 2 members hear it"),
+            ([(true, Some(&[2][..])), (true, Some(&[1])), (false, None)], "unreachable from 2 peers"),
+            ([(true, Some(&[2, 3])), (true, Some(&[1])), (false, None)], "reachable from 1 of 2 peers"),
             // The report of a member without a tunnel is old and does not count.
-            ([(false, Some(&[2, 3])), (true, Some(&[1])), (false, None)], "none of 1 members hears it"),
-            ([(true, None), (true, None), (false, None)], "no other member that could say"),
+            ([(false, Some(&[2, 3])), (true, Some(&[1])), (false, None)], "unreachable from 1 peer"),
+            ([(true, None), (true, None), (false, None)], "no peers are available"),
         ];
         for (members, expected) in table {
             let told = told(members);

@@ -27,17 +27,16 @@ const COMES_WITHIN: Duration = Duration::from_millis(1_500);
 /// People wait for the whole answer for 10 s: one slow member must not keep the others' words back.
 const LOOK_WITHIN: Duration = Duration::from_secs(8);
 /// Added to the message of a member that cannot decide, when another member may.
-const NOT_ALONE: &str =
-    " (another member was asked as well and may have got it: the change may still be made)";
+const NOT_ALONE: &str = " (the request was also sent to another agent, so the change may still be applied)";
 
 /// Why a group gave no answer.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ProposeError {
-    #[error("no member of the group has a tunnel to this gateway, or to another one that it reaches")]
+    #[error("no agents in the group are connected to this gateway or to a reachable peer gateway")]
     NoMember,
-    #[error("group did not answer within {} ms; the change may still be made", after.as_millis())]
+    #[error("the group did not respond within {}; the change may still be applied", warren_core::text::duration(*after))]
     TimedOut { after: Duration },
-    #[error("no member answered ({members} tried), the last one said: {last}; the change may still be made")]
+    #[error("no agent responded ({members} tried, last error: {last}); the change may still be applied")]
     Unreachable { members: usize, last: String },
 }
 
@@ -113,10 +112,10 @@ impl Registry {
             let (result, detail) = match timeout_at(begun + LOOK_WITHIN, client.probe(request)).await {
                 Ok(Ok(found)) => return (member, found.into_inner()),
                 Ok(Err(status)) if status.code() == Code::Unimplemented => {
-                    ("unknown", "the agent's version cannot try it".to_owned())
+                    ("unknown", "this agent version does not support on-demand checks".to_owned())
                 }
                 Ok(Err(status)) => ("unreachable", status.message().to_owned()),
-                Err(_) => ("timeout", "the agent did not answer".to_owned()),
+                Err(_) => ("timeout", "the agent did not respond".to_owned()),
             };
             let took_us = u64::try_from(begun.elapsed().as_micros()).unwrap_or(u64::MAX);
             (member, v1::ProbeResponse { result: result.to_owned(), detail, duration_us: took_us })
@@ -134,7 +133,7 @@ impl Registry {
         let (_, mut client) = controls.into_iter().find(|(id, _)| *id == agent)?;
         let answered = timeout_at(Instant::now() + LOOK_WITHIN, client.log(request)).await;
         let answered =
-            answered.unwrap_or_else(|_| Err(Status::deadline_exceeded("the agent did not answer")));
+            answered.unwrap_or_else(|_| Err(Status::deadline_exceeded("the agent did not respond")));
         Some(answered.map(tonic::Response::into_inner))
     }
 
@@ -246,9 +245,9 @@ fn doubt(response: &mut v1::ProposeResponse) {
 }
 
 fn refused(group: GroupId, member: AgentId, status: &Status) -> String {
-    debug!(%group, %member, code = ?status.code(), message = status.message(), "control call failed");
+    debug!(%group, agent = %member, code = i32::from(status.code()), error = status.message(), "control request failed");
     match status.code() {
-        Code::Unknown | Code::Unavailable => format!("its tunnel broke ({})", status.message()),
+        Code::Unknown | Code::Unavailable => format!("tunnel lost: {}", status.message()),
         _ => status.message().to_owned(),
     }
 }
@@ -308,7 +307,7 @@ mod tests {
             v1::Failed { reason: "no_quorum".into(), message: message.clone(), maybe_applied: false };
         let Outcome::Failed(doubted) = told(Outcome::Failed(failed)) else { panic!("it is no decision") };
         assert_eq!((doubted.reason.as_str(), doubted.maybe_applied), ("no_quorum", true));
-        assert!(doubted.message.starts_with(&message) && doubted.message.contains("may still be made"));
+        assert!(doubted.message.starts_with(&message) && doubted.message.contains("may still be applied"));
         assert_eq!(told(Outcome::Failed(doubted.clone())), Outcome::Failed(doubted), "said once");
         assert_eq!(told(Outcome::Revision(7)), Outcome::Revision(7), "a decision is one");
     }

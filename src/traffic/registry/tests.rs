@@ -265,7 +265,7 @@ async fn a_member_that_is_drained_for_a_drill_gets_nothing_new() {
     registry.begin_drill(group(), agent(1), Out::Drained, SOON).unwrap();
     assert_eq!(takers(), [agent(2)].into());
     let judgement = judge(registry.group(group()).as_deref(), &[]);
-    assert_eq!(judgement.members[&agent(1)].reason, "out for a drill");
+    assert_eq!(judgement.members[&agent(1)].reason, "out of service for a drill");
     registry.end_drill(group(), agent(1));
     assert_eq!(takers().len(), 2);
 }

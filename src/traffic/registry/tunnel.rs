@@ -34,13 +34,13 @@ pub struct Tunnel {
 /// Why the registry refuses a tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum NotAdmitted {
-    #[error("agent was revoked")]
+    #[error("the agent has been revoked")]
     Revoked,
-    #[error("a newer connection of this agent is here already")]
+    #[error("the agent already has a newer connection to this gateway")]
     Stale,
-    #[error("agent has {SLOTS_MAX} tunnels to this gateway already")]
+    #[error("the agent already has the maximum of {SLOTS_MAX} tunnels to this gateway")]
     TooMany,
-    #[error("agent is out for a drill")]
+    #[error("the agent is out of service for a drill")]
     Drill,
 }
 

@@ -149,7 +149,7 @@ impl LineFile {
         if let Err(error) = written
             && !self.failed
         {
-            warn!(path = %self.path.display(), error = &error as &dyn Error, "sessions are not written down");
+            warn!(path = %self.path.display(), error = &error as &dyn Error, "failed to write session records");
         }
         (self.failed, self.torn) = (failed, failed);
         // A full disk must not make the file turn, which deletes the former one.

@@ -106,7 +106,7 @@ impl Entry {
     /// The session is open on another gateway, which has the record of its member.
     pub(crate) fn passed_on(&self, gateway: GatewayId, meter: Arc<Meter>) {
         self.opened(|live| {
-            (live.record.member, live.record.member_name) = (None, format!("at {gateway}"));
+            (live.record.member, live.record.member_name) = (None, format!("via {gateway}"));
             live.meter = Some(meter);
         });
     }
@@ -192,8 +192,8 @@ impl Entry {
 impl Drop for Entry {
     fn drop(&mut self) {
         let (failure, detail) = match self.by_caller.load(Relaxed) {
-            true => (Failure::CallerGone, "caller left before it was open"),
-            false => (Failure::Stopping, "gateway stopped"),
+            true => (Failure::CallerGone, "caller disconnected before the session opened"),
+            false => (Failure::Stopping, "gateway shut down"),
         };
         self.close(Outcome::NotOpened(failure), detail.to_owned());
     }

@@ -29,7 +29,7 @@ pub(super) fn open(path: &Path, now: SystemTime) -> (Vec<SessionRecord>, Option<
         warn!(
             path = %path.display(),
             error = error as &dyn Error,
-            "failed sessions are not kept over a restart"
+            "cannot persist the history of failed sessions; it will be lost on restart"
         );
     };
     let mut records = Vec::new();

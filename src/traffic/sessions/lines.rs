@@ -101,7 +101,7 @@ impl Lines {
                 bytes_up = line.bytes_up,
                 bytes_down = line.bytes_down,
                 outcome = line.outcome.as_str(),
-                "session has ended"
+                "session ended"
             ),
             Self::File(file) => file.add(line),
         }

@@ -112,7 +112,7 @@ impl TryFrom<String> for Outcome {
     fn try_from(word: String) -> Result<Self, String> {
         Self::all_ends()
             .find(|end| end.as_str() == word)
-            .ok_or_else(|| format!("`{word}` is no end of a session"))
+            .ok_or_else(|| format!("unknown session outcome `{word}`"))
     }
 }
 

@@ -136,7 +136,7 @@ fn a_request_stands_in_its_record_once_however_it_ends() {
     for (end, detail) in [
         (Some("POST /reindex 200"), "POST /reindex 200"),
         (Some("agent lost"), "POST /reindex: agent lost"),
-        (None, "POST /reindex: gateway stopped"),
+        (None, "POST /reindex: gateway shut down"),
     ] {
         let entry = begin(&log);
         entry.tries(AgentId::from_random(2), "a".into());

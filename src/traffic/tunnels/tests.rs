@@ -44,7 +44,7 @@ async fn a_tunnel_that_pings_but_does_not_carry_data_is_recycled() {
     until("it is verified", || registry.group(group()).is_some()).await;
     // Two echoes of two seconds each are missed.
     let closed = timeout(Duration::from_secs(8), far.closed()).await.unwrap();
-    assert_eq!((closed.reason, closed.detail.as_str()), (CloseReason::NotAlive, "does not carry data"));
+    assert_eq!((closed.reason, closed.detail.as_str()), (CloseReason::NotAlive, "echo check failed"));
     until("it is forgotten", || registry.tunnels().is_empty()).await;
 }
 

@@ -285,7 +285,7 @@ async fn a_collector_of_a_root_of_its_own_gets_spans_with_the_token_of_the_hour(
     // Without the token's file, no message is sent.
     fs::remove_file(&token).unwrap();
     tell(&tracer, 1);
-    log.has(&format!("cannot read the value of `authorization` in `{}`", token.display())).await;
+    log.has(&format!("failed to read the value of header `authorization` from `{}`", token.display())).await;
     assert_eq!(collector.tokens.lock().unwrap().len(), 2);
     fs::write(&token, "Bearer hush-3").unwrap();
     collector.has(3).await;

@@ -439,6 +439,6 @@ mod tests {
     #[test]
     fn an_unknown_member_id_is_refused() {
         let wire = v1::GroupSnapshot { member: "bob".into(), ..Default::default() };
-        assert!(read_snapshot(&wire).unwrap_err().to_string().contains("`bob` is not an agent id"));
+        assert!(read_snapshot(&wire).unwrap_err().to_string().contains("`bob` is not an agent ID"));
     }
 }

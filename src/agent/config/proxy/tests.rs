@@ -97,7 +97,7 @@ fn mistakes_are_told_together_and_without_secrets() {
             vec![
                 "3 mistakes",
                 "proxy.url: not a proxy, expected http://",
-                "proxy.no_proxy[0]: `a b` is not a pattern",
+                "proxy.no_proxy[0]: invalid pattern `a b`",
                 "proxy.urls: unknown key, did you mean `url`?",
             ],
         ),

@@ -13,12 +13,12 @@ const WRONG_PASSWORD: &str = "28P01";
 const NOT_NOW: &str = "57P03";
 
 pub(super) fn no_tls() -> Refusal {
-    Refusal::new(NO_LOGIN, "this gateway takes logins over TLS only: connect with sslmode=require or better")
+    Refusal::new(NO_LOGIN, "this gateway requires TLS; connect with sslmode=require or stricter")
 }
 
 /// For clients of MySQL, whose words for TLS differ.
 pub(super) fn no_tls_asked() -> Refusal {
-    Refusal::new(NO_LOGIN, "this gateway takes logins over TLS only: turn TLS on in your program")
+    Refusal::new(NO_LOGIN, "this gateway requires TLS; enable TLS in your client")
 }
 
 /// For a login that shows something else than a password.
@@ -28,24 +28,24 @@ pub(super) fn no_password(error: &impl std::error::Error) -> Refusal {
 
 /// Some programs send an empty password in place of one that is too long for them.
 pub(super) fn no_token_received() -> Refusal {
-    Refusal::new(WRONG_PASSWORD, "no token received: the password must be a caller's token")
+    Refusal::new(WRONG_PASSWORD, "empty password; use a caller token as the password")
 }
 
 pub(super) fn full() -> Refusal {
-    Refusal::new(TOO_MANY, "too many callers log in at this moment")
+    Refusal::new(TOO_MANY, "too many concurrent logins; try again later")
 }
 
 pub(super) fn lost() -> Refusal {
-    Refusal::new(NOT_NOW, "connection to the site was lost during the login")
+    Refusal::new(NOT_NOW, "lost the connection to the site during login")
 }
 
 /// The caller was told what the server no longer says.
 pub(super) fn changed() -> Refusal {
-    Refusal::new(NOT_NOW, "the server's settings have just changed: connect again")
+    Refusal::new(NOT_NOW, "the database server's settings changed during login; reconnect")
 }
 
 pub(super) fn late() -> Refusal {
-    Refusal::new(NO_LOGIN, "no token came in time")
+    Refusal::new(NO_LOGIN, "timed out waiting for a token")
 }
 
 pub(super) fn malformed(error: &FrontError) -> Refusal {
@@ -76,7 +76,7 @@ pub(super) fn of(refused: &Refused) -> Refusal {
         | Refused::Upgrade(_) => NO_LOGIN,
     };
     let message = match refused {
-        Refused::NoToken => "the password must be a caller's token".to_owned(),
+        Refused::NoToken => "token required; use a caller token as the password".to_owned(),
         refused => refused.to_string(),
     };
     Refusal::new(code, message)
@@ -88,6 +88,6 @@ pub(super) fn not_opened(not: &NotOpened) -> Refusal {
         Failure::Answered(OpenResult::Denied) | Failure::CallerDenied => NO_LOGIN,
         _ => NOT_NOW,
     };
-    let detail = format!("Reason {}, Warren session {}.", not.failure.as_str(), not.session);
+    let detail = format!("Reason: {}. Warren session ID: {}.", not.failure.as_str(), not.session);
     Refusal { detail, ..Refusal::new(code, not.detail.clone()) }
 }

@@ -80,11 +80,11 @@ impl Shared {
         let talked = tokio::select! {
             talked = timeout(LOGIN_WITHIN, talk) => talked.unwrap_or_else(|_| {
                 refused_call("login_timeout");
-                Ok(Talked::Denied("the caller did not log in in time".to_owned()))
+                Ok(Talked::Denied("timed out waiting for the caller to log in".to_owned()))
             }),
             () = crowded => {
                 refused_call("login_evicted");
-                Ok(Talked::Denied("others came while the caller did not log in".to_owned()))
+                Ok(Talked::Denied("login aborted because too many logins were pending".to_owned()))
             }
         };
         drop(share);
@@ -97,7 +97,7 @@ impl Shared {
             Ok(Talked::Denied(detail)) => call.deny(detail),
             Err(error) => {
                 refused_call("login_protocol_error");
-                debug!(%from, error = &error as &dyn std::error::Error, "no login");
+                debug!(remote_addr = %from, error = &error as &dyn std::error::Error, "database login failed");
                 call.deny(error.to_string());
             }
         }

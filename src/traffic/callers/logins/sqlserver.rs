@@ -212,7 +212,7 @@ impl Shared {
 
 fn not_heard<T>(error: &FrontError, from: SocketAddr) -> Option<T> {
     refused_call("login_protocol_error");
-    debug!(%from, error = error as &dyn std::error::Error, "no login");
+    debug!(remote_addr = %from, error = error as &dyn std::error::Error, "database login failed");
     None
 }
 

@@ -155,7 +155,7 @@ impl Visit {
             let request = Request::from_parts(head.clone(), body.take().unwrap_or_default());
             match self.send(request, calling, preface).await {
                 Err(Failed::Lost { session, detail }) if left > 0 => {
-                    debug!(session, detail, "request is sent again");
+                    debug!(session, detail, "retrying request");
                     left -= 1;
                 }
                 outcome => return outcome,
@@ -180,7 +180,7 @@ impl Visit {
             Ok(response) => Some(Answered { response, lent }),
             Err(error) => {
                 let detail = told(&error);
-                debug!(session = lent.id(), detail, "session ended while it waited");
+                debug!(session = lent.id(), detail, "pooled session closed before responding");
                 lent.end(Outcome::Cut(ResetReason::TargetReset), detail);
                 None
             }
@@ -335,11 +335,8 @@ impl Failed {
             }
             Self::Lost { session, .. } => (StatusCode::BAD_GATEWAY, "no_response", *session),
         };
-        let text = format!(
-            "no answer from {} to {said}: {} (session {session})",
-            aim.faces.authority(),
-            self.detail()
-        );
+        let text =
+            format!("{said} to {} failed: {} (session {session})", aim.faces.authority(), self.detail());
         let mut response = ends::refused(status, reason, &text);
         if status == StatusCode::SERVICE_UNAVAILABLE {
             response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));

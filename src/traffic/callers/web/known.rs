@@ -82,7 +82,7 @@ impl Shared {
 
     async fn pass_unread(&self, (who, _): Known, from: SocketAddr, wanted: Wanted) -> Option<Call> {
         let called = self.dispatcher.call(wanted, Calling { from, name: who.name }, Kind::Plain).await;
-        called.inspect_err(|failed| debug!(%from, detail = failed.detail, "no session for a caller")).ok()
+        called.inspect_err(|failed| debug!(remote_addr = %from, detail = failed.detail, "failed to open session for caller")).ok()
     }
 }
 

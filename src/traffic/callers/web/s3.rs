@@ -50,7 +50,7 @@ pub(super) fn unless_old(response: Response<Body>) -> Response<Body> {
     if headers.contains_key(REQUEST_ID) || headers.contains_key("warren-reason") {
         return response;
     }
-    let text = "the agent is too old for S3: update it to the gateway's version";
+    let text = "this agent version does not support S3; upgrade the agent to the gateway's version";
     ends::refused(StatusCode::SERVICE_UNAVAILABLE, "agent_too_old", text)
 }
 
