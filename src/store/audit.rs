@@ -23,7 +23,7 @@ const CHANGES_BYTES_MAX: usize = 4_096;
 const MADE: &str = "+ revision ";
 
 /// Marks a change that got no answer: it may have been made.
-pub const UNSURE: &str = "? may have been made";
+pub const UNSURE: &str = "? may have been applied";
 
 /// The line in the audit that names the new revision of a config.
 pub fn made(revision: u64) -> String {
@@ -116,7 +116,17 @@ pub fn cut(changes: &[String]) -> Vec<String> {
 pub async fn add(store: &dyn Store, entry: AuditRecord) {
     if let Err(error) = store.add_audit(&entry).await {
         audit_lost(AuditLost::Store, 1);
-        error!(error = causes(&error), ?entry, "cannot write audit");
+        error!(
+            error = causes(&error),
+            actor = entry.who,
+            actor_id = entry.who_id,
+            remote_addr = entry.address,
+            action = entry.action,
+            subject = entry.subject,
+            outcome = entry.outcome,
+            changes = entry.changes.join("; "),
+            "failed to write audit log entry"
+        );
     }
 }
 

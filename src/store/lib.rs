@@ -45,44 +45,45 @@ pub use user::{FormerToken, UserRecord, UserRole, UserRoleError, UserToken};
 /// Why the store refused or failed. Nothing was changed, except perhaps with `Away`.
 #[derive(Debug, Error)]
 pub enum StoreError {
-    #[error("{what} `{name}` exists already")]
+    #[error("{what} `{name}` already exists")]
     Taken { what: &'static str, name: String },
-    #[error("there is no {what} `{name}`")]
+    #[error("{what} `{name}` not found")]
     Unknown { what: &'static str, name: String },
-    #[error("customer `{name}` still has groups, delete them first")]
+    #[error("customer `{name}` still has groups; delete them first")]
     CustomerInUse { name: String },
-    #[error("`{name}` is the last admin: nobody could make another, create one first")]
+    #[error("`{name}` is the last admin; create another admin first")]
     LastAdmin { name: String },
     /// The database was not reached, or did not answer in time. The request may still have been carried out.
-    #[error("store cannot {act}, its database does not answer")]
+    #[error("failed to {act}: the store's database is unavailable")]
     Away {
         act: &'static str,
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    #[error("store cannot {act}")]
+    #[error("failed to {act}: database error")]
     Database {
         act: &'static str,
         #[source]
         source: sqlx::Error,
     },
-    #[error("store holds {what} that cannot be read: {found}")]
+    #[error("the store contains an invalid value for {what}: {found}")]
     Corrupt { what: &'static str, found: String },
     #[error(
-        "store holds {what} already: only an empty one is imported into, before a gateway's first start on it"
+        "the store is not empty (table `{what}` has rows); import into an empty store, before any gateway \
+         has started on it"
     )]
     NotEmpty { what: &'static str },
-    #[error("store `{path}` has no tables of a gateway yet")]
+    #[error("store `{path}` has not been initialized by a gateway")]
     NoTables { path: String },
-    #[error("store `{path}` has the tables of another version, start a gateway of this version on it first")]
+    #[error("store `{path}` has a different schema version; start this version of the gateway on it first")]
     OtherTables { path: String },
-    #[error("store `{path}` does not answer")]
+    #[error("store `{path}` is unavailable")]
     OpenAway {
         path: String,
         #[source]
         source: sqlx::Error,
     },
-    #[error("store `{path}` cannot be opened")]
+    #[error("failed to open store `{path}`")]
     Open {
         path: String,
         #[source]

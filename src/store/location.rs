@@ -9,9 +9,9 @@ use crate::PostgresUrl;
 /// Why a text is not a store location. No variant repeats a password.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum LocationError {
-    #[error("`{0}` is not a store, expected sqlite:PATH or postgres://USER@HOST:PORT/DATABASE")]
+    #[error("invalid store URL `{0}`: expected sqlite:PATH or postgres://USER@HOST:PORT/DATABASE")]
     Store(String),
-    #[error("not a store in PostgreSQL, expected postgres://USER@HOST:PORT/DATABASE: {0}")]
+    #[error("invalid PostgreSQL URL: {0} (expected postgres://USER@HOST:PORT/DATABASE)")]
     Postgres(&'static str),
 }
 

@@ -138,25 +138,29 @@ pub struct Enrolled {
 /// Why a correctly signed token does not enrol an agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum EnrolRefusal {
-    #[error("registration token is not known to this gateway's store, make a new one")]
+    #[error("the registration token is unknown to this gateway; create a new one")]
     UnknownToken,
-    #[error("group of this registration token was deleted")]
+    #[error("the registration token's group has been deleted")]
     GroupGone,
-    #[error("registration token was revoked, make a new one")]
+    #[error("the registration token was revoked; create a new one")]
     Revoked,
-    #[error("tokens of this group were rotated since, make a new one")]
+    #[error(
+        "the registration token is no longer valid because the group's tokens were rotated; create a new one"
+    )]
     Rotated,
-    #[error("registration token has expired, make a new one")]
+    #[error("the registration token has expired; create a new one")]
     Expired,
-    #[error("registration token has been used up, make a new one or one with more uses")]
+    #[error("the registration token has reached its maximum number of uses; create a new one")]
     UsedUp,
-    #[error("agent of this key was revoked, it must make a new key")]
+    #[error(
+        "this private key belongs to a revoked agent; clear the agent's data directory and enroll it again"
+    )]
     AgentRevoked,
     #[error(
-        "identity of {0} was copied, and its key with it: revoke the agent, empty its data folder and enrol it anew"
+        "the identity of agent {0} was cloned; revoke the agent, clear its data directory and enroll it again"
     )]
     AgentCopied(AgentId),
-    #[error("{0} agents of this group wait to be approved already: approve or revoke some")]
+    #[error("too many agents in this group are pending approval ({0}); approve or revoke some first")]
     TooManyWait(u32),
 }
 

@@ -98,7 +98,7 @@ impl FromStr for PostgresUrl {
     fn from_str(text: &str) -> Result<Self, LocationError> {
         let wrong = |why: &'static str| LocationError::Postgres(why);
         let rest = text.strip_prefix("postgres://").or_else(|| text.strip_prefix("postgresql://"));
-        let rest = rest.ok_or_else(|| wrong("it does not begin with postgres://"))?;
+        let rest = rest.ok_or_else(|| wrong("the scheme must be postgres://"))?;
         let (place, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (authority, database) = place.split_once('/').unwrap_or((place, ""));
         let (login, host) = authority.rsplit_once('@').unwrap_or(("", authority));
@@ -110,17 +110,19 @@ impl FromStr for PostgresUrl {
         let odd = |part: &str| part.contains(['@', '/', '#']);
         let parts = [user, password.unwrap_or_default(), host, database];
         if parts.into_iter().any(odd) || query.contains(['@', '#']) {
-            return Err(wrong("percent-encode what is not a letter or digit in user, password and database"));
+            return Err(wrong(
+                "special characters in the user, password and database must be percent-encoded",
+            ));
         }
         if database.is_empty() {
-            return Err(wrong("it names no database"));
+            return Err(wrong("missing database name"));
         }
         let (mut says_sslmode, mut socket) = (false, false);
         for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
             let (key, value) = parameter.split_once('=').unwrap_or((parameter, ""));
             if !PARAMETERS.contains(&key) {
                 return Err(wrong(
-                    "behind the ? may stand host, application_name, sslmode, sslrootcert, sslcert and sslkey",
+                    "only the parameters host, application_name, sslmode, sslrootcert, sslcert and sslkey are supported",
                 ));
             }
             says_sslmode |= key == "sslmode";
@@ -128,15 +130,13 @@ impl FromStr for PostgresUrl {
                 // A machine named here would replace the host before the `/`, and evade the checks below.
                 let folder = ["/", "%2F", "%2f"].iter().any(|root| value.starts_with(root));
                 if !folder {
-                    return Err(wrong(
-                        "host= behind the ? is the folder of a socket, a machine stands before the /",
-                    ));
+                    return Err(wrong("the host parameter must be a Unix socket directory, not a hostname"));
                 }
                 socket = true;
             }
         }
         if host.is_empty() && !socket {
-            return Err(wrong("it names no host"));
+            return Err(wrong("missing host"));
         }
         let at = if login.is_empty() { String::new() } else { format!("{user}@") };
         let question = if query.is_empty() { String::new() } else { format!("?{query}") };

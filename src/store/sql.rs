@@ -91,7 +91,7 @@ impl SqlStore {
             return Err(StoreError::NoTables { path: path() });
         }
         let store = Self::connect(location).await?;
-        let found = sql("tell its version", "SELECT max(version) AS version FROM _sqlx_migrations")
+        let found = sql("read the schema version", "SELECT max(version) AS version FROM _sqlx_migrations")
             .one(&store.database, |row| row.number_optional::<i64>("version"))
             .await;
         let known: &Migrator = match &store.database {

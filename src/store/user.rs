@@ -81,7 +81,7 @@ pub enum UserRole {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("`{0}` is not a role, expected admin, operator or viewer")]
+#[error("invalid role `{0}`: expected admin, operator or viewer")]
 pub struct UserRoleError(String);
 
 impl UserRole {
@@ -119,7 +119,7 @@ mod tests {
         assert!(UserRole::Viewer < UserRole::Operator && UserRole::Operator < UserRole::Admin);
         assert_eq!(
             "root".parse::<UserRole>().unwrap_err().to_string(),
-            "`root` is not a role, expected admin, operator or viewer"
+            "invalid role `root`: expected admin, operator or viewer"
         );
     }
 

@@ -41,7 +41,7 @@ fn each_bad_token_is_refused_with_its_own_reason() {
         line.contains("--name") && !line.contains(&once),
         "the token is in the list of processes: {line}"
     );
-    refused(&site, "second", &once, "used up");
+    refused(&site, "second", &once, "maximum number of uses");
 
     let old = site.token(&[]);
     site.run(&["tokens", "rotate", "--group", GROUP]).ok();

@@ -30,10 +30,10 @@ pub async fn keep(store: Arc<dyn Store>, lifetime: Duration) {
             Ok(0) => {}
             Ok(lost) => warn!(
                 entries = lost,
-                most = ENTRIES_MAX,
-                "audit is too long: oldest entries of those who have most were deleted before their time"
+                limit = ENTRIES_MAX,
+                "audit log is full, evicted the oldest entries from the most active sources"
             ),
-            Err(error) => warn!(error = &error as &dyn Error, "old audit not deleted"),
+            Err(error) => warn!(error = &error as &dyn Error, "failed to delete expired audit log entries"),
         }
     }
 }

@@ -62,7 +62,7 @@ pub(super) async fn approve(on: &Database, id: AgentId, now_s: u64) -> Result<bo
 
 pub(super) async fn hold(on: &Database, id: AgentId, before: &str, serial: &str, now_s: u64) -> Result<bool> {
     let held = sql(
-        "record which certificate is held",
+        "record an agent's current certificate",
         "UPDATE agents SET last_credential = $1, last_credential_s = $2, \
          confirmed_generation = CASE WHEN serial = $1 THEN issued_generation ELSE confirmed_generation END \
          WHERE id = $3 AND last_credential = $4",
@@ -78,7 +78,7 @@ pub(super) async fn hold(on: &Database, id: AgentId, before: &str, serial: &str,
 
 pub(super) async fn mark_copied(on: &Database, id: AgentId, now_s: u64) -> Result<bool> {
     let marked =
-        sql("record a copied identity", "UPDATE agents SET cloned_s = $1 WHERE id = $2 AND cloned_s IS NULL")
+        sql("record a cloned identity", "UPDATE agents SET cloned_s = $1 WHERE id = $2 AND cloned_s IS NULL")
             .bind(now_s)
             .bind(id.to_string())
             .execute(on)

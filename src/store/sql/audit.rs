@@ -10,7 +10,7 @@ const BATCH: u64 = 1_000;
 
 pub(super) async fn add(on: &Database, entry: &AuditRecord) -> Result<()> {
     sql(
-        "write audit",
+        "write an audit log entry",
         "INSERT INTO audit (at_ms, actor, actor_id, address, action, subject, outcome, changes, customer, group_id, source) \
          VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)",
     )
@@ -63,14 +63,15 @@ pub(super) async fn list(on: &Database, filter: &AuditFilter) -> Result<Vec<Audi
     let limit = wanted.pop().unwrap_or_default();
     let text =
         format!("SELECT * FROM audit WHERE {} ORDER BY number DESC LIMIT {limit}", wanted.join(" AND "));
-    let statement =
-        values.into_iter().fold(sql("list audit", text), |statement, value| statement.bind(value));
+    let statement = values
+        .into_iter()
+        .fold(sql("list audit log entries", text), |statement, value| statement.bind(value));
     statement.all(on, read).await
 }
 
 pub(super) async fn forget(on: &Database, before_ms: u64) -> Result<u64> {
     let oldest = "SELECT number FROM audit WHERE at_ms < $1 ORDER BY at_ms LIMIT $2";
-    sql("delete old audit", format!("DELETE FROM audit WHERE number IN ({oldest})"))
+    sql("delete expired audit log entries", format!("DELETE FROM audit WHERE number IN ({oldest})"))
         .bind(before_ms)
         .bind(BATCH)
         .execute(on)
@@ -79,7 +80,7 @@ pub(super) async fn forget(on: &Database, before_ms: u64) -> Result<u64> {
 
 /// Counts first, while others can still write.
 pub(super) async fn make_room(on: &Database, entries_max: u64) -> Result<u64> {
-    let act = "make room in audit";
+    let act = "evict audit log entries";
     let count = sql(act, "SELECT count(*) AS entries FROM audit").one(on, |row| row.number::<u64>("entries"));
     let excess = count.await?.unwrap_or_default().saturating_sub(entries_max);
     if excess == 0 {

@@ -64,7 +64,10 @@ impl Bell {
         let task = tokio::spawn(async move {
             loop {
                 let Err(error) = listen(&url, patience, &rings).await;
-                debug!(error = &error as &dyn std::error::Error, "news are not heard, listening again");
+                debug!(
+                    error = &error as &dyn std::error::Error,
+                    "lost the store's change notification connection, reconnecting"
+                );
                 sleep(AGAIN_AFTER).await;
             }
         });

@@ -71,7 +71,7 @@ pub(super) async fn by_name(on: &Database, name: &Name) -> Result<Vec<CallerReco
 
 pub(super) async fn update(on: &Database, caller: &CallerRecord) -> Result<()> {
     let updated =
-        sql("change what a caller may use", "UPDATE callers SET allowed_resources = $1 WHERE id = $2")
+        sql("update a caller's allowed resources", "UPDATE callers SET allowed_resources = $1 WHERE id = $2")
             .bind(written(&caller.allow))
             .bind(caller.id.to_string())
             .execute(on)
@@ -99,10 +99,7 @@ pub(super) async fn delete(on: &Database, id: CallerId) -> Result<()> {
 }
 
 pub(super) async fn forget(on: &Database, before_s: u64) -> Result<u64> {
-    sql("forget callers that have ended", "DELETE FROM callers WHERE expires_s < $1")
-        .bind(before_s)
-        .execute(on)
-        .await
+    sql("delete expired callers", "DELETE FROM callers WHERE expires_s < $1").bind(before_s).execute(on).await
 }
 
 pub(super) async fn good_tokens(

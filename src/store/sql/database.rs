@@ -227,7 +227,7 @@ impl Drop for Lent {
 
 async fn within<T>(patience: Duration, answer: impl Future<Output = sqlx::Result<T>>) -> sqlx::Result<T> {
     let silent = |_| {
-        let told = format!("no answer within {} s", patience.as_secs());
+        let told = format!("query timed out after {}s", patience.as_secs());
         sqlx::Error::Io(io::Error::new(io::ErrorKind::TimedOut, told))
     };
     timeout(patience, answer).await.map_err(silent)?
@@ -237,7 +237,7 @@ async fn within<T>(patience: Duration, answer: impl Future<Output = sqlx::Result
 pub(super) fn failed(act: &'static str, source: sqlx::Error) -> StoreError {
     match source {
         sqlx::Error::PoolTimedOut => {
-            let told = format!("no connection within {} s", LEND_WITHIN.as_secs());
+            let told = format!("connection timed out after {}s", LEND_WITHIN.as_secs());
             StoreError::Away { act, source: io::Error::new(io::ErrorKind::TimedOut, told).into() }
         }
         source if is_away(&source) => StoreError::Away { act, source: source.into() },

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{EnrolRefusal, Enrolled, GroupRecord, NewAgent, Result, StoreError, TokenState};
 
-const ACT: &str = "enrol an agent";
+const ACT: &str = "enroll an agent";
 /// The most agents of one group that may wait for approval. Anybody with the token can add some.
 const WAITING_MAX: u32 = 1_000;
 

@@ -26,18 +26,19 @@ pub(super) async fn publish(on: &Database, mut work: Work, act: &'static str) ->
 }
 
 pub(super) async fn news(on: &Database) -> Result<u64> {
-    let number =
-        sql("tell the news", "SELECT number FROM change_counter").one(on, |row| row.number("number")).await?;
+    let number = sql("read the change counter", "SELECT number FROM change_counter")
+        .one(on, |row| row.number("number"))
+        .await?;
     Ok(number.unwrap_or_default())
 }
 
 pub(super) async fn news_beside_views(on: &Database) -> Result<u64> {
-    let asked = sql("tell the news", "SELECT number - view_changes AS number FROM change_counter");
+    let asked = sql("read the change counter", "SELECT number - view_changes AS number FROM change_counter");
     Ok(asked.one(on, |row| row.number("number")).await?.unwrap_or_default())
 }
 
 pub(super) async fn beat(on: &Database, gateway: &GatewayRecord) -> Result<()> {
-    let act = "note that a gateway serves";
+    let act = "record a gateway heartbeat";
     let now = on.clock();
     let again = format!(
         "UPDATE gateways SET last_seen_s = {now} WHERE id = $1 AND url = $2 AND address = $3 AND version = $4 \
@@ -74,7 +75,7 @@ pub(super) async fn beat(on: &Database, gateway: &GatewayRecord) -> Result<()> {
 }
 
 pub(super) async fn leave(on: &Database, gateway: GatewayId) -> Result<()> {
-    let act = "note that a gateway has stopped";
+    let act = "deregister a gateway";
     let mut work = on.begin(act).await?;
     let left =
         sql(act, "DELETE FROM gateways WHERE id = $1").bind(gateway.to_string()).execute(&mut work).await?;

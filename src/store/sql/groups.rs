@@ -94,7 +94,7 @@ pub(super) async fn delete(on: &Database, id: GroupId, now_s: u64) -> Result<Vec
 }
 
 pub(super) async fn claim_founder(on: &Database, group: GroupId, agent: AgentId) -> Result<bool> {
-    let act = "choose a founder";
+    let act = "choose a bootstrap agent";
     let mut work = on.begin(act).await?;
     let claimed = sql(
         act,
@@ -115,7 +115,7 @@ pub(super) async fn claim_founder(on: &Database, group: GroupId, agent: AgentId)
 }
 
 pub(super) async fn mark_founded(on: &Database, group: GroupId, agent: AgentId) -> Result<()> {
-    let act = "mark a group as founded";
+    let act = "mark a group as bootstrapped";
     let mut work = on.begin(act).await?;
     let marked = sql(
         act,

@@ -16,7 +16,7 @@ pub(super) async fn found_again(
     agent: AgentId,
     document: &str,
 ) -> Result<bool> {
-    let act = "found a group again";
+    let act = "bootstrap a group again";
     let mut work = on.begin(act).await?;
     let claimed = sql(
         act,
@@ -46,15 +46,17 @@ pub(super) async fn found_again(
 }
 
 pub(super) async fn list(on: &Database) -> Result<Vec<GroupId>> {
-    let keys: Vec<String> =
-        sql("list groups that inherit", "SELECT key FROM settings WHERE key LIKE 'inheritance %'")
-            .all(on, |row| row.text("key"))
-            .await?;
+    let keys: Vec<String> = sql(
+        "list groups with a config to restore",
+        "SELECT key FROM settings WHERE key LIKE 'inheritance %'",
+    )
+    .all(on, |row| row.text("key"))
+    .await?;
     Ok(keys.iter().filter_map(|key| key.split_once(' ')?.1.parse().ok()).collect())
 }
 
 pub(super) async fn forget(on: &Database, group: GroupId) -> Result<()> {
-    sql("forget what a group has inherited", "DELETE FROM settings WHERE key = $1")
+    sql("delete a group's saved config", "DELETE FROM settings WHERE key = $1")
         .bind(key(group))
         .execute(on)
         .await?;

@@ -15,7 +15,7 @@ pub(super) async fn list(on: &Database) -> Result<Vec<ListenerRecord>> {
 }
 
 pub(super) async fn keep(on: &Database, listener: &ListenerRecord) -> Result<ListenerRecord> {
-    let act = "keep a listener";
+    let act = "save a listener";
     let mut work = on.begin(act).await?;
     let kept = sql(
         act,

@@ -22,12 +22,12 @@ const LIFE_MAX: Duration = Duration::from_secs(1_800);
 pub(super) async fn open(url: &PostgresUrl) -> sqlx::Result<PgPool> {
     let options = options(url)?;
     if matches!(options.get_ssl_mode(), PgSslMode::Require | PgSslMode::Prefer) && url.is_remote() {
-        warn!(store = %url, "store's server is not verified: sslmode=verify-full does that");
+        warn!(store = %url, "the PostgreSQL server certificate is not verified; set sslmode=verify-full");
     }
     // A pool would hide the cause behind a timeout.
     let first = timeout(CONNECT_WITHIN, PgConnection::connect_with(&options)).await;
     let silent = |_| {
-        let told = format!("no connection within {} s", CONNECT_WITHIN.as_secs());
+        let told = format!("connection timed out after {}s", CONNECT_WITHIN.as_secs());
         sqlx::Error::Io(io::Error::new(io::ErrorKind::TimedOut, told))
     };
     first.map_err(silent)??.close().await?;
@@ -59,14 +59,15 @@ pub(super) fn lone_connection(url: &PostgresUrl) -> sqlx::Result<PgPool> {
 
 fn options(url: &PostgresUrl) -> sqlx::Result<PgConnectOptions> {
     let wrong = |why: String| sqlx::Error::Configuration(why.into());
-    let secret = url.secret().map_err(|error| wrong(format!("cannot read the store's password: {error}")))?;
+    let secret =
+        url.secret().map_err(|error| wrong(format!("failed to read the store password: {error}")))?;
     let text = match &secret {
         Secret::Encoded(password) => url.with_login(password),
         Secret::Text(_) | Secret::None => url.shown().to_owned(),
     };
     // The parser's error may quote the password.
     let parsed = PgConnectOptions::from_str(&text);
-    let parsed = parsed.map_err(|_| wrong("its URL is not one of PostgreSQL's".to_owned()))?;
+    let parsed = parsed.map_err(|_| wrong("invalid PostgreSQL URL".to_owned()))?;
     let mut options = match secret {
         Secret::Text(password) => parsed.password(&password),
         Secret::Encoded(_) | Secret::None => parsed,

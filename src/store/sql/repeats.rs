@@ -8,7 +8,7 @@ const KEPT_MS: u64 = 24 * 3_600 * 1_000;
 const KEPT_MAX: u64 = 1_000;
 
 pub(super) async fn begin(on: &Database, change: &Repeatable, now_ms: u64) -> Result<Repeat> {
-    let act = "keep an idempotency key";
+    let act = "save an idempotency key";
     let of_user = |text: &'static str| sql(act, text).bind(change.user.to_string());
     let read = |row: &Row| {
         if row.hash("request")? != change.request {
@@ -38,8 +38,9 @@ pub(super) async fn begin(on: &Database, change: &Repeatable, now_ms: u64) -> Re
 }
 
 pub(super) async fn end(on: &Database, change: &Repeatable, answer: Option<&str>) -> Result<()> {
-    let of_key =
-        |text: &'static str| sql("keep an answer", text).bind(change.user.to_string()).bind(&change.key);
+    let of_key = |text: &'static str| {
+        sql("save the response for an idempotency key", text).bind(change.user.to_string()).bind(&change.key)
+    };
     let end = match answer {
         Some(answer) => {
             of_key("UPDATE idempotency_keys SET response = $3 WHERE user_id = $1 AND key = $2").bind(answer)

@@ -13,7 +13,7 @@ pub(super) async fn get(on: impl Into<On<'_>>, key: &str) -> Result<Option<Strin
 }
 
 pub(super) async fn settle(on: &Database, key: &str, value: &str) -> Result<String> {
-    let act = "keep a setting";
+    let act = "save a setting";
     let mut work = on.begin(act).await?;
     sql(act, "INSERT INTO settings (key, value) VALUES ($1, $2) ON CONFLICT (key) DO NOTHING")
         .bind(key)
@@ -22,7 +22,7 @@ pub(super) async fn settle(on: &Database, key: &str, value: &str) -> Result<Stri
         .await?;
     let kept = get(&mut work, key).await?;
     work.commit().await?;
-    kept.ok_or_else(|| StoreError::Corrupt { what: "settings", found: format!("no `{key}`") })
+    kept.ok_or_else(|| StoreError::Corrupt { what: "settings", found: format!("`{key}` is missing") })
 }
 
 pub(super) async fn replace(on: &Database, key: &str, before: &str, after: &str) -> Result<bool> {

@@ -50,7 +50,7 @@ pub(super) async fn renew(on: &Database, user: &UserRecord) -> Result<()> {
 }
 
 pub(super) async fn sign_in(on: &Database, user: &UserRecord, now_s: u64) -> Result<()> {
-    let act = "sign a person in";
+    let act = "sign in a user";
     let mut work = on.begin(act).await?;
     let before = sql(act, format!("{SELECT} WHERE u.id = $1"))
         .bind(user.id.to_string())
@@ -72,7 +72,7 @@ pub(super) async fn sign_in(on: &Database, user: &UserRecord, now_s: u64) -> Res
 }
 
 pub(super) async fn sign_out(on: &Database, token_hash: &[u8; 32], now_s: u64) -> Result<()> {
-    let act = "sign a person out";
+    let act = "sign out a user";
     let mut work = on.begin(act).await?;
     // The person's other session stays.
     let other = "UPDATE users SET token_hash = previous_token_hash, expires_s = previous_expires_s, previous_token_hash = $3, previous_expires_s = 0 \

@@ -16,7 +16,7 @@ pub(super) async fn list(on: &Database) -> Result<Vec<VoterRecord>> {
         })
     };
     sql(
-        "list views",
+        "list group snapshots",
         "SELECT g.id, g.bootstrap_agent, g.bootstrapped, coalesce(v.epoch, 0) AS epoch, coalesce(v.applied, 0) AS applied \
          FROM groups g LEFT JOIN group_snapshots v ON v.group_id = g.id WHERE g.deleted_s IS NULL",
     )
@@ -33,22 +33,25 @@ pub(super) async fn get(on: &Database, group: GroupId) -> Result<Option<ViewReco
             snapshot: row.get("snapshot")?,
         })
     };
-    sql("read a view", "SELECT epoch, applied, snapshot FROM group_snapshots WHERE group_id = $1")
+    sql("read a group snapshot", "SELECT epoch, applied, snapshot FROM group_snapshots WHERE group_id = $1")
         .bind(group.to_string())
         .one(on, read)
         .await
 }
 
 pub(super) async fn age(on: &Database, group: GroupId) -> Result<(u64, u64)> {
-    let found = sql("read a view's age", "SELECT epoch, applied FROM group_snapshots WHERE group_id = $1")
-        .bind(group.to_string())
-        .one(on, |row| Ok((row.number("epoch")?, row.number("applied")?)))
-        .await?;
+    let found = sql(
+        "read a group snapshot's version",
+        "SELECT epoch, applied FROM group_snapshots WHERE group_id = $1",
+    )
+    .bind(group.to_string())
+    .one(on, |row| Ok((row.number("epoch")?, row.number("applied")?)))
+    .await?;
     Ok(found.unwrap_or_default())
 }
 
 pub(super) async fn keep(on: &Database, view: &ViewRecord) -> Result<bool> {
-    let act = "keep a view";
+    let act = "save a group snapshot";
     let mut work = on.begin(act).await?;
     let kept = sql(
         act,
@@ -80,7 +83,7 @@ pub(super) async fn keep(on: &Database, view: &ViewRecord) -> Result<bool> {
 
 pub(super) async fn accounted(on: &Database, group: GroupId) -> Result<u64> {
     let found = sql(
-        "read how far a group's config was looked through",
+        "read a group's last audited revision",
         "SELECT audited_revision FROM group_snapshots WHERE group_id = $1",
     )
     .bind(group.to_string())
@@ -91,7 +94,7 @@ pub(super) async fn accounted(on: &Database, group: GroupId) -> Result<u64> {
 
 pub(super) async fn account(on: &Database, group: GroupId, from: u64, to: u64) -> Result<bool> {
     let moved = sql(
-        "note how far a group's config was looked through",
+        "save a group's last audited revision",
         "UPDATE group_snapshots SET audited_revision = $3 WHERE group_id = $1 AND audited_revision = $2",
     )
     .bind(group.to_string())

@@ -33,15 +33,15 @@ pub type Counts = BTreeMap<&'static str, usize>;
 /// Why a text is not a valid export.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum WholeError {
-    #[error("is not a store's export: its first line is not one of an export")]
+    #[error("is not a store export: the header line is missing or invalid")]
     NotOne,
-    #[error("is of version {found}, this program reads {VERSION}")]
+    #[error("has export format version {found}, but only version {VERSION} is supported")]
     Version { found: u32 },
-    #[error("is cut short: its last line is missing")]
+    #[error("is truncated: the end marker is missing")]
     CutShort,
-    #[error("has {found} rows, and says that it had {told}")]
+    #[error("has {found} rows, but its end marker declares {told}")]
     Count { told: usize, found: usize },
-    #[error("line {line} cannot be understood: {why}")]
+    #[error("is invalid at line {line}: {why}")]
     Line { line: usize, why: String },
 }
 
@@ -226,7 +226,7 @@ struct End {
 impl SqlStore {
     /// Reads a consistent snapshot of the whole store. Writers continue meanwhile.
     pub async fn export(&self) -> Result<Whole> {
-        let act = "be exported";
+        let act = "export the store";
         let mut work = self.database.begin_whole_read(act).await?;
         let mut rows = Vec::new();
         for table in &TABLES {
@@ -239,7 +239,7 @@ impl SqlStore {
 
     /// Writes everything or nothing. Refused if the store contains anything already.
     pub async fn import(&self, whole: &Whole) -> Result<()> {
-        let act = "be imported into";
+        let act = "import into the store";
         let mut work = self.database.begin_whole_write(act).await?;
         for table in &TABLES {
             let first = sql(act, format!("SELECT 1 AS one FROM {} LIMIT 1", table.name));
@@ -306,8 +306,9 @@ impl Table {
 
     fn parse(&self, mut row: Map<String, Json>) -> Result<Vec<Value>, String> {
         let value = |(name, kind): &(&'static str, Kind)| {
-            let wrong = || format!("`{name}` of {} is not what it should be", self.name);
-            let cell = row.remove(*name).ok_or_else(|| format!("{} has no `{name}`", self.name))?;
+            let wrong = || format!("invalid value for column `{name}` in table {}", self.name);
+            let cell =
+                row.remove(*name).ok_or_else(|| format!("missing column `{name}` in table {}", self.name))?;
             Ok(match (kind, cell) {
                 (Text, Json::Null) => Value::Text(None),
                 (Text, Json::String(text)) => Value::Text(Some(text)),
@@ -319,7 +320,7 @@ impl Table {
         };
         let values = self.columns.iter().map(value).collect::<Result<_, String>>()?;
         match row.keys().next() {
-            Some(more) => Err(format!("{} has a `{more}` that this program does not know", self.name)),
+            Some(more) => Err(format!("unknown column `{more}` in table {}", self.name)),
             None => Ok(values),
         }
     }
@@ -368,14 +369,14 @@ impl Whole {
             match serde_json::from_str(text).map_err(|error| wrong(error.to_string()))? {
                 Line::Row { table, row } => {
                     let known = TABLES.iter().find(|known| known.name == table);
-                    let table = known.ok_or_else(|| wrong(format!("there is no table `{table}`")))?;
+                    let table = known.ok_or_else(|| wrong(format!("unknown table `{table}`")))?;
                     rows.push((table, table.parse(row).map_err(wrong)?));
                 }
                 Line::End { end } if end.rows == rows.len() => return Ok(Self { rows }),
                 Line::End { end } => {
                     return Err(WholeError::Count { told: end.rows, found: rows.len() });
                 }
-                Line::Head { .. } => return Err(wrong("a second beginning".to_owned())),
+                Line::Head { .. } => return Err(wrong("duplicate header line".to_owned())),
             }
         }
         Err(WholeError::CutShort)
