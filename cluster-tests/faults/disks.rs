@@ -41,7 +41,7 @@ pub(super) fn full(seen: &mut Seen) {
         said(own).filter(|said| said.stopped)
     });
     let log = site.agents[0].process.log();
-    assert!(log.contains("takes no part in its group until there is space"), "it says so aloud: {log}");
+    assert!(log.contains("pausing Raft until disk space is available"), "it says so aloud: {log}");
     seen.counted("writes until the disk was full", number);
     seen.told("fault detected", start.elapsed());
     let start = Instant::now();
@@ -131,7 +131,7 @@ pub(super) fn damaged(seen: &mut Seen) {
     let status = agent.process.wait(SOON);
     assert_eq!(status.code(), Some(1), "{}", agent.process.log());
     let log = agent.process.log();
-    assert!(log.contains("is damaged") && log.contains("enrol it again"), "it says what to do: {log}");
+    assert!(log.contains("is corrupt") && log.contains("enroll it again"), "it says what to do: {log}");
     seen.count("panics", log.matches("panicked").count(), 0);
     let start = Instant::now();
     writable(&site, "without-it");

@@ -36,8 +36,8 @@ pub(super) fn leader_killed(seen: &mut Seen) {
     seen.time("writes resume", again, WRITABLE, SOON);
     // The parts of this time, from the survivors' logs.
     let logs = site.agents.iter().map(|agent| agent.process.log()).collect::<String>();
-    let stood = killed.first_after(&logs, "standing for election");
-    let led = killed.last_after(&logs, "leader leader=");
+    let stood = killed.first_after(&logs, "starting leader election");
+    let led = killed.last_after(&logs, "leader changed leader=");
     seen.told("time to start an election", stood);
     seen.told("election duration", led.saturating_sub(stood));
     seen.told("election to first write", again.saturating_sub(led));

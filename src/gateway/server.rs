@@ -74,19 +74,19 @@ const FAILED_SESSIONS: &str = "failed-sessions.jsonl";
 /// Why a gateway does not start.
 #[derive(Debug, Error)]
 pub enum StartError {
-    #[error("gateway cannot be set up")]
+    #[error("failed to initialize the gateway")]
     Setup(#[from] SetupError),
     #[error(transparent)]
     Lock(#[from] LockError),
-    #[error("cannot listen for agents and people")]
+    #[error("failed to start the gateway's main listener")]
     Listen(#[source] IngressError),
-    #[error("cannot tell which address is listened on")]
+    #[error("failed to get the listener's local address")]
     Address(#[source] io::Error),
-    #[error("TLS cannot be set up")]
+    #[error("failed to configure TLS")]
     Tls(#[from] TlsError),
     #[error(
-        "cannot write to `{}`: name a file in session_log whose folder exists and is the gateway's, such as \
-         /var/log/warren/sessions.jsonl",
+        "failed to open access log `{}` (set access_log to a file in an existing directory that the gateway \
+         can write to)",
         path.display()
     )]
     SessionLog {
@@ -94,9 +94,9 @@ pub enum StartError {
         #[source]
         source: io::Error,
     },
-    #[error("store cannot be read")]
+    #[error("failed to read from the store")]
     Store(#[from] StoreError),
-    #[error("a gateway at {url} serves as {id}, too: give each gateway a data directory of its own")]
+    #[error("the gateway at {url} is already using the ID {id}; give each gateway its own data directory")]
     IdInUse { id: GatewayId, url: String },
 }
 
@@ -243,7 +243,7 @@ impl Gateway {
         // Only a shared store has other gateways.
         let linking =
             parts.foundation.store.is_shared().then(|| tokio::spawn(links.run(tokens.drain.clone())));
-        info!(id = %ready.id, listen = %ready.listen, url = %ready.url, "gateway serves");
+        info!(id = %ready.id, listen = %ready.listen, url = %ready.url, "gateway started");
         readiness.send_replace(true);
         tokio::select! {
             () = drain.cancelled() => {}
@@ -266,7 +266,7 @@ impl Gateway {
         drop(timeout(CUT_WITHIN, parts.sessions.flush()).await);
         drop(timeout(CUT_WITHIN, parts.foundation.store.close()).await);
         drop(lock);
-        info!(cut, "gateway stopped");
+        info!(terminated_sessions = cut, "gateway stopped");
         cut
     }
 }
@@ -417,7 +417,7 @@ impl Parts {
         if store.is_shared()
             && let Ok(Err(error)) = timeout(CUT_WITHIN, store.leave(self.record.id)).await
         {
-            warn!(error = &error as &dyn Error, "not noted in the store that this gateway stops");
+            warn!(error = &error as &dyn Error, "failed to deregister gateway from the store");
         }
     }
 
@@ -456,7 +456,7 @@ impl Parts {
     async fn drain(&self, deadline: Duration, stop: &CancellationToken) -> usize {
         let open = self.sessions.open_total();
         if open > 0 && !stop.is_cancelled() {
-            info!(sessions = open, seconds = deadline.as_secs(), "draining");
+            info!(sessions = open, timeout = %warren_core::text::duration(deadline), "draining");
         }
         let mut cut = 0;
         // At the deadline the tunnels cut their sessions, and tell both sides why.
@@ -482,7 +482,7 @@ impl Parts {
         }
         let cut = cut.max(self.sessions.open_total());
         if cut > 0 {
-            warn!(sessions = cut, "sessions cut at the end of the drain");
+            warn!(sessions = cut, "drain timed out, terminating remaining sessions");
         }
         self.tokens.cut.cancel();
         self.neighbours.close();

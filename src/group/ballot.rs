@@ -172,7 +172,7 @@ pub(crate) async fn run(member: Arc<Member>) {
                 let asked = Instant::now();
                 let mut agreed = ask(&member, &roster, last_leader).await;
                 if !agreed && idle_since.elapsed() > UNASKED_AFTER {
-                    tracing::warn!("a majority is in touch and nobody leads: standing without its consent");
+                    tracing::warn!("quorum is reachable but there is no leader, skipping pre-vote");
                     agreed = true;
                 }
                 // Meanwhile this member may have heard a leader or voted for another. Then the answers are
@@ -236,9 +236,9 @@ pub(crate) async fn stand(member: &Member) {
     member.heard.calm(Instant::now());
     metrics::counter!(RAFT_ELECTIONS_TOTAL).increment(1);
     member.stood.fetch_add(1, Relaxed);
-    tracing::info!(me = %member.me(), "standing for election");
+    tracing::info!(agent = %member.me(), "starting leader election");
     if let Err(error) = member.raft.trigger().elect().await {
-        tracing::debug!(%error, "cannot stand: the log has stopped");
+        tracing::debug!(%error, "failed to start election because Raft has stopped");
     }
 }
 

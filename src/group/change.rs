@@ -68,11 +68,11 @@ pub(crate) async fn admit(
     match known {
         Some(known) if known == seat => {}
         Some(_) => {
-            tracing::info!(%agent, address = seat.address, "member moves");
+            tracing::info!(%agent, address = seat.address, "updating member address");
             commit(member, ChangeMembers::SetNodes(seats), deadline).await?;
         }
         None => {
-            tracing::info!(%agent, name = seat.name, address = seat.address, "member comes as a learner");
+            tracing::info!(%agent, name = seat.name, address = seat.address, "adding learner");
             commit(member, ChangeMembers::AddNodes(seats), deadline).await?;
         }
     }
@@ -117,7 +117,7 @@ pub(crate) async fn remove(
         write(member, Proposal { request, author, through: None, at_ms: 0, command }, deadline).await?
     };
     if answer.is_ok() {
-        tracing::info!(agent = %leaver, author, "agent is out for good");
+        tracing::info!(agent = %leaver, author, "agent permanently removed from the group");
         unseat(member, &roster, leaver, deadline).await?;
     }
     Ok(answer)
@@ -133,7 +133,7 @@ pub(crate) async fn unseat(
 ) -> Result<(), Denied> {
     may_go(member, roster, leaver)?;
     if roster.voters.contains(&leaver) {
-        tracing::info!(agent = %leaver, "voter leaves");
+        tracing::info!(agent = %leaver, "removing voter");
         let change = ChangeMembers::RemoveVoters([leaver.number()].into());
         if leaver == member.me() {
             // The next leader does the rest.
@@ -142,7 +142,7 @@ pub(crate) async fn unseat(
         commit(member, change, deadline).await?;
     }
     if roster.seats.contains_key(&leaver) {
-        tracing::info!(agent = %leaver, "learner leaves");
+        tracing::info!(agent = %leaver, "removing learner");
         commit(member, ChangeMembers::RemoveNodes([leaver.number()].into()), deadline).await?;
     }
     Ok(())
@@ -150,7 +150,7 @@ pub(crate) async fn unseat(
 
 /// Gives a learner a vote.
 pub(crate) async fn promote(member: &Member, learner: AgentId, deadline: Instant) -> Result<(), Denied> {
-    tracing::info!(agent = %learner, "learner becomes a voter");
+    tracing::info!(agent = %learner, "promoting learner to voter");
     commit(member, ChangeMembers::AddVoterIds([learner.number()].into()), deadline).await
 }
 
@@ -162,7 +162,7 @@ pub(crate) async fn demote(
     deadline: Instant,
 ) -> Result<(), Denied> {
     may_go(member, roster, voter)?;
-    tracing::info!(agent = %voter, "voter was down for long, another gets its vote");
+    tracing::info!(agent = %voter, "demoting unreachable voter to learner");
     commit(member, ChangeMembers::RemoveVoters([voter.number()].into()), deadline).await
 }
 

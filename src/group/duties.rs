@@ -45,6 +45,20 @@ enum Duty {
     Unseat(AgentId),
 }
 
+impl Duty {
+    /// The name used in logs.
+    const fn as_str(self) -> &'static str {
+        match self {
+            Self::EndJoint => "leave_joint_consensus",
+            Self::Record(_) => "record_member",
+            Self::Raise(_) => "raise_feature_level",
+            Self::Promote(_) => "promote_learner",
+            Self::Demote(_) => "demote_voter",
+            Self::Unseat(_) => "remove_member",
+        }
+    }
+}
+
 /// The first duty that is due. Every member supports `level`. `steady` are the learners that have kept up for
 /// long enough, `gone` the voters that have been down for a while. `live` is the number of voters that are
 /// not down.
@@ -117,7 +131,7 @@ fn verdicts(
 ) -> Vec<VerdictChange> {
     let changes = state.members.iter().filter_map(|(agent, record)| {
         let (verdict, detail) =
-            if *agent == me { (Verdict::Up, "leads the group") } else { *judged.get(agent)? };
+            if *agent == me { (Verdict::Up, "group leader") } else { *judged.get(agent)? };
         let changed = record.verdict.verdict != verdict;
         changed.then(|| VerdictChange { member: *agent, resource: None, verdict, detail: detail.to_owned() })
     });
@@ -148,18 +162,18 @@ pub(crate) async fn run(member: Arc<Member>) {
         let down = down_voters(&member);
         let gone = gone.note(&down, now, member.tuning.replace_after);
         if let Err(denied) = act(&member, &steady, (&gone, &down)).await {
-            tracing::debug!(?denied, "a duty was not done; again soon");
+            tracing::debug!(error = %denied, "group maintenance failed, retrying");
         }
     }
 }
 
 async fn tell(member: &Arc<Member>, changes: Vec<VerdictChange>) {
     for change in &changes {
-        tracing::info!(member = %change.member, verdict = change.verdict.as_str(), why = change.detail, "verdict");
+        tracing::info!(agent = %change.member, health = change.verdict.as_str(), reason = change.detail, "agent health changed");
     }
     let deadline = Instant::now() + CHANGE_DEADLINE;
     if let Err(denied) = write_own(member, Command::Verdicts { changes }, deadline).await {
-        tracing::debug!(?denied, "verdicts were not written; again soon");
+        tracing::debug!(error = %denied, "failed to commit health changes, retrying");
     }
 }
 
@@ -198,7 +212,7 @@ async fn act(
     let level = common_level(&roster, member.me(), member.tuning.level, &member.watched.levels());
     let live = roster.voters.iter().filter(|voter| !down.contains(voter)).count();
     let Some(duty) = due(&roster, &member.state(), level, steady, (gone, live)) else { return Ok(()) };
-    tracing::debug!(?duty, "duty");
+    tracing::debug!(task = duty.as_str(), "running group maintenance");
     let deadline = Instant::now() + CHANGE_DEADLINE;
     match duty {
         Duty::EndJoint => change::end_joint(member, deadline).await,
@@ -209,7 +223,7 @@ async fn act(
             change::record(member, &Newcomer { agent, seat, version, level }, deadline).await.map(drop)
         }
         Duty::Raise(level) => {
-            tracing::info!(%level, "all members know this feature level: the group works at it from now on");
+            tracing::info!(feature_level = %level, "raising the group's feature level");
             write_own(member, Command::Level { level }, deadline).await.map(drop)
         }
         Duty::Unseat(agent) => change::unseat(member, &roster, agent, deadline).await,

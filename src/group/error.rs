@@ -9,45 +9,46 @@ use warren_core::id::{AgentId, GroupId};
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    #[error("cannot use the folder {}", path.display())]
+    #[error("failed to access directory {}", path.display())]
     Folder { path: PathBuf, source: io::Error },
-    #[error("{} is open in another process: stop it, or give this agent its own data folder", path.display())]
+    #[error("{} is in use by another process; stop that process or give this agent its own data directory", path.display())]
     InUse { path: PathBuf },
-    #[error("cannot read {}", path.display())]
+    #[error("failed to read {}", path.display())]
     Disk { path: PathBuf, source: Box<dyn std::error::Error + Send + Sync> },
     #[error(
-        "{} is damaged, nothing of it can be trusted: stop this agent, move its data folder away and enrol it again with a \
-         new token; it gets a new id, and the log from the other members",
+        "{} is corrupt; stop this agent, move its data directory aside and enroll it again with a new token \
+         (it will get a new ID and copy the Raft log from its peers)",
         path.display()
     )]
     Damaged { path: PathBuf, source: Box<dyn std::error::Error + Send + Sync> },
     #[error(
-        "{} holds what this program does not know: a newer one has written to it, start that again",
+        "{} was written by a newer version of Warren; upgrade this agent",
         path.display()
     )]
     Newer { path: PathBuf, source: Box<dyn std::error::Error + Send + Sync> },
-    #[error("there is no group's log at {}: its agent has never been a member", path.display())]
+    #[error("no Raft log found at {}; this agent has never joined a group", path.display())]
     NoLog { path: PathBuf },
     #[error(
-        "{} is of epoch {epoch}, its group was recovered without this agent in epoch {newer}: move the data folder away and \
-         enrol this agent again with a new token; it gets a new id",
+        "{} is from epoch {epoch}, but the group was recovered without this agent and is now at epoch \
+         {newer}; move the data directory aside and enroll the agent again with a new token",
         path.display()
     )]
     Superseded { path: PathBuf, epoch: u64, newer: u64 },
     #[error(
-        "{} is of epoch {epoch}, to which no recoveries come: recover another member, or move the data folder away and enrol \
-         this agent again with a new token",
+        "{} has an implausibly high epoch ({epoch}); recover from another agent, or move the data directory \
+         aside and enroll this agent again with a new token",
         path.display()
     )]
     Epoch { path: PathBuf, epoch: u64 },
     #[error(
-        "{} belongs to {agent} of {group}, not to {me} of {mine}: give this agent its own data folder",
+        "{} belongs to agent {agent} in group {group}, not to agent {me} in group {mine}; give this agent \
+         its own data directory",
         path.display()
     )]
     Foreign { path: PathBuf, agent: AgentId, group: GroupId, me: AgentId, mine: GroupId },
-    #[error("{} has format {found}, this program reads {known}: use the newer program", path.display())]
+    #[error("{} has format version {found}, but this agent only supports version {known}; upgrade the agent", path.display())]
     Format { path: PathBuf, found: u32, known: u32 },
-    #[error("cannot start the log")]
+    #[error("failed to start Raft")]
     Start { source: Box<dyn std::error::Error + Send + Sync> },
 }
 
@@ -58,29 +59,33 @@ pub enum ProposeError {
     /// Too few voters are in touch. `sent` means that the proposal reached the leader's log. It may still be
     /// applied when a quorum returns, and repeating it with the same request id is safe.
     #[error(
-        "no quorum: {in_touch} of {voters} voters in touch; edits need {}; sessions go on; bring members back{}",
+        "no quorum: {in_touch} of {voters} voters are reachable and config changes need {}; sessions are not \
+         affected; bring the missing agents back online{}",
         voters / 2 + 1,
-        if *sent { " (this edit may still be applied when they return; asking again with its request id is safe)" }
+        if *sent { " (this change may still be applied later; it is safe to retry with the same request ID)" }
         else { "" }
     )]
     NoQuorum { voters: usize, in_touch: usize, sent: bool },
-    #[error("the group has no leader at the moment: ask again in a second")]
+    #[error("the group currently has no leader; try again shortly")]
     NoLeader,
     #[error(
-        "no answer in time: the edit may still be applied; asking again with the same request id is safe"
+        "request timed out; the change may still be applied, and it is safe to retry with the same request ID"
     )]
     Timeout,
-    #[error("this member has not joined its group yet")]
+    #[error("this agent has not joined its group yet")]
     NotReady,
-    #[error("too many proposals at once: ask again in a second")]
+    #[error("too many changes in progress; try again shortly")]
     Busy,
-    #[error("removing it would leave {in_touch} of {voters} voters in touch: bring another member up first")]
+    #[error(
+        "removing this agent would lose quorum (only {in_touch} of {voters} voters would be reachable); \
+         bring another agent online first"
+    )]
     WouldLoseQuorum { voters: usize, in_touch: usize },
-    #[error("this member has stopped: {0}")]
+    #[error("Raft has stopped on this agent: {0}")]
     Stopped(String),
     #[error(
-        "the leader {leader} did not answer: {reason}; the edit may still be applied, asking again with the same request \
-         id is safe"
+        "the leader {leader} did not respond ({reason}); the change may still be applied, and it is safe to \
+         retry with the same request ID"
     )]
     Transport { leader: AgentId, reason: String },
 }
@@ -115,15 +120,15 @@ impl ProposeError {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum JoinError {
-    #[error("no member to join through: name at least one")]
+    #[error("no peers to join through; at least one is required")]
     NoPeers,
-    #[error("{peer} refused: {reason}")]
+    #[error("{peer} rejected the join request: {reason}")]
     Refused { peer: AgentId, reason: String },
-    #[error("no member let this agent join in time; the last said: {last}")]
+    #[error("timed out joining the group (last error: {last})")]
     Timeout { last: String },
-    #[error("this agent's log belongs to a group already: it cannot found another")]
+    #[error("this agent already belongs to a group and cannot bootstrap another")]
     AlreadyMember,
-    #[error("this member has stopped: {0}")]
+    #[error("Raft has stopped on this agent: {0}")]
     Stopped(String),
 }
 
@@ -136,7 +141,8 @@ mod tests {
         let error = ProposeError::NoQuorum { voters: 3, in_touch: 1, sent: false };
         assert_eq!(
             error.to_string(),
-            "no quorum: 1 of 3 voters in touch; edits need 2; sessions go on; bring members back"
+            "no quorum: 1 of 3 voters are reachable and config changes need 2; sessions are not affected; bring \
+         the missing agents back online"
         );
         assert_eq!(error.reason(), "no_quorum");
         assert!(!error.may_still_be_applied());

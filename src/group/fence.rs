@@ -73,17 +73,18 @@ pub(crate) struct Call {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub(crate) enum Fenced {
     #[error(
-        "{agent} is of epoch {epoch}, its group of epoch {group}: the group was recovered without it, and nothing that it \
-         holds counts; stop that agent, move its data folder away and enrol it again with a new token, it gets a new id"
+        "agent {agent} is at epoch {epoch}, but the group was recovered without it and is now at epoch \
+         {group}; stop that agent, move its data directory aside and enroll it again with a new token"
     )]
     Past { agent: AgentId, epoch: u64, group: u64 },
     #[error(
-        "{agent} says that its group is of epoch {epoch}; this member's is of epoch {group}, and does not believe it"
+        "agent {agent} claims that the group is at epoch {epoch}, but this agent is at epoch {group} and \
+         cannot verify the claim"
     )]
     Claimed { agent: AgentId, epoch: u64, group: u64 },
     #[error(
-        "{0} has lost its log, and with it what it had promised: stop that agent, move the rest of its data folder away and \
-         enrol it again with a new token, it gets a new id; then revoke {0}"
+        "agent {0} has lost its Raft log and cannot safely rejoin; stop that agent, move its data directory \
+         aside, enroll it again with a new token, then revoke {0}"
     )]
     LogLost(AgentId),
 }
@@ -147,13 +148,13 @@ pub(crate) async fn run(member: Arc<Member>) {
     let Some(later) = member.stop.run_until_cancelled(outlived).await else { return };
     member.log.supersede(later);
     if let Some(fenced) = member.fenced() {
-        tracing::error!(reason = %fenced, "this member is out of its group");
+        tracing::error!(error = %fenced, "this agent has been fenced from its group");
     }
     if let Err(error) = member.log.keep_superseded().await {
-        tracing::error!(%error, "that this member is out could not be written down");
+        tracing::error!(%error, "failed to persist fenced state");
     }
     if let Err(error) = member.raft.shutdown().await {
-        tracing::error!(%error, "the log did not stop");
+        tracing::error!(%error, "failed to stop Raft");
     }
 }
 
@@ -234,7 +235,7 @@ mod tests {
     fn a_refusal_tells_of_the_later_epoch() {
         let fenced = Fenced::Past { agent: CALLER, epoch: 1, group: 2 };
         let told = fenced.to_string();
-        assert!(told.contains("move its data folder away and enrol it again"), "{told}");
+        assert!(told.contains("move its data directory aside and enroll it again"), "{told}");
         let status = Status::from(fenced);
         assert_eq!(later_epoch(&status, 1), Some(2));
         assert_eq!(later_epoch(&status, 2), None);

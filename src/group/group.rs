@@ -232,7 +232,7 @@ impl Group {
         let applied = current.wait_for(|current| current.applied.is_some_and(|id| id.index >= index));
         match time::timeout_at(deadline, applied).await {
             Ok(Ok(current)) => Ok(current.state.clone()),
-            Ok(Err(_)) => Err(ProposeError::Stopped("the log has stopped".to_owned())),
+            Ok(Err(_)) => Err(ProposeError::Stopped("the Raft task exited".to_owned())),
             Err(_) => Err(ProposeError::Timeout),
         }
     }
@@ -249,7 +249,7 @@ impl Group {
     pub async fn stopped(&self) -> Option<String> {
         let mut ended = self.ended.clone();
         let ended = ended.wait_for(Option::is_some).await;
-        ended.map_or_else(|_| Some("the member has crashed".to_owned()), |cause| cause.clone().flatten())
+        ended.map_or_else(|_| Some("the Raft task crashed".to_owned()), |cause| cause.clone().flatten())
     }
 
     /// Hands the lead to another voter, if this member leads. Call this before a planned stop: edits are not
@@ -269,13 +269,13 @@ impl Group {
         self.member.stop.cancel();
         self.tasks.close();
         if timeout(STOP_DEADLINE, self.member.raft.shutdown()).await.is_err() {
-            tracing::warn!("the log did not stop in time");
+            tracing::warn!("timed out stopping Raft");
         }
         if timeout(STOP_DEADLINE, self.tasks.wait()).await.is_err() {
-            tracing::warn!("the member's tasks did not stop in time");
+            tracing::warn!("timed out stopping group tasks");
         }
         if timeout(STOP_DEADLINE, self.writer.close()).await.is_err() {
-            tracing::warn!("the log was not closed in time");
+            tracing::warn!("timed out closing the Raft log");
         }
     }
 
@@ -287,7 +287,9 @@ impl Group {
             view.wait_for(|view| view.roles.contains_key(&me) && view.state.members.contains_key(&me));
         match timeout(STOP_DEADLINE, shown).await {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) | Err(_) => Err(JoinError::Stopped("its view has ended".to_owned())),
+            Ok(Err(_)) | Err(_) => {
+                Err(JoinError::Stopped("group state is no longer being updated".to_owned()))
+            }
         }
     }
 

@@ -32,8 +32,8 @@ pub(crate) async fn found(member: &Arc<Member>) -> Result<(), JoinError> {
     let deadline = started + FOUND_DEADLINE;
     let seats: std::collections::BTreeMap<_, _> = [(member.me().number(), member.seat())].into();
     let initialized = timeout_at(deadline, member.raft.initialize(seats)).await;
-    match initialized.map_err(|_| JoinError::Timeout { last: "the own disk is too slow".to_owned() })? {
-        Ok(()) => tracing::info!(group = %member.options.group, me = %member.me(), "group is founded"),
+    match initialized.map_err(|_| JoinError::Timeout { last: "the local disk is too slow".to_owned() })? {
+        Ok(()) => tracing::info!(group = %member.options.group, agent = %member.me(), "group bootstrapped"),
         Err(RaftError::APIError(InitializeError::NotAllowed(_)))
             if member.roster().seats.contains_key(&member.me()) => {}
         Err(RaftError::APIError(_)) => return Err(JoinError::AlreadyMember),
@@ -63,7 +63,7 @@ pub(crate) async fn join(
             return Err(JoinError::Timeout { last });
         }
         if member.stop.run_until_cancelled(sleep(pause)).await.is_none() {
-            return Err(JoinError::Stopped("shut down".to_owned()));
+            return Err(JoinError::Stopped("shutting down".to_owned()));
         }
     }
     let me = member.me();
@@ -74,10 +74,10 @@ pub(crate) async fn join(
     });
     match timeout_at(deadline, seated).await {
         Ok(Ok(_)) => Ok(()),
-        Ok(Err(_)) => Err(JoinError::Stopped("the log has stopped".to_owned())),
-        Err(_) => {
-            Err(JoinError::Timeout { last: "let in, but the log does not arrive at this member".to_owned() })
-        }
+        Ok(Err(_)) => Err(JoinError::Stopped("the Raft task exited".to_owned())),
+        Err(_) => Err(JoinError::Timeout {
+            last: "the join was accepted, but the Raft log was not replicated to this agent".to_owned(),
+        }),
     }
 }
 
@@ -116,7 +116,7 @@ async fn round(member: &Arc<Member>, peers: &[(AgentId, String)], deadline: Inst
         match ask(member, peer, &address, deadline).await {
             Said::In => return Round::In,
             Said::Leader(leader) => {
-                last = format!("{peer} names {} as the leader", leader.0);
+                last = format!("{peer} redirected to leader {}", leader.0);
                 // Each peer names at most one, so the round ends.
                 if leader.0 != member.me() {
                     asking.retain(|(other, _)| *other != leader.0);
@@ -173,7 +173,7 @@ enum Said {
 
 async fn ask(member: &Member, peer: AgentId, address: &str, deadline: Instant) -> Said {
     if member.trust.is_revoked(peer) {
-        return Said::No("it was revoked".to_owned());
+        return Said::No("peer has been revoked".to_owned());
     }
     let mut request = Request::new(JoinRequest {
         envelope: member.pool.envelope(peer, member.log.mark(), 0),
@@ -194,7 +194,7 @@ async fn ask(member: &Member, peer: AgentId, address: &str, deadline: Instant) -
             return Said::Never(status.message().to_owned());
         }
         Ok(Err(status)) => return Said::No(status.message().to_owned()),
-        Err(_) => return Said::No("no answer in time".to_owned()),
+        Err(_) => return Said::No("request timed out".to_owned()),
     };
     // The certificate and the envelope prove who answers at this address.
     if member.roster().seats.contains_key(&peer) {
@@ -205,11 +205,11 @@ async fn ask(member: &Member, peer: AgentId, address: &str, deadline: Instant) -
         Some(Outcome::NotLeader(hint)) => match hint.leader {
             Some(leader) => match leader.id.parse() {
                 Ok(id) => Said::Leader((id, leader.address)),
-                Err(_) => Said::No(format!("names `{}` as the leader", leader.id)),
+                Err(_) => Said::No(format!("invalid leader ID `{}`", leader.id)),
             },
-            None => Said::No("it knows no leader".to_owned()),
+            None => Said::No("no known leader".to_owned()),
         },
         Some(Outcome::Refused(reason)) => Said::Never(reason),
-        None => Said::No("it said nothing".to_owned()),
+        None => Said::No("empty response".to_owned()),
     }
 }

@@ -70,10 +70,12 @@ impl Judge {
 /// (`witnesses`). One witness proves that the member lives: only its path to the leader is cut.
 pub(crate) fn weigh(own: Verdict, witnesses: usize) -> (Verdict, &'static str) {
     match (own, witnesses) {
-        (Verdict::Up, _) => (Verdict::Up, "answers its peers"),
-        (Verdict::Suspect, _) => (Verdict::Suspect, "does not answer the leader"),
-        (Verdict::Down, 0) => (Verdict::Down, "silent to all members"),
-        (Verdict::Down, _) => (Verdict::Suspect, "silent to the leader, heard by another member"),
+        (Verdict::Up, _) => (Verdict::Up, "responding to peers"),
+        (Verdict::Suspect, _) => (Verdict::Suspect, "not responding to the leader"),
+        (Verdict::Down, 0) => (Verdict::Down, "unreachable from all peers"),
+        (Verdict::Down, _) => {
+            (Verdict::Suspect, "unreachable from the leader, but reachable from another peer")
+        }
     }
 }
 

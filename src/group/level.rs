@@ -11,7 +11,7 @@ pub(crate) async fn run(member: Arc<Member>) {
     loop {
         let level = current.borrow_and_update().state.level;
         if let Err(error) = member.log.keep_level(level).await {
-            tracing::error!(%error, "the group's feature level could not be written down");
+            tracing::error!(%error, "failed to persist the group's feature level");
             return;
         }
         if !matches!(member.stop.run_until_cancelled(current.changed()).await, Some(Ok(()))) {

@@ -241,7 +241,7 @@ fn stand(metrics: &Metrics, heard: Option<Instant>, now: Instant, in_touch: Dura
         (ServerState::Leader, Some(_)) => Standing::Cut,
         // Just elected: the first acknowledgement is on its way.
         (ServerState::Leader, None) => Standing::Leaderless,
-        (ServerState::Shutdown, _) => Standing::Stopped("shut down".to_owned()),
+        (ServerState::Shutdown, _) => Standing::Stopped("shutting down".to_owned()),
         (ServerState::Learner | ServerState::Follower | ServerState::Candidate, _) => {
             match metrics.current_leader.and_then(agent) {
                 Some(leader) if fresh => Standing::Follows(leader),

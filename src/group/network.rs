@@ -121,7 +121,7 @@ impl RaftNetwork<Types> for Connection {
         let send = timeout(option.hard_ttl(), client.snapshot(tokio_stream::iter(chunks)));
         let sent = tokio::select! {
             closed = cancel => return Err(closed.into()),
-            sent = send => sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("snapshot took too long"))),
+            sent = send => sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("snapshot transfer timed out"))),
         };
         self.pool.outcome(peer, sent.is_ok());
         let reply = sent.inspect_err(|refused| self.heed(peer, refused)).map_err(unreachable)?.into_inner();
@@ -141,13 +141,17 @@ impl Connection {
         if let Some(trouble) = self.log.trouble() {
             return Err(Status::unavailable(trouble.to_string()));
         }
-        let peer =
-            agent(self.id).ok_or_else(|| Status::internal("the log names a member that is no agent"))?;
+        let peer = agent(self.id)
+            .ok_or_else(|| Status::internal("the Raft membership contains an invalid agent ID"))?;
         if self.trust.is_revoked(peer) {
-            return Err(Status::permission_denied(format!("{peer} was revoked")));
+            return Err(Status::permission_denied(format!("agent {peer} was revoked")));
         }
         // A member that calls itself would wait for itself.
-        if peer == self.me { Err(Status::internal("a member does not call itself")) } else { Ok(peer) }
+        if peer == self.me {
+            Err(Status::internal("refusing to send a Raft request to self"))
+        } else {
+            Ok(peer)
+        }
     }
 
     fn heed(&self, peer: AgentId, refused: &Status) {
@@ -164,8 +168,8 @@ impl Connection {
         let higher = reply.vote().map(terms::term).filter(|claimed| *claimed > own);
         match higher {
             Some(claimed) if !terms::is_plausible(claimed, own) || !self.trust.has_vote(peer) => {
-                tracing::warn!(%peer, claimed, own, "a member claims a term that it cannot know of");
-                Err(Status::permission_denied(format!("{peer} claims term {claimed}")))
+                tracing::warn!(%peer, peer_term = claimed, local_term = own, "peer reported an implausible Raft term");
+                Err(Status::permission_denied(format!("agent {peer} claims an implausible term ({claimed})")))
             }
             _ => Ok(reply),
         }

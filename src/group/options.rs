@@ -77,7 +77,7 @@ pub enum Profile {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("`{0}` is not a profile, expected lan, wan or slow-disk")]
+#[error("invalid Raft profile `{0}`: expected lan, wan or slow-disk")]
 pub struct ProfileError(String);
 
 impl FromStr for Profile {
@@ -177,6 +177,6 @@ mod tests {
             assert!(timing.heartbeat < timing.election_min && timing.election_min < timing.election_max);
         }
         let error = "fast".parse::<Profile>().unwrap_err().to_string();
-        assert_eq!(error, "`fast` is not a profile, expected lan, wan or slow-disk");
+        assert_eq!(error, "invalid Raft profile `fast`: expected lan, wan or slow-disk");
     }
 }

@@ -255,7 +255,7 @@ pub(crate) async fn ping(
             if is_refusal(&status) {
                 member.watched.refused(peer);
             }
-            tracing::debug!(%peer, %status, "ping failed");
+            tracing::debug!(%peer, error = status.message(), "peer ping failed");
             None
         }
         Err(_) => None,
@@ -320,7 +320,7 @@ mod tests {
         assert_eq!(watched.stay(), agents(&[2]), "{c} does not answer");
         watched.answered(b, Said { leaving: true, ..Said::default() }, now);
         assert_eq!(watched.stay(), agents(&[]));
-        assert_eq!(watched.judged()[&c], (Verdict::Down, "silent to all members"));
+        assert_eq!(watched.judged()[&c], (Verdict::Down, "unreachable from all peers"));
         // A member that left the group is forgotten.
         watched.due(&agents(&[2]), now);
         assert!(!watched.judged().contains_key(&c));

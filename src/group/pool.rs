@@ -91,7 +91,7 @@ impl Pool {
         let mut peers = self.peers();
         let known = peers.entry(peer).or_default();
         if known.told.as_deref().or(known.seat.as_deref()) != Some(address) {
-            tracing::info!(%peer, address, "member has another address");
+            tracing::info!(%peer, address, "peer address changed");
             known.told = Some(address.to_owned());
             known.channel = None;
         }
@@ -125,7 +125,7 @@ impl Pool {
         let Some(known) = peers.get_mut(&peer) else { return };
         known.misses = if reached { 0 } else { known.misses + 1 };
         if known.misses >= MISSES_MAX {
-            tracing::debug!(%peer, "connection is made anew");
+            tracing::debug!(%peer, "reconnecting to peer");
             known.misses = 0;
             known.channel = None;
         }

@@ -72,6 +72,15 @@ pub(crate) enum Denied {
     Final(ProposeError),
 }
 
+impl std::fmt::Display for Denied {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::NotLeader { .. } => f.write_str("this agent is not the leader"),
+            Self::Unreached(error) | Self::Final(error) => write!(f, "{error}"),
+        }
+    }
+}
+
 /// Who sent a request to the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Asker {
@@ -145,7 +154,7 @@ pub(crate) async fn ask(
         tokio::select! {
             // Always pause: the named leader may be the one that just died.
             () = sleep(RETRY.min(deadline - now)) => {}
-            () = member.stop.cancelled() => return Err(ProposeError::Stopped("shut down".to_owned())),
+            () = member.stop.cancelled() => return Err(ProposeError::Stopped("shutting down".to_owned())),
         }
     }
 }
@@ -170,7 +179,7 @@ pub(crate) async fn decide(
     let ask = match mandate::admit(ask.clone(), asker, &member.state()) {
         Ok(ask) => ask,
         Err(refusal) => {
-            tracing::debug!(from = %asker.agent, reason = refusal.reason(), "a member's proposal is refused");
+            tracing::debug!(peer = %asker.agent, reason = refusal.reason(), "rejected proposal from peer");
             return Ok(Told::Answer(Err(refusal)));
         }
     };
@@ -250,7 +259,7 @@ pub(crate) fn denied<N: openraft::Node>(error: RaftError<u64, ClientWriteError<u
     match error {
         RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => Denied::NotLeader { sent: true },
         RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => {
-            tracing::warn!(%error, "membership cannot be changed now");
+            tracing::warn!(%error, "membership change rejected");
             Denied::Final(ProposeError::Busy)
         }
         RaftError::Fatal(fatal) => Denied::Final(ProposeError::Stopped(fatal.to_string())),
@@ -304,7 +313,7 @@ async fn forward(
         answer = timeout_at(deadline, client.propose(request)) => answer,
         () = lost => {
             member.pool.outcome(leader, false);
-            return Err(reason("it fell silent".to_owned()));
+            return Err(reason("connection lost".to_owned()));
         }
     };
     let Ok(answer) = answer else { return Err(Denied::Final(ProposeError::Timeout)) };
@@ -317,7 +326,7 @@ async fn forward(
     match outcome {
         Some(Outcome::Answer(answer)) => serde_json::from_slice(&answer).map_err(|e| reason(e.to_string())),
         Some(Outcome::Failed(word)) => Err(read_denied(&word)),
-        None => Err(reason("it said nothing".to_owned())),
+        None => Err(reason("empty response".to_owned())),
     }
 }
 

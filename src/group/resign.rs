@@ -67,7 +67,7 @@ async fn hand_over(member: &Arc<Member>) {
         Some((find(member).await?, alone))
     };
     let Ok(Some((heir, _alone))) = timeout(member.timing.hand_over(), ready).await else {
-        tracing::info!("nobody to hand the lead over to: the others will miss this member first");
+        tracing::info!("skipping leadership transfer: no eligible voter");
         return;
     };
     let roster = member.roster();
@@ -76,7 +76,7 @@ async fn hand_over(member: &Arc<Member>) {
     let yielded = join_all(asked).await.into_iter().filter(|yielded| *yielded).count();
     // The heir and this member count as well.
     if yielded + 2 < roster.majority() || promise(member, heir, term).await.is_err() {
-        tracing::info!("too few voters yield: the others will miss this member first");
+        tracing::info!("leadership transfer aborted: too few voters agreed");
         return;
     }
     if ask(member, &roster, heir, heir, term).await {
@@ -86,7 +86,7 @@ async fn hand_over(member: &Arc<Member>) {
             }
         };
         let elected = timeout(member.timing.hand_over() * 2, elected).await.is_ok();
-        tracing::info!(to = %heir, elected, took = ?begun.elapsed(), "lead handed over");
+        tracing::info!(successor = %heir, elected, duration = %warren_core::text::duration(begun.elapsed()), "leadership transfer finished");
     }
 }
 
@@ -125,7 +125,7 @@ async fn ask(member: &Member, roster: &Roster, voter: AgentId, heir: AgentId, te
     match timeout(within, client.transfer_leadership(request)).await {
         Ok(Ok(_)) => true,
         Ok(Err(status)) => {
-            tracing::debug!(%voter, %status, "voter does not yield");
+            tracing::debug!(%voter, error = status.message(), "voter rejected leadership transfer");
             false
         }
         Err(_) => false,
@@ -143,13 +143,11 @@ pub(crate) async fn take(
     let leads = metrics.current_leader.and_then(agent) == Some(caller) && metrics.current_term == term;
     // A member that has already promised its vote follows no leader, so it refuses here.
     if !leads {
-        return Err(Status::failed_precondition(format!(
-            "{caller} does not lead this member in term {term}"
-        )));
+        return Err(Status::failed_precondition(format!("agent {caller} is not the leader in term {term}")));
     }
     if heir == member.me() {
         if member.leaving.load(Relaxed) {
-            return Err(Status::failed_precondition(format!("{heir} is about to stop itself")));
+            return Err(Status::failed_precondition(format!("agent {heir} is also shutting down")));
         }
         ballot::stand(member).await;
         return Ok(());
@@ -171,9 +169,9 @@ async fn promise(member: &Member, heir: AgentId, term: u64) -> Result<(), Status
     };
     match timeout(member.timing.hand_over(), member.raft.append_entries(promise)).await {
         Ok(Ok(AppendEntriesResponse::Conflict)) => Ok(()),
-        Ok(Ok(_)) => Err(Status::failed_precondition("this member has promised its vote to another")),
+        Ok(Ok(_)) => Err(Status::failed_precondition("this agent has already voted for another candidate")),
         Ok(Err(error)) => Err(Status::unavailable(error.to_string())),
-        Err(_) => Err(Status::deadline_exceeded("the log is busy")),
+        Err(_) => Err(Status::deadline_exceeded("timed out waiting for Raft")),
     }
 }
 

@@ -79,9 +79,8 @@ impl PeerService {
         let caller = check(caller, envelope, &member.options.group.to_string(), me)
             .inspect_err(|_| count("misaddressed"))?;
         if member.trust.is_revoked(caller) {
-            let told = format!(
-                "{caller} was revoked: empty its data directory and enrol it again, it gets a new id"
-            );
+            let told =
+                format!("agent {caller} was revoked; clear its data directory and enroll it as a new agent");
             return Err(refused("revoked", told));
         }
         let v1::Envelope { epoch, from_log_id: from_log, to_log_id: to_log, .. } =
@@ -111,7 +110,7 @@ impl PeerService {
         if self.member.roster().seats.contains_key(&caller) || trust::may_lead(&self.member, caller) {
             return Ok(());
         }
-        Err(refused("not_a_member", format!("{caller} is not a member of this group")))
+        Err(refused("not_a_member", format!("agent {caller} is not a member of this group")))
     }
 
     /// Raft lets the member with the highest term write the log. So only voters may reach Raft.
@@ -120,19 +119,25 @@ impl PeerService {
         if trust::may_lead(&self.member, caller) {
             return Ok(());
         }
-        Err(refused("not_a_voter", format!("{caller} has no vote in this group, by what this member knows")))
+        Err(refused("not_a_voter", format!("agent {caller} is not a known voter in this group")))
     }
 
     /// Refuses an implausible term, and a vote for another member than the caller: nobody speaks for a leader.
     fn believes(&self, caller: AgentId, vote: &Vote) -> Result<(), Status> {
         if vote.leader_id().voted_for() != Some(caller.number()) {
-            return Err(refused("term", format!("{caller} calls in another member's name")));
+            return Err(refused(
+                "term",
+                format!("agent {caller} sent a Raft request on behalf of another agent"),
+            ));
         }
         let (claimed, own) = (terms::term(vote), self.member.raft.metrics().borrow().current_term);
         if terms::is_plausible(claimed, own) {
             return Ok(());
         }
-        Err(refused("term", format!("{caller} claims term {claimed}, and the group was at {own}")))
+        Err(refused(
+            "term",
+            format!("agent {caller} claims an implausible term ({claimed}); the current term is {own}"),
+        ))
     }
 
     /// Waits for work that syncs this member's disk. The caller lives as long as its call does, however long the
@@ -168,7 +173,7 @@ impl PeerService {
         let told = unreadable(&unknown);
         // Only for the leader's data: other agents could stop this member with nonsense.
         if unknown.is_data() && self.member.log.chosen() == Some(caller) {
-            self.member.log.give_up(&format!("what {caller} writes"), unknown).await;
+            self.member.log.give_up(&format!("data from the leader {caller}"), unknown).await;
         }
         Err(told)
     }
@@ -189,7 +194,7 @@ impl PeerService {
         let checked = warrant::check(&self.member, &warrant);
         Ok(checked.map(|()| (warrant.ask(), true)).inspect_err(|refusal| {
             count(refusal.reason());
-            tracing::warn!(from = %caller, reason = refusal.reason(), "what a member passes on is refused");
+            tracing::warn!(peer = %caller, reason = refusal.reason(), "rejected request forwarded by peer");
         }))
     }
 
@@ -204,11 +209,11 @@ impl PeerService {
             peer_address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
         if !port.is_some_and(|(host, port)| !host.is_empty() && port != 0) {
             return Err(Status::invalid_argument(format!(
-                "`{peer_address}` is no host:port to be reached at"
+                "invalid peer address `{peer_address}`: expected HOST:PORT"
             )));
         }
         if !(fits(&name) && fits(&peer_address) && fits(&version)) {
-            return Err(Status::invalid_argument("name, address or version is too long"));
+            return Err(Status::invalid_argument("the agent's name, address or version is too long"));
         }
         let log = envelope.map_or(0, |envelope| envelope.from_log_id);
         let seat = Seat { address: peer_address, name, log };
@@ -271,9 +276,9 @@ impl Peer for PeerService {
         let head: SnapshotHead = read(&first.head)?;
         self.believes(caller, &head.vote)?;
         let Ok(_alone) = self.snapshots.try_acquire() else {
-            return Err(Status::resource_exhausted("another snapshot comes in"));
+            return Err(Status::resource_exhausted("another snapshot transfer is in progress"));
         };
-        tracing::info!(from = %caller, bytes = first.size, "snapshot comes in");
+        tracing::info!(peer = %caller, bytes = first.size, "receiving Raft snapshot");
         let data = gather(first, &mut chunks).await?;
         self.member.heard.leader(Instant::now());
         let snapshot = Snapshot { meta: head.meta, snapshot: Box::new(data) };
@@ -350,7 +355,7 @@ impl Peer for PeerService {
         let caller = self.caller(&request, request.get_ref().envelope.as_ref())?;
         self.of_the_group(caller)?;
         let v1::TransferLeadershipRequest { to, term, .. } = request.into_inner();
-        let heir = to.parse().map_err(|_| Status::invalid_argument(format!("`{to}` is no agent id")))?;
+        let heir = to.parse().map_err(|_| Status::invalid_argument(format!("invalid agent ID `{to}`")))?;
         resign::take(&self.member, caller, heir, term).await?;
         Ok(Response::new(v1::TransferLeadershipResponse {}))
     }
@@ -394,30 +399,40 @@ fn check(
     group: &str,
     me: AgentId,
 ) -> Result<AgentId, Status> {
-    let caller = caller.ok_or_else(|| Status::permission_denied("no verified certificate"))?;
+    let caller =
+        caller.ok_or_else(|| Status::permission_denied("a verified client certificate is required"))?;
     if caller.group.to_string() != group {
-        return Err(Status::permission_denied(format!("certificate is of {}, not of {group}", caller.group)));
+        return Err(Status::permission_denied(format!(
+            "the certificate is for group {}, not {group}",
+            caller.group
+        )));
     }
-    let envelope = envelope.ok_or_else(|| Status::invalid_argument("no envelope"))?;
+    let envelope = envelope.ok_or_else(|| Status::invalid_argument("missing request envelope"))?;
     if envelope.group != group {
         return Err(Status::failed_precondition(format!(
-            "this is a member of {group}, not of {}",
+            "this agent belongs to group {group}, not {}",
             envelope.group
         )));
     }
     if envelope.from != caller.agent.to_string() {
-        let told = format!("certificate is of {}, the call says {}", caller.agent, envelope.from);
+        let told = format!(
+            "the certificate is for agent {}, but the request claims to be from {}",
+            caller.agent, envelope.from
+        );
         return Err(Status::permission_denied(told));
     }
     if envelope.to != me.to_string() {
-        return Err(Status::failed_precondition(format!("this is {me}, not {}", envelope.to)));
+        return Err(Status::failed_precondition(format!(
+            "this agent is {me}, but the request is addressed to {}",
+            envelope.to
+        )));
     }
     Ok(caller.agent)
 }
 
 async fn next(chunks: &mut Streaming<v1::SnapshotChunk>) -> Result<Option<v1::SnapshotChunk>, Status> {
     let chunk = timeout(CHUNK_DEADLINE, chunks.message()).await;
-    chunk.map_err(|_| Status::deadline_exceeded("the sender of the snapshot fell silent"))?
+    chunk.map_err(|_| Status::deadline_exceeded("timed out waiting for the next snapshot chunk"))?
 }
 
 /// Assembles a snapshot, up to the size that its sender announced.
@@ -425,7 +440,7 @@ async fn gather(
     first: v1::SnapshotChunk,
     chunks: &mut Streaming<v1::SnapshotChunk>,
 ) -> Result<Bytes, Status> {
-    let wrong = |what: &str| Status::invalid_argument(format!("snapshot has {what}"));
+    let wrong = |what: &str| Status::invalid_argument(format!("invalid snapshot: {what}"));
     let size = usize::try_from(first.size).ok().filter(|_| first.size <= SNAPSHOT_MAX);
     let size = size.ok_or_else(|| Status::resource_exhausted("snapshot is too large"))?;
     // Do not allocate the announced size at once: grow with the data that arrives.
@@ -433,21 +448,21 @@ async fn gather(
     data.extend_from_slice(&first.data);
     while let Some(chunk) = next(chunks).await? {
         if data.len() + chunk.data.len() > size {
-            return Err(wrong("more data than it said"));
+            return Err(wrong("larger than its declared size"));
         }
         data.extend_from_slice(&chunk.data);
     }
     if data.len() != size {
-        return Err(wrong("less data than it said"));
+        return Err(wrong("smaller than its declared size"));
     }
     if sha256(&data) != first.sha256 {
-        return Err(wrong("another digest than it said"));
+        return Err(wrong("checksum mismatch"));
     }
     Ok(data.freeze())
 }
 
 async fn within<T>(work: impl Future<Output = T>) -> Result<T, Status> {
-    timeout(RAFT_DEADLINE, work).await.map_err(|_| Status::deadline_exceeded("the log is busy"))
+    timeout(RAFT_DEADLINE, work).await.map_err(|_| Status::deadline_exceeded("timed out waiting for Raft"))
 }
 
 fn stopped(error: impl std::error::Error) -> Status {
@@ -459,7 +474,7 @@ fn read<T: DeserializeOwned>(payload: &[u8]) -> Result<T, Status> {
 }
 
 fn unreadable(error: &serde_json::Error) -> Status {
-    Status::invalid_argument(format!("message cannot be read: {error}"))
+    Status::invalid_argument(format!("failed to decode message: {error}"))
 }
 
 fn write<T: Serialize>(value: &T) -> Result<Bytes, Status> {

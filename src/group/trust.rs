@@ -96,8 +96,8 @@ impl Trust {
         if told.is_none_or(|told| now.duration_since(told) >= TELL_EVERY) {
             *told = Some(now);
             tracing::warn!(
-                %by, epoch, own,
-                "an agent claims that this group was recovered without this member: not believed until the gateway says so"
+                peer = %by, peer_epoch = epoch, local_epoch = own,
+                "peer claims the group was recovered without this agent, waiting for the gateway to confirm"
             );
         }
     }
@@ -146,11 +146,7 @@ pub(crate) async fn inform(member: &Member, notice: &Notice) -> Result<(), Propo
     });
     if !news.is_empty() {
         let named: Vec<_> = news.iter().take(NAMED_MAX).map(ToString::to_string).collect();
-        tracing::info!(
-            count = news.len(),
-            agents = named.join(" "),
-            "revoked agents are refused from now on"
-        );
+        tracing::info!(count = news.len(), agents = named.join(" "), "added agents to the revocation list");
     }
     let kept = member.log.keep_said(|| member.trust.known.borrow().said.clone()).await;
     kept.map_err(|error| ProposeError::Stopped(error.to_string()))

@@ -47,7 +47,7 @@ pub(crate) async fn run(
         if next.leader.is_some() && next.leader != leader {
             leader = next.leader;
             metrics::counter!(RAFT_LEADER_CHANGES_TOTAL).increment(1);
-            tracing::info!(leader = leader.map(tracing::field::display), term = next.term, "leader");
+            tracing::info!(leader = leader.map(tracing::field::display), term = next.term, "leader changed");
         }
         view.send_if_modified(|shown| {
             let changed = differs(shown, &next);
@@ -63,7 +63,10 @@ pub(crate) async fn run(
             let cause = (!member.stop.is_cancelled())
                 .then(|| fenced.map_or_else(|| fatal.to_string(), |fenced| fenced.to_string()));
             if let Some(cause) = &cause {
-                tracing::error!(cause, "the group's log has stopped: this member takes no part any more");
+                tracing::error!(
+                    error = cause,
+                    "Raft stopped, this agent no longer participates in its group"
+                );
             }
             ended.send_replace(Some(cause));
             return;

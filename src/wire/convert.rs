@@ -34,13 +34,13 @@ pub use vitals::{read_vitals, reading, tell_vitals};
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum ConvertError {
-    #[error("the difference does not fit the config before it")]
+    #[error("the config delta does not apply to the previous config")]
     Difference,
-    #[error("`{0}` is missing")]
+    #[error("missing field `{0}`")]
     Missing(&'static str),
-    #[error("message cannot be read")]
+    #[error("failed to decode message")]
     Unreadable(#[from] prost::DecodeError),
-    #[error("`{field}` has the unknown value {value}")]
+    #[error("unknown value {value} for field `{field}`")]
     Unknown { field: &'static str, value: i32 },
     #[error(transparent)]
     Id(#[from] IdError),
@@ -54,13 +54,13 @@ pub enum ConvertError {
     Destination(#[from] DestinationError),
     #[error(transparent)]
     Config(#[from] ConfigError),
-    #[error("weight {0} is out of bounds, expected 1 to 1000")]
+    #[error("invalid weight {0}: must be between 1 and 1000")]
     Weight(u32),
-    #[error("tier {0} is out of bounds, expected 0 to 9")]
+    #[error("invalid tier {0}: must be between 0 and 9")]
     Tier(u32),
-    #[error("has {found} {what}, at most {max} are taken")]
+    #[error("too many {what}: {found} exceeds the limit of {max}")]
     TooMany { what: &'static str, found: usize, max: usize },
-    #[error("{what} is longer than {max} bytes")]
+    #[error("{what} exceeds the limit of {max} bytes")]
     TooLong { what: &'static str, max: usize },
 }
 

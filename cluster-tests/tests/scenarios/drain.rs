@@ -59,7 +59,7 @@ fn the_deadline_of_a_drain_cuts_what_is_left() {
     assert!(took >= Duration::from_secs(1), "not before the deadline: {took:?}");
     let status = site.gateway.wait(Duration::from_secs(10));
     assert_eq!(status.code(), Some(0), "{}", site.gateway.log());
-    assert!(site.gateway.log().contains("sessions cut"), "{}", site.gateway.log());
+    assert!(site.gateway.log().contains("terminating remaining sessions"), "{}", site.gateway.log());
 }
 
 #[test]

@@ -53,7 +53,7 @@ fn a_session_on_no_tunnel_is_reset_when_the_gateway_stops() {
     caller::expect_reset(session, SOON);
     assert_eq!(site.gateway.wait(SOON).code(), Some(0));
     let log = site.gateway.log();
-    assert!(log.contains("sessions cut at the end of the drain sessions=1"), "{log}");
+    assert!(log.contains("drain timed out, terminating remaining sessions sessions=1"), "{log}");
 }
 
 #[test]

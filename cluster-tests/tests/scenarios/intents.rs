@@ -67,7 +67,8 @@ fn a_leader_that_is_stopped_hands_its_lead_over() {
     let log = site.agents[leader].process.log();
     assert!(status.success(), "{log}");
     assert!(
-        log.lines().any(|line| line.contains("lead handed over") && line.contains("elected=true")),
+        log.lines()
+            .any(|line| line.contains("leadership transfer finished") && line.contains("elected=true")),
         "{log}"
     );
     assert_ne!(site.leader(), leader);

@@ -18,7 +18,7 @@ fn a_survivor_becomes_the_group_and_a_former_member_stays_out() {
     let echo = site.resource("echo", target::echo());
     let running = recover(&site, 0, &["--yes"]);
     assert_eq!(running.code, 3, "{running:?}");
-    assert!(running.stderr.contains("is open in another process"), "{running:?}");
+    assert!(running.stderr.contains("is in use by another process"), "{running:?}");
     site.agents[0].process.kill();
     let needless = recover(&site, 0, &["--yes"]);
     assert_eq!(needless.code, 3, "{needless:?}");
@@ -52,7 +52,7 @@ fn a_survivor_becomes_the_group_and_a_former_member_stays_out() {
     // decides.
     site.agents[2].restart();
     eventually("it hears of the recovery", Duration::from_secs(30), || {
-        site.agents[2].process.log().contains("not believed until the gateway says so").then_some(())
+        site.agents[2].process.log().contains("waiting for the gateway to confirm").then_some(())
     });
     for _ in 0..20 {
         caller::open_echo(echo).unwrap();

@@ -45,10 +45,10 @@ pub(super) async fn run(parts: Parts) {
             _ = standings.tick() => stand(&parts).await,
             _ = shows.tick() => show(&parts, &mut shown).await,
             _ = certificates.tick() => match parts.certificate.renew_if_due(SystemTime::now()) {
-                Ok(true) => info!("gateway's own certificate renewed"),
+                Ok(true) => info!("gateway certificate renewed"),
                 Ok(false) => {}
                 Err(error) => {
-                    warn!(error = &error as &dyn Error, "gateway's own certificate not renewed");
+                    warn!(error = &error as &dyn Error, "failed to renew gateway certificate");
                 }
             }
         }
@@ -67,7 +67,7 @@ pub(super) async fn follow_authority(parts: Parts) {
         }
         let followed = async {
             if authority.follow(store).await? {
-                info!(generation = authority.current().generation(), "certificate authority has changed");
+                info!(generation = authority.current().generation(), "certificate authority updated");
                 parts.certificate.renew_if_due(SystemTime::now())?;
             }
             setup::advance(store, authority).await
@@ -76,7 +76,7 @@ pub(super) async fn follow_authority(parts: Parts) {
         if let Some(error) = error.as_ref().filter(|_| !failed) {
             warn!(
                 error = error as &dyn Error,
-                "certificate authority not followed, the one from before stays in use"
+                "failed to reload certificate authority, keeping the previous one"
             );
         }
         failed = error.is_some();
@@ -91,11 +91,11 @@ pub(super) async fn follow_caller_certificate(certificate: Option<CallerCertific
         looks.tick().await;
         let followed = certificate.follow();
         match &followed {
-            Ok(true) => info!("certificate for callers renewed"),
+            Ok(true) => info!("caller-facing certificate reloaded"),
             Err(error) if !failed => {
                 warn!(
                     error = error as &dyn Error,
-                    "certificate for callers not renewed, the old one stays in use"
+                    "failed to reload caller-facing certificate, keeping the previous one"
                 );
             }
             _ => {}
@@ -116,7 +116,7 @@ pub(super) async fn beat(parts: Parts) {
         loop {
             beats.tick().await;
             if let Err(error) = store.beat(&parts.record).await {
-                debug!(error = &error as &dyn Error, "not noted in the store that this gateway serves");
+                debug!(error = &error as &dyn Error, "failed to write gateway heartbeat to the store");
             }
         }
     };
@@ -134,7 +134,7 @@ pub(super) async fn follow_enrolled(parts: Parts) {
         looks.tick().await;
         match read_enrolled(&parts, &*parts.foundation.store).await {
             Ok(found) => copied = found,
-            Err(error) => warn!(error = &error as &dyn Error, "enrolled agents not read"),
+            Err(error) => warn!(error = &error as &dyn Error, "failed to list enrolled agents"),
         }
         // While the store is away, the last counts are set again.
         copied.iter().for_each(|(label, count)| metrics::copied_agents(label, *count));

@@ -63,7 +63,7 @@ async fn a_snapshot_that_cannot_be_read_ends_the_wait() {
     let (purged, installed) = tokio::join!(store.log.purge(at(END)), installing);
     assert!(purged.is_err() && installed.is_err());
     let trouble = store.log.trouble().unwrap();
-    assert!(trouble.contains("`state` in the group's log cannot be understood"), "{trouble}");
+    assert!(trouble.contains("failed to decode `state` in the Raft log"), "{trouble}");
 }
 
 #[tokio::test]
@@ -78,7 +78,7 @@ async fn a_purge_without_its_snapshot_is_damage() {
     let error = open(dir.path(), GROUP, ME).unwrap_err();
     assert!(matches!(&error, OpenError::Damaged { .. }), "{error}");
     let cause = std::error::Error::source(&error).unwrap().to_string();
-    assert_eq!(cause, "the group's log begins behind entry 20, and its snapshot ends at no entry");
+    assert_eq!(cause, "the Raft log was compacted through entry 20, but there is no snapshot");
 }
 
 #[tokio::test]

@@ -263,7 +263,7 @@ async fn a_full_disk_makes_wait_and_goes_on_when_there_is_space() {
     });
     wait_for(|| writer.trouble().is_some()).await;
     let told = writer.trouble().unwrap();
-    assert!(told.contains("no space is left for the group's log: free some"), "{told}");
+    assert!(told.contains("no disk space left for the Raft log"), "{told}");
     assert!(!filling.is_finished());
     backend.image().len_max = usize::MAX;
     filling.await.unwrap();

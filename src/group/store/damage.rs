@@ -66,6 +66,6 @@ async fn a_file_cut_short_is_refused() {
     for kept in [1, 100, 4_096, bytes.len() / 2, bytes.len() - 4_096, bytes.len() - 1] {
         let error = read(&bytes[..kept]).await.unwrap_err();
         assert!(matches!(error, OpenError::Damaged { .. }), "{kept} bytes: {error}");
-        assert!(error.to_string().contains("enrol it again"), "{error}");
+        assert!(error.to_string().contains("enroll it again"), "{error}");
     }
 }

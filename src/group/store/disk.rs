@@ -51,26 +51,26 @@ const SNAPSHOT_DATA: &str = "snapshot-data";
 /// What went wrong with the file.
 #[derive(Debug, Error)]
 pub(crate) enum DiskError {
-    #[error("the group's log cannot be read or written")]
+    #[error("failed to read or write the Raft log")]
     Database(#[from] redb::Error),
     /// Nothing of this write was stored, and everything before it was. The write can be tried again.
-    #[error("no space is left for the group's log: free some")]
+    #[error("no disk space left for the Raft log")]
     Full(#[source] redb::Error),
-    #[error("{what} in the group's log cannot be understood")]
+    #[error("failed to decode {what} in the Raft log")]
     Format { what: String, source: serde_json::Error },
     /// Valid data of a kind that this program does not know.
-    #[error("{what} is of a newer program than this agent's: upgrade this agent")]
+    #[error("{what} was written by a newer version of Warren; upgrade this agent")]
     Newer { what: String, source: serde_json::Error },
-    #[error("the snapshot in the group's log is damaged: its digest differs")]
+    #[error("the Raft snapshot is corrupt (checksum mismatch)")]
     Digest,
-    #[error("the group's log has a gap: entry {expected} is missing")]
+    #[error("the Raft log has a gap: entry {expected} is missing")]
     Gap { expected: u64 },
     #[error(
-        "the group's log begins behind entry {purged}, and its snapshot ends at {}",
-        snapshot.map_or("no entry".to_owned(), |index| format!("entry {index}"))
+        "the Raft log was compacted through entry {purged}, but {}",
+        snapshot.map_or("there is no snapshot".to_owned(), |index| format!("the snapshot ends at entry {index}"))
     )]
     Uncovered { purged: u64, snapshot: Option<u64> },
-    #[error("the group's log is closed")]
+    #[error("the Raft log is closed")]
     Closed,
 }
 

@@ -87,7 +87,7 @@ impl LogStore {
             return Ok(());
         }
         self.own(|owner| Owner { epoch, ..owner }).await?;
-        tracing::info!(epoch, "the group was recovered before this member came");
+        tracing::info!(epoch, "adopting the epoch of a recovered group");
         Ok(())
     }
 

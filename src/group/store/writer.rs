@@ -305,7 +305,7 @@ impl Desk {
 
     fn fail(&self, error: Arc<DiskError>) {
         let told = with_cause(&error);
-        tracing::error!(error = told, "the group's log failed: this member stops");
+        tracing::error!(error = told, "failed to write the Raft log, stopping Raft");
         self.trouble.send_replace(Some(told.into()));
         drop(self.kept.send_replace(Err(error)));
     }
@@ -321,10 +321,7 @@ impl Desk {
                 Err(error @ DiskError::Full(_)) => {
                     if self.trouble.borrow().is_none() {
                         let told = with_cause(&error);
-                        tracing::error!(
-                            error = told,
-                            "this member takes no part in its group until there is space"
-                        );
+                        tracing::error!(error = told, "pausing Raft until disk space is available");
                         self.trouble.send_replace(Some(told.into()));
                     }
                     match self.closed.recv_timeout(SPACE_RETRY) {
@@ -334,7 +331,7 @@ impl Desk {
                 }
                 Ok(()) => {
                     if self.trouble.send_replace(None).is_some() {
-                        tracing::info!("there is space again: this member takes part in its group");
+                        tracing::info!("disk space is available again, resuming Raft");
                     }
                     return Ok(());
                 }

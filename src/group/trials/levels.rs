@@ -74,7 +74,7 @@ async fn a_member_that_cannot_read_the_log_stops_aloud() {
     assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
     let view = site.until(follower, "stopped", |view| !view.trouble.is_empty()).await;
     assert!(
-        view.trouble.contains("is of a newer program than this agent's: upgrade this agent"),
+        view.trouble.contains("was written by a newer version of Warren; upgrade this agent"),
         "{}",
         view.trouble
     );

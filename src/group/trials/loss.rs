@@ -28,7 +28,9 @@ async fn without_a_quorum_edits_are_refused_by_name_and_the_config_stays() {
         let refused = site.put(leader, request, "web").await.unwrap_err();
         assert!(matches!(refused, ProposeError::NoQuorum { voters: 3, in_touch: 1, .. }), "{refused}");
         assert!(
-            refused.to_string().starts_with("no quorum: 1 of 3 voters in touch; edits need 2"),
+            refused
+                .to_string()
+                .starts_with("no quorum: 1 of 3 voters are reachable and config changes need 2"),
             "{refused}"
         );
         assert!(asked.elapsed() < PROMPT, "refused after {:?}", asked.elapsed());

@@ -21,8 +21,7 @@ async fn a_member_that_lost_its_log_is_refused_under_its_old_id() {
     fs::remove_file(site.dir(wiped).join(FILE)).unwrap();
     let group = site.start_at(wiped, address).await;
     let refused = group.join(&site.peers(), SOON).await;
-    let told =
-        matches!(&refused, Err(JoinError::Refused { reason, .. }) if reason.contains("has lost its log"));
+    let told = matches!(&refused, Err(JoinError::Refused { reason, .. }) if reason.contains("has lost its Raft log"));
     assert!(told, "{refused:?}");
     // The leader continues to call the wiped member, which accepts nothing.
     let leader = site.leader().await;

@@ -129,7 +129,7 @@ async fn a_claim_of_a_later_epoch_ends_nobodys_part() {
     // By a voter, and by an agent that only enrolled.
     for (caller, to) in [(2, 1), (2, 3), (3, 2), (9, 1), (9, 2)] {
         for epoch in [1_000_001, u64::MAX] {
-            refused(ping(&site, caller, to, epoch).await, "does not believe it");
+            refused(ping(&site, caller, to, epoch).await, "cannot verify the claim");
         }
     }
     assert!(site.put(1, 1, "db").await.unwrap().is_ok());
@@ -160,7 +160,7 @@ async fn newcomers_and_members_speak_for_themselves() {
     refused(ping(&site, 9, leader, 0).await, "not a member");
     site.stop(other).await;
     site.until(leader, "alone", |view| !view.quorum).await;
-    refused(stand(&site, 9, leader).await, "has no vote");
+    refused(stand(&site, 9, leader).await, "is not a known voter");
     refused(ping(&site, 9, leader, 0).await, "not a member");
     refused(propose(&site, 9, leader, "ann", weight()).await, "not a member");
     site.end().await;
@@ -211,7 +211,7 @@ async fn a_term_that_cannot_be_true_ends_no_elections() {
     for to in [1, 2, 3].into_iter().filter(|to| *to != liar) {
         let message =
             v1::RaftMessage { envelope: envelope(site.id, agent(liar), agent(to)), payload: payload.clone() };
-        refused(client(&site, liar, to).vote(message).await, "claims term");
+        refused(client(&site, liar, to).vote(message).await, "claims an implausible term");
     }
     site.group(leader).resign().await;
     assert!(site.put(3, 1, "db").await.unwrap().is_ok(), "another leads");
@@ -251,7 +251,7 @@ async fn who_was_away_while_all_others_were_replaced_follows_whom_the_gateway_na
     }
     assert!(site.put(5, 1, "db").await.unwrap().is_ok());
     let away = site.start_at(3, address).await;
-    refused(stand(&site, 4, 3).await, "has no vote");
+    refused(stand(&site, 4, 3).await, "is not a known voter");
     let voters: BTreeSet<AgentId> = [3, 4, 5].map(agent).into();
     away.inform(&Notice { voters, ..Notice::default() }).await.unwrap();
     site.until(3, "up to date", |view| has(view, "db")).await;

@@ -117,15 +117,15 @@ mod tests {
 
     #[test]
     fn mistakes_are_named() {
-        assert_eq!(read(None).unwrap_err().to_string(), "`command` is missing");
+        assert_eq!(read(None).unwrap_err().to_string(), "missing field `command`");
         let weight = v1::SetWeight { member: "agt-0000000001".into(), weight: 5_000 };
         let error = read(Some(v1::change_request::Command::Weight(weight))).unwrap_err();
-        assert_eq!(error.to_string(), "weight 5000 is out of bounds, expected 1 to 1000");
+        assert_eq!(error.to_string(), "invalid weight 5000: must be between 1 and 1000");
         let tier = v1::SetTier { member: "agt-0000000001".into(), tier: 10 };
         let error = read(Some(v1::change_request::Command::Tier(tier))).unwrap_err();
-        assert_eq!(error.to_string(), "tier 10 is out of bounds, expected 0 to 9");
+        assert_eq!(error.to_string(), "invalid tier 10: must be between 0 and 9");
         let intent = v1::SetIntent { member: "agt-0000000001".into(), intent: 9, force: false };
         let error = read(Some(v1::change_request::Command::Intent(intent))).unwrap_err();
-        assert_eq!(error.to_string(), "`intent` has the unknown value 9");
+        assert_eq!(error.to_string(), "unknown value 9 for field `intent`");
     }
 }

@@ -83,7 +83,7 @@ impl ReportedConfig {
         }
         within_bound(self.resources.len())?;
         if self.lengths.values().sum::<usize>() > RESOURCES_BYTES_MAX {
-            return Err(ConvertError::TooLong { what: "the list of resources", max: RESOURCES_BYTES_MAX });
+            return Err(ConvertError::TooLong { what: "the resource list", max: RESOURCES_BYTES_MAX });
         }
 
         let (start, end) = kept(&self.document, difference).ok_or(ConvertError::Difference)?;

@@ -196,7 +196,7 @@ pub(super) fn read_rest(
     let (resources, document) = (config.resources.clone(), config.document.clone());
     if snapshot.members.len() > MEMBERS_MAX {
         return Err(ConvertError::TooMany {
-            what: "members",
+            what: "agents",
             found: snapshot.members.len(),
             max: MEMBERS_MAX,
         });
@@ -205,7 +205,7 @@ pub(super) fn read_rest(
         [&member.name, &member.peer_address, &member.version].into_iter().any(|text| text.len() > TEXT_MAX)
     };
     if snapshot.members.iter().any(long) {
-        return Err(ConvertError::TooLong { what: "a member's name, address or version", max: TEXT_MAX });
+        return Err(ConvertError::TooLong { what: "an agent's name, address or version", max: TEXT_MAX });
     }
     let mut members = BTreeMap::new();
     for member in &snapshot.members {
@@ -380,12 +380,18 @@ mod tests {
         let members = vec![v1::Member::default(); MEMBERS_MAX + 1];
         let long = vec![v1::Member { name: "a".repeat(TEXT_MAX + 1), ..Default::default() }];
         let table = [
-            (v1::GroupSnapshot { resources, ..Default::default() }, "has 1001 resources, at most 1000"),
-            (v1::GroupSnapshot { members, ..Default::default() }, "has 1001 members, at most 1000"),
-            (v1::GroupSnapshot { members: long, ..Default::default() }, "longer than 300 bytes"),
+            (
+                v1::GroupSnapshot { resources, ..Default::default() },
+                "too many resources: 1001 exceeds the limit of 1000",
+            ),
+            (
+                v1::GroupSnapshot { members, ..Default::default() },
+                "too many agents: 1001 exceeds the limit of 1000",
+            ),
+            (v1::GroupSnapshot { members: long, ..Default::default() }, "exceeds the limit of 300 bytes"),
             (
                 v1::GroupSnapshot { document: "a".repeat(DOCUMENT_MAX + 1), ..Default::default() },
-                "the config is longer than 8388608 bytes",
+                "the config exceeds the limit of 8388608 bytes",
             ),
         ];
         for (wire, expected) in table {
