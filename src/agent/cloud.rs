@@ -330,7 +330,7 @@ mod tests {
         assert_eq!(
             error.to_string(),
             format!(
-                "cannot reach https://gw.example:443: proxy http://{place} refused our user name or password (407)"
+                "cannot reach https://gw.example:443: proxy http://{place} rejected the username or password (407)"
             )
         );
     }

@@ -41,7 +41,7 @@ pub const GATEWAY_LIFETIME: Duration = Duration::from_secs(90 * DAY);
 /// How far certificates are dated back, for peers whose clocks are slow.
 pub const SKEW: Duration = Duration::from_secs(5 * 60);
 /// Start of the name of every root.
-pub const ROOT_NAME: &str = "Warren gateway authority";
+pub const ROOT_NAME: &str = "Warren gateway CA";
 /// Roots that may be trusted at once: the one in use and, while rotating, the one before or after it.
 pub const ROOTS_MAX: usize = 2;
 
@@ -51,27 +51,27 @@ const PURPOSE: &str = "certificate authority key";
 /// Why the authority cannot be set up or cannot issue.
 #[derive(Debug, Error)]
 pub enum AuthorityError {
-    #[error("certificate request is larger than {REQUEST_BYTES_MAX} bytes")]
+    #[error("the certificate signing request exceeds the limit of {REQUEST_BYTES_MAX} bytes")]
     RequestTooLarge,
-    #[error("certificate request cannot be read or is not signed by its own key")]
+    #[error("the certificate signing request is malformed or has an invalid signature")]
     Request { source: rcgen::Error },
-    #[error("certificate request is for another kind of key, use P-256")]
+    #[error("the certificate signing request has an unsupported key type; use P-256")]
     RequestKey,
-    #[error("`{name}` cannot stand in a gateway's certificate: {why}")]
+    #[error("invalid name `{name}` for a gateway certificate: {why}")]
     Name { name: String, why: &'static str },
-    #[error("a gateway's certificate needs at least one name")]
+    #[error("a gateway certificate requires at least one hostname or IP address")]
     NoName,
-    #[error("a certificate must hold for at least a minute")]
+    #[error("the certificate lifetime must be at least one minute")]
     Lifetime,
-    #[error("certificate authority has expired, rotate it")]
+    #[error("the CA certificate has expired; rotate the CA")]
     Expired,
-    #[error("certificate authority's key does not belong to its certificate")]
+    #[error("the CA private key does not match the CA certificate")]
     Mismatch,
-    #[error("root certificate cannot be read, or cannot sign others")]
+    #[error("the CA certificate is malformed or is not allowed to sign certificates")]
     Root,
-    #[error("{ROOTS_MAX} roots are trusted already, drop one first")]
+    #[error("{ROOTS_MAX} CA certificates are already trusted; remove one first")]
     TooManyRoots,
-    #[error("cannot sign certificate")]
+    #[error("failed to sign certificate")]
     Sign { source: rcgen::Error },
     #[error(transparent)]
     Key(#[from] KeyError),

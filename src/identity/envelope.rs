@@ -32,18 +32,18 @@ const INFO: &[u8] = b"warren secret 1";
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum EnvelopeError {
     #[error(
-        "site key has {length} characters, give at least {SITE_KEY_BYTES_MIN} random ones, as `warren site-key new` does"
+        "the site key is too short ({length} characters); use at least {SITE_KEY_BYTES_MIN} random characters"
     )]
     ShortKey { length: usize },
-    #[error("this is not the public half of a site key, expected {PUBLIC_PREFIX}…")]
+    #[error("invalid public site key: expected {PUBLIC_PREFIX}…")]
     PublicKey,
-    #[error("this is not a sealed secret of this version")]
+    #[error("unrecognized encrypted secret format")]
     NotSealed,
-    #[error("it was sealed for site key {sealed_for}, and the one here is {given}")]
+    #[error("the secret was encrypted for site key {sealed_for}, but the configured site key is {given}")]
     OtherKey { sealed_for: String, given: String },
-    #[error("it was changed since it was sealed, or was sealed for another place")]
+    #[error("the secret is corrupt, or was encrypted for a different group or name")]
     Damaged,
-    #[error("it cannot be sealed")]
+    #[error("failed to encrypt the secret")]
     Refused,
 }
 

@@ -23,24 +23,26 @@ pub type Claims = Map<String, Value>;
 /// Why a token is refused.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum IdTokenError {
-    #[error("its ID token cannot be read")]
+    #[error("the ID token is malformed")]
     Malformed,
-    #[error("its ID token is signed in a way that is not taken: RS256, PS256, ES256, ES384 and EdDSA are")]
+    #[error(
+        "the ID token uses an unsupported signing algorithm; expected RS256, PS256, ES256, ES384 or EdDSA"
+    )]
     Algorithm,
     /// The keys may have been replaced since they were fetched.
-    #[error("its ID token is signed with none of the keys that it publishes")]
+    #[error("the ID token's signing key is not in the identity provider's JWKS")]
     UnknownKey,
-    #[error("the signature of its ID token is wrong")]
+    #[error("the ID token has an invalid signature")]
     BadSignature,
-    #[error("its ID token names another issuer than `oidc.issuer`")]
+    #[error("the ID token's issuer does not match `oidc.issuer`")]
     Issuer,
-    #[error("its ID token is not for this `oidc.client_id`")]
+    #[error("the ID token's audience does not match `oidc.client_id`")]
     Audience,
-    #[error("its ID token belongs to another attempt to sign in")]
+    #[error("the ID token's nonce does not match this sign-in attempt")]
     Nonce,
-    #[error("its ID token ended {0} s ago: is the gateway's clock right?")]
+    #[error("the ID token expired {0}s ago; check the gateway's clock")]
     Ended(u64),
-    #[error("its ID token is from {0} s in the future: is the gateway's clock right?")]
+    #[error("the ID token is dated {0}s in the future; check the gateway's clock")]
     Future(u64),
 }
 

@@ -12,13 +12,13 @@ use crate::keyfile::{self, KeyFileError};
 /// Why a private key cannot be made, read or used.
 #[derive(Debug, Error)]
 pub enum KeyError {
-    #[error("cannot make a private key")]
+    #[error("failed to generate a private key")]
     Generate { source: rcgen::Error },
-    #[error("not a P-256 private key in PKCS#8")]
+    #[error("invalid private key: expected a P-256 key in PKCS#8 format")]
     Unreadable { source: rcgen::Error },
-    #[error("private key is not PEM text")]
+    #[error("the private key is not in PEM format")]
     NotText,
-    #[error("cannot sign a certificate request")]
+    #[error("failed to create a certificate signing request")]
     Request { source: rcgen::Error },
     #[error(transparent)]
     File(#[from] KeyFileError),

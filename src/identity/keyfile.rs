@@ -18,13 +18,13 @@ pub const FILE_BYTES_MAX: u64 = 1024 * 1024;
 /// Why a private file cannot be used.
 #[derive(Debug, Error)]
 pub enum KeyFileError {
-    #[error("`{}` can be reached by group or others (mode {mode:03o}), run `chmod 600` on it", path.display())]
+    #[error("`{}` is accessible by other users (mode {mode:03o}); run `chmod 600` on it", path.display())]
     Loose { path: PathBuf, mode: u32 },
     #[error("`{}` is not a regular file", path.display())]
     NotAFile { path: PathBuf },
-    #[error("`{}` is larger than {FILE_BYTES_MAX} bytes, which no key is", path.display())]
+    #[error("`{}` is too large to be a key file (the limit is {FILE_BYTES_MAX} bytes)", path.display())]
     TooLarge { path: PathBuf },
-    #[error("cannot {act} `{}`", path.display())]
+    #[error("failed to {act} `{}`", path.display())]
     Io { act: &'static str, path: PathBuf, source: io::Error },
 }
 
@@ -40,7 +40,7 @@ pub fn read_private(path: &Path) -> Result<Option<Zeroizing<Vec<u8>>>, KeyFileEr
         Err(error) => return Err(failed("open")(error)),
     };
     // Checks the open file, not the path, so that the file cannot be swapped in between.
-    let facts = file.metadata().map_err(failed("examine"))?;
+    let facts = file.metadata().map_err(failed("stat"))?;
     if !facts.is_file() {
         return Err(KeyFileError::NotAFile { path: path.to_owned() });
     }
@@ -98,9 +98,9 @@ fn finish(path: &Path, beside: &Path, named: io::Result<()>) -> Result<bool, Key
     let created = match named {
         Ok(()) => true,
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => false,
-        Err(error) => return Err(failed("name")(error)),
+        Err(error) => return Err(failed("create")(error)),
     };
-    owner::sync_name(path).map_err(failed("sync the name of"))?;
+    owner::sync_name(path).map_err(failed("sync the parent directory of"))?;
     Ok(created)
 }
 

@@ -15,22 +15,26 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 pub const SCHEME: &str = "warren://";
 const GATEWAY: &str = "gateway/";
 
+fn whole_seconds(duration: Duration) -> String {
+    warren_core::text::duration(Duration::from_secs(duration.as_secs()))
+}
+
 /// Why a peer's identity is not accepted.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum IdentityError {
-    #[error("peer showed no certificate")]
+    #[error("the peer did not present a certificate")]
     NoCertificate,
-    #[error("certificate cannot be read")]
+    #[error("the certificate is malformed")]
     Malformed,
-    #[error("certificate names no agent of a group")]
+    #[error("the certificate does not contain an agent identity")]
     NotAnAgent,
-    #[error("certificate names {count} identities, exactly one is allowed")]
+    #[error("the certificate contains {count} identities; expected exactly one")]
     Ambiguous { count: usize },
-    #[error("certificate of {agent} expired {} s ago, it must enrol again", ago.as_secs())]
+    #[error("the certificate of agent {agent} expired {} ago; enroll the agent again", whole_seconds(*ago))]
     Expired { agent: AgentId, ago: Duration },
-    #[error("certificate of {agent} is not valid for another {} s, check the clocks", wait.as_secs())]
+    #[error("the certificate of agent {agent} is not valid for another {}; check for clock skew", whole_seconds(*wait))]
     NotYetValid { agent: AgentId, wait: Duration },
-    #[error("{agent} is of group {group}, not of {expected}")]
+    #[error("agent {agent} belongs to group {group}, not {expected}")]
     OtherGroup { agent: AgentId, group: GroupId, expected: GroupId },
 }
 

@@ -34,19 +34,21 @@ const FINGERPRINT_BYTES: usize = 6;
 #[derive(Debug, Error)]
 pub enum SealError {
     #[error(
-        "operator key has {length} characters, give at least {OPERATOR_KEY_BYTES_MIN} random ones \
-         (such as `openssl rand -base64 32` prints)"
+        "the operator key is too short ({length} characters); use at least {OPERATOR_KEY_BYTES_MIN} random \
+         characters, for example from `openssl rand -base64 32`"
     )]
     ShortKey { length: usize },
-    #[error("operator key file is not text")]
+    #[error("the operator key file is not valid UTF-8")]
     NotText,
-    #[error("{purpose} was sealed under operator key {sealed_under}, but the one given is {given}")]
+    #[error(
+        "the {purpose} was encrypted with operator key {sealed_under}, but the configured operator key is {given}"
+    )]
     WrongKey { purpose: String, sealed_under: String, given: String },
-    #[error("{purpose} is not sealed text of this version")]
+    #[error("the encrypted {purpose} has an unrecognized format")]
     NotSealed { purpose: String },
-    #[error("sealed {purpose} was changed since it was sealed, or sealed for another purpose")]
+    #[error("failed to decrypt the {purpose}: the data is corrupt or was encrypted for a different purpose")]
     Damaged { purpose: String },
-    #[error("cannot seal {purpose}")]
+    #[error("failed to encrypt the {purpose}")]
     Refused { purpose: String },
     #[error(transparent)]
     File(#[from] KeyFileError),
@@ -86,7 +88,7 @@ impl OperatorKey {
     pub fn fingerprint(&self) -> String {
         let mut bytes = [0; FINGERPRINT_BYTES];
         self.derive(&[b"fingerprint"], FingerprintLength, |okm| okm.fill(&mut bytes))
-            .expect("six bytes are far below what HKDF can give");
+            .expect("six bytes is within the HKDF output limit");
         URL_SAFE_NO_PAD.encode(bytes)
     }
 

@@ -42,25 +42,23 @@ pub use trust::Trust;
 /// Why TLS cannot be set up.
 #[derive(Debug, Error)]
 pub enum TlsError {
-    #[error("root certificates cannot be read as PEM")]
+    #[error("failed to parse CA certificates as PEM")]
     RootsUnreadable { source: rustls_pki_types::pem::Error },
-    #[error("root certificate is malformed")]
+    #[error("the CA certificate is malformed")]
     RootMalformed { source: rustls::Error },
-    #[error("no root certificate to trust, expected at least one in PEM")]
+    #[error("no CA certificates found; expected at least one in PEM format")]
     NoRoots,
-    #[error(
-        "this system has no root certificates ({problems}), install them or give a file with the root to trust"
-    )]
+    #[error("no system CA certificates found ({problems}); install them or specify a CA certificate file")]
     NoNativeRoots { problems: String },
-    #[error("certificate cannot be read as PEM")]
+    #[error("failed to parse the certificate as PEM")]
     CertificateUnreadable { source: rustls_pki_types::pem::Error },
-    #[error("certificate file holds no certificate")]
+    #[error("no certificate found in the certificate file")]
     NoCertificate,
-    #[error("private key cannot be read as PEM")]
+    #[error("failed to parse the private key as PEM")]
     KeyUnreadable { source: rustls_pki_types::pem::Error },
-    #[error("private key does not belong to the certificate, or is of a kind that TLS 1.3 does not know")]
+    #[error("the private key does not match the certificate, or its type is not supported by TLS 1.3")]
     KeyMismatch { source: rustls::Error },
-    #[error("certificate verifier cannot be built")]
+    #[error("failed to build the certificate verifier")]
     Verifier { source: rustls::server::VerifierBuilderError },
     #[error("TLS 1.3 is not available")]
     Version { source: rustls::Error },

@@ -33,23 +33,23 @@ const PURPOSE: &str = "registration token key";
 /// Why a token is refused, or cannot be made.
 #[derive(Debug, Error)]
 pub enum TokenError {
-    #[error("registration token cannot be read, copy it whole as `warren tokens create` printed it")]
+    #[error("the registration token is malformed; check that it was copied in full")]
     Malformed,
     #[error(
-        "registration token was not signed by this gateway, make one on the gateway that the agent dials"
+        "the registration token was not issued by this gateway; create one on the gateway that the agent connects to"
     )]
     BadSignature,
-    #[error("registration token expired at {}, make a new one", seconds(*at))]
+    #[error("the registration token expired at {}; create a new one", warren_core::text::timestamp(*at))]
     Expired { at: SystemTime },
-    #[error("registration token is not valid before {}, check the clocks", seconds(*at))]
+    #[error("the registration token is not valid until {}; check for clock skew", warren_core::text::timestamp(*at))]
     NotYetValid { at: SystemTime },
-    #[error("token is not meant for enrolment")]
+    #[error("the token is not a registration token")]
     WrongAudience,
-    #[error("registration token cannot belong to a customer and be org-only at once")]
+    #[error("a registration token cannot be both customer-scoped and organization-only")]
     TwoOwners,
-    #[error("cannot make or read the token key")]
+    #[error("failed to generate or load the token signing key")]
     Key,
-    #[error("cannot sign registration token")]
+    #[error("failed to sign the registration token")]
     Sign { source: jsonwebtoken::errors::Error },
     #[error(transparent)]
     Seal(#[from] SealError),
@@ -238,11 +238,6 @@ impl fmt::Debug for TokenVerifier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("TokenVerifier(Ed25519)")
     }
-}
-
-/// Seconds since 1970, for a message. Callers may format the time for people.
-fn seconds(time: SystemTime) -> u64 {
-    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
 #[cfg(test)]

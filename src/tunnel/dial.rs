@@ -126,7 +126,7 @@ async fn reach(
     let stream = handshake(gateway, name, tls, socket).await?;
     timeout(STEP_WITHIN, ask(gateway, stream))
         .await
-        .map_err(|_| DialError::Timeout { step: "the upgrade", after: STEP_WITHIN })?
+        .map_err(|_| DialError::Timeout { step: "WebSocket upgrade", after: STEP_WITHIN })?
 }
 
 /// Sets the socket options of every tunnel: no delay, and keepalive. On Linux also few unsent bytes in the
@@ -160,7 +160,7 @@ pub async fn addresses(host: &str) -> io::Result<Vec<IpAddr>> {
 }
 
 async fn look_up(host: &str, port: u16) -> Result<Vec<SocketAddr>, DialError> {
-    let late = |_| DialError::Timeout { step: "looking up the name", after: LOOK_UP_WITHIN };
+    let late = |_| DialError::Timeout { step: "DNS lookup", after: LOOK_UP_WITHIN };
     let found = timeout(LOOK_UP_WITHIN, addresses(host)).await.map_err(late)?;
     let found = found.map_err(|source| DialError::Dns { host: host.to_owned(), source })?;
     Ok(found.into_iter().take(ADDRESSES_MAX).map(|ip| SocketAddr::new(ip, port)).collect())
@@ -215,7 +215,7 @@ async fn handshake(
     match timeout(STEP_WITHIN, handshake).await {
         Ok(Ok(stream)) => Ok(stream),
         Ok(Err(source)) => Err(DialError::of_tls(&gateway.host, source)),
-        Err(_) => Err(DialError::Timeout { step: "the TLS handshake", after: STEP_WITHIN }),
+        Err(_) => Err(DialError::Timeout { step: "TLS handshake", after: STEP_WITHIN }),
     }
 }
 
@@ -251,8 +251,9 @@ async fn ask(gateway: &Gateway, stream: TlsStream) -> Result<Dialed, DialError> 
         // The connection has handed over the stream, or its error, to the exchange.
         _ = connection.with_upgrades() => exchange.await?,
     };
-    let parts =
-        upgraded.downcast::<TokioIo<TlsStream>>().expect("the stream that was given to the handshake above");
+    let parts = upgraded
+        .downcast::<TokioIo<TlsStream>>()
+        .expect("the upgraded stream has the type passed to the handshake");
     Ok(Dialed { stream: parts.io.into_inner(), read_buf: parts.read_buf })
 }
 

@@ -22,13 +22,13 @@ const ECHO_MAX: u64 = 64 * 1024;
 /// Why a tunnel failed its check.
 #[derive(Debug, thiserror::Error)]
 pub enum EchoError {
-    #[error("echo not opened")]
+    #[error("failed to open the echo session")]
     Open(#[from] OpenError),
-    #[error("echo took longer than {0:?}")]
+    #[error("echo check timed out after {}", warren_core::text::duration(*.0))]
     Timeout(Duration),
-    #[error("echo was cut")]
+    #[error("echo session was interrupted")]
     Cut(#[from] std::io::Error),
-    #[error("echo came back changed")]
+    #[error("echo response did not match the request")]
     Changed,
 }
 
@@ -37,7 +37,7 @@ pub async fn serve_echo(stream: SessionStream) {
     let meter = stream.meter();
     while let Ok(Some(bytes)) = stream.recv_bytes().await {
         if meter.received() > ECHO_MAX {
-            stream.reset(ResetReason::Overflow, "the echo takes 64 KiB at most");
+            stream.reset(ResetReason::Overflow, "echo payload exceeds 64 KiB");
             return;
         }
         if stream.send_bytes(bytes).await.is_err() {

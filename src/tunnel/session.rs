@@ -24,15 +24,15 @@ use send::SendSide;
 /// How a peer broke the rules of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
-    #[error("bytes at offset {offset}, expected {expected}")]
+    #[error("received data at offset {offset}, expected {expected}")]
     Offset { offset: u64, expected: u64 },
-    #[error("bytes up to offset {end}, allowed up to {limit}")]
+    #[error("flow control violation: data ends at offset {end}, but the limit is {limit}")]
     OverWindow { end: u64, limit: u64 },
-    #[error("more after the end at offset {fin}")]
+    #[error("received data after the end of the stream at offset {fin}")]
     AfterFin { fin: u64 },
-    #[error("credit for {consumed} bytes, with {acked} acknowledged and {sent} sent")]
+    #[error("invalid flow control credit of {consumed} bytes ({acked} acknowledged, {sent} sent)")]
     Credit { consumed: u64, acked: u64, sent: u64 },
-    #[error("resumed at offset {received}, with {acked} acknowledged and {sent} sent")]
+    #[error("invalid resume offset {received} ({acked} acknowledged, {sent} sent)")]
     Resume { received: u64, acked: u64, sent: u64 },
 }
 

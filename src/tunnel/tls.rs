@@ -109,10 +109,7 @@ impl TlsStream {
         let (config, shown) = loop {
             let from = read.len();
             if from >= READ_MIN {
-                return Err(io::Error::new(
-                    io::ErrorKind::InvalidData,
-                    "the client's first message is too long",
-                ));
+                return Err(io::Error::new(io::ErrorKind::InvalidData, "the TLS ClientHello is too large"));
             }
             if socket.read_buf(&mut read).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
@@ -262,7 +259,7 @@ impl TlsStream {
         if ready!(self.poll_receive(cx, out.as_ref().map_or(READ_MAX, |out| out.remaining())))? == 0 {
             return Poll::Ready(Err(io::Error::new(
                 io::ErrorKind::UnexpectedEof,
-                "the peer closed the connection without saying so in TLS",
+                "the peer closed the connection without sending TLS close_notify",
             )));
         }
         let deciphered = self.decipher(out);

@@ -24,13 +24,13 @@ const UPGRADE_WITHIN: Duration = Duration::from_secs(5);
 /// Why a request did not become a tunnel.
 #[derive(Debug, thiserror::Error)]
 pub enum UpgradeError {
-    #[error("not a websocket upgrade: {0}")]
+    #[error("invalid WebSocket upgrade request: {0}")]
     NotWebSocket(&'static str),
-    #[error("the connection broke during the upgrade")]
+    #[error("connection lost during the WebSocket upgrade")]
     Broken(#[source] hyper::Error),
-    #[error("the upgrade took longer than {UPGRADE_WITHIN:?}")]
+    #[error("WebSocket upgrade timed out after {}s", UPGRADE_WITHIN.as_secs())]
     Timeout,
-    #[error("the connection is not of the kind that was served")]
+    #[error("the upgraded connection has an unexpected stream type")]
     OtherStream,
 }
 
@@ -79,15 +79,17 @@ pub fn upgrade<In, Out: Default>(
     let no = |why| Err(UpgradeError::NotWebSocket(why));
     let headers = request.headers();
     if request.method() != Method::GET || request.version() != Version::HTTP_11 {
-        return no("must be an HTTP/1.1 GET");
+        return no("expected an HTTP/1.1 GET");
     }
     if !lists(headers, header::CONNECTION, "upgrade") || !lists(headers, header::UPGRADE, "websocket") {
-        return no("must ask for an upgrade to websocket");
+        return no("missing `Connection: upgrade` or `Upgrade: websocket` header");
     }
     if !lists(headers, header::SEC_WEBSOCKET_VERSION, "13") {
-        return no("must ask for version 13");
+        return no("Sec-WebSocket-Version must be 13");
     }
-    let Some(key) = headers.get(header::SEC_WEBSOCKET_KEY) else { return no("must bring a key") };
+    let Some(key) = headers.get(header::SEC_WEBSOCKET_KEY) else {
+        return no("missing Sec-WebSocket-Key header");
+    };
     let accept = accept_key(key.as_bytes());
     let mut response = Response::new(Out::default());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;

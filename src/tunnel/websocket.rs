@@ -54,25 +54,25 @@ pub enum Opcode {
 /// Why bytes are not WebSocket frames that a tunnel may carry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WebSocketError {
-    #[error("opcode {0} is not binary, continuation, ping, pong or close")]
+    #[error("unsupported opcode {0}")]
     Opcode(u8),
     #[error("reserved bits {0:#04x} are set")]
     Reserved(u8),
-    #[error("a client's frame is not masked")]
+    #[error("client frame is not masked")]
     NotMasked,
-    #[error("a server's frame is masked")]
+    #[error("server frame is masked")]
     Masked,
-    #[error("message of more than {MESSAGE_MAX} bytes")]
+    #[error("message exceeds the limit of {MESSAGE_MAX} bytes")]
     TooLong,
-    #[error("length {0} is not in its shortest form")]
+    #[error("payload length {0} is not minimally encoded")]
     LengthForm(u64),
-    #[error("control frame of {0} bytes, at most {CONTROL_MAX} allowed")]
+    #[error("control frame of {0} bytes exceeds the limit of {CONTROL_MAX}")]
     ControlTooLong(u64),
-    #[error("control frame in fragments")]
+    #[error("fragmented control frame")]
     ControlFragmented,
-    #[error("continuation of no message")]
+    #[error("unexpected continuation frame")]
     NothingToContinue,
-    #[error("new message inside a fragmented one")]
+    #[error("new message started before the previous one was complete")]
     MessageInside,
 }
 
@@ -102,5 +102,6 @@ pub fn accept_key(key: &[u8]) -> HeaderValue {
     let mut context = digest::Context::new(&digest::SHA1_FOR_LEGACY_USE_ONLY);
     context.update(key);
     context.update(GUID);
-    HeaderValue::try_from(BASE64_STANDARD.encode(context.finish())).expect("base64 is a header value")
+    HeaderValue::try_from(BASE64_STANDARD.encode(context.finish()))
+        .expect("base64 is always a valid header value")
 }

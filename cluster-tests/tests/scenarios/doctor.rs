@@ -86,7 +86,7 @@ fn a_root_of_another_gateway_is_named() {
     let report = json(&answer);
     let tls = check(&report, "tls");
     assert_eq!(tls["status"], "failed", "{report}");
-    assert!(tls["message"].as_str().unwrap().contains("Warren gateway authority"), "{report}");
+    assert!(tls["message"].as_str().unwrap().contains("Warren gateway CA"), "{report}");
     assert!(tls["hint"].as_str().unwrap().contains("--ca"), "{report}");
     assert!(!data.exists() && !answer.stdout.contains("eyJ"), "{answer:?}");
 

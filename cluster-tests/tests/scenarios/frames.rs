@@ -22,16 +22,16 @@ const LATER: u8 = 0x80;
 /// Wrong bytes, with a part of the reason that the gateway must give when it closes the tunnel.
 fn faults() -> Vec<(Vec<u8>, &'static str)> {
     let frames = [
-        (frame(99, 0, b""), "unknown frame type 99"),
-        (frame(0, 0, &[0; 64]), "unknown frame type 0"),
+        (frame(99, 0, b""), "unknown mandatory frame type 99"),
+        (frame(0, 0, &[0; 64]), "unknown mandatory frame type 0"),
         (vec![0xFF; 70_000], "4294967295 bytes"),
         (frame_of_length(PING, 0, u32::MAX, b""), "4294967295 bytes"),
         (frame_of_length(DATA, 1, (64 << 10) + 9, b""), "65545 bytes"),
-        (frame(PING, 0, &[0; 7]), "ends inside"),
+        (frame(PING, 0, &[0; 7]), "is truncated"),
         (frame(PING, 7, &[0; 8]), "session"),
         (frame(DATA, 0, &[0; 16]), "session"),
         (vec![PING, 1, 0, 0, 0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0, 0], "flags"),
-        (frame(DRAIN, 0, &[0, 0, 0, 0, 0, 2, 0xC3, 0x28]), "utf-8"),
+        (frame(DRAIN, 0, &[0, 0, 0, 0, 0, 2, 0xC3, 0x28]), "UTF-8"),
         (frame(DATA, 1 << 40, &[0; 16]), "never opened"),
         (frame(CREDIT, 1 << 40, &[0; 12]), "never opened"),
         (frame(OPEN, 1, &[0; 31]), "open"),
@@ -97,5 +97,8 @@ fn a_broken_frame_ends_its_tunnel_and_no_other() {
     later.say(&frame(HELLO, 0, &[&[0, 2, 0, 3][..], &[0; 8]].concat())).unwrap();
     let Closed { reason, detail } = later.closed().unwrap();
     assert_eq!(reason, VERSION_MISMATCH);
-    assert_eq!(detail, "gateway speaks protocol version 1, agent versions 2 to 3: upgrade the gateway");
+    assert_eq!(
+        detail,
+        "the gateway supports protocol version 1 and the agent supports versions 2 to 3; upgrade the gateway"
+    );
 }

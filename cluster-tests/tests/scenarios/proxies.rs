@@ -60,7 +60,7 @@ fn passes(kind: Kind, launched: impl FnOnce(&Site, &Proxy) -> AgentProcess, from
     let metrics = agent.process.address("metrics");
     let tunnels = || http::sum(&http::metrics(metrics), "warren_agent_tunnels", "");
     eventually("no tunnel outlives the proxy", SOON, || (tunnels() == 0.0).then_some(()));
-    wait_for_log(&agent, &format!("proxy {} cannot be reached", proxy.url()));
+    wait_for_log(&agent, &format!("proxy {} is unreachable", proxy.url()));
     proxy.restart();
     eventually("tunnels are back with the proxy", SOON, || (tunnels() == 2.0).then_some(()));
     caller::echo_whole(echo, 1 << 10).unwrap();
@@ -118,7 +118,7 @@ fn a_wrong_password_is_told_with_the_proxys_name() {
         let wrong = proxy.url_with(&format!("{USER}:{WRONG}"));
         let name = format!("{kind:?}");
         let agent = launch(&site, &name, &["--gateway", &site.url()], &[("WARREN_PROXY", wrong)]);
-        wait_for_log(&agent, &format!("proxy {} refused our user name or password ({how}", proxy.url()));
+        wait_for_log(&agent, &format!("proxy {} rejected the username or password ({how}", proxy.url()));
         let log = agent.process.log();
         assert!(!log.contains(WRONG), "no password in a log: {log}");
         assert!(!agent.process.is_ready());
@@ -128,7 +128,7 @@ fn a_wrong_password_is_told_with_the_proxys_name() {
     }
     let none = Proxy::start(Kind::Squid);
     let agent = launch(&site, "nobody", &["--gateway", &site.url(), "--proxy", &none.url()], &[]);
-    wait_for_log(&agent, &format!("proxy {} asks for a user name and password", none.url()));
+    wait_for_log(&agent, &format!("proxy {} requires authentication", none.url()));
 }
 
 #[test]
@@ -175,7 +175,7 @@ fn no_proxy_and_none_go_past_a_proxy_of_the_environment() {
     let mut off = launch(&site, "off", &["--gateway", &gateway, "--proxy", "none"], &env(""));
     excepted.process.ready();
     off.process.ready();
-    wait_for_log(&stuck, &format!("proxy {nowhere} cannot be reached"));
+    wait_for_log(&stuck, &format!("proxy {nowhere} is unreachable"));
     assert!(!stuck.process.is_ready());
     assert!(excepted.process.log().contains("reached without the proxy"), "{}", excepted.process.log());
     assert!(off.process.log().contains("reached directly"), "{}", off.process.log());

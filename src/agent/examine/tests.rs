@@ -99,7 +99,7 @@ async fn the_hop_that_fails_is_named() {
     let examined_at = async |url: String| examined(&config(&site, &data, &url, &gateway.ca, "")).await;
 
     let report = examined_at(format!("https://{}", closed_port().await)).await;
-    assert!(failed_at(&report, Hop::Tcp).message.contains("refuses connections"));
+    assert!(failed_at(&report, Hop::Tcp).message.contains("refused the connection"));
     assert_eq!(report.outcome(), Outcome::GatewayAway);
 
     let report = examined_at("https://no-such-host.invalid".to_owned()).await;
@@ -130,7 +130,7 @@ async fn a_root_of_another_gateway_is_told_with_the_one_that_signed() {
     fs::write(&ca, other.authority.bundle_pem()).unwrap();
     let report = examined(&config(&site, &site.folder("new"), &gateway.url, &ca, "")).await;
     let tls = report.failed().find(|check| check.name == Hop::Tls).unwrap();
-    assert!(tls.message.contains("Warren gateway authority"), "{tls:?}");
+    assert!(tls.message.contains("Warren gateway CA"), "{tls:?}");
     assert!(tls.hint.as_ref().unwrap().contains("--ca"), "{tls:?}");
     assert_eq!(report.outcome(), Outcome::GatewayAway);
 }

@@ -183,7 +183,7 @@ fn what_the_export_of_spans_needs_is_checked_with_all_else() {
     assert_eq!(parse(&config.dump()).unwrap(), config, "{}", config.dump());
     assert!(!format!("{}{config:?}{overrides:?}", config.dump()).contains("hush"));
 
-    for (ca, wanted) in [("none.pem", "otlp.ca: cannot read"), ("token", "no root certificate to trust")] {
+    for (ca, wanted) in [("none.pem", "otlp.ca: failed to read"), ("token", "no CA certificates found")] {
         let overrides = Overrides { otlp: otlp(ca), ..Overrides::default() };
         let told = GatewayConfig::parse("f", "listen: x\n", &overrides).unwrap_err().to_string();
         assert!(told.contains("2 mistakes") && told.contains(wanted), "{told}");

@@ -81,7 +81,7 @@ async fn a_wrong_or_missing_operator_key_is_told() {
     let other = "another operator key of the right length".to_owned();
     let wrong = GatewayConfig { operator_key: OperatorKeySource::Text(other), ..config.clone() };
     let error = Foundation::open(&wrong, SystemTime::now()).await.unwrap_err();
-    assert!(causes(&error).contains("was sealed under operator key"), "{}", causes(&error));
+    assert!(causes(&error).contains("was encrypted with operator key"), "{}", causes(&error));
     fs::remove_file(folder.path().join("operator.key")).unwrap();
     let error = Foundation::open(&config, SystemTime::now()).await.unwrap_err();
     assert!(matches!(error, SetupError::OperatorKeyMissing { .. }));
@@ -178,7 +178,11 @@ async fn the_operator_key_is_replaced_while_gateways_start_with_either() {
     assert_eq!(drop_other_operator_keys(&new).await.unwrap(), added);
     assert_eq!(start(&new).await.unwrap(), before);
     let refused = start(&old).await.unwrap_err();
-    assert!(causes(&refused).contains(&format!("sealed under operator key {added}")), "{}", causes(&refused));
+    assert!(
+        causes(&refused).contains(&format!("encrypted with operator key {added}")),
+        "{}",
+        causes(&refused)
+    );
     assert!(drop_other_operator_keys(&old).await.is_err(), "it would leave nothing that opens");
     assert_eq!(start(&new).await.unwrap(), before);
     rotate_ca(&new, Step::Begin).await.unwrap();

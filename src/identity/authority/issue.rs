@@ -38,7 +38,7 @@ pub fn agent_dns_name(agent: AgentId) -> String {
 
 /// [`agent_dns_name`] in rustls's type.
 pub fn agent_server_name(agent: AgentId) -> ServerName<'static> {
-    ServerName::try_from(agent_dns_name(agent)).expect("ids are letters, digits and one dash")
+    ServerName::try_from(agent_dns_name(agent)).expect("IDs are valid DNS labels")
 }
 
 /// The DNS name of the gateway itself in its certificate. It is never resolved either. Gateways that share a
@@ -49,7 +49,7 @@ pub fn gateway_dns_name(gateway: GatewayId) -> String {
 
 /// [`gateway_dns_name`] in rustls's type.
 pub fn gateway_server_name(gateway: GatewayId) -> ServerName<'static> {
-    ServerName::try_from(gateway_dns_name(gateway)).expect("ids are letters, digits and one dash")
+    ServerName::try_from(gateway_dns_name(gateway)).expect("IDs are valid DNS labels")
 }
 
 pub(super) fn agent(
@@ -150,25 +150,29 @@ fn gateway_name(name: &str) -> Result<SanType, AuthorityError> {
     let lower = name.to_ascii_lowercase();
     let fixed = lower.strip_prefix("*.").unwrap_or(&lower);
     if !matches!(ServerName::try_from(fixed), Ok(ServerName::DnsName(_))) || fixed.ends_with('.') {
-        return Err(refused("it is neither a DNS name nor an IP address"));
+        return Err(refused("expected a DNS name or an IP address"));
     }
     // Otherwise a gateway could pass for a member or for another gateway.
     let within = |domain: &str| fixed == domain || fixed.ends_with(&format!(".{domain}"));
     if within(AGENT_DOMAIN) {
-        return Err(refused("names of agents are kept for agents"));
+        return Err(refused("this domain is reserved for agents"));
     }
     if within(GATEWAY_DOMAIN) {
-        return Err(refused("names of gateways among each other are given by their ids"));
+        return Err(refused("this domain is reserved for gateway peering"));
     }
     dns(lower)
 }
 
 fn dns(name: String) -> Result<SanType, AuthorityError> {
     let ia5 = name.as_str().try_into();
-    Ok(SanType::DnsName(ia5.map_err(|_| AuthorityError::Name { name, why: "it is not plain ASCII" })?))
+    Ok(SanType::DnsName(
+        ia5.map_err(|_| AuthorityError::Name { name, why: "only ASCII characters are allowed" })?,
+    ))
 }
 
 fn uri(name: String) -> Result<SanType, AuthorityError> {
     let ia5 = name.as_str().try_into();
-    Ok(SanType::URI(ia5.map_err(|_| AuthorityError::Name { name, why: "it is not plain ASCII" })?))
+    Ok(SanType::URI(
+        ia5.map_err(|_| AuthorityError::Name { name, why: "only ASCII characters are allowed" })?,
+    ))
 }

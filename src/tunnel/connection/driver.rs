@@ -34,7 +34,7 @@ const BATCH_MAX: usize = 2 * PACKET;
 /// Moves bytes between the stream and the machine until the tunnel ends, then resolves to the reason. Spawn
 /// this future, or poll it together with others. Dropping it ends the tunnel at once.
 #[derive(Debug)]
-#[must_use = "nothing moves unless the driver is polled"]
+#[must_use = "the tunnel does nothing unless the driver is polled"]
 pub struct Driver<S> {
     wire: Wire<S>,
     role: Role,
@@ -147,7 +147,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
                 match self.wire.poll_read(cx, &mut self.frames) {
                     Poll::Ready(Ok(arrival)) => arrival,
                     Poll::Ready(Err(error)) => {
-                        self.lose(&format!("cannot read: {error}"));
+                        self.lose(&format!("read failed: {error}"));
                         return false;
                     }
                     Poll::Pending => return false,
@@ -164,7 +164,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         let mut fault = None;
         let count = self.act(|state, frames| {
             for frame in frames.drain(..) {
-                trace!(?role, frame = frame.name(), session = frame.session(), "received");
+                trace!(
+                    role = role.as_str(),
+                    frame = frame.name(),
+                    session = frame.session(),
+                    "frame received"
+                );
                 fault = fault.take().or(state.bundle.handle_frame(key, frame, now).err());
             }
             match arrival {
@@ -187,7 +192,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         self.traffic[0].bytes.increment(count as u64);
         if let Some(error) = fault {
             metrics::protocol_error();
-            warn!(?role, error = error.chain(), "peer broke the protocol");
+            warn!(role = role.as_str(), error = error.chain(), "tunnel protocol violation");
         }
         self.note_end();
         count
@@ -205,7 +210,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             }
             if !self.wire.has_batch() && !self.fill() {
                 if let Poll::Ready(Err(error)) = self.wire.poll_flush(cx) {
-                    self.lose(&format!("cannot write: {error}"));
+                    self.lose(&format!("write failed: {error}"));
                 }
                 return false;
             }
@@ -215,7 +220,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
                     self.bytes.1 += count as u64;
                     self.traffic[1].bytes.increment(count as u64);
                 }
-                Poll::Ready(Err(error)) => self.lose(&format!("cannot write: {error}")),
+                Poll::Ready(Err(error)) => self.lose(&format!("write failed: {error}")),
                 Poll::Pending => return false,
             }
         }
@@ -234,7 +239,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         let key = self.port.key;
         if state.bundle.tunnel(key).is_some_and(Tunnel::is_about_to_ask) && self.wire.has_ended() {
             drop(state);
-            self.lose("the peer has closed the connection");
+            self.lose("the peer closed the connection");
             return false;
         }
         let frames = |state: &State| state.bundle.tunnel(key).map_or(0, |tunnel| tunnel.frames().1);
@@ -339,7 +344,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         let closed = self.shared.lock().closed(self.port.key).cloned();
         closed.unwrap_or_else(|| Closed {
             reason: CloseReason::NotAlive,
-            detail: "the driver was stopped".to_owned(),
+            detail: "the tunnel task was stopped".to_owned(),
             by_peer: false,
         })
     }
@@ -380,7 +385,7 @@ impl<S> Drop for Driver<S> {
     fn drop(&mut self) {
         let key = self.port.key;
         let mut state = self.shared.lock();
-        state.bundle.act(key, now(), |tunnel| tunnel.lost("the driver was stopped"));
+        state.bundle.act(key, now(), |tunnel| tunnel.lost("the tunnel task was stopped"));
         state.dispatch(key, &mut self.after);
         let closed = state.closed(key).cloned();
         state.forget_end(key);
@@ -389,7 +394,7 @@ impl<S> Drop for Driver<S> {
         self.shared.finish(&self.port, &mut self.after);
         if let Some(Closed { reason, detail, by_peer }) = closed {
             metrics::closed(reason);
-            debug!(role = ?self.role, %reason, detail, by_peer, "tunnel closed");
+            debug!(role = self.role.as_str(), %reason, detail, by_peer, "tunnel closed");
         }
     }
 }

@@ -65,7 +65,7 @@ pub(super) async fn greet<S: AsyncRead + AsyncWrite + Unpin>(
     match greeted {
         Ok(Ok(peer)) => Ok(Greeted { wire, tunnel, frames, peer }),
         Ok(Err(closed)) => Err(closed),
-        Err(_) => Err(lost(format!("no hello within {within:?}"))),
+        Err(_) => Err(lost(format!("handshake timed out after {}", warren_core::text::duration(within)))),
     }
 }
 
@@ -106,7 +106,7 @@ async fn exchange<S: AsyncRead + AsyncWrite + Unpin>(
                 return Err(lost("the peer closed the connection".to_owned()));
             }
             Ok(arrival) => arrival,
-            Err(error) => return Err(lost(format!("cannot read: {error}"))),
+            Err(error) => return Err(lost(format!("read failed: {error}"))),
         };
     }
 }
@@ -115,7 +115,7 @@ async fn send<S: AsyncRead + AsyncWrite + Unpin>(
     wire: &mut Wire<S>,
     tunnel: &mut Tunnel,
 ) -> Result<(), Closed> {
-    let cannot = |error: std::io::Error| lost(format!("cannot write: {error}"));
+    let cannot = |error: std::io::Error| lost(format!("write failed: {error}"));
     wire.fill(|batch| tunnel.poll_transmit(now(), BATCH_MAX, batch));
     while wire.has_batch() {
         poll_fn(|cx| wire.poll_write(cx)).await.map_err(cannot)?;
@@ -130,7 +130,7 @@ fn closed(tunnel: &mut Tunnel) -> Closed {
             return Closed { reason, detail, by_peer };
         }
     }
-    lost("closed before its hello".to_owned())
+    lost("connection closed during the handshake".to_owned())
 }
 
 fn lost(detail: String) -> Closed {

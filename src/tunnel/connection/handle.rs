@@ -26,7 +26,7 @@ static NEXT_SESSION: AtomicU64 = AtomicU64::new(1);
 
 /// How a tunnel ended.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("tunnel closed{}: {reason}: {detail}", if *by_peer { " by the peer" } else { "" })]
+#[error("tunnel closed{} ({reason}): {detail}", if *by_peer { " by the peer" } else { "" })]
 pub struct Closed {
     pub reason: CloseReason,
     pub detail: String,
@@ -99,7 +99,7 @@ impl Handle {
             Status { closed: Some(closed), .. } => Err(closed),
             Status { peer: Some(peer), .. } => Ok(peer),
             Status { .. } => {
-                unreachable!("wait_for returns when one of both is there, and we hold the sender")
+                unreachable!("wait_for only returns once the tunnel is ready or closed")
             }
         }
     }
@@ -204,7 +204,7 @@ impl Handle {
             .await
             .ok()
             .and_then(|status| status.closed.clone());
-        closed.expect("wait_for returns when it is there, and we hold the sender")
+        closed.expect("wait_for only returns once the tunnel is closed")
     }
 
     /// Reports ready, suspect, drains and the end.

@@ -26,9 +26,9 @@ pub enum OpenError {
     /// The agent, or a limit on this side, refused the open. Never [`OpenResult::Ok`].
     #[error("{result}: {detail}")]
     Answered { result: OpenResult, detail: String },
-    #[error("tunnel lost before the open was asked for")]
+    #[error("tunnel lost before the session was requested")]
     TunnelLost(#[source] Closed),
-    #[error("session lost before the open was answered")]
+    #[error("session lost while opening")]
     Cut(#[source] SessionError),
 }
 
@@ -76,7 +76,7 @@ impl Future for OpenAnswer {
             }
             Answer::Lost => Poll::Ready(Err(match &slot.error {
                 Some(error) => OpenError::Cut(error.clone()),
-                None => internal("lost for no known reason"),
+                None => internal("session lost for an unknown reason"),
             })),
         }
     }
@@ -129,7 +129,7 @@ impl Incoming {
         self.poll_early(cx, max).map(|received| match received {
             Ok(bytes) if bytes.is_empty() => Err(SessionError {
                 reason: ResetReason::CallerGone,
-                detail: "ended within its preface".to_owned(),
+                detail: "session closed before its preface was complete".to_owned(),
                 by_peer: true,
             }),
             received => received,

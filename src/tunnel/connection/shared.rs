@@ -262,7 +262,7 @@ impl State {
                 metrics::opened(result);
                 if let Some(slot) = self.slots.get_mut(&session) {
                     if result != OpenResult::Ok {
-                        let detail = format!("not opened: {result}: {detail}");
+                        let detail = format!("failed to open session ({result}): {detail}");
                         let error = SessionError { reason: ResetReason::Unknown, detail, by_peer: true };
                         slot.fail(error, wakers);
                     }
@@ -325,7 +325,7 @@ impl State {
         let known = self.slots.get(&session).and_then(|slot| slot.error.clone());
         known.unwrap_or_else(|| SessionError {
             reason: ResetReason::TunnelLost,
-            detail: "the tunnel has ended".to_owned(),
+            detail: "the tunnel is closed".to_owned(),
             by_peer: false,
         })
     }

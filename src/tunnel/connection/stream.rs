@@ -32,7 +32,7 @@ const READS_WITHIN: Duration = Duration::from_secs(20);
 
 /// Why a session was cut. Found inside the `io::Error`s of [`SessionStream`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("session cut{}: {reason}: {detail}", if *by_peer { " by the peer" } else { "" })]
+#[error("session reset{} ({reason}): {detail}", if *by_peer { " by the peer" } else { "" })]
 pub struct SessionError {
     pub reason: ResetReason,
     pub detail: String,
@@ -259,7 +259,7 @@ impl SessionStream {
             }
             Err(NotSent::Finished) => Poll::Ready(Err(io::Error::new(
                 io::ErrorKind::BrokenPipe,
-                "session direction already finished",
+                "the session is already closed for writing",
             ))),
             Err(NotSent::Gone) => Poll::Ready(Err(state.why_gone(self.session).into())),
         }

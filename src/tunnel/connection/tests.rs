@@ -356,9 +356,9 @@ async fn garbage_closes_the_tunnel_with_a_reason() {
     let mut unknown = hello.clone();
     unknown.extend_from_slice(&[77; 16]);
     let cases = [
-        (BytesMut::from(&b"GET / HTTP/1.1\r\n\r\n"[..]), "websocket"),
-        (message(Opcode::Binary, &[9; 16]), "pong: flags"),
-        (message(Opcode::Binary, &unknown), "unknown frame type 77"),
+        (BytesMut::from(&b"GET / HTTP/1.1\r\n\r\n"[..]), "WebSocket"),
+        (message(Opcode::Binary, &[9; 16]), "pong frame: flags"),
+        (message(Opcode::Binary, &unknown), "unknown mandatory frame type 77"),
     ];
     for (bytes, expected) in cases {
         let (mut stranger, gateway, driver) = stranger();
@@ -513,7 +513,9 @@ async fn two_versions_without_a_common_one_part_with_a_reason() {
     wire.extend_from_slice(&hello);
     stranger.write_all(&wire).await.unwrap();
     let closed = greet.await.unwrap();
-    let detail = "gateway speaks protocol version 3, agent version 1: upgrade the agent".to_owned();
+    let detail =
+        "the gateway supports protocol version 3 and the agent supports version 1; upgrade the agent"
+            .to_owned();
     assert_eq!(
         closed,
         Closed { reason: CloseReason::VersionMismatch, detail: detail.clone(), by_peer: false }

@@ -9,21 +9,21 @@ use super::{ProxyError, tls_error};
 /// Why a gateway was not reached.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
-    #[error("url {url} is not https://host[:port]")]
+    #[error("invalid gateway URL {url}: expected https://HOST[:PORT]")]
     Url { url: String },
-    #[error("cannot resolve {host}")]
+    #[error("failed to resolve {host}")]
     Dns {
         host: String,
         #[source]
         source: io::Error,
     },
-    #[error("{address} refuses connections")]
+    #[error("{address} refused the connection")]
     Refused {
         address: String,
         #[source]
         source: io::Error,
     },
-    #[error("cannot connect to {address}")]
+    #[error("failed to connect to {address}")]
     Connect {
         address: String,
         #[source]
@@ -32,9 +32,9 @@ pub enum DialError {
     /// The proxy did not connect to the gateway.
     #[error(transparent)]
     Proxy(#[from] ProxyError),
-    #[error("{step} took longer than {after:?}")]
+    #[error("{step} timed out after {}", warren_core::text::duration(*after))]
     Timeout { step: &'static str, after: Duration },
-    #[error("tls with {host} failed: {failure}")]
+    #[error("TLS handshake with {host} failed: {failure}")]
     Tls {
         host: String,
         failure: TlsFailure,
@@ -42,27 +42,27 @@ pub enum DialError {
         source: Box<dyn Error + Send + Sync>,
     },
     /// The gateway's answer to an agent that it refuses.
-    #[error("gateway answered {status}: {body}")]
+    #[error("the gateway returned HTTP {status}: {body}")]
     Rejected { status: u16, body: String },
-    #[error("{host} is no gateway: its answer to the upgrade is wrong")]
+    #[error("{host} is not a Warren gateway: invalid WebSocket upgrade response")]
     NotAGateway { host: String },
-    #[error("the connection broke during the upgrade")]
+    #[error("connection lost during the WebSocket upgrade")]
     Upgrade(#[source] hyper::Error),
 }
 
 /// What went wrong in TLS.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TlsFailure {
-    #[error("its certificate is of an authority that we do not trust")]
+    #[error("the server certificate is signed by an untrusted CA")]
     UnknownIssuer,
-    #[error("its certificate has expired; check both clocks")]
+    #[error("the server certificate has expired; check the clocks on both hosts")]
     Expired,
-    #[error("its certificate is not valid yet; check both clocks")]
+    #[error("the server certificate is not yet valid; check the clocks on both hosts")]
     NotYetValid,
-    #[error("its certificate is for another name")]
+    #[error("the server certificate does not match the hostname")]
     WrongName,
-    /// The gateway's TLS alert about our certificate, such as `CertificateExpired`.
-    #[error("it refuses our certificate: {0}")]
+    /// The gateway's TLS alert about our certificate, such as `certificate expired`.
+    #[error("the server rejected the client certificate: {0}")]
     OurCertificate(String),
     #[error("{0}")]
     Other(String),
@@ -94,7 +94,7 @@ impl DialError {
 
     pub(super) fn of_tls(host: &str, source: io::Error) -> Self {
         let failure = tls_error(&source)
-            .map_or_else(|| TlsFailure::Other("the connection broke".to_owned()), TlsFailure::of);
+            .map_or_else(|| TlsFailure::Other("connection lost".to_owned()), TlsFailure::of);
         Self::Tls { host: host.to_owned(), failure, source: Box::new(source) }
     }
 
@@ -117,21 +117,34 @@ impl TlsFailure {
                 E::Expired | E::ExpiredContext { .. } => Self::Expired,
                 E::NotValidYet | E::NotValidYetContext { .. } => Self::NotYetValid,
                 E::NotValidForName | E::NotValidForNameContext { .. } => Self::WrongName,
-                other => Self::Other(format!("its certificate is not acceptable: {other:?}")),
+                other => Self::Other(format!("invalid server certificate: {other}")),
             },
-            rustls::Error::AlertReceived(alert) => match alert {
-                AlertDescription::BadCertificate
-                | AlertDescription::UnsupportedCertificate
-                | AlertDescription::CertificateRevoked
-                | AlertDescription::CertificateExpired
-                | AlertDescription::CertificateUnknown
-                | AlertDescription::CertificateRequired
-                | AlertDescription::UnknownCA
-                | AlertDescription::AccessDenied
-                | AlertDescription::DecryptError => Self::OurCertificate(format!("{alert:?}")),
-                other => Self::Other(format!("it sent the alert {other:?}")),
-            },
+            rustls::Error::AlertReceived(alert) => Self::of_alert(*alert),
             other => Self::Other(other.to_string()),
+        }
+    }
+
+    /// Describes an alert by its name in RFC 8446, section 6, or by its number if it is uncommon.
+    fn of_alert(alert: AlertDescription) -> Self {
+        use AlertDescription as A;
+        let ours = |name: &str| Self::OurCertificate(name.to_owned());
+        let other = |name: &str| Self::Other(format!("the server sent TLS alert {name}"));
+        match alert {
+            A::BadCertificate => ours("bad certificate"),
+            A::UnsupportedCertificate => ours("unsupported certificate"),
+            A::CertificateRevoked => ours("certificate revoked"),
+            A::CertificateExpired => ours("certificate expired"),
+            A::CertificateUnknown => ours("certificate unknown"),
+            A::CertificateRequired => ours("certificate required"),
+            A::UnknownCA => ours("unknown CA"),
+            A::AccessDenied => ours("access denied"),
+            A::DecryptError => ours("decrypt error"),
+            A::HandshakeFailure => other("handshake_failure"),
+            A::ProtocolVersion => other("protocol_version"),
+            A::InternalError => other("internal_error"),
+            A::UnrecognisedName => other("unrecognized_name"),
+            A::NoApplicationProtocol => other("no_application_protocol"),
+            _ => other(&u8::from(alert).to_string()),
         }
     }
 }

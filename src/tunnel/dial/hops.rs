@@ -48,7 +48,7 @@ pub async fn greet(url: &str, stream: TlsStream) -> Result<Greeting, DialError> 
     let gateway = Gateway::parse(url)?;
     timeout(STEP_WITHIN, ask(&gateway, stream))
         .await
-        .map_err(|_| DialError::Timeout { step: "the gateway's answer", after: STEP_WITHIN })?
+        .map_err(|_| DialError::Timeout { step: "gateway request", after: STEP_WITHIN })?
 }
 
 async fn ask(gateway: &Gateway, stream: TlsStream) -> Result<Greeting, DialError> {

@@ -72,7 +72,7 @@ impl Resolver {
             }
             running.clone()
         };
-        let stopped = |_| io::Error::other("the look-up was broken off");
+        let stopped = |_| io::Error::other("the DNS lookup was canceled");
         let answer = running.wait_for(Option::is_some).await.map_err(stopped)?.clone();
         answer.unwrap_or_else(nothing).map_err(|(kind, told)| io::Error::new(kind, told))
     }
@@ -122,7 +122,7 @@ impl Resolver {
 }
 
 fn nothing() -> Answer {
-    Err((io::ErrorKind::NotFound, "the name has no address".to_owned()))
+    Err((io::ErrorKind::NotFound, "no addresses found".to_owned()))
 }
 
 impl fmt::Debug for Resolver {

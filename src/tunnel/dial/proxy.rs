@@ -174,7 +174,7 @@ async fn read_password(path: &PathBuf) -> io::Result<String> {
     let mut text = String::new();
     File::open(path).await?.take(PASSWORD_FILE_MAX + 1).read_to_string(&mut text).await?;
     if text.len() as u64 > PASSWORD_FILE_MAX {
-        return Err(io::Error::other(format!("it is longer than {PASSWORD_FILE_MAX} bytes")));
+        return Err(io::Error::other(format!("the file is larger than {PASSWORD_FILE_MAX} bytes")));
     }
     // Editors add a line end to files; other white space may be part of the password.
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())

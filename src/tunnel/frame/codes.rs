@@ -52,7 +52,7 @@ macro_rules! codes {
             /// The peer's `detail`, with the number of the code if this release does not know it.
             pub(crate) fn explain(self, detail: String) -> String {
                 match self {
-                    Self::Other(code) => format!("code {code}, which this release does not know: {detail}"),
+                    Self::Other(code) => format!("unknown code {code}: {detail}"),
                     _ => detail,
                 }
             }

@@ -21,25 +21,25 @@ const DATA_HEAD: usize = HEADER_LEN + 8;
 /// Why bytes are not a frame. Each of these errors ends the tunnel.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    #[error("unknown frame type {0}, which may not be skipped")]
+    #[error("unknown mandatory frame type {0}")]
     UnknownType(u8),
-    #[error("{frame}: flags are {flags:#04x}, must be 0")]
+    #[error("{frame} frame: flags must be 0, got {flags:#04x}")]
     Flags { frame: &'static str, flags: u8 },
-    #[error("{frame}: reserved bytes are {reserved:#06x}, must be 0")]
+    #[error("{frame} frame: reserved bytes must be 0, got {reserved:#06x}")]
     Reserved { frame: &'static str, reserved: u16 },
-    #[error("{frame}: payload of {length} bytes, at most {max} allowed")]
+    #[error("{frame} frame: payload of {length} bytes exceeds the limit of {max}")]
     Oversize { frame: &'static str, length: u32, max: u32 },
-    #[error("{frame}: session must not be 0")]
+    #[error("{frame} frame: session ID must not be 0")]
     SessionMissing { frame: &'static str },
-    #[error("{frame}: session is {session}, must be 0")]
+    #[error("{frame} frame: session ID must be 0, got {session}")]
     SessionUnexpected { frame: &'static str, session: u64 },
-    #[error("{frame}: payload ends inside field {field}")]
+    #[error("{frame} frame: field {field} is truncated")]
     Short { frame: &'static str, field: &'static str },
-    #[error("{frame}: field {field} has unknown code {code}")]
+    #[error("{frame} frame: field {field} has unknown code {code}")]
     UnknownCode { frame: &'static str, field: &'static str, code: u8 },
-    #[error("{frame}: field {field} is not utf-8")]
+    #[error("{frame} frame: field {field} is not valid UTF-8")]
     Utf8 { frame: &'static str, field: &'static str },
-    #[error("{frame}: field {field} has {length} bytes, at most {max} allowed")]
+    #[error("{frame} frame: field {field} is {length} bytes long, but the limit is {max}")]
     TooLong { frame: &'static str, field: &'static str, length: usize, max: usize },
 }
 
@@ -75,7 +75,7 @@ impl Decoder {
     /// Adds the next piece of the stream. [`next_frame`](Self::next_frame) must have consumed the piece
     /// before.
     pub fn push(&mut self, piece: Bytes) {
-        debug_assert!(self.piece.is_empty(), "next_frame runs until None before the next push");
+        debug_assert!(self.piece.is_empty(), "next_frame must return None before the next push");
         self.piece = piece;
     }
 

@@ -60,10 +60,12 @@ impl Hello {
     pub(crate) fn no_common_version(gateway: &Self, agent: &Self) -> String {
         let (ours, theirs) = (Versions(gateway), Versions(agent));
         if agent.place != 0 {
-            return format!("one gateway speaks protocol {ours}, the other {theirs}: upgrade the older one");
+            return format!(
+                "one gateway supports protocol {ours} and the other supports {theirs}; upgrade the older one"
+            );
         }
         let older = if gateway.version_max < agent.version_min { "gateway" } else { "agent" };
-        format!("gateway speaks protocol {ours}, agent {theirs}: upgrade the {older}")
+        format!("the gateway supports protocol {ours} and the agent supports {theirs}; upgrade the {older}")
     }
 }
 

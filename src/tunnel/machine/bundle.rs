@@ -39,7 +39,7 @@ use remembered::Remembered;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TunnelKey(u64);
 
-const GIVEN_UP: &str = "the peer has given it up";
+const GIVEN_UP: &str = "the peer abandoned the tunnel";
 
 /// The pure machine of a bundle. Drive each tunnel by its key as [`Tunnel`] explains. After any call other
 /// tunnels may have something to send: [`Bundle::take_touched`] names them.
@@ -204,9 +204,12 @@ impl Bundle {
         while let Some((id, waiting)) = self.parked.pop_due(now) {
             let opening = waiting.entry.phase.open_deadline().is_some_and(|deadline| deadline <= now);
             let detail = if opening {
-                "no tunnel came back before the open timed out".to_owned()
+                "timed out opening the session while waiting for the tunnel to reconnect".to_owned()
             } else {
-                format!("no tunnel came back within {:?}", self.config.resume_within)
+                format!(
+                    "the tunnel did not reconnect within {}",
+                    warren_core::text::duration(self.config.resume_within)
+                )
             };
             self.give_up(id, waiting, ResetReason::TunnelLost, &detail, now);
         }
@@ -214,7 +217,7 @@ impl Bundle {
 
     /// The peer's process has been replaced: ends all tunnels and resets all sessions.
     pub fn peer_gone(&mut self, now: Instant) {
-        let detail = "the process at the other end was started anew";
+        let detail = "the peer process restarted";
         let keys: Vec<_> = self.tunnels.keys().copied().collect();
         for key in keys {
             self.act(key, now, |tunnel| tunnel.close(CloseReason::Fenced, detail));

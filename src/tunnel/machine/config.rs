@@ -13,6 +13,16 @@ pub enum Role {
     Agent,
 }
 
+impl Role {
+    /// The name used in logs.
+    pub(crate) const fn as_str(self) -> &'static str {
+        match self {
+            Self::Gateway => "gateway",
+            Self::Agent => "agent",
+        }
+    }
+}
+
 /// State of the peer, judged by how long it has been silent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Liveness {

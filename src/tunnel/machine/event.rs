@@ -44,31 +44,31 @@ pub enum Event {
 pub enum ProtocolError {
     #[error("malformed frame")]
     Decode(#[from] DecodeError),
-    #[error("malformed websocket frame")]
+    #[error("malformed WebSocket frame")]
     WebSocket(#[from] WebSocketError),
-    #[error("{0} frame before the hello")]
+    #[error("{0} frame received before the hello frame")]
     BeforeHello(&'static str),
-    #[error("a second hello")]
+    #[error("duplicate hello frame")]
     SecondHello,
-    #[error("hello with {field} {value}, at least {min} needed")]
+    #[error("hello frame: {field} must be at least {min}, got {value}")]
     Hello { field: &'static str, value: u32, min: u32 },
-    #[error("{0} frame in the wrong direction")]
+    #[error("{0} frame sent in the wrong direction")]
     Direction(&'static str),
-    #[error("session {session}: opened again, or below the last one opened")]
+    #[error("session {session}: ID was reused or is out of order")]
     SessionReused { session: u64 },
     #[error("session {session}: {frame} frame for a session that was never opened")]
     NeverOpened { frame: &'static str, session: u64 },
-    #[error("session {session}: {frame} frame before the open was answered")]
+    #[error("session {session}: {frame} frame received before the session was accepted")]
     Unanswered { frame: &'static str, session: u64 },
-    #[error("session {session}: answered twice")]
+    #[error("session {session}: duplicate response to the open request")]
     AnsweredTwice { session: u64 },
-    #[error("session {session}: resumed on the tunnel that carries it")]
+    #[error("session {session}: resumed on the tunnel it is already using")]
     ResumedInPlace { session: u64 },
-    #[error("session {session}")]
+    #[error("protocol violation in session {session}")]
     Session { session: u64, source: Violation },
-    #[error("{count} opens reset before their answer within {within:?}")]
+    #[error("reset flood: {count} pending sessions were reset within {}", warren_core::text::duration(*within))]
     ResetFlood { count: u32, within: Duration },
-    #[error("{count} answers wait and the peer reads none")]
+    #[error("the peer is not reading responses ({count} queued)")]
     AnswersUnread { count: usize },
 }
 

@@ -87,7 +87,7 @@ impl Tunnel {
         if let Err(source) = entry.session.resume(point) {
             self.fail(&ProtocolError::Session { session: id, source });
             let reason = ResetReason::Internal;
-            let detail = "resumed at an impossible offset".to_owned();
+            let detail = "invalid resume offset".to_owned();
             self.events.push_back(Event::Reset { session: id, reason, detail, by_peer: true });
             return;
         }
@@ -192,8 +192,10 @@ impl Tunnel {
                 let released = entry.released;
                 self.remove(session);
                 if !released {
-                    let (result, detail) =
-                        (OpenResult::Internal, "the open was lost with its tunnel".to_owned());
+                    let (result, detail) = (
+                        OpenResult::Internal,
+                        "the session request was lost when the tunnel closed".to_owned(),
+                    );
                     self.events.push_back(Event::Opened { session, result, detail });
                 }
             }
@@ -201,7 +203,8 @@ impl Tunnel {
                 let released = entry.released;
                 self.remove(session);
                 if !released {
-                    let (reason, detail) = (ResetReason::Unknown, "the agent holds it no longer".to_owned());
+                    let (reason, detail) =
+                        (ResetReason::Unknown, "the agent no longer has this session".to_owned());
                     self.events.push_back(Event::Reset { session, reason, detail, by_peer: true });
                 }
             }

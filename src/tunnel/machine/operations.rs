@@ -24,13 +24,13 @@ impl Tunnel {
             return refuse(OpenResult::Internal, "the tunnel cannot open this session");
         }
         if request.name.len() > NAME_MAX {
-            return refuse(OpenResult::Unknown, "no resource has a name that long");
+            return refuse(OpenResult::Unknown, "the resource name is too long");
         }
         // The preface must fit into the window: the agent may read it before it answers, but sends credit
         // only afterwards.
         let preface_max = self.peer.map_or(0, |peer| peer.window).min(PREFACE_MAX.into());
         if u32::from(request.preface) > preface_max {
-            return refuse(OpenResult::Internal, "the preface is longer than the agent takes");
+            return refuse(OpenResult::Internal, "the session preface exceeds the agent's limit");
         }
         if request.kind == SessionKind::Resource && (self.drain.is_some() || self.peer_draining) {
             return refuse(OpenResult::Draining, "the tunnel is draining");
@@ -39,7 +39,7 @@ impl Tunnel {
             return refuse(OpenResult::Busy, detail);
         }
         if self.lanes.control_len() >= self.config.control_queue_max / 2 {
-            return refuse(OpenResult::Busy, "too much waits to be sent on this tunnel");
+            return refuse(OpenResult::Busy, "the tunnel's send queue is full");
         }
         let deadline = now + request.deadline + self.config.open_grace;
         self.insert(id, request.kind, SessionPhase::Opening { deadline });
@@ -67,7 +67,7 @@ impl Tunnel {
 
     /// Agent: refuses the session and says why.
     pub fn refuse(&mut self, id: u64, result: OpenResult, detail: &str) {
-        debug_assert_ne!(result, OpenResult::Ok, "accept() says ok");
+        debug_assert_ne!(result, OpenResult::Ok, "use accept() to accept a session");
         if self.sessions.get(&id).is_some_and(|entry| entry.phase == SessionPhase::Offered) {
             self.remove(id);
             self.refuse_frame(id, result, detail);
@@ -141,7 +141,9 @@ impl Tunnel {
         let Some(entry) = self.sessions.get_mut(&id) else { return };
         match entry.phase {
             SessionPhase::Lost => self.remove(id),
-            SessionPhase::Offered => self.refuse(id, OpenResult::Internal, "the agent gave no answer"),
+            SessionPhase::Offered => {
+                self.refuse(id, OpenResult::Internal, "the agent dropped the session request")
+            }
             SessionPhase::Open | SessionPhase::Resuming { opening: None }
                 if entry.session.is_send_finished() && entry.session.is_recv_complete() =>
             {
@@ -155,7 +157,7 @@ impl Tunnel {
                     Role::Gateway => ResetReason::CallerGone,
                     Role::Agent => ResetReason::TargetReset,
                 };
-                self.cut(id, reason, "closed before its end");
+                self.cut(id, reason, "connection closed unexpectedly");
             }
         }
     }
@@ -191,9 +193,9 @@ impl Tunnel {
         if self.sessions.len() >= self.config.sessions_max {
             Some("too many sessions on this tunnel")
         } else if self.unanswered >= self.config.pending_opens_max {
-            Some("too many opens without an answer")
+            Some("too many pending session requests")
         } else if self.budget.is_spent() {
-            Some("no memory left for sessions")
+            Some("session memory limit reached")
         } else {
             None
         }

@@ -6,7 +6,7 @@ use super::{CreditDue, Event, Liveness, Phase, Tunnel};
 use crate::frame::{CloseReason, Frame, OpenResult, ResetReason, SessionKind};
 
 /// The detail that both sides get for a session that a drain cuts.
-pub(crate) const STILL_OPEN: &str = "still open at the end of the drain";
+pub(crate) const STILL_OPEN: &str = "session was still open when the drain timed out";
 
 impl Tunnel {
     /// When [`handle_timeout`](Self::handle_timeout) has something to do next.
@@ -28,7 +28,10 @@ impl Tunnel {
     pub fn handle_timeout(&mut self, now: Instant) {
         match self.phase {
             Phase::Greeting if now >= self.hello_by => {
-                let detail = format!("no hello within {:?}", self.config.hello_within);
+                let detail = format!(
+                    "handshake timed out after {}",
+                    warren_core::text::duration(self.config.hello_within)
+                );
                 self.end(CloseReason::NotAlive, &detail, false, true);
             }
             Phase::Ready => {
@@ -45,7 +48,8 @@ impl Tunnel {
         match self.pulse.handle_timeout(now) {
             Some(Liveness::Suspect) => self.events.push_back(Event::Suspect),
             Some(Liveness::Dead) => {
-                let detail = format!("nothing heard for {:?}", self.config.dead_after);
+                let detail =
+                    format!("no data received for {}", warren_core::text::duration(self.config.dead_after));
                 self.end(CloseReason::NotAlive, &detail, false, true);
             }
             Some(Liveness::Alive) | None => {}
@@ -54,11 +58,11 @@ impl Tunnel {
 
     fn expire_opens(&mut self, now: Instant) {
         while let Some((_, session)) = self.open_deadlines.first().copied().filter(|(at, _)| now >= *at) {
-            let detail = "the agent did not answer in time".to_owned();
+            let detail = "no response to the session request".to_owned();
             let reset = Frame::Reset {
                 session,
                 reason: ResetReason::CallerGone,
-                detail: "open timed out".to_owned(),
+                detail: "session request timed out".to_owned(),
             };
             self.lanes.push_control(reset);
             self.remove(session);

@@ -98,7 +98,7 @@ pub(super) fn drive<S: Session>(
             }
             Ok(ConnectionState::BlockedHandshake) => Some(Step::NeedsMore),
             Ok(ConnectionState::Closed) => Some(Step::Ended),
-            Ok(_) => return Err(io::Error::other("early data was never offered")),
+            Ok(_) => return Err(io::Error::other("unexpected TLS early data")),
             // The alert comes with the next call.
             Err(error) => {
                 failed = Some(error);

@@ -183,5 +183,5 @@ fn join_small(
 }
 
 fn lost() -> io::Error {
-    io::Error::other("the keys of this TLS connection are lost")
+    io::Error::other("the TLS traffic keys are no longer available")
 }

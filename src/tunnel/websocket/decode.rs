@@ -51,7 +51,7 @@ impl Decoder {
     }
 
     pub fn push(&mut self, piece: BytesMut) {
-        debug_assert!(self.piece.is_empty(), "next_item runs until None before the next push");
+        debug_assert!(self.piece.is_empty(), "next_item must return None before the next push");
         self.piece = piece;
     }
 

@@ -96,7 +96,7 @@ fn mistakes_are_told_together_and_without_secrets() {
             Overrides::default(),
             vec![
                 "3 mistakes",
-                "proxy.url: not a proxy, expected http://",
+                "proxy.url: invalid proxy URL: expected http://",
                 "proxy.no_proxy[0]: invalid pattern `a b`",
                 "proxy.urls: unknown key, did you mean `url`?",
             ],
@@ -104,12 +104,16 @@ fn mistakes_are_told_together_and_without_secrets() {
         (
             "proxy: 'socks5://u@p'\n",
             Overrides::default(),
-            vec!["1 mistake", "proxy: SOCKS5 takes a user name"],
+            vec!["1 mistake", "proxy: SOCKS5 authentication requires both a username"],
         ),
         ("proxy: [a]\n", Overrides::default(), vec!["proxy: expected a section with keys, found a list"]),
-        ("", flag(), vec!["1 mistake", "proxy: a proxy that is itself reached by TLS"]),
-        ("", environment("http://u:secret@", ""), vec!["1 mistake", "HTTPS_PROXY: not a proxy"]),
-        ("proxy: {url: 'http://u:secret@p', password_file: /x}\n", Overrides::default(), vec!["given twice"]),
+        ("", flag(), vec!["1 mistake", "proxy: https:// proxy URLs are not supported"]),
+        ("", environment("http://u:secret@", ""), vec!["1 mistake", "HTTPS_PROXY: invalid proxy URL"]),
+        (
+            "proxy: {url: 'http://u:secret@p', password_file: /x}\n",
+            Overrides::default(),
+            vec!["both in the URL and in a password file"],
+        ),
         (
             "proxy: {url: 'http://u@p', password_file: /nowhere/p}\n",
             Overrides::default(),

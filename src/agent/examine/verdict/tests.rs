@@ -140,7 +140,7 @@ fn who_signed_a_certificate_that_nobody_trusts_tells_what_to_do() {
         let seen = TlsSeen { issuer: Some(issuer.into()), ..TlsSeen::default() };
         tls(&gateway(), Err(&unknown()), &seen, at(0))
     };
-    let ours = judged("CN=Warren gateway authority 0badcafe");
+    let ours = judged("CN=Warren gateway CA 0badcafe");
     assert!(ours.message.contains("0badcafe") && advice(&ours).contains("`warren ca`"), "{ours:?}");
     let proxy = judged("CN=Corp Inspection");
     assert!(

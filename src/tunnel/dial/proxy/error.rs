@@ -18,36 +18,36 @@ pub struct ProxyError {
 /// What is wrong. The message continues "proxy http://host:port".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProxyFailure {
-    #[error("cannot be reached")]
+    #[error("is unreachable")]
     Unreachable,
-    #[error("has its password in `{}`, which cannot be used", path.display())]
+    #[error("is configured with an unusable password file `{}`", path.display())]
     PasswordFile { path: PathBuf },
-    #[error("refused our user name or password ({how})")]
+    #[error("rejected the username or password ({how})")]
     Credentials { how: &'static str },
-    #[error("asks for a user name and password, give them in its url ({how})")]
+    #[error("requires authentication ({how}); add a username and password to the proxy URL")]
     NoCredentials { how: &'static str },
     /// HTTP only: none of the schemes is Basic.
-    #[error("asks for authentication by {offered}, only Basic is known here ({how})")]
+    #[error("requires {offered} authentication, but only Basic is supported ({how})")]
     Scheme { offered: String, how: &'static str },
-    #[error("does not let us connect to {to} ({how})")]
+    #[error("denied the connection to {to} ({how})")]
     Forbidden { to: String, how: String },
     /// The proxy itself cannot reach the gateway.
-    #[error("cannot reach {to} ({how})")]
+    #[error("could not connect to {to} ({how})")]
     Target { to: String, how: String },
-    #[error("does not do what it was asked ({how})")]
+    #[error("rejected the request ({how})")]
     Answer { how: String },
-    #[error("does not speak {expected}, check its url")]
+    #[error("did not respond with valid {expected}; check the proxy URL")]
     NotAProxy { expected: &'static str },
-    #[error("answers with more than {max} bytes of headers")]
+    #[error("sent more than {max} bytes of response headers")]
     TooLong { max: usize },
     #[error("closed the connection")]
     Closed,
-    #[error("broke the connection")]
+    #[error("dropped the connection")]
     Broken,
-    #[error("did not answer within {after:?}")]
+    #[error("did not respond within {}", warren_core::text::duration(*after))]
     Silent { after: Duration },
     /// The gateway's name does not fit into the protocol.
-    #[error("cannot be asked for {to}")]
+    #[error("cannot be used for {to}: the hostname is not valid in a proxy request")]
     Unspeakable { to: String },
 }
 

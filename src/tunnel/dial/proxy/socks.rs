@@ -10,7 +10,7 @@ use tokio::{
 
 use super::{Login, ProxyFailure, authority, error::Trouble};
 
-pub(super) const UNFIT: &str = "SOCKS5 takes a password of 1 to 255 bytes";
+pub(super) const UNFIT: &str = "SOCKS5 requires a password of 1 to 255 bytes";
 
 const VERSION: u8 = 5;
 const LOGIN_VERSION: u8 = 1;
@@ -85,7 +85,7 @@ async fn log_in(socket: &mut TcpStream, Login { user, password }: &Login) -> Res
         Ok([LOGIN_VERSION | VERSION, _]) => Err(ProxyFailure::Credentials { how: HOW }.into()),
         Ok(_) => Err(NOT_SOCKS.into()),
         Err(trouble) if trouble.failure == ProxyFailure::Closed => {
-            Err(ProxyFailure::Credentials { how: "SOCKS5, by closing the connection" }.into())
+            Err(ProxyFailure::Credentials { how: "SOCKS5 connection closed during authentication" }.into())
         }
         Err(trouble) => Err(trouble),
     }
@@ -115,11 +115,11 @@ fn refusal(reply: u8, to: String) -> ProxyFailure {
     let target = |how: &str| ProxyFailure::Target { to: to.clone(), how: how.to_owned() };
     match reply {
         1 => target("general failure"),
-        2 => ProxyFailure::Forbidden { to, how: "not allowed by its rules".to_owned() },
+        2 => ProxyFailure::Forbidden { to, how: "not allowed by ruleset".to_owned() },
         3 => target("network unreachable"),
         4 => target("host unreachable"),
         5 => target("connection refused"),
-        6 => target("time to live expired"),
+        6 => target("TTL expired"),
         7 => ProxyFailure::Answer { how: "SOCKS5 command not supported".to_owned() },
         8 => ProxyFailure::Answer { how: "SOCKS5 address type not supported".to_owned() },
         other => ProxyFailure::Answer { how: format!("SOCKS5 reply {other}") },

@@ -95,39 +95,39 @@ async fn each_refusal_is_told_in_its_own_words() {
         (
             &[b"HTTP/1.0 401 Unauthorized\r\nWWW-Authenticate: Basic realm=x\r\n\r\n"],
             "proxy_auth_failed",
-            "refused our user name or password (401)",
+            "rejected the username or password (401)",
         ),
         (
             &[b"HTTP/1.1 407 Proxy Authentication Required\r\nProxy-Authenticate: Basic realm=\"x\"\r\n\r\n<html>"],
             "proxy_auth_failed",
-            "refused our user name or password (407)",
+            "rejected the username or password (407)",
         ),
         (
             &[b"HTTP/1.1 407 No\r\nProxy-Authenticate: Negotiate\r\nproxy-authenticate: NTLM x\r\n\r\n"],
             "proxy_auth_failed",
-            "asks for authentication by Negotiate, NTLM, only Basic is known here (407)",
+            "requires Negotiate, NTLM authentication, but only Basic is supported (407)",
         ),
         (
             &[b"HTTP/1.1 403 Forbidden\r\n\r\n"],
             "proxy_forbidden",
-            "does not let us connect to gw.example:443 (403 Forbidden)",
+            "denied the connection to gw.example:443 (403 Forbidden)",
         ),
         (
             &[b"HTTP/1.1 502 Bad Gateway\r\n\r\n"],
             "proxy_connect_failed",
-            "cannot reach gw.example:443 (502 Bad Gateway)",
+            "could not connect to gw.example:443 (502 Bad Gateway)",
         ),
         (
             &[b"HTTP/1.1 504 \x1b[31mred\r\n\r\n"],
             "proxy_invalid_response",
-            "does not speak HTTP, check its url",
+            "did not respond with valid HTTP; check the proxy URL",
         ),
-        (&[b"HTTP/1.1 405\r\n\r\n"], "proxy_invalid_response", "does not do what it was asked (405)"),
-        (&[b"SSH-2.0-OpenSSH_9.2\r\n"], "proxy_invalid_response", "does not speak HTTP, check its url"),
-        (&[b"HTTP/1.1 two\r\n\r\n"], "proxy_invalid_response", "does not speak HTTP, check its url"),
+        (&[b"HTTP/1.1 405\r\n\r\n"], "proxy_invalid_response", "rejected the request (405)"),
+        (&[b"SSH-2.0-OpenSSH_9.2\r\n"], "proxy_invalid_response", "did not respond with valid HTTP; check the proxy URL"),
+        (&[b"HTTP/1.1 two\r\n\r\n"], "proxy_invalid_response", "did not respond with valid HTTP; check the proxy URL"),
         (&[b"HTTP/1.1 200 OK\r\n"], "proxy_closed", "closed the connection"),
         (&[], "proxy_closed", "closed the connection"),
-        (&[&[5, 0]], "proxy_invalid_response", "does not speak HTTP, check its url"),
+        (&[&[5, 0]], "proxy_invalid_response", "did not respond with valid HTTP; check the proxy URL"),
     ];
     for (answer, label, words) in cases {
         let (place, _) = answering(answer).await;
@@ -171,9 +171,9 @@ async fn a_proxy_that_is_not_there_is_named_with_the_cause() {
     let place = listener.local_addr().unwrap();
     drop(listener);
     let error = connect(&format!("socks5://user:secret@{place}"), "gw.example").await.unwrap_err();
-    assert_eq!(error.to_string(), format!("proxy socks5://{place} cannot be reached"));
+    assert_eq!(error.to_string(), format!("proxy socks5://{place} is unreachable"));
     let cause = std::error::Error::source(&error).unwrap();
-    assert_eq!(cause.to_string(), format!("{place} refuses connections"));
+    assert_eq!(cause.to_string(), format!("{place} refused the connection"));
     assert!(!format!("{error:?}").contains("secret"));
 }
 
@@ -240,30 +240,30 @@ async fn socks_takes_a_login_and_any_address_and_loses_nothing() {
 #[tokio::test]
 async fn socks_refusals_are_told_in_words() {
     let cases: [(&'static [&'static [u8]], &str); 10] = [
-        (&[HELLO_WITH_LOGIN, &[5, 2], LOGIN, &[1, 1]], "refused our user name or password (SOCKS5)"),
+        (&[HELLO_WITH_LOGIN, &[5, 2], LOGIN, &[1, 1]], "rejected the username or password (SOCKS5)"),
         (
             &[HELLO_WITH_LOGIN, &[5, 2], LOGIN],
-            "refused our user name or password (SOCKS5, by closing the connection)",
+            "rejected the username or password (SOCKS5 connection closed during authentication)",
         ),
-        (&[HELLO_WITH_LOGIN, &[5, 0xFF]], "refused our user name or password (SOCKS5)"),
+        (&[HELLO_WITH_LOGIN, &[5, 0xFF]], "rejected the username or password (SOCKS5)"),
         (
             &[HELLO_WITH_LOGIN, &[5, 0], ASK_NAME, &[5, 2, 0, 1]],
-            "does not let us connect to gw.example:443 (not allowed by its rules)",
+            "denied the connection to gw.example:443 (not allowed by ruleset)",
         ),
         (
             &[HELLO_WITH_LOGIN, &[5, 0], ASK_NAME, &[5, 4, 0, 1]],
-            "cannot reach gw.example:443 (host unreachable)",
+            "could not connect to gw.example:443 (host unreachable)",
         ),
         (
             &[HELLO_WITH_LOGIN, &[5, 0], ASK_NAME, &[5, 5, 0, 1]],
-            "cannot reach gw.example:443 (connection refused)",
+            "could not connect to gw.example:443 (connection refused)",
         ),
+        (&[HELLO_WITH_LOGIN, &[5, 0], ASK_NAME, &[5, 99, 0, 1]], "rejected the request (SOCKS5 reply 99)"),
         (
-            &[HELLO_WITH_LOGIN, &[5, 0], ASK_NAME, &[5, 99, 0, 1]],
-            "does not do what it was asked (SOCKS5 reply 99)",
+            &[HELLO_WITH_LOGIN, &[5, 0], ASK_NAME, &[5, 0, 0, 9]],
+            "did not respond with valid SOCKS5; check the proxy URL",
         ),
-        (&[HELLO_WITH_LOGIN, &[5, 0], ASK_NAME, &[5, 0, 0, 9]], "does not speak SOCKS5, check its url"),
-        (&[HELLO_WITH_LOGIN, b"HTTP/1.1 400 Bad"], "does not speak SOCKS5, check its url"),
+        (&[HELLO_WITH_LOGIN, b"HTTP/1.1 400 Bad"], "did not respond with valid SOCKS5; check the proxy URL"),
         (&[HELLO_WITH_LOGIN, &[5]], "closed the connection"),
     ];
     for (turns, words) in cases {

@@ -14,22 +14,20 @@ const SOCKS_PORT: u16 = 1080;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ProxyUrlError {
     #[error(
-        "not a proxy, expected http://[USER:PASSWORD@]HOST:PORT, socks5://[USER:PASSWORD@]HOST:PORT or none"
+        "invalid proxy URL: expected http://[USER:PASSWORD@]HOST:PORT, socks5://[USER:PASSWORD@]HOST:PORT or none"
     )]
     Form,
-    #[error(
-        "a proxy that is itself reached by TLS (https://) is not supported, expected http:// or socks5://"
-    )]
+    #[error("https:// proxy URLs are not supported; use http:// or socks5://")]
     Https,
-    #[error("user or password are not UTF-8 once their percent-encoding is undone")]
+    #[error("the proxy username or password is not valid UTF-8 after percent-decoding")]
     Encoding,
-    #[error("a user name must not be empty or hold a colon")]
+    #[error("the proxy username must not be empty or contain a colon")]
     User,
-    #[error("SOCKS5 takes a user name and a password of 1 to 255 bytes each, or neither")]
+    #[error("SOCKS5 authentication requires both a username and a password, each 1 to 255 bytes long")]
     Socks,
-    #[error("the password is given twice, in the url and as a file")]
+    #[error("the proxy password is set both in the URL and in a password file; use only one")]
     TwoPasswords,
-    #[error("there is a password but no user, put USER@ into the url")]
+    #[error("a proxy password is set without a username; add USER@ to the proxy URL")]
     NoUser,
 }
 

@@ -49,13 +49,19 @@ impl Bundle {
             if other.is_none() && waiting.entry.unasked {
                 if !waiting.entry.released {
                     let (result, detail) =
-                        (OpenResult::Internal, "the tunnel broke before the open had left");
+                        (OpenResult::Internal, "tunnel lost before the session request was sent");
                     self.events.push_back(Event::Opened { session: id, result, detail: detail.to_owned() });
                 }
                 continue;
             }
             if other.is_none() && waiting.is_unsaid_open() {
-                self.give_up(id, waiting, ResetReason::TunnelLost, "the tunnel broke during the open", now);
+                self.give_up(
+                    id,
+                    waiting,
+                    ResetReason::TunnelLost,
+                    "tunnel lost while the session was opening",
+                    now,
+                );
                 continue;
             }
             self.parked.insert(id, waiting);
@@ -86,7 +92,7 @@ impl Bundle {
         };
         let suspects: Vec<_> = self.tunnels.iter().filter_map(suspect).collect();
         for key in suspects {
-            let detail = "silent, and another tunnel carries its sessions on";
+            let detail = "tunnel unresponsive, sessions moved to another tunnel";
             self.act(key, now, |tunnel| tunnel.close(CloseReason::NotAlive, detail));
             self.touched.push(key);
         }
@@ -152,7 +158,13 @@ impl Bundle {
     fn settled(&mut self, epoch: u64, now: Instant) {
         for id in self.parked.ids_of(epoch) {
             if let Some(waiting) = self.parked.remove(id) {
-                self.give_up(id, waiting, ResetReason::Unknown, "the gateway holds it no longer", now);
+                self.give_up(
+                    id,
+                    waiting,
+                    ResetReason::Unknown,
+                    "the gateway no longer has this session",
+                    now,
+                );
             }
         }
     }

@@ -31,7 +31,7 @@ impl Bundle {
         request: OpenRequest,
         now: Instant,
     ) -> Result<(), Refusal> {
-        let gone = Refusal { result: OpenResult::Internal, detail: "the tunnel has ended" };
+        let gone = Refusal { result: OpenResult::Internal, detail: "the tunnel is closed" };
         self.tunnels.get_mut(&key).ok_or(gone)?.open(id, request, now)?;
         self.homes.insert(id, key);
         Ok(())

@@ -13,7 +13,7 @@ use crate::{
 const MORE: [u8; 7] = [0, 99, 0, 2, 1, 2, 7];
 /// A result or reason of the next version.
 const CODE: u8 = 200;
-const EXPLAINED: &str = "code 200, which this release does not know: ";
+const EXPLAINED: &str = "unknown code 200: ";
 
 /// What the next version would send in place of these frames.
 fn say_more(batch: Vec<Bytes>) -> Vec<Bytes> {

@@ -268,9 +268,12 @@ fn a_refusal_is_told_before_a_close_and_few_of_many_endings_are() {
 
 #[test]
 fn versions_must_overlap_and_both_ends_say_which_one_to_upgrade() {
-    let older = "gateway speaks protocol version 1, agent versions 2 to 3: upgrade the gateway";
-    let newer = "gateway speaks protocol version 0, agent version 1: upgrade the gateway";
-    let gateways = "one gateway speaks protocol version 1, the other version 2: upgrade the older one";
+    let older =
+        "the gateway supports protocol version 1 and the agent supports versions 2 to 3; upgrade the gateway";
+    let newer =
+        "the gateway supports protocol version 0 and the agent supports version 1; upgrade the gateway";
+    let gateways =
+        "one gateway supports protocol version 1 and the other supports version 2; upgrade the older one";
     let hello =
         |version_min, version_max, place| Hello { version_min, version_max, place, ..Hello::new(1, 1, 0) };
     let cases = [

@@ -25,7 +25,7 @@ pub(super) struct Key {
 
 impl Key {
     pub(super) fn new((sequence, secrets): (u64, ConnectionTrafficSecrets)) -> Result<Self, Error> {
-        let unknown = || Error::General("the cipher is not known".to_owned());
+        let unknown = || Error::General("unsupported cipher suite".to_owned());
         let (algorithm, key, iv) = match secrets {
             ConnectionTrafficSecrets::Aes128Gcm { key, iv } => (&aead::AES_128_GCM, key, iv),
             ConnectionTrafficSecrets::Aes256Gcm { key, iv } => (&aead::AES_256_GCM, key, iv),
