@@ -93,6 +93,9 @@ fn after(reason: &str) -> String {
         "invalid_token" => "; check --token or WARREN_TOKEN, or run `warren login`",
         "token_expired" => "; ask an admin to issue a new token with `warren users renew`",
         "permission_denied" => "; run `warren whoami` to see your role and scope",
+        "last_healthy_agent" | "last_agent_for_resource" => {
+            "; `warren agents` commands accept --force to override this"
+        }
         _ => "",
     };
     format!(" ({reason}){next}")
@@ -141,6 +144,13 @@ mod tests {
         status.metadata_mut().insert(REASON, "unknown_group".parse().unwrap());
         let told = Refusal::from(status).to_string();
         assert_eq!(told, "there is no group `x` (unknown_group); see `warren groups list`");
+    }
+
+    #[test]
+    fn last_agent_errors_suggest_force() {
+        for reason in ["last_healthy_agent", "last_agent_for_resource"] {
+            assert!(with_reason(Code::FailedPrecondition, reason).to_string().contains("--force"));
+        }
     }
 
     #[test]
