@@ -23,7 +23,7 @@ impl Credentials {
     pub fn of_agent(data: &Path) -> Self {
         let chain = CertificateDer::pem_file_iter(data.join("agent.crt")).expect("an enrolled agent");
         let mut roots = RootCertStore::empty();
-        for root in CertificateDer::pem_file_iter(data.join("roots.pem")).expect("an enrolled agent") {
+        for root in CertificateDer::pem_file_iter(data.join("ca-bundle.pem")).expect("an enrolled agent") {
             roots.add(root.expect("roots are PEM")).expect("roots are certificates");
         }
         Self {

@@ -70,9 +70,9 @@ pub(super) struct Newcomer {
 impl World {
     pub(super) fn start() -> Self {
         let drain = format!("{}s", DRAIN.as_secs());
-        let mut site = Site::builder().gateway_args(&["--drain", &drain, "--log", LOG]).start();
+        let mut site = Site::builder().gateway_args(&["--drain-timeout", &drain, "--log", LOG]).start();
         let file = site.path("agent.yaml");
-        fs::write(file, format!("veto:\n  deny: [{VETOED}/32]\n")).expect("the site's directory");
+        fs::write(file, format!("egress:\n  deny: [{VETOED}/32]\n")).expect("the site's directory");
         let mut members = Vec::new();
         let mut tokens = Vec::new();
         for number in 1..=FOUNDERS {
@@ -184,7 +184,7 @@ fn launch(site: &Site, name: &str, ways: &Ways, token: &str) -> AgentProcess {
         &ways.peers.address().to_string(),
         "--metrics",
         "127.0.0.1:0",
-        "--drain",
+        "--drain-timeout",
         &drain,
         "--log",
         LOG,

@@ -148,7 +148,7 @@ pub(super) fn cut_from_its_target(seen: &mut Seen) {
         let mut lan = netns::Lan::new();
         let mut site = Site::builder().start();
         let file = site.path("agent.yaml");
-        std::fs::write(&file, "probe: {interval: 1s, timeout: 500ms}\n")
+        std::fs::write(&file, "health_check: {interval: 1s, timeout: 500ms}\n")
             .expect("the site's directory can be written");
         let file = file.to_str().expect("a temporary path is text");
         let hosts = [lan.host(), lan.host(), lan.host()];

@@ -55,7 +55,7 @@ pub(super) fn looks_dead(seen: &mut Seen) {
     let mut site = Site::builder().start();
     let file = site.path("agent.yaml");
     // After all agents have decided, no further health check runs during the trial.
-    std::fs::write(&file, "probe: {interval: 5s}\n").expect("the site's directory can be written");
+    std::fs::write(&file, "health_check: {interval: 5s}\n").expect("the site's directory can be written");
     let file = file.to_str().expect("a temporary path is text");
     for name in ["agent-1", "agent-2", "agent-3"] {
         site.add_agent(name, &["--config", file]);

@@ -40,7 +40,7 @@ const CALLERS: usize = 12;
 /// Expressions that are valid but have no result here.
 const EMPTY: [(&str, &str); 1] = [("customer", "the group here is of no customer")];
 /// Spans are counted even if no collector takes them.
-const NO_COLLECTOR: [&str; 2] = ["--otlp", "http://127.0.0.1:9"];
+const NO_COLLECTOR: [&str; 2] = ["--otlp-endpoint", "http://127.0.0.1:9"];
 /// This alert needs an agent of another version, whose program `WARREN_OLD_BIN` names.
 const NEEDS_ANOTHER: &str = "WarrenVersionSkew";
 
@@ -107,7 +107,7 @@ impl Run {
         let mut site = builder.gateway_file("").start();
         let relay = Relay::start(site.listen());
         let file = site.path("agent.yaml");
-        fs::write(&file, "veto: {deny: [127.0.0.99/32]}\n").expect("the site's directory can be written");
+        fs::write(&file, "egress: {deny: [127.0.0.99/32]}\n").expect("the site's directory can be written");
         let config = server::path(&file);
         for number in 1..=3 {
             site.add_agent_through(

@@ -36,7 +36,6 @@ mod scenarios {
     mod killed;
     mod log;
     mod logins;
-    mod logins_ahead;
     mod logins_crowd;
     mod logins_mysql;
     mod logins_scram;
@@ -48,6 +47,7 @@ mod scenarios {
     mod notifications;
     mod other_group;
     mod ports;
+    mod preconnect;
     mod probes;
     mod proxies;
     mod quick_start;

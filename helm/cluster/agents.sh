@@ -54,7 +54,7 @@ token=$(kubectl create token "$name" --duration 10m)
 asked() { curl --silent --cacert "$work/ca.crt" --header "Authorization: Bearer $token" "https://127.0.0.1:$api/apis/apps/v1/namespaces/$ns/statefulsets/$1"; }
 is 'replicas, asked with a token of that account' 3 eval "asked $name | jq_ '[\"spec\"][\"replicas\"]'"
 is 'another StatefulSet, asked with it' Forbidden eval "asked another | jq_ '[\"reason\"]'"
-does 'members that do not leave' helm upgrade site-1 "$chart" --reuse-values --set leaveWhenScaledDown=false --wait
+does 'members that do not leave' helm upgrade site-1 "$chart" --reuse-values --set leaveOnScaleDown=false --wait
 is 'rights then' '' rights "$name"
 
 step 'agents: uninstall'

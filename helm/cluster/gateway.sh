@@ -21,7 +21,7 @@ grace=.spec.template.spec.terminationGracePeriodSeconds
 does 'install' helm install gateway "$chart" --set "$url" --wait
 is 'pods ready' 1 field "deployment/$name" .status.readyReplicas
 does 'helm test (faked pod)' helm test gateway
-does 'upgrade' helm upgrade gateway "$chart" --reuse-values --set drainSeconds=60 --wait
+does 'upgrade' helm upgrade gateway "$chart" --reuse-values --set drainTimeoutSeconds=60 --wait
 is 'grace after the upgrade' 80 field "deployment/$name" "$grace"
 does 'rollback' helm rollback gateway 1 --wait
 is 'grace after the rollback' 50 field "deployment/$name" "$grace"

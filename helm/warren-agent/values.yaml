@@ -15,7 +15,7 @@ replicas: 3
 
 # A replica that is scaled away drains and leaves the group, which then does not count on it any more. For this its pod may get
 # its own StatefulSet from Kubernetes, and nothing else. When false, the group counts it until somebody revokes it.
-leaveWhenScaledDown: true
+leaveOnScaleDown: true
 
 # The registration token, one for all replicas. A pod needs it at its first start, and again after it had left.
 token:
@@ -48,10 +48,11 @@ persistence:
   whenDeleted: Retain
 
 # Seconds that sessions may take to finish when a pod ends.
-drainSeconds: 30
+drainTimeoutSeconds: 30
 
-# Keys of the agent's file that have no value of their own here, such as `veto: {deny: [10.20.99.0/24]}`.
-settings: {}
+# Keys of the agent's file that have no value of their own here, such as `egress: {deny: [10.20.99.0/24]}`.
+config:
+  log: {filter: info, format: json}
 
 # For IPv6: "[::]".
 bindAddress: 0.0.0.0
@@ -64,7 +65,7 @@ extraVolumes: []
 extraVolumeMounts: []
 
 # Replicas on different nodes: prefer, or require. Zones are always preferred.
-spread: prefer
+podAntiAffinity: preferred
 
 # One at a time, so that a group of three keeps its majority.
 podDisruptionBudget:
@@ -93,9 +94,9 @@ metrics:
 # Traces of sessions, exported to a collector by OTLP over gRPC when there is one.
 otlp:
   # Such as http://collector.monitoring:4317, or https:// with a certificate that everybody trusts, or that caSecret vouches for. networkPolicy.egress must allow it.
-  url: ""
+  endpoint: ""
   # Share of the traces, 0 to 1; the same at gateways and agents.
-  sample: 1
+  sampleRatio: 1
   # A Secret that is there, and its key with the root of a collector on https://, PEM. Without one, the roots that everybody trusts.
   caSecret: {name: "", key: ca.pem}
   # A Secret that is there, and for each header that the collector wants its key with the value, such as {authorization: token}.
@@ -108,7 +109,7 @@ networkPolicy:
   # - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}
   # Nobody when empty, but for the pod of `helm test`.
   monitoring: []
-  # Rules for what agents may dial, as a NetworkPolicy has them: the gateway, the targets, and for leaveWhenScaledDown the API
+  # Rules for what agents may dial, as a NetworkPolicy has them: the gateway, the targets, and for leaveOnScaleDown the API
   # of Kubernetes. Everything when empty; DNS and the other members are always allowed.
   egress: []
 
@@ -121,7 +122,7 @@ podAnnotations: {}
 podLabels: {}
 nodeSelector: {}
 tolerations: []
-# Replaces what `spread` says.
+# Replaces what `podAntiAffinity` says.
 affinity: {}
 priorityClassName: ""
 nameOverride: ""

@@ -22,8 +22,8 @@ autoscaling:
   # Not looked at when empty.
   memory: ""
   # Seconds that the load must have been low; then one pod goes, and after as long the next: what does not finish within
-  # drainSeconds is cut.
-  downAfterSeconds: 600
+  # drainTimeoutSeconds is cut.
+  scaleDownDelaySeconds: 600
 
 # Of several replicas, how many a drain of nodes may take at a time.
 podDisruptionBudget:
@@ -58,12 +58,12 @@ persistence:
   keep: true
 
 # Seconds that sessions may take to finish when a pod ends.
-drainSeconds: 30
+drainTimeoutSeconds: 30
 # Seconds that a pod that is to end still serves, while word of it gets around.
-lameDuckSeconds: 5
+shutdownDelaySeconds: 5
 
 # Keys of the gateway's file that have no value of their own here, such as `limits: {sessions: 20000}`.
-settings:
+config:
   log: {filter: info, format: json}
 
 # Where the first address of a pod is one of IPv6: "[::]".
@@ -120,18 +120,18 @@ metrics:
 callerCertificate: {secret: ""}
 
 # A Secret whose keys become files in /etc/warren/notify: what receivers of notifications need, such as a webhook's secret. The receivers
-# themselves stand in `settings.notify`.
+# themselves stand in `config.notify`.
 notify: {secret: ""}
 
-# A Secret with files for the company's login, such as its client's secret. They are in /etc/warren/login, which `settings.oidc` can name.
-companyLogin: {secret: ""}
+# A Secret with files for the company's login, such as its client's secret. They are in /etc/warren/oidc, which `config.oidc` can name.
+oidc: {secret: ""}
 
 # Traces of sessions, exported to a collector by OTLP over gRPC when there is one.
 otlp:
   # Such as http://collector.monitoring:4317, or https:// with a certificate that everybody trusts, or that caSecret vouches for.
-  url: ""
+  endpoint: ""
   # Share of the traces, 0 to 1; the same at gateways and agents.
-  sample: 1
+  sampleRatio: 1
   # A Secret that is there, and its key with the root of a collector on https://, PEM. Without one, the roots that everybody trusts.
   caSecret: {name: "", key: ca.pem}
   # A Secret that is there, and for each header that the collector wants its key with the value, such as {authorization: token}.

@@ -43,7 +43,7 @@ pub struct Limits {
     /// Where it runs. Default: the root of all folders.
     pub folder: PathBuf,
     /// It is ended when its output and its errors have more bytes together. Default: none.
-    pub output_max: Option<u64>,
+    pub max_output: Option<u64>,
     /// As whom it runs. Default: the agent's user.
     pub user: Option<User>,
 }
@@ -63,7 +63,7 @@ impl Default for Limits {
             within: Duration::from_secs(90),
             at_once: 10,
             folder: PathBuf::from("/"),
-            output_max: None,
+            max_output: None,
             user: None,
         }
     }

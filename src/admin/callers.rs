@@ -189,7 +189,7 @@ impl Api {
         let config = &self.context.config;
         let host = config.domain.as_ref()?.host(group, name)?;
         let has_one = matches!(resource.speaks(), Some(Speaks::Postgres | Speaks::Sqlserver | Speaks::Http))
-            || config.domain_networks
+            || config.trust_source_networks
                 && matches!(resource.callers, Admits::Networks(_))
                 && resource.speaks().is_none();
         has_one.then(|| (host, config.public_url.as_ref().map_or(config.listen.port(), |url| url.port())))

@@ -45,7 +45,7 @@ struct Shared {
 impl Door {
     pub(super) fn new(context: Context) -> Self {
         let shared = Shared {
-            enrolments: Mutex::new(RateLimit::new(context.config.limits.enrolments)),
+            enrolments: Mutex::new(RateLimit::new(context.config.limits.enrollments_per_second)),
             failures: Mutex::new(RateLimit::new(FAILURES_PER_SECOND)),
             logins: Mutex::new(RateLimit::new(LOGIN_STEPS_PER_SECOND)),
             written: Mutex::new(RateLimit::new(FAILURES_PER_SECOND)),

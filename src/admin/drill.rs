@@ -73,12 +73,12 @@ impl Api {
 
     /// Open sessions on a member that is cut wait for its return, and must not have waited in vain.
     fn guard_sessions(&self, out: Out, time: Duration) -> Result<(), Problem> {
-        let most = self.context.config.tunnel.resume_within.saturating_sub(RETURNS_WITHIN);
+        let most = self.context.config.tunnel.resume_timeout.saturating_sub(RETURNS_WITHIN);
         if out == Out::Drained || time <= most {
             return Ok(());
         }
         let message = format!(
-            "callers' open sessions would end: by this gateway's tunnel.resume_within a member may be cut for {} s at most",
+            "callers' open sessions would end: by this gateway's tunnel.resume_timeout a member may be cut for {} s at most",
             most.as_secs()
         );
         Err(Problem::new(Code::FailedPrecondition, "active_sessions", message))

@@ -166,7 +166,7 @@ impl Login {
             return Err(error);
         };
         let (token, created_s) = (secret::new_secret(), now_s());
-        let expires_s = Some(created_s + config.session.as_secs());
+        let expires_s = Some(created_s + config.session_ttl.as_secs());
         let hash = secret::hash_secret(&token);
         let user = person.user(rule.role, self.scope(rule).await?, UserToken { hash, created_s, expires_s });
         self.door.context.store.sign_in(&user, created_s).await?;
@@ -205,7 +205,7 @@ fn a_config() -> OidcConfig {
         client_secret_file: None,
         ca: None,
         scopes: Vec::new(),
-        session: std::time::Duration::from_secs(60),
+        session_ttl: std::time::Duration::from_secs(60),
         roles: Vec::new(),
     }
 }

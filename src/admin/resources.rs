@@ -210,7 +210,7 @@ impl Api {
         if user.role == UserRole::Admin && user.scope == Scope::All || config.permits(address.ip()) {
             return Ok(());
         }
-        let named = config.listen.iter().chain([&config.host]).map(ToString::to_string);
+        let named = config.allowed_addresses.iter().chain([&config.host]).map(ToString::to_string);
         let message = format!(
             "listen: address {} is not allowed on this gateway (allowed: {}); only an admin with access to all groups can use other addresses",
             address.ip(),

@@ -198,7 +198,7 @@ impl Agent {
         sessions.drain();
         let (mut cut, mut leaves) = (0, false);
         if !stop.is_cancelled() {
-            let deadline = live.borrow().drain;
+            let deadline = live.borrow().drain_timeout;
             tracing::info!(timeout = %format_duration(deadline), sessions = *sessions.carried().borrow(), "draining");
             let finish = async {
                 cut = tunnels.drain(deadline, "agent is draining").await;

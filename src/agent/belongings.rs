@@ -5,7 +5,7 @@ use std::{fs, io, path::Path};
 /// Prefixes of files that an agent or its group makes.
 const OURS: [&str; 3] = ["agent.", "peer.", "group."];
 /// Other files of an agent.
-const WHOLE: [&str; 5] = ["roots.pem", "boot", "awaited", "left", "leave"];
+const WHOLE: [&str; 5] = ["ca-bundle.pem", "boot-id", "pending-approval", "left-group", "leave-requested"];
 
 /// Whether everything in `folder` belongs to an agent. Also true if the folder does not exist.
 pub fn is_agents(folder: &Path) -> io::Result<bool> {
@@ -34,13 +34,13 @@ mod tests {
         let names = table.flat_map(|row| row.split_once(" | ").unwrap().0.split('`'));
         let names: Vec<_> = names.filter(|name| name.chars().any(char::is_alphabetic)).collect();
         assert!(
-            names.len() > 8 && names.contains(&"awaited") && names.contains(&"peer.address"),
+            names.len() > 8 && names.contains(&"pending-approval") && names.contains(&"peer.address"),
             "{names:?}"
         );
         for name in names {
             assert!(is_ours(name) && is_ours(&format!("{name}.7sFq-x_A.new")), "{name}");
         }
-        for name in ["photos", "boot.ini", "awaited.txt", "photos.7sFq-x_A.new", ".new"] {
+        for name in ["photos", "boot-id.ini", "pending-approval.txt", "photos.7sFq-x_A.new", ".new"] {
             assert!(!is_ours(name), "{name}");
         }
     }

@@ -19,6 +19,7 @@ use warren_core::{
     destination::{Pattern, Rules, Target},
     fields::ConfigError,
     id::Name,
+    log_format::LogFormat,
     threads::Threads,
     trace::{Otlp, OtlpOverrides},
 };
@@ -88,9 +89,9 @@ pub struct AgentConfig {
     /// Worker threads of the process. Default: as suits the machine.
     pub threads: Option<Threads>,
     /// How long sessions wait for another tunnel when theirs breaks; zero resets them at once. Default 30 s.
-    pub resume_within: Duration,
+    pub resume_timeout: Duration,
     /// Timing of the group's log. Default `lan`.
-    pub profile: Profile,
+    pub raft_profile: Profile,
     /// Most sessions at once; further ones are refused as busy. Default 16,384.
     pub sessions_max: usize,
     /// Most dials at once; further ones are refused as busy. Default 1,024.
@@ -101,6 +102,8 @@ pub struct AgentConfig {
     pub otlp: Otlp,
     /// Where a stopping agent asks whether to leave its group. Default: nowhere, the agent stays.
     pub kubernetes: Option<Kubernetes>,
+    /// Default: text.
+    pub log_format: LogFormat,
     pub live: Live,
     source: Source,
 }
@@ -111,11 +114,11 @@ pub struct Live {
     /// Destinations that this site never allows, or the only ones that it allows, whatever the group's config
     /// says. Default: all are allowed, except addresses where clouds provide credentials. Only the allow list
     /// opens those.
-    pub veto: Rules,
+    pub egress: Rules,
     /// Where the group's other members may be dialled. Default: everywhere that the veto allows.
     pub peers: Vec<Pattern>,
     /// How long a drain waits for sessions. Default 30 s.
-    pub drain: Duration,
+    pub drain_timeout: Duration,
     /// How long one dial may take. Default 5 s.
     pub dial_timeout: Duration,
     /// Time between two probes of a resource. Default 10 s.
@@ -124,13 +127,13 @@ pub struct Live {
     pub probe_timeout: Duration,
     /// How long an idle session's target may leave everything unanswered before it counts as gone. Default
     /// [`warren_tunnel::idle::GONE_AFTER`].
-    pub gone_after: Duration,
+    pub dead_peer_timeout: Duration,
     /// Where the secrets are that logins at targets need.
     pub secrets: BTreeMap<Name, Place>,
     /// The server of Vault or OpenBao that `secrets` may name. Default: none.
     pub vault: Option<Arc<VaultAccess>>,
     /// Servers that may have a password in clear text. Default: none.
-    pub clear_passwords: Vec<Pattern>,
+    pub allow_cleartext_passwords: Vec<Pattern>,
     /// Programs that callers may run, by the name of their set.
     pub commands: BTreeMap<Name, Set>,
     /// Folders that callers may use.
@@ -138,7 +141,7 @@ pub struct Live {
     /// Log filter such as `info` or `warren_agent=debug`; the binary applies it.
     pub log: Option<String>,
     /// Whether gateways may read the last lines of the log. Default: yes.
-    pub show_log: bool,
+    pub remote_logs: bool,
     /// Who may see the agent's own page, at the address of its metrics.
     pub status_page: StatusPage,
 }
@@ -146,20 +149,20 @@ pub struct Live {
 impl Default for Live {
     fn default() -> Self {
         Self {
-            veto: Rules::default(),
+            egress: Rules::default(),
             peers: Vec::new(),
-            drain: Duration::from_secs(30),
+            drain_timeout: Duration::from_secs(30),
             dial_timeout: Duration::from_secs(5),
             probe_interval: Duration::from_secs(10),
             probe_timeout: Duration::from_secs(3),
-            gone_after: warren_tunnel::idle::GONE_AFTER,
+            dead_peer_timeout: warren_tunnel::idle::GONE_AFTER,
             secrets: BTreeMap::new(),
             vault: None,
-            clear_passwords: Vec::new(),
+            allow_cleartext_passwords: Vec::new(),
             commands: BTreeMap::new(),
             folders: BTreeMap::new(),
             log: None,
-            show_log: true,
+            remote_logs: true,
             status_page: StatusPage::Off,
         }
     }
@@ -197,9 +200,10 @@ pub struct Overrides {
     pub metrics: Option<String>,
     pub tunnels: Option<String>,
     pub threads: Option<String>,
-    pub profile: Option<String>,
-    pub drain: Option<String>,
+    pub raft_profile: Option<String>,
+    pub drain_timeout: Option<String>,
     pub log: Option<String>,
+    pub log_format: Option<String>,
     /// `--proxy` or `WARREN_PROXY`.
     pub proxy: Option<ProxyUrl>,
     /// `HTTPS_PROXY` or a similar variable; used if nothing else names a proxy.
@@ -260,10 +264,11 @@ impl AgentConfig {
             ("metrics", self.metrics != newer.metrics),
             ("tunnels", self.tunnels != newer.tunnels),
             ("threads", self.threads != newer.threads),
-            ("resume_within", self.resume_within != newer.resume_within),
-            ("profile", self.profile != newer.profile),
+            ("resume_timeout", self.resume_timeout != newer.resume_timeout),
+            ("raft_profile", self.raft_profile != newer.raft_profile),
             ("limits.sessions", self.sessions_max != newer.sessions_max),
             ("limits.pending_dials", self.pending_dials_max != newer.pending_dials_max),
+            ("log.format", self.log_format != newer.log_format),
             ("app", self.app != newer.app),
             ("otlp", self.otlp != newer.otlp),
             ("kubernetes", self.kubernetes != newer.kubernetes),

@@ -240,7 +240,7 @@ impl Control for Service {
     }
 
     async fn log(&self, request: Request<v1::LogRequest>) -> Result<Response<v1::LogResponse>, Status> {
-        let allowed = self.desk.journal.as_ref().filter(|(_, live)| live.borrow().show_log);
+        let allowed = self.desk.journal.as_ref().filter(|(_, live)| live.borrow().remote_logs);
         let Some((journal, _)) = allowed else {
             return Err(Status::permission_denied(
                 "remote log access is disabled on this agent (`remote_logs: false`)",

@@ -4,13 +4,13 @@
 //! |---|---|---|
 //! | `agent.key` | the private key | before the first enrolment |
 //! | `agent.crt` | the certificate | by enrolment, replaced by renewals |
-//! | `roots.pem` | the root certificates for the gateway and for peers | as `agent.crt` |
+//! | `ca-bundle.pem` | the root certificates for the gateway and for peers | as `agent.crt` |
 //! | `agent.json` | the ids | last: it completes the enrolment |
-//! | `awaited` | what people have to approve for a waiting agent | by an enrolment that has to wait; removed when that ends |
-//! | `boot` | the number of the last start | by each start |
+//! | `pending-approval` | what people have to approve for a waiting agent | by an enrolment that has to wait; removed when that ends |
+//! | `boot-id` | the number of the last start | by each start |
 //! | `peer.port`, `peer.address` | what other members connect to | by each start that picks or finds it |
-//! | `leave` | the request that the agent leaves its group when it stops | by an uninstall, just before the stop, which removes it |
-//! | `left` | the id of an agent that has left its group permanently | by leaving; the next start keeps only `boot` and `peer.*` |
+//! | `leave-requested` | the request that the agent leaves its group when it stops | by an uninstall, just before the stop, which removes it |
+//! | `left-group` | the id of an agent that has left its group permanently | by leaving; the next start keeps only `boot-id` and `peer.*` |
 //!
 //! All files have mode 0600 in a folder of mode 0700 (on Windows the folder's access list applies to all of
 //! them). Each file is replaced as a whole, so that a crash leaves the old or the new one.
@@ -33,11 +33,11 @@ use warren_identity::{
     owner, tls,
 };
 
-const LEFT: &str = "left";
-const AWAITED: &str = "awaited";
+const LEFT: &str = "left-group";
+const AWAITED: &str = "pending-approval";
 /// Name of a file in the data folder of a running agent. It makes the agent leave its group permanently, if
 /// the agent stops within the next minutes.
-pub const LEAVE_NOTE: &str = "leave";
+pub const LEAVE_NOTE: &str = "leave-requested";
 /// The stop normally follows the request at once. A later stop, such as the machine's, has another reason.
 const LEAVE_NOTE_COUNTS_FOR: Duration = Duration::from_secs(300);
 
@@ -120,7 +120,7 @@ impl Folder {
         let Some(facts) = self.facts()? else { return Ok(None) };
         let key_path = self.path("agent.key");
         let key = PrivateKey::load(&key_path)?.ok_or(StoredIdentityError::Missing { path: key_path })?;
-        let issued = Issued { certificate: self.text("agent.crt")?, bundle: self.text("roots.pem")? };
+        let issued = Issued { certificate: self.text("agent.crt")?, bundle: self.text("ca-bundle.pem")? };
         let identity = Identity {
             shown: SwappableKey::new(&issued.certificate, key.to_rustls())?,
             peers: Trust::from_pem(&issued.bundle)?,
@@ -166,7 +166,7 @@ impl Folder {
     /// alone is not enough: it may have been set back.
     pub(crate) fn next_boot(&self, now: SystemTime, random: u64) -> Result<u64, StoredIdentityError> {
         const CHANCE_BITS: u32 = 20;
-        let path = self.path("boot");
+        let path = self.path("boot-id");
         let last: u64 = fs::read_to_string(&path).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0);
         let ms = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let ms = u64::try_from(ms).unwrap_or(u64::MAX).max((last >> CHANCE_BITS) + 1);
@@ -228,7 +228,7 @@ impl Folder {
             source,
         };
         Group::forget(&self.0).map_err(failed)?;
-        for name in ["agent.json", "agent.key", "agent.crt", "roots.pem", AWAITED, LEFT] {
+        for name in ["agent.json", "agent.key", "agent.crt", "ca-bundle.pem", AWAITED, LEFT] {
             match fs::remove_file(self.path(name)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
                 _ => {}
@@ -239,7 +239,7 @@ impl Folder {
 
     fn keep_issued(&self, issued: &Issued) -> Result<(), StoredIdentityError> {
         // Roots first: a certificate without its root certificate would be useless.
-        keyfile::write_private(&self.path("roots.pem"), issued.bundle.as_bytes())?;
+        keyfile::write_private(&self.path("ca-bundle.pem"), issued.bundle.as_bytes())?;
         Ok(keyfile::write_private(&self.path("agent.crt"), issued.certificate.as_bytes())?)
     }
 
@@ -373,7 +373,7 @@ mod tests {
         let later = folder.next_boot(now + Duration::from_secs(1), 0).unwrap();
         assert!(later > second);
         // A copy of the folder that starts later gets a greater number.
-        fs::write(folder.path("boot"), first.to_string()).unwrap();
+        fs::write(folder.path("boot-id"), first.to_string()).unwrap();
         assert!(folder.next_boot(now + Duration::from_secs(2), 0).unwrap() > later);
     }
 

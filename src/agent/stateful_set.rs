@@ -79,7 +79,7 @@ pub(crate) async fn scaled_away(kubernetes: &Kubernetes) -> Result<bool, AskErro
 async fn read(kubernetes: &Kubernetes) -> Result<Wanted, AskError> {
     // Read each time: Kubernetes renews the token.
     let (token, roots) = (file(kubernetes, "token").await?, file(kubernetes, "ca.crt").await?);
-    let (api, pod) = (&kubernetes.api, &kubernetes.pod);
+    let (api, pod) = (&kubernetes.api_server, &kubernetes.pod);
     let tls = tls::agent_client(Trust::from_pem(&roots)?, None, &["http/1.1"])?;
     let name = ServerName::try_from(api.host().to_owned()).map_err(io::Error::other)?;
     let socket = TcpStream::connect((api.host(), api.port())).await?;
@@ -114,7 +114,7 @@ async fn beside<T>(connection: impl Future, used: impl Future<Output = T>) -> T 
 }
 
 async fn file(kubernetes: &Kubernetes, name: &str) -> Result<String, AskError> {
-    let path = kubernetes.account.join(name);
+    let path = kubernetes.service_account_dir.join(name);
     fs::read_to_string(&path).await.map_err(|source| AskError::Account { path, source })
 }
 

@@ -69,7 +69,9 @@ impl Targets {
     /// Whether the site lets this server have a password in clear text.
     pub(crate) fn may_have_password(&self, target: &Target, address: Option<IpAddr>) -> bool {
         let live = self.veto.live();
-        live.clear_passwords.iter().any(|pattern| pattern.matches(target.host(), address, target.port()))
+        live.allow_cleartext_passwords
+            .iter()
+            .any(|pattern| pattern.matches(target.host(), address, target.port()))
     }
 
     /// A number that changes with the group's config and with the site's own file, since both say what may be dialled.
@@ -110,8 +112,8 @@ impl Targets {
     /// [`SLOW_NAME`] longer.
     pub(crate) async fn dial(&self, target: &Target, within: Duration) -> Result<TcpStream, DialFailure> {
         let socket = self.reach(target, within, TcpStream::connect).await?;
-        let gone_after = self.veto.live().gone_after;
-        tune(&socket, gone_after)
+        let dead_peer_timeout = self.veto.live().dead_peer_timeout;
+        tune(&socket, dead_peer_timeout)
             .map_err(|source| DialFailure::Internal { target: target.clone(), source })?;
         Ok(socket)
     }
@@ -149,7 +151,8 @@ impl Targets {
         addresses.truncate(ADDRESSES_MAX);
         let (live, names) = self.veto.now().await;
         let view = self.view.borrow();
-        let addresses = permitted(target, &addresses, &view.state.config.destinations, (&live.veto, &names))?;
+        let addresses =
+            permitted(target, &addresses, &view.state.config.destinations, (&live.egress, &names))?;
         Ok(addresses.into_iter().map(|ip| SocketAddr::new(ip, target.port())).collect())
     }
 }
@@ -190,9 +193,9 @@ async fn introduce(socket: &mut TcpStream, caller: &str) -> io::Result<()> {
     socket.write_all(&header).await
 }
 
-fn tune(socket: &TcpStream, gone_after: Duration) -> io::Result<()> {
+fn tune(socket: &TcpStream, dead_peer_timeout: Duration) -> io::Result<()> {
     socket.set_nodelay(true)?;
-    SockRef::from(socket).set_tcp_keepalive(&keepalive(gone_after))
+    SockRef::from(socket).set_tcp_keepalive(&keepalive(dead_peer_timeout))
 }
 
 #[cfg(test)]

@@ -130,7 +130,7 @@ impl Member {
 /// Settings that allow everything, with long timeouts.
 pub(crate) fn live() -> Live {
     Live {
-        drain: PATIENCE,
+        drain_timeout: PATIENCE,
         dial_timeout: PATIENCE,
         probe_interval: PATIENCE,
         probe_timeout: PATIENCE,

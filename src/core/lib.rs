@@ -14,6 +14,7 @@ pub mod domain;
 pub mod fields;
 pub mod id;
 pub mod judge;
+pub mod log_format;
 pub mod state;
 pub mod status;
 pub mod text;

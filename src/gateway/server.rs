@@ -185,7 +185,7 @@ impl Gateway {
         };
         // With the port that was bound.
         let config = Arc::new(GatewayConfig { public_url: Some(ready.url.clone()), ..config });
-        let lines = Lines::open(&config.session_log, ready.id)
+        let lines = Lines::open(&config.access_log, ready.id)
             .map_err(|(path, source)| StartError::SessionLog { path, source })?;
         let sessions = SessionLog::new(Spans::new(tracer, ready.id)).with_lines(lines);
         let sessions = sessions.keeping(&config.data_dir.join(FAILED_SESSIONS));
@@ -238,7 +238,7 @@ impl Gateway {
             tokio::spawn(unasked::run(parts.registry.clone(), parts.foundation.store.clone())),
             tokio::spawn(Leavers::new(parts.registry.clone(), parts.foundation.store.clone()).run()),
             tokio::spawn(heirs::run(parts.registry.clone(), parts.foundation.store.clone())),
-            tokio::spawn(warren_store::audit::keep(parts.foundation.store.clone(), config.audit_lifetime)),
+            tokio::spawn(warren_store::audit::keep(parts.foundation.store.clone(), config.audit_retention)),
         ];
         // Only a shared store has other gateways.
         let linking =
@@ -253,7 +253,7 @@ impl Gateway {
         tokens.drain.cancel();
         parts.sessions.stop();
         parts.ingress.finished().await;
-        let cut = parts.drain(config.drain, &stop).await;
+        let cut = parts.drain(config.drain_timeout, &stop).await;
         // Its signal was the start of the drain; the store may be away.
         drop(timeout(CUT_WITHIN, beating).await);
         drop(timeout(CUT_WITHIN, telling).await);
@@ -273,7 +273,7 @@ impl Gateway {
 
 /// Callers that log in check the certificate, and may connect by an address.
 fn names(config: &GatewayConfig) -> Vec<Alias> {
-    let addresses = config.ingress.listen.iter().chain([&config.ingress.host]);
+    let addresses = config.ingress.allowed_addresses.iter().chain([&config.ingress.host]);
     let addresses = addresses.filter_map(|address| address.to_string().parse().ok());
     let below_domain = config.domain.iter().filter_map(|domain| format!("*.{domain}").parse().ok());
     config.aliases.iter().cloned().chain(addresses).chain(below_domain).collect()
@@ -321,7 +321,7 @@ impl Parts {
         let registry = Registry::default();
         registry.sign_with(foundation.tokens.clone());
         let limits = DispatchLimits {
-            wait_for_member: config.tunnel_wait,
+            wait_for_member: config.agent_wait_timeout,
             sessions_max: config.limits.sessions,
             ..Default::default()
         };
@@ -357,15 +357,15 @@ impl Parts {
             registry.clone(),
             dispatcher.clone(),
             (machine.clone(), Budget::new(CALLERS_BUDGET)),
-            (Some(login_tls), config.domain.clone().map(|domain| (domain, config.domain_networks))),
+            (Some(login_tls), config.domain.clone().map(|domain| (domain, config.trust_source_networks))),
             tokens.drain.clone(),
         );
-        callers.keep_ahead(config.limits.logins_ahead);
+        callers.keep_ahead(config.limits.preconnect);
         let ingress = ingress.with_logins(callers.clone());
         let limits = TunnelLimits {
             gateway: foundation.gateway,
             machine,
-            echo_every: config.tunnel.echo,
+            echo_every: config.tunnel.echo_interval,
             tunnels_max: config.limits.tunnels,
             budget: budget.clone(),
         };
@@ -494,10 +494,10 @@ impl Parts {
 
 fn machine(config: &GatewayConfig) -> warren_tunnel::Config {
     warren_tunnel::Config {
-        ping_every: config.tunnel.ping,
-        suspect_after: config.tunnel.suspect,
-        dead_after: config.tunnel.dead,
-        resume_within: config.tunnel.resume_within,
+        ping_every: config.tunnel.ping_interval,
+        suspect_after: config.tunnel.suspect_timeout,
+        dead_after: config.tunnel.dead_timeout,
+        resume_timeout: config.tunnel.resume_timeout,
         ..Default::default()
     }
 }

@@ -120,7 +120,7 @@ struct Shared {
     let_go: Mutex<BTreeMap<Key, Instant>>,
     host: IpAddr,
     range: PortRange,
-    gone_after: Duration,
+    dead_peer_timeout: Duration,
     ports: Mutex<Ports>,
     store: Arc<dyn Store>,
     registry: Registry,
@@ -158,13 +158,13 @@ impl Ingress {
         stop: CancellationToken,
     ) -> Self {
         let (entries, let_go, tasks) = (Mutex::default(), Mutex::default(), TaskTracker::new());
-        let IngressConfig { host, ports: range, gone_after, .. } = *config;
+        let IngressConfig { host, ports: range, dead_peer_timeout, .. } = *config;
         let shared = Shared {
             entries,
             let_go,
             host,
             range,
-            gone_after,
+            dead_peer_timeout,
             ports: Mutex::new(Ports::new(range)),
             store,
             registry,

@@ -61,7 +61,7 @@ struct Shared {
     known: Known,
     bundles: Bundles,
     /// How long sessions wait for a new tunnel.
-    resume_within: Duration,
+    resume_timeout: Duration,
     echo_every: Duration,
     hello: Hello,
     room: Shares<GroupId>,
@@ -117,7 +117,7 @@ impl Tunnels {
             registry,
             store,
             known: Known::default(),
-            resume_within: limits.machine.resume_within,
+            resume_timeout: limits.machine.resume_timeout,
             bundles: Bundles::new(Role::Gateway, limits.machine, limits.budget),
             echo_every: limits.echo_every,
             hello,
@@ -309,7 +309,7 @@ impl Shared {
             }
         };
         let ended = tokio::select! {
-            ended = timeout(self.resume_within, known) => ended.unwrap_or(false),
+            ended = timeout(self.resume_timeout, known) => ended.unwrap_or(false),
             () = self.draining.cancelled() => false,
         };
         if ended {

@@ -57,7 +57,7 @@ pub fn run<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let config = Config { resume_within: Duration::ZERO, ..config };
+    let config = Config { resume_timeout: Duration::ZERO, ..config };
     let wire = Wire::new(stream, read_buf, role.into());
     let tunnel = Tunnel::new(config.clone(), role, hello, process.child(config.budget), shared::now());
     let shared = Shared::new(Bundle::new(config, role));

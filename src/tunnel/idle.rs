@@ -14,15 +14,15 @@ pub const GONE_AFTER: Duration = Duration::from_secs(15 * 60);
 pub const GONE_AFTER_BOUNDS: RangeInclusive<Duration> =
     Duration::from_secs(30)..=Duration::from_secs(2 * 3_600);
 
-/// Options of a socket whose peer counts as lost when it has answered nothing for `gone_after`.
-pub fn keepalive(gone_after: Duration) -> TcpKeepalive {
+/// Options of a socket whose peer counts as lost when it has answered nothing for `dead_peer_timeout`.
+pub fn keepalive(dead_peer_timeout: Duration) -> TcpKeepalive {
     // Firewalls forget connections that are silent for a few minutes.
-    let every = (gone_after / 15).clamp(Duration::from_secs(5), Duration::from_secs(60));
+    let every = (dead_peer_timeout / 15).clamp(Duration::from_secs(5), Duration::from_secs(60));
     let keepalive = TcpKeepalive::new().with_time(every).with_interval(every);
     // Windows probes ten times, and old versions do not let programs change that.
     #[cfg(not(windows))]
     let keepalive = {
-        let asked = gone_after.as_secs() / every.as_secs();
+        let asked = dead_peer_timeout.as_secs() / every.as_secs();
         keepalive.with_retries(u32::try_from(asked).unwrap_or(u32::MAX).saturating_sub(1).max(1))
     };
     keepalive
@@ -38,10 +38,10 @@ mod tests {
     #[cfg(target_os = "linux")]
     fn a_silent_end_is_given_up_when_it_should_be_and_not_before() {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
-        for gone_after in [*GONE_AFTER_BOUNDS.start(), GONE_AFTER, *GONE_AFTER_BOUNDS.end()] {
-            socket.set_tcp_keepalive(&keepalive(gone_after)).unwrap();
+        for dead_peer_timeout in [*GONE_AFTER_BOUNDS.start(), GONE_AFTER, *GONE_AFTER_BOUNDS.end()] {
+            socket.set_tcp_keepalive(&keepalive(dead_peer_timeout)).unwrap();
             let asked = socket.tcp_keepalive_interval().unwrap() * socket.tcp_keepalive_retries().unwrap();
-            assert_eq!(socket.tcp_keepalive_time().unwrap() + asked, gone_after);
+            assert_eq!(socket.tcp_keepalive_time().unwrap() + asked, dead_peer_timeout);
         }
     }
 }

@@ -173,7 +173,7 @@ mod tests {
         assert_eq!(of(&error.into()), Exit::Usage);
 
         config.listen = "127.0.0.1:0".parse().unwrap();
-        config.session_log = SessionLines::File("/nowhere/sessions.jsonl".into());
+        config.access_log = SessionLines::File("/nowhere/sessions.jsonl".into());
         let error = Gateway::build(config, Tracer::default()).await.unwrap_err();
         assert!(error.to_string().contains("`/nowhere/sessions.jsonl`"), "{error}");
         assert_eq!(of(&error.into()), Exit::Usage);

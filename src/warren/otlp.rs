@@ -1,4 +1,4 @@
-//! Exports spans of sessions to a collector, by OTLP over gRPC, if `--otlp` is set.
+//! Exports spans of sessions to a collector, by OTLP over gRPC, if `--otlp-endpoint` is set.
 //!
 //! ```text
 //! sessions ─▶ Tracer (follows this trace?) ─▶ queue, bounded ─▶ batches ─▶ collector
@@ -67,16 +67,16 @@ impl Fate {
 /// The tracer for the process's spans, and the exporter, which starts once the process's identity is known.
 /// Without a collector the tracer records nothing and there is no exporter.
 pub(crate) fn set_up(otlp: &Otlp) -> Result<(Tracer, Option<Exporter>), Failure> {
-    let Some(collector) = &otlp.url else { return Ok((Tracer::default(), None)) };
+    let Some(collector) = &otlp.endpoint else { return Ok((Tracer::default(), None)) };
     let (sender, queue) = mpsc::channel(QUEUE_MAX);
-    let tracer = Tracer::new(otlp.sample, Queue { sender, dropped: Fate::Dropped.counter() });
+    let tracer = Tracer::new(otlp.sample_ratio, Queue { sender, dropped: Fate::Dropped.counter() });
     let delivery = Delivery::new(collector, otlp)?;
     // A counter that first appears with its first failure hides that failure from every rate. So all counters
     // start at 0.
     for fate in Fate::ALL {
         fate.counter().increment(0);
     }
-    tracing::info!(%collector, sample = %otlp.sample, "trace export enabled");
+    tracing::info!(%collector, sample = %otlp.sample_ratio, "trace export enabled");
     // The header's file may appear later. Sessions work without it.
     for error in Headers::new(otlp.headers.clone()).missing() {
         tracing::warn!(%collector, error = &error as &dyn Error, "failed to read OTLP header, trace export is paused until it is available");

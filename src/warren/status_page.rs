@@ -72,10 +72,10 @@ fn refusal(page: StatusPage, peer: IpAddr, host: &str) -> Option<&'static str> {
              agent's config file to allow remote access\n",
         ),
         StatusPage::Local if !is_loopback(host) => Some("invalid Host header; use localhost or 127.0.0.1\n"),
-        StatusPage::Open if !is_own_name(host) => {
+        StatusPage::Public if !is_own_name(host) => {
             Some("invalid Host header; use an IP address or an unqualified hostname\n")
         }
-        StatusPage::Local | StatusPage::Open => None,
+        StatusPage::Local | StatusPage::Public => None,
     }
 }
 
@@ -108,17 +108,17 @@ mod tests {
         let may = |page, peer, host| refusal(page, peer, host).is_none();
         for host in ["localhost:9100", "127.0.0.1:9100", "[::1]:9100"] {
             assert!(may(StatusPage::Local, near, host), "{host}");
-            assert!(may(StatusPage::Open, far, host), "{host}");
+            assert!(may(StatusPage::Public, far, host), "{host}");
             assert!(!may(StatusPage::Local, far, host), "{host}");
             assert!(!may(StatusPage::Off, near, host), "{host}");
         }
         for host in ["agent-1:9100", "10.0.0.7:9100"] {
-            assert!(may(StatusPage::Open, far, host), "{host}");
+            assert!(may(StatusPage::Public, far, host), "{host}");
             assert!(!may(StatusPage::Local, near, host), "{host}");
         }
         for host in ["evil.example.com", "127.0.0.1.evil.example.com:9100", "", "a b"] {
             assert!(!may(StatusPage::Local, near, host), "{host}");
-            assert!(!may(StatusPage::Open, far, host), "{host}");
+            assert!(!may(StatusPage::Public, far, host), "{host}");
         }
     }
 }

@@ -13,6 +13,7 @@ use tracing_subscriber::{
     EnvFilter, Layer, Registry, fmt, layer::SubscriberExt, reload, util::SubscriberInitExt,
 };
 use warren_agent::Journal;
+use warren_core::log_format::LogFormat;
 
 use crate::{exit::Failure, metrics, output::is_styled};
 use detail::Detail;
@@ -33,16 +34,6 @@ const FORGOTTEN_AFTER: Duration = Duration::from_secs(300);
 /// at any rate, so the gateway counts these instead.
 const QUIET: &str =
     "openraft=off,sqlx=warn,h2=error,hyper=warn,hyper_util=warn,tonic=warn,tower=warn,rustls=warn";
-
-/// How log lines are written on stderr.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum LogFormat {
-    /// Human-readable text
-    #[default]
-    Text,
-    /// One JSON object per line
-    Json,
-}
 
 /// How often a process sets its gauges.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -24,7 +24,7 @@ const TOLD_WITHIN: Duration = Duration::from_secs(2);
 const HERD: usize = 150;
 const SETTLED_WITHIN: Duration = Duration::from_secs(120);
 /// Everybody enrols from one address.
-const LIMITS: &str = "limits: {enrolments: 1000}\n";
+const LIMITS: &str = "limits: {enrollments_per_second: 1000}\n";
 
 /// A gateway with all groups and their agents.
 pub(super) fn start(args: &Args) -> (Site, Vec<Herd>) {

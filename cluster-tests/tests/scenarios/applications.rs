@@ -138,7 +138,8 @@ fn an_application_gets_tokens_of_the_sites_login_server() {
     let mut site = Site::builder().start();
     let (secret, file) = (site.path("secret"), site.path("agent.yaml"));
     fs::write(&secret, "hun ter2\n").unwrap();
-    let settings = format!("secrets: {{erp: 'file:{}'}}\nclear_passwords: [127.0.0.1]\n", secret.display());
+    let settings =
+        format!("secrets: {{erp: 'file:{}'}}\nallow_cleartext_passwords: [127.0.0.1]\n", secret.display());
     fs::write(&file, settings).unwrap();
     site.add_agent("agent-1", &["--config", file.to_str().unwrap()]);
     site.wait_for_members(1);
@@ -181,7 +182,8 @@ fn requests_share_sessions_and_follow_what_changes() {
     let mut site = Site::builder().start();
     let (secret, file) = (site.path("secret"), site.path("agent.yaml"));
     fs::write(&secret, "first").unwrap();
-    let settings = format!("secrets: {{erp: 'file:{}'}}\nclear_passwords: [127.0.0.1]\n", secret.display());
+    let settings =
+        format!("secrets: {{erp: 'file:{}'}}\nallow_cleartext_passwords: [127.0.0.1]\n", secret.display());
     fs::write(&file, settings).unwrap();
     site.add_agent("agent-1", &["--config", file.to_str().unwrap()]);
     site.wait_for_members(1);

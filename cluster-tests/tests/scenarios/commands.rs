@@ -32,7 +32,7 @@ impl World {
         let mut site = Site::builder().start();
         for (number, text) in files.iter().enumerate() {
             let file = site.path(&format!("agent-{number}.yaml"));
-            fs::write(&file, format!("{text}\nprobe: {{interval: 1s, timeout: 1s}}\n")).unwrap();
+            fs::write(&file, format!("{text}\nhealth_check: {{interval: 1s, timeout: 1s}}\n")).unwrap();
             site.add_agent(&format!("agent-{number}"), &["--config", file.to_str().unwrap()]);
         }
         site.wait_for_members(files.len());
@@ -67,9 +67,9 @@ fn a_caller_runs_what_the_agents_file_offers_and_nothing_else() {
     let file = r#"
 commands:
   tools:
-    greet: {run: [/bin/echo, "to={whom}"], about: Greets somebody, parameters: {whom: "[a-z$( )]+"}}
+    greet: {run: [/bin/echo, "to={whom}"], description: Greets somebody, parameters: {whom: "[a-z$( )]+"}}
     leaves: {run: [/bin/sh, -c, "sleep 60 & echo $!"]}
-    hangs: {run: [/bin/sh, -c, "sleep 61 & echo $! ; wait"], timeout: 1s, at_once: 1}
+    hangs: {run: [/bin/sh, -c, "sleep 61 & echo $! ; wait"], timeout: 1s, max_concurrency: 1}
   other:
     hidden: {run: [/bin/true]}"#;
     let Some(world) = World::new(&[file]) else { return };
@@ -141,7 +141,7 @@ for line in sys.stdin:
     let path = dir.path().join("program.py");
     fs::write(&path, program).unwrap();
     let file = format!(
-        "commands: {{tools: {{ask: {{run: [/usr/bin/python3, '{}'], stays: true, timeout: 5s, parameters: {{what: '[a-z]+'}}}}}}}}",
+        "commands: {{tools: {{ask: {{run: [/usr/bin/python3, '{}'], persistent: true, timeout: 5s, parameters: {{what: '[a-z]+'}}}}}}}}",
         path.display()
     );
     let Some(world) = World::new(&[&file]) else { return };
@@ -214,8 +214,10 @@ fn a_folder_is_read_and_written_and_nothing_beside_it() {
     fs::write(site.path("secret"), "hunter2").unwrap();
     std::os::unix::fs::symlink("../secret", folder.join("link")).unwrap();
     let file = site.path("agent.yaml");
-    let text =
-        format!("folders: {{drop: {{path: '{0}', write: true}}, shown: {{path: '{0}'}}}}", folder.display());
+    let text = format!(
+        "folders: {{drop: {{path: '{0}', writable: true}}, shown: {{path: '{0}'}}}}",
+        folder.display()
+    );
     fs::write(&file, text).unwrap();
     site.add_agent("agent-1", &["--config", file.to_str().unwrap()]);
     site.wait_for_members(1);

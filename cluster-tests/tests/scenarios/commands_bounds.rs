@@ -42,8 +42,8 @@ fn a_flood_is_ended_and_a_server_in_the_background_is_not() {
     let file = "
 commands:
   tools:
-    floods: {run: [/bin/sh, -c, 'sleep 60 & echo $!; yes; wait'], output_max: 1KiB}
-    fits: {run: [/bin/echo, abc], output_max: 4B}
+    floods: {run: [/bin/sh, -c, 'sleep 60 & echo $!; yes; wait'], max_output: 1KiB}
+    fits: {run: [/bin/echo, abc], max_output: 4B}
     leaves: {run: [/bin/sh, -c, 'sleep 60 & echo $!']}";
     let Some(world) = World::new(&[file]) else { return };
     let child = |said: &Value| said.as_str().unwrap().lines().next().unwrap().parse().unwrap();

@@ -46,7 +46,7 @@ fn people_sign_in_with_their_companys_login() {
         if let Some(issuer) = line.strip_prefix("issuer ") {
             let settings = format!(
                 "oidc:\n  issuer: {issuer}\n  client_id: warren\n  client_secret_file: {secret}\n  ca: {certificate}\n  \
-                 roles: [{{claim: groups, has: site-team, role: operator, group: site}}]\n"
+                 roles: [{{claim: groups, value: site-team, role: operator, group: site}}]\n"
             );
             let started = Site::builder().gateway_file(&settings).start();
             writeln!(says, "{}", started.url()).unwrap();

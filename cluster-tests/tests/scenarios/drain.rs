@@ -12,7 +12,7 @@ const SOON: Duration = Duration::from_secs(15);
 
 /// A site with one agent, and a session through it.
 fn site_with_session(drain: &str) -> (Site, TcpStream) {
-    let mut site = Site::builder().gateway_args(&["--drain", drain]).start();
+    let mut site = Site::builder().gateway_args(&["--drain-timeout", drain]).start();
     site.add_agent("agent-1", &[]);
     site.wait_for_members(1);
     let echo = site.resource("echo", target::echo());

@@ -23,7 +23,7 @@ fn go_on(interactive: &Interactive) {
 #[test]
 fn sessions_of_a_draining_gateway_finish_although_a_tunnel_breaks() {
     let seed = load::seed(1);
-    let (mut site, relay) = Site::builder().gateway_args(&["--drain", "2m"]).behind_relay(2, "");
+    let (mut site, relay) = Site::builder().gateway_args(&["--drain-timeout", "2m"]).behind_relay(2, "");
     let answers = site.resource("answers", Answers::new().address);
     let echo = site.resource("echo", target::echo());
     let interactive = Interactive::start(answers, 20, EVERY, seed);
@@ -41,7 +41,7 @@ fn sessions_of_a_draining_gateway_finish_although_a_tunnel_breaks() {
 
 #[test]
 fn a_session_on_no_tunnel_is_reset_when_the_gateway_stops() {
-    let mut site = Site::builder().gateway_args(&["--drain", "3s"]).start();
+    let mut site = Site::builder().gateway_args(&["--drain-timeout", "3s"]).start();
     site.add_agent("agent-1", &[]);
     site.wait_for_members(1);
     let echo = site.resource("echo", target::echo());
@@ -58,7 +58,7 @@ fn a_session_on_no_tunnel_is_reset_when_the_gateway_stops() {
 
 #[test]
 fn a_session_on_no_tunnel_is_reset_when_its_agent_stops() {
-    let (mut site, relay) = Site::builder().behind_relay(1, "drain: 3s\n");
+    let (mut site, relay) = Site::builder().behind_relay(1, "drain_timeout: 3s\n");
     let target = TcpListener::bind("127.0.0.1:0").unwrap();
     let resource = site.resource("watched", target.local_addr().unwrap());
     let mut session = caller::connect(resource).unwrap();
@@ -76,7 +76,7 @@ fn a_session_on_no_tunnel_is_reset_when_its_agent_stops() {
 #[test]
 fn sessions_of_a_draining_agent_finish_although_a_tunnel_breaks() {
     let seed = load::seed(2);
-    let (mut site, relay) = Site::builder().behind_relay(2, "drain: 2m\n");
+    let (mut site, relay) = Site::builder().behind_relay(2, "drain_timeout: 2m\n");
     let answers = site.resource("answers", Answers::new().address);
     let interactive = Interactive::start(answers, 20, EVERY, seed);
     let drained = site.agents[0].id.clone();

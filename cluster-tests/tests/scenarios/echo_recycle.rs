@@ -19,7 +19,7 @@ const RECYCLED: u8 = 7;
 
 /// A gateway that tests its tunnels often, and the credentials of its only agent.
 fn site() -> (Site, Credentials) {
-    let mut site = Site::builder().gateway_file("tunnel: {echo: 1s}\n").start();
+    let mut site = Site::builder().gateway_file("tunnel: {echo_interval: 1s}\n").start();
     site.add_agent("lent", &[]);
     let agent = &mut site.agents[0];
     agent.process.kill();

@@ -34,7 +34,7 @@ impl Share {
         let mut site = Site::builder().start();
         let (folder, file) = (site.path("drop"), site.path("agent.yaml"));
         fs::create_dir(&folder).unwrap();
-        fs::write(&file, format!("folders: {{drop: {{path: '{}', write: true}}}}", folder.display()))
+        fs::write(&file, format!("folders: {{drop: {{path: '{}', writable: true}}}}", folder.display()))
             .unwrap();
         for number in 0..agents {
             site.add_agent(&format!("agent-{number}"), &["--config", file.to_str().unwrap()]);

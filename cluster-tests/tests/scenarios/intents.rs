@@ -57,7 +57,7 @@ fn a_leader_that_is_stopped_hands_its_lead_over() {
     // Long timeouts: on a busy machine another member might have started an election just before.
     let mut site = Site::builder().start();
     for name in ["agent-1", "agent-2", "agent-3"] {
-        site.add_agent(name, &["--profile", "wan"]);
+        site.add_agent(name, &["--raft-profile", "wan"]);
     }
     site.wait_for_members(3);
     let leader = site.leader();

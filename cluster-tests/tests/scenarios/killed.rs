@@ -58,7 +58,7 @@ fn callers_of_a_killed_agent_are_told_within_seconds() {
 #[test]
 fn a_killed_agent_resets_its_targets() {
     // This is how long the gateway waits for the agent's return.
-    let mut site = Site::builder().gateway_file("tunnel: {resume_within: 2s}\n").start();
+    let mut site = Site::builder().gateway_file("tunnel: {resume_timeout: 2s}\n").start();
     site.add_agent("agent-1", &[]);
     site.wait_for_members(1);
     let (caller, target) = session(&site, "watched");

@@ -8,7 +8,7 @@ use warren_cluster_tests::{Site, caller, eventually, target};
 fn an_agents_log_is_read_from_afar_while_its_site_allows_it() {
     let mut site = Site::builder().start();
     let file = site.path("agent.yaml");
-    fs::write(&file, "show_log: true\n").unwrap();
+    fs::write(&file, "remote_logs: true\n").unwrap();
     site.add_agent("agent-1", &["--config", file.to_str().unwrap()]);
     site.wait_for_members(1);
     let log = site.json(&["agents", "logs", "agent-1"]);
@@ -32,7 +32,7 @@ fn an_agents_log_is_read_from_afar_while_its_site_allows_it() {
     let short = site.run(&["agents", "logs", "agent-1", "--lines", "1000", "--level", "info"]).ok().stdout;
     assert!(short.contains(" INFO ") && !short.contains(" DEBUG "), "{short}");
 
-    fs::write(&file, "show_log: false\n").unwrap();
+    fs::write(&file, "remote_logs: false\n").unwrap();
     site.agents[0].process.hang_up();
     let (refused, _) = eventually("the site keeps it", Duration::from_secs(15), || {
         let refused = site.run(&["agents", "logs", "agent-1"]);

@@ -46,7 +46,7 @@ impl World {
             let secret = site.path(&format!("secret-{number}"));
             fs::write(&secret, format!("{password}\n")).unwrap();
             let file = site.path(&format!("agent-{number}.yaml"));
-            let interval = "probe: {interval: 1s, timeout: 1s}";
+            let interval = "health_check: {interval: 1s, timeout: 1s}";
             fs::write(&file, format!("secrets: {{shop: 'file:{}'}}\n{interval}\n", secret.display()))
                 .unwrap();
             site.add_agent_in(place, &format!("agent-{number}"), &["--config", file.to_str().unwrap()]);

@@ -35,11 +35,11 @@ impl World {
             let secret = site.path(&format!("secret-{number}"));
             fs::write(&secret, format!("{password}\n")).unwrap();
             let file = site.path(&format!("agent-{number}.yaml"));
-            let rest = "probe: {interval: 1s, timeout: 1s}\nstatus_page: local";
+            let rest = "health_check: {interval: 1s, timeout: 1s}\nstatus_page: local";
             let mut text = format!("secrets: {{shop: 'file:{}'}}\n{rest}\n", secret.display());
             if is_mysql() {
                 // It asks for the password itself when it has not seen the account for a while.
-                text += &format!("clear_passwords: ['127.0.0.1:{}']\n", database.port());
+                text += &format!("allow_cleartext_passwords: ['127.0.0.1:{}']\n", database.port());
             }
             fs::write(&file, text).unwrap();
             site.add_agent(&format!("agent-{number}"), &["--config", file.to_str().unwrap()]);

@@ -39,7 +39,7 @@ impl World {
             fs::write(&secret, format!("{password}\n")).unwrap();
             let file = site.path(&format!("agent-{number}.yaml"));
             let text = format!(
-                "secrets: {{shop: 'file:{}'}}\nprobe: {{interval: 1s, timeout: 1s}}\nclear_passwords: [127.0.0.1]\n",
+                "secrets: {{shop: 'file:{}'}}\nhealth_check: {{interval: 1s, timeout: 1s}}\nallow_cleartext_passwords: [127.0.0.1]\n",
                 secret.display()
             );
             fs::write(&file, text).unwrap();
@@ -172,8 +172,8 @@ fn a_server_that_wants_tls_first_or_sends_its_clients_on_is_reached() {
     // Where the site does not allow the other server, nobody is sent there.
     let file = world.site.path("agent-0.yaml");
     let settings = fs::read_to_string(&file).unwrap();
-    let only = format!("clear_passwords: ['127.0.0.1:{}']", world.server.address().port());
-    fs::write(&file, settings.replace("clear_passwords: [127.0.0.1]", &only)).unwrap();
+    let only = format!("allow_cleartext_passwords: ['127.0.0.1:{}']", world.server.address().port());
+    fs::write(&file, settings.replace("allow_cleartext_passwords: [127.0.0.1]", &only)).unwrap();
     world.site.agents[0].process.hang_up();
     let (told, _) =
         eventually("the agent keeps the password", SOON, || world.ask(&world.token, "", WHO).err());

@@ -80,7 +80,7 @@ fn applications_share_the_gateways_port_by_name() {
 
 #[test]
 fn other_protocols_are_for_networks_that_the_resource_names() {
-    let site = site("domain_networks: true\n");
+    let site = site("trust_source_networks: true\n");
     for (name, callers) in [("near", "127.0.0.0/8"), ("far", "192.0.2.0/24"), ("open", "open")] {
         site.resource_with(name, target::echo(), &["--callers", callers]);
     }

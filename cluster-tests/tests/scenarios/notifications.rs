@@ -43,7 +43,7 @@ fn a_killed_agent_is_told_once_by_webhook_and_mail_and_so_is_its_return() {
          - {{name: ops, webhook: {{url: '{}', secret_file: '{}'}}}}\n\
          - {{name: weak, webhook: {{url: '{}'}}}}\n\
          - {{name: others, groups: [elsewhere], webhook: {{url: '{}'}}}}\n\
-         - {{name: mail, mail: {{server: '{mails}', tls: false, from: warren@x, to: [ann@x, gone@x, bob@x]}}}}\n",
+         - {{name: mail, email: {{server: '{mails}', tls: false, from: warren@x, to: [ann@x, gone@x, bob@x]}}}}\n",
         ops.url(),
         secret.path().display(),
         weak.url(),

@@ -112,8 +112,8 @@ fn sessions_wait_for_the_only_tunnel_through_an_outage_of_ten_seconds() {
 
 #[test]
 fn an_outage_beyond_the_wait_resets_sessions_with_a_reason() {
-    let builder = Site::builder().gateway_file("tunnel: {resume_within: 2s}\n");
-    let (mut site, relay) = builder.behind_relay(1, "resume_within: 2s\n");
+    let builder = Site::builder().gateway_file("tunnel: {resume_timeout: 2s}\n");
+    let (mut site, relay) = builder.behind_relay(1, "resume_timeout: 2s\n");
     let echo = WatchedEcho::new();
     let port = site.resource("echo", echo.address);
     let mut sessions: Vec<_> = (0..5).map(|_| caller::open_echo(port).unwrap().0).collect();

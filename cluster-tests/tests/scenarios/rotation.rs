@@ -27,9 +27,9 @@ fn the_authoritys_root_is_replaced_and_no_session_is_cut() {
     let rotate =
         |step: &str| site.run(&["gateway", "--data-dir", data.to_str().unwrap(), "--rotate-ca", step]);
     let roots = || fs::read_to_string(site.ca()).unwrap().matches("BEGIN CERTIFICATE").count();
-    let behind = |status: &Value| status["behind"].as_array().map(Vec::len);
+    let behind = |status: &Value| status["pending_agents"].as_array().map(Vec::len);
     let begun = rotate("begin").ok().try_json().unwrap();
-    assert_eq!((begun["stage"].as_str(), behind(&begun)), (Some("spreading"), Some(2)), "{begun}");
+    assert_eq!((begun["stage"].as_str(), behind(&begun)), (Some("distributing"), Some(2)), "{begun}");
     let early = rotate("finish");
     assert_eq!(early.code, 3, "{early:?}");
     eventually("agents and people may know both", Duration::from_secs(20), || (roots() == 2).then_some(()));

@@ -38,8 +38,10 @@ fn programs_of_s3_use_a_folder_and_lose_nothing_with_an_agent() {
     fs::write(site.path("secret"), "hunter2").unwrap();
     std::os::unix::fs::symlink("../secret", folder.join("link")).unwrap();
     let file = site.path("agent.yaml");
-    let text =
-        format!("folders: {{drop: {{path: '{0}', write: true}}, shown: {{path: '{0}'}}}}", folder.display());
+    let text = format!(
+        "folders: {{drop: {{path: '{0}', writable: true}}, shown: {{path: '{0}'}}}}",
+        folder.display()
+    );
     fs::write(&file, text).unwrap();
     for name in ["agent-1", "agent-2"] {
         site.add_agent(name, &["--config", file.to_str().unwrap()]);

@@ -19,10 +19,14 @@ fn members_that_are_scaled_away_leave_and_come_back_as_others() {
     let kubernetes = Kubernetes::start("warren", 5, &site.path("account"));
     let file = site.path("agent.yaml");
     let (api, account) = (kubernetes.address(), site.path("account"));
-    fs::write(&file, format!("kubernetes: {{api: '{api}', account: {}}}\n", account.display())).unwrap();
+    fs::write(
+        &file,
+        format!("kubernetes: {{api_server: '{api}', service_account_dir: {}}}\n", account.display()),
+    )
+    .unwrap();
     for ordinal in 0..5 {
         let (name, pod) = (format!("warren-{ordinal}"), format!("site/warren-{ordinal}"));
-        site.add_agent(&name, &["--drain", "2s", "--pod", &pod, "--config", file.to_str().unwrap()]);
+        site.add_agent(&name, &["--drain-timeout", "2s", "--pod", &pod, "--config", file.to_str().unwrap()]);
     }
     site.wait_for_members(5);
     let echo = site.resource("echo", target::echo());

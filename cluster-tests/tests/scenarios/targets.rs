@@ -17,7 +17,7 @@ fn last_session(site: &Site, resource: &str) -> Value {
 fn each_way_a_target_fails_has_its_own_result() {
     let mut site = Site::builder().start();
     let veto = site.path("veto.yaml");
-    std::fs::write(&veto, "dial_timeout: 1s\nveto:\n  deny: [127.0.0.66/32, '*.forbidden.example']\n")
+    std::fs::write(&veto, "dial_timeout: 1s\negress:\n  deny: [127.0.0.66/32, '*.forbidden.example']\n")
         .unwrap();
     site.add_agent("agent-1", &["--config", veto.to_str().unwrap()]);
     site.wait_for_members(1);
@@ -63,22 +63,22 @@ fn each_way_a_target_fails_has_its_own_result() {
 fn the_sites_veto_can_be_changed_while_it_runs() {
     let mut site = Site::builder().start();
     let file = site.path("agent.yaml");
-    std::fs::write(&file, "veto: {}\n").unwrap();
+    std::fs::write(&file, "egress: {}\n").unwrap();
     site.add_agent("agent-1", &["--config", file.to_str().unwrap()]);
     site.wait_for_members(1);
     let echo = site.resource("echo", target::echo());
     caller::open_echo(echo).unwrap();
 
-    std::fs::write(&file, "veto:\n  deny: [127.0.0.0/8]\n").unwrap();
+    std::fs::write(&file, "egress:\n  deny: [127.0.0.0/8]\n").unwrap();
     site.agents[0].process.hang_up();
     eventually("the veto bites", Duration::from_secs(10), || caller::open_echo(echo).is_err().then_some(()));
-    std::fs::write(&file, "veto:\n  deny: [nonsense/99]\n").unwrap();
+    std::fs::write(&file, "egress:\n  deny: [nonsense/99]\n").unwrap();
     site.agents[0].process.hang_up();
     eventually("the mistake is told", Duration::from_secs(10), || {
-        site.agents[0].process.log().contains("veto.deny[0]").then_some(())
+        site.agents[0].process.log().contains("egress.deny[0]").then_some(())
     });
     assert!(caller::open_echo(echo).is_err(), "a broken file changes nothing");
-    std::fs::write(&file, "veto: {}\n").unwrap();
+    std::fs::write(&file, "egress: {}\n").unwrap();
     site.agents[0].process.hang_up();
     eventually("it is lifted", Duration::from_secs(10), || caller::open_echo(echo).ok());
 }

@@ -58,7 +58,7 @@ fn find<'a>(spans: &'a [Span], service: &str, name: &str) -> &'a Span {
 #[test]
 fn one_session_is_one_trace_from_the_caller_to_the_target() {
     let collector = Collector::start();
-    let mut site = site(&["--otlp", &collector.url()]);
+    let mut site = site(&["--otlp-endpoint", &collector.url()]);
     let echo = site.resource("echo", target::echo());
 
     // While the session is open, the spans of its setup have already arrived.
@@ -120,7 +120,7 @@ fn one_session_is_one_trace_from_the_caller_to_the_target() {
 fn a_collector_that_is_away_costs_no_session_and_gets_the_next_ones_when_it_is_back() {
     let collector = Collector::start();
     let (address, url) = (collector.address, collector.url());
-    let mut site = site(&["--otlp", &url, "--otlp-sample", "0.5"]);
+    let mut site = site(&["--otlp-endpoint", &url, "--otlp-sample-ratio", "0.5"]);
     let echo = site.resource("echo", target::echo());
     let open = |count: usize| (0..count).for_each(|_| caller::echo_whole(echo, 100).unwrap());
     open(40);
@@ -175,10 +175,10 @@ fn a_collector_with_a_root_and_a_token_of_its_own_gets_spans_of_those_who_have_b
     let header = format!("authorization=@{token}");
     // At this log level, libraries would log the headers if they ever did.
     let loud = ["--log", "debug,h2=trace,hyper=trace,tonic=trace"];
-    let flags = ["--otlp", &url, "--otlp-ca", &ca, "--otlp-header", &header];
+    let flags = ["--otlp-endpoint", &url, "--otlp-ca", &ca, "--otlp-header", &header];
     let mut site = Site::builder().gateway_args(&flags).gateway_args(&loud).start();
     let place = Place::default()
-        .with("WARREN_OTLP", &url)
+        .with("WARREN_OTLP_ENDPOINT", &url)
         .with("WARREN_OTLP_CA", &ca)
         .with("WARREN_OTLP_HEADERS", "authorization=Bearer%20hush-of-agent");
     site.add_agent_in(&place, "agent-1", &loud);
@@ -198,8 +198,10 @@ fn a_collector_with_a_root_and_a_token_of_its_own_gets_spans_of_those_who_have_b
     // An agent that trusts only the system's roots, which do not include the collector's.
     let other = path("other.pem");
     Collector::start().https(other.as_ref());
-    let place =
-        Place::default().with("WARREN_OTLP", &url).with("SSL_CERT_FILE", &other).with("SSL_CERT_DIR", "");
+    let place = Place::default()
+        .with("WARREN_OTLP_ENDPOINT", &url)
+        .with("SSL_CERT_FILE", &other)
+        .with("SSL_CERT_DIR", "");
     site.add_agent_in(&place, "agent-2", &loud);
     site.wait_for_members(2);
     eventually("the second is not let down quietly", SOON, || {
@@ -221,8 +223,17 @@ fn a_collector_with_a_root_and_a_token_of_its_own_gets_spans_of_those_who_have_b
         assert!(!log.contains("hush"), "a secret in the log of {}", process.id());
     }
     // Settings that expose secrets are reported with all other mistakes, without the secret.
-    let wrong =
-        ["gateway", "--listen", "x", "--otlp", "http://a", "--otlp-ca", &ca, "--otlp-header", "a=hush"];
+    let wrong = [
+        "gateway",
+        "--listen",
+        "x",
+        "--otlp-endpoint",
+        "http://a",
+        "--otlp-ca",
+        &ca,
+        "--otlp-header",
+        "a=hush",
+    ];
     let answer = site.run(&wrong);
     assert_eq!(answer.code, 2, "{}", answer.stderr);
     for told in ["3 mistakes", "listen:", "otlp.ca:", "--otlp-header[0]:"] {
@@ -237,9 +248,9 @@ fn a_caller_that_is_passed_on_is_one_trace() {
     let (collector, store) = (Collector::start(), postgres.database("warren"));
     let key = postgres.data().with_file_name("operator.key");
     let url = collector.url();
-    let shared = ["--store", &store, "--operator-key-file", key.to_str().unwrap(), "--otlp", &url];
+    let shared = ["--store", &store, "--operator-key-file", key.to_str().unwrap(), "--otlp-endpoint", &url];
     let mut site = Site::builder().gateway_args(&shared).start();
-    site.add_agent("agent-1", &["--otlp", &url]);
+    site.add_agent("agent-1", &["--otlp-endpoint", &url]);
     site.wait_for_members(1);
     let echo = site.resource("echo", target::echo());
 

@@ -84,7 +84,7 @@ impl World {
 
 fn add_agents(site: &mut Site, count: usize, vault: &str, place: &str) {
     let file = site.path("agent.yaml");
-    let rest = format!("secrets: {{shop: 'vault:{place}'}}\nprobe: {{interval: 1s, timeout: 1s}}\n");
+    let rest = format!("secrets: {{shop: 'vault:{place}'}}\nhealth_check: {{interval: 1s, timeout: 1s}}\n");
     fs::write(&file, format!("{vault}\n{rest}")).unwrap();
     for number in 0..count {
         site.add_agent(&format!("agent-{number}"), &["--config", file.to_str().unwrap()]);
@@ -107,7 +107,7 @@ fn enrol(store: &OpenBao, times: [&str; 2]) -> String {
     let secret = store.run(&["write", "-f", "-field=secret_id", &format!("{role}/secret-id")]);
     fs::write(beside("secret-id"), secret).unwrap();
     format!(
-        "vault: {{address: '{}', ca: '{}', login: approle, role: {}, credential: 'file:{}'}}",
+        "vault: {{address: '{}', ca: '{}', auth_method: approle, role: {}, credential: 'file:{}'}}",
         store.url(),
         store.ca().display(),
         store.run(&["read", "-field=role_id", &format!("{role}/role-id")]),

@@ -101,7 +101,7 @@ tests:
       - expr: count by (alertname, reason) (ALERTS{alertstate="firing"})
         eval_time: 1h15m
         exp_samples: []
-  # The disk of session_log fails once, and lines are written all the time.
+  # The disk of access_log fails once, and lines are written all the time.
   - interval: 30s
     input_series:
       - {series: 'warren_gateway_access_log_entries_total{job="warren-gateway", instance="gw", result="written"}', values: '0+50x320'}

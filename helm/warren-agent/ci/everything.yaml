@@ -1,5 +1,5 @@
-# with: {name: WARREN_OTLP, value: "https://collector.example.com:4317"}
-# with: {name: WARREN_OTLP_SAMPLE, value: "0.05"}
+# with: {name: WARREN_OTLP_ENDPOINT, value: "https://collector.example.com:4317"}
+# with: {name: WARREN_OTLP_SAMPLE_RATIO, value: "0.05"}
 # with: {name: WARREN_OTLP_CA, value: /etc/warren/otlp/ca.pem}
 # with: value: "authorization=@/etc/warren/otlp/headers/authorization,x-scope-orgid=@/etc/warren/otlp/headers/x-scope-orgid"
 # with: {name: otlp, mountPath: /etc/warren/otlp, readOnly: true}
@@ -14,16 +14,16 @@ replicas: 7
 token: {secret: warren-token, key: jwt}
 ca: {configMap: warren-ca}
 persistence: {size: 10Gi, storageClass: local, whenScaled: Delete, whenDeleted: Delete}
-drainSeconds: 600
-settings:
+drainTimeoutSeconds: 600
+config:
   proxy: {url: "http://warren@proxy.corp.example:3128", password_file: /etc/warren/proxy/password, no_proxy: [.corp.example]}
   extra_ca: [/etc/warren/inspection/ca.pem]
   tunnels: 4
-  profile: slow-disk
-  veto: {allow: [10.20.0.0/16], deny: [10.20.99.0/24], peers: ["10.1.0.0/16:7400"]}
-  probe: {interval: 5s, timeout: 2s}
+  raft_profile: slow-disk
+  egress: {allow: [10.20.0.0/16], deny: [10.20.99.0/24], peers: ["10.1.0.0/16:7400"]}
+  health_check: {interval: 5s, timeout: 2s}
   limits: {sessions: 4096}
-  log: info,warren_agent=debug
+  log: {filter: "info,warren_agent=debug"}
 bindAddress: "[::]"
 clusterDomain: corp.internal
 extraEnv: [{name: NO_PROXY, value: .corp.example}]
@@ -33,14 +33,14 @@ extraVolumes:
 extraVolumeMounts:
   - {name: proxy, mountPath: /etc/warren/proxy, readOnly: true}
   - {name: inspection, mountPath: /etc/warren/inspection, readOnly: true}
-spread: require
+podAntiAffinity: required
 metrics:
   serviceMonitor: {enabled: true, interval: 30s, labels: {release: prometheus}}
   alerts: {enabled: true, labels: {release: prometheus}}
   dashboards: {enabled: true}
 otlp:
-  url: https://collector.example.com:4317
-  sample: 0.05
+  endpoint: https://collector.example.com:4317
+  sampleRatio: 0.05
   caSecret: {name: collector-ca, key: ca.crt}
   headersSecret: {name: collector, keys: {x-scope-orgid: tenant, authorization: token}}
 networkPolicy:

@@ -2,7 +2,7 @@
 # without: serviceAccountToken
 # without: WARREN_POD
 # with: terminationGracePeriodSeconds: 45
-leaveWhenScaledDown: false
+leaveOnScaleDown: false
 gateways: [https://a.example.com, https://b.example.com:8443]
 replicas: 5
 token: {secret: warren-token}

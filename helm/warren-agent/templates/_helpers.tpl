@@ -66,7 +66,7 @@ seccompProfile:
 
 {{/* Whether there is a file for the export of traces. */}}
 {{- define "warren-agent.otlpSecrets" -}}
-{{- with .Values.otlp }}{{- if and .url (or (.caSecret).name (.headersSecret).name) }}yes{{- end }}{{- end }}
+{{- with .Values.otlp }}{{- if and .endpoint (or (.caSecret).name (.headersSecret).name) }}yes{{- end }}{{- end }}
 {{- end }}
 
 {{/* Rules between values, in words; types and forms stand in values.schema.json. */}}
@@ -86,11 +86,11 @@ seccompProfile:
 {{- fail "metrics.serviceMonitor needs networkPolicy.monitoring: where Prometheus runs, or it is shut out" }}
 {{- end }}
 {{- with .Values.otlp }}
-{{- if and (or (.caSecret).name (.headersSecret).name) (not .url) }}
-{{- fail "otlp.caSecret and otlp.headersSecret need otlp.url: the collector that they are for" }}
+{{- if and (or (.caSecret).name (.headersSecret).name) (not .endpoint) }}
+{{- fail "otlp.caSecret and otlp.headersSecret need otlp.endpoint: the collector that they are for" }}
 {{- end }}
-{{- if and (.caSecret).name (not (hasPrefix "https://" .url)) }}
-{{- fail "otlp.caSecret needs an otlp.url with https://" }}
+{{- if and (.caSecret).name (not (hasPrefix "https://" .endpoint)) }}
+{{- fail "otlp.caSecret needs an otlp.endpoint with https://" }}
 {{- end }}
 {{- if ne (empty (.headersSecret).name) (empty (.headersSecret).keys) }}
 {{- fail "otlp.headersSecret needs a name and keys: which headers there are, and which key of the Secret holds the value of each" }}

@@ -6,7 +6,7 @@ metadata:
     {{- include "warren-agent.labels" . | nindent 4 }}
 data:
   agent.yaml: |
-    {{- toYaml .Values.settings | nindent 4 }}
+    {{- toYaml .Values.config | nindent 4 }}
   {{- with .Values.ca.pem }}
   ca.pem: |
     {{- trim . | nindent 4 }}

@@ -1,4 +1,4 @@
-{{- if .Values.leaveWhenScaledDown }}
+{{- if .Values.leaveOnScaleDown }}
 # A pod that ends asks how many its StatefulSet wants.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role

@@ -29,7 +29,7 @@ spec:
         {{- end }}
       annotations:
         kubectl.kubernetes.io/default-container: agent
-        checksum/settings: {{ toJson (list .Values.settings .Values.ca.pem) | sha256sum }}
+        checksum/config: {{ toJson (list .Values.config .Values.ca.pem) | sha256sum }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
@@ -39,7 +39,7 @@ spec:
       # Variables that Kubernetes makes of services are named WARREN_… where a service is.
       enableServiceLinks: false
       # SIGTERM drains; nobody is sent here but by a gateway, which hears of it first, so nothing has to happen before.
-      terminationGracePeriodSeconds: {{ add .Values.drainSeconds (ternary 30 15 .Values.leaveWhenScaledDown) }}
+      terminationGracePeriodSeconds: {{ add .Values.drainTimeoutSeconds (ternary 30 15 .Values.leaveOnScaleDown) }}
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ . }}
       {{- end }}
@@ -71,8 +71,7 @@ spec:
             # A name, since the address is another one after each start.
             - {name: WARREN_PEER_ADVERTISE, value: "$(NAME).{{ include "warren-agent.peers" . }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}:7400"}
             - {name: WARREN_METRICS, value: "{{ .Values.bindAddress }}:9100"}
-            - {name: WARREN_DRAIN, value: "{{ .Values.drainSeconds }}s"}
-            - {name: WARREN_LOG_FORMAT, value: json}
+            - {name: WARREN_DRAIN_TIMEOUT, value: "{{ .Values.drainTimeoutSeconds }}s"}
             {{- if or .Values.token.value .Values.token.secret }}
             - {name: REGISTRATION_JWT, value: "@/run/secrets/warren/token"}
             {{- end }}
@@ -82,13 +81,13 @@ spec:
             {{- if .Values.siteKey.secret }}
             - {name: WARREN_SITE_KEY, value: /etc/warren/site/site.key}
             {{- end }}
-            {{- if .Values.leaveWhenScaledDown }}
+            {{- if .Values.leaveOnScaleDown }}
             - {name: WARREN_POD, value: "{{ .Release.Namespace }}/$(NAME)"}
             {{- end }}
             {{- with .Values.otlp }}
-            {{- if .url }}
-            - {name: WARREN_OTLP, value: {{ .url | quote }}}
-            - {name: WARREN_OTLP_SAMPLE, value: {{ toString .sample | quote }}}
+            {{- if .endpoint }}
+            - {name: WARREN_OTLP_ENDPOINT, value: {{ .endpoint | quote }}}
+            - {name: WARREN_OTLP_SAMPLE_RATIO, value: {{ toString .sampleRatio | quote }}}
             {{- if (.caSecret).name }}
             - {name: WARREN_OTLP_CA, value: /etc/warren/otlp/ca.pem}
             {{- end }}
@@ -128,7 +127,7 @@ spec:
             {{- if .Values.siteKey.secret }}
             - {name: site-key, mountPath: /etc/warren/site, readOnly: true}
             {{- end }}
-            {{- if .Values.leaveWhenScaledDown }}
+            {{- if .Values.leaveOnScaleDown }}
             - {name: account, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
             {{- end }}
             {{- if include "warren-agent.otlpSecrets" . }}
@@ -172,7 +171,7 @@ spec:
             items: [{key: {{ ternary .key "ca.pem" (not (empty .configMap)) }}, path: ca.pem}]
         {{- end }}
         {{- end }}
-        {{- if .Values.leaveWhenScaledDown }}
+        {{- if .Values.leaveOnScaleDown }}
         # In the agent's container only, and for an hour at a time.
         - name: account
           projected:
@@ -218,7 +217,7 @@ spec:
         {{- toYaml .Values.affinity | nindent 8 }}
         {{- else }}
         podAntiAffinity:
-          {{- if eq .Values.spread "require" }}
+          {{- if eq .Values.podAntiAffinity "required" }}
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector:

@@ -1,5 +1,5 @@
-# with: {name: WARREN_OTLP, value: "https://collector.example.com:4317"}
-# with: {name: WARREN_OTLP_SAMPLE, value: "0.05"}
+# with: {name: WARREN_OTLP_ENDPOINT, value: "https://collector.example.com:4317"}
+# with: {name: WARREN_OTLP_SAMPLE_RATIO, value: "0.05"}
 # with: {name: WARREN_OTLP_CA, value: /etc/warren/otlp/ca.pem}
 # with: value: "authorization=@/etc/warren/otlp/headers/authorization,x-scope-orgid=@/etc/warren/otlp/headers/x-scope-orgid"
 # with: {name: otlp, mountPath: /etc/warren/otlp, readOnly: true}
@@ -18,14 +18,14 @@ store:
   type: postgres
   postgres: {url: "postgresql://db.example.com:5432/warren?sslmode=require"}
 operatorKey: {secret: warren-operator-key, key: key}
-autoscaling: {enabled: true, minReplicas: 3, maxReplicas: 9, cpu: 1500m, memory: 1.5Gi, downAfterSeconds: 0}
+autoscaling: {enabled: true, minReplicas: 3, maxReplicas: 9, cpu: 1500m, memory: 1.5Gi, scaleDownDelaySeconds: 0}
 podDisruptionBudget: {maxUnavailable: 2}
-drainSeconds: 600
-lameDuckSeconds: 0
-settings:
+drainTimeoutSeconds: 600
+shutdownDelaySeconds: 0
+config:
   certificate_lifetime: 3d
   threads: 2
-  tunnel: {ping: 1s, suspect: 2s, dead: 4s}
+  tunnel: {ping_interval: 1s, suspect_timeout: 2s, dead_timeout: 4s}
   limits: {sessions: 50000, connections: 10000}
   log: {filter: "info,warren=debug", format: text}
   notify:
@@ -51,8 +51,8 @@ metrics:
   alerts: {enabled: true, labels: {release: prometheus}}
   dashboards: {enabled: true}
 otlp:
-  url: https://collector.example.com:4317
-  sample: 0.05
+  endpoint: https://collector.example.com:4317
+  sampleRatio: 0.05
   caSecret: {name: collector-ca, key: ca.crt}
   headersSecret: {name: collector, keys: {x-scope-orgid: tenant, authorization: token}}
 networkPolicy:

@@ -26,8 +26,8 @@ spec:
     {{- end }}
   behavior:
     scaleDown:
-      stabilizationWindowSeconds: {{ .downAfterSeconds }}
+      stabilizationWindowSeconds: {{ .scaleDownDelaySeconds }}
       policies:
-        - {type: Pods, value: 1, periodSeconds: {{ max 60 (min 1800 (int .downAfterSeconds)) }}}
+        - {type: Pods, value: 1, periodSeconds: {{ max 60 (min 1800 (int .scaleDownDelaySeconds)) }}}
 {{- end }}
 {{- end }}

@@ -6,4 +6,4 @@ metadata:
     {{- include "warren-gateway.labels" . | nindent 4 }}
 data:
   gateway.yaml: |
-    {{- toYaml .Values.settings | nindent 4 }}
+    {{- toYaml .Values.config | nindent 4 }}

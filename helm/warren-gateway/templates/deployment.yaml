@@ -34,7 +34,7 @@ spec:
         {{- end }}
       annotations:
         kubectl.kubernetes.io/default-container: gateway
-        checksum/settings: {{ toJson .Values.settings | sha256sum }}
+        checksum/config: {{ toJson .Values.config | sha256sum }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
@@ -43,7 +43,7 @@ spec:
       automountServiceAccountToken: false
       # Variables that Kubernetes makes of services are named WARREN_… where a service is.
       enableServiceLinks: false
-      terminationGracePeriodSeconds: {{ add .Values.lameDuckSeconds .Values.drainSeconds 15 }}
+      terminationGracePeriodSeconds: {{ add .Values.shutdownDelaySeconds .Values.drainTimeoutSeconds 15 }}
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ . }}
       {{- end }}
@@ -72,15 +72,15 @@ spec:
             - {name: WARREN_METRICS, value: "{{ .Values.bindAddress }}:9100"}
             - {name: WARREN_INGRESS_HOST, value: {{ .Values.bindAddress | trimAll "[]" | quote }}}
             - {name: WARREN_INGRESS_PORTS, value: "{{ .Values.callers.firstPort }}-{{ .Values.callers.lastPort }}"}
-            - {name: WARREN_DRAIN, value: "{{ .Values.drainSeconds }}s"}
+            - {name: WARREN_DRAIN_TIMEOUT, value: "{{ .Values.drainTimeoutSeconds }}s"}
             {{- if .Values.callerCertificate.secret }}
             - {name: WARREN_CALLER_CERT, value: /etc/warren/caller/tls.crt}
             - {name: WARREN_CALLER_KEY, value: /etc/warren/caller/tls.key}
             {{- end }}
             {{- with .Values.otlp }}
-            {{- if .url }}
-            - {name: WARREN_OTLP, value: {{ .url | quote }}}
-            - {name: WARREN_OTLP_SAMPLE, value: {{ toString .sample | quote }}}
+            {{- if .endpoint }}
+            - {name: WARREN_OTLP_ENDPOINT, value: {{ .endpoint | quote }}}
+            - {name: WARREN_OTLP_SAMPLE_RATIO, value: {{ toString .sampleRatio | quote }}}
             {{- if (.caSecret).name }}
             - {name: WARREN_OTLP_CA, value: /etc/warren/otlp/ca.pem}
             {{- end }}
@@ -128,12 +128,12 @@ spec:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 2
             failureThreshold: 1
-          {{- if .Values.lameDuckSeconds }}
+          {{- if .Values.shutdownDelaySeconds }}
           lifecycle:
             preStop:
               # Callers are sent here until everybody knows that the pod ends; SIGTERM comes after.
               sleep:
-                seconds: {{ .Values.lameDuckSeconds }}
+                seconds: {{ .Values.shutdownDelaySeconds }}
           {{- end }}
           resources:
             {{- toYaml .Values.resources | nindent 12 }}
@@ -151,8 +151,8 @@ spec:
             {{- if .Values.notify.secret }}
             - {name: notify, mountPath: /etc/warren/notify, readOnly: true}
             {{- end }}
-            {{- if .Values.companyLogin.secret }}
-            - {name: company-login, mountPath: /etc/warren/login, readOnly: true}
+            {{- if .Values.oidc.secret }}
+            - {name: oidc, mountPath: /etc/warren/oidc, readOnly: true}
             {{- end }}
             {{- if include "warren-gateway.otlpSecrets" . }}
             - {name: otlp, mountPath: /etc/warren/otlp, readOnly: true}
@@ -187,10 +187,10 @@ spec:
             secretName: {{ .Values.notify.secret }}
             defaultMode: 0440
         {{- end }}
-        {{- if .Values.companyLogin.secret }}
-        - name: company-login
+        {{- if .Values.oidc.secret }}
+        - name: oidc
           secret:
-            secretName: {{ .Values.companyLogin.secret }}
+            secretName: {{ .Values.oidc.secret }}
             defaultMode: 0440
         {{- end }}
         {{- if include "warren-gateway.otlpSecrets" . }}

@@ -46,7 +46,7 @@ impl Person {
 
 /// The first rule that fits.
 pub(super) fn rule<'a>(claims: &Claims, rules: &'a [RoleRule]) -> Option<&'a RoleRule> {
-    rules.iter().find(|rule| find(claims, &rule.claim).is_some_and(|found| has(found, &rule.has)))
+    rules.iter().find(|rule| find(claims, &rule.claim).is_some_and(|found| has(found, &rule.value)))
 }
 
 /// A claim by its name, or by its path: `realm_access.roles`.
@@ -82,9 +82,9 @@ mod tests {
 
     #[test]
     fn the_first_rule_that_fits_gives_the_role() {
-        let rule_of = |claim: &str, has: &str, role| RoleRule {
+        let rule_of = |claim: &str, value: &str, role| RoleRule {
             claim: claim.into(),
-            has: has.into(),
+            value: value.into(),
             role,
             customer: None,
             group: None,

@@ -88,7 +88,7 @@ impl World {
         let limits = TunnelLimits {
             gateway,
             machine: warren_tunnel::Config::default(),
-            echo_every: config.tunnel.echo,
+            echo_every: config.tunnel.echo_interval,
             tunnels_max: 100,
             budget: warren_tunnel::Budget::new(64 << 20),
         };

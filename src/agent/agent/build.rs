@@ -128,7 +128,7 @@ pub(super) async fn build(
         None => None,
     };
     let (vitals, vitals_seen) = Vitals::new(config.data_dir.clone());
-    let machine = TunnelConfig { resume_within: config.resume_within, ..TunnelConfig::default() };
+    let machine = TunnelConfig { resume_timeout: config.resume_timeout, ..TunnelConfig::default() };
     let wiring = Wiring {
         gateways: config.gateways.clone(),
         connector,
@@ -259,7 +259,7 @@ async fn open_group(
         peer_address: facts.peer.clone(),
         version: crate::VERSION.to_owned(),
         data_dir: config.data_dir.clone(),
-        profile: config.profile,
+        profile: config.raft_profile,
     };
     let dialer = Dialer::new(identity, veto, &facts.peer)?;
     Ok(Group::open(options, Arc::new(dialer)).await?)

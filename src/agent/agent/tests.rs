@@ -25,7 +25,7 @@ fn overrides(gateway: &Gateway, site: &Site, name: &str, token: Option<&str>) ->
         token: token.map(|token| Token::from(token.to_owned())),
         name: Some(name.into()),
         peer_listen: Some("127.0.0.1:0".into()),
-        drain: Some("5s".into()),
+        drain_timeout: Some("5s".into()),
         ..Overrides::default()
     }
 }
@@ -151,7 +151,7 @@ async fn an_agent_that_people_must_approve_waits_and_says_so() {
     assert!(identity.message.contains("warren agents approve agt-1"), "{identity:?}");
     timeout(3 * PATIENCE, building).await.unwrap().unwrap().unwrap();
     assert_eq!(gateway.enrolled(), 1);
-    assert!(!site.folder("a").join("awaited").exists());
+    assert!(!site.folder("a").join("pending-approval").exists());
 }
 
 #[tokio::test]
@@ -194,7 +194,7 @@ async fn a_drain_cuts_what_is_left_at_its_deadline_and_says_why() {
     let mut over = overrides(&gateway, &site, "db", Some(TOKEN));
     over.app_host = Some(target.ip().to_string());
     over.app_port = Some(target.port().to_string());
-    over.drain = Some("200ms".into());
+    over.drain_timeout = Some("200ms".into());
     let (running, tunnel) = tokio::join!(start(over), gateway.tunnel());
     let request = OpenRequest { min_revision: 1, ..OpenRequest::resource("db") };
     let session = open_soon(&tunnel, request).await;

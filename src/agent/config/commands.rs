@@ -47,22 +47,23 @@ fn read_command(path: &str, name: &str, value: Value, problems: &Problems) -> Op
     if within.is_zero() || within > WITHIN_MAX {
         fields.note("timeout", "expected 1ms to 1h");
     }
-    let at_once = fields.number("at_once", 1..=AT_ONCE_MAX).and_then(|number| usize::try_from(number).ok());
-    let folder = fields.text("folder").map_or(usual.folder, PathBuf::from);
-    let output_max = fields.size("output_max");
+    let at_once =
+        fields.number("max_concurrency", 1..=AT_ONCE_MAX).and_then(|number| usize::try_from(number).ok());
+    let folder = fields.text("working_dir").map_or(usual.folder, PathBuf::from);
+    let max_output = fields.size("max_output");
     let user = fields.text("user").map(|name| user::find(&name));
     let user = user.and_then(|found| found.map_err(|error| fields.note("user", error)).ok());
-    let limits = Limits { within, at_once: at_once.unwrap_or(usual.at_once), folder, output_max, user };
+    let limits = Limits { within, at_once: at_once.unwrap_or(usual.at_once), folder, max_output, user };
     let run = fields.list("run").unwrap_or_default();
-    let about = fields.text("about").unwrap_or_default();
+    let about = fields.text("description").unwrap_or_default();
     let parameters = fields.section("parameters").entries().into_iter();
     let parameters = parameters.map(|(name, pattern)| match pattern {
         Value::String(pattern) => (name, pattern),
         other => (name, other.to_string()),
     });
-    let stays = fields.flag("stays").unwrap_or_default();
-    if stays && output_max.is_some() {
-        fields.note("output_max", "does not go with `stays`, where each answer may have 4MiB");
+    let stays = fields.flag("persistent").unwrap_or_default();
+    if stays && max_output.is_some() {
+        fields.note("max_output", "does not go with `persistent`, where each answer may have 4MiB");
     }
     let command = Command::new(run, about, parameters.collect(), stays);
     let command = command.map_err(|error| fields.note("run", error)).ok();
@@ -75,16 +76,16 @@ fn read_command(path: &str, name: &str, value: Value, problems: &Problems) -> Op
 /// What [`read`] can read.
 pub(super) fn dump(sets: &BTreeMap<Name, Set>) -> Value {
     let command = |(name, command): (&Name, &Command)| {
-        let Limits { within, at_once, folder, output_max, user } = &command.limits;
+        let Limits { within, at_once, folder, max_output, user } = &command.limits;
         let told = json!({
             "run": command.run(),
-            "about": command.about,
+            "description": command.about,
             "parameters": command.parameters(),
-            "stays": command.stays(),
+            "persistent": command.stays(),
             "timeout": super::dump::time(*within),
-            "at_once": at_once,
-            "folder": folder,
-            "output_max": output_max.map(write_size),
+            "max_concurrency": at_once,
+            "working_dir": folder,
+            "max_output": max_output.map(write_size),
             "user": user.as_ref().map(|user| &user.name),
         });
         (name.to_string(), told)

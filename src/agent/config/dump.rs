@@ -14,15 +14,19 @@ pub(super) fn dump(config: &AgentConfig) -> String {
         ("name", json!(config.name)),
         ("peer_listen", json!(config.peer_listen)),
         ("tunnels", json!(config.tunnels)),
-        ("resume_within", json!(time(config.resume_within))),
-        ("profile", json!(config.profile.as_str())),
-        ("veto", json!({"allow": live.veto.allow, "deny": live.veto.deny, "peers": live.peers})),
-        ("drain", json!(time(live.drain))),
+        ("resume_timeout", json!(time(config.resume_timeout))),
+        ("raft_profile", json!(config.raft_profile.as_str())),
+        ("egress", json!({"allow": live.egress.allow, "deny": live.egress.deny, "peers": live.peers})),
+        ("drain_timeout", json!(time(live.drain_timeout))),
         ("dial_timeout", json!(time(live.dial_timeout))),
-        ("gone_after", json!(time(live.gone_after))),
-        ("probe", json!({"interval": time(live.probe_interval), "timeout": time(live.probe_timeout)})),
+        ("dead_peer_timeout", json!(time(live.dead_peer_timeout))),
+        ("health_check", json!({"interval": time(live.probe_interval), "timeout": time(live.probe_timeout)})),
         ("otlp", config.otlp.dump()),
-        ("show_log", json!(live.show_log)),
+        (
+            "log",
+            json!({"filter": live.log.as_deref().unwrap_or("info"), "format": config.log_format.as_str()}),
+        ),
+        ("remote_logs", json!(live.remote_logs)),
         ("status_page", json!(live.status_page.as_str())),
         ("limits", json!({"sessions": config.sessions_max, "pending_dials": config.pending_dials_max})),
     ]);
@@ -40,14 +44,17 @@ pub(super) fn dump(config: &AgentConfig) -> String {
         ("metrics", config.metrics.map(|address| json!(address))),
         ("secrets", (!live.secrets.is_empty()).then(|| secrets(config))),
         ("vault", live.vault.as_deref().map(super::vault::dump)),
-        ("clear_passwords", (!live.clear_passwords.is_empty()).then(|| json!(live.clear_passwords))),
+        ("allow_cleartext_passwords", (!live.allow_cleartext_passwords.is_empty()).then(|| json!(live.allow_cleartext_passwords))),
         ("commands", (!live.commands.is_empty()).then(|| super::commands::dump(&live.commands))),
         ("folders", (!live.folders.is_empty()).then(|| super::folders::dump(&live.folders))),
-        ("log", live.log.as_ref().map(|filter| json!(filter))),
         (
             "kubernetes",
             config.kubernetes.as_ref().map(|kubernetes| {
-                json!({"pod": kubernetes.pod.to_string(), "api": kubernetes.api, "account": kubernetes.account})
+                json!({
+                    "pod": kubernetes.pod.to_string(),
+                    "api_server": kubernetes.api_server,
+                    "service_account_dir": kubernetes.service_account_dir,
+                })
             }),
         ),
         ("app", config.app.as_ref().map(|app| json!({"host": app.target.host(), "port": app.target.port()}))),

@@ -21,10 +21,13 @@ pub(super) fn read(section: Fields<'_>) -> BTreeMap<Name, Folder> {
         if !path.is_absolute() {
             fields.note("path", "expected the folder's whole path, such as /srv/invoices");
         }
-        let write = fields.flag("write").unwrap_or_default();
-        let bounds = Bounds { file_max: fields.size("file_max"), keep_free: fields.size("keep_free") };
-        if cfg!(not(unix)) && bounds.keep_free.is_some() {
-            fields.note("keep_free", "free space is not known on Windows: give the folder a quota");
+        let write = fields.flag("writable").unwrap_or_default();
+        let bounds = Bounds {
+            max_file_size: fields.size("max_file_size"),
+            min_free_space: fields.size("min_free_space"),
+        };
+        if cfg!(not(unix)) && bounds.min_free_space.is_some() {
+            fields.note("min_free_space", "free space is not known on Windows: give the folder a quota");
         }
         fields.finish();
         if let Some(name) = name {
@@ -39,9 +42,9 @@ pub(super) fn dump(folders: &BTreeMap<Name, Folder>) -> Value {
     let told = |folder: &Folder| {
         json!({
             "path": folder.path,
-            "write": folder.write,
-            "file_max": folder.bounds.file_max.map(write_size),
-            "keep_free": folder.bounds.keep_free.map(write_size),
+            "writable": folder.write,
+            "max_file_size": folder.bounds.max_file_size.map(write_size),
+            "min_free_space": folder.bounds.min_free_space.map(write_size),
         })
     };
     folders.iter().map(|(name, folder)| (name.to_string(), told(folder))).collect()

@@ -15,9 +15,9 @@ const ACCOUNT_DEFAULT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 pub struct Kubernetes {
     pub pod: Pod,
     /// Host and port of the API.
-    pub api: Target,
+    pub api_server: Target,
     /// Folder with `token` and `ca.crt`. Default: where Kubernetes puts it.
-    pub account: PathBuf,
+    pub service_account_dir: PathBuf,
 }
 
 /// A pod of a StatefulSet: `NAMESPACE/SET-ORDINAL`.
@@ -64,22 +64,24 @@ pub(super) fn read(root: &mut Fields<'_>, overrides: &Overrides) -> Option<Kuber
         return None;
     }
     let mut section = root.section("kubernetes");
-    let (has_pod, has_api) = (section.has("pod"), section.has("api"));
+    let (has_pod, has_api) = (section.has("pod"), section.has("api_server"));
     let pod = section.parse("pod");
-    let mut api = section.parse("api");
+    let mut api = section.parse("api_server");
     if let (false, Some(host), Some(port)) = (has_api, &overrides.kubernetes_host, &overrides.kubernetes_port)
     {
         api = port.parse().ok().and_then(|port| Target::new(host, port).ok());
     }
-    let account = section.text("account").map_or_else(|| PathBuf::from(ACCOUNT_DEFAULT), PathBuf::from);
+    let account =
+        section.text("service_account_dir").map_or_else(|| PathBuf::from(ACCOUNT_DEFAULT), PathBuf::from);
     if !has_pod {
         section.note("pod", "missing, give NAMESPACE/NAME of this agent's pod");
     }
     if !has_api && api.is_none() {
-        section.note("api", "missing, and KUBERNETES_SERVICE_HOST and _PORT do not say where the API is");
+        section
+            .note("api_server", "missing, and KUBERNETES_SERVICE_HOST and _PORT do not say where the API is");
     }
     section.finish();
-    Some(Kubernetes { pod: pod?, api: api?, account })
+    Some(Kubernetes { pod: pod?, api_server: api?, service_account_dir: account })
 }
 
 #[cfg(test)]

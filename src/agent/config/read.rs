@@ -44,6 +44,10 @@ pub(super) fn load(source: Source) -> Result<AgentConfig, ConfigError> {
 fn read(mut root: Fields<'_>, source: Source) -> AgentConfig {
     let gateways = read_gateways(&mut root);
     let name = read_name(&mut root);
+    let mut log = root.section("log");
+    let log_filter = log.pick("filter", source.overrides.log.as_deref());
+    let log_format = log.pick("format", source.overrides.log_format.as_deref()).unwrap_or_default();
+    log.finish();
     let config = AgentConfig {
         data_dir: root.text("data_dir").map_or_else(|| PathBuf::from(DATA_DIR_DEFAULT), PathBuf::from),
         gateways,
@@ -57,13 +61,14 @@ fn read(mut root: Fields<'_>, source: Source) -> AgentConfig {
         metrics: root.parse("metrics"),
         tunnels: number(&mut root, "tunnels", 1..=TUNNELS_MAX, 2),
         threads: root.parse("threads"),
-        resume_within: root.duration("resume_within").unwrap_or(Duration::from_secs(30)),
-        profile: root.parse("profile").unwrap_or(Profile::Lan),
+        resume_timeout: root.duration("resume_timeout").unwrap_or(Duration::from_secs(30)),
+        raft_profile: root.parse("raft_profile").unwrap_or(Profile::Lan),
         app: read_app(&mut root, &name),
         otlp: read_otlp(&mut root, &source.overrides),
         kubernetes: kubernetes::read(&mut root, &source.overrides),
         name,
-        live: read_live(&mut root),
+        log_format,
+        live: read_live(&mut root, log_filter),
         sessions_max: 0,
         pending_dials_max: 0,
         source,
@@ -76,14 +81,14 @@ fn read(mut root: Fields<'_>, source: Source) -> AgentConfig {
     AgentConfig { sessions_max, pending_dials_max, ..config }
 }
 
-fn read_live(root: &mut Fields<'_>) -> Live {
+fn read_live(root: &mut Fields<'_>, log: Option<String>) -> Live {
     let default = Live::default();
-    let mut section = root.section("veto");
-    let veto = Rules {
+    let mut section = root.section("egress");
+    let egress = Rules {
         allow: section.list("allow").unwrap_or_default(),
         deny: section.list("deny").unwrap_or_default(),
     };
-    let names = veto.denied_names().count();
+    let names = egress.denied_names().count();
     if names > NAMES_MAX {
         section.note(
             "deny",
@@ -92,16 +97,16 @@ fn read_live(root: &mut Fields<'_>) -> Live {
     }
     let peers = section.list("peers").unwrap_or_default();
     section.finish();
-    let mut probe = root.section("probe");
+    let mut probe = root.section("health_check");
     let probe_interval = time(&mut probe, "interval", default.probe_interval);
     let probe_timeout = time(&mut probe, "timeout", default.probe_timeout);
     if probe_timeout > probe_interval {
         probe.note("timeout", "longer than the interval, so that probes would overlap");
     }
     probe.finish();
-    let gone_after = root.duration("gone_after").unwrap_or(default.gone_after);
-    if !GONE_AFTER_BOUNDS.contains(&gone_after) {
-        root.note("gone_after", "expected 30s to 2h");
+    let dead_peer_timeout = root.duration("dead_peer_timeout").unwrap_or(default.dead_peer_timeout);
+    if !GONE_AFTER_BOUNDS.contains(&dead_peer_timeout) {
+        root.note("dead_peer_timeout", "expected 30s to 2h");
     }
     let (has_vault, vault) = (root.has("vault"), vault::read(root));
     let secrets = read_secrets(root.section("secrets"));
@@ -109,20 +114,20 @@ fn read_live(root: &mut Fields<'_>) -> Live {
         root.note("vault", "missing, and `secrets` names it: give at least vault.address");
     }
     Live {
-        veto,
+        egress,
         peers,
-        drain: root.duration("drain").unwrap_or(default.drain),
+        drain_timeout: root.duration("drain_timeout").unwrap_or(default.drain_timeout),
         dial_timeout: time(root, "dial_timeout", default.dial_timeout),
         probe_interval,
         probe_timeout,
-        gone_after,
+        dead_peer_timeout,
         vault,
         secrets,
-        clear_passwords: root.list("clear_passwords").unwrap_or_default(),
+        allow_cleartext_passwords: root.list("allow_cleartext_passwords").unwrap_or_default(),
         commands: commands::read(root.section("commands")),
         folders: folders::read(root.section("folders")),
-        log: root.text("log"),
-        show_log: root.flag("show_log").unwrap_or(default.show_log),
+        log,
+        remote_logs: root.flag("remote_logs").unwrap_or(default.remote_logs),
         status_page: root.parse("status_page").unwrap_or_default(),
     }
 }
@@ -306,10 +311,9 @@ fn overlay(root: &mut Map<String, Value>, overrides: &Overrides) {
         ("peer_listen", overrides.peer_listen.clone()),
         ("peer_advertise", overrides.peer_advertise.clone()),
         ("metrics", overrides.metrics.clone()),
-        ("profile", overrides.profile.clone()),
-        ("drain", overrides.drain.clone()),
+        ("raft_profile", overrides.raft_profile.clone()),
+        ("drain_timeout", overrides.drain_timeout.clone()),
         ("threads", overrides.threads.clone()),
-        ("log", overrides.log.clone()),
     ];
     for (key, text) in texts {
         if let Some(text) = text {

@@ -12,18 +12,18 @@ pub enum StatusPage {
     /// Whoever is on the agent's machine.
     Local,
     /// Whoever reaches the address.
-    Open,
+    Public,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("`{0}` says nothing about the page, expected local, open or off")]
+#[error("`{0}` says nothing about the page, expected local, public or off")]
 pub struct StatusPageError(String);
 
 impl StatusPage {
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Local => "local",
-            Self::Open => "open",
+            Self::Public => "public",
             Self::Off => "off",
         }
     }
@@ -33,7 +33,7 @@ impl FromStr for StatusPage {
     type Err = StatusPageError;
 
     fn from_str(text: &str) -> Result<Self, StatusPageError> {
-        let known = [Self::Local, Self::Open, Self::Off].into_iter().find(|page| page.as_str() == text);
+        let known = [Self::Local, Self::Public, Self::Off].into_iter().find(|page| page.as_str() == text);
         known.ok_or_else(|| StatusPageError(text.to_owned()))
     }
 }

@@ -17,15 +17,15 @@ fn defaults_need_only_a_gateway() {
     assert_eq!(config.gateways[0].to_string(), "https://gw.example.com:443");
     assert_eq!(config.tunnels, 2);
     assert_eq!(config.peer_listen.port(), 7400);
-    assert_eq!(config.live.drain, Duration::from_secs(30));
-    assert!(config.live.veto.is_empty() && config.live.peers.is_empty());
+    assert_eq!(config.live.drain_timeout, Duration::from_secs(30));
+    assert!(config.live.egress.is_empty() && config.live.peers.is_empty());
     assert!(!config.name.is_empty() && config.app.is_none());
 }
 
 #[test]
 fn five_mistakes_are_told_at_once() {
     let (_folder, path) = file(
-        "gateways: [http://gw.example.com]\npeer_listen: 7400\ntunnels: 9\nveto:\n  deny: [10.0.0.0/40]\nprobe: {interval: soon}\nmetrix: 1\n",
+        "gateways: [http://gw.example.com]\npeer_listen: 7400\ntunnels: 9\negress:\n  deny: [10.0.0.0/40]\nhealth_check: {interval: soon}\nmetrix: 1\n",
     );
     let error = AgentConfig::load(Some(&path), Overrides::default()).unwrap_err().to_string();
     for part in [
@@ -33,8 +33,8 @@ fn five_mistakes_are_told_at_once() {
         "gateways[0]: `http://gw.example.com` is not a gateway",
         "peer_listen: invalid socket address",
         "tunnels: expected a whole number from 1 to 8, found 9",
-        "veto.deny[0]: invalid pattern `10.0.0.0/40`",
-        "probe.interval: `soon` is not a time",
+        "egress.deny[0]: invalid pattern `10.0.0.0/40`",
+        "health_check.interval: `soon` is not a time",
         "metrix: unknown key, did you mean `metrics`?",
     ] {
         assert!(error.contains(part), "{part} in {error}");
@@ -55,21 +55,21 @@ fn denied_names_are_looked_up_so_they_have_a_bound() {
     let names = |count: usize| {
         let names = (0..count).map(|number| format!("h{number}.corp")).collect::<Vec<_>>().join(", ");
         let (_folder, path) =
-            file(&format!("gateways: [https://a]\nveto: {{deny: [10.0.0.0/8, {names}]}}\n"));
+            file(&format!("gateways: [https://a]\negress: {{deny: [10.0.0.0/8, {names}]}}\n"));
         AgentConfig::load(Some(&path), Overrides::default())
     };
     assert!(names(256).is_ok());
     let told = names(257).unwrap_err().to_string();
-    assert!(told.contains("veto.deny: 257 host names, at most 256"), "{told}");
+    assert!(told.contains("egress.deny: 257 host names, at most 256"), "{told}");
 }
 
 #[test]
 fn overrides_win_over_the_file() {
-    let (_folder, path) = file("gateways: [https://a]\nname: file\ntunnels: 3\ndrain: 1m\n");
+    let (_folder, path) = file("gateways: [https://a]\nname: file\ntunnels: 3\ndrain_timeout: 1m\n");
     let over = Overrides { name: Some("flag".into()), tunnels: Some("4".into()), ..Overrides::default() };
     let config = AgentConfig::load(Some(&path), over).unwrap();
     assert_eq!((config.name.as_str(), config.tunnels), ("flag", 4));
-    assert_eq!(config.live.drain, Duration::from_secs(60));
+    assert_eq!(config.live.drain_timeout, Duration::from_secs(60));
 }
 
 #[test]
@@ -113,11 +113,14 @@ fn a_token_file_is_read_only_when_it_is_needed() {
 fn a_reload_takes_what_may_change_and_names_the_rest() {
     let (_folder, path) = file("gateways: [https://a]\n");
     let config = AgentConfig::load(Some(&path), Overrides::default()).unwrap();
-    std::fs::write(&path, "gateways: [https://b]\nveto: {deny: [10.0.0.1]}\ntunnels: 3\nlog: debug\n")
-        .unwrap();
+    std::fs::write(
+        &path,
+        "gateways: [https://b]\negress: {deny: [10.0.0.1]}\ntunnels: 3\nlog: {filter: debug}\n",
+    )
+    .unwrap();
     let reload = config.reload().unwrap();
     assert_eq!(reload.needs_restart, ["gateways", "tunnels"]);
-    assert_eq!(reload.live.veto.deny.len(), 1);
+    assert_eq!(reload.live.egress.deny.len(), 1);
     assert_eq!(reload.live.log.as_deref(), Some("debug"));
     std::fs::write(&path, "gateways: {}\n").unwrap();
     assert!(config.reload().is_err(), "the running config stays");
@@ -142,19 +145,19 @@ fn gateways_are_https_with_any_port() {
 #[test]
 fn the_export_of_spans_may_be_wholly_in_the_environment_and_is_not_shown() {
     let otlp = OtlpOverrides {
-        url: Some("http://otel".into()),
+        endpoint: Some("http://otel".into()),
         environment_headers: Some("authorization=Bearer%20hush".into()),
         ..OtlpOverrides::default()
     };
-    let (_folder, path) = file("gateways: [https://a]\notlp: {sample: 0.5}\n");
+    let (_folder, path) = file("gateways: [https://a]\notlp: {sample_ratio: 0.5}\n");
     let over = Overrides { otlp, ..Overrides::default() };
     let config = AgentConfig::load(Some(&path), over).unwrap();
     assert_eq!(config.otlp.headers[0].name(), "authorization");
-    assert_eq!(config.otlp.sample.share(), 0.5);
+    assert_eq!(config.otlp.sample_ratio.share(), 0.5);
     assert!(!format!("{}{config:?}", config.dump()).contains("hush"));
-    std::fs::write(&path, "gateways: [https://a]\notlp: {sample: 0.5, ca: none.pem}\n").unwrap();
+    std::fs::write(&path, "gateways: [https://a]\notlp: {sample_ratio: 0.5, ca: none.pem}\n").unwrap();
     let told = config.reload().unwrap_err().to_string();
     assert!(told.contains("otlp.ca: requires an https:// collector"), "{told}");
-    std::fs::write(&path, "gateways: [https://a]\notlp: {sample: 1}\n").unwrap();
+    std::fs::write(&path, "gateways: [https://a]\notlp: {sample_ratio: 1}\n").unwrap();
     assert_eq!(config.reload().unwrap().needs_restart, ["otlp"]);
 }

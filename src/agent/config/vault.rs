@@ -30,7 +30,7 @@ pub(super) fn read(root: &mut Fields<'_>) -> Option<Arc<VaultAccess>> {
     if let Some(Err(problem)) = ca.as_deref().map(super::read::check_roots) {
         section.note("ca", problem);
     }
-    let method = section.parse("login").unwrap_or(Method::Token);
+    let method = section.parse("auth_method").unwrap_or(Method::Token);
     let mut credential = section.parse::<Place>("credential");
     if matches!(credential, Some(Place::Vault(_))) {
         section.note("credential", "cannot be in Vault itself");
@@ -48,7 +48,7 @@ pub(super) fn read(root: &mut Fields<'_>) -> Option<Arc<VaultAccess>> {
         }
         _ => {}
     }
-    let (namespace, mount) = (section.text("namespace"), section.text("mount"));
+    let (namespace, mount) = (section.text("namespace"), section.text("auth_mount"));
     section.finish();
     Some(Arc::new(VaultAccess { address: address?, ca, namespace, method, mount, role, credential }))
 }
@@ -56,11 +56,11 @@ pub(super) fn read(root: &mut Fields<'_>) -> Option<Arc<VaultAccess>> {
 /// What [`read`] can read.
 pub(super) fn dump(access: &VaultAccess) -> Value {
     let VaultAccess { address, ca, namespace, method, mount, role, credential } = access;
-    let mut told = json!({ "address": address.to_string(), "login": method.as_str() });
+    let mut told = json!({ "address": address.to_string(), "auth_method": method.as_str() });
     let optional = [
         ("ca", ca.as_ref().map(|path| json!(path))),
         ("namespace", namespace.as_ref().map(|name| json!(name))),
-        ("mount", mount.as_ref().map(|name| json!(name))),
+        ("auth_mount", mount.as_ref().map(|name| json!(name))),
         ("role", role.as_ref().map(|name| json!(name))),
         ("credential", credential.as_ref().map(|place| json!(place.to_string()))),
     ];

@@ -57,7 +57,7 @@ pub(super) async fn look(config: &AgentConfig, sheet: &mut Sheet<'_>) {
         sheet.note(verdict::space(used, size));
     }
     match seen {
-        Seen::Ours { syncs: Ok(syncs) } => sheet.note(verdict::sync(syncs, config.profile)),
+        Seen::Ours { syncs: Ok(syncs) } => sheet.note(verdict::sync(syncs, config.raft_profile)),
         Seen::Others { .. } => {
             sheet.note(Check::skipped(Hop::DiskLatency, "the data directory is owned by another user"));
         }

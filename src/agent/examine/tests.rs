@@ -217,7 +217,7 @@ async fn the_quick_starts_target_is_dialled_under_the_sites_veto() {
     };
     let well = target(echo, "").await;
     assert_eq!((well.status, well.subject), (Status::Ok, Some(echo.to_string())));
-    let vetoed = target(echo, "veto: {deny: [127.0.0.0/8]}\n").await;
+    let vetoed = target(echo, "egress: {deny: [127.0.0.0/8]}\n").await;
     assert!(
         vetoed.status == Status::Failed && vetoed.message.contains("the agent's egress policy"),
         "{vetoed:?}"

@@ -114,7 +114,7 @@ impl Args {
             peer_listen: Some("127.0.0.1:0".into()),
             name: Some(name),
             // Members call each other all the time: hundreds of groups would take up the whole machine.
-            profile: Some("slow-disk".to_owned()),
+            raft_profile: Some("slow-disk".to_owned()),
             ..Overrides::default()
         };
         Ok(AgentConfig::load(None, overrides)?)

@@ -114,7 +114,7 @@ async fn follow(mut child: Child, limits: commands::Limits, events: mpsc::Sender
     let begun = Instant::now();
     let mut group = Group(child.id());
     let ended = CancellationToken::new();
-    let allowance = Arc::new(Allowance::new(limits.output_max));
+    let allowance = Arc::new(Allowance::new(limits.max_output));
     let until = || (ended.clone(), allowance.clone());
     let output = tokio::spawn(pass(child.stdout.take(), events.clone(), Event::Output, until()));
     let errors = tokio::spawn(pass(child.stderr.take(), events.clone(), Event::Errors, until()));

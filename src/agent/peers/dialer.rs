@@ -118,7 +118,7 @@ impl Way {
         let mut addresses = self.resolver.addresses(target.host()).await?;
         addresses.truncate(ADDRESSES_MAX);
         let (live, names) = self.veto.now().await;
-        let rules = live.veto.for_members(&live.peers, self.port);
+        let rules = live.egress.for_members(&live.peers, self.port);
         let (mut places, mut denied) = (Vec::with_capacity(addresses.len()), None);
         for address in addresses {
             match rules.veto(target, address, &names) {

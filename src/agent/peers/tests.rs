@@ -85,7 +85,7 @@ async fn the_veto_judges_where_a_member_says_it_is() {
     };
     let closed = || {
         let mut live = live();
-        live.veto.deny = vec!["*".parse().unwrap()];
+        live.egress.deny = vec!["*".parse().unwrap()];
         live
     };
     let told = call(closed()).await;

@@ -44,7 +44,7 @@ async fn the_group_learns_that_a_resource_went_and_came_back() {
     said(&mut views, member.id, Verdict::Up).await;
 
     let veto = warren_core::destination::Rules { allow: vec![], deny: vec!["127.0.0.0/8".parse().unwrap()] };
-    live_tx.send_replace(Arc::new(Live { veto, ..often }));
+    live_tx.send_replace(Arc::new(Live { egress: veto, ..often }));
     let detail = said(&mut views, member.id, Verdict::Down).await;
     assert!(detail.contains("denied by the agent's egress policy"), "{detail}");
     stop.cancel();

@@ -85,7 +85,11 @@ async fn api(site: &Site, answer: Option<&'static str>) -> Kubernetes {
     std::fs::create_dir_all(&account).unwrap();
     std::fs::write(account.join("token"), "secret\n").unwrap();
     std::fs::write(account.join("ca.crt"), site.authority.bundle_pem()).unwrap();
-    Kubernetes { pod: "site/agent-3".parse().unwrap(), api: address.to_string().parse().unwrap(), account }
+    Kubernetes {
+        pod: "site/agent-3".parse().unwrap(),
+        api_server: address.to_string().parse().unwrap(),
+        service_account_dir: account,
+    }
 }
 
 #[tokio::test]
@@ -107,7 +111,7 @@ async fn a_refusal_says_what_is_missing() {
     let kubernetes = api(&site, Some(answer)).await;
     let error = scaled_away(&kubernetes).await.unwrap_err();
     assert!(error.to_string().contains("`get` permission on its StatefulSet"), "{error}");
-    std::fs::remove_file(kubernetes.account.join("token")).unwrap();
+    std::fs::remove_file(kubernetes.service_account_dir.join("token")).unwrap();
     assert!(matches!(scaled_away(&kubernetes).await, Err(AskError::Account { .. })));
 }
 

@@ -19,7 +19,7 @@ fn rules(allow: &[&str], deny: &[&str]) -> Rules {
 }
 
 fn live(veto: Rules) -> Live {
-    Live { veto, ..crate::testing::live() }
+    Live { egress: veto, ..crate::testing::live() }
 }
 
 struct Site {

@@ -43,7 +43,7 @@ impl Veto {
     pub(crate) async fn now(&self) -> (Arc<Live>, Arc<Names>) {
         let live = self.live.borrow().clone();
         let mut names = self.names.clone();
-        let known = names.wait_for(|names| names.cover(&live.veto)).await.map(|known| known.clone());
+        let known = names.wait_for(|names| names.cover(&live.egress)).await.map(|known| known.clone());
         let known = known.unwrap_or_else(|_| self.names.borrow().clone());
         (live, known)
     }
@@ -53,7 +53,7 @@ async fn look_up(mut live: watch::Receiver<Arc<Live>>, tell: watch::Sender<Arc<N
     let (resolver, mut book, mut looking) = (Resolver::new(LOOKING_MAX), NameBook::default(), JoinSet::new());
     loop {
         let now = std::time::Instant::now();
-        book.follow(&live.borrow_and_update().veto, now);
+        book.follow(&live.borrow_and_update().egress, now);
         let known = book.names();
         tell.send_if_modified(|told| {
             let differs = **told != known;

@@ -13,9 +13,9 @@ use crate::fields::Fields;
 /// How spans are exported. By default not at all.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Otlp {
-    pub url: Option<Collector>,
+    pub endpoint: Option<Collector>,
     /// Default: all traces.
-    pub sample: Sample,
+    pub sample_ratio: Sample,
     /// PEM file with the root certificates for a collector on https. Default: the system's.
     pub ca: Option<PathBuf>,
     /// Sent with every message. Default: none.
@@ -25,10 +25,10 @@ pub struct Otlp {
 /// Settings from flags and environment, as texts. They are checked together with the file.
 #[derive(Clone, Default)]
 pub struct OtlpOverrides {
-    /// `--otlp` or `WARREN_OTLP`.
-    pub url: Option<String>,
-    /// `--otlp-sample` or `WARREN_OTLP_SAMPLE`.
-    pub sample: Option<String>,
+    /// `--otlp-endpoint` or `WARREN_OTLP_ENDPOINT`.
+    pub endpoint: Option<String>,
+    /// `--otlp-sample-ratio` or `WARREN_OTLP_SAMPLE_RATIO`.
+    pub sample_ratio: Option<String>,
     /// `--otlp-ca` or `WARREN_OTLP_CA`.
     pub ca: Option<PathBuf>,
     /// Each `--otlp-header`.
@@ -39,14 +39,14 @@ pub struct OtlpOverrides {
 
 impl Default for Otlp {
     fn default() -> Self {
-        Self { url: None, sample: Sample::ALL, ca: None, headers: Vec::new() }
+        Self { endpoint: None, sample_ratio: Sample::ALL, ca: None, headers: Vec::new() }
     }
 }
 
 /// Headers may hold secrets.
 impl fmt::Debug for OtlpOverrides {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("OtlpOverrides").field("url", &self.url).finish_non_exhaustive()
+        f.debug_struct("OtlpOverrides").field("endpoint", &self.endpoint).finish_non_exhaustive()
     }
 }
 
@@ -60,9 +60,9 @@ impl Otlp {
         read: impl Fn(&Path) -> io::Result<String>,
         check_roots: impl FnOnce(&str) -> Result<(), E>,
     ) -> Self {
-        let is_named = section.has("url") || given.url.is_some();
-        let url: Option<Collector> = section.pick("url", given.url.as_deref());
-        let sample = section.pick("sample", given.sample.as_deref()).unwrap_or(Sample::ALL);
+        let is_named = section.has("endpoint") || given.endpoint.is_some();
+        let url: Option<Collector> = section.pick("endpoint", given.endpoint.as_deref());
+        let sample = section.pick("sample_ratio", given.sample_ratio.as_deref()).unwrap_or(Sample::ALL);
         let of_file = section.text("ca").map(PathBuf::from);
         let ca = given.ca.clone().or(of_file);
         let headers = read_headers(&mut section, given);
@@ -87,22 +87,22 @@ impl Otlp {
             }
         }
         section.finish();
-        Self { url, sample, ca, headers }
+        Self { endpoint: url, sample_ratio: sample, ca, headers }
     }
 
     /// Whether the headers are sent over a network without encryption.
     pub fn exposes_headers(&self) -> bool {
         let in_the_open = |url: &Collector| !url.is_tls() && !url.is_on_this_machine();
-        !self.headers.is_empty() && self.url.as_ref().is_some_and(in_the_open)
+        !self.headers.is_empty() && self.endpoint.as_ref().is_some_and(in_the_open)
     }
 
     /// As a section of a configuration file; headers whose value was given as text are left out.
     pub fn dump(&self) -> Value {
         // The shares 0 and 1 are written as whole numbers.
-        let sample =
-            serde_json::from_str(&self.sample.to_string()).unwrap_or_else(|_| json!(self.sample.share()));
-        let mut section = Map::from_iter([("sample".to_owned(), sample)]);
-        section.extend(self.url.as_ref().map(|url| ("url".to_owned(), json!(url.to_string()))));
+        let sample = serde_json::from_str(&self.sample_ratio.to_string())
+            .unwrap_or_else(|_| json!(self.sample_ratio.share()));
+        let mut section = Map::from_iter([("sample_ratio".to_owned(), sample)]);
+        section.extend(self.endpoint.as_ref().map(|url| ("endpoint".to_owned(), json!(url.to_string()))));
         section.extend(self.ca.as_ref().map(|path| ("ca".to_owned(), json!(path.display().to_string()))));
         let held = self.headers.iter().filter_map(|header| Some((header.name(), header.file()?)));
         let held = held.map(|(name, path)| format!("{name}=@{}", path.display())).collect::<Vec<_>>();
@@ -166,8 +166,7 @@ mod tests {
 
     #[test]
     fn what_is_dumped_reads_back_without_its_secrets() {
-        let text =
-            "{url: 'https://otel', sample: 0.5, ca: ca.pem, headers: [authorization=@token, x-key=hush]}";
+        let text = "{endpoint: 'https://otel', sample_ratio: 0.5, ca: ca.pem, headers: [authorization=@token, x-key=hush]}";
         let otlp = of_file(text).unwrap();
         let dump = otlp.dump();
         assert_eq!(dump["headers"], json!(["authorization=@token"]));
@@ -179,7 +178,7 @@ mod tests {
 
     #[test]
     fn flags_win_over_the_environment_and_that_over_the_file() {
-        let file = "{url: 'http://file', headers: [of=file]}";
+        let file = "{endpoint: 'http://file', headers: [of=file]}";
         let mut given = OtlpOverrides {
             environment_headers: Some("of=environment,and=another".into()),
             ..OtlpOverrides::default()
@@ -188,14 +187,14 @@ mod tests {
             |otlp: &Otlp| otlp.headers.iter().map(|header| header.name().to_owned()).collect::<Vec<_>>();
         assert_eq!(names(&read(file, &given).unwrap()), ["of", "and"]);
         given.headers = vec!["of-flag=@token".into()];
-        given.url = Some("https://flag".into());
+        given.endpoint = Some("https://flag".into());
         given.ca = Some("ca.pem".into());
         let otlp = read(file, &given).unwrap();
         assert_eq!(names(&otlp), ["of-flag"]);
-        assert_eq!(otlp.url.unwrap().to_string(), "https://flag:4317");
+        assert_eq!(otlp.endpoint.unwrap().to_string(), "https://flag:4317");
         given.headers = vec![String::from("of-flag=hush")];
         given.environment_headers = Some("Of=hush".into());
-        let error = read("{url: 'http://file', headers: [Of=hush]}", &given).unwrap_err();
+        let error = read("{endpoint: 'http://file', headers: [Of=hush]}", &given).unwrap_err();
         let places = ["otlp.headers[0]", "--otlp-header[0]", "WARREN_OTLP_HEADERS[0]", "otlp.ca"];
         // `ca` is right: the URL of the flag uses https.
         assert_eq!(mistakes(&error), places[..3], "{error}");
@@ -205,22 +204,23 @@ mod tests {
     #[test]
     fn every_mistake_is_told_at_once() {
         for (text, wanted) in [
-            ("{url: 'http://otel', ca: ca.pem}", "otlp.ca: requires an https:// collector"),
-            ("{url: 'https://otel', ca: none.pem}", "otlp.ca: failed to read `none.pem`"),
-            ("{url: 'https://otel', ca: token}", "otlp.ca: `token`: no certificate in it"),
+            ("{endpoint: 'http://otel', ca: ca.pem}", "otlp.ca: requires an https:// collector"),
+            ("{endpoint: 'https://otel', ca: none.pem}", "otlp.ca: failed to read `none.pem`"),
+            ("{endpoint: 'https://otel', ca: token}", "otlp.ca: `token`: no certificate in it"),
             ("{ca: ca.pem}", "otlp.ca: requires otlp.endpoint"),
             ("{headers: [a=b]}", "otlp.headers: requires otlp.endpoint"),
-            ("{url: 'http://otel', headers: [a=b, a=c]}", "otlp.headers: duplicate header `a`"),
-            ("{url: 'http://otel', headers: {a: hush}}", "otlp.headers: expected a list"),
-            ("{url: 'http://otel', cas: ca.pem}", "otlp.cas: unknown key, did you mean `ca`?"),
+            ("{endpoint: 'http://otel', headers: [a=b, a=c]}", "otlp.headers: duplicate header `a`"),
+            ("{endpoint: 'http://otel', headers: {a: hush}}", "otlp.headers: expected a list"),
+            ("{endpoint: 'http://otel', cas: ca.pem}", "otlp.cas: unknown key, did you mean `ca`?"),
         ] {
             let told = of_file(text).unwrap_err().to_string();
             assert!(told.contains("1 mistake\n") && told.contains(wanted), "{told}");
             assert!(!told.contains("hush"), "{told}");
         }
-        let error = of_file("{url: ftp, sample: 2, ca: none, headers: [te=x, a=@none]}").unwrap_err();
+        let error =
+            of_file("{endpoint: ftp, sample_ratio: 2, ca: none, headers: [te=x, a=@none]}").unwrap_err();
         // A missing header file is no mistake here: it is read only when a message is sent.
-        assert_eq!(mistakes(&error), ["otlp.url", "otlp.sample", "otlp.headers[0]", "otlp.ca"]);
+        assert_eq!(mistakes(&error), ["otlp.endpoint", "otlp.sample_ratio", "otlp.headers[0]", "otlp.ca"]);
     }
 
     #[test]
@@ -234,7 +234,7 @@ mod tests {
             ("http://127.0.0.9", false),
             ("http://[::1]", false),
         ] {
-            let otlp = of_file(&format!("{{url: '{url}', headers: [a=b]}}")).unwrap();
+            let otlp = of_file(&format!("{{endpoint: '{url}', headers: [a=b]}}")).unwrap();
             assert_eq!(otlp.exposes_headers(), exposes, "{url}");
             assert!(!Otlp { headers: Vec::new(), ..otlp }.exposes_headers(), "there is nothing to expose");
         }

@@ -6,7 +6,7 @@
 //!     webhook: {url: https://hooks.example.com/warren, secret_file: /etc/warren/webhook.secret}
 //!   - name: acme-night
 //!     customers: [acme]
-//!     mail: {server: smtps://warren@mail.example.com, password_file: /etc/warren/mail.password,
+//!     email: {server: smtps://warren@mail.example.com, password_file: /etc/warren/mail.password,
 //!            from: warren@example.com, to: [night@example.com]}
 //! ```
 
@@ -136,13 +136,13 @@ fn receiver(mut fields: Fields<'_>, names: &mut BTreeSet<Name>) -> Option<Receiv
             fields.note("ca", format!("`{}`: {error}", path.display()));
         }
     }
-    let way = match (fields.has("webhook"), fields.has("mail")) {
+    let way = match (fields.has("webhook"), fields.has("email")) {
         (true, false) => webhook(fields.section("webhook")).map(Way::Webhook),
-        (false, true) => mail(fields.section("mail")).map(Way::Mail),
+        (false, true) => mail(fields.section("email")).map(Way::Mail),
         _ => {
             problems.note(fields.path_of("webhook"), "a receiver has either a webhook or a mail");
             fields.take("webhook");
-            fields.take("mail");
+            fields.take("email");
             None
         }
     };
@@ -233,7 +233,7 @@ pub(super) fn dump(receivers: &[Receiver]) -> Value {
                 ]);
                 mail.extend((server.tls == MailTls::Off).then(|| ("tls".to_owned(), json!(false))));
                 mail.extend(password_file.as_ref().map(|path| ("password_file".to_owned(), json!(path))));
-                put("mail", Some(Value::Object(mail)));
+                put("email", Some(Value::Object(mail)));
             }
         }
         Value::Object(all)

@@ -24,7 +24,7 @@ pub struct OidcConfig {
     /// Beside `openid`.
     pub scopes: Vec<String>,
     /// How long a person stays signed in.
-    pub session: Duration,
+    pub session_ttl: Duration,
     /// The first that fits counts. Nobody gets in without one.
     pub roles: Vec<RoleRule>,
 }
@@ -33,7 +33,7 @@ pub struct OidcConfig {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RoleRule {
     pub claim: String,
-    pub has: String,
+    pub value: String,
     pub role: UserRole,
     /// At most one of the two; neither for a role over all.
     pub customer: Option<String>,
@@ -73,9 +73,9 @@ pub(super) fn read(root: &mut Fields<'_>) -> Option<OidcConfig> {
         }
     }
     let scopes = section.list("scopes").unwrap_or_else(|| vec!["profile".to_owned(), "email".to_owned()]);
-    let session = section.duration("session").unwrap_or(SESSION);
-    if !(MINUTE..=SESSION_MAX).contains(&session) {
-        section.note("session", "expected 1m to 24h");
+    let session_ttl = section.duration("session_ttl").unwrap_or(SESSION);
+    if !(MINUTE..=SESSION_MAX).contains(&session_ttl) {
+        section.note("session_ttl", "expected 1m to 24h");
     }
     let roles = roles(&mut section);
     section.finish();
@@ -85,7 +85,7 @@ pub(super) fn read(root: &mut Fields<'_>) -> Option<OidcConfig> {
         client_secret_file,
         ca,
         scopes,
-        session,
+        session_ttl,
         roles,
     })
 }
@@ -98,31 +98,31 @@ fn is_issuer(text: &str) -> bool {
 
 fn roles(section: &mut Fields<'_>) -> Vec<RoleRule> {
     let Some(Value::Array(items)) = section.take("roles") else {
-        section.note("roles", "expected a list such as [{claim: groups, has: warren-admins, role: admin}]");
+        section.note("roles", "expected a list such as [{claim: groups, value: warren-admins, role: admin}]");
         return Vec::new();
     };
     let read = |(index, item)| {
         let path = format!("{}[{index}]", section.path_of("roles"));
         let mut rule = Fields::at(path, item, section.problems());
-        let (claim, has, role) = (rule.text("claim"), rule.text("has"), rule.parse("role"));
-        if claim.is_none() || has.is_none() || role.is_none() {
-            rule.note("role", "a rule needs claim, has and role (viewer, operator or admin)");
+        let (claim, value, role) = (rule.text("claim"), rule.text("value"), rule.parse("role"));
+        if claim.is_none() || value.is_none() || role.is_none() {
+            rule.note("role", "a rule needs claim, value and role (viewer, operator or admin)");
         }
         let (customer, group) = (rule.text("customer"), rule.text("group"));
         if customer.is_some() && group.is_some() {
             rule.note("group", "a role is for a customer or for a group, not for both");
         }
         rule.finish();
-        Some(RoleRule { claim: claim?, has: has?, role: role?, customer, group })
+        Some(RoleRule { claim: claim?, value: value?, role: role?, customer, group })
     };
     items.into_iter().enumerate().filter_map(read).collect()
 }
 
 /// What [`read`] can read.
 pub(super) fn dump(config: &OidcConfig) -> Value {
-    let OidcConfig { issuer, client_id, client_secret_file, ca, scopes, session, roles } = config;
+    let OidcConfig { issuer, client_id, client_secret_file, ca, scopes, session_ttl, roles } = config;
     let roles = roles.iter().map(|rule| {
-        let mut told = json!({ "claim": rule.claim, "has": rule.has, "role": rule.role.as_str() });
+        let mut told = json!({ "claim": rule.claim, "value": rule.value, "role": rule.role.as_str() });
         for (key, value) in [("customer", &rule.customer), ("group", &rule.group)] {
             if let Some(value) = value {
                 told[key] = json!(value);
@@ -134,7 +134,7 @@ pub(super) fn dump(config: &OidcConfig) -> Value {
         "issuer": issuer,
         "client_id": client_id,
         "scopes": scopes,
-        "session": super::show::time(*session),
+        "session_ttl": super::show::time(*session_ttl),
         "roles": roles.collect::<Vec<_>>(),
     });
     for (key, path) in [("client_secret_file", client_secret_file), ("ca", ca)] {

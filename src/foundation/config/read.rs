@@ -37,7 +37,7 @@ pub(super) fn read(
     let aliases = root.list("aliases").unwrap_or_default();
     config.aliases = given(&root, "aliases", &overrides.aliases).unwrap_or(aliases);
     config.domain = root.pick("domain", overrides.domain.as_deref());
-    set(&mut config.domain_networks, root.flag("domain_networks"));
+    set(&mut config.trust_source_networks, root.flag("trust_source_networks"));
     config.caller_certificate = caller_certificate(&mut root, overrides);
     config.internal_url = root.pick("internal_url", overrides.internal_url.as_deref());
     own_names(&root, &config);
@@ -45,33 +45,33 @@ pub(super) fn read(
     config.ready_file = overrides.ready_file.clone().or(root.text("ready_file").map(PathBuf::from));
     config.store = store(&mut root, &config, overrides);
     config.operator_key = operator_key(&mut root, &config, overrides);
-    let drain = root.duration("drain");
-    let forced = overrides.drain.as_deref().and_then(|text| {
+    let drain = root.duration("drain_timeout");
+    let forced = overrides.drain_timeout.as_deref().and_then(|text| {
         let parsed = parse_duration(text);
         if parsed.is_none() {
-            root.note("drain", format!("`{text}` is not a time, expected such as 30s"));
+            root.note("drain_timeout", format!("`{text}` is not a time, expected such as 30s"));
         }
         parsed
     });
-    set(&mut config.drain, forced.or(drain));
+    set(&mut config.drain_timeout, forced.or(drain));
     config.threads = root.pick("threads", overrides.threads.as_deref());
-    lasting(&mut root, "tunnel_wait", &mut config.tunnel_wait, Duration::ZERO..=MINUTE);
+    lasting(&mut root, "agent_wait_timeout", &mut config.agent_wait_timeout, Duration::ZERO..=MINUTE);
     lasting(&mut root, "certificate_lifetime", &mut config.certificate_lifetime, MINUTE..=90 * DAY);
     lasting(&mut root, "token_lifetime", &mut config.token_lifetime, MINUTE..=365 * DAY);
-    lasting(&mut root, "audit_lifetime", &mut config.audit_lifetime, DAY..=3_650 * DAY);
+    lasting(&mut root, "audit_retention", &mut config.audit_retention, DAY..=3_650 * DAY);
 
     let mut ingress = root.section("ingress");
     set(&mut config.ingress.host, ingress.pick("host", overrides.ingress_host.as_deref()));
     set(&mut config.ingress.ports, ingress.pick("ports", overrides.ingress_ports.as_deref()));
-    set(&mut config.ingress.listen, ingress.list("listen"));
-    lasting(&mut ingress, "gone_after", &mut config.ingress.gone_after, GONE_AFTER_BOUNDS);
+    set(&mut config.ingress.allowed_addresses, ingress.list("allowed_addresses"));
+    lasting(&mut ingress, "dead_peer_timeout", &mut config.ingress.dead_peer_timeout, GONE_AFTER_BOUNDS);
     ingress.finish();
 
     tunnel(root.section("tunnel"), &mut config);
     limits(root.section("limits"), &mut config);
 
     config.notify = notify::read(&mut root);
-    config.session_log = session_lines(&mut root);
+    config.access_log = session_lines(&mut root);
     let mut log = root.section("log");
     set(&mut config.log.filter, log.pick("filter", overrides.log_filter.as_deref()));
     set(&mut config.log.format, log.pick("format", overrides.log_format.as_deref()));
@@ -158,7 +158,7 @@ fn operator_key(root: &mut Fields<'_>, config: &GatewayConfig, overrides: &Overr
 }
 
 fn session_lines(root: &mut Fields<'_>) -> SessionLines {
-    let key = "session_log";
+    let key = "access_log";
     let read = match root.take(key) {
         // How YAML reads a bare `off`.
         None | Some(Value::Bool(false)) => Ok(SessionLines::Off),
@@ -174,13 +174,16 @@ fn session_lines(root: &mut Fields<'_>) -> SessionLines {
 fn tunnel(mut section: Fields<'_>, config: &mut GatewayConfig) {
     let times = &mut config.tunnel;
     let bounds = Duration::from_millis(100)..=10 * MINUTE;
-    lasting(&mut section, "ping", &mut times.ping, bounds.clone());
-    lasting(&mut section, "suspect", &mut times.suspect, bounds.clone());
-    lasting(&mut section, "dead", &mut times.dead, bounds.clone());
-    lasting(&mut section, "echo", &mut times.echo, bounds);
-    lasting(&mut section, "resume_within", &mut times.resume_within, Duration::ZERO..=10 * MINUTE);
-    if times.ping >= times.suspect || times.suspect >= times.dead {
-        section.note("dead", "ping must be shorter than suspect, and suspect shorter than dead");
+    lasting(&mut section, "ping_interval", &mut times.ping_interval, bounds.clone());
+    lasting(&mut section, "suspect_timeout", &mut times.suspect_timeout, bounds.clone());
+    lasting(&mut section, "dead_timeout", &mut times.dead_timeout, bounds.clone());
+    lasting(&mut section, "echo_interval", &mut times.echo_interval, bounds);
+    lasting(&mut section, "resume_timeout", &mut times.resume_timeout, Duration::ZERO..=10 * MINUTE);
+    if times.ping_interval >= times.suspect_timeout || times.suspect_timeout >= times.dead_timeout {
+        section.note(
+            "dead_timeout",
+            "ping must be shorter than suspect_timeout, and suspect shorter than dead_timeout",
+        );
     }
     section.finish();
 }
@@ -194,10 +197,10 @@ fn limits(mut section: Fields<'_>, config: &mut GatewayConfig) {
     count(&mut section, "connections", &mut limits.connections);
     count(&mut section, "tunnels", &mut limits.tunnels);
     count(&mut section, "sessions", &mut limits.sessions);
-    let ahead = section.number("logins_ahead", 0..=256);
-    set(&mut limits.logins_ahead, ahead.and_then(|number| usize::try_from(number).ok()));
-    let enrolments = section.number("enrolments", 1..=100_000);
-    set(&mut limits.enrolments, enrolments.and_then(|number| u32::try_from(number).ok()));
+    let ahead = section.number("preconnect", 0..=256);
+    set(&mut limits.preconnect, ahead.and_then(|number| usize::try_from(number).ok()));
+    let enrolments = section.number("enrollments_per_second", 1..=100_000);
+    set(&mut limits.enrollments_per_second, enrolments.and_then(|number| u32::try_from(number).ok()));
     section.finish();
 }
 

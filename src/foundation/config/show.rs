@@ -22,7 +22,7 @@ fn tree(config: &GatewayConfig) -> Value {
     let aliases: Vec<_> = config.aliases.iter().map(Alias::as_str).collect();
     put("aliases", (!aliases.is_empty()).then(|| json!(aliases)));
     put("domain", config.domain.as_ref().map(|domain| json!(domain.as_str())));
-    put("domain_networks", Some(json!(config.domain_networks)));
+    put("trust_source_networks", Some(json!(config.trust_source_networks)));
     let caller = config.caller_certificate.as_ref();
     put("caller_cert", caller.map(|files| path(&files.certificate)));
     put("caller_key", caller.map(|files| path(&files.key)));
@@ -46,27 +46,27 @@ fn tree(config: &GatewayConfig) -> Value {
     put(
         "ingress",
         Some(json!({
-            "gone_after": time(ingress.gone_after),
+            "dead_peer_timeout": time(ingress.dead_peer_timeout),
             "host": ingress.host,
-            "listen": ingress.listen,
+            "allowed_addresses": ingress.allowed_addresses,
             "ports": ingress.ports.to_string(),
         })),
     );
     put("certificate_lifetime", Some(time(config.certificate_lifetime)));
     put("token_lifetime", Some(time(config.token_lifetime)));
-    put("audit_lifetime", Some(time(config.audit_lifetime)));
-    put("drain", Some(time(config.drain)));
+    put("audit_retention", Some(time(config.audit_retention)));
+    put("drain_timeout", Some(time(config.drain_timeout)));
     put("threads", config.threads.map(|threads| json!(threads.count())));
-    put("tunnel_wait", Some(time(config.tunnel_wait)));
+    put("agent_wait_timeout", Some(time(config.agent_wait_timeout)));
     let tunnel = &config.tunnel;
     put(
         "tunnel",
         Some(json!({
-            "ping": time(tunnel.ping),
-            "suspect": time(tunnel.suspect),
-            "dead": time(tunnel.dead),
-            "echo": time(tunnel.echo),
-            "resume_within": time(tunnel.resume_within),
+            "ping_interval": time(tunnel.ping_interval),
+            "suspect_timeout": time(tunnel.suspect_timeout),
+            "dead_timeout": time(tunnel.dead_timeout),
+            "echo_interval": time(tunnel.echo_interval),
+            "resume_timeout": time(tunnel.resume_timeout),
         })),
     );
     let limits = &config.limits;
@@ -77,12 +77,12 @@ fn tree(config: &GatewayConfig) -> Value {
             "connections": limits.connections,
             "tunnels": limits.tunnels,
             "sessions": limits.sessions,
-            "logins_ahead": limits.logins_ahead,
-            "enrolments": limits.enrolments,
+            "preconnect": limits.preconnect,
+            "enrollments_per_second": limits.enrollments_per_second,
         })),
     );
     put("notify", (!config.notify.is_empty()).then(|| notify::dump(&config.notify)));
-    put("session_log", Some(json!(config.session_log.to_string())));
+    put("access_log", Some(json!(config.access_log.to_string())));
     put("log", Some(json!({"filter": config.log.filter, "format": config.log.format.as_str()})));
     put("otlp", Some(config.otlp.dump()));
     put("oidc", config.oidc.as_ref().map(oidc::dump));

@@ -12,8 +12,8 @@ fn an_empty_file_is_the_default() {
 #[test]
 fn what_is_dumped_reads_back() {
     let text = "data_dir: /tmp/w\nlisten: 127.0.0.1:0\npublic_url: https://gw.example\nmetrics: 127.0.0.1:0\n\
-                ingress: {host: 0.0.0.0, ports: 20000-20010, listen: [10.0.0.1]}\ntunnel: {ping: 500ms, suspect: 1s}\n\
-                token_lifetime: 2h\nlimits: {sessions: 7}\nsession_log: /tmp/s\nlog: {format: json}\n";
+                ingress: {host: 0.0.0.0, ports: 20000-20010, allowed_addresses: [10.0.0.1]}\ntunnel: {ping_interval: 500ms, suspect_timeout: 1s}\n\
+                token_lifetime: 2h\nlimits: {sessions: 7}\naccess_log: /tmp/s\nlog: {format: json}\n";
     let config = parse(text).unwrap();
     assert_eq!(config.store, StoreLocation::Sqlite("/tmp/w/gateway.db".into()));
     assert_eq!(parse(&config.dump()).unwrap(), config, "{}", config.dump());
@@ -23,14 +23,14 @@ fn what_is_dumped_reads_back() {
 #[test]
 fn people_get_in_by_rules_that_make_sense() {
     let login = "issuer: https://login.example:8443/realms/a, client_id: warren";
-    let rule = "claim: groups, has: ops, role: operator, group: acme/site";
+    let rule = "claim: groups, value: ops, role: operator, group: acme/site";
     let config = parse(&format!("oidc: {{{login}, roles: [{{{rule}}}]}}")).unwrap();
     let oidc = config.oidc.as_ref().unwrap();
     assert_eq!((oidc.host(), oidc.roles[0].group.as_deref()), ("login.example:8443", Some("acme/site")));
     assert_eq!(parse(&config.dump()).unwrap(), config, "{}", config.dump());
     for (text, path) in [
         ("issuer: http://login.example, client_id: w, roles: []".to_owned(), "oidc.issuer"),
-        (format!("{login}, session: 2d, roles: []"), "oidc.session"),
+        (format!("{login}, session_ttl: 2d, roles: []"), "oidc.session_ttl"),
         (format!("{login}, ca: /nowhere, roles: []"), "oidc.ca"),
         (login.to_owned(), "oidc.roles"),
         (format!("{login}, roles: [{{{rule}, customer: acme}}]"), "oidc.roles[0].group"),
@@ -45,7 +45,7 @@ fn people_get_in_by_rules_that_make_sense() {
 
 #[test]
 fn every_mistake_of_file_and_flags_is_told_at_once() {
-    let text = "listen: 127.0.0.1\nlimits:\n  sessions: many\ntunnel: {suspect: 1s}\nstore: postgres://u:se/cret@h/db\n\
+    let text = "listen: 127.0.0.1\nlimits:\n  sessions: many\ntunnel: {suspect_timeout: 1s}\nstore: postgres://u:se/cret@h/db\n\
                 ingres: 1\n";
     let overrides = Overrides {
         ingress_ports: Some("9-1".into()),
@@ -59,7 +59,7 @@ fn every_mistake_of_file_and_flags_is_told_at_once() {
         "store",
         "WARREN_OPERATOR_KEY",
         "ingress.ports",
-        "tunnel.dead",
+        "tunnel.dead_timeout",
         "limits.sessions",
         "ingres",
     ];
@@ -79,9 +79,13 @@ fn resources_listen_on_the_gateways_host_and_on_what_is_listed() {
             &["127.0.0.1", "::ffff:127.0.0.1"][..],
             &["0.0.0.0", "127.0.0.2", "::", "::1", "10.0.0.1"][..],
         ),
-        ("{listen: [10.0.0.1, '::1']}", &["127.0.0.1", "10.0.0.1", "::1"], &["0.0.0.0", "10.0.0.2", "::"]),
+        (
+            "{allowed_addresses: [10.0.0.1, '::1']}",
+            &["127.0.0.1", "10.0.0.1", "::1"],
+            &["0.0.0.0", "10.0.0.2", "::"],
+        ),
         ("{host: 0.0.0.0}", &["0.0.0.0", "10.0.0.1"], &["::", "::1"]),
-        ("{listen: '::'}", &["::", "::1", "0.0.0.0", "10.0.0.1"], &[]),
+        ("{allowed_addresses: '::'}", &["::", "::1", "0.0.0.0", "10.0.0.1"], &[]),
     ] {
         for (addresses, expected) in [(yes, true), (no, false)] {
             for address in addresses {
@@ -99,11 +103,11 @@ fn sessions_are_written_down_when_somebody_says_where() {
         ("log", SessionLines::Log),
         ("/var/log/s", SessionLines::File("/var/log/s".into())),
     ] {
-        assert_eq!(parse(&format!("session_log: {text}")).unwrap().session_log, expected, "{text}");
+        assert_eq!(parse(&format!("access_log: {text}")).unwrap().access_log, expected, "{text}");
     }
     for wrong in ["on", "7", "''"] {
-        let error = parse(&format!("session_log: {wrong}")).unwrap_err().to_string();
-        assert!(error.contains("session_log: expected off, log, or the path of a file"), "{error}");
+        let error = parse(&format!("access_log: {wrong}")).unwrap_err().to_string();
+        assert!(error.contains("access_log: expected off, log, or the path of a file"), "{error}");
     }
 }
 
@@ -112,13 +116,14 @@ fn flags_win_over_the_file() {
     let overrides = Overrides {
         data_dir: Some("/srv/w".into()),
         listen: Some("127.0.0.1:9".into()),
-        drain: Some("5s".into()),
+        drain_timeout: Some("5s".into()),
         ..Overrides::default()
     };
     let config =
-        GatewayConfig::parse("f", "listen: 0.0.0.0:1\ndrain: 9s\ndata_dir: /tmp\n", &overrides).unwrap();
+        GatewayConfig::parse("f", "listen: 0.0.0.0:1\ndrain_timeout: 9s\ndata_dir: /tmp\n", &overrides)
+            .unwrap();
     assert_eq!(config.listen.port(), 9);
-    assert_eq!(config.drain, Duration::from_secs(5));
+    assert_eq!(config.drain_timeout, Duration::from_secs(5));
     assert_eq!(config.operator_key, OperatorKeySource::File("/srv/w/operator.key".into()));
 }
 
@@ -173,7 +178,7 @@ fn what_the_export_of_spans_needs_is_checked_with_all_else() {
     fs::write(path("ca.pem"), authority.bundle_pem()).unwrap();
     fs::write(path("token"), "Bearer hush\n").unwrap();
     let otlp = |ca: &str| OtlpOverrides {
-        url: Some("https://otel".into()),
+        endpoint: Some("https://otel".into()),
         ca: Some(path(ca).into()),
         headers: vec![format!("authorization=@{}", path("token"))],
         ..OtlpOverrides::default()

@@ -20,8 +20,6 @@ pub enum ValueError {
     Alias(String),
     #[error("expected off, log, or the path of a file")]
     SessionLines,
-    #[error("`{0}` is not a log format, expected text or json")]
-    LogFormat(String),
 }
 
 /// Where the lines about finished sessions go.
@@ -157,32 +155,5 @@ impl fmt::Display for PublicUrl {
         let (open, close) = if self.host.contains(':') { ("[", "]") } else { ("", "") };
         write!(f, "https://{open}{}{close}", self.host)?;
         if self.port == 443 { Ok(()) } else { write!(f, ":{}", self.port) }
-    }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LogFormat {
-    Text,
-    Json,
-}
-
-impl LogFormat {
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Text => "text",
-            Self::Json => "json",
-        }
-    }
-}
-
-impl FromStr for LogFormat {
-    type Err = ValueError;
-
-    fn from_str(text: &str) -> Result<Self, ValueError> {
-        match text {
-            "text" => Ok(Self::Text),
-            "json" => Ok(Self::Json),
-            _ => Err(ValueError::LogFormat(text.to_owned())),
-        }
     }
 }

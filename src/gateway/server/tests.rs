@@ -46,7 +46,7 @@ struct Enrolled {
 impl Running {
     async fn start(folder: &tempfile::TempDir, extra: &str) -> Self {
         let text = format!(
-            "data_dir: {}\nlisten: 127.0.0.1:0\ndrain: 2s\ntunnel_wait: 1s\n{extra}",
+            "data_dir: {}\nlisten: 127.0.0.1:0\ndrain_timeout: 2s\nagent_wait_timeout: 1s\n{extra}",
             folder.path().join("gateway").display()
         );
         let config = GatewayConfig::parse("test", &text, &Overrides::default()).unwrap();

@@ -3,7 +3,7 @@
 //! ```text
 //! TLS for shop--site-1.apps.example.com ─▶ application   each request shows a token
 //!         orders--site-1.…              ─▶ database      the token is the password
-//!         cache--site-1.…               ─▶ bytes         from the resource's networks, if `domain_networks` is on
+//!         cache--site-1.…               ─▶ bytes         from the resource's networks, if `trust_source_networks` is on
 //! ```
 //! `warren_core::domain` says how the names are made.
 

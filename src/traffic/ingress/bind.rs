@@ -35,10 +35,10 @@ pub fn bind(address: SocketAddr) -> Result<TcpListener, IngressError> {
 /// of both directions turns the reset off.
 pub(super) fn bind_for_callers(
     address: SocketAddr,
-    gone_after: Duration,
+    dead_peer_timeout: Duration,
 ) -> Result<TcpListener, IngressError> {
     let options = |socket: &Socket| {
-        socket.set_tcp_keepalive(&keepalive(gone_after))?;
+        socket.set_tcp_keepalive(&keepalive(dead_peer_timeout))?;
         if RESETS_WHEN_KILLED { socket.set_linger(Some(Duration::ZERO)) } else { Ok(()) }
     };
     open(address, options).map_err(|source| failed(address, source))
@@ -56,10 +56,10 @@ fn failed(address: SocketAddr, source: io::Error) -> IngressError {
 pub(super) fn bind_any(
     host: IpAddr,
     ports: Vec<u16>,
-    gone_after: Duration,
+    dead_peer_timeout: Duration,
 ) -> Result<Option<TcpListener>, IngressError> {
     for port in ports {
-        match bind_for_callers(SocketAddr::new(host, port), gone_after) {
+        match bind_for_callers(SocketAddr::new(host, port), dead_peer_timeout) {
             Err(IngressError::InUse { .. }) => {}
             outcome => return outcome.map(Some),
         }

@@ -105,7 +105,7 @@ impl Shared {
         let mut entries = self.lock();
         let Some(entry) = entries.get_mut(key).filter(|entry| entry.waits.is_some()) else { return Ok(()) };
         let Some(address) = entry.address else { return Ok(()) };
-        let listener = bind::bind_for_callers(address, self.gone_after)?;
+        let listener = bind::bind_for_callers(address, self.dead_peer_timeout)?;
         if let Some(waits) = entry.waits.take() {
             waits.cancel();
         }

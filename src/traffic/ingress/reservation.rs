@@ -164,7 +164,7 @@ impl Shared {
         let taken = self.taken();
         let permitted = self.lock_ports().permits((key, address), (&taken, claim), Instant::now());
         permitted.map_err(|denied| denied.of(address))?;
-        bind::bind_for_callers(address, self.gone_after).map_err(|error| {
+        bind::bind_for_callers(address, self.dead_peer_timeout).map_err(|error| {
             let entries = self.lock();
             let mut ours = entries.iter().filter(|((group, _), _)| *group == key.0);
             match (error, ours.find(|(_, entry)| entry.address == Some(address))) {
@@ -180,7 +180,7 @@ impl Shared {
         let taken = self.taken();
         let tries = self.lock_ports().tries((key, host), (&taken, claim), rand::random(), Instant::now());
         let tries = tries.map_err(|denied| denied.of(SocketAddr::new(host, 0)))?;
-        if let Some(listener) = bind::bind_any(host, tries, self.gone_after)? {
+        if let Some(listener) = bind::bind_any(host, tries, self.dead_peer_timeout)? {
             return Ok(listener);
         }
         self.lock_ports().none_free(host, Instant::now());

@@ -1,14 +1,14 @@
 //! All tunnels between one agent process and one gateway process, and the sessions that move between them.
 //!
 //! A tunnel that breaks leaves its sessions here. The gateway continues them at once on another tunnel of the
-//! bundle, or on the next one that joins, or gives them up after [`Config::resume_within`]. The agent keeps
+//! bundle, or on the next one that joins, or gives them up after [`Config::resume_timeout`]. The agent keeps
 //! them a little longer, until the gateway resumes them. A suspect tunnel is given up as soon as another
 //! tunnel can take its sessions.
 //!
 //! ```text
 //!            its tunnel ended             another tunnel exists              the agent agrees
 //!   on a tunnel ───────────────▶ parked ──────────────────────▶ Resuming ──────────────────────────▶ on that tunnel
-//!                                  └── resume_within, the peer has restarted, or does not know it ──▶ reset
+//!                                  └── resume_timeout, the peer has restarted, or does not know it ──▶ reset
 //! ```
 //! [`moving`](super::moving) lists the frames. No byte is lost or doubled, because each side keeps its bytes
 //! until they are acknowledged, ignores all frames of an ended tunnel, and has a session on one tunnel at a
@@ -83,7 +83,7 @@ impl Bundle {
 
     /// Adds a tunnel that is ready. Waiting sessions continue on it.
     pub fn join(&mut self, mut tunnel: Tunnel, now: Instant) -> TunnelKey {
-        if !self.config.resume_within.is_zero() {
+        if !self.config.resume_timeout.is_zero() {
             tunnel.keep_sessions();
         }
         self.next_key += 1;
@@ -208,7 +208,7 @@ impl Bundle {
             } else {
                 format!(
                     "the tunnel did not reconnect within {}",
-                    warren_core::text::duration(self.config.resume_within)
+                    warren_core::text::duration(self.config.resume_timeout)
                 )
             };
             self.give_up(id, waiting, ResetReason::TunnelLost, &detail, now);

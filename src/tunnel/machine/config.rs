@@ -71,7 +71,7 @@ pub struct Config {
     pub credit_delay: Duration,
     /// How long a session waits for another tunnel when its own has broken. With zero it is reset at once.
     /// Default 30 s.
-    pub resume_within: Duration,
+    pub resume_timeout: Duration,
     /// How long the closing side waits until its last frame is sent. Default 1 s.
     pub close_within: Duration,
 }
@@ -95,7 +95,7 @@ impl Default for Config {
             dead_after: Duration::from_secs(8),
             open_grace: Duration::from_secs(2),
             credit_delay: Duration::from_millis(100),
-            resume_within: Duration::from_secs(30),
+            resume_timeout: Duration::from_secs(30),
             close_within: Duration::from_secs(1),
         }
     }

@@ -262,12 +262,12 @@ fn flags(given: &Overrides) -> Flat {
         ("/ingress/host", given.ingress_host.clone()),
         ("/ingress/ports", given.ingress_ports.clone()),
         ("/operator_key_file", path(&given.operator_key_file)),
-        ("/drain", given.drain.clone()),
+        ("/drain_timeout", given.drain_timeout.clone()),
         ("/threads", given.threads.clone()),
         ("/log/filter", given.log_filter.clone()),
         ("/log/format", given.log_format.clone()),
-        ("/otlp/url", given.otlp.url.clone()),
-        ("/otlp/sample", given.otlp.sample.clone()),
+        ("/otlp/endpoint", given.otlp.endpoint.clone()),
+        ("/otlp/sample_ratio", given.otlp.sample_ratio.clone()),
         ("/otlp/ca", path(&given.otlp.ca)),
     ];
     let number = |text: String| text.parse::<u64>().map_or_else(|_| Value::from(text), Value::from);
@@ -359,13 +359,13 @@ mod tests {
             ingress_host: Some("10.0.0.7".into()),
             ready_file: Some("/run/x".into()),
             // As by default, and said all the same.
-            drain: Some("30s".into()),
+            drain_timeout: Some("30s".into()),
             ..Overrides::default()
         };
         let first = settled(given, None);
         assert!(
             first.text.ends_with(
-                "drain: 30s\ningress:\n  host: \"10.0.0.7\"\npublic_url: https://gateway.example.com\n"
+                "drain_timeout: 30s\ningress:\n  host: \"10.0.0.7\"\npublic_url: https://gateway.example.com\n"
             ),
             "{}",
             first.text

@@ -21,7 +21,7 @@ pub(super) const PROGRAM: &str = "/usr/local/bin/warren";
 
 /// The file in the data folder with which an agent notes that it has left its group for good. Its next start
 /// forgets its identity.
-pub(super) const LEFT: &str = "left";
+pub(super) const LEFT: &str = "left-group";
 
 /// When edited settings take effect.
 pub(super) const COUNTS: &str = "Some changes take effect on `systemctl reload`; the rest require a restart";

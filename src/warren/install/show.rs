@@ -92,12 +92,12 @@ mod tests {
             "{\n  'token' : hush,\n  name: a\n}",
             "# proxy: http://u:hush@p",
             "proxy:\n  no_proxy: [a]\n\n  url: http://u:hush@p",
-            "otlp: {url: 'https://c', headers: [authorization=hush]}",
+            "otlp: {endpoint: 'https://c', headers: [authorization=hush]}",
             "otlp:\n  headers:\n  - authorization=@/token\n  - x-key=hush\n  url: https://c",
         ] {
             assert!(!without_secrets(text).any(|line| line.contains("hush")), "{text}");
         }
-        let shown = ["token: \"@/etc/warren/agent.token\"", "veto: {deny: [10.0.0.0/8]}", "name: proxy-1"];
+        let shown = ["token: \"@/etc/warren/agent.token\"", "egress: {deny: [10.0.0.0/8]}", "name: proxy-1"];
         assert_eq!(without_secrets(&shown.join("\n")).collect::<Vec<_>>(), shown);
     }
 

@@ -230,7 +230,7 @@ fn another_program_is_an_upgrade_and_restarts() {
 fn other_settings_need_force_and_keep_the_rest() {
     let mut found = installed();
     let file = found.files.get_mut(&place().config()).unwrap();
-    file.content = b"# ours\ngateways: [https://gateway]\nname: a\nveto: {deny: [10.0.0.0/8]}\n".to_vec();
+    file.content = b"# ours\ngateways: [https://gateway]\nname: a\negress: {deny: [10.0.0.0/8]}\n".to_vec();
     let before = file.content.clone();
     assert!(plan("--name a", &found).unwrap().changes.is_empty(), "people's own file is left as it is");
 
@@ -413,7 +413,7 @@ fn leaving_comes_before_everything_is_removed() {
     assert_eq!(
         lines(&plan),
         [
-            "create empty file /var/lib/warren/agent/leave as the service user",
+            "create empty file /var/lib/warren/agent/leave-requested as the service user",
             "run systemctl stop warren-agent.service",
             "verify that the agent has left its group",
             "run systemctl disable --now warren-agent.service",
@@ -459,7 +459,7 @@ fn only_an_agents_folder_may_be_purged() {
     let folder = tempfile::tempdir().unwrap();
     assert!(is_agents(&folder.path().join("absent")).unwrap());
     // The files of an agent that waits for approval.
-    for name in ["agent.key", "boot", "awaited", "group.lock", "boot.7sFq-x_A.new"] {
+    for name in ["agent.key", "boot-id", "pending-approval", "group.lock", "boot-id.7sFq-x_A.new"] {
         std::fs::write(folder.path().join(name), "").unwrap();
     }
     assert!(is_agents(folder.path()).unwrap());
@@ -492,7 +492,7 @@ fn what_the_settings_name_is_found_from_the_services_folder_and_headers_are_not_
     let config = folder.path().join("more.yaml");
     let otlp = |key: &str| {
         format!(
-            "otlp:\n  url: https://otel\n  ca: {name}/ca.pem\n  headers: [authorization=@{name}/token, x-key={key}]\n"
+            "otlp:\n  endpoint: https://otel\n  ca: {name}/ca.pem\n  headers: [authorization=@{name}/token, x-key={key}]\n"
         )
     };
     std::fs::write(&config, otlp("hush")).unwrap();

@@ -120,7 +120,7 @@ async fn uninstall(args: UninstallArgs, format: Format) -> anyhow::Result<()> {
     if let Some(id) = agent.clone().filter(|_| args.leave) {
         steps.push(Step::Write(data_dir.join(LEAVE_NOTE), Vec::new()));
         steps.push(Step::Stop);
-        steps.push(Step::CheckLeft { note: data_dir.join("left"), id });
+        steps.push(Step::CheckLeft { note: data_dir.join("left-group"), id });
     }
     steps.extend([Step::Stop, Step::Unregister, Step::Remove(place.ready_file())]);
     if args.purge {

@@ -72,7 +72,7 @@ impl Delivery {
             collector: collector.clone(),
             client: TraceServiceClient::new(reach::channel(collector, otlp.ca.as_deref())?),
             headers: Headers::new(otlp.headers.clone()),
-            sample: otlp.sample,
+            sample: otlp.sample_ratio,
             resource: Resource::default(),
             news: News::default(),
         })

@@ -109,7 +109,7 @@ impl Collector {
 }
 
 fn otlp(address: SocketAddr) -> Otlp {
-    Otlp { url: Some(format!("http://{address}").parse().unwrap()), ..Otlp::default() }
+    Otlp { endpoint: Some(format!("http://{address}").parse().unwrap()), ..Otlp::default() }
 }
 
 fn tell(tracer: &Tracer, count: usize) {
@@ -266,7 +266,7 @@ async fn a_collector_of_a_root_of_its_own_gets_spans_with_the_token_of_the_hour(
     let address = collector.serve_https(&authority).await;
     let header = format!("authorization=@{}", token.display()).parse().unwrap();
     let (tracer, exporting) = started_as(&Otlp {
-        url: Some(format!("https://{address}").parse().unwrap()),
+        endpoint: Some(format!("https://{address}").parse().unwrap()),
         ca: Some(ca),
         headers: vec![header],
         ..Otlp::default()
@@ -319,7 +319,7 @@ async fn a_collector_of_another_root_gets_nothing() {
         assert_eq!(failure_reason(&way.connect().await.unwrap_err()), "unknown_issuer");
     }
 
-    let (tracer, exporting) = started_as(&Otlp { url: Some(url), ca: Some(other), ..Otlp::default() });
+    let (tracer, exporting) = started_as(&Otlp { endpoint: Some(url), ca: Some(other), ..Otlp::default() });
     tell(&tracer, 1);
     log.has("invalid peer certificate").await;
     exporting.finish(&CancellationToken::new()).await;
@@ -331,7 +331,7 @@ async fn headers_that_others_can_read_are_warned_of_once() {
     for (url, lines) in [("http://192.0.2.1", 1), ("http://127.0.0.1", 0)] {
         let (log, _logging) = Log::kept();
         let headers = vec!["authorization=hush".parse().unwrap()];
-        let otlp = Otlp { url: Some(url.parse().unwrap()), headers, ..Otlp::default() };
+        let otlp = Otlp { endpoint: Some(url.parse().unwrap()), headers, ..Otlp::default() };
         set_up(&otlp).unwrap();
         let text = log.text();
         assert_eq!(text.matches("WARN").count(), lines, "{text}");

@@ -73,10 +73,10 @@ pub(crate) fn run_here(args: &AgentArgs) -> anyhow::Result<()> {
 
 async fn serve(args: &AgentArgs, config: AgentConfig) -> anyhow::Result<()> {
     let filter = config.live.log.as_deref().unwrap_or(FILTER_DEFAULT);
-    let format = args.log.format.unwrap_or_default();
     let gauges = config.metrics.map(|_| Gauges::Lasting);
     let journal = Journal::default();
-    let telemetry = Telemetry::start(filter, format, gauges, &config.data_dir, Some(journal.clone()))?;
+    let telemetry =
+        Telemetry::start(filter, config.log_format, gauges, &config.data_dir, Some(journal.clone()))?;
     let signals = Signals::listen()?;
     limits::raise_open_files();
     limits::keep_memory_private();
@@ -190,10 +190,11 @@ fn follow_filter(mut live: watch::Receiver<Arc<Live>>, telemetry: Telemetry) -> 
 fn overrides(args: &AgentArgs) -> Overrides {
     Overrides {
         tunnels: args.tunnels.clone(),
-        profile: args.profile.clone(),
-        drain: args.drain.clone(),
+        raft_profile: args.raft_profile.clone(),
+        drain_timeout: args.drain_timeout.clone(),
         threads: args.threads.clone(),
         log: args.log.filter.clone(),
+        log_format: args.log.format.clone(),
         otlp: args.otlp.overrides(),
         pod: args.pod.clone(),
         ..site_overrides(&args.site)
@@ -204,13 +205,14 @@ fn overrides(args: &AgentArgs) -> Overrides {
 pub(crate) fn overrides_beside(site: &SiteArgs) -> Overrides {
     Overrides {
         tunnels: variable("WARREN_TUNNELS"),
-        profile: variable("WARREN_PROFILE"),
-        drain: variable("WARREN_DRAIN"),
+        raft_profile: variable("WARREN_RAFT_PROFILE"),
+        drain_timeout: variable("WARREN_DRAIN_TIMEOUT"),
         threads: variable("WARREN_THREADS"),
         log: variable("WARREN_LOG"),
+        log_format: variable("WARREN_LOG_FORMAT"),
         otlp: OtlpOverrides {
-            url: variable("WARREN_OTLP"),
-            sample: variable("WARREN_OTLP_SAMPLE"),
+            endpoint: variable("WARREN_OTLP_ENDPOINT"),
+            sample_ratio: variable("WARREN_OTLP_SAMPLE_RATIO"),
             ca: variable("WARREN_OTLP_CA").map(PathBuf::from),
             headers: Vec::new(),
             environment_headers: variable("WARREN_OTLP_HEADERS"),

@@ -7,7 +7,6 @@ use clap::Args;
 use warren_core::trace::OtlpOverrides;
 
 use super::variable;
-use crate::telemetry::LogFormat;
 
 mod keys;
 mod site;
@@ -101,8 +100,8 @@ pub(crate) struct GatewaySettings {
     #[arg(long, env = "WARREN_OPERATOR_KEY_FILE", value_name = "FILE")]
     pub(super) operator_key_file: Option<PathBuf>,
     /// How long sessions may finish when draining [default: 30s]
-    #[arg(long, env = "WARREN_DRAIN", value_name = "TIME")]
-    pub(super) drain: Option<String>,
+    #[arg(long, env = "WARREN_DRAIN_TIMEOUT", value_name = "TIME")]
+    pub(super) drain_timeout: Option<String>,
     /// Worker threads, 1 to 1024 [default: half of the CPUs]
     #[arg(long, env = "WARREN_THREADS", value_name = "N")]
     pub(super) threads: Option<String>,
@@ -137,11 +136,11 @@ pub(crate) struct AgentArgs {
     #[arg(long, env = "WARREN_TUNNELS", value_name = "N")]
     pub(super) tunnels: Option<String>,
     /// Timing of the group's log: lan, wan or slow-disk [default: lan]
-    #[arg(long, env = "WARREN_PROFILE", value_name = "PROFILE")]
-    pub(super) profile: Option<String>,
+    #[arg(long, env = "WARREN_RAFT_PROFILE", value_name = "PROFILE")]
+    pub(super) raft_profile: Option<String>,
     /// How long sessions may finish when draining [default: 30s]
-    #[arg(long, env = "WARREN_DRAIN", value_name = "TIME")]
-    pub(super) drain: Option<String>,
+    #[arg(long, env = "WARREN_DRAIN_TIMEOUT", value_name = "TIME")]
+    pub(super) drain_timeout: Option<String>,
     /// Worker threads, 1 to 1024 [default: half of the CPUs]
     #[arg(long, env = "WARREN_THREADS", value_name = "N")]
     pub(super) threads: Option<String>,
@@ -172,11 +171,11 @@ pub(crate) struct AgentArgs {
 #[derive(Debug, Args)]
 pub(crate) struct OtlpArgs {
     /// Collector that spans of sessions are exported to by OTLP over gRPC, http://HOST:PORT or https://HOST:PORT [default: none]
-    #[arg(long, env = "WARREN_OTLP", value_name = "URL")]
-    otlp: Option<String>,
+    #[arg(long, env = "WARREN_OTLP_ENDPOINT", value_name = "URL")]
+    otlp_endpoint: Option<String>,
     /// Share of the traces that is exported, 0 to 1; the same at gateways and agents [default: 1]
-    #[arg(long, env = "WARREN_OTLP_SAMPLE", value_name = "RATIO")]
-    otlp_sample: Option<String>,
+    #[arg(long, env = "WARREN_OTLP_SAMPLE_RATIO", value_name = "RATIO")]
+    otlp_sample_ratio: Option<String>,
     /// Root that vouches for a collector on https, PEM [default: the system's roots]
     #[arg(long, env = "WARREN_OTLP_CA", value_name = "FILE")]
     otlp_ca: Option<PathBuf>,
@@ -188,8 +187,8 @@ pub(crate) struct OtlpArgs {
 impl OtlpArgs {
     pub(super) fn overrides(&self) -> OtlpOverrides {
         OtlpOverrides {
-            url: self.otlp.clone(),
-            sample: self.otlp_sample.clone(),
+            endpoint: self.otlp_endpoint.clone(),
+            sample_ratio: self.otlp_sample_ratio.clone(),
             ca: self.otlp_ca.clone(),
             headers: self.otlp_header.clone(),
             // There is no flag for these headers, because other users can read command lines and clap would
@@ -206,6 +205,6 @@ pub(crate) struct LogArgs {
     #[arg(long = "log", env = "WARREN_LOG", value_name = "FILTER")]
     pub(super) filter: Option<String>,
     /// How log lines are written on stderr [default: text]
-    #[arg(long = "log-format", env = "WARREN_LOG_FORMAT", value_enum, value_name = "FORMAT")]
-    pub(super) format: Option<LogFormat>,
+    #[arg(long = "log-format", env = "WARREN_LOG_FORMAT", value_parser = ["text", "json"], value_name = "FORMAT")]
+    pub(super) format: Option<String>,
 }

@@ -6,7 +6,7 @@ use serde::Serialize;
 use tokio::sync::watch;
 use warren_gateway::{
     Gateway, GatewayConfig, Ready,
-    config::{LogFormat as FileLogFormat, Overrides, StoreLocation},
+    config::{Overrides, StoreLocation},
 };
 
 use super::{GatewayArgs, GatewaySettings, absolute, clear_ready, follow, not_ready_yet, observer};
@@ -18,7 +18,7 @@ use crate::{
     output::{self, Format},
     ready, runtime,
     signals::Signals,
-    telemetry::{Gauges, LogFormat, Telemetry},
+    telemetry::{Gauges, Telemetry},
 };
 
 mod carry;
@@ -59,12 +59,8 @@ async fn serve(args: &GatewayArgs, config: GatewayConfig, format: Format) -> any
     if keys::change(&args.keys, &config, format).await? {
         return Ok(());
     }
-    let log_format = match config.log.format {
-        FileLogFormat::Text => LogFormat::Text,
-        FileLogFormat::Json => LogFormat::Json,
-    };
     let gauges = config.metrics.map(|_| Gauges::Renewed);
-    let telemetry = Telemetry::start(&config.log.filter, log_format, gauges, &config.data_dir, None)?;
+    let telemetry = Telemetry::start(&config.log.filter, config.log.format, gauges, &config.data_dir, None)?;
     let signals = Signals::listen()?;
     limits::raise_open_files();
     limits::keep_memory_private();
@@ -138,10 +134,6 @@ fn no_password_in_flags(args: &GatewaySettings) -> Result<(), Failure> {
 /// The settings from flags and environment.
 pub(crate) fn overrides(args: &GatewaySettings) -> Result<Overrides, Failure> {
     no_password_in_flags(args)?;
-    let format = args.log.format.map(|format| match format {
-        LogFormat::Text => "text",
-        LogFormat::Json => "json",
-    });
     Ok(Overrides {
         data_dir: args.data_dir.clone(),
         listen: args.listen.clone(),
@@ -161,10 +153,10 @@ pub(crate) fn overrides(args: &GatewaySettings) -> Result<Overrides, Failure> {
         operator_key_file: args.operator_key_file.clone(),
         // There is no flag for the key, because everybody on the machine can read command lines.
         operator_key: secret("WARREN_OPERATOR_KEY"),
-        drain: args.drain.clone(),
+        drain_timeout: args.drain_timeout.clone(),
         threads: args.threads.clone(),
         log_filter: args.log.filter.clone(),
-        log_format: format.map(String::from),
+        log_format: args.log.format.clone(),
         otlp: args.otlp.overrides(),
     })
 }

@@ -1,3 +1,3 @@
 # refused: otlp
 gateways: [https://gateway.example.com]
-otlp: {url: "https://collector:4317", headersSecret: {name: collector, keys: {Authorization: token}}}
+otlp: {endpoint: "https://collector:4317", headersSecret: {name: collector, keys: {Authorization: token}}}

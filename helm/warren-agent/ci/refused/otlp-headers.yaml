@@ -1,3 +1,3 @@
 # refused: otlp.headersSecret needs a name and keys
 gateways: [https://gateway.example.com]
-otlp: {url: "https://collector:4317", headersSecret: {name: collector}}
+otlp: {endpoint: "https://collector:4317", headersSecret: {name: collector}}

@@ -1,3 +1,3 @@
 # refused: otlp
 gateways: [https://gateway.example.com]
-otlp: {url: "http://collector:4317", sample: 5}
+otlp: {endpoint: "http://collector:4317", sampleRatio: 5}

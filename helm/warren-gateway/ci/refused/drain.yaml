@@ -1,3 +1,3 @@
-# refused: drainSeconds
+# refused: drainTimeoutSeconds
 publicUrl: https://gateway.example.com
-drainSeconds: 30s
+drainTimeoutSeconds: 30s

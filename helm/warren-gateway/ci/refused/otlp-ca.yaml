@@ -1,3 +1,3 @@
-# refused: otlp.caSecret needs an otlp.url with https://
+# refused: otlp.caSecret needs an otlp.endpoint with https://
 publicUrl: https://gateway.example.com
-otlp: {url: "http://collector:4317", caSecret: {name: collector-ca}}
+otlp: {endpoint: "http://collector:4317", caSecret: {name: collector-ca}}

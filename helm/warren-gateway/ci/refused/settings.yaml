@@ -1,3 +1,3 @@
 # refused: listen
 publicUrl: https://gateway.example.com
-settings: {listen: "0.0.0.0:443"}
+config: {listen: "0.0.0.0:443"}

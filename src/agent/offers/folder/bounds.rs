@@ -14,23 +14,23 @@ const LOOK_EVERY: u64 = 1 << 20;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Bounds {
     /// The largest file that callers may write.
-    pub file_max: Option<u64>,
+    pub max_file_size: Option<u64>,
     /// What callers must leave free on the folder's disk.
-    pub keep_free: Option<u64>,
+    pub min_free_space: Option<u64>,
 }
 
 impl Bounds {
     /// Whether a file of this size may be written now. Waits for the disk.
     pub(super) fn admit(self, dir: &Dir, size: u64) -> io::Result<()> {
         self.admit_size(size)?;
-        match self.keep_free {
+        match self.min_free_space {
             Some(kept) if free(dir)? < kept.saturating_add(size) => Err(io::ErrorKind::StorageFull.into()),
             _ => Ok(()),
         }
     }
 
     fn admit_size(self, size: u64) -> io::Result<()> {
-        match self.file_max {
+        match self.max_file_size {
             Some(max) if size > max => Err(io::ErrorKind::FileTooLarge.into()),
             _ => Ok(()),
         }
@@ -55,7 +55,7 @@ impl Meter {
     pub(super) async fn take(&mut self, count: usize) -> io::Result<()> {
         self.written += count as u64;
         self.bounds.admit_size(self.written)?;
-        if self.bounds.keep_free.is_none() || self.written < self.look_at {
+        if self.bounds.min_free_space.is_none() || self.written < self.look_at {
             return Ok(());
         }
         self.look_at = self.written + LOOK_EVERY;

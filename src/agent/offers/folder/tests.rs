@@ -117,9 +117,10 @@ async fn no_way_to_write_leads_past_the_bounds() {
         assert_eq!(status(&free, "PUT", &part(number), &[], "123").await, 200);
     }
     let (_, parts) = ask(&free, "GET", &upload, "").await;
-    for (file_max, keep_free, by_dav, by_s3) in [(Some(5), None, 413, 400), (None, Some(u64::MAX), 507, 507)]
+    for (max_file_size, min_free_space, by_dav, by_s3) in
+        [(Some(5), None, 413, 400), (None, Some(u64::MAX), 507, 507)]
     {
-        let folder = Folder { bounds: Bounds { file_max, keep_free }, ..free.clone() };
+        let folder = Folder { bounds: Bounds { max_file_size, min_free_space }, ..free.clone() };
         for (method, path, headers, body, expected) in [
             ("PUT", "/new", &[][..], "123456", by_dav),
             ("PUT", "/new", &[("transfer-encoding", "chunked")], "123456", by_dav),
@@ -134,7 +135,8 @@ async fn no_way_to_write_leads_past_the_bounds() {
             assert!(!place.path().join("new").exists());
         }
     }
-    let full = Folder { bounds: Bounds { file_max: None, keep_free: Some(u64::MAX) }, ..free.clone() };
+    let full =
+        Folder { bounds: Bounds { max_file_size: None, min_free_space: Some(u64::MAX) }, ..free.clone() };
     for (method, path) in [
         ("MKCOL", "/new".to_owned()),
         ("PUT", format!("{key}/")),
@@ -144,7 +146,7 @@ async fn no_way_to_write_leads_past_the_bounds() {
         assert_eq!(status(&full, method, &path, &[], "").await, 507, "{path}");
         assert!(!place.path().join("new").exists());
     }
-    let enough = Folder { bounds: Bounds { file_max: Some(6), keep_free: Some(1) }, ..free };
+    let enough = Folder { bounds: Bounds { max_file_size: Some(6), min_free_space: Some(1) }, ..free };
     assert_eq!(status(&enough, "POST", &upload, &[], &parts).await, 200);
     assert_eq!(status(&enough, "PUT", "/new", &[], "123456").await, 204);
 }

@@ -11,13 +11,13 @@ fn what_is_dumped_reads_back() {
     let text = "notify:\n\
         - {name: ops, webhook: {url: 'https://h/x?y', secret_file: /s}}\n\
         - {name: chat, groups: [acme/site-1, site-2], webhook: {url_file: /u, format: slack}}\n\
-        - {name: night, customers: [acme], mail: {server: 'smtps://w@x.org@mail', password_file: /p, from: w@x, to: [a@x, b@x]}}\n\
-        - {name: plain, mail: {server: 'smtp://[::1]:25', tls: false, from: w@x, to: a@x}}\n";
+        - {name: night, customers: [acme], email: {server: 'smtps://w@x.org@mail', password_file: /p, from: w@x, to: [a@x, b@x]}}\n\
+        - {name: plain, email: {server: 'smtp://[::1]:25', tls: false, from: w@x, to: a@x}}\n";
     let receivers = parse(text).unwrap();
     let config = GatewayConfig { notify: receivers.clone(), ..GatewayConfig::default() };
     assert_eq!(parse(&config.dump()).unwrap(), receivers, "{}", config.dump());
     let Way::Mail(mail) = &receivers[2].way else { panic!() };
-    assert_eq!((mail.server.user.as_deref(), mail.server.host.as_str()), (Some("w@x.org"), "mail"));
+    assert_eq!((mail.server.user.as_deref(), mail.server.host.as_str()), (Some("w@x.org"), "email"));
     assert_eq!((mail.server.port, mail.server.tls), (465, MailTls::On));
 }
 
@@ -38,12 +38,12 @@ fn mistakes_are_told_with_their_place_and_without_secrets() {
         ("{name: a, webhook: {}}", "needs a URL"),
         ("{name: a, webhook: {url: 'https://h', format: xml}}", "cloudevents or slack"),
         ("{name: a, webhook: {url: 'https://h', secret_fil: x}}", "did you mean `secret_file`"),
-        ("{name: a, mail: {server: 'smtps://u:hush@h', from: a@b, to: a@b}}", "belongs in password_file"),
-        ("{name: a, mail: {server: 'smtps://u@h', from: a@b, to: a@b}}", "needs a password"),
-        ("{name: a, mail: {server: 'smtps://h', from: a@b}}", "notify[0].mail.to"),
-        ("{name: a, mail: {server: 'smtps://h', from: 'a <a@b>', to: a@b}}", "not a mail address"),
+        ("{name: a, email: {server: 'smtps://u:hush@h', from: a@b, to: a@b}}", "belongs in password_file"),
+        ("{name: a, email: {server: 'smtps://u@h', from: a@b, to: a@b}}", "needs a password"),
+        ("{name: a, email: {server: 'smtps://h', from: a@b}}", "notify[0].email.to"),
+        ("{name: a, email: {server: 'smtps://h', from: 'a <a@b>', to: a@b}}", "not a mail address"),
         (
-            "{name: a, mail: {server: 'smtp://u@h', tls: false, password_file: p, from: a@b, to: a@b}}",
+            "{name: a, email: {server: 'smtp://u@h', tls: false, password_file: p, from: a@b, to: a@b}}",
             "could read the password",
         ),
         ("{name: a, ca: /no/such, webhook: {url: 'https://h'}}", "notify[0].ca"),

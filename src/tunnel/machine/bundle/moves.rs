@@ -37,8 +37,8 @@ impl Bundle {
         self.news.ended(key, epoch);
         let other = self.best(now);
         let wait = match self.role {
-            Role::Gateway => self.config.resume_within,
-            Role::Agent => self.config.resume_within + AGENT_GRACE,
+            Role::Gateway => self.config.resume_timeout,
+            Role::Agent => self.config.resume_timeout + AGENT_GRACE,
         };
         for (id, entry) in kept {
             self.homes.remove(&id);
@@ -84,7 +84,7 @@ impl Bundle {
 
     /// Ends every suspect tunnel, if there is one that is alive.
     pub(super) fn give_up_suspects(&mut self, now: Instant) {
-        if self.config.resume_within.is_zero() || self.best(now).is_none() {
+        if self.config.resume_timeout.is_zero() || self.best(now).is_none() {
             return;
         }
         let suspect = |(key, tunnel): (&TunnelKey, &Tunnel)| {

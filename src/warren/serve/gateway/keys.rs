@@ -52,7 +52,7 @@ struct Shown {
     stage: &'static str,
     /// What happens next.
     next: &'static str,
-    behind: Vec<ShownBehind>,
+    pending_agents: Vec<ShownBehind>,
 }
 
 #[derive(Debug, Serialize)]
@@ -66,9 +66,9 @@ struct ShownBehind {
 impl From<Rotation> for Shown {
     fn from(Rotation { stage, behind }: Rotation) -> Self {
         let (stage, next) = match (stage, behind.is_empty()) {
-            (Stage::Settled, _) => ("settled", "there is one root"),
+            (Stage::Settled, _) => ("idle", "there is one root"),
             (Stage::Spreading, _) => {
-                ("spreading", "agents learn the new root when they renew; once all have, it signs")
+                ("distributing", "agents learn the new root when they renew; once all have, it signs")
             }
             (Stage::Signing, false) => {
                 ("signing", "agents get certificates of the new root when they renew; then finish")
@@ -81,7 +81,7 @@ impl From<Rotation> for Shown {
             group: behind.group.to_string(),
             certificate_expires: Moment::from_seconds(behind.certificate_expires_s),
         };
-        Self { stage, next, behind: behind.into_iter().map(shown).collect() }
+        Self { stage, next, pending_agents: behind.into_iter().map(shown).collect() }
     }
 }
 
@@ -89,8 +89,8 @@ impl View for Shown {
     fn page(&self, page: &mut Page) {
         page.field("stage", self.stage);
         page.field("next", self.next);
-        if !self.behind.is_empty() {
-            let rows = self.behind.iter().map(|behind| {
+        if !self.pending_agents.is_empty() {
+            let rows = self.pending_agents.iter().map(|behind| {
                 let ends = behind.certificate_expires.ago();
                 vec![behind.agent.clone(), behind.name.clone(), behind.group.clone(), ends]
             });

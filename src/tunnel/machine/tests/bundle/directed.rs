@@ -331,7 +331,7 @@ fn sessions_go_on_after_a_close_whose_reason_only_a_later_version_knows() {
 
 #[test]
 fn without_resume_sessions_end_with_their_tunnel() {
-    let config = || Config { resume_within: Duration::ZERO, ..Config::default() };
+    let config = || Config { resume_timeout: Duration::ZERO, ..Config::default() };
     let mut net = Net::plain(config(), config());
     let (line, _) = (net.connect(0), net.connect(1));
     net.open_whole(line, 1);

@@ -132,7 +132,7 @@ impl World {
     /// No tunnel was good for as long as a session waits on that side, less the time to notice it.
     fn has_waited(&self, side: usize) -> bool {
         let config = &self.net.hosts[side].config;
-        let wait = config.resume_within + if side == AGENT { AGENT_GRACE } else { Duration::ZERO };
+        let wait = config.resume_timeout + if side == AGENT { AGENT_GRACE } else { Duration::ZERO };
         let noticed = config.dead_after;
         self.good_at.is_none_or(|at| self.net.now + noticed >= at + wait)
     }
