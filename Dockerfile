@@ -1,9 +1,9 @@
-# The one image: the program alone, for gateways, agents and the command line. docs/containers.md says how to run it.
+# A minimal image with the warren binary, for gateways, agents and the CLI. See docs/containers.md.
 #
 #   docker build --tag warren .
-#   docker build --tag warren --build-arg PROGRAM=prebuilt .    with what packaging/image/prebuild has put into target/image
+#   docker build --tag warren --build-arg PROGRAM=prebuilt .    (uses the output of packaging/image/prebuild in target/image)
 #
-# It is built for the machine's own architecture, amd64 or arm64; --platform takes another one where that can run.
+# The image is built for the host architecture (amd64 or arm64). Building for another --platform requires emulation.
 ARG RUST=rust:1.95-bookworm
 ARG PROGRAM=built
 
@@ -23,10 +23,10 @@ COPY --from=program /image/ /
 COPY packaging/image/etc/ /etc/
 ENV PATH=/usr/bin TMPDIR=/var/lib/warren WARREN_METRICS=127.0.0.1:9100
 USER 65532:65532
-# Made as that user, so that a new volume is that user's, too.
+# Created after USER, so that new volumes are owned by that user.
 WORKDIR /var/lib/warren
 VOLUME /var/lib/warren
-# The gateway; the other members of an agent.
+# 443: gateway. 7400: traffic between the agents in a group.
 EXPOSE 443 7400
 HEALTHCHECK --interval=10s --timeout=5s --start-period=30s CMD ["warren", "probe"]
 ENTRYPOINT ["warren"]

@@ -1,4 +1,4 @@
-# A gateway, the three agents of a site, and a database that only they reach. docs/containers.md has the commands.
+# A gateway, three agents, and a database that only the agents can reach. See docs/containers.md for instructions.
 
 x-warren: &warren
   image: ${WARREN_IMAGE:-warren}
@@ -7,7 +7,7 @@ x-warren: &warren
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   restart: unless-stopped
-  # The drain time, and a little.
+  # The drain timeout (30s) plus a margin.
   stop_grace_period: 45s
 
 x-agent: &agent
@@ -31,13 +31,13 @@ services:
       WARREN_LISTEN: 0.0.0.0:8443
       WARREN_PUBLIC_URL: https://gateway:8443
       WARREN_INGRESS_HOST: 0.0.0.0
-      # For the command line in this container.
+      # Credentials for running the CLI in this container.
       WARREN_API: https://localhost:8443
       WARREN_TOKEN: "@/var/lib/warren/gateway/admin.token"
       WARREN_CA: /var/lib/warren/gateway/ca.pem
     volumes: ["gateway:/var/lib/warren"]
     networks: [cloud]
-    # Where callers reach the database.
+    # The endpoint that callers use to reach the database.
     ports: ["127.0.0.1:15432:15432"]
 
   agent-1:
@@ -60,7 +60,7 @@ services:
 
 networks:
   cloud: {}
-  # Nothing gets in or out of here but through the agents.
+  # An isolated network, reachable only through the agents.
   site: {internal: true}
 
 volumes:
@@ -69,7 +69,7 @@ volumes:
   agent-2: {}
   agent-3: {}
 
-# Made by the gateway, for the first start of the agents.
+# Create these files with the gateway's CLI before you start the agents.
 secrets:
   ca: {file: ca.pem}
   token: {file: site-1.jwt}

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: warren-agent
-description: A group of Warren agents, through which callers reach what stands behind this cluster's firewall
+description: A highly available group of Warren agents that connects private services to a Warren gateway
 type: application
 version: 0.1.0
 appVersion: 0.1.0

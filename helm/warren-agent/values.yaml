@@ -1,73 +1,74 @@
-# What is not said here stands in the settings of the agent: docs/settings.md. values.schema.json refuses what makes no sense.
+# Default values for warren-agent. They are validated against values.schema.json.
 
-# Needed: where the gateway is, such as [https://gateway.example.com]. Tunnels are spread over several.
+# Required. Gateway URLs, such as [https://gateway.example.com]. Tunnels are spread across all of them.
 gateways: []
 
 image:
   repository: warren
-  # The chart's appVersion when empty.
+  # Defaults to the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# Members of the group in this cluster. Three survive the loss of one, five of two; at most five have a vote.
+# Number of agents. Three keep quorum after one failure, and five after two. At most five are Raft voters.
 replicas: 3
 
-# A replica that is scaled away drains and leaves the group, which then does not count on it any more. For this its pod may get
-# its own StatefulSet from Kubernetes, and nothing else. When false, the group counts it until somebody revokes it.
+# If true, agents removed by a scale-down leave the group. This grants the pods read access to their own StatefulSet.
+# If false, they remain in the group until you revoke them.
 leaveOnScaleDown: true
 
-# The registration token, one for all replicas. A pod needs it at its first start, and again after it had left.
+# Registration token, shared by all replicas. A pod needs it on first start, and again if it has left the group.
 token:
-  # helm install --set-file token.value=site-1.jwt makes a Secret of it.
+  # The token itself, which the chart stores in a Secret: --set-file token.value=site-1.jwt
   value: ""
-  # Or a Secret that is there, and its key.
+  # Alternatively, the name and key of an existing Secret.
   secret: ""
   key: token
 
-# A Secret with the site's key (`warren site-key new`), which opens the secrets that `warren secrets set` stores. The same for all agents of the
-# site, also outside of this release. The chart makes none: tools that render it anew each time would replace the key, and lose every secret.
+# Existing Secret with the site key (from `warren site-key new`), which decrypts the group's secrets.
+# Use the same key for every agent at the site. The chart does not generate one, because re-rendering would replace it.
 siteKey: {secret: "", key: site-key}
 
-# The root that vouches for the gateway (`warren ca` prints it). With none of these, the roots that everybody trusts.
+# CA certificate for verifying the gateway (from `warren ca`). Defaults to the system trust store.
 ca:
-  # helm install --set-file ca.pem=ca.pem
+  # The certificate itself: --set-file ca.pem=ca.pem
   pem: ""
-  # Or a ConfigMap or a Secret that is there, and its key.
+  # Alternatively, the name and key of an existing ConfigMap or Secret.
   configMap: ""
   secret: ""
   key: ca.pem
 
-# A member's identity and its part of the group's log. Who loses it enrols anew under another id.
+# Volume for each agent's identity and Raft log. An agent that loses its volume enrolls again with a new ID.
 persistence:
   size: 1Gi
-  # The cluster's default when empty. Local disks are best: each change is synced to disk before it counts.
+  # Defaults to the cluster's default StorageClass. Prefer local disks, because every config change is synced to disk.
   storageClass: ""
-  # What becomes of a replica's claim when `replicas` falls, and on uninstall.
+  # PersistentVolumeClaim retention policy on scale-down and on uninstall: Retain or Delete.
   whenScaled: Retain
   whenDeleted: Retain
 
-# Seconds that sessions may take to finish when a pod ends.
+# How long a terminating pod waits for open sessions to finish.
 drainTimeoutSeconds: 30
 
-# Keys of the agent's file that have no value of their own here, such as `egress: {deny: [10.20.99.0/24]}`.
+# Additional settings for the agent's config file, such as `egress: {deny: [10.20.99.0/24]}`.
+# See docs/reference/configuration.md.
 config:
   log: {filter: info, format: json}
 
-# For IPv6: "[::]".
+# Address to listen on. Use "[::]" for IPv6.
 bindAddress: 0.0.0.0
-# Members tell each other their names in this domain.
+# Cluster DNS domain, used in the addresses that agents advertise to each other.
 clusterDomain: cluster.local
 
-# For proxies, further roots and the like: environment, volumes of the pod, and where the agent sees them.
+# Extra environment variables and volumes, for example for a proxy or additional CA certificates.
 extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []
 
-# Replicas on different nodes: prefer, or require. Zones are always preferred.
+# Whether running replicas on different nodes is `preferred` or `required`. Spreading across zones is always best effort.
 podAntiAffinity: preferred
 
-# One at a time, so that a group of three keeps its majority.
+# Evicting one pod at a time preserves quorum in a group of three.
 podDisruptionBudget:
   enabled: true
   maxUnavailable: 1
@@ -77,44 +78,43 @@ resources:
   limits: {memory: 512Mi}
 
 metrics:
-  # These two need the Prometheus operator's kinds in the cluster.
+  # serviceMonitor and alerts require the Prometheus Operator CRDs.
   serviceMonitor:
     enabled: false
     interval: 15s
     labels: {}
-  # The rules of docs/alerts.md, for gateways and groups alike: enough from one of the charts where both share a Prometheus.
+  # Alert rules for both gateways and agents. If the charts share a Prometheus, enable them in only one chart.
   alerts:
     enabled: false
     labels: {}
-  # The same for dashboards: a ConfigMap for each, found by Grafana's sidecar by this label.
+  # Creates one ConfigMap per dashboard. The Grafana sidecar discovers them by these labels.
   dashboards:
     enabled: false
     labels: {grafana_dashboard: "1"}
 
-# Traces of sessions, exported to a collector by OTLP over gRPC when there is one.
+# Exports session traces to an OpenTelemetry collector using OTLP/gRPC.
 otlp:
-  # Such as http://collector.monitoring:4317, or https:// with a certificate that everybody trusts, or that caSecret vouches for. networkPolicy.egress must allow it.
+  # Collector URL, such as http://collector.monitoring:4317. Empty disables tracing. networkPolicy.egress must allow it.
   endpoint: ""
-  # Share of the traces, 0 to 1; the same at gateways and agents.
+  # Fraction of traces to export, 0 to 1. Use the same value on gateways and agents.
   sampleRatio: 1
-  # A Secret that is there, and its key with the root of a collector on https://, PEM. Without one, the roots that everybody trusts.
+  # Existing Secret with the CA certificate (PEM) of an HTTPS collector. Defaults to the system trust store.
   caSecret: {name: "", key: ca.pem}
-  # A Secret that is there, and for each header that the collector wants its key with the value, such as {authorization: token}.
+  # Existing Secret with header values. `keys` maps header names to Secret keys, such as {authorization: token}.
   headersSecret: {name: "", keys: {}}
 
-# Who may connect: members to members, and monitoring. Agents dial out, so nobody else has to.
+# Allows inbound traffic only from the other agents and from monitoring. Agents connect outbound to the gateway.
 networkPolicy:
   enabled: true
-  # Peers that may read metrics, which name groups and members: where Prometheus runs, such as
+  # NetworkPolicy peers that can scrape metrics. If empty, only the `helm test` pod can. Example:
   # - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}
-  # Nobody when empty, but for the pod of `helm test`.
   monitoring: []
-  # Rules for what agents may dial, as a NetworkPolicy has them: the gateway, the targets, and for leaveOnScaleDown the API
-  # of Kubernetes. Everything when empty; DNS and the other members are always allowed.
+  # NetworkPolicy egress rules. If empty, all egress is allowed. Otherwise, they must cover the gateway, the targets
+  # and (for leaveOnScaleDown) the Kubernetes API. DNS and the other agents are always allowed.
   egress: []
 
 serviceAccount:
-  # The namespace's default account when false, which then may get the StatefulSet, too.
+  # If false, the namespace's default ServiceAccount is used and is granted read access to the StatefulSet.
   create: true
   annotations: {}
 
@@ -122,7 +122,7 @@ podAnnotations: {}
 podLabels: {}
 nodeSelector: {}
 tolerations: []
-# Replaces what `podAntiAffinity` says.
+# Overrides podAntiAffinity.
 affinity: {}
 priorityClassName: ""
 nameOverride: ""

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: warren-gateway
-description: Warren's gateway, where callers reach what stands behind a firewall
+description: The Warren gateway, which gives callers access to private services through on-prem agents
 type: application
 version: 0.1.0
 appVersion: 0.1.0

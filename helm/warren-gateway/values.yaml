@@ -1,100 +1,104 @@
-# What is not said here stands in the settings of the gateway: docs/settings.md. values.schema.json refuses what makes no sense.
+# Default values for warren-gateway. They are validated against values.schema.json.
 
-# Where agents and people reach the gateway, such as https://gateway.example.com. Needed: its host goes into the certificate.
+# Required. URL that agents and users connect to, such as https://gateway.example.com.
+# Its hostname is included in the gateway's certificate.
 publicUrl: ""
 
 image:
   repository: warren
-  # The chart's appVersion when empty.
+  # Defaults to the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# Several share a PostgreSQL database. With SQLite one; 0 while the store is mended.
+# More than one replica requires PostgreSQL. Set to 0 for store maintenance.
 replicas: 1
 
-# In place of `replicas`: as many as keep a pod's share of the load at these values. Needs PostgreSQL, and the cluster a metrics server.
+# Replaces `replicas` with a HorizontalPodAutoscaler that targets this average usage per pod.
+# Requires PostgreSQL and metrics-server.
 autoscaling:
   enabled: false
   minReplicas: 2
   maxReplicas: 6
   cpu: "1"
-  # Not looked at when empty.
+  # Ignored if empty.
   memory: ""
-  # Seconds that the load must have been low; then one pod goes, and after as long the next: what does not finish within
-  # drainTimeoutSeconds is cut.
+  # How long the load must stay low before a pod is removed, and the minimum interval between removals.
+  # Sessions that outlast drainTimeoutSeconds on a removed pod are closed.
   scaleDownDelaySeconds: 600
 
-# Of several replicas, how many a drain of nodes may take at a time.
+# Limits how many replicas can be evicted at once. Applies only with multiple replicas.
 podDisruptionBudget:
   enabled: true
   maxUnavailable: 1
 
 store:
-  # sqlite: a file on a volume. postgres: a database elsewhere; an upgrade then brings the new pod up before the old one goes.
+  # sqlite (a file on a volume) or postgres (an external database, which allows rolling upgrades).
   type: sqlite
   postgres:
-    # postgres://USER@HOST:PORT/DATABASE, without a password; sslrootcert=/etc/warren/store/ca.pem names the CA given below.
+    # postgres://USER@HOST:PORT/DATABASE, without a password. To use caSecret, add ?sslrootcert=/etc/warren/store/ca.pem.
     url: ""
-    # Secret with the password.
+    # Existing Secret with the database password.
     passwordSecret: ""
     passwordKey: password
-    # Secret whose key ca.pem is the CA of the database, if it is none that everybody trusts.
+    # Existing Secret with the database's CA certificate in the key ca.pem. Needed only for a private CA.
     caSecret: ""
 
-# Secret with the key that seals what is secret in the store. Needed with postgres; with sqlite, one is made on the volume.
+# Existing Secret with the key that encrypts secrets at rest. Required with PostgreSQL.
+# With SQLite, a key is generated on the volume by default.
 operatorKey:
   secret: ""
   key: operator-key
 
-# The volume of sqlite.
+# Volume for the SQLite store.
 persistence:
   size: 1Gi
-  # The cluster's default when empty.
+  # Defaults to the cluster's default StorageClass.
   storageClass: ""
-  # A claim that is there already.
+  # Use this PersistentVolumeClaim instead of creating one.
   existingClaim: ""
-  # Whether `helm uninstall` leaves the claim. Without the store, every agent must enrol anew.
+  # Keep the claim after `helm uninstall`. If the store is lost, every agent must enroll again.
   keep: true
 
-# Seconds that sessions may take to finish when a pod ends.
+# How long a terminating pod waits for open sessions to finish.
 drainTimeoutSeconds: 30
-# Seconds that a pod that is to end still serves, while word of it gets around.
+# How long a terminating pod keeps accepting connections while it is removed from Service endpoints.
 shutdownDelaySeconds: 5
 
-# Keys of the gateway's file that have no value of their own here, such as `limits: {sessions: 20000}`.
+# Additional settings for the gateway's config file, such as `limits: {sessions: 20000}`.
+# See docs/reference/configuration.md.
 config:
   log: {filter: info, format: json}
 
-# Where the first address of a pod is one of IPv6: "[::]".
+# Address to listen on. Use "[::]" if the primary pod IP is IPv6.
 bindAddress: 0.0.0.0
 
-# Where agents, and the command line, reach the gateway. TLS ends in the gateway and nowhere before.
+# Service for agents and the CLI. The gateway terminates TLS, so the load balancer must pass it through.
 service:
   type: LoadBalancer
   port: 443
   annotations: {}
-  # Local keeps the address of who connects, by which the gateway limits strangers.
+  # Local preserves client IP addresses, which the gateway uses to rate-limit unauthenticated clients.
   externalTrafficPolicy: ""
   loadBalancerSourceRanges: []
 
-# The same through an ingress controller that passes TLS through, such as nginx with --enable-ssl-passthrough.
+# Requires an ingress controller with TLS passthrough, such as ingress-nginx with --enable-ssl-passthrough.
 ingress:
   enabled: false
   className: ""
-  # That of publicUrl when empty.
+  # Defaults to the hostname of publicUrl.
   host: ""
   annotations:
     nginx.ingress.kubernetes.io/ssl-passthrough: "true"
 
-# Where callers reach resources.
+# Ports and Services through which callers reach resources.
 callers:
-  # Ports for resources that name none.
+  # Port range for resources that do not specify a port.
   firstPort: 20000
   lastPort: 20999
-  # A service for each resource that is to have a name in the cluster:
+  # Services to create for resources. Each entry can also set `type` and `annotations`.
+  # For example, for `warren resources create db --listen 0.0.0.0:15432 ...`:
   # - {name: db, port: 5432, targetPort: 15432}
-  # goes with `warren resources create db --listen 0.0.0.0:15432 …`; `type` and `annotations` may be given.
   services: []
 
 resources:
@@ -102,55 +106,55 @@ resources:
   limits: {memory: 2Gi}
 
 metrics:
-  # These two need the Prometheus operator's kinds in the cluster.
+  # serviceMonitor and alerts require the Prometheus Operator CRDs.
   serviceMonitor:
     enabled: false
     interval: 15s
     labels: {}
-  # The rules of docs/alerts.md, for gateways and groups alike: enough from one of the charts where both share a Prometheus.
+  # Alert rules for both gateways and agents. If the charts share a Prometheus, enable them in only one chart.
   alerts:
     enabled: false
     labels: {}
-  # The same for dashboards: a ConfigMap for each, found by Grafana's sidecar by this label.
+  # Creates one ConfigMap per dashboard. The Grafana sidecar discovers them by these labels.
   dashboards:
     enabled: false
     labels: {grafana_dashboard: "1"}
 
-# A Secret of the type kubernetes.io/tls, such as cert-manager makes: the certificate for callers that do not trust the gateway's own root.
+# Existing kubernetes.io/tls Secret (for example, from cert-manager) with a certificate for callers
+# that do not trust the gateway's CA.
 callerCertificate: {secret: ""}
 
-# A Secret whose keys become files in /etc/warren/notify: what receivers of notifications need, such as a webhook's secret. The receivers
-# themselves stand in `config.notify`.
+# Existing Secret to mount at /etc/warren/notify, for webhook secrets and SMTP passwords used in `config.notify`.
 notify: {secret: ""}
 
-# A Secret with files for the company's login, such as its client's secret. They are in /etc/warren/oidc, which `config.oidc` can name.
+# Existing Secret to mount at /etc/warren/oidc, for the SSO client secret and CA certificate used in `config.oidc`.
 oidc: {secret: ""}
 
-# Traces of sessions, exported to a collector by OTLP over gRPC when there is one.
+# Exports session traces to an OpenTelemetry collector using OTLP/gRPC.
 otlp:
-  # Such as http://collector.monitoring:4317, or https:// with a certificate that everybody trusts, or that caSecret vouches for.
+  # Collector URL, such as http://collector.monitoring:4317. Empty disables tracing.
   endpoint: ""
-  # Share of the traces, 0 to 1; the same at gateways and agents.
+  # Fraction of traces to export, 0 to 1. Use the same value on gateways and agents.
   sampleRatio: 1
-  # A Secret that is there, and its key with the root of a collector on https://, PEM. Without one, the roots that everybody trusts.
+  # Existing Secret with the CA certificate (PEM) of an HTTPS collector. Defaults to the system trust store.
   caSecret: {name: "", key: ca.pem}
-  # A Secret that is there, and for each header that the collector wants its key with the value, such as {authorization: token}.
+  # Existing Secret with header values. `keys` maps header names to Secret keys, such as {authorization: token}.
   headersSecret: {name: "", keys: {}}
 
-# Who may connect. Everybody may reach the gateway's port; it takes mutual TLS or a token to get further.
+# Restricts inbound traffic. The gateway's main port stays open to all sources and is protected by mTLS and tokens.
 networkPolicy:
   enabled: true
-  # Peers that may use resources: whoever connects to a resource's port uses it. This namespace, unless said otherwise; nobody
-  # when empty. Callers from outside the cluster are an address: - ipBlock: {cidr: 10.0.0.0/8}
+  # NetworkPolicy peers that can connect to resource ports. Defaults to this namespace; an empty list blocks all callers.
+  # Plain TCP resources have no other authentication. For callers outside the cluster, use an ipBlock:
+  # - ipBlock: {cidr: 10.0.0.0/8}
   callers:
     - podSelector: {}
-  # Peers that may read metrics, which name groups and members: where Prometheus runs, such as
+  # NetworkPolicy peers that can scrape metrics. If empty, only the `helm test` pod can. Example:
   # - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}
-  # Nobody when empty, but for the pod of `helm test`.
   monitoring: []
 
 serviceAccount:
-  # The namespace's default account when false. No token is mounted either way: the gateway asks nothing of Kubernetes.
+  # If false, the namespace's default ServiceAccount is used. The gateway never mounts a Kubernetes API token.
   create: true
   annotations: {}
 

@@ -72,31 +72,31 @@ seccompProfile:
 {{/* Rules between values, in words; types and forms stand in values.schema.json. */}}
 {{- define "warren-agent.check" -}}
 {{- if not .Values.gateways }}
-{{- fail "gateways is needed: where the gateway is, such as [https://gateway.example.com]" }}
+{{- fail "gateways is required: set it to a list of gateway URLs, such as [https://gateway.example.com]" }}
 {{- end }}
 {{- if and .Values.token.value .Values.token.secret }}
-{{- fail "token.value and token.secret are both given: one of them" }}
+{{- fail "set only one of token.value and token.secret" }}
 {{- end }}
 {{- with .Values.ca }}
 {{- if gt (len (compact (list .pem .configMap .secret))) 1 }}
-{{- fail "of ca.pem, ca.configMap and ca.secret, only one can be given" }}
+{{- fail "set only one of ca.pem, ca.configMap and ca.secret" }}
 {{- end }}
 {{- end }}
 {{- if and .Values.metrics.serviceMonitor.enabled .Values.networkPolicy.enabled (not .Values.networkPolicy.monitoring) }}
-{{- fail "metrics.serviceMonitor needs networkPolicy.monitoring: where Prometheus runs, or it is shut out" }}
+{{- fail "metrics.serviceMonitor requires networkPolicy.monitoring; otherwise the NetworkPolicy blocks Prometheus" }}
 {{- end }}
 {{- with .Values.otlp }}
 {{- if and (or (.caSecret).name (.headersSecret).name) (not .endpoint) }}
-{{- fail "otlp.caSecret and otlp.headersSecret need otlp.endpoint: the collector that they are for" }}
+{{- fail "otlp.caSecret and otlp.headersSecret require otlp.endpoint" }}
 {{- end }}
 {{- if and (.caSecret).name (not (hasPrefix "https://" .endpoint)) }}
-{{- fail "otlp.caSecret needs an otlp.endpoint with https://" }}
+{{- fail "otlp.caSecret requires an https:// otlp.endpoint" }}
 {{- end }}
 {{- if ne (empty (.headersSecret).name) (empty (.headersSecret).keys) }}
-{{- fail "otlp.headersSecret needs a name and keys: which headers there are, and which key of the Secret holds the value of each" }}
+{{- fail "otlp.headersSecret requires both name and keys (a map from header names to Secret keys)" }}
 {{- end }}
 {{- end }}
 {{- if and (gt (int .Values.replicas) 2) (gt (int .Values.podDisruptionBudget.maxUnavailable) (div (sub (min (int .Values.replicas) 5) 1) 2 | int)) .Values.podDisruptionBudget.enabled }}
-{{- fail (printf "podDisruptionBudget.maxUnavailable: %d of %d replicas may be taken away at once, and the group loses its majority" (int .Values.podDisruptionBudget.maxUnavailable) (int .Values.replicas)) }}
+{{- fail (printf "podDisruptionBudget.maxUnavailable: evicting %d of %d replicas at once would lose quorum" (int .Values.podDisruptionBudget.maxUnavailable) (int .Values.replicas)) }}
 {{- end }}
 {{- end }}

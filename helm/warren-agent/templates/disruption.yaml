@@ -8,7 +8,7 @@ metadata:
     {{- include "warren-agent.labels" $ | nindent 4 }}
 spec:
   maxUnavailable: {{ .maxUnavailable }}
-  # A member that is not ready may be needed for the majority all the same.
+  # An agent that is not ready may still be needed for quorum.
   unhealthyPodEvictionPolicy: IfHealthyBudget
   selector:
     matchLabels:

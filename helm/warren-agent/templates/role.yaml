@@ -1,5 +1,5 @@
 {{- if .Values.leaveOnScaleDown }}
-# A pod that ends asks how many its StatefulSet wants.
+# A terminating pod reads its StatefulSet's replica count to detect a scale-down.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:

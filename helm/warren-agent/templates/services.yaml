@@ -7,7 +7,7 @@ metadata:
     app.kubernetes.io/component: peers
 spec:
   clusterIP: None
-  # Members find each other before they are ready: they need each other to become so.
+  # Agents must resolve each other before they can become ready.
   publishNotReadyAddresses: true
   ports:
     - {name: peers, port: 7400, targetPort: peers}

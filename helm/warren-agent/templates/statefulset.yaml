@@ -8,11 +8,11 @@ metadata:
 spec:
   replicas: {{ .Values.replicas }}
   serviceName: {{ include "warren-agent.peers" . }}
-  # Members need each other to come up, so none waits for the one before. Updates go one by one all the same.
+  # Agents need a quorum to start, so pods are created in parallel. Updates still roll one pod at a time.
   podManagementPolicy: Parallel
   updateStrategy:
     type: RollingUpdate
-  # A member catches up before the next one is taken.
+  # Gives each agent time to catch up before the next one is replaced.
   minReadySeconds: 10
   persistentVolumeClaimRetentionPolicy:
     whenScaled: {{ .Values.persistence.whenScaled }}
@@ -36,9 +36,9 @@ spec:
     spec:
       serviceAccountName: {{ include "warren-agent.serviceAccount" . }}
       automountServiceAccountToken: false
-      # Variables that Kubernetes makes of services are named WARREN_… where a service is.
+      # Service link variables can collide with Warren's own WARREN_* variables.
       enableServiceLinks: false
-      # SIGTERM drains; nobody is sent here but by a gateway, which hears of it first, so nothing has to happen before.
+      # No preStop hook is needed: on SIGTERM, the agent notifies the gateway and drains.
       terminationGracePeriodSeconds: {{ add .Values.drainTimeoutSeconds (ternary 30 15 .Values.leaveOnScaleDown) }}
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ . }}
@@ -52,7 +52,7 @@ spec:
       securityContext:
         {{- include "warren-agent.confinedPod" . | nindent 8 }}
         fsGroup: 65532
-        # Otherwise each start opens the keys on the volume to the group, and the agent refuses such keys.
+        # Otherwise every mount makes the key files group-readable, and Warren refuses to load them.
         fsGroupChangePolicy: OnRootMismatch
       containers:
         - name: agent
@@ -65,10 +65,10 @@ spec:
                 fieldRef: {fieldPath: metadata.name}
             - {name: WARREN_URL, value: {{ join "," .Values.gateways | quote }}}
             - {name: WARREN_CONFIG, value: /etc/warren/agent.yaml}
-            # Below the volume's root, whose mode is the volume's business.
+            # A subdirectory, because Warren does not control the permissions of the volume root.
             - {name: WARREN_DATA_DIR, value: /var/lib/warren/agent}
             - {name: WARREN_PEER_LISTEN, value: "{{ .Values.bindAddress }}:7400"}
-            # A name, since the address is another one after each start.
+            # A DNS name, because the pod IP changes on restart.
             - {name: WARREN_PEER_ADVERTISE, value: "$(NAME).{{ include "warren-agent.peers" . }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}:7400"}
             - {name: WARREN_METRICS, value: "{{ .Values.bindAddress }}:9100"}
             - {name: WARREN_DRAIN_TIMEOUT, value: "{{ .Values.drainTimeoutSeconds }}s"}
@@ -92,7 +92,7 @@ spec:
             - {name: WARREN_OTLP_CA, value: /etc/warren/otlp/ca.pem}
             {{- end }}
             {{- if (.headersSecret).name }}
-            # By their files, where a token that is replaced counts without a restart.
+            # Header values are read from files, so a rotated token takes effect without a restart.
             - name: WARREN_OTLP_HEADERS
               value: "{{ range $index, $name := keys (.headersSecret).keys | sortAlpha }}{{ if $index }},{{ end }}{{ $name }}=@/etc/warren/otlp/headers/{{ $name }}{{ end }}"
             {{- end }}
@@ -155,7 +155,7 @@ spec:
           secret:
             secretName: {{ include "warren-agent.tokenSecret" . }}
             items: [{key: {{ .Values.token.key }}, path: token}]
-            # It may be deleted once all have enrolled.
+            # The Secret can be deleted after all agents have enrolled.
             optional: true
         {{- end }}
         {{- with .Values.ca }}
@@ -172,7 +172,7 @@ spec:
         {{- end }}
         {{- end }}
         {{- if .Values.leaveOnScaleDown }}
-        # In the agent's container only, and for an hour at a time.
+        # A one-hour token, mounted only in the agent container.
         - name: account
           projected:
             defaultMode: 0440

@@ -76,65 +76,65 @@ seccompProfile:
 {{/* Rules between values, in words; types and forms stand in values.schema.json. */}}
 {{- define "warren-gateway.check" -}}
 {{- if not .Values.publicUrl }}
-{{- fail "publicUrl is needed: where agents and people reach the gateway, such as https://gateway.example.com" }}
+{{- fail "publicUrl is required: set it to the URL that agents and users connect to, such as https://gateway.example.com" }}
 {{- end }}
 {{- if eq .Values.store.type "sqlite" }}
 {{- if gt (int .Values.replicas) 1 }}
-{{- fail "replicas can be 0 or 1 with store.type sqlite, whose file one gateway has for itself: several share a PostgreSQL database (store.type=postgres)" }}
+{{- fail "replicas must be 0 or 1 with store.type=sqlite; use store.type=postgres for multiple replicas" }}
 {{- end }}
 {{- if .Values.autoscaling.enabled }}
-{{- fail "autoscaling needs store.type postgres: with sqlite there is one gateway" }}
+{{- fail "autoscaling requires store.type=postgres" }}
 {{- end }}
 {{- end }}
 {{- if and .Values.autoscaling.enabled (gt (int .Values.autoscaling.minReplicas) (int .Values.autoscaling.maxReplicas)) }}
-{{- fail "autoscaling.minReplicas is above autoscaling.maxReplicas" }}
+{{- fail "autoscaling.minReplicas must not exceed autoscaling.maxReplicas" }}
 {{- end }}
 {{- if include "warren-gateway.several" . }}
 {{- $least := ternary .Values.autoscaling.minReplicas .Values.replicas .Values.autoscaling.enabled | int }}
 {{- if and .Values.podDisruptionBudget.enabled (gt $least 1) (ge (int .Values.podDisruptionBudget.maxUnavailable) $least) }}
-{{- fail (printf "podDisruptionBudget.maxUnavailable: all %d replicas may be taken away at once" $least) }}
+{{- fail (printf "podDisruptionBudget.maxUnavailable would allow all %d replicas to be evicted at once" $least) }}
 {{- end }}
 {{- end }}
 {{- if eq .Values.store.type "postgres" }}
 {{- if not .Values.store.postgres.url }}
-{{- fail "store.postgres.url is needed, such as postgres://warren@db.example.com/warren" }}
+{{- fail "store.postgres.url is required, for example postgres://warren@db.example.com/warren" }}
 {{- end }}
 {{- if not .Values.operatorKey.secret }}
-{{- fail "operatorKey.secret is needed with store.type postgres: kubectl create secret generic warren-operator-key --from-literal operator-key=\"$(openssl rand -base64 32)\", and keep a copy elsewhere" }}
+{{- fail "operatorKey.secret is required with store.type=postgres; create the Secret with `kubectl create secret generic warren-operator-key --from-literal operator-key=\"$(openssl rand -base64 32)\"` and keep a backup of the key" }}
 {{- end }}
 {{- end }}
 {{- if and .Values.metrics.serviceMonitor.enabled .Values.networkPolicy.enabled (not .Values.networkPolicy.monitoring) }}
-{{- fail "metrics.serviceMonitor needs networkPolicy.monitoring: where Prometheus runs, or it is shut out" }}
+{{- fail "metrics.serviceMonitor requires networkPolicy.monitoring; otherwise the NetworkPolicy blocks Prometheus" }}
 {{- end }}
 {{- with .Values.otlp }}
 {{- if and (or (.caSecret).name (.headersSecret).name) (not .endpoint) }}
-{{- fail "otlp.caSecret and otlp.headersSecret need otlp.endpoint: the collector that they are for" }}
+{{- fail "otlp.caSecret and otlp.headersSecret require otlp.endpoint" }}
 {{- end }}
 {{- if and (.caSecret).name (not (hasPrefix "https://" .endpoint)) }}
-{{- fail "otlp.caSecret needs an otlp.endpoint with https://" }}
+{{- fail "otlp.caSecret requires an https:// otlp.endpoint" }}
 {{- end }}
 {{- if ne (empty (.headersSecret).name) (empty (.headersSecret).keys) }}
-{{- fail "otlp.headersSecret needs a name and keys: which headers there are, and which key of the Secret holds the value of each" }}
+{{- fail "otlp.headersSecret requires both name and keys (a map from header names to Secret keys)" }}
 {{- end }}
 {{- end }}
 {{- if gt (int .Values.callers.firstPort) (int .Values.callers.lastPort) }}
-{{- fail "callers.firstPort is above callers.lastPort" }}
+{{- fail "callers.firstPort must not exceed callers.lastPort" }}
 {{- end }}
 {{- $callers := .Values.callers }}
 {{- range $port, $use := dict "8443" "agents" "9100" "metrics" }}
 {{- if and (le (int $callers.firstPort) (int $port)) (ge (int $callers.lastPort) (int $port)) }}
-{{- fail (printf "callers.firstPort to callers.lastPort hold %s, where the gateway serves %s" $port $use) }}
+{{- fail (printf "the range from callers.firstPort to callers.lastPort includes port %s, which is reserved for %s" $port $use) }}
 {{- end }}
 {{- range $callers.services }}
 {{- if eq (int .targetPort) (int $port) }}
-{{- fail (printf "callers.services: the targetPort of %s is %s, where the gateway serves %s" .name $port $use) }}
+{{- fail (printf "callers.services: %s uses targetPort %s, which is reserved for %s" .name $port $use) }}
 {{- end }}
 {{- end }}
 {{- end }}
 {{- $names := list (include "warren-gateway.fullname" .) (include "warren-gateway.metrics" .) }}
 {{- range $callers.services }}
 {{- if has .name $names }}
-{{- fail (printf "callers.services: there is a service %s already, name this one otherwise" .name) }}
+{{- fail (printf "callers.services: a Service named %s already exists; choose another name" .name) }}
 {{- end }}
 {{- $names = append $names .name }}
 {{- end }}

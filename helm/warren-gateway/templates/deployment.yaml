@@ -12,14 +12,14 @@ spec:
   {{- end }}
   {{- if $sqlite }}
   strategy:
-    # Two never share the file.
+    # Only one pod can use the SQLite file at a time.
     type: Recreate
   {{- else }}
   strategy:
     rollingUpdate:
       maxUnavailable: 0
       maxSurge: 1
-  # The others look for a new one every 2 s, and pass callers on to it from then on; before that none of them goes.
+  # Gateways discover new peers every 2 seconds. Wait for that before stopping an old pod.
   minReadySeconds: 5
   {{- end }}
   selector:
@@ -41,7 +41,7 @@ spec:
     spec:
       serviceAccountName: {{ include "warren-gateway.serviceAccount" . }}
       automountServiceAccountToken: false
-      # Variables that Kubernetes makes of services are named WARREN_… where a service is.
+      # Service link variables can collide with Warren's own WARREN_* variables.
       enableServiceLinks: false
       terminationGracePeriodSeconds: {{ add .Values.shutdownDelaySeconds .Values.drainTimeoutSeconds 15 }}
       {{- with .Values.priorityClassName }}
@@ -56,7 +56,7 @@ spec:
       securityContext:
         {{- include "warren-gateway.confinedPod" . | nindent 8 }}
         fsGroup: 65532
-        # Otherwise each start opens the keys on the volume to the group, and the gateway refuses such keys.
+        # Otherwise every mount makes the key files group-readable, and Warren refuses to load them.
         fsGroupChangePolicy: OnRootMismatch
       containers:
         - name: gateway
@@ -65,7 +65,7 @@ spec:
           args: [gateway]
           env:
             - {name: WARREN_CONFIG, value: /etc/warren/gateway.yaml}
-            # Below the volume's root, whose mode is the volume's business.
+            # A subdirectory, because Warren does not control the permissions of the volume root.
             - {name: WARREN_DATA_DIR, value: /var/lib/warren/gateway}
             - {name: WARREN_LISTEN, value: "{{ .Values.bindAddress }}:8443"}
             - {name: WARREN_PUBLIC_URL, value: {{ .Values.publicUrl | quote }}}
@@ -85,7 +85,7 @@ spec:
             - {name: WARREN_OTLP_CA, value: /etc/warren/otlp/ca.pem}
             {{- end }}
             {{- if (.headersSecret).name }}
-            # By their files, where a token that is replaced counts without a restart.
+            # Header values are read from files, so a rotated token takes effect without a restart.
             - name: WARREN_OTLP_HEADERS
               value: "{{ range $index, $name := keys (.headersSecret).keys | sortAlpha }}{{ if $index }},{{ end }}{{ $name }}=@/etc/warren/otlp/headers/{{ $name }}{{ end }}"
             {{- end }}
@@ -99,7 +99,7 @@ spec:
             {{- end }}
             {{- end }}
             {{- if not $sqlite }}
-            # The other gateways dial this one, at an address that is its own. They know it by its id, which is in its certificate.
+            # Peer gateways connect to the pod IP and verify the gateway ID in the certificate.
             - name: POD_IP
               valueFrom:
                 fieldRef: {fieldPath: status.podIP}
@@ -113,7 +113,7 @@ spec:
             {{- end }}
             {{- end }}
             {{- end }}
-            # For the command line: kubectl exec deployment/{{ include "warren-gateway.fullname" . }} -- warren …
+            # Credentials for the CLI: kubectl exec deployment/{{ include "warren-gateway.fullname" . }} -- warren ...
             - {name: WARREN_API, value: "https://localhost:8443"}
             - {name: WARREN_TOKEN, value: "@/var/lib/warren/gateway/admin.token"}
             - {name: WARREN_CA, value: /var/lib/warren/gateway/ca.pem}
@@ -131,7 +131,7 @@ spec:
           {{- if .Values.shutdownDelaySeconds }}
           lifecycle:
             preStop:
-              # Callers are sent here until everybody knows that the pod ends; SIGTERM comes after.
+              # Keep serving until the pod is removed from Service endpoints. SIGTERM follows.
               sleep:
                 seconds: {{ .Values.shutdownDelaySeconds }}
           {{- end }}
@@ -235,7 +235,7 @@ spec:
           labelSelector:
             matchLabels:
               {{- include "warren-gateway.selector" $ | nindent 14 }}
-          # Those that an upgrade takes away do not count.
+          # Ignore pods from the previous revision during an upgrade.
           matchLabelKeys: [pod-template-hash]
         {{- end }}
       {{- end }}

@@ -8,7 +8,7 @@ metadata:
     {{- include "warren-gateway.labels" $ | nindent 4 }}
 spec:
   maxUnavailable: {{ .maxUnavailable }}
-  # One that serves nobody is not missed.
+  # A pod that is not ready serves no traffic and is safe to evict.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:

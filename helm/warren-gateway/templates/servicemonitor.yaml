@@ -10,7 +10,7 @@ metadata:
     {{- toYaml . | nindent 4 }}
     {{- end }}
 spec:
-  # Alerts know Warren's processes by it.
+  # The alert rules select Warren processes by job label.
   jobLabel: app.kubernetes.io/part-of
   selector:
     matchLabels:

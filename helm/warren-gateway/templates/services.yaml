@@ -31,7 +31,7 @@ metadata:
     app.kubernetes.io/component: metrics
 spec:
   clusterIP: None
-  # Also what is not ready has something to tell.
+  # Scrape pods that are not ready as well.
   publishNotReadyAddresses: true
   ports:
     - {name: metrics, port: 9100, targetPort: metrics}

@@ -1,7 +1,7 @@
-# Settings of this machine's agent. Every key: /usr/share/doc/warren/settings.md
+# Warren agent configuration. For all settings, see /usr/share/doc/warren/settings.md.
 #
-# `warren agent install --gateway URL --ca FILE --token @FILE` fills this in, starts the agent and waits until it serves.
-# By hand: the lines below, then `systemctl enable --now warren-agent`.
+# To fill in this file and start the agent, run `warren agent install --gateway URL --ca FILE --token @FILE`.
+# Alternatively, uncomment and edit the lines below, then run `systemctl enable --now warren-agent`.
 #
 # gateways: [https://gateway.example.com]
 # ca: /etc/warren/ca.pem

@@ -1,4 +1,4 @@
-# refused: the group loses its majority
+# refused: would lose quorum
 gateways: [https://gateway.example.com]
 replicas: 3
 podDisruptionBudget: {maxUnavailable: 2}

@@ -1,2 +1,2 @@
-# refused: gateways is needed
+# refused: gateways is required
 replicas: 3

@@ -1,3 +1,3 @@
-# refused: otlp.caSecret and otlp.headersSecret need otlp.endpoint
+# refused: otlp.caSecret and otlp.headersSecret require otlp.endpoint
 gateways: [https://gateway.example.com]
 otlp: {headersSecret: {name: collector, keys: {authorization: token}}}

@@ -1,3 +1,3 @@
-# refused: only one can be given
+# refused: set only one of ca.pem
 gateways: [https://gateway.example.com]
 ca: {configMap: a, secret: b}

@@ -1,3 +1,3 @@
-# refused: token.value and token.secret are both given
+# refused: set only one of token.value and token.secret
 gateways: [https://gateway.example.com]
 token: {value: eyJh.eyJz.c2ln, secret: warren-token}

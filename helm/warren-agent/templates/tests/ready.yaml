@@ -3,7 +3,7 @@ kind: Pod
 metadata:
   name: {{ include "warren-agent.fullname" . }}-ready
   labels:
-    # Not the agents' own: no member is to be looked for here.
+    # Distinct labels keep this pod out of the peer Service.
     {{- include "warren-agent.test" . | nindent 4 }}
   annotations:
     helm.sh/hook: test

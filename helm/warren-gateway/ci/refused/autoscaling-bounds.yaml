@@ -1,4 +1,4 @@
-# refused: autoscaling.minReplicas is above autoscaling.maxReplicas
+# refused: autoscaling.minReplicas must not exceed autoscaling.maxReplicas
 publicUrl: https://gateway.example.com
 store: {type: postgres, postgres: {url: "postgres://warren@db/warren"}}
 operatorKey: {secret: warren-operator-key}

@@ -1,3 +1,3 @@
-# refused: autoscaling needs store.type postgres
+# refused: autoscaling requires store.type=postgres
 publicUrl: https://gateway.example.com
 autoscaling: {enabled: true}

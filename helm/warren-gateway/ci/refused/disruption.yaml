@@ -1,4 +1,4 @@
-# refused: all 3 replicas may be taken away at once
+# refused: all 3 replicas to be evicted at once
 publicUrl: https://gateway.example.com
 store: {type: postgres, postgres: {url: "postgres://warren@db/warren"}}
 operatorKey: {secret: warren-operator-key}

@@ -1,2 +1,2 @@
-# refused: publicUrl is needed
+# refused: publicUrl is required
 replicas: 1

@@ -1,3 +1,3 @@
-# refused: callers.firstPort is above callers.lastPort
+# refused: callers.firstPort must not exceed callers.lastPort
 publicUrl: https://gateway.example.com
 callers: {firstPort: 30000, lastPort: 20000}

@@ -1,3 +1,3 @@
-# refused: operatorKey.secret is needed
+# refused: operatorKey.secret is required
 publicUrl: https://gateway.example.com
 store: {type: postgres, postgres: {url: postgres://warren@db/warren}}

@@ -1,3 +1,3 @@
-# refused: callers.firstPort to callers.lastPort hold 8443, where the gateway serves agents
+# refused: callers.firstPort to callers.lastPort includes port 8443, which is reserved for agents
 publicUrl: https://gateway.example.com
 callers: {firstPort: 8000, lastPort: 9000}

@@ -1,3 +1,3 @@
-# refused: metrics.serviceMonitor needs networkPolicy.monitoring
+# refused: metrics.serviceMonitor requires networkPolicy.monitoring
 publicUrl: https://gateway.example.com
 metrics: {serviceMonitor: {enabled: true}}

@@ -3,7 +3,7 @@ kind: Pod
 metadata:
   name: {{ include "warren-gateway.fullname" . | trunc 57 | trimSuffix "-" }}-ready
   labels:
-    # Not the gateway's own: services must not lead here.
+    # Distinct labels keep this pod out of the gateway's Services.
     {{- include "warren-gateway.test" . | nindent 4 }}
   annotations:
     helm.sh/hook: test
