@@ -23,6 +23,10 @@ podDisruptionBudget: {maxUnavailable: 2}
 drainTimeoutSeconds: 600
 shutdownDelaySeconds: 0
 config:
+  domain: apps.example.com
+  operator_key_file: /var/lib/warren/gateway/operator.key.new
+  access_log: log
+  ingress: {dead_peer_timeout: 5m}
   certificate_lifetime: 3d
   threads: 2
   tunnel: {ping_interval: 1s, suspect_timeout: 2s, dead_timeout: 4s}
