@@ -317,7 +317,7 @@ async fn config_is_set_read_and_rolled_back() {
     let two_mistakes = "resources:\n  db: {target: x, policy: y}\n";
     let wrong = admin.config().set(set(two_mistakes, None)).await.unwrap_err();
     assert_eq!(wrong.code(), Code::InvalidArgument);
-    assert!(wrong.message().contains("2 mistakes"), "{}", wrong.message());
+    assert!(wrong.message().contains("2 errors"), "{}", wrong.message());
     let document = "resources: {db: {target: 'db:1'}}";
     assert_eq!(admin.config().set(set(document, Some(0))).await.unwrap().into_inner().revision, 1);
     let stale = admin.config().set(set("resources: {}", Some(0))).await.unwrap_err();

@@ -253,7 +253,9 @@ fn read(origin: &str, text: &str, ports: &mut impl Ports) -> Result<GroupConfig,
     };
     destinations.finish();
     root.finish();
-    problems.into_result(origin, GroupConfig { resources, destinations: rules })
+    problems
+        .into_result(origin, GroupConfig { resources, destinations: rules })
+        .map_err(|error| error.locate(text))
 }
 
 fn read_resource(
@@ -307,7 +309,7 @@ mod tests {
         ] {
             assert!(error.contains(part), "{part} in {error}");
         }
-        assert!(error.starts_with("site.yaml: 5 mistakes"), "{error}");
+        assert!(error.starts_with("site.yaml: 5 errors"), "{error}");
     }
 
     #[test]

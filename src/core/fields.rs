@@ -1,68 +1,169 @@
-//! Reads configuration files, and reports all of their mistakes at once.
+//! Reads configuration files and reports all of their errors at once.
 //!
-//! A [`Fields`] reads one section. Its methods note mistakes instead of stopping, and [`Fields::finish`]
-//! notes unknown keys. At the end, [`Problems::into_result`] returns all mistakes together.
+//! A [`Fields`] reads one section. Its methods record errors instead of stopping, and [`Fields::finish`]
+//! records unknown keys. [`Problems::into_result`] then returns all errors, with suggestions for the unknown
+//! keys, and [`ConfigError::locate`] adds line numbers.
 
-use std::{cell::RefCell, fmt, str::FromStr, time::Duration};
+use std::{cell::RefCell, fmt, ops::RangeInclusive, str::FromStr, time::Duration};
 
 use serde_json::{Map, Value};
 use thiserror::Error;
 
-/// One mistake, and where it is.
+mod lines;
+mod suggest;
+
+use lines::{LineIndex, with_ancestors};
+use suggest::{Section, UnknownKey};
+
+/// One configuration error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
-    /// Dotted path such as `tunnel.count` or `gateways[1]`.
+    /// Dotted path such as `tunnel.ping_interval` or `gateways[1]`; empty for the whole document.
     pub path: String,
     pub message: String,
+    pub location: Location,
 }
 
-/// All mistakes in one file.
+/// Where the offending key or value came from.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Location {
+    /// Not located yet, or absent from the document (a missing top-level key).
+    Unknown,
+    /// A 1-based line of a file.
+    Line { file: String, line: usize },
+    /// A flag or environment variable that overrides the file.
+    Override,
+}
+
+/// All errors in one configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub struct ConfigError {
-    /// The file, or another source of the text.
+    /// The file name, or a description of another source.
     pub origin: String,
     pub problems: Vec<Problem>,
+}
+
+impl ConfigError {
+    /// A single error that concerns the whole document.
+    pub fn whole(origin: &str, message: impl fmt::Display) -> Self {
+        let problem =
+            Problem { path: String::new(), message: message.to_string(), location: Location::Unknown };
+        Self { origin: origin.to_owned(), problems: vec![problem] }
+    }
+
+    /// Adds line numbers from `text`, the document that was read, and sorts the errors by line.
+    ///
+    /// An error about a missing key gets the line of the enclosing section.
+    #[must_use]
+    pub fn locate(self, text: &str) -> Self {
+        let origin = self.origin.clone();
+        self.locate_in(&[(origin.as_str(), text)], &[])
+    }
+
+    /// Like [`Self::locate`], for a configuration merged from `files` (name and text, highest precedence
+    /// first) and from flags that set the `overridden` paths. Replaces any earlier line numbers.
+    #[must_use]
+    pub fn locate_in(mut self, files: &[(&str, &str)], overridden: &[String]) -> Self {
+        let files: Vec<_> = files.iter().map(|(name, text)| (*name, LineIndex::new(text))).collect();
+        let find = |path: &str| {
+            let (file, line) = files.iter().find_map(|(name, index)| Some((*name, index.line(path)?)))?;
+            Some(Location::Line { file: file.to_owned(), line })
+        };
+        for problem in &mut self.problems {
+            problem.location =
+                if problem.location == Location::Override || is_overridden(&problem.path, overridden) {
+                    Location::Override
+                } else {
+                    with_ancestors(&problem.path).find_map(find).unwrap_or(Location::Unknown)
+                };
+        }
+        self.problems.sort_by_key(|problem| match &problem.location {
+            Location::Line { file, line } => (false, file.clone(), *line),
+            Location::Unknown | Location::Override => (true, String::new(), 0),
+        });
+        self
+    }
 }
 
 impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let count = self.problems.len();
-        write!(f, "{}: {count} mistake{}", self.origin, if count == 1 { "" } else { "s" })?;
-        for Problem { path, message } in &self.problems {
+        write!(f, "{}: {count} error{}", self.origin, if count == 1 { "" } else { "s" })?;
+        for Problem { path, message, location } in &self.problems {
+            f.write_str("\n  ")?;
+            match location {
+                Location::Unknown => {}
+                Location::Line { file, line } if *file == self.origin => write!(f, "line {line}: ")?,
+                Location::Line { file, line } => write!(f, "{file}, line {line}: ")?,
+                Location::Override => f.write_str("flag or environment variable: ")?,
+            }
             match path.as_str() {
-                "" => write!(f, "\n  {message}")?,
-                _ => write!(f, "\n  {path}: {message}")?,
+                "" => f.write_str(message)?,
+                _ => write!(f, "{path}: {message}")?,
             }
         }
         Ok(())
     }
 }
 
-/// Collects mistakes.
+/// Collects errors.
 #[derive(Debug, Default)]
-pub struct Problems(RefCell<Vec<Problem>>);
+pub struct Problems {
+    found: RefCell<Vec<Problem>>,
+    sections: RefCell<Vec<Section>>,
+    unknown: RefCell<Vec<UnknownKey>>,
+    overridden: RefCell<Vec<String>>,
+}
 
 impl Problems {
     pub fn note(&self, path: impl Into<String>, message: impl fmt::Display) {
-        self.0.borrow_mut().push(Problem { path: path.into(), message: message.to_string() });
+        let path = path.into();
+        let location = if is_overridden(&path, &self.overridden.borrow()) {
+            Location::Override
+        } else {
+            Location::Unknown
+        };
+        self.found.borrow_mut().push(Problem { path, message: message.to_string(), location });
     }
 
-    /// Returns `value` if there are no mistakes, otherwise all mistakes in the order of reading.
+    /// Attributes later errors about `path` to a flag or environment variable instead of the file.
+    pub fn mark_overridden(&self, path: impl Into<String>) {
+        self.overridden.borrow_mut().push(path.into());
+    }
+
+    /// Returns `value` if there are no errors.
+    ///
+    /// # Errors
+    /// All recorded errors in the order of reading, without line numbers: see [`ConfigError::locate`].
     pub fn into_result<T>(self, origin: &str, value: T) -> Result<T, ConfigError> {
-        let problems = self.0.into_inner();
+        let mut problems = self.found.into_inner();
+        for (index, hint) in suggest::hints(&self.unknown.into_inner(), &self.sections.into_inner()) {
+            problems[index].message += &hint;
+        }
         if problems.is_empty() { Ok(value) } else { Err(ConfigError { origin: origin.to_owned(), problems }) }
     }
 }
 
-/// Reads YAML (of which JSON is a part) into a tree; an empty text is an empty section.
+/// Whether `path` is one of `overridden`, or an item of one.
+fn is_overridden(path: &str, overridden: &[String]) -> bool {
+    overridden.iter().any(|key| {
+        path.strip_prefix(key.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with('['))
+    })
+}
+
+fn join(path: &str, key: &str) -> String {
+    if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") }
+}
+
+/// Parses YAML or JSON into a tree. An empty document is an empty mapping.
 pub fn parse_yaml(origin: &str, text: &str) -> Result<Value, ConfigError> {
     if text.lines().all(|line| line.trim().is_empty() || line.trim_start().starts_with('#')) {
         return Ok(Value::Object(Map::new()));
     }
-    serde_saphyr::from_str(text).map_err(|error| ConfigError {
-        origin: origin.to_owned(),
-        // The lines around the mistake are left out: they may hold a token or a password.
-        problems: vec![Problem { path: String::new(), message: error.without_snippet().to_string() }],
+    serde_saphyr::from_str(text).map_err(|error| {
+        // Omit the surrounding lines: they may contain a token or a password.
+        let message = error.without_snippet().render_with_formatter(&serde_saphyr::UserMessageFormatter);
+        ConfigError::whole(origin, format_args!("invalid YAML: {message}"))
     })
 }
 
@@ -87,8 +188,7 @@ impl<'p> Fields<'p> {
             Value::Object(map) => map,
             Value::Null => Map::new(),
             other => {
-                problems
-                    .note(path.clone(), format!("expected a section with keys, found {}", kind_of(&other)));
+                problems.note(path.clone(), format!("expected a mapping, found {}", kind_of(&other)));
                 Map::new()
             }
         };
@@ -101,7 +201,7 @@ impl<'p> Fields<'p> {
 
     /// Full path of a key of this section.
     pub fn path_of(&self, key: &str) -> String {
-        if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) }
+        join(&self.path, key)
     }
 
     /// Notes a mistake about `key`.
@@ -112,6 +212,24 @@ impl<'p> Fields<'p> {
     pub fn section(&mut self, key: &'static str) -> Self {
         let value = self.take(key).unwrap_or(Value::Null);
         Self::at(self.path_of(key), value, self.problems)
+    }
+
+    /// Reads the section `key` with `read`, or returns `None` if the section is absent.
+    ///
+    /// `read` also runs on an absent section, with its errors discarded, so that the section's keys can be
+    /// suggested when one of them appears at the wrong level.
+    pub fn optional<T>(&mut self, key: &'static str, read: impl FnOnce(Self) -> Option<T>) -> Option<T> {
+        let (is_present, error_count) = (self.has(key), self.problems.found.borrow().len());
+        let value = read(self.section(key));
+        if !is_present {
+            self.problems.found.borrow_mut().truncate(error_count);
+        }
+        value.filter(|_| is_present)
+    }
+
+    /// Attributes later errors about `key` to a flag or environment variable instead of the file.
+    pub fn mark_overridden(&self, key: &str) {
+        self.problems.mark_overridden(self.path_of(key));
     }
 
     pub fn text(&mut self, key: &'static str) -> Option<String> {
@@ -136,15 +254,13 @@ impl<'p> Fields<'p> {
     }
 
     /// A whole number within `bounds`.
-    pub fn number(&mut self, key: &'static str, bounds: std::ops::RangeInclusive<u64>) -> Option<u64> {
+    pub fn number(&mut self, key: &'static str, bounds: RangeInclusive<u64>) -> Option<u64> {
         let value = self.take(key)?;
         match value.as_u64() {
             Some(number) if bounds.contains(&number) => Some(number),
-            _ => self.mismatch(
-                key,
-                &format!("a whole number from {} to {}", bounds.start(), bounds.end()),
-                &value,
-            ),
+            _ => {
+                self.mismatch(key, &format!("an integer from {} to {}", bounds.start(), bounds.end()), &value)
+            }
         }
     }
 
@@ -165,6 +281,9 @@ impl<'p> Fields<'p> {
         T::Err: fmt::Display,
     {
         let own = self.parse(key);
+        if given.is_some() {
+            self.mark_overridden(key);
+        }
         given.and_then(|text| self.parse_text(&self.path_of(key), text.trim())).or(own)
     }
 
@@ -173,7 +292,10 @@ impl<'p> Fields<'p> {
         let text = self.text(key)?;
         let parsed = parse_duration(&text);
         if parsed.is_none() {
-            self.note(key, format!("`{text}` is not a time, expected such as 500ms, 30s, 5m, 1h or 7d"));
+            self.note(
+                key,
+                format!("invalid duration `{text}`: expected a value such as 500ms, 30s, 5m, 1h or 7d"),
+            );
         }
         parsed
     }
@@ -185,7 +307,10 @@ impl<'p> Fields<'p> {
             .iter()
             .find_map(|(unit, bytes)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(*bytes));
         if parsed.is_none() {
-            self.note(key, format!("`{text}` is not a size, expected such as 500B, 64KiB, 10MiB or 5GiB"));
+            self.note(
+                key,
+                format!("invalid size `{text}`: expected a value such as 500B, 64KiB, 10MiB or 5GiB"),
+            );
         }
         parsed
     }
@@ -226,19 +351,19 @@ impl<'p> Fields<'p> {
         self.map.remove(key).filter(|value| !value.is_null())
     }
 
-    /// Notes every key that was not read, with the nearest known key.
+    /// Records an error for every key that was not read.
     pub fn finish(self) {
-        for key in self.map.keys() {
-            let hint = self
-                .known
-                .iter()
-                .map(|known| (distance(key, known), known))
-                .min()
-                .filter(|(distance, _)| *distance <= 3)
-                .map(|(_, known)| format!(", did you mean `{known}`?"))
-                .unwrap_or_default();
-            self.problems.note(self.path_of(key), format!("unknown key{hint}"));
+        let Self { path, map, known: mut keys, problems } = self;
+        keys.sort_unstable();
+        keys.dedup();
+        let section = problems.sections.borrow().len();
+        for (key, value) in map {
+            let problem = problems.found.borrow().len();
+            problems.note(join(&path, &key), "unknown key");
+            let children = value.as_object().map(|map| map.keys().cloned().collect()).unwrap_or_default();
+            problems.unknown.borrow_mut().push(UnknownKey { problem, section, key, children });
         }
+        problems.sections.borrow_mut().push(Section { path, keys });
     }
 
     fn as_text(&self, path: &str, value: Value) -> Option<String> {
@@ -246,7 +371,7 @@ impl<'p> Fields<'p> {
             Value::String(text) => Some(text),
             Value::Number(number) => Some(number.to_string()),
             other => {
-                self.problems.note(path, format!("expected a text, found {}", kind_of(&other)));
+                self.problems.note(path, format!("expected a string, found {}", kind_of(&other)));
                 None
             }
         }
@@ -287,6 +412,17 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
     count.checked_mul(seconds).map(Duration::from_secs)
 }
 
+/// Formats a duration in the largest unit that is exact, in the form that [`parse_duration`] reads.
+pub fn format_duration(duration: Duration) -> String {
+    let ms = duration.as_millis();
+    let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
+    match units.into_iter().find(|(size, _)| ms.is_multiple_of(*size)) {
+        Some(_) if ms == 0 => "0s".to_owned(),
+        Some((size, unit)) => format!("{}{unit}", ms / size),
+        None => format!("{ms}ms"),
+    }
+}
+
 /// Units of sizes, the greatest first.
 const SIZES: [(&str, u64); 5] =
     [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
@@ -302,67 +438,120 @@ pub fn write_size(size: u64) -> String {
 
 fn kind_of(value: &Value) -> &'static str {
     match value {
-        Value::Null => "nothing",
-        Value::Bool(_) => "true or false",
+        Value::Null => "null",
+        Value::Bool(_) => "a boolean",
         Value::Number(_) => "a number",
-        Value::String(_) => "a text",
+        Value::String(_) => "a string",
         Value::Array(_) => "a list",
-        Value::Object(_) => "a section",
+        Value::Object(_) => "a mapping",
     }
-}
-
-/// Levenshtein distance, for hints on misspelt keys.
-fn distance(left: &str, right: &str) -> usize {
-    let right: Vec<char> = right.chars().collect();
-    let mut row: Vec<usize> = (0..=right.len()).collect();
-    for (i, a) in left.chars().enumerate() {
-        let mut diagonal = std::mem::replace(&mut row[0], i + 1);
-        for (j, b) in right.iter().enumerate() {
-            let replaced = diagonal + usize::from(a != *b);
-            diagonal = row[j + 1];
-            row[j + 1] = replaced.min(row[j] + 1).min(diagonal + 1);
-        }
-    }
-    row[right.len()]
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn five_mistakes_are_told_at_once() {
-        let text = "listen: 127.0.0.1\nlimits:\n  sessions: many\n  opens: 0\ndrain: soon\nmetricz: 1\n";
+    /// Reads a small schema with a section, an optional section and a list of sections.
+    fn errors(text: &str) -> ConfigError {
         let problems = Problems::default();
         let mut root = Fields::root(parse_yaml("gateway.yaml", text).unwrap(), &problems);
         root.parse::<std::net::SocketAddr>("listen");
         root.text("metrics");
-        root.duration("drain");
+        root.duration("drain_timeout");
         let mut limits = root.section("limits");
         limits.number("sessions", 1..=10);
         limits.number("opens", 1..=10);
         limits.finish();
+        root.optional("sso", |mut sso| {
+            let issuer = sso.text("issuer");
+            if issuer.is_none() {
+                sso.note("issuer", "required");
+            }
+            sso.finish();
+            issuer
+        });
+        let rules = root.take("rules").and_then(|rules| rules.as_array().cloned()).unwrap_or_default();
+        for (index, rule) in rules.into_iter().enumerate() {
+            let mut rule = Fields::at(format!("rules[{index}]"), rule, &problems);
+            rule.list::<u16>("ports");
+            rule.finish();
+        }
         root.finish();
-        let error = problems.into_result("gateway.yaml", ()).unwrap_err();
-        assert_told(
-            &error.to_string(),
-            "gateway.yaml: 5 mistakes\n  \
-             listen: invalid socket address syntax\n  \
-             drain: `soon` is not a time, expected such as 500ms, 30s, 5m, 1h or 7d\n  \
-             limits.sessions: expected a whole number from 1 to 10, found `many`\n  \
-             limits.opens: expected a whole number from 1 to 10, found 0\n  \
-             metricz: unknown key, did you mean `metrics`?",
+        problems.into_result("gateway.yaml", ()).unwrap_err().locate(text)
+    }
+
+    #[test]
+    fn all_errors_are_reported_in_line_order() {
+        let text =
+            "listen: 127.0.0.1\nlimits:\n  sessions: many\n  opens: 0\ndrain_timeout: soon\nmetricz: 1\n";
+        assert_eq!(
+            errors(text).to_string(),
+            "gateway.yaml: 5 errors\n  \
+             line 1: listen: invalid socket address syntax\n  \
+             line 3: limits.sessions: expected an integer from 1 to 10, found `many`\n  \
+             line 4: limits.opens: expected an integer from 1 to 10, found 0\n  \
+             line 5: drain_timeout: invalid duration `soon`: expected a value such as 500ms, 30s, 5m, 1h or 7d\n  \
+             line 6: metricz: unknown key, did you mean `metrics`?",
         );
     }
 
-    fn assert_told(found: &str, expected: &str) {
-        assert_eq!(found, expected);
+    #[test]
+    fn lines_are_found_in_every_yaml_style() {
+        for (text, expected) in [
+            ("# comment\n\nlimits: {sessions: 1,\n  opns: 2}\n", "line 4: limits.opns:"),
+            ("{\n \"limits\": {\n  \"opns\": 2\n }\n}", "line 3: limits.opns:"),
+            ("rules:\n- ports: [1]\n- ports:\n  - 2\n  - x\n", "line 5: rules[1].ports[1]:"),
+            ("rules: [{},\n  {prts: [1]}]\n", "line 2: rules[1].prts:"),
+            ("metrics: |\n  limit: 1\nlimit: 1\n", "line 3: limit:"),
+            ("listen:\r\nmetrics: &m x\r\nlimits:\r\n  opens: *m\r\n", "line 4: limits.opens:"),
+            ("rules:\n- &first {}\n- *first\n- x: 1\n", "line 4: rules[2].x:"),
+            ("\nsso: {}\n", "line 2: sso.issuer: required"),
+        ] {
+            let error = errors(text).to_string();
+            assert!(error.starts_with(&format!("gateway.yaml: 1 error\n  {expected}")), "{text}\n{error}");
+        }
+    }
+
+    #[test]
+    fn unknown_keys_get_the_nearest_valid_key() {
+        let valid = " (valid keys here: drain_timeout, limits, listen, metrics, rules, sso)";
+        for (text, hint, valid) in [
+            ("drainTimeout: 1", ", did you mean `drain_timeout`?", ""),
+            ("drain: 1", ", did you mean `drain_timeout`?", ""),
+            ("quota: {sessions: 1}", ", did you mean `limits`?", ""),
+            ("stop_timeout: 1", ", did you mean `drain_timeout`?", valid),
+            ("sessions: 1", ", did you mean `sessions` under `limits`?", valid),
+            ("limits.opens: 1", ", did you mean `opens` under `limits` or `limits`?", valid),
+            ("issuer: x", ", did you mean `issuer` under `sso`?", valid),
+            (
+                "limits: {listen: 1}",
+                ", did you mean `listen` at the top level?",
+                " (valid keys here: opens, sessions)",
+            ),
+            ("meters: 1", "; the nearest valid key is `metrics`", valid),
+        ] {
+            assert_eq!(errors(text).problems[0].message, format!("unknown key{hint}{valid}"), "{text}");
+        }
+    }
+
+    #[test]
+    fn merged_configuration_names_the_source_of_each_error() {
+        let files =
+            [("new.yaml", "limits: {opens: 0}"), ("old.yaml", "listen: 0.0.0.0:1\nlimits:\n  sessions: 0")];
+        let error =
+            errors("listen: x\nlimits: {opens: 0, sessions: 0}").locate_in(&files, &["listen".to_owned()]);
+        let error = error.to_string();
+        for part in
+            ["new.yaml, line 1: limits.opens", "old.yaml, line 3: limits.sessions", "variable: listen"]
+        {
+            assert!(error.contains(part), "{error}");
+        }
     }
 
     #[test]
     fn broken_yaml_names_the_file() {
         let error = parse_yaml("agent.yaml", "a: [1, 2").unwrap_err();
-        assert!(error.to_string().starts_with("agent.yaml: 1 mistake\n"), "{error}");
+        assert!(error.to_string().starts_with("agent.yaml: 1 error\n"), "{error}");
         let error = parse_yaml("agent.yaml", "token: secret\na: [1, 2").unwrap_err().to_string();
         assert!(error.contains("line 2") && !error.contains("secret"), "{error}");
     }
@@ -371,6 +560,9 @@ mod tests {
     fn times_read_with_their_unit() {
         assert_eq!(parse_duration("500ms"), Some(Duration::from_millis(500)));
         assert_eq!(parse_duration("7d"), Some(Duration::from_secs(604_800)));
+        for text in ["0s", "1500ms", "90s", "15m", "36h", "7d"] {
+            assert_eq!(format_duration(parse_duration(text).unwrap()), text);
+        }
         for text in ["", "s", "5", "5 s", "-1s", "99999999999999999999h"] {
             assert_eq!(parse_duration(text), None, "{text}");
         }

@@ -200,7 +200,7 @@ impl GatewayConfig {
     pub fn parse(origin: &str, text: &str, overrides: &Overrides) -> Result<Self, ConfigError> {
         let problems = Problems::default();
         let config = read::read(origin, text, overrides, &problems)?;
-        problems.into_result(origin, config)
+        problems.into_result(origin, config).map_err(|error| error.locate(text))
     }
 
     /// The effective configuration in the form of the file; an operator key, a password or a header's

@@ -8,33 +8,31 @@ use std::{
 };
 
 use anyhow::Context as _;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
+use warren_core::fields::{ConfigError, Fields, Problems, parse_yaml};
 use warren_identity::keyfile;
 
 use crate::exit::Failure;
 
 /// The file's whole content. It may contain tokens, so only its owner can read it.
-#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Contexts {
     /// The context that is used when none is named.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) current: Option<String>,
-    #[serde(default)]
     pub(crate) contexts: BTreeMap<String, Context>,
 }
 
 /// How to talk to one gateway.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Context {
     /// Such as `https://gateway.example.com`.
     pub(crate) api: String,
     /// A bearer token, or `@FILE` that holds one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) token: Option<String>,
     /// The root certificate to trust, PEM. Without it, the system's roots are trusted.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) ca: Option<PathBuf>,
 }
 
@@ -50,12 +48,27 @@ impl Contexts {
                     .into());
             }
         };
-        if text.trim().is_empty() {
-            return Ok(Self::default());
-        }
-        serde_saphyr::from_str(&text).map_err(|error| {
-            Failure::usage(format!("invalid context file `{}`", path.display())).because(error).into()
-        })
+        Ok(Self::parse(&path.display().to_string(), &text)?)
+    }
+
+    fn parse(origin: &str, text: &str) -> Result<Self, ConfigError> {
+        let problems = Problems::default();
+        let mut root = Fields::root(parse_yaml(origin, text)?, &problems);
+        let current = root.text("current");
+        let read = |(name, value)| {
+            let mut fields = Fields::at(format!("contexts.{name}"), value, &problems);
+            if !fields.has("api") {
+                fields.note("api", "required: the gateway URL, such as https://gateway.example.com");
+            }
+            let api = fields.text("api").unwrap_or_default();
+            let context =
+                Context { api, token: fields.text("token"), ca: fields.text("ca").map(PathBuf::from) };
+            fields.finish();
+            (name, context)
+        };
+        let contexts = root.section("contexts").entries().into_iter().map(read).collect();
+        root.finish();
+        problems.into_result(origin, Self { current, contexts }).map_err(|error| error.locate(text))
     }
 
     /// Replaces the whole file, readable by its owner only. Makes the folder if it is missing.
@@ -129,6 +142,15 @@ mod tests {
         assert_eq!(Contexts::default().pick(None).unwrap(), None);
         let told = contexts.pick(Some("c")).unwrap_err().to_string();
         assert_eq!(told, "context `c` not found; available contexts: a, b");
+    }
+
+    #[test]
+    fn misspelled_key_is_reported_with_its_line_and_without_the_token() {
+        let error = Contexts::parse("config.yaml", "contexts:\n  a:\n    api: https://a\n    tokn: hush\n");
+        assert_eq!(
+            error.unwrap_err().to_string(),
+            "config.yaml: 1 error\n  line 4: contexts.a.tokn: unknown key, did you mean `token`?"
+        );
     }
 
     #[test]

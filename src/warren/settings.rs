@@ -7,7 +7,10 @@ use std::{collections::BTreeMap, fs, path::Path};
 
 use serde_json::Value;
 use warren_agent::AgentConfig;
-use warren_core::fields::parse_yaml;
+use warren_core::{
+    config::Document,
+    fields::{ConfigError, Location, parse_yaml},
+};
 use warren_gateway::GatewayConfig;
 
 use crate::readme::between;
@@ -35,6 +38,76 @@ fn the_page_has_the_agents_keys() {
         &read(&with_files(example("agent"), folder.path())),
         &read("gateways: [https://gateway]\n"),
     );
+}
+
+#[test]
+fn every_misspelled_key_is_reported_with_its_line_and_the_right_key() {
+    let dir = tempfile::tempdir().unwrap();
+    let group = "resources:\n  db:\n    target: db:5432\n    policy: p2c\n    listen: 5432\ndestinations: {allow: [db], deny: [x]}";
+    let examples =
+        [("gateway", example("gateway")), ("agent", example("agent")), ("group", group.to_owned())];
+    // Users choose these names, so they cannot be misspelled.
+    let names = ["orders-db", "tools", "reindex", "table", "invoices", "db"];
+    let mut checked = 0;
+    for (kind, text) in examples {
+        let text = with_files(text, dir.path());
+        for (end, _) in text.match_indices(':').filter(|(end, _)| text[end + 1..].starts_with([' ', '\n'])) {
+            let key = text[..end].rsplit([' ', '\n', '{']).next().unwrap();
+            if names.contains(&key) {
+                continue;
+            }
+            let error = error_in(kind, &format!("{}q{}", &text[..end], &text[end..]), dir.path());
+            let problem = error.problems.iter().find(|problem| problem.path.ends_with(&format!("{key}q")));
+            let problem = problem.unwrap_or_else(|| panic!("{key}: {error}"));
+            let line = text[..end].matches('\n').count() + 1;
+            assert_eq!(problem.location, Location::Line { file: error.origin.clone(), line }, "{error}");
+            assert_eq!(problem.message, format!("unknown key, did you mean `{key}`?"), "{error}");
+            checked += 1;
+        }
+    }
+    assert!(checked > 120, "only {checked} keys were found");
+}
+
+#[test]
+fn plausible_wrong_keys_lead_to_the_right_key() {
+    let dir = tempfile::tempdir().unwrap();
+    let gateway = "domain_networks=trust_source_networks audit_lifetime=audit_retention drain=drain_timeout \
+        tunnel_wait=agent_wait_timeout session_log=access_log gone_after=dead_peer_timeout \
+        ping=ping_interval echo=echo_interval suspect=suspect_timeout dead=dead_timeout \
+        resume_within=resume_timeout logins_ahead=preconnect enrolments=enrollments_per_second \
+        listen=allowed_addresses session=session_ttl has=value url=endpoint sample=sample_ratio";
+    let agent = "veto=egress drain=drain_timeout gone_after=dead_peer_timeout resume_within=resume_timeout \
+        profile=raft_profile probe=health_check clear_passwords=allow_cleartext_passwords login=auth_method \
+        mount=auth_mount about=description stays=persistent at_once=max_concurrency folder=working_dir \
+        output_max=max_output write=writable file_max=max_file_size keep_free=min_free_space api=api_server \
+        account=service_account_dir show_log=remote_logs";
+    for (kind, pairs) in [("gateway", gateway), ("agent", agent)] {
+        let text = with_files(example(kind), dir.path());
+        for (wrong, right) in pairs.split_whitespace().map(|pair| pair.split_once('=').unwrap()) {
+            let line = text.lines().position(|line| line.contains(&format!("{right}:"))).unwrap() + 1;
+            let error =
+                error_in(kind, &text.replacen(&format!("{right}:"), &format!("{wrong}:"), 1), dir.path());
+            let problem = error.problems.iter().find(|problem| problem.message.starts_with("unknown key"));
+            let problem = problem.unwrap_or_else(|| panic!("{wrong}: {error}"));
+            assert_eq!(problem.location, Location::Line { file: error.origin.clone(), line }, "{error}");
+            assert!(problem.path.ends_with(wrong) && problem.message.contains(right), "{error}");
+            assert!(problem.message.contains('`'), "no key is suggested: {error}");
+        }
+    }
+}
+
+/// Loads `text` from a file as a gateway, agent or group config, and returns the error.
+fn error_in(kind: &str, text: &str, dir: &Path) -> ConfigError {
+    let file = dir.join("config.yaml");
+    let name = file.display().to_string();
+    fs::write(&file, text).unwrap();
+    let error = match kind {
+        "gateway" => GatewayConfig::parse(&name, text, &Default::default()).unwrap_err(),
+        "agent" => AgentConfig::load(Some(&file), Default::default()).unwrap_err(),
+        _ => Document::parse(&name, text).unwrap_err(),
+    };
+    assert!(error.to_string().starts_with(&name), "{error}");
+    error
 }
 
 /// The example with real files in place of those that are read while the configuration is loaded.

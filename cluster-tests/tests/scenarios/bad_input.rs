@@ -30,7 +30,7 @@ fn all_mistakes_of_a_file_are_told_at_once() {
     let file = "listen: nowhere\ndrain_timeout: soon\nlimits:\n  sessions: many\ningress:\n  host: 'a b'\nmetricz: 1\n";
     let told =
         told_of("gateway", file, &["listen", "drain_timeout", "limits.sessions", "ingress.host", "metricz"]);
-    assert!(told.contains("5 mistakes"), "{told}");
+    assert!(told.contains("5 errors"), "{told}");
     let file = "gateways: [ftp://x]\ntunnels: 99\negress:\n  deny: [1.2.3.4/99]\ndrain_timeout: x\nnom: a\n";
     told_of("agent", file, &["gateways[0]", "tunnels", "egress.deny[0]", "drain_timeout", "nom"]);
 }

@@ -236,7 +236,7 @@ fn a_collector_with_a_root_and_a_token_of_its_own_gets_spans_of_those_who_have_b
     ];
     let answer = site.run(&wrong);
     assert_eq!(answer.code, 2, "{}", answer.stderr);
-    for told in ["3 mistakes", "listen:", "otlp.ca:", "--otlp-header[0]:"] {
+    for told in ["3 errors", "listen:", "otlp.ca:", "--otlp-header[0]:"] {
         assert!(answer.stderr.contains(told) && !answer.stderr.contains("hush"), "{}", answer.stderr);
     }
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 use serde_json::{Value, json};
 use warren_access::commands::{Command, Limits, MCP};
 use warren_core::{
-    fields::{Fields, Problems, write_size},
+    fields::{Fields, Problems, format_duration, write_size},
     id::Name,
 };
 
@@ -82,7 +82,7 @@ pub(super) fn dump(sets: &BTreeMap<Name, Set>) -> Value {
             "description": command.about,
             "parameters": command.parameters(),
             "persistent": command.stays(),
-            "timeout": super::dump::time(*within),
+            "timeout": format_duration(*within),
             "max_concurrency": at_once,
             "working_dir": folder,
             "max_output": max_output.map(write_size),

@@ -1,8 +1,9 @@
 //! The effective configuration, for people.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
+use warren_core::fields::format_duration as time;
 
 use super::{AgentConfig, Token};
 
@@ -65,12 +66,4 @@ pub(super) fn dump(config: &AgentConfig) -> String {
 
 fn secrets(config: &AgentConfig) -> Value {
     config.live.secrets.iter().map(|(name, source)| (name.to_string(), json!(source.to_string()))).collect()
-}
-
-/// Formats a time in the largest unit that is exact.
-pub(super) fn time(time: Duration) -> String {
-    let ms = time.as_millis();
-    let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
-    let exact = units.into_iter().find(|(size, _)| ms > 0 && ms.is_multiple_of(*size));
-    exact.map_or_else(|| format!("{ms}ms"), |(size, unit)| format!("{}{unit}", ms / size))
 }

@@ -56,14 +56,8 @@ impl std::fmt::Display for Pod {
     }
 }
 
-/// Reads the section `kubernetes`; `None` if it is absent.
-pub(super) fn read(root: &mut Fields<'_>, overrides: &Overrides) -> Option<Kubernetes> {
-    if !root.has("kubernetes") {
-        // Marks the key as known, for hints on misspelt keys.
-        root.take("kubernetes");
-        return None;
-    }
-    let mut section = root.section("kubernetes");
+/// Reads the section `kubernetes`.
+pub(super) fn read(mut section: Fields<'_>, overrides: &Overrides) -> Option<Kubernetes> {
     let (has_pod, has_api) = (section.has("pod"), section.has("api_server"));
     let pod = section.parse("pod");
     let mut api = section.parse("api_server");

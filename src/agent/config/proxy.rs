@@ -113,6 +113,7 @@ impl Way {
 pub(super) fn read(root: &mut Fields<'_>, overrides: &Overrides) -> Way {
     let mut file = File::read(root);
     if let Some(ProxyUrl { from, url }) = &overrides.proxy {
+        root.mark_overridden("proxy");
         return file.way("proxy", from, url, false);
     }
     if let Some(url) = file.url.take() {

@@ -11,7 +11,7 @@ use std::{
 use serde_json::{Map, Value};
 use warren_core::{
     destination::{NAMES_MAX, Rules, Target},
-    fields::{ConfigError, Fields, Problem, Problems, parse_yaml},
+    fields::{ConfigError, Fields, Problems, parse_yaml},
     id::Name,
     trace::Otlp,
 };
@@ -29,16 +29,18 @@ pub(super) fn load(source: Source) -> Result<AgentConfig, ConfigError> {
     let origin =
         source.file.as_ref().map_or_else(|| "agent settings".to_owned(), |path| path.display().to_string());
     let text = match &source.file {
-        Some(path) => fs::read_to_string(path).map_err(|error| unreadable(&origin, &error))?,
+        Some(path) => fs::read_to_string(path).map_err(|error| {
+            ConfigError::whole(&origin, format_args!("failed to read the config file: {error}"))
+        })?,
         None => String::new(),
     };
     let mut root = parse_yaml(&origin, &text)?;
-    if let Value::Object(map) = &mut root {
-        overlay(map, &source.overrides);
-    }
     let problems = Problems::default();
+    if let Value::Object(map) = &mut root {
+        overlay(map, &source.overrides, &problems);
+    }
     let config = read(Fields::root(root, &problems), source);
-    problems.into_result(&origin, config)
+    problems.into_result(&origin, config).map_err(|error| error.locate(&text))
 }
 
 fn read(mut root: Fields<'_>, source: Source) -> AgentConfig {
@@ -63,9 +65,9 @@ fn read(mut root: Fields<'_>, source: Source) -> AgentConfig {
         threads: root.parse("threads"),
         resume_timeout: root.duration("resume_timeout").unwrap_or(Duration::from_secs(30)),
         raft_profile: root.parse("raft_profile").unwrap_or(Profile::Lan),
-        app: read_app(&mut root, &name),
+        app: root.optional("app", |section| read_app(section, &name)),
         otlp: read_otlp(&mut root, &source.overrides),
-        kubernetes: kubernetes::read(&mut root, &source.overrides),
+        kubernetes: root.optional("kubernetes", |section| kubernetes::read(section, &source.overrides)),
         name,
         log_format,
         live: read_live(&mut root, log_filter),
@@ -108,7 +110,7 @@ fn read_live(root: &mut Fields<'_>, log: Option<String>) -> Live {
     if !GONE_AFTER_BOUNDS.contains(&dead_peer_timeout) {
         root.note("dead_peer_timeout", "expected 30s to 2h");
     }
-    let (has_vault, vault) = (root.has("vault"), vault::read(root));
+    let (has_vault, vault) = (root.has("vault"), root.optional("vault", vault::read));
     let secrets = read_secrets(root.section("secrets"));
     if !has_vault && secrets.values().any(|place| matches!(place, Place::Vault(_))) {
         root.note("vault", "missing, and `secrets` names it: give at least vault.address");
@@ -229,13 +231,7 @@ pub(super) fn check_roots(path: &Path) -> Result<(), String> {
     roots.map(drop).map_err(|error| format!("`{}`: {error}", path.display()))
 }
 
-fn read_app(root: &mut Fields<'_>, name: &str) -> Option<App> {
-    if !root.has("app") {
-        // Marks the key as known, for hints on misspelt keys.
-        root.take("app");
-        return None;
-    }
-    let mut app = root.section("app");
+fn read_app(mut app: Fields<'_>, name: &str) -> Option<App> {
     let host = app.text("host");
     let has_port = app.has("port");
     let port = app.number("port", 1..=u64::from(u16::MAX)).and_then(|port| u16::try_from(port).ok());
@@ -294,13 +290,8 @@ fn told_host_name() -> Option<String> {
     std::env::var("COMPUTERNAME").ok()
 }
 
-fn unreadable(origin: &str, error: &std::io::Error) -> ConfigError {
-    let problems = vec![Problem { path: String::new(), message: format!("cannot be read: {error}") }];
-    ConfigError { origin: origin.to_owned(), problems }
-}
-
 /// Replaces the file's values with the overrides, which are then read and checked in the same way.
-fn overlay(root: &mut Map<String, Value>, overrides: &Overrides) {
+fn overlay(root: &mut Map<String, Value>, overrides: &Overrides, problems: &Problems) {
     let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
     let texts = [
         ("data_dir", path(&overrides.data_dir)),
@@ -317,8 +308,19 @@ fn overlay(root: &mut Map<String, Value>, overrides: &Overrides) {
     ];
     for (key, text) in texts {
         if let Some(text) = text {
+            problems.mark_overridden(key);
             root.insert(key.to_owned(), Value::String(text));
         }
+    }
+    let others = [
+        ("tunnels", overrides.tunnels.is_some()),
+        ("gateways", !overrides.gateways.is_empty()),
+        ("kubernetes.pod", overrides.pod.is_some()),
+        ("app.host", overrides.app_host.is_some()),
+        ("app.port", overrides.app_port.is_some()),
+    ];
+    for (path, _) in others.into_iter().filter(|(_, is_set)| *is_set) {
+        problems.mark_overridden(path);
     }
     if let Some(tunnels) = &overrides.tunnels {
         root.insert("tunnels".to_owned(), number_or_text(tunnels));

@@ -29,12 +29,12 @@ fn five_mistakes_are_told_at_once() {
     );
     let error = AgentConfig::load(Some(&path), Overrides::default()).unwrap_err().to_string();
     for part in [
-        "6 mistakes",
+        "6 errors",
         "gateways[0]: `http://gw.example.com` is not a gateway",
         "peer_listen: invalid socket address",
-        "tunnels: expected a whole number from 1 to 8, found 9",
+        "tunnels: expected an integer from 1 to 8, found 9",
         "egress.deny[0]: invalid pattern `10.0.0.0/40`",
-        "health_check.interval: `soon` is not a time",
+        "health_check.interval: invalid duration `soon`",
         "metrix: unknown key, did you mean `metrics`?",
     ] {
         assert!(error.contains(part), "{part} in {error}");
@@ -46,7 +46,7 @@ fn no_gateway_is_a_mistake_of_its_own() {
     let error = AgentConfig::load(None, Overrides::default()).unwrap_err().to_string();
     assert_eq!(
         error,
-        "agent settings: 1 mistake\n  gateways: missing, give at least one such as https://gateway.example.com"
+        "agent settings: 1 error\n  gateways: missing, give at least one such as https://gateway.example.com"
     );
 }
 
@@ -87,7 +87,10 @@ fn the_quick_start_declares_one_resource() {
     assert!(error.contains("app.port: missing"), "{error}");
     let bad = Overrides { app_host: Some("db".into()), app_port: Some("many".into()), ..overrides() };
     let error = AgentConfig::load(None, bad).unwrap_err().to_string();
-    assert!(error.contains("1 mistake\n  app.port: expected a whole number"), "{error}");
+    assert!(
+        error.contains("1 error\n  flag or environment variable: app.port: expected an integer"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -122,6 +125,12 @@ fn a_reload_takes_what_may_change_and_names_the_rest() {
     assert_eq!(reload.needs_restart, ["gateways", "tunnels"]);
     assert_eq!(reload.live.egress.deny.len(), 1);
     assert_eq!(reload.live.log.as_deref(), Some("debug"));
+    std::fs::write(&path, "gateways: [https://a]\nveto: {deny: []}\n").unwrap();
+    let error = config.reload().unwrap_err().to_string();
+    assert!(
+        error.ends_with("agent.yaml: 1 error\n  line 2: veto: unknown key, did you mean `egress`?"),
+        "{error}"
+    );
     std::fs::write(&path, "gateways: {}\n").unwrap();
     assert!(config.reload().is_err(), "the running config stays");
 }

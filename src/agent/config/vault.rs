@@ -13,14 +13,8 @@ use crate::{
 /// Where Kubernetes puts the token of a pod's service account.
 const ACCOUNT_TOKEN: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
 
-/// Reads the section `vault`; `None` if it is absent.
-pub(super) fn read(root: &mut Fields<'_>) -> Option<Arc<VaultAccess>> {
-    if !root.has("vault") {
-        // Marks the key as known, for hints on misspelt keys.
-        root.take("vault");
-        return None;
-    }
-    let mut section = root.section("vault");
+/// Reads the section `vault`.
+pub(super) fn read(mut section: Fields<'_>) -> Option<Arc<VaultAccess>> {
     let has_address = section.has("address");
     let address = section.parse("address");
     if !has_address {

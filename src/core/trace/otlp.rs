@@ -64,6 +64,9 @@ impl Otlp {
         let url: Option<Collector> = section.pick("endpoint", given.endpoint.as_deref());
         let sample = section.pick("sample_ratio", given.sample_ratio.as_deref()).unwrap_or(Sample::ALL);
         let of_file = section.text("ca").map(PathBuf::from);
+        if given.ca.is_some() {
+            section.mark_overridden("ca");
+        }
         let ca = given.ca.clone().or(of_file);
         let headers = read_headers(&mut section, given);
 
@@ -214,7 +217,7 @@ mod tests {
             ("{endpoint: 'http://otel', cas: ca.pem}", "otlp.cas: unknown key, did you mean `ca`?"),
         ] {
             let told = of_file(text).unwrap_err().to_string();
-            assert!(told.contains("1 mistake\n") && told.contains(wanted), "{told}");
+            assert!(told.contains("1 error\n") && told.contains(wanted), "{told}");
             assert!(!told.contains("hush"), "{told}");
         }
         let error =

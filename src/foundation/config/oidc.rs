@@ -48,14 +48,8 @@ impl OidcConfig {
     }
 }
 
-/// Reads the section `oidc`; `None` if it is absent.
-pub(super) fn read(root: &mut Fields<'_>) -> Option<OidcConfig> {
-    if !root.has("oidc") {
-        // Marks the key as known, for hints on misspelt keys.
-        root.take("oidc");
-        return None;
-    }
-    let mut section = root.section("oidc");
+/// Reads the section `oidc`.
+pub(super) fn read(mut section: Fields<'_>) -> Option<OidcConfig> {
     let issuer = section.text("issuer");
     if !issuer.as_deref().is_some_and(is_issuer) {
         section.note("issuer", "expected such as https://login.example.com/realms/company");

@@ -4,7 +4,7 @@ use std::{fmt::Display, fs, ops::RangeInclusive, path::PathBuf, str::FromStr, ti
 
 use serde_json::Value;
 use warren_core::{
-    fields::{ConfigError, Fields, Problems, parse_duration, parse_yaml},
+    fields::{ConfigError, Fields, Problems, format_duration, parse_duration, parse_yaml},
     trace::Otlp,
 };
 use warren_identity::{OperatorKey, tls::roots_from_pem};
@@ -47,6 +47,7 @@ pub(super) fn read(
     config.operator_key = operator_key(&mut root, &config, overrides);
     let drain = root.duration("drain_timeout");
     let forced = overrides.drain_timeout.as_deref().and_then(|text| {
+        root.mark_overridden("drain_timeout");
         let parsed = parse_duration(text);
         if parsed.is_none() {
             root.note("drain_timeout", format!("`{text}` is not a time, expected such as 30s"));
@@ -80,7 +81,7 @@ pub(super) fn read(
     let check_roots = |pem: &str| roots_from_pem(pem).map(drop);
     config.otlp =
         Otlp::read(root.section("otlp"), &overrides.otlp, |path| fs::read_to_string(path), check_roots);
-    config.oidc = oidc::read(&mut root);
+    config.oidc = root.optional("oidc", oidc::read);
     root.finish();
     Ok(config)
 }
@@ -102,6 +103,9 @@ fn own_names(root: &Fields<'_>, config: &GatewayConfig) {
 
 /// The values that flags or the environment give for a list.
 fn given<T: FromStr<Err: Display>>(root: &Fields<'_>, key: &str, texts: &[String]) -> Option<Vec<T>> {
+    if !texts.is_empty() {
+        root.mark_overridden(key);
+    }
     let texts = texts.iter().map(|text| text.trim()).filter(|text| !text.is_empty());
     let read = texts.filter_map(|text| text.parse().map_err(|error| root.note(key, error)).ok());
     let read: Vec<T> = read.collect();
@@ -212,7 +216,14 @@ fn lasting(
 ) {
     match fields.duration(key) {
         Some(time) if bounds.contains(&time) => *field = time,
-        Some(_) => fields.note(key, format!("expected {:?} to {:?}", bounds.start(), bounds.end())),
+        Some(_) => fields.note(
+            key,
+            format!(
+                "must be between {} and {}",
+                format_duration(*bounds.start()),
+                format_duration(*bounds.end())
+            ),
+        ),
         None => {}
     }
 }

@@ -3,6 +3,7 @@
 use std::{path::Path, time::Duration};
 
 use serde_json::{Map, Value, json};
+use warren_core::fields::format_duration;
 use warren_store::StoreLocation;
 
 use super::{Alias, GatewayConfig, OperatorKeySource, notify, oidc};
@@ -94,12 +95,5 @@ pub(super) fn path(path: &Path) -> Value {
 }
 
 pub(super) fn time(time: Duration) -> Value {
-    let seconds = time.as_secs();
-    let text = match (time.subsec_millis(), seconds) {
-        (0, 1..) if seconds.is_multiple_of(86_400) => format!("{}d", seconds / 86_400),
-        (0, 1..) if seconds.is_multiple_of(3_600) => format!("{}h", seconds / 3_600),
-        (0, _) => format!("{seconds}s"),
-        _ => format!("{}ms", time.as_millis()),
-    };
-    json!(text)
+    json!(format_duration(time))
 }

@@ -56,14 +56,15 @@ fn every_mistake_of_file_and_flags_is_told_at_once() {
     let paths: Vec<_> = error.problems.iter().map(|problem| problem.path.as_str()).collect();
     let expected = [
         "listen",
+        "limits.sessions",
+        "tunnel.dead_timeout",
         "store",
+        "ingres",
         "WARREN_OPERATOR_KEY",
         "ingress.ports",
-        "tunnel.dead_timeout",
-        "limits.sessions",
-        "ingres",
     ];
     assert_eq!(paths, expected, "{error}");
+    assert!(error.to_string().contains("flag or environment variable: ingress.ports:"), "{error}");
     assert!(!error.to_string().contains("cret@"), "{error}");
     assert!(error.to_string().contains("percent-encode"), "{error}");
 }
@@ -191,7 +192,7 @@ fn what_the_export_of_spans_needs_is_checked_with_all_else() {
     for (ca, wanted) in [("none.pem", "otlp.ca: failed to read"), ("token", "no CA certificates found")] {
         let overrides = Overrides { otlp: otlp(ca), ..Overrides::default() };
         let told = GatewayConfig::parse("f", "listen: x\n", &overrides).unwrap_err().to_string();
-        assert!(told.contains("2 mistakes") && told.contains(wanted), "{told}");
+        assert!(told.contains("2 errors") && told.contains(wanted), "{told}");
     }
 }
 

@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -117,15 +116,8 @@ pub(crate) async fn run(verb: GatewayVerb, format: Format) -> anyhow::Result<()>
 async fn install(args: InstallArgs, format: Format) -> anyhow::Result<()> {
     let (machine, place) = where_it_is(&args.how)?;
     let there = text_of(&machine, &place.config())?;
-    let given = match &args.config {
-        Some(path) => {
-            let text =
-                fs::read_to_string(path).with_context(|| format!("failed to read `{}`", path.display()))?;
-            object(&path.display().to_string(), &text)?
-        }
-        None => Map::new(),
-    };
-    let settings = settle(&place, &gateway_overrides(&args.settings)?, given, there.as_deref())?;
+    let given = args.config.as_deref().map(settings::read_config).transpose()?;
+    let settings = settle(&place, &gateway_overrides(&args.settings)?, given.as_ref(), there.as_deref())?;
     let data_dir = settings.data_dir.clone();
     let found = Found::gather(&machine, &place, &data_dir).await?;
     let wish = plan::Wish { settings, token: None, start: !args.no_start, force: args.force, anew: false };
@@ -208,7 +200,7 @@ fn where_it_is(how: &How) -> anyhow::Result<(Machine, Place)> {
 pub(super) fn settle(
     place: &Place,
     overrides: &Overrides,
-    file: Map<String, Value>,
+    file: Option<&(String, String)>,
     there: Option<&str>,
 ) -> anyhow::Result<Settings> {
     let secret = [
@@ -221,7 +213,7 @@ pub(super) fn settle(
     }
     let origin = place.config().display().to_string();
     let old = object(&origin, there.unwrap_or_default())?;
-    let mut given = flat(&file);
+    let mut given = flat(&file.map(|(name, text)| object(name, text)).transpose()?.unwrap_or_default());
     given.extend(flags(overrides));
     whole_paths(&mut given);
     let has_password =
@@ -235,7 +227,12 @@ pub(super) fn settle(
     let merged = nested(merged);
     let yaml = serde_saphyr::to_string(&Value::Object(merged.clone()))
         .context("failed to serialize the configuration")?;
-    let checked = GatewayConfig::parse("gateway configuration", &yaml, &Overrides::default())?;
+    let checked =
+        GatewayConfig::parse("gateway configuration", &yaml, &Overrides::default()).map_err(|error| {
+            let flag_paths: Vec<_> =
+                flags(overrides).keys().map(|path| path[1..].replace('/', ".")).collect();
+            settings::locate(error, file, (&origin, there), &flag_paths)
+        })?;
     let (changes, conflicts) = if old.is_empty() { Default::default() } else { changes(&old, &merged) };
     let text = match there {
         // Keeps the comments that people wrote.
@@ -349,7 +346,7 @@ mod tests {
     use super::*;
 
     fn settled(overrides: Overrides, there: Option<&str>) -> Settings {
-        settle(&Place::gateway(), &overrides, Map::new(), there).unwrap()
+        settle(&Place::gateway(), &overrides, None, there).unwrap()
     }
 
     #[test]
@@ -398,11 +395,21 @@ mod tests {
     }
 
     #[test]
+    fn errors_name_the_file_and_line_or_the_flag() {
+        let flags = Overrides { listen: Some("x".into()), ..Overrides::default() };
+        let file = ("new.yaml".to_owned(), "listen: 0.0.0.0:1\ndrain: 1s\n".to_owned());
+        let error = settle(&Place::gateway(), &flags, Some(&file), Some("\n\nmetricz: x\n")).unwrap_err();
+        for part in ["new.yaml, line 2: drain:", "gateway.yaml, line 3: metricz:", "variable: listen:"] {
+            assert!(error.to_string().contains(part), "{error}");
+        }
+    }
+
+    #[test]
     fn secrets_of_the_shell_are_no_settings() {
         let given = Overrides { store_password: Some("hush".into()), ..Overrides::default() };
         let with_url = Overrides { store: Some("postgres://w:hush@db/w".into()), ..Overrides::default() };
         for given in [given, with_url] {
-            let told = settle(&Place::gateway(), &given, Map::new(), None).unwrap_err().to_string();
+            let told = settle(&Place::gateway(), &given, None, None).unwrap_err().to_string();
             assert!(told.contains("--store-password-file") && !told.contains("hush"), "{told}");
         }
     }

@@ -37,16 +37,9 @@ pub(super) struct Settings {
 pub(super) fn settle(place: &Place, args: &InstallArgs, there: Option<&str>) -> anyhow::Result<Settings> {
     let origin = place.config().display().to_string();
     let old = object(&origin, there.unwrap_or_default())?;
-    let mut given = match &args.config {
-        Some(path) => {
-            let text =
-                fs::read_to_string(path).with_context(|| format!("failed to read `{}`", path.display()))?;
-            let mut given = object(&path.display().to_string(), &text)?;
-            whole_paths(&mut given);
-            given
-        }
-        None => Map::new(),
-    };
+    let file = args.config.as_deref().map(read_config).transpose()?;
+    let mut given = file.as_ref().map(|(name, text)| object(name, text)).transpose()?.unwrap_or_default();
+    whole_paths(&mut given);
     overlay(&mut given, args, &old);
     let ca = ca(place, args, &old, &mut given)?;
     let site_key = site_key(place, args, &mut given)?;
@@ -64,7 +57,8 @@ pub(super) fn settle(place: &Place, args: &InstallArgs, there: Option<&str>) -> 
         ("ca", args.site.ca.as_deref().filter(|_| ca.is_some())),
         ("site_key", args.site.site_key.as_deref()),
     ];
-    let checked = check(&merged, originals)?;
+    let checked = check(&merged, originals)?
+        .map_err(|error| locate(error, file.as_ref(), (&origin, there), &flag_paths(args)))?;
     if args.site.token.as_ref().is_some_and(|token| !token.is_empty()) {
         merged.insert("token".to_owned(), format!("@{}", place.token().display()).into());
     }
@@ -79,6 +73,40 @@ pub(super) fn settle(place: &Place, args: &InstallArgs, there: Option<&str>) -> 
         }
     };
     Ok(Settings { text, changes, conflicts, data_dir: checked.data_dir, ca, site_key })
+}
+
+/// Returns the name and the text of the `--config` file.
+pub(super) fn read_config(path: &Path) -> anyhow::Result<(String, String)> {
+    let name = path.display().to_string();
+    let text = fs::read_to_string(path).with_context(|| format!("failed to read config file `{name}`"))?;
+    Ok((name, text))
+}
+
+/// Traces errors in the merged configuration back to a flag, the `--config` file or the installed file.
+pub(super) fn locate(
+    error: ConfigError,
+    given: Option<&(String, String)>,
+    (installed_name, installed_text): (&str, Option<&str>),
+    flag_paths: &[String],
+) -> ConfigError {
+    let given = given.map(|(name, text)| (name.as_str(), text.as_str()));
+    let files: Vec<_> = given.into_iter().chain(installed_text.map(|text| (installed_name, text))).collect();
+    error.locate_in(&files, flag_paths)
+}
+
+/// The config keys that are set by flags.
+fn flag_paths(args: &InstallArgs) -> Vec<String> {
+    let mut set = Map::new();
+    overlay(&mut set, args, &Map::new());
+    let site = &args.site;
+    let others = [
+        ("ca", site.ca.is_some()),
+        ("site_key", site.site_key.is_some()),
+        ("app.host", site.app_host.is_some()),
+        ("app.port", site.app_port.is_some()),
+    ];
+    let others = others.into_iter().filter(|(_, is_set)| *is_set).map(|(path, _)| path.to_owned());
+    set.into_iter().map(|(key, _)| key).chain(others).collect()
 }
 
 /// `what` is `agent` or `gateway`; `counts` says when an edit takes effect.
@@ -189,7 +217,7 @@ fn site_key(
 fn check(
     settings: &Map<String, Value>,
     originals: [(&str, Option<&Path>); 2],
-) -> anyhow::Result<AgentConfig> {
+) -> anyhow::Result<Result<AgentConfig, ConfigError>> {
     let mut settings = settings.clone();
     for (key, path) in originals {
         settings.extend(path.map(|path| (key.to_owned(), path.display().to_string().into())));
@@ -200,7 +228,7 @@ fn check(
     fs::write(draft.path(), yaml).context("failed to write a temporary file")?;
     let read = AgentConfig::load(Some(draft.path()), Overrides::default());
     // The temporary file's name would not help the user.
-    read.map_err(|error| ConfigError { origin: "agent configuration".to_owned(), ..error }.into())
+    Ok(read.map_err(|error| ConfigError { origin: "agent configuration".to_owned(), ..error }))
 }
 
 /// What differs, and of that what replaces a value that people may rely on.

@@ -95,7 +95,7 @@ fn mistakes_are_told_together_and_without_secrets() {
             "proxy: {url: 'ftp://u:secret@p', no_proxy: [a b], urls: x}\n",
             Overrides::default(),
             vec![
-                "3 mistakes",
+                "3 errors",
                 "proxy.url: invalid proxy URL: expected http://",
                 "proxy.no_proxy[0]: invalid pattern `a b`",
                 "proxy.urls: unknown key, did you mean `url`?",
@@ -104,11 +104,11 @@ fn mistakes_are_told_together_and_without_secrets() {
         (
             "proxy: 'socks5://u@p'\n",
             Overrides::default(),
-            vec!["1 mistake", "proxy: SOCKS5 authentication requires both a username"],
+            vec!["1 error", "proxy: SOCKS5 authentication requires both a username"],
         ),
-        ("proxy: [a]\n", Overrides::default(), vec!["proxy: expected a section with keys, found a list"]),
-        ("", flag(), vec!["1 mistake", "proxy: https:// proxy URLs are not supported"]),
-        ("", environment("http://u:secret@", ""), vec!["1 mistake", "HTTPS_PROXY: invalid proxy URL"]),
+        ("proxy: [a]\n", Overrides::default(), vec!["proxy: expected a mapping, found a list"]),
+        ("", flag(), vec!["1 error", "proxy: https:// proxy URLs are not supported"]),
+        ("", environment("http://u:secret@", ""), vec!["1 error", "HTTPS_PROXY: invalid proxy URL"]),
         (
             "proxy: {url: 'http://u:secret@p', password_file: /x}\n",
             Overrides::default(),
@@ -124,7 +124,7 @@ fn mistakes_are_told_together_and_without_secrets() {
             Overrides::default(),
             vec!["proxy.password_file: there is no proxy"],
         ),
-        ("proxy: {url: 'http://u:secret@p'\n", Overrides::default(), vec!["1 mistake"]),
+        ("proxy: {url: 'http://u:secret@p'\n", Overrides::default(), vec!["1 error"]),
         ("extra_ca: [/nowhere/ca]\n", Overrides::default(), vec!["extra_ca[0]: cannot read `/nowhere/ca`"]),
     ];
     for (file, overrides, parts) in cases {
