@@ -131,7 +131,7 @@ await button('Configuration').click();
 const before = await config.inputValue();
 await config.fill('resources: 5');
 await button('Save').click();
-await page.getByRole('alert').getByText('mistake').waitFor();
+await page.getByRole('alert').getByText(/\d+ error/).waitFor();
 await config.fill(before.replace(/policy: p2c/g, 'policy: sticky'));
 await button('Save').click();
 await config.waitFor({ state: 'detached' });

@@ -291,7 +291,7 @@ pub struct GatewayUrl {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("`{0}` is not a gateway, expected https://HOST or https://HOST:PORT")]
+#[error("invalid gateway URL `{0}`: expected https://HOST or https://HOST:PORT")]
 pub struct GatewayUrlError(String);
 
 impl GatewayUrl {
@@ -339,7 +339,7 @@ impl Token {
         match self.file() {
             Some(path) => Ok(std::fs::read_to_string(path)?.trim().to_owned()),
             None if Path::new(&self.0).is_file() => {
-                let told = format!("`{0}` is a file: write @{0} for the token in it", self.0);
+                let told = format!("`{0}` is a file; use @{0} to read the token from it", self.0);
                 Err(std::io::Error::other(told))
             }
             None => Ok(self.0.trim().to_owned()),

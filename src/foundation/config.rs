@@ -174,7 +174,7 @@ impl fmt::Debug for Overrides {
 /// Why the configuration cannot be used.
 #[derive(Debug, Error)]
 pub enum LoadError {
-    #[error("cannot read `{}`", path.display())]
+    #[error("failed to read config file `{}`", path.display())]
     Read {
         path: PathBuf,
         #[source]
@@ -192,7 +192,8 @@ impl GatewayConfig {
                 .map_err(|source| LoadError::Read { path: path.to_owned(), source })?,
             None => String::new(),
         };
-        let origin = file.map_or_else(|| "gateway flags".to_owned(), |path| path.display().to_string());
+        let origin =
+            file.map_or_else(|| "gateway configuration".to_owned(), |path| path.display().to_string());
         Ok(Self::parse(&origin, &text, overrides)?)
     }
 

@@ -17,9 +17,9 @@ pub struct DataLock {
 /// Why the data directory cannot be locked.
 #[derive(Debug, Error)]
 pub enum LockError {
-    #[error("another gateway serves from `{}`: stop it first, or choose another data directory", path.display())]
+    #[error("another gateway is using data directory `{}`; stop it or choose a different directory", path.display())]
     InUse { path: PathBuf },
-    #[error("cannot lock `{}`", path.display())]
+    #[error("failed to lock `{}`", path.display())]
     Io { path: PathBuf, source: io::Error },
 }
 
@@ -46,7 +46,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let first = DataLock::take(folder.path()).unwrap();
         let refused = DataLock::take(folder.path()).unwrap_err().to_string();
-        assert!(refused.starts_with("another gateway serves from"), "{refused}");
+        assert!(refused.starts_with("another gateway is using data directory"), "{refused}");
         drop(first);
         DataLock::take(folder.path()).unwrap();
     }

@@ -44,39 +44,37 @@ const TOKEN_KEY: &str = "token_key";
 /// Why a gateway cannot start on its folder and store.
 #[derive(Debug, Error)]
 pub enum SetupError {
-    #[error("cannot {act} `{}`", path.display())]
+    #[error("failed to {act} `{}`", path.display())]
     Folder { act: &'static str, path: PathBuf, source: io::Error },
-    #[error("operator key `{}` is missing, but the store holds secrets that it sealed: put it back", path.display())]
+    #[error("operator key file `{}` not found; restore it, because the secrets in the store are encrypted with it", path.display())]
     OperatorKeyMissing { path: PathBuf },
-    #[error("operator key cannot be used")]
+    #[error("failed to load the operator key")]
     OperatorKey(#[source] SealError),
-    #[error("store's certificate authority cannot be opened")]
+    #[error("failed to load the CA from the store")]
     Authority(#[from] AuthorityError),
-    #[error("store's token key cannot be opened")]
+    #[error("failed to load the token signing key from the store")]
     TokenKey(#[from] TokenError),
-    #[error("store holds a setting that cannot be read: {key}")]
+    #[error("stored setting `{key}` is missing or corrupt")]
     Setting { key: &'static str },
-    #[error("there is no gateway in `{}` yet, its first start makes an admin and a token", path.display())]
+    #[error("no gateway data found at `{}`; start the gateway once to initialize it", path.display())]
     NoGateway { path: PathBuf },
-    #[error(
-        "the store's secrets are sealed under two operator keys: drop the old one first (--drop-other-operator-keys)"
-    )]
+    #[error("an operator key rotation is in progress; finish it first with --drop-other-operator-keys")]
     TwoOperatorKeys,
-    #[error("there is a new root already, `--rotate-ca status` tells how far it is")]
+    #[error("a CA rotation is already in progress; check it with `--rotate-ca status`")]
     RotationBegun,
-    #[error("there is no new root, `--rotate-ca begin` makes one")]
+    #[error("no CA rotation is in progress; start one with `--rotate-ca begin`")]
     NoRotation,
     #[error("{}", early(*stage, *behind))]
     RotationEarly { stage: Stage, behind: usize },
-    #[error("somebody else has just changed the same, look how it stands and do it again")]
+    #[error("another process changed the keys at the same time; check the current state and try again")]
     Overtaken,
-    #[error("cannot write the admin's token")]
+    #[error("failed to write the admin token")]
     AdminToken(#[source] keyfile::KeyFileError),
-    #[error("cannot keep the gateway's id")]
+    #[error("failed to save the gateway ID")]
     OwnId(#[source] keyfile::KeyFileError),
-    #[error("the certificate for callers cannot be used")]
+    #[error("failed to load the caller-facing TLS certificate")]
     CallerCertificate(#[from] CallerCertificateError),
-    #[error("gateway's own certificate cannot be used")]
+    #[error("failed to load the gateway's TLS certificate")]
     Tls(#[from] TlsError),
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -84,10 +82,14 @@ pub enum SetupError {
 
 fn early(stage: Stage, behind: usize) -> String {
     let lost = match stage {
-        Stage::Spreading => "every agent would be lost, the new root has signed nothing yet".to_owned(),
-        Stage::Signing | Stage::Settled => format!("{behind} agents would be lost"),
+        Stage::Spreading => "all agents, because the new CA has not issued any certificates yet".to_owned(),
+        Stage::Signing | Stage::Settled if behind == 1 => "1 agent".to_owned(),
+        Stage::Signing | Stage::Settled => format!("{behind} agents"),
     };
-    format!("{lost}: `--rotate-ca status` names whom to wait for, or to revoke; `force-finish` gives them up")
+    format!(
+        "finishing the CA rotation now would lock out {lost}; wait for or revoke the agents listed by \
+         `--rotate-ca status`, or use `--rotate-ca force-finish`"
+    )
 }
 
 /// An opened store with its keys.
@@ -214,10 +216,10 @@ fn operator_key(source: &OperatorKeySource, needed: bool) -> Result<OperatorKey,
 
 fn make_folder(path: &Path) -> Result<(), SetupError> {
     let failed = |act| move |source| SetupError::Folder { act, path: path.to_owned(), source };
-    owner::make_folder(path).map_err(failed("make the folder"))?;
-    if let Some(mode) = owner::loose(&fs::metadata(path).map_err(failed("examine"))?) {
+    owner::make_folder(path).map_err(failed("create directory"))?;
+    if let Some(mode) = owner::loose(&fs::metadata(path).map_err(failed("read the permissions of"))?) {
         // Some volumes allow no stricter mode. Every secret file in the folder has mode 0600 anyway.
-        warn!(path = %path.display(), mode = format!("{mode:o}"), "data folder can be reached by group or others");
+        warn!(path = %path.display(), mode = format!("{mode:o}"), "data directory is accessible to other users");
     }
     Ok(())
 }
@@ -230,8 +232,8 @@ fn write_public(path: &Path, text: &str) -> Result<(), SetupError> {
     }
     let beside = path.with_extension("pem.new");
     fs::write(&beside, text).map_err(failed("write"))?;
-    owner::open_to_readers(&beside).map_err(failed("open to readers"))?;
-    fs::rename(&beside, path).map_err(failed("name"))
+    owner::open_to_readers(&beside).map_err(failed("set the permissions of"))?;
+    fs::rename(&beside, path).map_err(failed("replace"))
 }
 
 fn server_names(public_url: &PublicUrl, aliases: &[Alias], listen: SocketAddr) -> Vec<String> {

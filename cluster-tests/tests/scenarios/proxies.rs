@@ -103,7 +103,7 @@ fn an_agent_enrols_and_serves_through_dante() {
             fs::write(&file, text).unwrap();
             launch(site, "a", &["--config", file.to_str().unwrap()], &[])
         },
-        "the file",
+        "config file",
     );
 }
 
@@ -177,8 +177,8 @@ fn no_proxy_and_none_go_past_a_proxy_of_the_environment() {
     off.process.ready();
     wait_for_log(&stuck, &format!("proxy {nowhere} is unreachable"));
     assert!(!stuck.process.is_ready());
-    assert!(excepted.process.log().contains("reached without the proxy"), "{}", excepted.process.log());
-    assert!(off.process.log().contains("reached directly"), "{}", off.process.log());
+    assert!(excepted.process.log().contains("bypassing proxy"), "{}", excepted.process.log());
+    assert!(off.process.log().contains("using direct connection"), "{}", off.process.log());
 }
 
 #[test]

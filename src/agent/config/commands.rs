@@ -38,14 +38,14 @@ fn read_name(path: &str, name: &str, problems: &Problems) -> Option<Name> {
 fn read_command(path: &str, name: &str, value: Value, problems: &Problems) -> Option<(Name, Command)> {
     let path = format!("{path}.{name}");
     if name == MCP {
-        problems.note(path, "this name is taken: AI agents find the tools there");
+        problems.note(path, "this name is reserved for the MCP endpoint");
         return None;
     }
     let mut fields = Fields::at(path.clone(), value, problems);
     let usual = Limits::default();
     let within = fields.duration("timeout").unwrap_or(usual.within);
     if within.is_zero() || within > WITHIN_MAX {
-        fields.note("timeout", "expected 1ms to 1h");
+        fields.note("timeout", "must be between 1ms and 1h");
     }
     let at_once =
         fields.number("max_concurrency", 1..=AT_ONCE_MAX).and_then(|number| usize::try_from(number).ok());
@@ -63,7 +63,10 @@ fn read_command(path: &str, name: &str, value: Value, problems: &Problems) -> Op
     });
     let stays = fields.flag("persistent").unwrap_or_default();
     if stays && max_output.is_some() {
-        fields.note("max_output", "does not go with `persistent`, where each answer may have 4MiB");
+        fields.note(
+            "max_output",
+            "cannot be set for a persistent command, whose responses are limited to 4MiB each",
+        );
     }
     let command = Command::new(run, about, parameters.collect(), stays);
     let command = command.map_err(|error| fields.note("run", error)).ok();

@@ -45,7 +45,10 @@ pub(super) fn dump(config: &AgentConfig) -> String {
         ("metrics", config.metrics.map(|address| json!(address))),
         ("secrets", (!live.secrets.is_empty()).then(|| secrets(config))),
         ("vault", live.vault.as_deref().map(super::vault::dump)),
-        ("allow_cleartext_passwords", (!live.allow_cleartext_passwords.is_empty()).then(|| json!(live.allow_cleartext_passwords))),
+        (
+            "allow_cleartext_passwords",
+            (!live.allow_cleartext_passwords.is_empty()).then(|| json!(live.allow_cleartext_passwords)),
+        ),
         ("commands", (!live.commands.is_empty()).then(|| super::commands::dump(&live.commands))),
         ("folders", (!live.folders.is_empty()).then(|| super::folders::dump(&live.folders))),
         (
@@ -61,7 +64,8 @@ pub(super) fn dump(config: &AgentConfig) -> String {
         ("app", config.app.as_ref().map(|app| json!({"host": app.target.host(), "port": app.target.port()}))),
     ];
     root.extend(optional.into_iter().filter_map(|(key, value)| Some((key, value?))));
-    serde_saphyr::to_string(&root).unwrap_or_else(|error| format!("# cannot be shown: {error}\n"))
+    serde_saphyr::to_string(&root)
+        .unwrap_or_else(|error| format!("# failed to serialize the configuration: {error}\n"))
 }
 
 fn secrets(config: &AgentConfig) -> Value {

@@ -19,7 +19,7 @@ pub(super) fn read(section: Fields<'_>) -> BTreeMap<Name, Folder> {
         let mut fields = Fields::at(place, value, problems);
         let path = PathBuf::from(fields.text("path").unwrap_or_default());
         if !path.is_absolute() {
-            fields.note("path", "expected the folder's whole path, such as /srv/invoices");
+            fields.note("path", "expected an absolute path, such as /srv/invoices");
         }
         let write = fields.flag("writable").unwrap_or_default();
         let bounds = Bounds {
@@ -27,7 +27,7 @@ pub(super) fn read(section: Fields<'_>) -> BTreeMap<Name, Folder> {
             min_free_space: fields.size("min_free_space"),
         };
         if cfg!(not(unix)) && bounds.min_free_space.is_some() {
-            fields.note("min_free_space", "free space is not known on Windows: give the folder a quota");
+            fields.note("min_free_space", "not supported on Windows; use a disk quota instead");
         }
         fields.finish();
         if let Some(name) = name {

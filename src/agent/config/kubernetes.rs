@@ -29,7 +29,7 @@ pub struct Pod {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("`{0}` is not a pod of a StatefulSet, expected NAMESPACE/NAME such as site/agent-0")]
+#[error("invalid StatefulSet pod `{0}`: expected NAMESPACE/NAME, such as site/agent-0")]
 pub struct PodError(String);
 
 impl FromStr for Pod {
@@ -68,11 +68,13 @@ pub(super) fn read(mut section: Fields<'_>, overrides: &Overrides) -> Option<Kub
     let account =
         section.text("service_account_dir").map_or_else(|| PathBuf::from(ACCOUNT_DEFAULT), PathBuf::from);
     if !has_pod {
-        section.note("pod", "missing, give NAMESPACE/NAME of this agent's pod");
+        section.note("pod", "required: this agent's pod, as NAMESPACE/NAME");
     }
     if !has_api && api.is_none() {
-        section
-            .note("api_server", "missing, and KUBERNETES_SERVICE_HOST and _PORT do not say where the API is");
+        section.note(
+            "api_server",
+            "required unless KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT are set",
+        );
     }
     section.finish();
     Some(Kubernetes { pod: pod?, api_server: api?, service_account_dir: account })

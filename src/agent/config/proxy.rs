@@ -75,17 +75,17 @@ impl Way {
 
     /// Logs how each gateway is reached.
     pub(crate) fn tell(&self, gateways: &[GatewayUrl]) {
-        let from = self.from.as_deref().unwrap_or("nothing said otherwise");
+        let source = self.from.as_deref().unwrap_or("default");
         for entry in &self.ignored {
-            tracing::warn!(entry, "this entry of NO_PROXY means nothing here and is left out");
+            tracing::warn!(entry, "ignoring unsupported NO_PROXY entry");
         }
         for gateway in gateways {
             match &self.proxy {
                 Some(proxy) if !self.passes_by(gateway) => {
-                    tracing::info!(%gateway, %proxy, from, "this gateway is reached through a proxy");
+                    tracing::info!(%gateway, %proxy, source, "using proxy for gateway");
                 }
-                Some(_) => tracing::info!(%gateway, from, "this gateway is reached without the proxy"),
-                None => tracing::info!(%gateway, from, "this gateway is reached directly"),
+                Some(_) => tracing::info!(%gateway, source, "bypassing proxy for gateway"),
+                None => tracing::info!(%gateway, source, "using direct connection to gateway"),
             }
         }
     }
@@ -117,7 +117,7 @@ pub(super) fn read(root: &mut Fields<'_>, overrides: &Overrides) -> Way {
         return file.way("proxy", from, url, false);
     }
     if let Some(url) = file.url.take() {
-        return file.way(file.key, "the file", &url, true);
+        return file.way(file.key, "config file", &url, true);
     }
     match &overrides.environment_proxy {
         Some(ProxyUrl { from, url }) => {
@@ -129,7 +129,7 @@ pub(super) fn read(root: &mut Fields<'_>, overrides: &Overrides) -> Way {
         }
         None => {
             if file.password_file.is_some() {
-                file.note("proxy.password_file", "there is no proxy that it could be for, give proxy.url");
+                file.note("proxy.password_file", "requires proxy.url");
             }
             Way::default()
         }
@@ -190,7 +190,7 @@ impl<'p> File<'p> {
         if let Some(path) = way.proxy.as_ref().and_then(Proxy::password_file)
             && let Err(error) = fs::read_to_string(path)
         {
-            self.note("proxy.password_file", format!("cannot read `{}`: {error}", path.display()));
+            self.note("proxy.password_file", format!("failed to read `{}`: {error}", path.display()));
         }
         way
     }

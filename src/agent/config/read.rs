@@ -26,8 +26,10 @@ use super::{
 use crate::secrets::{Place, PlaceError};
 
 pub(super) fn load(source: Source) -> Result<AgentConfig, ConfigError> {
-    let origin =
-        source.file.as_ref().map_or_else(|| "agent settings".to_owned(), |path| path.display().to_string());
+    let origin = source
+        .file
+        .as_ref()
+        .map_or_else(|| "agent configuration".to_owned(), |path| path.display().to_string());
     let text = match &source.file {
         Some(path) => fs::read_to_string(path).map_err(|error| {
             ConfigError::whole(&origin, format_args!("failed to read the config file: {error}"))
@@ -94,7 +96,7 @@ fn read_live(root: &mut Fields<'_>, log: Option<String>) -> Live {
     if names > NAMES_MAX {
         section.note(
             "deny",
-            format!("{names} host names, at most {NAMES_MAX} are looked up: deny their networks"),
+            format!("too many hostnames ({names}); the limit is {NAMES_MAX}, so deny their networks instead"),
         );
     }
     let peers = section.list("peers").unwrap_or_default();
@@ -103,17 +105,17 @@ fn read_live(root: &mut Fields<'_>, log: Option<String>) -> Live {
     let probe_interval = time(&mut probe, "interval", default.probe_interval);
     let probe_timeout = time(&mut probe, "timeout", default.probe_timeout);
     if probe_timeout > probe_interval {
-        probe.note("timeout", "longer than the interval, so that probes would overlap");
+        probe.note("timeout", "must not exceed health_check.interval");
     }
     probe.finish();
     let dead_peer_timeout = root.duration("dead_peer_timeout").unwrap_or(default.dead_peer_timeout);
     if !GONE_AFTER_BOUNDS.contains(&dead_peer_timeout) {
-        root.note("dead_peer_timeout", "expected 30s to 2h");
+        root.note("dead_peer_timeout", "must be between 30s and 2h");
     }
     let (has_vault, vault) = (root.has("vault"), root.optional("vault", vault::read));
     let secrets = read_secrets(root.section("secrets"));
     if !has_vault && secrets.values().any(|place| matches!(place, Place::Vault(_))) {
-        root.note("vault", "missing, and `secrets` names it: give at least vault.address");
+        root.note("vault", "required because `secrets` refers to Vault; set at least vault.address");
     }
     Live {
         egress,
@@ -163,7 +165,7 @@ fn read_gateways(root: &mut Fields<'_>) -> Vec<GatewayUrl> {
     let texts = root.list::<String>("gateways");
     // A value that is no list has already been reported.
     if !given || texts.as_ref().is_some_and(Vec::is_empty) {
-        root.note("gateways", "missing, give at least one such as https://gateway.example.com");
+        root.note("gateways", "required: at least one gateway URL, such as https://gateway.example.com");
     }
     let texts = texts.unwrap_or_default();
     for (index, text) in texts.iter().enumerate() {
@@ -179,7 +181,7 @@ fn read_name(root: &mut Fields<'_>) -> String {
     const LENGTH_MAX: usize = 253;
     match root.text("name") {
         Some(name) if name.trim().is_empty() || name.len() > LENGTH_MAX => {
-            root.note("name", format!("expected 1 to {LENGTH_MAX} bytes"));
+            root.note("name", format!("must be 1 to {LENGTH_MAX} bytes long"));
             name
         }
         Some(name) => called(root, &name),
@@ -226,9 +228,9 @@ fn read_site_key(root: &mut Fields<'_>) -> Option<PathBuf> {
 
 pub(super) fn check_roots(path: &Path) -> Result<(), String> {
     let pem =
-        fs::read_to_string(path).map_err(|error| format!("cannot read `{}`: {error}", path.display()))?;
+        fs::read_to_string(path).map_err(|error| format!("failed to read `{}`: {error}", path.display()))?;
     let roots = roots_from_pem(&pem);
-    roots.map(drop).map_err(|error| format!("`{}`: {error}", path.display()))
+    roots.map(drop).map_err(|error| format!("invalid CA certificate `{}`: {error}", path.display()))
 }
 
 fn read_app(mut app: Fields<'_>, name: &str) -> Option<App> {
@@ -236,10 +238,10 @@ fn read_app(mut app: Fields<'_>, name: &str) -> Option<App> {
     let has_port = app.has("port");
     let port = app.number("port", 1..=u64::from(u16::MAX)).and_then(|port| u16::try_from(port).ok());
     if host.is_none() {
-        app.note("host", "missing, the quick start needs host and port (APP_HOST, APP_PORT)");
+        app.note("host", "required: the hostname of the application (or set APP_HOST)");
     }
     if !has_port {
-        app.note("port", "missing, the quick start needs host and port (APP_HOST, APP_PORT)");
+        app.note("port", "required: the port of the application (or set APP_PORT)");
     }
     let slug = Name::slug(name).map_err(|error| app.note("host", error)).ok();
     let target = match (host, port) {
@@ -254,7 +256,7 @@ fn read_app(mut app: Fields<'_>, name: &str) -> Option<App> {
 fn time(fields: &mut Fields<'_>, key: &'static str, default: Duration) -> Duration {
     match fields.duration(key) {
         Some(Duration::ZERO) => {
-            fields.note(key, "must be above zero");
+            fields.note(key, "must be greater than zero");
             default
         }
         given => given.unwrap_or(default),
@@ -271,7 +273,7 @@ fn number(
 }
 
 fn peer_listen_default() -> SocketAddr {
-    PEER_LISTEN_DEFAULT.parse().expect("the default is an address")
+    PEER_LISTEN_DEFAULT.parse().expect("the default peer address is valid")
 }
 
 fn host_name() -> String {

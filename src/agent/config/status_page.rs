@@ -16,7 +16,7 @@ pub enum StatusPage {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("`{0}` says nothing about the page, expected local, public or off")]
+#[error("invalid value `{0}`: expected off, local or public")]
 pub struct StatusPageError(String);
 
 impl StatusPage {

@@ -30,7 +30,7 @@ fn five_mistakes_are_told_at_once() {
     let error = AgentConfig::load(Some(&path), Overrides::default()).unwrap_err().to_string();
     for part in [
         "6 errors",
-        "gateways[0]: `http://gw.example.com` is not a gateway",
+        "gateways[0]: invalid gateway URL `http://gw.example.com`",
         "peer_listen: invalid socket address",
         "tunnels: expected an integer from 1 to 8, found 9",
         "egress.deny[0]: invalid pattern `10.0.0.0/40`",
@@ -46,7 +46,7 @@ fn no_gateway_is_a_mistake_of_its_own() {
     let error = AgentConfig::load(None, Overrides::default()).unwrap_err().to_string();
     assert_eq!(
         error,
-        "agent settings: 1 error\n  gateways: missing, give at least one such as https://gateway.example.com"
+        "agent configuration: 1 error\n  gateways: required: at least one gateway URL, such as https://gateway.example.com"
     );
 }
 
@@ -60,7 +60,7 @@ fn denied_names_are_looked_up_so_they_have_a_bound() {
     };
     assert!(names(256).is_ok());
     let told = names(257).unwrap_err().to_string();
-    assert!(told.contains("egress.deny: 257 host names, at most 256"), "{told}");
+    assert!(told.contains("egress.deny: too many hostnames (257); the limit is 256"), "{told}");
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn the_quick_start_declares_one_resource() {
     assert_eq!((app.name.as_str(), app.target.to_string().as_str()), ("acme-ms-sql", "db.corp:1433"));
     let half = Overrides { app_host: Some("db.corp".into()), ..overrides() };
     let error = AgentConfig::load(None, half).unwrap_err().to_string();
-    assert!(error.contains("app.port: missing"), "{error}");
+    assert!(error.contains("app.port: required"), "{error}");
     let bad = Overrides { app_host: Some("db".into()), app_port: Some("many".into()), ..overrides() };
     let error = AgentConfig::load(None, bad).unwrap_err().to_string();
     assert!(

@@ -18,7 +18,7 @@ pub(super) fn read(mut section: Fields<'_>) -> Option<Arc<VaultAccess>> {
     let has_address = section.has("address");
     let address = section.parse("address");
     if !has_address {
-        section.note("address", "missing, give such as https://vault.corp.internal:8200");
+        section.note("address", "required: the Vault server URL, such as https://vault.corp.internal:8200");
     }
     let ca = section.text("ca").map(PathBuf::from);
     if let Some(Err(problem)) = ca.as_deref().map(super::read::check_roots) {
@@ -27,7 +27,7 @@ pub(super) fn read(mut section: Fields<'_>) -> Option<Arc<VaultAccess>> {
     let method = section.parse("auth_method").unwrap_or(Method::Token);
     let mut credential = section.parse::<Place>("credential");
     if matches!(credential, Some(Place::Vault(_))) {
-        section.note("credential", "cannot be in Vault itself");
+        section.note("credential", "must not be a `vault:` reference; use file:, env: or exec:");
     }
     if method == Method::Kubernetes && credential.is_none() {
         credential = Some(Place::File(ACCOUNT_TOKEN.into()));
@@ -35,10 +35,11 @@ pub(super) fn read(mut section: Fields<'_>) -> Option<Arc<VaultAccess>> {
     let role = section.text("role");
     match method {
         Method::Token if credential.is_none() => {
-            section.note("credential", "missing, it says where the token is, such as file:/run/vault/token");
+            section
+                .note("credential", "required: the source of the Vault token, such as file:/run/vault/token");
         }
         Method::AppRole | Method::Kubernetes if role.is_none() => {
-            section.note("role", "missing, this login needs the role's id (approle) or name (kubernetes)");
+            section.note("role", "required: the role ID (approle) or role name (kubernetes)");
         }
         _ => {}
     }

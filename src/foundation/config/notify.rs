@@ -83,14 +83,14 @@ pub struct MailAddress(String);
 /// Why a text is not such a value. What may hold a secret is not shown.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum NotifyError {
-    #[error("not a webhook's URL, expected https://HOST/PATH or http://HOST/PATH, without a password")]
+    #[error("invalid webhook URL: expected https://HOST/PATH or http://HOST/PATH, without credentials")]
     Url,
-    #[error("`{0}` is not a format, expected cloudevents or slack")]
+    #[error("invalid webhook format `{0}`: expected cloudevents or slack")]
     Format(String),
-    #[error("`{0}` is not a mail address, expected NAME@HOST")]
+    #[error("invalid email address `{0}`: expected NAME@HOST")]
     Address(String),
     #[error(
-        "not a mail server, expected smtps://[USER@]HOST[:PORT], or smtp:// for STARTTLS; the password belongs in password_file"
+        "invalid SMTP server URL: expected smtps://[USER@]HOST[:PORT], or smtp:// for STARTTLS; put the password in password_file"
     )]
     Server,
 }
@@ -101,12 +101,15 @@ pub(super) fn read(root: &mut Fields<'_>) -> Vec<Receiver> {
         None => return Vec::new(),
         Some(Value::Array(items)) => items,
         Some(_) => {
-            root.note("notify", "expected a list of receivers, each with a name and a webhook or a mail");
+            root.note(
+                "notify",
+                "expected a list of receivers, each with `name` and either `webhook` or `email`",
+            );
             return Vec::new();
         }
     };
     if items.len() > RECEIVERS_MAX {
-        root.note("notify", format!("{} receivers, expected at most {RECEIVERS_MAX}", items.len()));
+        root.note("notify", format!("too many receivers ({}); the limit is {RECEIVERS_MAX}", items.len()));
     }
     let mut names = BTreeSet::new();
     let mut receivers = Vec::new();
@@ -119,12 +122,13 @@ pub(super) fn read(root: &mut Fields<'_>) -> Vec<Receiver> {
 
 fn receiver(mut fields: Fields<'_>, names: &mut BTreeSet<Name>) -> Option<Receiver> {
     let problems = fields.problems();
+    let has_name = fields.has("name");
     let name: Option<Name> = fields.parse("name");
     match &name {
         Some(name) if !names.insert(name.clone()) => {
-            fields.note("name", format!("`{name}` is another receiver's name"))
+            fields.note("name", format!("duplicate receiver name `{name}`"))
         }
-        None if !fields.has("name") => fields.note("name", "each receiver needs one, such as ops"),
+        None if !has_name => fields.note("name", "required: a name for the receiver, such as ops"),
         _ => {}
     }
     let groups = fields.list("groups").unwrap_or_default();
@@ -133,14 +137,14 @@ fn receiver(mut fields: Fields<'_>, names: &mut BTreeSet<Name>) -> Option<Receiv
     if let Some(path) = &ca {
         let read = fs::read_to_string(path).map_err(|error| error.to_string());
         if let Err(error) = read.and_then(|pem| roots_from_pem(&pem).map_err(|error| error.to_string())) {
-            fields.note("ca", format!("`{}`: {error}", path.display()));
+            fields.note("ca", format!("failed to load CA certificate `{}`: {error}", path.display()));
         }
     }
     let way = match (fields.has("webhook"), fields.has("email")) {
         (true, false) => webhook(fields.section("webhook")).map(Way::Webhook),
         (false, true) => mail(fields.section("email")).map(Way::Mail),
         _ => {
-            problems.note(fields.path_of("webhook"), "a receiver has either a webhook or a mail");
+            problems.note(fields.path_of("webhook"), "set exactly one of `webhook` and `email`");
             fields.take("webhook");
             fields.take("email");
             None
@@ -156,11 +160,11 @@ fn webhook(mut fields: Fields<'_>) -> Option<Webhook> {
         (Some(url), None) => Some(UrlSource::Text(url)),
         (None, Some(file)) => Some(UrlSource::File(file)),
         (Some(_), Some(_)) => {
-            fields.note("url_file", "there is a url already");
+            fields.note("url_file", "set either url or url_file, not both");
             None
         }
         (None, None) => {
-            fields.note("url", "a webhook needs a URL, here or in url_file");
+            fields.note("url", "required unless url_file is set");
             None
         }
     };
@@ -173,7 +177,7 @@ fn webhook(mut fields: Fields<'_>) -> Option<Webhook> {
 fn mail(mut fields: Fields<'_>) -> Option<Mail> {
     let needed = |fields: &Fields<'_>, key: &str| {
         if !fields.has(key) {
-            fields.note(key, "a mail needs it");
+            fields.note(key, "required");
         }
     };
     ["server", "from", "to"].iter().for_each(|key| needed(&fields, key));
@@ -187,12 +191,13 @@ fn mail(mut fields: Fields<'_>) -> Option<Mail> {
     };
     if let Some(server) = &server {
         match (&server.user, &password_file) {
-            (Some(_), None) => fields.note("password_file", "the server has a user, who needs a password"),
-            (None, Some(_)) => {
-                fields.note("server", "there is a password, and no user: expected smtps://USER@HOST")
+            (Some(_), None) => {
+                fields.note("password_file", "required when the server URL includes a username")
             }
+            (None, Some(_)) => fields
+                .note("server", "must include a username when password_file is set, as in smtps://USER@HOST"),
             (Some(_), Some(_)) if server.tls == MailTls::Off && !server.is_on_this_machine() => {
-                fields.note("tls", "without TLS everybody on the way could read the password");
+                fields.note("tls", "TLS is required to send a password to a remote SMTP server");
             }
             _ => {}
         }

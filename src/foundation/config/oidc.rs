@@ -52,24 +52,27 @@ impl OidcConfig {
 pub(super) fn read(mut section: Fields<'_>) -> Option<OidcConfig> {
     let issuer = section.text("issuer");
     if !issuer.as_deref().is_some_and(is_issuer) {
-        section.note("issuer", "expected such as https://login.example.com/realms/company");
+        section.note(
+            "issuer",
+            "expected the identity provider's issuer URL, such as https://login.example.com/realms/company",
+        );
     }
     let client_id = section.text("client_id");
     if client_id.is_none() {
-        section.note("client_id", "missing, it is the name under which the login knows this gateway");
+        section.note("client_id", "required: the client ID registered with the identity provider");
     }
     let client_secret_file = section.text("client_secret_file").map(PathBuf::from);
     let ca = section.text("ca").map(PathBuf::from);
     if let Some(path) = &ca {
         let read = fs::read_to_string(path).map_err(|error| error.to_string());
         if let Err(error) = read.and_then(|pem| roots_from_pem(&pem).map_err(|error| error.to_string())) {
-            section.note("ca", error);
+            section.note("ca", format!("failed to load CA certificate `{}`: {error}", path.display()));
         }
     }
     let scopes = section.list("scopes").unwrap_or_else(|| vec!["profile".to_owned(), "email".to_owned()]);
     let session_ttl = section.duration("session_ttl").unwrap_or(SESSION);
     if !(MINUTE..=SESSION_MAX).contains(&session_ttl) {
-        section.note("session_ttl", "expected 1m to 24h");
+        section.note("session_ttl", "must be between 1m and 24h");
     }
     let roles = roles(&mut section);
     section.finish();
@@ -100,11 +103,11 @@ fn roles(section: &mut Fields<'_>) -> Vec<RoleRule> {
         let mut rule = Fields::at(path, item, section.problems());
         let (claim, value, role) = (rule.text("claim"), rule.text("value"), rule.parse("role"));
         if claim.is_none() || value.is_none() || role.is_none() {
-            rule.note("role", "a rule needs claim, value and role (viewer, operator or admin)");
+            rule.note("role", "each rule requires claim, value and role (viewer, operator or admin)");
         }
         let (customer, group) = (rule.text("customer"), rule.text("group"));
         if customer.is_some() && group.is_some() {
-            rule.note("group", "a role is for a customer or for a group, not for both");
+            rule.note("group", "set either customer or group, not both");
         }
         rule.finish();
         Some(RoleRule { claim: claim?, value: value?, role: role?, customer, group })

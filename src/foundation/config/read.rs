@@ -50,7 +50,7 @@ pub(super) fn read(
         root.mark_overridden("drain_timeout");
         let parsed = parse_duration(text);
         if parsed.is_none() {
-            root.note("drain_timeout", format!("`{text}` is not a time, expected such as 30s"));
+            root.note("drain_timeout", format!("invalid duration `{text}`: expected a value such as 30s"));
         }
         parsed
     });
@@ -96,7 +96,7 @@ fn own_names(root: &Fields<'_>, config: &GatewayConfig) {
     for host in urls.chain(aliases).filter(is_resources) {
         root.note(
             "domain",
-            format!("`{host}` is the gateway's own, and could be a resource's name: choose another domain"),
+            format!("the gateway's hostname `{host}` could collide with a resource's hostname; choose another domain"),
         );
     }
 }
@@ -130,7 +130,7 @@ fn store(root: &mut Fields<'_>, config: &GatewayConfig, overrides: &Overrides) -
             StoreLocation::Postgres(url.with_password_file(file))
         }
         (store @ StoreLocation::Sqlite(_), None, Some(_)) => {
-            root.note("store_password_file", "only a store in PostgreSQL has a password");
+            root.note("store_password_file", "applies only to a PostgreSQL store");
             store
         }
         (store, _, _) => store,
@@ -143,7 +143,7 @@ fn caller_certificate(root: &mut Fields<'_>, overrides: &Overrides) -> Option<Ce
     let (certificate, key) =
         (overrides.caller_cert.clone().or(certificate), overrides.caller_key.clone().or(key));
     if certificate.is_none() && key.is_some() {
-        root.note("caller_key", "there is no caller_cert that it belongs to");
+        root.note("caller_key", "requires caller_cert");
     }
     let certificate = certificate?;
     Some(CertificateFiles { key: key.unwrap_or_else(|| certificate.clone()), certificate })
@@ -186,7 +186,7 @@ fn tunnel(mut section: Fields<'_>, config: &mut GatewayConfig) {
     if times.ping_interval >= times.suspect_timeout || times.suspect_timeout >= times.dead_timeout {
         section.note(
             "dead_timeout",
-            "ping must be shorter than suspect_timeout, and suspect shorter than dead_timeout",
+            "ping_interval must be less than suspect_timeout, which must be less than dead_timeout",
         );
     }
     section.finish();

@@ -9,7 +9,8 @@ use warren_store::StoreLocation;
 use super::{Alias, GatewayConfig, OperatorKeySource, notify, oidc};
 
 pub(super) fn yaml(config: &GatewayConfig) -> String {
-    serde_saphyr::to_string(&tree(config)).unwrap_or_else(|error| format!("# cannot be shown: {error}\n"))
+    serde_saphyr::to_string(&tree(config))
+        .unwrap_or_else(|error| format!("# failed to serialize the configuration: {error}\n"))
 }
 
 fn tree(config: &GatewayConfig) -> Value {

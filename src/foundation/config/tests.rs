@@ -108,7 +108,7 @@ fn sessions_are_written_down_when_somebody_says_where() {
     }
     for wrong in ["on", "7", "''"] {
         let error = parse(&format!("access_log: {wrong}")).unwrap_err().to_string();
-        assert!(error.contains("access_log: expected off, log, or the path of a file"), "{error}");
+        assert!(error.contains("access_log: expected `off`, `log` or a file path"), "{error}");
     }
 }
 

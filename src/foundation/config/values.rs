@@ -12,13 +12,13 @@ use thiserror::Error;
 /// Why a text is not such a value.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ValueError {
-    #[error("`{0}` is not a range of ports, expected such as 20000-20999")]
+    #[error("invalid port range `{0}`: expected LOW-HIGH, such as 20000-20999")]
     Ports(String),
-    #[error("`{0}` is not a public URL, expected https://HOST or https://HOST:PORT")]
+    #[error("invalid URL `{0}`: expected https://HOST or https://HOST:PORT")]
     Url(String),
-    #[error("`{0}` is not a host name or an address")]
+    #[error("`{0}` is not a valid hostname or IP address")]
     Alias(String),
-    #[error("expected off, log, or the path of a file")]
+    #[error("expected `off`, `log` or a file path")]
     SessionLines,
 }
 

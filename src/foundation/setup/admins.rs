@@ -28,7 +28,7 @@ pub(super) async fn first_admin(store: &dyn Store, token_path: &Path) -> Result<
     // Write the file first: a crash in between must not leave a user with an unknown token.
     let hash = write_token(token_path)?;
     match store.create_user(&admin(hash)).await {
-        Ok(()) => info!(path = %token_path.display(), "first admin made, its token is in the file"),
+        Ok(()) => info!(path = %token_path.display(), "created the admin user and wrote its token file"),
         // Another gateway on the same store was faster, so this file's token is useless.
         Err(StoreError::Taken { .. }) => {
             fs::remove_file(token_path).map_err(|source| SetupError::Folder {
@@ -70,7 +70,7 @@ fn write_token(path: &Path) -> Result<[u8; 32], SetupError> {
 }
 
 fn admin(hash: [u8; 32]) -> UserRecord {
-    let name: Name = NAME.parse().expect("a constant that is a name");
+    let name: Name = NAME.parse().expect("the default admin name is valid");
     let id = UserId::from_random(rand::rng().random());
     let created_s = now_s();
     UserRecord {

@@ -14,9 +14,9 @@ use crate::config::CertificateFiles;
 /// Why the certificate for callers cannot be read.
 #[derive(Debug, Error)]
 pub enum CallerCertificateError {
-    #[error("cannot read `{}`", path.display())]
+    #[error("failed to read `{}`", path.display())]
     Read { path: PathBuf, source: io::Error },
-    #[error("`{}` does not fit its key in `{}`, or one of them is no PEM", files.certificate.display(), files.key.display())]
+    #[error("certificate `{}` does not match key `{}`, or one of them is not valid PEM", files.certificate.display(), files.key.display())]
     Unusable { files: CertificateFiles, source: TlsError },
 }
 

@@ -14,7 +14,7 @@ use super::{
 use crate::config::GatewayConfig;
 
 /// The audit's name for a person who holds the store's file and key.
-pub(super) const HOLDER: &str = "whoever holds the store";
+pub(super) const HOLDER: &str = "local administrator";
 
 /// What to do with the root.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -119,7 +119,7 @@ async fn step_on(store: &SqlStore, config: &GatewayConfig, step: Step) -> Result
     if !store.replace_setting(AUTHORITY, &text, &fresh.to_text()?).await? {
         return Err(SetupError::Overtaken);
     }
-    let by_force = if step == (Step::Finish { force: true }) { "by force" } else { "" };
+    let by_force = if step == (Step::Finish { force: true }) { "forced" } else { "" };
     audit::write(store, HOLDER, action, by_force, "ok").await;
     Rotation::of(store, &fresh).await
 }
@@ -135,7 +135,7 @@ pub async fn advance(store: &dyn Store, ca: &Ca) -> Result<(), SetupError> {
     if Rotation::of(store, &kept).await?.behind.is_empty()
         && store.replace_setting(AUTHORITY, &text, &fresh.to_text()?).await?
     {
-        info!("every agent knows the new root, it signs their certificates from here on");
+        info!("all agents trust the new CA, which now issues agent certificates");
         ca.follow(store).await?;
     }
     Ok(())

@@ -53,7 +53,7 @@ pub(crate) fn run(args: &AgentArgs) -> anyhow::Result<()> {
     {
         if let Some(path) = &args.log_file {
             crate::telemetry::output::write_to(path)
-                .with_context(|| format!("cannot write `{}`", path.display()))?;
+                .with_context(|| format!("failed to open log file `{}`", path.display()))?;
         }
         if let Some(name) = &args.service {
             return crate::service::run(name);
@@ -115,7 +115,7 @@ async fn serve(args: &AgentArgs, config: AgentConfig) -> anyhow::Result<()> {
         facts = ready => Some(Facts::of(facts, metrics)),
     };
     if let Some(facts) = facts {
-        tracing::info!(agent = %facts.id, group = %facts.group, peer = %facts.peer, "agent serves");
+        tracing::info!(agent = %facts.id, group = %facts.group, peer_addr = %facts.peer, "agent ready");
         if let Some(path) = &args.ready_file {
             ready::write(path, &facts)?;
             tokio::select! {
@@ -138,7 +138,7 @@ async fn keep(path: &Path, facts: &Facts, mut state: watch::Receiver<Serves>) {
     // Sessions matter more than this file.
     let told = |done: anyhow::Result<()>| {
         if let Err(error) = done {
-            tracing::warn!(error = format!("{error:#}"), "the ready file is not as it should be");
+            tracing::warn!(error = format!("{error:#}"), "failed to update the ready file");
         }
     };
     loop {
@@ -180,8 +180,8 @@ fn follow_filter(mut live: watch::Receiver<Arc<Live>>, telemetry: Telemetry) -> 
             let filter = live.borrow_and_update().log.clone();
             let filter = filter.as_deref().unwrap_or(FILTER_DEFAULT);
             match telemetry.set_filter(filter) {
-                Ok(()) => tracing::info!(filter, "log filter taken over"),
-                Err(error) => tracing::error!(%error, "log filter not taken over, the old one stays"),
+                Ok(()) => tracing::info!(filter, "log filter applied"),
+                Err(error) => tracing::error!(%error, "invalid log filter, keeping the previous one"),
             }
         }
     }))

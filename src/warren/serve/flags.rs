@@ -16,8 +16,8 @@ pub(crate) use site::SiteArgs;
 
 /// Run the gateway.
 ///
-/// Flags win over environment variables, both win over the file. Everything has a default. On its first start it
-/// makes its keys, its certificate authority and an admin token in its data directory.
+/// Flags override environment variables, which override the config file. Every setting has a default. On first
+/// start, the gateway creates its keys, its CA and an admin token.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -25,85 +25,99 @@ Examples:
   warren gateway --config /etc/warren/gateway.yaml --dump-config
   warren gateway --data-dir /var/lib/warren/gateway --export store.jsonl
 
-SIGTERM or SIGINT drains; a second one stops at once. WARREN_OPERATOR_KEY may hold the key that seals secrets at rest.")]
+SIGTERM or SIGINT starts a graceful shutdown; a second signal exits immediately.
+To supply the operator key without a file, set WARREN_OPERATOR_KEY.
+The maintenance flags, except --import, are safe to use while the gateway is running.")]
 pub(crate) struct GatewayArgs {
-    /// YAML file; its keys stand in docs/settings.md
+    /// Path to the YAML config file (see docs/reference/configuration.md)
     #[arg(long, env = "WARREN_CONFIG", value_name = "FILE")]
     pub(super) config: Option<PathBuf>,
-    /// Print the effective configuration and stop
+    /// Print the effective configuration and exit
     #[arg(long)]
     pub(super) dump_config: bool,
-    /// Give the user admin a new token, in DATA_DIR/admin.token, and stop; also beside a gateway that runs
-    #[arg(long)]
+    /// Replace the admin user's token, write it to DATA_DIR/admin.token and exit
+    #[arg(long, help_heading = "Maintenance")]
     pub(super) new_admin_token: bool,
-    /// Write all that the store holds to FILE, or to stdout if it is -, and stop; also beside a gateway that runs
-    #[arg(long, value_name = "FILE", conflicts_with = "import")]
+    /// Export the store to FILE (- for stdout) and exit
+    #[arg(long, value_name = "FILE", conflicts_with = "import", help_heading = "Maintenance")]
     pub(super) export: Option<PathBuf>,
-    /// Fill an empty store with what --export wrote to FILE, or with stdin if it is -, and stop
-    #[arg(long, value_name = "FILE")]
+    /// Import an export from FILE (- for stdin) into an empty store and exit
+    #[arg(long, value_name = "FILE", help_heading = "Maintenance")]
     pub(super) import: Option<PathBuf>,
     #[command(flatten)]
     pub(super) settings: GatewaySettings,
     #[command(flatten)]
     pub(super) keys: KeyArgs,
-    /// Written whole once it serves: {"id","listen","metrics","url","ca","token"}
-    #[arg(long, env = "WARREN_READY_FILE", value_name = "FILE")]
+    /// JSON file to write when the gateway is ready: {"id","listen","metrics","url","ca","token"}
+    #[arg(long, env = "WARREN_READY_FILE", value_name = "FILE", help_heading = "Runtime")]
     pub(super) ready_file: Option<PathBuf>,
-    /// Stop at once when stdin ends: for a parent that must leave nothing behind, however it dies
+    /// Exit immediately when stdin is closed, so that the process never outlives its parent
     #[arg(long, hide = true)]
     pub(super) stop_with_stdin: bool,
 }
 
-/// What may stand in the gateway's file, too.
+/// Settings that are also available in the gateway's config file.
 #[derive(Debug, Args)]
 pub(crate) struct GatewaySettings {
-    /// Where keys and the store are kept [default: /var/lib/warren/gateway]
-    #[arg(long, env = "WARREN_DATA_DIR", value_name = "DIR")]
+    /// Directory for keys and the SQLite store [default: /var/lib/warren/gateway]
+    #[arg(long, env = "WARREN_DATA_DIR", value_name = "DIR", help_heading = "Storage")]
     pub(super) data_dir: Option<PathBuf>,
-    /// The one address for tunnels, enrolment and the admin API [default: 0.0.0.0:443]
-    #[arg(long, env = "WARREN_LISTEN", value_name = "ADDR")]
+    /// Address to listen on for tunnels, enrollment and the admin API [default: 0.0.0.0:443]
+    #[arg(long, env = "WARREN_LISTEN", value_name = "ADDR", help_heading = "Network")]
     pub(super) listen: Option<String>,
-    /// Where agents and people reach it [default: https:// and the listening address]
-    #[arg(long, env = "WARREN_PUBLIC_URL", value_name = "URL")]
+    /// URL that agents and users connect to [default: derived from --listen]
+    #[arg(long, env = "WARREN_PUBLIC_URL", value_name = "URL", help_heading = "Network")]
     pub(super) public_url: Option<String>,
-    /// Another name or address by which it is reached, for its certificate; repeat it for several
-    #[arg(long = "alias", env = "WARREN_ALIASES", value_name = "NAME", value_delimiter = ',')]
+    /// Additional hostname or IP address to include in the gateway's certificate (repeatable)
+    #[arg(
+        long = "alias",
+        env = "WARREN_ALIASES",
+        value_name = "NAME",
+        value_delimiter = ',',
+        help_heading = "TLS"
+    )]
     pub(super) aliases: Vec<String>,
-    /// Domain below which each resource has a host name, on the gateway's own port, such as apps.example.com
-    #[arg(long, env = "WARREN_DOMAIN", value_name = "DOMAIN")]
+    /// Parent domain for resource hostnames, which are served on the gateway's port (for example, apps.example.com)
+    #[arg(long, env = "WARREN_DOMAIN", value_name = "DOMAIN", help_heading = "Network")]
     pub(super) domain: Option<String>,
-    /// Certificate for callers that do not trust the gateway's own root, such as one of a public authority; PEM, read again when it changes
-    #[arg(long, env = "WARREN_CALLER_CERT", value_name = "FILE")]
+    /// TLS certificate (PEM) for callers that do not trust the gateway's CA, such as one from a public CA; reloaded when it changes
+    #[arg(long, env = "WARREN_CALLER_CERT", value_name = "FILE", help_heading = "TLS")]
     pub(super) caller_cert: Option<PathBuf>,
-    /// Its key [default: in the same file]
-    #[arg(long, env = "WARREN_CALLER_KEY", value_name = "FILE")]
+    /// Private key (PEM) for --caller-cert [default: read from the certificate file]
+    #[arg(long, env = "WARREN_CALLER_KEY", value_name = "FILE", help_heading = "TLS")]
     pub(super) caller_key: Option<PathBuf>,
-    /// Where other gateways on the same store reach this one [default: the public URL]
-    #[arg(long, env = "WARREN_INTERNAL_URL", value_name = "URL")]
+    /// URL that peer gateways use to reach this gateway [default: the public URL]
+    #[arg(long, env = "WARREN_INTERNAL_URL", value_name = "URL", help_heading = "Network")]
     pub(super) internal_url: Option<String>,
-    /// Address that serves /metrics, /livez and /readyz [default: none]
-    #[arg(long, env = "WARREN_METRICS", value_name = "ADDR")]
+    /// Address on which to serve /metrics, /livez and /readyz [default: none]
+    #[arg(long, env = "WARREN_METRICS", value_name = "ADDR", help_heading = "Observability")]
     pub(super) metrics: Option<String>,
-    /// Where groups, identities, tokens and audit are kept, sqlite:PATH or postgres://USER@HOST:PORT/DATABASE [default: sqlite:DATA_DIR/gateway.db]
-    #[arg(long, env = "WARREN_STORE", value_name = "STORE", hide_env_values = true)]
+    /// Database for groups, identities, tokens and the audit log: sqlite:PATH or postgres://USER@HOST:PORT/DATABASE [default: sqlite:DATA_DIR/gateway.db]
+    #[arg(
+        long,
+        env = "WARREN_STORE",
+        value_name = "STORE",
+        hide_env_values = true,
+        help_heading = "Storage"
+    )]
     pub(super) store: Option<String>,
-    /// File with the password of a store in PostgreSQL; WARREN_STORE_PASSWORD may hold the password itself
-    #[arg(long, env = "WARREN_STORE_PASSWORD_FILE", value_name = "FILE")]
+    /// File containing the PostgreSQL password (or set WARREN_STORE_PASSWORD)
+    #[arg(long, env = "WARREN_STORE_PASSWORD_FILE", value_name = "FILE", help_heading = "Storage")]
     pub(super) store_password_file: Option<PathBuf>,
-    /// Address on which callers connect to resources [default: 127.0.0.1]
-    #[arg(long, env = "WARREN_INGRESS_HOST", value_name = "IP")]
+    /// Default IP address on which resources listen for callers [default: 127.0.0.1]
+    #[arg(long, env = "WARREN_INGRESS_HOST", value_name = "IP", help_heading = "Network")]
     pub(super) ingress_host: Option<String>,
-    /// Ports for resources that name none [default: 20000-29999]
-    #[arg(long, env = "WARREN_INGRESS_PORTS", value_name = "RANGE")]
+    /// Port range for resources that do not specify a port [default: 20000-29999]
+    #[arg(long, env = "WARREN_INGRESS_PORTS", value_name = "RANGE", help_heading = "Network")]
     pub(super) ingress_ports: Option<String>,
-    /// File with the key that seals secrets at rest, made when missing [default: DATA_DIR/operator.key]
-    #[arg(long, env = "WARREN_OPERATOR_KEY_FILE", value_name = "FILE")]
+    /// File containing the key that encrypts secrets at rest; created on first start [default: DATA_DIR/operator.key]
+    #[arg(long, env = "WARREN_OPERATOR_KEY_FILE", value_name = "FILE", help_heading = "Storage")]
     pub(super) operator_key_file: Option<PathBuf>,
-    /// How long sessions may finish when draining [default: 30s]
-    #[arg(long, env = "WARREN_DRAIN_TIMEOUT", value_name = "TIME")]
+    /// How long to wait for open sessions to finish on shutdown [default: 30s]
+    #[arg(long, env = "WARREN_DRAIN_TIMEOUT", value_name = "DURATION", help_heading = "Runtime")]
     pub(super) drain_timeout: Option<String>,
-    /// Worker threads, 1 to 1024 [default: half of the CPUs]
-    #[arg(long, env = "WARREN_THREADS", value_name = "N")]
+    /// Number of worker threads, 1 to 1024 [default: half of the CPUs]
+    #[arg(long, env = "WARREN_THREADS", value_name = "N", help_heading = "Runtime")]
     pub(super) threads: Option<String>,
     #[command(flatten)]
     pub(super) otlp: OtlpArgs,
@@ -113,8 +127,9 @@ pub(crate) struct GatewaySettings {
 
 /// Run an agent.
 ///
-/// Flags win over environment variables, both win over the file. The token is needed by the first start only; what it
-/// brought is kept in the data directory. Without a proxy of its own it takes the one that HTTPS_PROXY or ALL_PROXY names.
+/// Flags override environment variables, which override the config file. The registration token is needed only on
+/// first start; after that, the agent uses the identity in its data directory. If no proxy is configured, the agent
+/// uses HTTPS_PROXY or ALL_PROXY.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -122,44 +137,45 @@ Examples:
   warren agent install --gateway https://gateway.example.com --token @site-1.jwt
   WARREN_URL=https://gateway.example.com REGISTRATION_JWT=eyJ... NAME='Acme SQL' APP_HOST=sql.acme APP_PORT=1433 warren agent
 
-SIGTERM or SIGINT drains, a second one stops at once; SIGHUP reads the file again.")]
+SIGTERM or SIGINT starts a graceful shutdown; a second signal exits immediately.
+SIGHUP reloads the config file.")]
 pub(crate) struct AgentArgs {
-    /// YAML file; its keys stand in docs/settings.md
+    /// Path to the YAML config file (see docs/reference/configuration.md)
     #[arg(long, env = "WARREN_CONFIG", value_name = "FILE")]
     pub(super) config: Option<PathBuf>,
-    /// Print the effective configuration and stop
+    /// Print the effective configuration and exit
     #[arg(long)]
     pub(super) dump_config: bool,
     #[command(flatten)]
     pub(super) site: SiteArgs,
-    /// Parallel tunnels, 1 to 8 [default: 2]
-    #[arg(long, env = "WARREN_TUNNELS", value_name = "N")]
+    /// Number of parallel tunnels, 1 to 8 [default: 2]
+    #[arg(long, env = "WARREN_TUNNELS", value_name = "N", help_heading = "Gateway connection")]
     pub(super) tunnels: Option<String>,
-    /// Timing of the group's log: lan, wan or slow-disk [default: lan]
-    #[arg(long, env = "WARREN_RAFT_PROFILE", value_name = "PROFILE")]
+    /// Raft timing profile: lan, wan or slow-disk [default: lan]
+    #[arg(long, env = "WARREN_RAFT_PROFILE", value_name = "PROFILE", help_heading = "Group")]
     pub(super) raft_profile: Option<String>,
-    /// How long sessions may finish when draining [default: 30s]
-    #[arg(long, env = "WARREN_DRAIN_TIMEOUT", value_name = "TIME")]
+    /// How long to wait for open sessions to finish on shutdown [default: 30s]
+    #[arg(long, env = "WARREN_DRAIN_TIMEOUT", value_name = "DURATION", help_heading = "Runtime")]
     pub(super) drain_timeout: Option<String>,
-    /// Worker threads, 1 to 1024 [default: half of the CPUs]
-    #[arg(long, env = "WARREN_THREADS", value_name = "N")]
+    /// Number of worker threads, 1 to 1024 [default: half of the CPUs]
+    #[arg(long, env = "WARREN_THREADS", value_name = "N", help_heading = "Runtime")]
     pub(super) threads: Option<String>,
     #[command(flatten)]
     pub(super) otlp: OtlpArgs,
-    /// NAMESPACE/NAME of this pod of a StatefulSet: when the set has shrunk below it, the agent leaves its group as it stops
-    #[arg(long, env = "WARREN_POD", value_name = "NAMESPACE/NAME")]
+    /// This agent's StatefulSet pod; the agent leaves its group when a scale-down removes the pod
+    #[arg(long, env = "WARREN_POD", value_name = "NAMESPACE/NAME", help_heading = "Group")]
     pub(super) pod: Option<String>,
-    /// Written whole once a tunnel is verified and the group joined: {"id","group","peer","metrics"}; not there while it has no tunnel
-    #[arg(long, env = "WARREN_READY_FILE", value_name = "FILE")]
+    /// JSON file that exists while the agent is in its group and has a working tunnel: {"id","group","peer","metrics"}
+    #[arg(long, env = "WARREN_READY_FILE", value_name = "FILE", help_heading = "Runtime")]
     pub(super) ready_file: Option<PathBuf>,
-    /// Stop at once when stdin ends: for a parent that must leave nothing behind, however it dies
+    /// Exit immediately when stdin is closed, so that the process never outlives its parent
     #[arg(long, hide = true)]
     pub(super) stop_with_stdin: bool,
-    /// Where log lines go instead of stderr, which a service does not have
+    /// Write logs to FILE instead of stderr
     #[cfg(windows)]
     #[arg(long, hide = true, value_name = "FILE")]
     pub(super) log_file: Option<PathBuf>,
-    /// As this service of Windows' service manager, which alone may start it so
+    /// Run as the named Windows service (used by the service manager)
     #[cfg(windows)]
     #[arg(long, hide = true, value_name = "NAME")]
     pub(crate) service: Option<String>,
@@ -170,17 +186,17 @@ pub(crate) struct AgentArgs {
 /// Where spans go.
 #[derive(Debug, Args)]
 pub(crate) struct OtlpArgs {
-    /// Collector that spans of sessions are exported to by OTLP over gRPC, http://HOST:PORT or https://HOST:PORT [default: none]
-    #[arg(long, env = "WARREN_OTLP_ENDPOINT", value_name = "URL")]
+    /// Export session traces to this OTLP/gRPC collector: http://HOST:PORT or https://HOST:PORT [default: none]
+    #[arg(long, env = "WARREN_OTLP_ENDPOINT", value_name = "URL", help_heading = "Observability")]
     otlp_endpoint: Option<String>,
-    /// Share of the traces that is exported, 0 to 1; the same at gateways and agents [default: 1]
-    #[arg(long, env = "WARREN_OTLP_SAMPLE_RATIO", value_name = "RATIO")]
+    /// Fraction of traces to export, 0 to 1; use the same value on gateways and agents [default: 1]
+    #[arg(long, env = "WARREN_OTLP_SAMPLE_RATIO", value_name = "RATIO", help_heading = "Observability")]
     otlp_sample_ratio: Option<String>,
-    /// Root that vouches for a collector on https, PEM [default: the system's roots]
-    #[arg(long, env = "WARREN_OTLP_CA", value_name = "FILE")]
+    /// CA certificate (PEM) for verifying an HTTPS collector [default: system trust store]
+    #[arg(long, env = "WARREN_OTLP_CA", value_name = "FILE", help_heading = "Observability")]
     otlp_ca: Option<PathBuf>,
-    /// Header for the collector, such as authorization=@FILE, with the file that holds its value; repeat it for several. WARREN_OTLP_HEADERS may hold some with their values, NAME=VALUE,NAME=@FILE
-    #[arg(long, value_name = "NAME=@FILE")]
+    /// Header to send to the collector, with its value read from FILE (repeatable). To pass values directly, set WARREN_OTLP_HEADERS to NAME=VALUE,NAME=@FILE
+    #[arg(long, value_name = "NAME=@FILE", help_heading = "Observability")]
     otlp_header: Vec<String>,
 }
 
@@ -202,9 +218,9 @@ impl OtlpArgs {
 #[derive(Debug, Args)]
 pub(crate) struct LogArgs {
     /// Log filter, such as warn or info,warren_agent=debug [default: info]
-    #[arg(long = "log", env = "WARREN_LOG", value_name = "FILTER")]
+    #[arg(long = "log", env = "WARREN_LOG", value_name = "FILTER", help_heading = "Observability")]
     pub(super) filter: Option<String>,
-    /// How log lines are written on stderr [default: text]
-    #[arg(long = "log-format", env = "WARREN_LOG_FORMAT", value_parser = ["text", "json"], value_name = "FORMAT")]
+    /// Log format [default: text]
+    #[arg(long = "log-format", env = "WARREN_LOG_FORMAT", value_parser = ["text", "json"], value_name = "FORMAT", help_heading = "Observability")]
     pub(super) format: Option<String>,
 }

@@ -83,7 +83,7 @@ async fn serve(args: &GatewayArgs, config: GatewayConfig, format: Format) -> any
     let (mut serves, state) = (gateway.readiness(), gateway.readiness());
     let _following = follow(state, readiness, |serves| match serves {
         true => Readiness::default(),
-        false => not_ready_yet("the gateway takes no agents and callers"),
+        false => not_ready_yet("the gateway is not accepting connections"),
     });
     let running = gateway.run(signals.drain, signals.stop);
     tokio::pin!(running);
@@ -124,8 +124,8 @@ fn no_password_in_flags(args: &GatewaySettings) -> Result<(), Failure> {
     };
     match text.parse() {
         Ok(StoreLocation::Postgres(url)) if url.has_password() => Err(Failure::usage(
-            "everybody on this machine can see the password in --store: give it in --store-password-file, \
-             WARREN_STORE_PASSWORD, or a WARREN_STORE with all of it",
+            "--store must not contain a password, because other users can see command lines; use \
+             --store-password-file, WARREN_STORE_PASSWORD or WARREN_STORE instead",
         )),
         _ => Ok(()),
     }

@@ -42,14 +42,14 @@ fn an_explicit_proxy_wins_over_the_environment() {
     let file = "proxy: {url: 'http://file:1', no_proxy: [.corp]}\n";
     let env = || environment("env:3", "10.0.0.0/8, 127.*");
     assert_eq!(way("", env()), through("http://env:3", "HTTPS_PROXY", ["env", "10.1.2.3"]));
-    assert_eq!(way(file, env()), through("http://file:1", "the file", ["gw.corp", "file"]));
+    assert_eq!(way(file, env()), through("http://file:1", "config file", ["gw.corp", "file"]));
     let flag = || Overrides { proxy: given("--proxy", "socks5://flag:2"), ..env() };
     assert_eq!(way("", flag()), through("socks5://flag:2", "--proxy", ["flag", "flag"]));
     assert_eq!(way(file, flag()), through("socks5://flag:2", "--proxy", ["gw.corp", "flag"]));
     // The file's exceptions also apply to the environment's proxy, and replace the environment's own.
     let exceptions = "proxy: {no_proxy: ['*.corp:443']}\n";
     assert_eq!(way(exceptions, env()), through("http://env:3", "HTTPS_PROXY", ["gw.corp", "env"]));
-    assert_eq!(way("proxy: file:1\n", env()), through("http://file:1", "the file", ["file", "file"]));
+    assert_eq!(way("proxy: file:1\n", env()), through("http://file:1", "config file", ["file", "file"]));
     let ignored = load("", env()).unwrap().way.ignored;
     assert_eq!(ignored, ["127.*"]);
 }
@@ -60,8 +60,8 @@ fn none_switches_the_environment_off() {
     let direct = |from: Option<&str>| (None, from.map(str::to_owned), [gw.clone(), ip.clone()]);
     let env = || environment("env:3", "");
     assert_eq!(way("", Overrides::default()), direct(None));
-    assert_eq!(way("proxy: none\n", env()), direct(Some("the file")));
-    assert_eq!(way("proxy: {url: none}\n", env()), direct(Some("the file")));
+    assert_eq!(way("proxy: none\n", env()), direct(Some("config file")));
+    assert_eq!(way("proxy: {url: none}\n", env()), direct(Some("config file")));
     let flag = Overrides { proxy: given("WARREN_PROXY", "none"), ..env() };
     assert_eq!(way("proxy: file:1\n", flag), direct(Some("WARREN_PROXY")));
 }
@@ -117,15 +117,19 @@ fn mistakes_are_told_together_and_without_secrets() {
         (
             "proxy: {url: 'http://u@p', password_file: /nowhere/p}\n",
             Overrides::default(),
-            vec!["proxy.password_file: cannot read `/nowhere/p`"],
+            vec!["proxy.password_file: failed to read `/nowhere/p`"],
         ),
         (
             "proxy: {password_file: /x}\n",
             Overrides::default(),
-            vec!["proxy.password_file: there is no proxy"],
+            vec!["proxy.password_file: requires proxy.url"],
         ),
         ("proxy: {url: 'http://u:secret@p'\n", Overrides::default(), vec!["1 error"]),
-        ("extra_ca: [/nowhere/ca]\n", Overrides::default(), vec!["extra_ca[0]: cannot read `/nowhere/ca`"]),
+        (
+            "extra_ca: [/nowhere/ca]\n",
+            Overrides::default(),
+            vec!["extra_ca[0]: failed to read `/nowhere/ca`"],
+        ),
     ];
     for (file, overrides, parts) in cases {
         let error = load(file, overrides).unwrap_err();

@@ -31,25 +31,28 @@ fn a_url_that_may_be_the_only_key_is_not_shown() {
 #[test]
 fn mistakes_are_told_with_their_place_and_without_secrets() {
     for (text, told) in [
-        ("{name: a}", "either a webhook or a mail"),
+        ("{name: a}", "exactly one of `webhook` and `email`"),
         ("{webhook: {url: 'https://h'}}", "notify[0].name"),
         ("{name: a, webhook: {url: 'ftp://u:hush@h'}}", "notify[0].webhook.url"),
-        ("{name: a, webhook: {url: 'https://u:hush@h'}}", "without a password"),
-        ("{name: a, webhook: {}}", "needs a URL"),
+        ("{name: a, webhook: {url: 'https://u:hush@h'}}", "without credentials"),
+        ("{name: a, webhook: {}}", "required unless url_file"),
         ("{name: a, webhook: {url: 'https://h', format: xml}}", "cloudevents or slack"),
         ("{name: a, webhook: {url: 'https://h', secret_fil: x}}", "did you mean `secret_file`"),
-        ("{name: a, email: {server: 'smtps://u:hush@h', from: a@b, to: a@b}}", "belongs in password_file"),
-        ("{name: a, email: {server: 'smtps://u@h', from: a@b, to: a@b}}", "needs a password"),
+        (
+            "{name: a, email: {server: 'smtps://u:hush@h', from: a@b, to: a@b}}",
+            "put the password in password_file",
+        ),
+        ("{name: a, email: {server: 'smtps://u@h', from: a@b, to: a@b}}", "password_file: required"),
         ("{name: a, email: {server: 'smtps://h', from: a@b}}", "notify[0].email.to"),
-        ("{name: a, email: {server: 'smtps://h', from: 'a <a@b>', to: a@b}}", "not a mail address"),
+        ("{name: a, email: {server: 'smtps://h', from: 'a <a@b>', to: a@b}}", "invalid email address"),
         (
             "{name: a, email: {server: 'smtp://u@h', tls: false, password_file: p, from: a@b, to: a@b}}",
-            "could read the password",
+            "TLS is required",
         ),
         ("{name: a, ca: /no/such, webhook: {url: 'https://h'}}", "notify[0].ca"),
         (
             "{name: a, webhook: {url: 'https://h'}}, {name: a, webhook: {url: 'https://h'}}",
-            "another receiver's",
+            "duplicate receiver name",
         ),
     ] {
         let error = parse(&format!("notify: [{text}]")).unwrap_err();

@@ -6,25 +6,25 @@ use clap::{Args, ValueEnum};
 
 #[derive(Debug, Args)]
 pub(crate) struct KeyArgs {
-    /// Replace the certificate authority's root step by step, and stop; also beside gateways that run
-    #[arg(long, value_name = "STEP", value_enum)]
+    /// Run one step of a CA rotation and exit
+    #[arg(long, value_name = "STEP", value_enum, help_heading = "Maintenance")]
     pub(in crate::serve) rotate_ca: Option<CaStep>,
-    /// Seal the store's secrets under the key in FILE, too, and stop: gateways may start with either key. Made when missing
-    #[arg(long, value_name = "FILE", conflicts_with = "rotate_ca")]
+    /// Also encrypt the store's secrets with the key in FILE (created if missing) and exit; gateways can then start with either key
+    #[arg(long, value_name = "FILE", conflicts_with = "rotate_ca", help_heading = "Maintenance")]
     pub(in crate::serve) add_operator_key: Option<PathBuf>,
-    /// Leave the store's secrets sealed under the operator key alone that is configured, and stop
-    #[arg(long, conflicts_with_all = ["rotate_ca", "add_operator_key"])]
+    /// Remove all operator keys except the configured one from the store and exit
+    #[arg(long, conflicts_with_all = ["rotate_ca", "add_operator_key"], help_heading = "Maintenance")]
     pub(in crate::serve) drop_other_operator_keys: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum CaStep {
-    /// Make a new root beside the old one
+    /// Create a new CA alongside the current one
     Begin,
-    /// Tell how far it is, and which agents are behind
+    /// Show the current stage and the agents that have not completed it
     Status,
-    /// Drop the old root; refused while agents would be lost
+    /// Remove the old CA, unless that would lock out agents
     Finish,
-    /// Drop the old root whoever is lost
+    /// Remove the old CA even if that locks out agents
     ForceFinish,
 }

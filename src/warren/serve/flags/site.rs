@@ -7,46 +7,64 @@ use clap::Args;
 /// How the agent reaches its gateway, and is reached.
 #[derive(Debug, Args)]
 pub(crate) struct SiteArgs {
-    /// The gateway's URL; repeat it for several
-    #[arg(long = "gateway", env = "WARREN_URL", value_name = "URL", value_delimiter = ',')]
+    /// Gateway URL (repeatable)
+    #[arg(
+        long = "gateway",
+        env = "WARREN_URL",
+        value_name = "URL",
+        value_delimiter = ',',
+        help_heading = "Gateway connection"
+    )]
     pub(crate) gateways: Vec<String>,
-    /// Root that vouches for the gateway, PEM [default: the system's roots]
-    #[arg(long, env = "WARREN_CA", value_name = "FILE")]
+    /// CA certificate (PEM) for verifying the gateway [default: system trust store]
+    #[arg(long, env = "WARREN_CA", value_name = "FILE", help_heading = "Gateway connection")]
     pub(crate) ca: Option<PathBuf>,
-    /// The site's key, which opens the secrets that the group keeps; the same file on each agent of the site
-    #[arg(long, env = "WARREN_SITE_KEY", value_name = "FILE")]
+    /// File containing the site key, which decrypts the group's secrets; use the same key on every agent at the site
+    #[arg(long, env = "WARREN_SITE_KEY", value_name = "FILE", help_heading = "Group")]
     pub(crate) site_key: Option<PathBuf>,
-    /// Registration token, or @FILE that holds it
-    #[arg(long, env = "REGISTRATION_JWT", value_name = "TOKEN|@FILE", hide_env_values = true)]
+    /// Registration token, or @FILE to read it from a file
+    #[arg(
+        long,
+        env = "REGISTRATION_JWT",
+        value_name = "TOKEN|@FILE",
+        hide_env_values = true,
+        help_heading = "Gateway connection"
+    )]
     pub(crate) token: Option<String>,
-    /// What people call the agent [default: the host's name]
+    /// Name of the agent [default: the hostname]
     #[arg(long, env = "NAME", value_name = "NAME")]
     pub(crate) name: Option<String>,
-    /// Proxy to the gateway, http://HOST:PORT or socks5://HOST:PORT, with USER:PASSWORD@ before HOST if it asks; or none
-    #[arg(long, env = "WARREN_PROXY", value_name = "URL", hide_env_values = true)]
+    /// Proxy for connections to the gateway: http://[USER:PASSWORD@]HOST:PORT, socks5://[USER:PASSWORD@]HOST:PORT or none
+    #[arg(
+        long,
+        env = "WARREN_PROXY",
+        value_name = "URL",
+        hide_env_values = true,
+        help_heading = "Gateway connection"
+    )]
     pub(crate) proxy: Option<String>,
-    /// Where the identity and the group's log are kept [default: /var/lib/warren/agent]
+    /// Directory for the agent's identity and Raft log [default: /var/lib/warren/agent]
     #[arg(long, env = "WARREN_DATA_DIR", value_name = "DIR")]
     #[cfg_attr(
         windows,
         arg(
-            help = r"Where the identity and the group's log are kept [default: C:\ProgramData\Warren\agent]"
+            help = r"Directory for the agent's identity and Raft log [default: C:\ProgramData\Warren\agent]"
         )
     )]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Where the group's other members connect [default: 0.0.0.0:7400]
-    #[arg(long, env = "WARREN_PEER_LISTEN", value_name = "ADDR")]
+    /// Address to listen on for other agents in the group [default: 0.0.0.0:7400]
+    #[arg(long, env = "WARREN_PEER_LISTEN", value_name = "ADDR", help_heading = "Group")]
     pub(crate) peer_listen: Option<String>,
-    /// HOST:PORT that the other members are told [default: where it listens; if that is every address, the one towards the gateway]
-    #[arg(long, env = "WARREN_PEER_ADVERTISE", value_name = "HOST:PORT")]
+    /// Address that other agents use to reach this agent [default: the --peer-listen address or, if that is a wildcard, the local address used to reach the gateway]
+    #[arg(long, env = "WARREN_PEER_ADVERTISE", value_name = "HOST:PORT", help_heading = "Group")]
     pub(crate) peer_advertise: Option<String>,
-    /// Address that serves /metrics, /livez and /readyz [default: none]
-    #[arg(long, env = "WARREN_METRICS", value_name = "ADDR")]
+    /// Address on which to serve /metrics, /livez and /readyz [default: none]
+    #[arg(long, env = "WARREN_METRICS", value_name = "ADDR", help_heading = "Observability")]
     pub(crate) metrics: Option<String>,
-    /// Quick start: host of the one application to make reachable under the agent's name
-    #[arg(long, env = "APP_HOST", value_name = "HOST")]
+    /// Host of an application to publish as a resource named after the agent
+    #[arg(long, env = "APP_HOST", value_name = "HOST", help_heading = "Quick start")]
     pub(crate) app_host: Option<String>,
-    /// Quick start: its port
-    #[arg(long, env = "APP_PORT", value_name = "PORT")]
+    /// Port of that application
+    #[arg(long, env = "APP_PORT", value_name = "PORT", help_heading = "Quick start")]
     pub(crate) app_port: Option<String>,
 }

@@ -36,17 +36,17 @@ pub(super) async fn export(location: &StoreLocation, file: &Path, format: Format
     let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let text = whole.to_text(now_s);
     let carried = Carried::new(location, file, &whole);
-    let sentence = carried.sentence("exported from");
+    let sentence = carried.sentence("Exported", "from");
     if file == Path::new(STREAM) {
         let mut out = io::stdout().lock();
-        out.write_all(text.as_bytes()).and_then(|()| out.flush()).context("cannot write to stdout")?;
+        out.write_all(text.as_bytes()).and_then(|()| out.flush()).context("failed to write to stdout")?;
         talk(sentence);
         return Ok(());
     }
     // The file is written completely or not at all. Only its owner can read it, because it has all of the
     // store's data.
-    keyfile::write_private(file, text.as_bytes()).context("cannot write the export")?;
-    talk(format_args!("{sentence}; its secrets stay sealed: keep the operator key, apart from it"));
+    keyfile::write_private(file, text.as_bytes()).context("failed to write the export file")?;
+    talk(format_args!("{sentence}. Secrets remain encrypted, so back up the operator key separately."));
     carried.show(format)
 }
 
@@ -58,17 +58,17 @@ pub(super) async fn import(location: &StoreLocation, file: &Path, format: Format
         && let Some(folder) = path.parent().filter(|folder| !folder.exists())
     {
         // Makes the folder as the gateway's first start would.
-        let unusable = || format!("cannot make the folder `{}`", folder.display());
+        let unusable = || format!("failed to create directory `{}`", folder.display());
         owner::make_folder(folder).with_context(unusable)?;
     }
     let store = SqlStore::open(location).await?;
     store.import(&whole).await?;
     store.close().await;
     let carried = Carried::new(location, file, &whole);
-    let sentence = carried.sentence("imported into");
+    let sentence = carried.sentence("Imported", "into");
     talk(format_args!(
-        "{sentence}; start gateways on it with the operator key of the store that it came from, and with \
-         --new-admin-token the user admin gets a token again"
+        "{sentence}. Start the gateways with the original store's operator key. To get a new admin \
+         token, run `warren gateway --new-admin-token`."
     ));
     carried.show(format)
 }
@@ -76,12 +76,12 @@ pub(super) async fn import(location: &StoreLocation, file: &Path, format: Format
 fn read(file: &Path) -> anyhow::Result<String> {
     if file == Path::new(STREAM) {
         let mut text = String::new();
-        io::stdin().lock().read_to_string(&mut text).context("cannot read stdin")?;
+        io::stdin().lock().read_to_string(&mut text).context("failed to read stdin")?;
         return Ok(text);
     }
     let read = std::fs::read_to_string(file);
     read.map_err(|error| {
-        Failure::usage(format_args!("cannot read `{}`", file.display())).because(error).into()
+        Failure::usage(format_args!("failed to read `{}`", file.display())).because(error).into()
     })
 }
 
@@ -90,11 +90,11 @@ impl Carried {
         Self { store: location.to_string(), file: file.display().to_string(), rows: whole.counts() }
     }
 
-    fn sentence(&self, done: &str) -> String {
+    fn sentence(&self, verb: &str, preposition: &str) -> String {
         let count = |table: &str| self.rows.get(table).copied().unwrap_or_default();
         let rows: usize = self.rows.values().sum();
         format!(
-            "{rows} rows {done} {}, among them {} groups, {} agents, {} users",
+            "{verb} {rows} rows {preposition} {} (groups: {}, agents: {}, users: {})",
             self.store,
             count("groups"),
             count("agents"),

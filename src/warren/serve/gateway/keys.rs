@@ -24,17 +24,20 @@ pub(super) async fn change(args: &KeyArgs, config: &GatewayConfig, format: Forma
         let rotation = setup::rotate_ca(config, step).await?;
         if step == Step::Begin {
             talk(
-                "give people and new agents the new `warren ca`, which has both roots, before the old one goes",
+                "CA rotation started. Before you finish it, give users and new agents the output of `warren ca`, which now contains both CA certificates.",
             );
         }
         format.show(&Shown::from(rotation))?;
     } else if let Some(path) = &args.add_operator_key {
         let key = setup::add_operator_key(config, path).await?;
-        let told = format!("secrets are sealed under key {key}, too: restart each gateway with it");
+        let told = format!("Added operator key {key}. Restart each gateway with the new key.");
         format.done(&Key { operator_key: &key }, told)?;
     } else if args.drop_other_operator_keys {
         let key = setup::drop_other_operator_keys(config).await?;
-        format.done(&Key { operator_key: &key }, format!("secrets are sealed under key {key} alone"))?;
+        format.done(
+            &Key { operator_key: &key },
+            format!("Secrets are now encrypted only with operator key {key}."),
+        )?;
     } else {
         return Ok(false);
     }
@@ -66,14 +69,15 @@ struct ShownBehind {
 impl From<Rotation> for Shown {
     fn from(Rotation { stage, behind }: Rotation) -> Self {
         let (stage, next) = match (stage, behind.is_empty()) {
-            (Stage::Settled, _) => ("idle", "there is one root"),
-            (Stage::Spreading, _) => {
-                ("distributing", "agents learn the new root when they renew; once all have, it signs")
-            }
+            (Stage::Settled, _) => ("idle", "none; no rotation is in progress"),
+            (Stage::Spreading, _) => (
+                "distributing",
+                "wait for all agents to receive the new CA certificate at their next renewal",
+            ),
             (Stage::Signing, false) => {
-                ("signing", "agents get certificates of the new root when they renew; then finish")
+                ("signing", "wait for all agents to renew with the new CA, then run `--rotate-ca finish`")
             }
-            (Stage::Signing, true) => ("signing", "everybody is done: finish, and the old root goes"),
+            (Stage::Signing, true) => ("signing", "run `--rotate-ca finish` to remove the old CA"),
         };
         let shown = |behind: Behind| ShownBehind {
             agent: behind.agent.to_string(),
@@ -88,13 +92,13 @@ impl From<Rotation> for Shown {
 impl View for Shown {
     fn page(&self, page: &mut Page) {
         page.field("stage", self.stage);
-        page.field("next", self.next);
+        page.field("next step", self.next);
         if !self.pending_agents.is_empty() {
             let rows = self.pending_agents.iter().map(|behind| {
                 let ends = behind.certificate_expires.ago();
                 vec![behind.agent.clone(), behind.name.clone(), behind.group.clone(), ends]
             });
-            page.table(&["BEHIND", "NAME", "GROUP", "CERTIFICATE ENDS"], rows);
+            page.table(&["PENDING AGENT", "NAME", "GROUP", "CERTIFICATE EXPIRES"], rows);
         }
     }
 }
