@@ -1,4 +1,4 @@
-# A minimal image with the warren binary, for gateways, agents and the CLI. See docs/containers.md.
+# A minimal image with the warren binary, for gateways, agents and the CLI. See docs/guides/containers.md.
 #
 #   docker build --tag warren .
 #   docker build --tag warren --build-arg PROGRAM=prebuilt .    (uses the output of packaging/image/prebuild in target/image)

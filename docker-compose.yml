@@ -1,4 +1,4 @@
-# A gateway, three agents, and a database that only the agents can reach. See docs/containers.md for instructions.
+# A gateway, three agents, and a database that only the agents can reach. See docs/guides/containers.md for instructions.
 
 x-warren: &warren
   image: ${WARREN_IMAGE:-warren}

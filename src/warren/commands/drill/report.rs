@@ -8,7 +8,7 @@ use warren_wire::v1;
 use super::{DrillArgs, felt::Felt, ways::Ways};
 use crate::output::{Page, View};
 
-/// No caller should be without a session for longer. `docs/groups.md` promises it.
+/// No caller should be without a session for longer. `docs/guides/groups.md` promises it.
 const GAP_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Serialize)]
