@@ -1,4 +1,4 @@
-# Prometheus alerting rules for Warren. Each alert has a runbook in docs/alerts.md, and `grafana/check` tests that it fires.
+# Prometheus alerting rules for Warren. Each alert has a runbook in docs/reference/alerts.md, and `grafana/check` tests that it fires.
 #
 # Agent metrics have no group label, so the rules join them with warren_agent_info. An agent may be connected to only some of
 # the gateways, so the rules take the maximum across gateways.
@@ -16,7 +16,7 @@ groups:
           summary: Group {{ $labels.group }} is down
           description: No agent in the group is accepting sessions, so all of its resources are unavailable.
           runbook: Run `warren groups status {{ $labels.group }}`. Start any stopped agents, and enable any that are drained or disabled.
-          docs: docs/alerts.md#warrengroupdown
+          docs: docs/reference/alerts.md#warrengroupdown
 
       - alert: WarrenGroupAtRisk
         expr: |
@@ -43,7 +43,7 @@ groups:
           summary: Group {{ $labels.group }} has lost redundancy
           description: One more agent failure will take the group down or cause it to lose quorum.
           runbook: Run `warren groups status {{ $labels.group }}`, then restore or replace the failed agents.
-          docs: docs/alerts.md#warrengroupatrisk
+          docs: docs/reference/alerts.md#warrengroupatrisk
 
       - alert: WarrenGroupNoQuorum
         expr: |
@@ -54,7 +54,7 @@ groups:
           summary: Group {{ $labels.group }} has no quorum
           description: No monitored agent can reach a majority of the voters. Sessions continue, but config changes are rejected.
           runbook: Restore the failed voters. If a majority is permanently lost, run `warren recover` on one surviving agent.
-          docs: docs/alerts.md#warrengroupnoquorum
+          docs: docs/reference/alerts.md#warrengroupnoquorum
 
       - alert: WarrenResourceUnreachable
         expr: |
@@ -65,7 +65,7 @@ groups:
           summary: Resource {{ $labels.resource }} in group {{ $labels.group }} is unreachable
           description: Health checks are failing on every agent. The target is down or blocked by an egress policy.
           runbook: Run `warren groups status {{ $labels.group }}` to see the error from each agent, then check the target.
-          docs: docs/alerts.md#warrenresourceunreachable
+          docs: docs/reference/alerts.md#warrenresourceunreachable
 
   - name: warren-agents
     rules:
@@ -77,7 +77,7 @@ groups:
           summary: Agent {{ $labels.agent }} in group {{ $labels.group }} is not responding
           description: The agent has no working tunnel to any gateway. New sessions are routed to the other agents.
           runbook: Check that the agent is running, then run `warren doctor` on its host.
-          docs: docs/alerts.md#warrenagentnotresponding
+          docs: docs/reference/alerts.md#warrenagentnotresponding
 
       - alert: WarrenAgentPartitioned
         expr: |
@@ -90,7 +90,7 @@ groups:
           summary: Agent {{ $labels.agent }} in group {{ $labels.group }} cannot reach its peers
           description: The rest of the group has quorum. This agent is serving sessions with its last known config.
           runbook: Allow traffic between the agents on the peer port (7400 by default) in both directions.
-          docs: docs/alerts.md#warrenagentpartitioned
+          docs: docs/reference/alerts.md#warrenagentpartitioned
 
       - alert: WarrenConfigLag
         expr: |
@@ -105,7 +105,7 @@ groups:
           summary: "Agent {{ $labels.agent }} in group {{ $labels.group }} has a stale config (revisions behind: {{ $value }})"
           description: The agent cannot serve resources that were created or changed in the missing revisions.
           runbook: Check that the agent can reach its peers and write to its data directory.
-          docs: docs/alerts.md#warrenconfiglag
+          docs: docs/reference/alerts.md#warrenconfiglag
 
       - alert: WarrenRaftStopped
         expr: |
@@ -116,7 +116,7 @@ groups:
           summary: Raft has stopped on agent {{ $labels.agent }} in group {{ $labels.group }}
           description: The agent's disk is full or has failed, or the group was recovered without this agent.
           runbook: Check the agent's log for the cause. Free disk space, repair the disk and restart the agent, or re-enroll it.
-          docs: docs/alerts.md#warrenraftstopped
+          docs: docs/reference/alerts.md#warrenraftstopped
 
       - alert: WarrenFrequentLeaderChanges
         expr: |
@@ -128,7 +128,7 @@ groups:
           summary: Group {{ $labels.group }} is changing leaders frequently
           description: The leader changed more than 4 times in 15 minutes. Config changes are delayed during each election.
           runbook: Check disk latency and the network between the agents. For distant agents, use the `wan` Raft profile.
-          docs: docs/alerts.md#warrenfrequentleaderchanges
+          docs: docs/reference/alerts.md#warrenfrequentleaderchanges
 
       - alert: WarrenSlowDisk
         expr: |
@@ -142,7 +142,7 @@ groups:
           summary: Agent {{ $labels.agent }} in group {{ $labels.group }} has a p99 Raft write latency of {{ $value | humanizeDuration }}
           description: Slow disk writes delay config changes and can trigger leader elections.
           runbook: Move the data directory to a faster disk, or use the `slow-disk` Raft profile on all agents in the group.
-          docs: docs/alerts.md#warrenslowdisk
+          docs: docs/reference/alerts.md#warrenslowdisk
 
   - name: warren-tunnels
     rules:
@@ -155,7 +155,7 @@ groups:
           summary: Agent {{ $labels.agent }} in group {{ $labels.group }} is not connected to a gateway
           description: The agent is running but has no verified tunnel, so it cannot serve sessions.
           runbook: Check the agent's log and run `warren doctor` on its host.
-          docs: docs/alerts.md#warrenagentdisconnected
+          docs: docs/reference/alerts.md#warrenagentdisconnected
 
       - alert: WarrenTunnelVerificationFailing
         expr: |
@@ -166,7 +166,7 @@ groups:
           summary: Tunnels to gateway {{ $labels.instance }} are failing verification
           description: Agents can connect, but no data passes through their tunnels.
           runbook: Find the affected agents in the gateway's log, then check the proxies and firewalls between them and the gateway.
-          docs: docs/alerts.md#warrentunnelverificationfailing
+          docs: docs/reference/alerts.md#warrentunnelverificationfailing
 
   - name: warren-sessions
     rules:
@@ -208,7 +208,7 @@ groups:
           summary: "{{ $value | humanizePercentage }} of connections to group {{ $labels.group }} are failing"
           description: At this rate, the monthly error budget (0.1%) will be exhausted in about two days or less. Target errors are not counted.
           runbook: Run `warren sessions list --failed --group {{ $labels.group }}`, then `warren sessions show ID` to see why a session failed.
-          docs: docs/alerts.md#warrenerrorbudgetfastburn
+          docs: docs/reference/alerts.md#warrenerrorbudgetfastburn
 
       - alert: WarrenErrorBudgetSlowBurn
         expr: |
@@ -220,7 +220,7 @@ groups:
           summary: "{{ $value | humanizePercentage }} of connections to group {{ $labels.group }} failed in the last 30 minutes"
           description: At this rate, the monthly error budget (0.1%) will be exhausted in five days or less. Target errors are not counted.
           runbook: Run `warren sessions list --failed --group {{ $labels.group }}`, then `warren sessions show ID` to see why a session failed.
-          docs: docs/alerts.md#warrenerrorbudgetslowburn
+          docs: docs/reference/alerts.md#warrenerrorbudgetslowburn
 
       - alert: WarrenTargetErrors
         expr: |
@@ -238,7 +238,7 @@ groups:
           summary: "{{ $value | humanizePercentage }} of connections to group {{ $labels.group }} are failing at the target"
           description: Agents are reporting refused connections, timeouts, unreachable hosts, DNS failures or egress policy denials.
           runbook: Run `warren sessions list --failed --group {{ $labels.group }}` to find the resource, then check its target.
-          docs: docs/alerts.md#warrentargeterrors
+          docs: docs/reference/alerts.md#warrentargeterrors
 
       - alert: WarrenSessionsInterrupted
         expr: |
@@ -248,7 +248,7 @@ groups:
           summary: Sessions in group {{ $labels.group }} were interrupted ({{ $value | humanize }} in the last 10 minutes)
           description: An agent exited without draining, or did not reconnect before the resume timeout.
           runbook: Run `warren sessions list --failed --group {{ $labels.group }}` to find the agent, then check its log.
-          docs: docs/alerts.md#warrensessionsinterrupted
+          docs: docs/reference/alerts.md#warrensessionsinterrupted
 
   - name: warren-processes
     rules:
@@ -260,7 +260,7 @@ groups:
           summary: Prometheus cannot scrape {{ $labels.job }} at {{ $labels.instance }}
           description: The process has exited or is hung, or its metrics address is unreachable.
           runbook: Request `/livez` on the metrics address, and check the service and its log.
-          docs: docs/alerts.md#warrenprocessdown
+          docs: docs/reference/alerts.md#warrenprocessdown
 
       # Agent certificates are valid for 7 days and renewed halfway through. Gateway certificates last 90 days, and the CA 10 years.
       - alert: WarrenCertificateExpiringSoon
@@ -274,7 +274,7 @@ groups:
           summary: A certificate on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}
           description: An agent or gateway certificate was not renewed on schedule, or the CA certificate is due for rotation.
           runbook: For an agent, check its log for renewal errors. For a gateway, restart it. For the CA certificate, rotate the CA.
-          docs: docs/alerts.md#warrencertificateexpiringsoon
+          docs: docs/reference/alerts.md#warrencertificateexpiringsoon
 
       - alert: WarrenCertificateExpiryImminent
         expr: |
@@ -285,7 +285,7 @@ groups:
           summary: A certificate on {{ $labels.instance }} is about to expire or has expired
           description: Connections that use an expired certificate are rejected. If the CA certificate expires, all agents lose access.
           runbook: For an agent, restart it with a new registration token. For a gateway, restart it. For the CA certificate, rotate the CA immediately.
-          docs: docs/alerts.md#warrencertificateexpiryimminent
+          docs: docs/reference/alerts.md#warrencertificateexpiryimminent
 
       - alert: WarrenAgentIdentityCloned
         expr: max by (group) (warren_gateway_cloned_agents) > 0
@@ -294,7 +294,7 @@ groups:
           summary: Cloned agent identity detected in group {{ $labels.group }}
           description: An agent's key is in use on more than one host, or its data directory was restored from an old backup. Its certificate will not be renewed.
           runbook: Find the agent with `warren agents list --group {{ $labels.group }}`. Revoke it, clear its data directory and re-enroll it.
-          docs: docs/alerts.md#warrenagentidentitycloned
+          docs: docs/reference/alerts.md#warrenagentidentitycloned
 
       - alert: WarrenAuditEntriesDropped
         expr: sum by (job, instance, reason) (increase(warren_gateway_audit_entries_dropped_total{reason=~"store_unavailable|evicted"}[1h])) > 0
@@ -303,7 +303,7 @@ groups:
           summary: Gateway {{ $labels.instance }} is dropping audit entries ({{ $value | humanize }} in the last hour)
           description: The store could not be written (`store_unavailable`), or the audit log is full and old entries were deleted early (`evicted`).
           runbook: Check the store. Entries that could not be written are in the gateway's log. If the audit log is full, find the source with `warren audit list`.
-          docs: docs/alerts.md#warrenauditentriesdropped
+          docs: docs/reference/alerts.md#warrenauditentriesdropped
 
       - alert: WarrenAccessLogEntriesDropped
         expr: sum by (job, instance, result) (increase(warren_gateway_access_log_entries_total{result=~"dropped|failed"}[1h])) > 0
@@ -312,7 +312,7 @@ groups:
           summary: Gateway {{ $labels.instance }} is dropping access log entries ({{ $value | humanize }} in the last hour)
           description: Disk writes are failing (`failed`) or too slow (`dropped`). Sessions are not affected.
           runbook: Check the gateway's log and the disks that hold the access log and the data directory.
-          docs: docs/alerts.md#warrenaccesslogentriesdropped
+          docs: docs/reference/alerts.md#warrenaccesslogentriesdropped
 
       - alert: WarrenNotificationsFailing
         expr: |
@@ -324,7 +324,7 @@ groups:
           summary: Notifications to receiver {{ $labels.receiver }} are failing
           description: The webhook endpoint or mail server is unreachable or is rejecting messages. Undelivered notifications are dropped after six hours.
           runbook: Run `warren notifications list` to see the error, and `warren notifications test {{ $labels.receiver }}` to verify the fix.
-          docs: docs/alerts.md#warrennotificationsfailing
+          docs: docs/reference/alerts.md#warrennotificationsfailing
 
       - alert: WarrenDiskSpaceLow
         expr: warren_data_dir_available_bytes / warren_data_dir_size_bytes < 0.1
@@ -334,7 +334,7 @@ groups:
           summary: The data disk on {{ $labels.instance }} has {{ $value | humanizePercentage }} free space
           description: If the disk fills up, an agent stops replicating config changes and a gateway cannot write to its store.
           runbook: Free up space on the file system that holds the data directory, or expand it.
-          docs: docs/alerts.md#warrendiskspacelow
+          docs: docs/reference/alerts.md#warrendiskspacelow
 
       - alert: WarrenVersionSkew
         expr: count(count by (version) (warren_build_info)) > 1
@@ -344,4 +344,4 @@ groups:
           summary: "{{ $value }} different Warren versions are running"
           description: Multiple versions have been running for over an hour, which suggests an incomplete upgrade.
           runbook: Check agent versions with `warren agents list` and finish the upgrade.
-          docs: docs/alerts.md#warrenversionskew
+          docs: docs/reference/alerts.md#warrenversionskew

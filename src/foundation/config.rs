@@ -1,6 +1,6 @@
 //! The settings of a gateway: a YAML file, overridden by flags and environment.
 //!
-//! Every key and its default is listed in `docs/settings.md`, which a test keeps in sync with this module.
+//! Every key and its default is listed in `docs/reference/configuration.md`, which a test keeps in sync with this module.
 
 use std::{
     fmt, fs,

@@ -61,7 +61,7 @@ fn every_panel_says_what_it_shows_in_a_unit_that_fits() {
 
 #[test]
 fn every_alert_has_a_page_and_a_test() {
-    let page = fs::read_to_string(root().join("docs/alerts.md")).unwrap();
+    let page = fs::read_to_string(root().join("docs/reference/alerts.md")).unwrap();
     let mut tested = String::new();
     for test in files("grafana/alerts/tests", "yml") {
         tested.push_str(&fs::read_to_string(test).unwrap());
@@ -76,7 +76,7 @@ fn every_alert_has_a_page_and_a_test() {
                 "{name}: {text}"
             );
         }
-        let link = format!("docs/alerts.md#{}", name.to_lowercase());
+        let link = format!("docs/reference/alerts.md#{}", name.to_lowercase());
         assert_eq!(rule["annotations"]["docs"], link.as_str(), "{name}");
         let severity = rule["labels"]["severity"].as_str().unwrap();
         assert!(["critical", "warning", "info"].contains(&severity), "{name}: {severity}");
@@ -87,7 +87,7 @@ fn every_alert_has_a_page_and_a_test() {
     }
     let headings = page.lines().filter_map(|line| line.strip_prefix("### "));
     let explained: BTreeSet<_> = headings.map(str::to_owned).collect();
-    assert_eq!(alerts, explained, "the rules and the sections of docs/alerts.md");
+    assert_eq!(alerts, explained, "the rules and the sections of docs/reference/alerts.md");
 }
 
 #[test]

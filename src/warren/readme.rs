@@ -1,5 +1,5 @@
-//! Keeps the tables of `docs/reference.md` equal to the code. `UPDATE=1 cargo test -p warren readme` rewrites
-//! them.
+//! Keeps the generated tables in `docs/reference/cli.md` and `docs/reference/metrics.md` in sync with the code.
+//! Run `UPDATE=1 cargo test -p warren readme` to regenerate them.
 
 use std::{env, fs, path::Path};
 
@@ -9,28 +9,53 @@ use warren_core::catalogue::Kind;
 use crate::{cli::Cli, metrics};
 
 #[test]
-fn the_tables_of_the_reference_are_those_of_the_code() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference.md");
-    let found = fs::read_to_string(&path).unwrap();
-    let mut wanted = found.clone();
-    for name in ["gateway", "agent"] {
-        let command = Cli::command();
-        let command = command.find_subcommand(name).unwrap();
-        wanted = replace(&wanted, &format!("flags of warren {name}"), &flags(command, None));
-    }
-    let command = Cli::command();
-    let agent = command.find_subcommand("agent").unwrap();
+fn cli_reference_matches_the_code() {
+    let root = Cli::command();
+    let gateway = root.find_subcommand("gateway").unwrap();
+    let agent = root.find_subcommand("agent").unwrap();
     let install = agent.find_subcommand("install").unwrap();
-    wanted = replace(&wanted, "flags of warren agent install", &flags(install, Some(agent)));
-    wanted = replace(&wanted, "metrics", &catalogue());
-    if env::var_os("UPDATE").is_some() {
-        fs::write(&path, wanted).unwrap();
-    } else {
-        assert!(
-            found == wanted,
-            "docs/reference.md is behind the code: UPDATE=1 cargo test -p warren readme"
-        );
+    let commands = format!("| Command | Description |\n|---|---|\n{}", command_rows(&root, "warren"));
+    check_tables(
+        "docs/reference/cli.md",
+        &[
+            ("commands", commands),
+            ("flags of warren gateway", flags(gateway, None)),
+            ("flags of warren agent", flags(agent, None)),
+            ("flags of warren agent install", flags(install, Some(agent))),
+        ],
+    );
+}
+
+#[test]
+fn metrics_reference_matches_the_code() {
+    check_tables("docs/reference/metrics.md", &[("metrics", catalogue())]);
+}
+
+/// Asserts that `page` contains each named table, or rewrites the page if `UPDATE` is set.
+fn check_tables(page: &str, tables: &[(&str, String)]) {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(page);
+    let actual = fs::read_to_string(&path).unwrap();
+    let mut expected = actual.clone();
+    for (name, table) in tables {
+        expected = replace(&expected, name, table);
     }
+    if env::var_os("UPDATE").is_some() {
+        fs::write(&path, expected).unwrap();
+    } else {
+        assert!(actual == expected, "{page} is out of date; run `UPDATE=1 cargo test -p warren readme`");
+    }
+}
+
+/// One table row for each visible subcommand of `parent`, at any depth. `prefix` is the full name of `parent`.
+fn command_rows(parent: &Command, prefix: &str) -> String {
+    let mut rows = String::new();
+    for command in parent.get_subcommands().filter(|command| !command.is_hide_set()) {
+        let name = format!("{prefix} {}", command.get_name());
+        let about = command.get_about().map(ToString::to_string).unwrap_or_default().replace('|', "\\|");
+        rows.push_str(&format!("| `{name}` | {about} |\n"));
+        rows.push_str(&command_rows(command, &name));
+    }
+    rows
 }
 
 /// Puts `table` between the two comments with this name.
@@ -55,7 +80,7 @@ fn split<'a>(text: &'a str, name: &str) -> (&'a str, &'a str, &'a str) {
 
 /// A table of the command's flags, without those that `above` has, whose table comes first.
 fn flags(command: &Command, above: Option<&Command>) -> String {
-    let mut table = String::from("| flag | environment | what |\n|---|---|---|\n");
+    let mut table = String::from("| Flag | Environment variable | Description |\n|---|---|---|\n");
     let told = |long: &str| {
         above.is_some_and(|above| above.get_arguments().any(|argument| argument.get_long() == Some(long)))
     };
@@ -79,7 +104,7 @@ fn escape_bars(row: &str) -> String {
 }
 
 fn catalogue() -> String {
-    let mut table = String::from("| metric | kind | labels | what |\n|---|---|---|---|\n");
+    let mut table = String::from("| Metric | Type | Labels | Description |\n|---|---|---|---|\n");
     for metric in metrics::all() {
         let kind = match metric.kind {
             Kind::Counter => "counter",

@@ -1,4 +1,4 @@
-//! Keeps `docs/settings.md` equal to the keys of the two configuration files.
+//! Keeps `docs/reference/configuration.md` equal to the keys of the two configuration files.
 //!
 //! The example sets every key, so its dump has all of them. The table must have the same keys, and its
 //! defaults must be those of an empty file.
@@ -138,10 +138,13 @@ fn check(server: &str, whole: &str, defaults: &str) {
     let keys = leaves(whole).into_keys().collect::<Vec<_>>();
     let mut listed = rows.iter().map(|(key, _)| key.clone()).collect::<Vec<_>>();
     listed.sort();
-    assert_eq!(listed, keys, "the table of docs/settings.md, and the keys that its example has");
+    assert_eq!(
+        listed, keys,
+        "the table of docs/reference/configuration.md, and the keys that its example has"
+    );
     let defaults = leaves(defaults);
     for key in defaults.keys() {
-        assert!(listed.contains(key), "`{key}` has a default and is not in docs/settings.md");
+        assert!(listed.contains(key), "`{key}` has a default and is not in docs/reference/configuration.md");
     }
     for (key, told) in rows {
         let default = defaults.get(&key).filter(|value| !value.is_empty());
@@ -155,7 +158,8 @@ fn check(server: &str, whole: &str, defaults: &str) {
 }
 
 fn page() -> String {
-    fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/settings.md")).unwrap()
+    fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/configuration.md"))
+        .unwrap()
 }
 
 fn example(server: &str) -> String {

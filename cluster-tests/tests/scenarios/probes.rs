@@ -4,9 +4,9 @@ use std::{collections::BTreeSet, fs, net::TcpListener, path::Path, time::Duratio
 
 use warren_cluster_tests::{Site, caller, eventually, http, target};
 
-/// The names in the table of metrics in `docs/reference.md`.
+/// The names in the table of metrics in `docs/reference/metrics.md`.
 fn documented() -> BTreeSet<String> {
-    let readme = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference.md");
+    let readme = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/metrics.md");
     let readme = fs::read_to_string(readme).unwrap();
     let rows = readme.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("` | "));
     rows.filter(|(_, rest)| ["gauge", "counter", "histogram"].iter().any(|kind| rest.starts_with(kind)))
@@ -35,7 +35,10 @@ fn gateway_and_agent_show_what_the_readme_says() {
     let shown = [http::metrics(gateway), http::metrics(agent)];
     for text in &shown {
         for name in http::names(text) {
-            assert!(documented.contains(name), "{name} is shown and stands in no table of docs/reference.md");
+            assert!(
+                documented.contains(name),
+                "{name} is exported but missing from docs/reference/metrics.md"
+            );
         }
         assert!(http::sum(text, "process_resident_memory_bytes", "") > 1e6, "{text}");
         assert_eq!(http::sum(text, "warren_build_info", "version"), 1.0, "{text}");

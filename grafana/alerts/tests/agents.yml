@@ -72,7 +72,7 @@ tests:
               summary: "Agent agent-2 in group site has a stale config (revisions behind: 1)"
               description: The agent cannot serve resources that were created or changed in the missing revisions.
               runbook: Check that the agent can reach its peers and write to its data directory.
-              docs: docs/alerts.md#warrenconfiglag
+              docs: docs/reference/alerts.md#warrenconfiglag
   # A disk fills up.
   - interval: 30s
     input_series:

@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn every_end_is_explained() {
-        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/observe.md");
+        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/status-codes.md");
         let page = std::fs::read_to_string(page).unwrap();
         let ends = Outcome::ends();
         assert!(
@@ -130,7 +130,10 @@ mod tests {
             "{ends:?}"
         );
         for end in ends {
-            assert!(page.contains(&format!("`{end}`")), "docs/observe.md does not explain {end}");
+            assert!(
+                page.contains(&format!("`{end}`")),
+                "docs/reference/status-codes.md does not explain {end}"
+            );
         }
     }
 }
