@@ -1,4 +1,4 @@
-# Warren agent configuration. For all settings, see /usr/share/doc/warren/settings.md.
+# Warren agent configuration. For all settings, see /usr/share/doc/warren/reference/configuration.md.
 #
 # To fill in this file and start the agent, run `warren agent install --gateway URL --ca FILE --token @FILE`.
 # Alternatively, uncomment and edit the lines below, then run `systemctl enable --now warren-agent`.

@@ -1,4 +1,4 @@
-# Warren gateway configuration. For all settings, see /usr/share/doc/warren/settings.md.
+# Warren gateway configuration. For all settings, see /usr/share/doc/warren/reference/configuration.md.
 #
 # Uncomment and edit the lines below, then run `systemctl enable --now warren-gateway`.
 #
