@@ -29,6 +29,9 @@ fn every_command_on_the_pages_parses() {
 fn every_link_on_the_pages_leads_somewhere() {
     for (page, text) in pages() {
         for link in text.split("](").skip(1).filter_map(|rest| rest.split_once(')')).map(|(link, _)| link) {
+            if link.starts_with("https://") {
+                continue;
+            }
             let (file, section) = link.split_once('#').unwrap_or((link, ""));
             let target = if file.is_empty() { page.clone() } else { page.with_file_name("").join(file) };
             assert!(target.exists(), "{}: no `{link}`", page.display());
@@ -42,19 +45,26 @@ fn every_link_on_the_pages_leads_somewhere() {
 
 fn pages() -> Vec<(PathBuf, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let docs = fs::read_dir(root.join("docs")).unwrap().map(|entry| entry.unwrap().path());
-    let docs = docs.filter(|path| path.extension().is_some_and(|extension| extension == "md"));
     let named = [
         "README.md",
+        "ARCHITECTURE.md",
         "CONTRIBUTING.md",
         "SECURITY.md",
+        "cluster-tests/README.md",
+        "cluster-tests/bench/README.md",
         "grafana/README.md",
         "helm/README.md",
         "helm/warren-gateway/README.md",
         "helm/warren-agent/README.md",
     ];
-    let pages = named.into_iter().map(|page| root.join(page)).chain(docs);
+    let pages = named.into_iter().map(|page| root.join(page)).chain(markdown_files(&root.join("docs")));
     pages.map(|page| (page.clone(), fs::read_to_string(page).unwrap())).collect()
+}
+
+fn markdown_files(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    let files = entries.flat_map(|path| if path.is_dir() { markdown_files(&path) } else { vec![path] });
+    files.filter(|path| path.extension().is_some_and(|extension| extension == "md")).collect()
 }
 
 /// Lines of code blocks that call `warren`, without variables that are set in front of it.
