@@ -273,7 +273,7 @@ impl Site {
     pub fn spread(&self, resource: &str) -> BTreeMap<String, usize> {
         let mut spread = BTreeMap::new();
         for session in self.sessions(resource) {
-            if let Some(member) = session["member"].as_str() {
+            if let Some(member) = session["agent_id"].as_str() {
                 *spread.entry(member.to_owned()).or_default() += 1;
             }
         }
@@ -286,7 +286,7 @@ impl Site {
             let status = self.run(&["groups", "status", GROUP]).try_json()?;
             let members = status["members"].as_array()?;
             let fine = |member: &&Value| {
-                member["status"] == "Active"
+                member["status"] == "active"
                     && (member["role"] == "voter" || member["role"] == "leader")
                     && member["revision"] == status["revision"]
             };

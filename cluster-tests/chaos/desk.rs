@@ -80,7 +80,7 @@ pub(super) fn carry_out(admin: &Rpc, order: &Order) -> Result<String, Failure> {
     match order.clone() {
         Order::Intent(agent, intent) => {
             let ask = SetIntent { agent, intent: intent as i32 };
-            admin.call::<_, Changed>("Agents/SetIntent", ask, CALL_MAX).map(|_| String::new())
+            admin.call::<_, Changed>("Agents/SetAdminState", ask, CALL_MAX).map(|_| String::new())
         }
         Order::Rotate => {
             admin.call::<_, Nothing>("Tokens/Rotate", RotateTokens { group }, CALL_MAX).map(|_| String::new())

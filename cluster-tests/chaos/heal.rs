@@ -12,7 +12,7 @@ use crate::{
     GROUP, http,
     rpc::{
         Rpc,
-        admin::{GroupState, GroupStatus},
+        admin::{AgentStatus, GroupState, GroupStatus, MemberRole},
     },
     within,
 };
@@ -65,12 +65,12 @@ pub(super) fn heal(
 fn is_well(world: &mut World, admin: &Rpc) -> Result<(), String> {
     let ask = GroupStatus { group: GROUP.to_owned() };
     let status: GroupState = admin
-        .call("Groups/Status", ask, CALL_MAX)
+        .call("Groups/GetStatus", ask, CALL_MAX)
         .map_err(|failure| format!("the gateway does not say: {failure}"))?;
     let strange = status.members.iter().find(|member| {
-        member.status != "Active"
+        member.status() != AgentStatus::Active
             || member.revision != status.revision
-            || !["leader", "voter"].contains(&&*member.role)
+            || !matches!(member.role(), MemberRole::Leader | MemberRole::Voter)
     });
     if let Some(member) = strange {
         return Err(format!("a member is not well at revision {}: {member:?}", status.revision));

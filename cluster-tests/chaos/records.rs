@@ -15,7 +15,9 @@ use crate::{
     GROUP, Site,
     rpc::{
         Failure, Rpc,
-        admin::{Attempt, GroupState, GroupStatus, ListSessions, MemberState, Session, Sessions},
+        admin::{
+            AgentStatus, Attempt, GroupState, GroupStatus, ListSessions, MemberState, Session, Sessions,
+        },
     },
     wait,
 };
@@ -134,19 +136,19 @@ impl Shared {
         let list = ListSessions { group: GROUP.to_owned(), all: true, limit: LIST_MAX };
         let sessions: Sessions = admin.call("Sessions/List", list, CALL_MAX)?;
         let status: GroupState =
-            admin.call("Groups/Status", GroupStatus { group: GROUP.to_owned() }, CALL_MAX)?;
+            admin.call("Groups/GetStatus", GroupStatus { group: GROUP.to_owned() }, CALL_MAX)?;
         let those = |are: &dyn Fn(&MemberState) -> bool| {
             status.members.iter().filter(|member| are(member)).map(|member| member.id.clone()).collect()
         };
         let look = Look {
             at: self.start.elapsed(),
             with_tunnel: those(&|member| member.tunnels > 0),
-            out: those(&|member| ["Draining", "Disabled"].contains(&&*member.status)),
+            out: those(&|member| matches!(member.status(), AgentStatus::Draining | AgentStatus::Disabled)),
         };
         let mut state = self.lock();
         state.looks.push(look);
         for session in sessions.sessions {
-            let key = (session.caller.clone(), session.opened_ms);
+            let key = (session.caller.clone(), millis(session.start_time));
             let record = self.read(session);
             state.sessions.insert(key, record);
         }
@@ -154,8 +156,8 @@ impl Shared {
     }
 
     fn read(&self, session: Session) -> Record {
-        let Session { resource, member, opened_ms, outcome, detail, attempts, .. } = session;
-        let begun = Duration::from_millis(opened_ms.saturating_sub(self.start_ms));
+        let Session { resource, member, start_time, outcome, detail, attempts, .. } = session;
+        let begun = Duration::from_millis(millis(start_time).saturating_sub(self.start_ms));
         let tried = begun + tried_after(&member, &attempts);
         Record { resource, member, begun, tried, outcome, detail }
     }
@@ -175,5 +177,14 @@ fn unix_ms() -> u64 {
 fn tried_after(member: &str, attempts: &[Attempt]) -> Duration {
     let Some(last) = attempts.last() else { return Duration::ZERO };
     let answered = last.chosen == member;
-    Duration::from_micros(if answered { last.after_us } else { last.after_us + last.took_us })
+    let read = |duration: Option<prost_types::Duration>| {
+        Duration::try_from(duration.unwrap_or_default()).unwrap_or_default()
+    };
+    read(last.start_offset) + if answered { Duration::ZERO } else { read(last.duration) }
+}
+
+/// Unix milliseconds.
+fn millis(time: Option<prost_types::Timestamp>) -> u64 {
+    let time = time.unwrap_or_default();
+    u64::try_from(time.seconds * 1_000 + i64::from(time.nanos / 1_000_000)).unwrap_or_default()
 }

@@ -39,11 +39,11 @@ func main() {
 
 	made := must(client.GroupsCreateWithResponse(ctx, nil, GroupsCreateJSONRequestBody{Name: "go"}))
 	expect(made.StatusCode(), 201)
-	shown := must(client.GroupsShowWithResponse(ctx, made.JSON201.Id))
+	shown := must(client.GroupsGetWithResponse(ctx, made.JSON201.Id))
 	expect(shown.JSON200, made.JSON201)
 
 	must(client.ResourcesCreateWithResponse(ctx, "site", nil, ResourcesCreateJSONRequestBody{Name: "go", Target: "127.0.0.1:9"}))
-	resource := must(client.ResourcesShowWithResponse(ctx, "site", "go"))
+	resource := must(client.ResourcesGetWithResponse(ctx, "site", "go"))
 	expect(resource.JSON200.Target, "127.0.0.1:9")
 	known := resource.HTTPResponse.Header.Get("etag")
 	text := func(text string) *string { return &text }
@@ -53,7 +53,7 @@ func main() {
 	stale := must(client.ResourcesUpdateWithResponse(ctx, "site", "go", revision, ResourcesUpdateJSONRequestBody{Policy: text("sticky")}))
 	expect([]any{stale.StatusCode(), stale.ApplicationproblemJSONDefault.Reason}, []any{412, "revision_conflict"})
 
-	missing := must(client.GroupsShowWithResponse(ctx, "nowhere")).ApplicationproblemJSONDefault
+	missing := must(client.GroupsGetWithResponse(ctx, "nowhere")).ApplicationproblemJSONDefault
 	expect([]any{missing.Status, missing.Reason}, []any{404, "unknown_group"})
 	fmt.Println("go works")
 }

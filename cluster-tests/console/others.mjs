@@ -56,7 +56,7 @@ const script = '<img src=x onerror="document.title=1">';
 const named = { customers: {}, groups: {}, users: { role: 'viewer' }, callers: { allow: ['site/*'] }, 'groups/site/resources': { target: '127.0.0.1:9' } };
 for (const [what, rest] of Object.entries(named)) assert.equal((await post(what, { name: script, ...rest })).status(), 400, what);
 const secret = `${url}/v1/groups/site/secrets/${encodeURIComponent(script)}`;
-const refused = await page.request.put(secret, { data: { sealed: 'x' }, headers: { authorization: `Bearer ${admin}` } });
+const refused = await page.request.put(secret, { data: { sealed_value: 'x' }, headers: { authorization: `Bearer ${admin}` } });
 assert.match(await refused.text(), /invalid name/);
 assert.ok((await post('groups/site/resources', { name: 'vault', target: '127.0.0.1:9', http: 'on', description: script })).ok());
 for (const at of ['audit', `groups/${encodeURIComponent(script)}`, `sessions/${encodeURIComponent(script)}`, 'groups/site']) {

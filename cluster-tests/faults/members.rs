@@ -175,8 +175,8 @@ pub(super) fn cut_from_its_target(seen: &mut Seen) {
             caller::open_echo(echo).expect("the others serve");
             let newest = site.sessions("echo").into_iter().next()?;
             let candidates = newest["attempts"][0]["candidates"].as_array()?.clone();
-            let it = candidates.into_iter().find(|candidate| candidate["member"] == hurt.as_str())?;
-            it["excluded"].is_null().then_some(())
+            let it = candidates.into_iter().find(|candidate| candidate["agent_id"] == hurt.as_str())?;
+            it["exclusion_reason"].is_null().then_some(())
         });
         seen.time("eligible again after healing", took, Duration::from_secs(15), Duration::from_secs(60));
     });
@@ -185,7 +185,7 @@ pub(super) fn cut_from_its_target(seen: &mut Seen) {
 /// Whether the target refused a session through this member.
 fn refused_by(session: &Value, member: &str) -> bool {
     let attempts = session["attempts"].as_array().into_iter().flatten();
-    attempts.into_iter().any(|attempt| attempt["chosen"] == member && attempt["result"] == "refused")
+    attempts.into_iter().any(|attempt| attempt["agent_id"] == member && attempt["result"] == "refused")
 }
 
 pub(super) fn failed(opens: &[Opened]) -> usize {
@@ -199,8 +199,8 @@ pub(super) fn count_failed(seen: &mut Seen, site: &Site, opens: &[Opened], death
     let records = site.sessions("echo");
     let member = |opened: &Opened| {
         let from = opened.from?.to_string();
-        let record = records.iter().find(|record| record["caller"] == from.as_str())?;
-        record["member"].as_str().map(str::to_owned)
+        let record = records.iter().find(|record| record["caller_address"] == from.as_str())?;
+        record["agent_id"].as_str().map(str::to_owned)
     };
     let failed = opens.iter().filter(|opened| opened.outcome.is_err());
     let (under_way, others): (Vec<_>, Vec<_>) =

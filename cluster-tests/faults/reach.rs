@@ -149,8 +149,11 @@ impl Held {
         let records = site.sessions(resource);
         let member = |session: &TcpStream| {
             let from = session.local_addr().expect("a connected socket").to_string();
-            let record = records.iter().find(|record| record["caller"] == from.as_str());
-            record.and_then(|record| record["member"].as_str()).expect("each session is recorded").to_owned()
+            let record = records.iter().find(|record| record["caller_address"] == from.as_str());
+            record
+                .and_then(|record| record["agent_id"].as_str())
+                .expect("each session is recorded")
+                .to_owned()
         };
         let members = sessions.iter().map(member).collect();
         Self { sessions, members }

@@ -64,7 +64,7 @@ pub(super) fn looks_dead(seen: &mut Seen) {
     let echo = target::SleepingEcho::new();
     let port = site.resource("echo", echo.address);
     eventually("all members say that it is down", SOON, || {
-        (site.status()["reason"].to_string().contains("unreachable from all agents")).then_some(())
+        (site.status()["message"].to_string().contains("unreachable from all agents")).then_some(())
     });
     echo.wake();
     let start = Instant::now();
@@ -82,7 +82,7 @@ pub(super) fn looks_dead(seen: &mut Seen) {
     seen.time("slowest open", slowest(&done), Duration::from_millis(100), DIAL);
     assert!(site.spread("echo").len() > 1, "spread over {:?}", site.spread("echo"));
     let (_, took) = eventually("the group is healthy again", SOON, || {
-        (site.status()["state"] == "Healthy").then_some(())
+        (site.status()["state"] == "healthy").then_some(())
     });
     seen.told("healthy again", took);
 }

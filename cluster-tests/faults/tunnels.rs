@@ -74,7 +74,7 @@ fn silent(seen: &mut Seen, ways: &[Way]) {
     seen.counted("failed opens before detection", failed(&done) - failed(&late));
     let healed = Instant::now();
     relay.heal();
-    eventually("it is taken back", SOON, || (site.member_status(&silent) == "Active").then_some(()));
+    eventually("it is taken back", SOON, || (site.member_status(&silent) == "active").then_some(()));
     seen.time("recovery after healing", healed.elapsed(), RETURN, SOON);
     (held.sessions, held.members) = quiet.into_iter().unzip();
     seen.count("sessions lost on the agent", held.lost(), 0);
@@ -86,9 +86,9 @@ fn tried_on(site: &Site, member: &str) -> BTreeMap<String, ()> {
     let tried = records.iter().filter(|record| {
         let attempts = record["attempts"].as_array().into_iter().flatten();
         // A session that is being opened has a member, but no attempt yet.
-        record["member"] == member || attempts.into_iter().any(|attempt| attempt["chosen"] == member)
+        record["agent_id"] == member || attempts.into_iter().any(|attempt| attempt["agent_id"] == member)
     });
-    tried.filter_map(|record| Some((record["caller"].as_str()?.to_owned(), ()))).collect()
+    tried.filter_map(|record| Some((record["caller_address"].as_str()?.to_owned(), ()))).collect()
 }
 
 /// Row 19. Firewalls and proxies do not cut a connection that has carried a byte within `CUT_AFTER`.

@@ -107,7 +107,7 @@ impl Editors {
         let op = Op::Write { expected: Some(NEVER), document: NEVER };
         self.history.call(LOOK_BACK, op, || set(&admin, self.base.numbered(0), Some(NEVER)));
         let ask = ConfigHistory { group: GROUP.to_owned(), limit: 1_000 };
-        let revisions: Result<ConfigRevisions, Failure> = admin.call("Config/History", ask, CALL_MAX);
+        let revisions: Result<ConfigRevisions, Failure> = admin.call("Config/GetHistory", ask, CALL_MAX);
         for revision in revisions.map(|told| told.entries).unwrap_or_default() {
             let seen = number_of(&revision.document)
                 .map(|document| Outcome::Seen { revision: revision.revision, document });

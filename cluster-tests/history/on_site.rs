@@ -65,7 +65,7 @@ impl OnSite {
         let count = site.agents.len();
         let ask = GroupStatus { group: GROUP.to_owned() };
         let status: GroupState =
-            site.admin().call("Groups/Status", ask, CALL_MAX).expect("the status of a group that is well");
+            site.admin().call("Groups/GetStatus", ask, CALL_MAX).expect("the status of a group that is well");
         let peers = (0..count).map(|index| {
             // No member calls itself.
             let from = &site.agents[(index + 1) % count];

@@ -22,7 +22,7 @@ pub(crate) fn prove() {
             let sessions: Vec<_> = (0..6).map(|_| caller::open_echo(port).expect("no open fails")).collect();
             let open = site.json(&["sessions", "list", "--group", GROUP, "--resource", &name]);
             let open = open.as_array().or_else(|| open["sessions"].as_array()).cloned().unwrap_or_default();
-            members.extend(open.iter().filter_map(|session| session["member"].as_str().map(String::from)));
+            members.extend(open.iter().filter_map(|session| session["agent_id"].as_str().map(String::from)));
             drop(sessions);
             (members.len() == 3).then_some(())
         });

@@ -75,14 +75,14 @@ pub(crate) fn prove(args: impl Iterator<Item = String>) -> ExitCode {
     let (_holders, held) = hold_sessions(&site, &args);
     let text = |value: &serde_json::Value| value.as_str().expect("a text").to_owned();
     let group = text(&site.json(&["groups", "show", &format!("site-{}", args.called)])["id"]);
-    let session = text(&site.json(&["sessions", "list", "--limit", "1"])[0]["trace"]);
+    let session = text(&site.json(&["sessions", "list", "--limit", "1"])[0]["trace_id"]);
     let viewer =
         text(&site.json(&["users", "create", "ann", "--role", "viewer", "--group", &group])["token"]);
     let calls = if args.calls.is_empty() { people::usual(&group, &session) } else { args.calls.clone() };
 
     let admin = site.admin_token();
     let mut calls: Vec<_> = calls.into_iter().map(|call| Call::new(&admin, call)).collect();
-    calls.push(Call::new(&viewer, "sessions?all=true&brief=true".to_owned()));
+    calls.push(Call::new(&viewer, "sessions?include_closed=true&brief=true".to_owned()));
     let (alone, beside) =
         in_turn(&site, &args, &mut calls, |name, work| load.rate(name, &ports, args.opens, work));
     let mut whole = people::WHOLE.map(|call| Call::new(&admin, call.to_owned()));

@@ -62,7 +62,11 @@ fn program(site: &Site, next: &AtomicUsize) -> Vec<String> {
             return tokens;
         }
         let (name, allow) = (format!("run-{number}"), vec!["site/echo".to_owned()]);
-        let create = CreateCaller { name: name.clone(), allow, expires_in_s: 900 };
+        let create = CreateCaller {
+            name: name.clone(),
+            allow,
+            ttl: Some(prost_types::Duration { seconds: 900, nanos: 0 }),
+        };
         let made: CallerToken = api.call("Callers/Create", create, CALL_WITHIN).expect("a lease");
         tokens.push(made.token);
         let delete = DeleteCaller { caller: name };

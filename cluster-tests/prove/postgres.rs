@@ -120,7 +120,7 @@ fn broken(site: &Site) -> String {
     for record in records.iter().filter(|record| record["outcome"] != "closed" && record["outcome"] != "open")
     {
         let name = |id: &str| site.agents.iter().find(|agent| agent.id == id).map(|agent| agent.name.clone());
-        let member = record["member"].as_str().and_then(name).unwrap_or_else(|| "no member".to_owned());
+        let member = record["agent_id"].as_str().and_then(name).unwrap_or_else(|| "no member".to_owned());
         *counts.entry(format!("{} on {member}", record["outcome"])).or_insert(0) += 1;
     }
     format!("{counts:?}")

@@ -1,6 +1,7 @@
 //! The messages of `proto/admin.proto` that the tests need.
 
-use prost::Message;
+use prost::{Enumeration, Message};
+use prost_types::{Duration, Timestamp};
 
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Nothing {}
@@ -37,7 +38,7 @@ pub struct Changed {
     pub revision: u64,
 }
 
-/// `Config/History`.
+/// `Config/GetHistory`.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct ConfigHistory {
     #[prost(string, tag = "1")]
@@ -60,7 +61,7 @@ pub struct ConfigRevision {
     pub document: String,
 }
 
-/// `Groups/Status`.
+/// `Groups/GetStatus`.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct GroupStatus {
     #[prost(string, tag = "1")]
@@ -71,26 +72,51 @@ pub struct GroupStatus {
 pub struct GroupState {
     #[prost(string, tag = "2")]
     pub group_id: String,
-    #[prost(string, tag = "3")]
-    pub state: String,
-    #[prost(string, tag = "5")]
+    /// A `GroupState`; 2 is healthy.
+    #[prost(int32, tag = "3")]
+    pub state: i32,
+    #[prost(string, tag = "7")]
     pub leader: String,
-    #[prost(uint64, tag = "6")]
+    #[prost(uint64, tag = "8")]
     pub revision: u64,
-    #[prost(bool, tag = "7")]
+    #[prost(bool, tag = "9")]
     pub quorum: bool,
-    #[prost(message, repeated, tag = "9")]
+    #[prost(message, repeated, tag = "11")]
     pub members: Vec<MemberState>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Enumeration)]
+#[repr(i32)]
+pub enum AgentStatus {
+    Unspecified = 0,
+    AwaitingApproval = 1,
+    AwaitingSetup = 2,
+    Active = 3,
+    Degraded = 4,
+    NoResponse = 5,
+    Draining = 6,
+    Disabled = 7,
+    Revoked = 8,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Enumeration)]
+#[repr(i32)]
+pub enum MemberRole {
+    Unspecified = 0,
+    None = 1,
+    Leader = 2,
+    Voter = 3,
+    Learner = 4,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct MemberState {
     #[prost(string, tag = "1")]
     pub id: String,
-    #[prost(string, tag = "3")]
-    pub status: String,
-    #[prost(string, tag = "4")]
-    pub role: String,
+    #[prost(enumeration = "AgentStatus", tag = "3")]
+    pub status: i32,
+    #[prost(enumeration = "MemberRole", tag = "4")]
+    pub role: i32,
     #[prost(uint64, tag = "5")]
     pub revision: u64,
     #[prost(uint32, tag = "6")]
@@ -99,7 +125,7 @@ pub struct MemberState {
     pub sessions: u32,
 }
 
-/// `Agents/SetIntent`; the answer is [`Changed`].
+/// `Agents/SetAdminState`; the answer is [`Changed`].
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct SetIntent {
     #[prost(string, tag = "1")]
@@ -174,7 +200,7 @@ pub struct ListSessions {
 pub struct Sessions {
     #[prost(message, repeated, tag = "1")]
     pub sessions: Vec<Session>,
-    #[prost(uint64, tag = "2")]
+    #[prost(uint64, tag = "3")]
     pub total_open: u64,
 }
 
@@ -187,31 +213,28 @@ pub struct Session {
     #[prost(string, tag = "4")]
     pub caller: String,
     /// Agent id of the member that was tried last.
-    #[prost(string, tag = "5")]
+    #[prost(string, tag = "6")]
     pub member: String,
-    #[prost(uint64, tag = "7")]
-    pub opened_ms: u64,
-    /// 0 while the session is open.
-    #[prost(uint64, tag = "8")]
-    pub closed_ms: u64,
-    #[prost(string, tag = "11")]
-    pub outcome: String,
+    #[prost(message, optional, tag = "8")]
+    pub start_time: Option<Timestamp>,
     #[prost(string, tag = "12")]
+    pub outcome: String,
+    #[prost(string, tag = "13")]
     pub detail: String,
-    #[prost(message, repeated, tag = "13")]
+    #[prost(message, repeated, tag = "14")]
     pub attempts: Vec<Attempt>,
 }
 
 /// One finished try to open a session.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Attempt {
-    #[prost(string, tag = "2")]
+    #[prost(string, tag = "1")]
     pub chosen: String,
-    #[prost(uint64, tag = "5")]
-    pub took_us: u64,
+    #[prost(message, optional, tag = "6")]
+    pub duration: Option<Duration>,
     /// The time from the caller's connection to the start of this try.
-    #[prost(uint64, tag = "6")]
-    pub after_us: u64,
+    #[prost(message, optional, tag = "5")]
+    pub start_offset: Option<Duration>,
 }
 
 /// `Callers/Create`.
@@ -221,8 +244,8 @@ pub struct CreateCaller {
     pub name: String,
     #[prost(string, repeated, tag = "2")]
     pub allow: Vec<String>,
-    #[prost(uint64, tag = "3")]
-    pub expires_in_s: u64,
+    #[prost(message, optional, tag = "3")]
+    pub ttl: Option<Duration>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

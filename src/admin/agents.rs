@@ -3,13 +3,14 @@ use tracing::info;
 use warren_core::state::{Intent, TIER_MAX, WEIGHT_MAX};
 use warren_store::{AgentRecord, GroupRecord, Scope};
 use warren_tunnel::CloseReason;
+use warren_wire::time;
 use warren_wire::{
     convert::{self, SnapshotMember},
     v1::{
-        Agent, AgentLog, AgentLogRequest, ApproveAgentRequest, ApproveAgentResponse, ChangeResponse,
-        DrillAgentRequest, DrillAgentResponse, ListAgentsRequest, ListAgentsResponse, RemoveMember,
-        RevokeAgentRequest, RevokeAgentResponse, SetAgentIntentRequest, SetAgentTierRequest,
-        SetAgentWeightRequest, SetIntent, SetTier, SetWeight, ShowAgentRequest, agents_server::Agents,
+        Agent, AgentLog, ApproveAgentRequest, ApproveAgentResponse, ChangeResponse, DrillAgentRequest,
+        DrillAgentResponse, GetAgentLogRequest, GetAgentRequest, ListAgentsRequest, ListAgentsResponse,
+        RemoveMember, RevokeAgentRequest, RevokeAgentResponse, SetAgentAdminStateRequest,
+        SetAgentTierRequest, SetAgentWeightRequest, SetIntent, SetTier, SetWeight, agents_server::Agents,
         change_request::Command,
     },
 };
@@ -32,26 +33,31 @@ impl Agents for Services {
         Ok(Response::new(api.list_agents(asked, request.into_inner()).await?))
     }
 
-    async fn show(&self, request: Request<ShowAgentRequest>) -> Result<Response<Agent>, Status> {
+    async fn get(&self, request: Request<GetAgentRequest>) -> Result<Response<Agent>, Status> {
         let api = self.api(&request)?;
         let agent = api.find_agent(&request.into_inner().agent).await?;
         let gathered = api.gather(api.group_of(&agent).await?).await?;
         Ok(Response::new(shown(&gathered, &agent)))
     }
 
-    async fn set_intent(
+    async fn set_admin_state(
         &self,
-        request: Request<SetAgentIntentRequest>,
+        request: Request<SetAgentAdminStateRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
-        let work = |api: Api, actor: Actor, asked: SetAgentIntentRequest| async move {
-            let intent = convert::read_intent(asked.intent)?;
+        let work = |api: Api, actor: Actor, asked: SetAgentAdminStateRequest| async move {
+            let intent = convert::read_intent(asked.admin_state)
+                .map_err(|_| Problem::field("admin_state", "expected one of: enabled, draining, disabled"))?;
             let (agent, group) = api.find_member(&asked.agent).await?;
             if intent != Intent::Enabled && !asked.force {
                 api.guard_last(&group, &agent).await?;
             }
-            api.note_member(&agent, ("intent", |member| member.intent.as_str().to_owned()), intent.as_str());
+            api.note_member(
+                &agent,
+                ("admin_state", |member| member.intent.as_str().to_owned()),
+                intent.as_str(),
+            );
             let command =
-                SetIntent { member: agent.id.to_string(), intent: asked.intent, force: asked.force };
+                SetIntent { member: agent.id.to_string(), intent: asked.admin_state, force: asked.force };
             let revision = api.propose(&group, &actor, Command::Intent(command)).await?;
             // When this returns, this gateway follows the new intent for new sessions.
             let fits = |view: &convert::Snapshot| {
@@ -60,14 +66,14 @@ impl Agents for Services {
             api.until_seen(group.id, fits).await;
             Ok(ChangeResponse { revision })
         };
-        let subject = |asked: &SetAgentIntentRequest| {
-            let intent = convert::read_intent(asked.intent).map_or("?", |intent| intent.as_str());
+        let subject = |asked: &SetAgentAdminStateRequest| {
+            let intent = convert::read_intent(asked.admin_state).map_or("?", |intent| intent.as_str());
             format!("{} {intent}{}", asked.agent, if asked.force { " by force" } else { "" })
         };
-        self.change(request, "agents.set-intent", work, subject).await
+        self.change(request, "agents.set-admin-state", work, subject).await
     }
 
-    async fn log(&self, request: Request<AgentLogRequest>) -> Result<Response<AgentLog>, Status> {
+    async fn get_log(&self, request: Request<GetAgentLogRequest>) -> Result<Response<AgentLog>, Status> {
         let api = self.api(&request)?;
         Ok(Response::new(api.log_of(request.into_inner()).await?))
     }
@@ -78,8 +84,8 @@ impl Agents for Services {
     ) -> Result<Response<ChangeResponse>, Status> {
         let work = |api: Api, actor: Actor, asked: SetAgentWeightRequest| async move {
             if asked.weight == 0 || asked.weight > WEIGHT_MAX.into() {
-                let message = format!("weight {} is out of bounds, expected 1 to {WEIGHT_MAX}", asked.weight);
-                return Err(Problem::new(Code::InvalidArgument, "invalid_weight", message));
+                let message = format!("must be between 1 and {WEIGHT_MAX}");
+                return Err(Problem::field("invalid_weight", message).with_reason("weight"));
             }
             let (agent, group) = api.find_member(&asked.agent).await?;
             api.note_member(
@@ -101,8 +107,8 @@ impl Agents for Services {
     ) -> Result<Response<ChangeResponse>, Status> {
         let work = |api: Api, actor: Actor, asked: SetAgentTierRequest| async move {
             if asked.tier > TIER_MAX.into() {
-                let message = format!("tier {} is out of bounds, expected 0 to {TIER_MAX}", asked.tier);
-                return Err(Problem::new(Code::InvalidArgument, "invalid_tier", message));
+                let message = format!("must be between 0 and {TIER_MAX}");
+                return Err(Problem::field("invalid_tier", message).with_reason("tier"));
             }
             let (agent, group) = api.find_member(&asked.agent).await?;
             api.note_member(&agent, ("tier", |member| member.tier.to_string()), &asked.tier.to_string());
@@ -119,10 +125,15 @@ impl Agents for Services {
     ) -> Result<Response<DrillAgentResponse>, Status> {
         let (others, is_passed_on) = (Asked::of(&request), elsewhere::is_passed_on(&request));
         let work = |api: Api, _, asked| async move { api.drill(others, is_passed_on, asked).await };
-        let subject = |asked: &DrillAgentRequest| match asked.seconds {
+        let subject = |asked: &DrillAgentRequest| match asked.duration.map_or(0, |duration| duration.seconds)
+        {
             0 => format!("{} back", asked.agent),
             seconds => {
-                format!("{} {} for {seconds} s", asked.agent, if asked.cut { "cut" } else { "drained" })
+                format!(
+                    "{} {} for {seconds} s",
+                    asked.agent,
+                    if asked.disconnect { "cut" } else { "drained" }
+                )
             }
         };
         self.change(request, "agents.drill", work, subject).await
@@ -184,12 +195,12 @@ impl Api {
         // Also for an agent that has not joined yet: while its certificate is valid it still could, through a
         // member that does not know of the revocation.
         let command = Command::Remove(RemoveMember { member: agent.id.to_string() });
-        let membership_pending = match self.propose(&group, actor, command).await {
+        let removal_error = match self.propose(&group, actor, command).await {
             Ok(_) => String::new(),
             Err(problem) if problem.reason == "agent_not_in_group" => String::new(),
             Err(problem) => problem.message,
         };
-        Ok(RevokeAgentResponse { membership_pending })
+        Ok(RevokeAgentResponse { removal_error })
     }
 
     /// The group guards its last healthy member too, but does not know about tunnels.
@@ -244,13 +255,13 @@ fn shown(gathered: &Gathered, agent: &AgentRecord) -> Agent {
         name: agent.name.to_string(),
         // With its customer: groups of several customers may have the same name.
         group: gathered.group.label(),
-        status: gathered.status_of(agent).to_owned(),
-        enrolled_s: agent.enrolled_s,
-        certificate_expires_s: agent.not_after_s,
+        status: gathered.status_of(agent).into(),
+        enroll_time: time::from_seconds(agent.enrolled_s),
+        certificate_expire_time: time::from_seconds(agent.not_after_s),
         version: agent.version.clone(),
         tunnels: gathered.tunnels_of(agent.id),
         sessions: gathered.sessions_of(agent.id),
         peer_address: agent.peer_address.clone(),
-        copied_s: agent.copied_s.unwrap_or_default(),
+        clone_detect_time: agent.copied_s.and_then(time::from_seconds),
     }
 }

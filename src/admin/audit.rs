@@ -6,9 +6,10 @@ use warren_store::{
     AuditFilter, AuditRecord, UserRecord,
     audit::{self, AuditLost, UNSURE, audit_lost},
 };
+use warren_wire::time;
 use warren_wire::v1::{AuditEntry, ListAuditRequest, ListAuditResponse, audit_server::Audit};
 
-use super::{Api, Services, auth::Actor, door::Door, error::Problem};
+use super::{Api, Services, auth::Actor, door::Door, error::Problem, validate};
 
 mod notes;
 
@@ -92,34 +93,40 @@ impl Audit for Services {
         let asked = request.into_inner();
         let some = |text: String| Some(text).filter(|text| !text.is_empty());
         let filter = AuditFilter {
-            before: Some(asked.before).filter(|before| *before > 0),
-            since_ms: asked.since_ms,
+            before: some(asked.page_token)
+                .map(|token| token.parse())
+                .transpose()
+                .map_err(|_| validate::invalid_page_token())?,
+            since_ms: validate::millis("since_time", asked.since_time)?,
             group: match asked.group.parse() {
                 // Not looked up: the group may have been deleted since.
                 Ok(id) => Some(id),
                 Err(_) if asked.group.is_empty() => None,
                 Err(_) => Some(api.find_group(&asked.group).await?.id),
             },
-            who: some(asked.who),
+            who: some(asked.actor),
             action: some(asked.action),
             failed: asked.failed,
-            ..AuditFilter::newest(match asked.limit {
+            ..AuditFilter::newest(match asked.page_size {
                 0 => LIMIT_DEFAULT,
                 limit => limit.min(LIMIT_MAX),
             })
         };
+        let page_size = filter.limit as usize;
         let entries = api.records.audit(filter).await.map_err(Problem::from)?;
+        let last = entries.last().filter(|_| entries.len() == page_size);
+        let next_page_token = last.map(|last| last.number.to_string()).unwrap_or_default();
         let entries = entries.into_iter().map(|entry| AuditEntry {
             id: entry.number,
-            at_ms: entry.at_ms,
-            who: entry.who,
-            who_id: entry.who_id,
-            address: entry.address,
+            create_time: time::from_millis(entry.at_ms),
+            actor: entry.who,
+            actor_id: entry.who_id,
+            actor_address: entry.address,
             action: entry.action,
             subject: entry.subject,
             outcome: entry.outcome,
             changes: entry.changes,
         });
-        Ok(Response::new(ListAuditResponse { entries: entries.collect() }))
+        Ok(Response::new(ListAuditResponse { entries: entries.collect(), next_page_token }))
     }
 }

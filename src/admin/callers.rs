@@ -1,5 +1,6 @@
 use std::{net::SocketAddr, time::Duration};
 
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use rand::Rng;
 use tonic::{Code, Request, Response, Status};
 use warren_access::postgres::{SCRAM_USER, Verifier};
@@ -9,17 +10,18 @@ use warren_core::{
 };
 use warren_identity::secret;
 use warren_store::{CallerRecord, CustomerRef, GroupRecord, Right, Scope};
+use warren_wire::time;
 use warren_wire::v1::{
-    Caller, CallerToken, CreateCallerRequest, DeleteCallerRequest, DeleteCallerResponse, ListCallersRequest,
-    ListCallersResponse, RotateCallerRequest, ShowCallerRequest, UpdateCallerRequest, Way,
-    callers_server::Callers,
+    Auth, Caller, CallerToken, CreateCallerRequest, DeleteCallerRequest, DeleteCallerResponse, Endpoint,
+    EndpointProtocol, GetCallerRequest, ListCallersRequest, ListCallersResponse, RotateCallerRequest,
+    UpdateCallerRequest, callers_server::Callers,
 };
 
 use super::{
     Api, Services,
     clock::{moment, now_s},
     error::Problem,
-    page,
+    page, validate,
 };
 
 pub(super) const LIFETIME_MAX: Duration = Duration::from_secs(3_650 * 86_400);
@@ -31,8 +33,8 @@ impl Callers for Services {
         let work = |api: Api, _, asked: CreateCallerRequest| async move {
             if asked.name.starts_with(SCRAM_USER) {
                 let message =
-                    format!("no caller's name begins with `{SCRAM_USER}`: so do users that want SCRAM");
-                return Err(Problem::invalid(message));
+                    format!("must not start with `{SCRAM_USER}`, which is reserved for SCRAM logins");
+                return Err(Problem::field("name", message));
             }
             let scope = match asked.customer.as_str() {
                 "" => api.records.scope().clone(),
@@ -45,13 +47,13 @@ impl Callers for Services {
             let (token, created_s) = (secret::new_secret(), now_s());
             let caller = CallerRecord {
                 id: CallerId::from_random(rand::rng().random()),
-                name: asked.name.parse()?,
+                name: validate::parse("name", &asked.name)?,
                 scope,
                 allow,
                 created_s,
                 token_hash: secret::hash_secret(&token),
                 verifier: Some(Verifier::of(&token).to_text()),
-                expires_s: end(asked.expires_in_s, created_s)?,
+                expires_s: end(validate::seconds("ttl", asked.ttl, LIFETIME_MAX)?, created_s),
             };
             let created = api.records.within(&caller.scope)?.create_caller(&caller).await;
             created.map_err(|error| {
@@ -94,7 +96,7 @@ impl Callers for Services {
             api.notes.was(told_end(&caller));
             let (token, now_s) = (secret::new_secret(), now_s());
             let before = caller.expires_s.map(|ends_s| ends_s.saturating_sub(caller.created_s));
-            caller.expires_s = end(asked.expires_in_s.or(before).unwrap_or_default(), now_s)?;
+            caller.expires_s = end(validate::seconds("ttl", asked.ttl, LIFETIME_MAX)?.or(before), now_s);
             (caller.token_hash, caller.created_s) = (secret::hash_secret(&token), now_s);
             caller.verifier = Some(Verifier::of(&token).to_text());
             api.records.within(&caller.scope)?.rotate_caller(&caller).await?;
@@ -113,14 +115,14 @@ impl Callers for Services {
         let (asked, mut callers) = (request.get_ref(), api.records.callers().await.map_err(Problem::from)?);
         callers.retain(|caller| caller.label().contains(&asked.search));
         let total = page::count(&callers);
-        let next = page::cut(&mut callers, asked.limit, &asked.after, |caller| {
+        let next = page::cut(&mut callers, asked.page_size, &asked.page_token, |caller| {
             page::key_in(&caller.scope, &caller.name)
         });
         let callers = callers.iter().map(|caller| shown(caller, &groups)).collect();
-        Ok(Response::new(ListCallersResponse { callers, next, total }))
+        Ok(Response::new(ListCallersResponse { callers, next_page_token: next, total_size: total }))
     }
 
-    async fn show(&self, request: Request<ShowCallerRequest>) -> Result<Response<Caller>, Status> {
+    async fn get(&self, request: Request<GetCallerRequest>) -> Result<Response<Caller>, Status> {
         let api = self.api(&request)?;
         let caller = api.find_caller(&request.get_ref().caller).await?;
         let groups = api.records.groups().await.map_err(Problem::from)?;
@@ -145,21 +147,23 @@ impl Api {
     /// Reads the rights that a new caller asks for. Fails when a group is outside of `scope`, or a resource does not exist.
     async fn rights(&self, asked: &[String], scope: &Scope) -> Result<Vec<Right>, Problem> {
         if asked.is_empty() || asked.len() > RIGHTS_MAX {
-            let message = format!("a caller may use 1 to {RIGHTS_MAX} of GROUP/RESOURCE or GROUP/*");
-            return Err(Problem::invalid(message));
+            return Err(Problem::field("allow", format!("must have between 1 and {RIGHTS_MAX} entries")));
         }
         let mut rights = Vec::new();
-        for text in asked {
-            let wrong = || Problem::invalid(format!("`{text}` is not GROUP/RESOURCE or GROUP/*"));
-            let (group, resource) = text.rsplit_once('/').ok_or_else(wrong)?;
+        for (index, text) in asked.iter().enumerate() {
+            let field = format!("allow[{index}]");
+            let wrong =
+                || Problem::field(&field, format!("expected GROUP/RESOURCE or GROUP/*, got `{text}`"));
+            let (group, resource) =
+                text.rsplit_once('/').filter(|(group, _)| !group.is_empty()).ok_or_else(wrong)?;
             let group = self.find_group(group).await?;
             if !scope.has_group(&group) {
                 let message = format!("group `{}` does not belong to the caller's customer", group.label());
-                return Err(Problem::invalid(message));
+                return Err(Problem::field(&field, message));
             }
             let resource = match resource {
                 "*" => None,
-                name => Some(name.parse::<Name>()?),
+                name => Some(validate::parse::<Name>(&field, name)?),
             };
             // While the group's resources are not known here, any name is accepted.
             if let (Some(name), Ok(view)) = (&resource, self.view(&group))
@@ -174,8 +178,8 @@ impl Api {
 
     async fn told(&self, caller: CallerRecord, token: String) -> Result<CallerToken, Problem> {
         let groups = self.records.groups().await?;
-        let ways = self.ways(&caller, &groups);
-        Ok(CallerToken { caller: Some(shown(&caller, &groups)), token, ways })
+        let endpoints = self.endpoints(&caller, &groups, &token);
+        Ok(CallerToken { caller: Some(shown(&caller, &groups)), token, endpoints })
     }
 
     /// Where callers reach an address of this gateway.
@@ -195,8 +199,8 @@ impl Api {
         has_one.then(|| (host, config.public_url.as_ref().map_or(config.listen.port(), |url| url.port())))
     }
 
-    fn ways(&self, caller: &CallerRecord, groups: &[GroupRecord]) -> Vec<Way> {
-        let mut ways = Vec::new();
+    fn endpoints(&self, caller: &CallerRecord, groups: &[GroupRecord], token: &str) -> Vec<Endpoint> {
+        let mut endpoints = Vec::new();
         for group in groups {
             let Ok(view) = self.view(group) else { continue };
             let may_use = |name: &&Name| caller.allow.iter().any(|right| right.covers(group.id, name));
@@ -209,13 +213,34 @@ impl Api {
                 let named = resource.and_then(|resource| self.host_name(&group.label(), name, resource));
                 let at = at.map(|at| (self.host_of(at), at.port()));
                 // Other programs have to be told to use TLS.
-                let at = if speaks.is_some() { named.or(at) } else { at };
+                let named = named.filter(|_| speaks.is_some());
+                // A host name requires a token, unless the gateway trusts the resource's allowed source networks.
+                let is_trusted = |resource: &Resource| {
+                    self.context.config.trust_source_networks
+                        && matches!(resource.callers, Admits::Networks(_))
+                };
+                let is_open = (at.is_some() || named.is_some())
+                    && resource.is_some_and(|resource| {
+                        !resource.wants_token() && (named.is_none() || is_trusted(resource))
+                    });
+                let at = named.or(at);
                 let login = resource.and_then(|resource| resource.database()).map(|database| &database.login);
-                ways.push(Way {
+                let mut endpoint = Endpoint {
                     resource: format!("{}/{name}", group.label()),
                     port: at.as_ref().map_or(0, |(_, port)| u32::from(*port)),
                     host: at.map(|(host, _)| host).unwrap_or_default(),
-                    protocol: speaks.map(|speaks| speaks.as_str().to_owned()).unwrap_or_default(),
+                    protocol: match speaks {
+                        None => EndpointProtocol::Tcp,
+                        Some(Speaks::Postgres) => EndpointProtocol::Postgres,
+                        Some(Speaks::Mysql) => EndpointProtocol::Mysql,
+                        Some(Speaks::Sqlserver) => EndpointProtocol::Sqlserver,
+                        Some(Speaks::Http) => EndpointProtocol::Http,
+                    }
+                    .into(),
+                    auth: if is_open { Auth::None } else { Auth::Token }.into(),
+                    // Drivers require a user name, although the token alone identifies the caller.
+                    user: speaks.map(|_| caller.name.to_string()).unwrap_or_default(),
+                    url: String::new(),
                     database: login
                         .and_then(|login| {
                             // With PostgreSQL, a session always has a database.
@@ -224,18 +249,37 @@ impl Api {
                         })
                         .map(|database| database.as_str().to_owned())
                         .unwrap_or_default(),
-                });
+                };
+                endpoint.url = url(&endpoint, token);
+                endpoints.push(endpoint);
             }
         }
-        ways
+        endpoints
     }
 }
 
-fn end(lifetime_s: u64, now_s: u64) -> Result<Option<u64>, Problem> {
-    if lifetime_s > LIFETIME_MAX.as_secs() {
-        return Err(Problem::invalid("a caller may last for 3650 days at most"));
+fn end(ttl: Option<u64>, now_s: u64) -> Option<u64> {
+    ttl.filter(|ttl| *ttl > 0).map(|ttl| now_s + ttl)
+}
+
+/// The URL that a client library needs to connect to an endpoint.
+fn url(endpoint: &Endpoint, token: &str) -> String {
+    let Endpoint { host, port, user, database, .. } = endpoint;
+    let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+    let database = utf8_percent_encode(database, NON_ALPHANUMERIC);
+    match endpoint.protocol() {
+        _ if host.is_empty() => String::new(),
+        EndpointProtocol::Tcp | EndpointProtocol::Unspecified => format!("tcp://{address}"),
+        EndpointProtocol::Http => format!("https://{user}:{token}@{address}/"),
+        EndpointProtocol::Postgres => {
+            format!("postgresql://{user}:{token}@{address}/{database}?sslmode=verify-full")
+        }
+        EndpointProtocol::Sqlserver => {
+            format!("sqlserver://{user}:{token}@{address}?database={database}&encrypt=true")
+        }
+        // MySQL drivers have no common parameter for TLS.
+        EndpointProtocol::Mysql => format!("mysql://{user}:{token}@{address}/{database}"),
     }
-    Ok((lifetime_s > 0).then_some(now_s + lifetime_s))
 }
 
 fn told_end(caller: &CallerRecord) -> String {
@@ -252,7 +296,7 @@ fn shown(caller: &CallerRecord, groups: &[GroupRecord]) -> Caller {
         id: caller.id.to_string(),
         name: caller.label(),
         allow: caller.allow.iter().map(right).collect(),
-        created_s: caller.created_s,
-        expires_s: caller.expires_s.unwrap_or_default(),
+        create_time: time::from_seconds(caller.created_s),
+        expire_time: caller.expires_s.and_then(time::from_seconds),
     }
 }

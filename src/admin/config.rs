@@ -1,7 +1,7 @@
 use tonic::{Request, Response, Status};
 use warren_core::config::Document;
 use warren_wire::v1::{
-    ChangeResponse, ConfigDocument, ConfigHistoryRequest, ConfigHistoryResponse, GetConfigRequest,
+    ChangeResponse, ConfigDocument, ConfigHistory, GetConfigHistoryRequest, GetConfigRequest,
     RollbackConfigRequest, SetConfigRequest, config_change::Change, config_server::Config,
 };
 
@@ -36,7 +36,8 @@ impl Config for Services {
             let group = api.find_group(&asked.group).await?;
             // Parsed here already, so that all mistakes are reported at once, even while the group cannot be
             // asked.
-            let document = Document::parse("config", &asked.document).map_err(Problem::invalid)?;
+            let document = Document::parse("config", &asked.document)
+                .map_err(|error| Problem { field: Some("document".into()), ..Problem::invalid(error) })?;
             let ports = api.prepare_ports(&group, &actor, &document)?;
             let change = Change::Replace(document.config.to_yaml());
             let revision = match api.change_config(&group, &actor, asked.expected_revision, change).await {
@@ -53,10 +54,10 @@ impl Config for Services {
         self.change(request, "config.set", work, |asked| asked.group.clone()).await
     }
 
-    async fn history(
+    async fn get_history(
         &self,
-        request: Request<ConfigHistoryRequest>,
-    ) -> Result<Response<ConfigHistoryResponse>, Status> {
+        request: Request<GetConfigHistoryRequest>,
+    ) -> Result<Response<ConfigHistory>, Status> {
         let api = self.api(&request)?;
         let asked = request.into_inner();
         let group = api.find_group(&asked.group).await?;
@@ -66,7 +67,7 @@ impl Config for Services {
             Ok(entries) => entries,
             Err(error) => return Err(api.explained(&group, error.into()).await.into()),
         };
-        Ok(Response::new(ConfigHistoryResponse { entries }))
+        Ok(Response::new(ConfigHistory { entries }))
     }
 
     async fn rollback(

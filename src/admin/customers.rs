@@ -2,19 +2,21 @@ use rand::Rng;
 use tonic::{Request, Response, Status};
 use warren_core::id::CustomerId;
 use warren_store::{CustomerRecord, GroupRecord, Scope};
+use warren_wire::time;
 use warren_wire::v1::{
-    CreateCustomerRequest, Customer, DeleteCustomerRequest, DeleteCustomerResponse, ListCustomersRequest,
-    ListCustomersResponse, ShowCustomerRequest, customers_server::Customers,
+    CreateCustomerRequest, Customer, DeleteCustomerRequest, DeleteCustomerResponse, GetCustomerRequest,
+    ListCustomersRequest, ListCustomersResponse, customers_server::Customers,
 };
 
-use super::{Api, Services, clock::now_s, error::Problem, page};
+use super::{Api, Services, clock::now_s, error::Problem, page, validate};
 
 #[tonic::async_trait]
 impl Customers for Services {
     async fn create(&self, request: Request<CreateCustomerRequest>) -> Result<Response<Customer>, Status> {
         let work = |api: Api, _, asked: CreateCustomerRequest| async move {
             let id = CustomerId::from_random(rand::rng().random());
-            let customer = CustomerRecord { id, name: asked.name.parse()?, created_s: now_s() };
+            let customer =
+                CustomerRecord { id, name: validate::parse("name", &asked.name)?, created_s: now_s() };
             api.records.within(&Scope::All)?.create_customer(&customer).await?;
             api.notes.is(format_args!("customer {}", customer.id));
             Ok(shown(customer, &[]))
@@ -30,12 +32,14 @@ impl Customers for Services {
         let groups = api.records.groups().await.map_err(Problem::from)?;
         let mut customers = api.records.customers().await.map_err(Problem::from)?;
         let (asked, total) = (request.get_ref(), page::count(&customers));
-        let next = page::cut(&mut customers, asked.limit, &asked.after, |customer| customer.name.to_string());
+        let next = page::cut(&mut customers, asked.page_size, &asked.page_token, |customer| {
+            customer.name.to_string()
+        });
         let customers = customers.into_iter().map(|customer| shown(customer, &groups)).collect();
-        Ok(Response::new(ListCustomersResponse { customers, next, total }))
+        Ok(Response::new(ListCustomersResponse { customers, next_page_token: next, total_size: total }))
     }
 
-    async fn show(&self, request: Request<ShowCustomerRequest>) -> Result<Response<Customer>, Status> {
+    async fn get(&self, request: Request<GetCustomerRequest>) -> Result<Response<Customer>, Status> {
         let api = self.api(&request)?;
         let customer = api.find_customer(&request.into_inner().customer).await?;
         let groups = api.records.groups().await.map_err(Problem::from)?;
@@ -61,7 +65,7 @@ fn shown(customer: CustomerRecord, groups: &[GroupRecord]) -> Customer {
     Customer {
         id: customer.id.to_string(),
         name: customer.name.to_string(),
-        created_s: customer.created_s,
+        create_time: time::from_seconds(customer.created_s),
         groups: own.map(|group| group.name.to_string()).collect(),
     }
 }

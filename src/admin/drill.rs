@@ -9,16 +9,18 @@ use tonic::Code;
 use warren_core::state::Verdict;
 use warren_store::{AgentRecord, GroupRecord};
 use warren_traffic::registry::Out;
-use warren_wire::v1::{DrillAgentRequest, DrillAgentResponse, Unheard};
+use warren_wire::enums::ApiEnum;
+use warren_wire::v1::{DrillAgentRequest, DrillAgentResponse, UnreachableGateway};
 
 use super::{
     Api,
     error::Problem,
     everywhere::{Asked, Missing},
+    validate,
 };
 
-/// A drill is over after this time at the latest, seconds.
-pub(super) const SECONDS_MAX: u32 = 300;
+/// The maximum duration of a drill.
+pub(super) const DURATION_MAX: Duration = Duration::from_secs(300);
 /// An agent may need this long for its next tunnel once it may have one.
 const RETURNS_WITHIN: Duration = Duration::from_secs(10);
 
@@ -29,18 +31,15 @@ impl Api {
         is_passed_on: bool,
         asked: DrillAgentRequest,
     ) -> Result<DrillAgentResponse, Problem> {
-        if asked.seconds > SECONDS_MAX {
-            let message = format!("{} s are too long for a drill, at most {SECONDS_MAX}", asked.seconds);
-            return Err(Problem::new(Code::InvalidArgument, "seconds", message));
-        }
+        let seconds = validate::seconds("duration", asked.duration, DURATION_MAX)?.unwrap_or_default();
         let (agent, group) = self.find_member(&asked.agent).await?;
         let registry = &self.context.registry;
         let mut had_tunnel = registry.has_tunnel_of(group.id, agent.id);
-        if asked.seconds == 0 {
+        if seconds == 0 {
             registry.end_drill(group.id, agent.id);
         } else {
             let (out, time) =
-                (if asked.cut { Out::Cut } else { Out::Drained }, Duration::from_secs(asked.seconds.into()));
+                (if asked.disconnect { Out::Cut } else { Out::Drained }, Duration::from_secs(seconds));
             self.guard_sessions(out, time)?;
             if had_tunnel {
                 self.guard_drill(&group, &agent).await?;
@@ -53,22 +52,23 @@ impl Api {
         let request = DrillAgentRequest { agent: agent.id.to_string(), ..asked };
         let missing = match &others {
             Some(others) => {
-                let hear = |_, answer: DrillAgentResponse| had_tunnel |= answer.had_tunnel;
+                let hear = |_, answer: DrillAgentResponse| had_tunnel |= answer.was_connected;
                 self.ask_every(others, &request, hear).await?
             }
             None => Default::default(),
         };
-        if !had_tunnel && !is_passed_on && request.seconds > 0 {
+        if !had_tunnel && !is_passed_on && seconds > 0 {
             registry.end_drill(group.id, agent.id);
             if let Some(others) = &others {
-                let back = DrillAgentRequest { seconds: 0, ..request };
+                let back = DrillAgentRequest { duration: None, ..request };
                 self.ask_every(others, &back, |_, DrillAgentResponse { .. }| {}).await?;
             }
             return Err(nobody_had(&agent, missing));
         }
-        let missing =
-            missing.into_iter().map(|(gateway, why)| Unheard { gateway: gateway.to_string(), why: why.why });
-        Ok(DrillAgentResponse { missing: missing.collect(), had_tunnel })
+        let missing = missing
+            .into_iter()
+            .map(|(gateway, why)| UnreachableGateway { gateway: gateway.to_string(), message: why.why });
+        Ok(DrillAgentResponse { unreachable: missing.collect(), was_connected: had_tunnel })
     }
 
     /// Open sessions on a member that is cut wait for its return, and must not have waited in vain.
@@ -92,7 +92,7 @@ impl Api {
             let message = format!(
                 "{name} ({}) takes no sessions now, it is {}: its loss would show nothing",
                 agent.id,
-                gathered.status_of(agent)
+                gathered.status_of(agent).json_name()
             );
             return Err(Problem::new(Code::FailedPrecondition, "not_serving", message));
         }

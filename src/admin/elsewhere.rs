@@ -33,7 +33,7 @@ use tracing::{debug, info};
 use warren_core::id::{AgentId, GatewayId, GroupId};
 use warren_traffic::{neighbours::Neighbour, requester::REASON};
 use warren_tunnel::{Handle, OpenRequest};
-use warren_wire::v1::{GroupStatusRequest, ShowAgentRequest};
+use warren_wire::v1::{GetAgentRequest, GetGroupStatusRequest};
 
 use super::{
     Api, Door, REQUEST_BYTES_MAX, Requester,
@@ -130,7 +130,7 @@ async fn group_of(
     let message = body.get(FRAME_HEAD..)?;
     match subject {
         Subject::Group => {
-            let name = GroupStatusRequest::decode(message).ok()?.group;
+            let name = GetGroupStatusRequest::decode(message).ok()?.group;
             // Without a name the call is about all groups.
             if name.is_empty() {
                 None
@@ -139,7 +139,7 @@ async fn group_of(
             }
         }
         Subject::Agent | Subject::AgentItself => {
-            let name = ShowAgentRequest::decode(message).ok()?.agent;
+            let name = GetAgentRequest::decode(message).ok()?.agent;
             api.find_agent(&name).await.ok().map(|agent| (agent.group, Some(agent.id)))
         }
     }
@@ -225,10 +225,10 @@ mod tests {
     fn what_a_call_is_about_comes_first_in_its_message() {
         let set =
             SetConfigRequest { group: "site".into(), document: "resources: {}".into(), ..Default::default() };
-        assert_eq!(GroupStatusRequest::decode(&*set.encode_to_vec()).unwrap().group, "site");
+        assert_eq!(GetGroupStatusRequest::decode(&*set.encode_to_vec()).unwrap().group, "site");
         let update = UpdateResourceRequest { group: "site".into(), name: "db".into(), ..Default::default() };
-        assert_eq!(GroupStatusRequest::decode(&*update.encode_to_vec()).unwrap().group, "site");
+        assert_eq!(GetGroupStatusRequest::decode(&*update.encode_to_vec()).unwrap().group, "site");
         let revoke = RevokeAgentRequest { agent: "a1".into(), force: true };
-        assert_eq!(ShowAgentRequest::decode(&*revoke.encode_to_vec()).unwrap().agent, "a1");
+        assert_eq!(GetAgentRequest::decode(&*revoke.encode_to_vec()).unwrap().agent, "a1");
     }
 }

@@ -10,7 +10,7 @@ use warren_core::{
     id::NameError,
     text::{causes, cut_short},
 };
-use warren_store::{StoreError, UserRoleError};
+use warren_store::StoreError;
 use warren_traffic::{ingress::IngressError, requester::REASON};
 use warren_wire::{convert::ConvertError, v1};
 
@@ -18,7 +18,11 @@ use warren_wire::{convert::ConvertError, v1};
 const MESSAGE_BYTES_MAX: usize = 4_096;
 
 /// Marks an error after which the requested change may still be made.
-pub(crate) const UNSURE: &str = "warren-unsure";
+pub(crate) const UNSURE: &str = "warren-maybe-applied";
+/// Metadata key for the path of an invalid request field.
+pub(crate) const FIELD: &str = "warren-field";
+/// The name of an unknown field comes from the request, so it can have any length.
+const FIELD_BYTES_MAX: usize = 200;
 
 /// A call that failed.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -29,16 +33,29 @@ pub(crate) struct Problem {
     pub(crate) message: String,
     /// The requested change may still be made.
     pub(crate) unsure: bool,
+    /// Path of the invalid request field, if the error is about one.
+    pub(crate) field: Option<Box<str>>,
 }
 
 impl Problem {
     pub(crate) fn new(code: Code, reason: impl Into<Cow<'static, str>>, message: impl Into<String>) -> Self {
-        Self { code, reason: reason.into(), message: message.into(), unsure: false }
+        Self { code, reason: reason.into(), message: message.into(), unsure: false, field: None }
     }
 
     /// The request cannot be understood.
     pub(crate) fn invalid(message: impl ToString) -> Self {
         Self::new(Code::InvalidArgument, "invalid", message.to_string())
+    }
+
+    /// The request field at `path` is invalid.
+    pub(crate) fn field(path: &str, message: impl std::fmt::Display) -> Self {
+        let path = cut_short(path, FIELD_BYTES_MAX);
+        Self { field: Some(path.as_ref().into()), ..Self::invalid(format!("{path}: {message}")) }
+    }
+
+    /// Replaces the reason code.
+    pub(crate) fn with_reason(self, reason: &'static str) -> Self {
+        Self { reason: reason.into(), ..self }
     }
 
     pub(crate) fn unknown(what: &'static str, name: &str) -> Self {
@@ -83,6 +100,9 @@ impl From<Problem> for Status {
         // A reason from another program may not fit into a header. The message still explains the error.
         if let Ok(reason) = MetadataValue::try_from(problem.reason.as_ref()) {
             status.metadata_mut().insert(REASON, reason);
+        }
+        if let Some(field) = problem.field.and_then(|field| MetadataValue::try_from(&*field).ok()) {
+            status.metadata_mut().insert(FIELD, field);
         }
         if problem.unsure {
             status.metadata_mut().insert(UNSURE, MetadataValue::from_static("1"));
@@ -161,7 +181,7 @@ macro_rules! invalid {
     };
 }
 
-invalid!(NameError, DestinationError, ConvertError, UserRoleError);
+invalid!(NameError, DestinationError, ConvertError);
 
 #[cfg(test)]
 mod tests {

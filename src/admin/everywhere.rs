@@ -23,7 +23,7 @@ use tracing::debug;
 use warren_core::id::{GatewayId, GroupId};
 use warren_store::GatewayRecord;
 use warren_traffic::neighbours::Neighbour;
-use warren_wire::v1::{Agent, Group, ListAgentsResponse, ListGroupsResponse};
+use warren_wire::v1::{Agent, Group, GroupState, ListAgentsResponse, ListGroupsResponse};
 
 use super::{
     Api,
@@ -33,8 +33,6 @@ use super::{
 
 /// A list waits no longer than this for other gateways.
 const WITHIN: Duration = Duration::from_secs(3);
-/// The state of a group without a serving member, as each gateway without a tunnel of it reports it.
-const DOWN: &str = "Down";
 
 /// The headers of a list's request. Each such request carries them, unless another gateway has sent it.
 #[derive(Clone)]
@@ -88,7 +86,7 @@ impl List for ListGroupsResponse {
     }
 
     fn is_seen(entry: &Group) -> bool {
-        entry.state != DOWN
+        entry.state() != GroupState::Down
     }
 }
 

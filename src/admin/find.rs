@@ -79,7 +79,16 @@ impl Api {
             0 => Err(Problem::unknown("agent", text)),
             1 => Ok(agents.remove(0)),
             _ => {
-                let ids: Vec<String> = agents.iter().map(|agent| agent.id.to_string()).collect();
+                let describe = |agent: &AgentRecord| {
+                    let is_online = self.context.registry.has_tunnel_of(agent.group, agent.id);
+                    let state = match is_online {
+                        true => "online",
+                        false if self.context.neighbours.is_alone() => "offline",
+                        false => "offline or connected to another gateway",
+                    };
+                    format!("{} ({state})", agent.id)
+                };
+                let ids: Vec<String> = agents.iter().map(describe).collect();
                 Err(Problem::ambiguous("agent", text, &ids))
             }
         }

@@ -4,11 +4,11 @@ use warren_core::id::GroupId;
 use warren_store::{CustomerRef, GroupRecord, Scope};
 use warren_tunnel::CloseReason;
 use warren_wire::v1::{
-    CreateGroupRequest, DeleteGroupRequest, DeleteGroupResponse, Group, GroupStatus, GroupStatusRequest,
-    ListGroupsRequest, ListGroupsResponse, ShowGroupRequest, groups_server::Groups,
+    CreateGroupRequest, DeleteGroupRequest, DeleteGroupResponse, GetGroupRequest, GetGroupStatusRequest,
+    Group, GroupStatus, ListGroupsRequest, ListGroupsResponse, groups_server::Groups,
 };
 
-use super::{Api, Services, clock::now_s, error::Problem, everywhere::Asked, status::Gathered};
+use super::{Api, Services, clock::now_s, error::Problem, everywhere::Asked, status::Gathered, validate};
 
 mod list;
 
@@ -32,7 +32,7 @@ impl Groups for Services {
             };
             let group = GroupRecord {
                 id: GroupId::from_random(rand::rng().random()),
-                name: asked.name.parse()?,
+                name: validate::parse("name", &asked.name)?,
                 customer,
                 created_s: now_s(),
                 generation: FIRST_GENERATION,
@@ -54,7 +54,7 @@ impl Groups for Services {
         Ok(Response::new(api.list_groups(asked, request.into_inner()).await?))
     }
 
-    async fn show(&self, request: Request<ShowGroupRequest>) -> Result<Response<Group>, Status> {
+    async fn get(&self, request: Request<GetGroupRequest>) -> Result<Response<Group>, Status> {
         let api = self.api(&request)?;
         let group = api.find_group(&request.into_inner().group).await?;
         Ok(Response::new(shown(&api.gather(group).await?)))
@@ -68,7 +68,10 @@ impl Groups for Services {
         self.change(request, "groups.delete", work, |asked| asked.group.clone()).await
     }
 
-    async fn status(&self, request: Request<GroupStatusRequest>) -> Result<Response<GroupStatus>, Status> {
+    async fn get_status(
+        &self,
+        request: Request<GetGroupStatusRequest>,
+    ) -> Result<Response<GroupStatus>, Status> {
         let api = self.api(&request)?;
         let group = api.find_group(&request.into_inner().group).await?;
         Ok(Response::new(api.gather(group).await?.status(&api)))

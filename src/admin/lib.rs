@@ -58,6 +58,7 @@ mod tokens;
 mod trials;
 pub mod unasked;
 mod users;
+mod validate;
 mod verbs;
 
 use api::{Api, Services};

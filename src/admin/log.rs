@@ -2,7 +2,7 @@
 
 use tonic::Code;
 use warren_core::text::cut_short;
-use warren_wire::v1::{AgentLog, AgentLogRequest, LogRequest};
+use warren_wire::v1::{AgentLog, GetAgentLogRequest, LogRequest};
 
 use super::{Api, error::Problem};
 
@@ -12,10 +12,10 @@ const LINES_MAX: u32 = 1_000;
 const LINE_MAX: usize = 4_200;
 
 impl Api {
-    pub(super) async fn log_of(&self, asked: AgentLogRequest) -> Result<AgentLog, Problem> {
+    pub(super) async fn log_of(&self, asked: GetAgentLogRequest) -> Result<AgentLog, Problem> {
         let agent = self.find_agent(&asked.agent).await?;
         let limit = if asked.limit == 0 { LINES_DEFAULT } else { asked.limit.min(LINES_MAX) };
-        let request = LogRequest { after: asked.after, limit, verbose: asked.detail };
+        let request = LogRequest { after: asked.after_line, limit, verbose: asked.debug };
         let answer = self.context.registry.log_of((agent.group, agent.id), request).await;
         let Some(answer) = answer else {
             let message = format!("agent `{}` is no member with a tunnel to this gateway", agent.name);
@@ -34,6 +34,6 @@ impl Api {
         })?;
         let lines =
             answer.lines.iter().take(limit as usize).map(|line| cut_short(line, LINE_MAX).into_owned());
-        Ok(AgentLog { lines: lines.collect(), last: answer.last })
+        Ok(AgentLog { lines: lines.collect(), last_line: answer.last })
     }
 }

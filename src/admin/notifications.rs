@@ -1,9 +1,10 @@
 use tonic::{Code, Request, Response, Status};
 use warren_notify::{State, TestError};
 use warren_store::Scope;
+use warren_wire::time;
 use warren_wire::v1::{
-    ListReceiversRequest, ListReceiversResponse, Receiver, TestReceiverRequest, TestReceiverResponse,
-    notifications_server::Notifications,
+    ListReceiversRequest, ListReceiversResponse, Receiver, ReceiverType, TestReceiverRequest,
+    TestReceiverResponse, notifications_server::Notifications,
 };
 
 use super::{Api, Services, error::Problem};
@@ -32,7 +33,7 @@ impl Notifications for Services {
                 };
                 Problem::new(code, reason, error.to_string())
             })?;
-            Ok(TestReceiverResponse { refused: refused.unwrap_or_default() })
+            Ok(TestReceiverResponse { warning: refused.unwrap_or_default() })
         };
         self.change(request, "notifications.test", work, |asked| asked.receiver.clone()).await
     }
@@ -41,10 +42,10 @@ impl Notifications for Services {
 fn shown(state: State) -> Receiver {
     Receiver {
         name: state.name.to_string(),
-        way: state.way.to_owned(),
-        place: state.place,
-        last_sent_ms: state.last_ok_ms.unwrap_or_default(),
+        r#type: if state.way == "webhook" { ReceiverType::Webhook } else { ReceiverType::Email }.into(),
+        destination: state.place,
+        last_send_time: state.last_ok_ms.and_then(time::from_millis),
         last_error: state.last_error,
-        waiting: u32::try_from(state.waiting).unwrap_or(u32::MAX),
+        pending_groups: u32::try_from(state.waiting).unwrap_or(u32::MAX),
     }
 }

@@ -13,10 +13,10 @@ use warren_core::{
 use warren_store::{GroupRecord, Scope, UserRole};
 use warren_traffic::ingress::bind;
 use warren_wire::{
-    convert::{self, ConvertError, ResourceMessage, SnapshotResource},
+    convert::{self, ResourceMessage, SnapshotResource},
     v1::{
-        ChangeResponse, CreateResourceRequest, DeleteResourceRequest, ListResourcesRequest,
-        ListResourcesResponse, ResourceView, ShowResourceRequest, TestResourceRequest, TestResourceResponse,
+        ChangeResponse, CreateResourceRequest, DeleteResourceRequest, GetResourceRequest,
+        ListResourcesRequest, ListResourcesResponse, ResourceView, TestResourceRequest, TestResourceResponse,
         UpdateResourceRequest, config_change::Change, resources_server::Resources,
     },
 };
@@ -27,6 +27,7 @@ use super::{
     error::Problem,
     page::{self, count, group_key},
     status::{Gathered, NO_AGENTS},
+    validate,
 };
 
 /// The longest description. Gateways cut what members report beyond it.
@@ -79,7 +80,7 @@ impl Resources for Services {
         });
         let mut named: Vec<_> = named.collect();
         let total = count(&named);
-        let next = page::cut(&mut named, asked.limit, &asked.after, |(_, label, name)| {
+        let next = page::cut(&mut named, asked.page_size, &asked.page_token, |(_, label, name)| {
             format!("{}/{name}", group_key(label))
         });
         let wanted: BTreeSet<_> = named.iter().map(|(group, ..)| *group).collect();
@@ -90,10 +91,14 @@ impl Resources for Services {
             let gathered = gathered.get(group)?;
             Some(shown(&api, gathered, name, gathered.view()?.resources.get(*name)?))
         });
-        Ok(Response::new(ListResourcesResponse { resources: resources.collect(), next, total }))
+        Ok(Response::new(ListResourcesResponse {
+            resources: resources.collect(),
+            next_page_token: next,
+            total_size: total,
+        }))
     }
 
-    async fn show(&self, request: Request<ShowResourceRequest>) -> Result<Response<ResourceView>, Status> {
+    async fn get(&self, request: Request<GetResourceRequest>) -> Result<Response<ResourceView>, Status> {
         let api = self.api(&request)?;
         let asked = request.into_inner();
         let group = api.find_group(&asked.group).await?;
@@ -114,7 +119,7 @@ impl Resources for Services {
         request: Request<DeleteResourceRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
         let work = |api: Api, actor: Actor, asked: DeleteResourceRequest| async move {
-            let name: Name = asked.name.parse()?;
+            let name: Name = validate::parse("name", &asked.name)?;
             let group = api.find_group(&asked.group).await?;
             let change = Change::Delete(name.to_string());
             let revision = api.change_config(&group, &actor, asked.expected_revision, change).await?;
@@ -146,7 +151,7 @@ impl Api {
         asked: CreateResourceRequest,
     ) -> Result<ResourceView, Problem> {
         let group = self.find_group(&asked.group).await?;
-        let name: Name = asked.name.parse().map_err(|error| Problem::invalid(format!("name: {error}")))?;
+        let name: Name = validate::parse("name", &asked.name)?;
         let settings = check(asked.to_spec()?)?;
         let observed = self.context.registry.group(group.id);
         let view = observed.and_then(|observed| observed.view.clone());
@@ -226,7 +231,7 @@ impl Api {
         actor: &Actor,
         asked: UpdateResourceRequest,
     ) -> Result<ResourceView, Problem> {
-        let name: Name = asked.name.parse()?;
+        let name: Name = validate::parse("name", &asked.name)?;
         let group = self.find_group(&asked.group).await?;
         let unknown = || Problem::unknown("resource", name.as_str());
         let port = match asked.listen.as_deref().filter(|listen| !listen.is_empty()) {
@@ -266,7 +271,7 @@ impl Api {
     }
 
     async fn show_resource(&self, group: GroupRecord, name: &str) -> Result<ResourceView, Problem> {
-        let name: Name = name.parse()?;
+        let name: Name = validate::parse("name", name)?;
         let view = self.seen(&group).await?;
         let resource =
             view.resources.get(&name).ok_or_else(|| Problem::unknown("resource", name.as_str()))?;
@@ -278,11 +283,15 @@ impl Api {
 /// Validates a resource before the group sees it, so that errors name the fields of the request.
 fn check(spec: ResourceSpec) -> Result<Resource, Problem> {
     if spec.description.as_ref().is_some_and(|text| text.len() > DESCRIPTION_BYTES_MAX) {
-        return Err(Problem::invalid(format!(
-            "description: must be at most {DESCRIPTION_BYTES_MAX} bytes long"
-        )));
+        return Err(Problem::field(
+            "description",
+            format!("must be at most {DESCRIPTION_BYTES_MAX} bytes long"),
+        ));
     }
-    Ok(Resource::try_from(spec).map_err(ConvertError::from)?)
+    Resource::try_from(spec).map_err(|error| Problem {
+        field: error.0.first().map(|first| first.field.as_str().into()),
+        ..Problem::invalid(error)
+    })
 }
 
 pub(super) fn shown(

@@ -1,22 +1,23 @@
 use tonic::{Request, Response, Status};
 use warren_core::id::Name;
 use warren_store::GroupRecord;
+use warren_wire::time;
 use warren_wire::v1::{
     DeleteSecretRequest, DeleteSecretResponse, ListSecretsRequest, ListSecretsResponse, Secret, SecretInfo,
     SetSecret, SetSecretRequest, change_request::Command, secrets_server::Secrets,
 };
 
-use super::{Api, Services, auth::Actor, error::Problem};
+use super::{Api, Services, auth::Actor, error::Problem, validate};
 
 #[tonic::async_trait]
 impl Secrets for Services {
     async fn set(&self, request: Request<SetSecretRequest>) -> Result<Response<Secret>, Status> {
         let work = |api: Api, actor: Actor, asked: SetSecretRequest| async move {
             let group = api.find_group(&asked.group).await?;
-            if asked.sealed.is_empty() {
-                return Err(Problem::invalid("a secret comes sealed, as `warren secrets set` does it"));
+            if asked.sealed_value.is_empty() {
+                return Err(Problem::field("sealed_value", "required"));
             }
-            let name = api.set_secret(&group, &actor, &asked.name, asked.sealed).await?;
+            let name = api.set_secret(&group, &actor, &asked.name, asked.sealed_value).await?;
             let view = api.view(&group)?;
             let set = view.secrets.iter().find(|secret| secret.name == name.as_str());
             Ok(set.map(|set| shown(&group, set)).unwrap_or_default())
@@ -61,7 +62,7 @@ impl Api {
         name: &str,
         sealed: String,
     ) -> Result<Name, Problem> {
-        let name: Name = name.parse()?;
+        let name: Name = validate::parse("name", name)?;
         let before = self.view(group).ok().and_then(|view| at(&view.secrets, &name));
         let set = SetSecret { name: name.to_string(), sealed };
         self.propose(group, actor, Command::Secret(set)).await?;
@@ -79,7 +80,7 @@ fn shown(group: &GroupRecord, secret: &SecretInfo) -> Secret {
         name: secret.name.clone(),
         group: group.name.to_string(),
         author: secret.author.clone(),
-        set_s: secret.at_ms / 1_000,
-        sealed_for: secret.sealed_for.clone(),
+        update_time: time::from_millis(secret.at_ms),
+        site_key_fingerprint: secret.sealed_for.clone(),
     }
 }

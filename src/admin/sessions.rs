@@ -13,8 +13,8 @@ use warren_core::{
 };
 use warren_traffic::sessions::{CalledBy, SessionFilter};
 use warren_wire::v1::{
-    EndSessionRequest, EndSessionResponse, ListSessionsRequest, ListSessionsResponse, Session,
-    ShowSessionRequest, sessions_server::Sessions,
+    GetSessionRequest, ListSessionsRequest, ListSessionsResponse, Session, TerminateSessionRequest,
+    TerminateSessionResponse, sessions_server::Sessions,
 };
 
 use super::{
@@ -22,6 +22,7 @@ use super::{
     auth::Actor,
     error::Problem,
     everywhere::{Asked, Missing, Untold},
+    validate,
 };
 
 mod all;
@@ -45,7 +46,7 @@ impl Sessions for Services {
     ) -> Result<Response<ListSessionsResponse>, Status> {
         let (api, others) = (self.api(&request)?, Asked::of(&request));
         let asked = request.into_inner();
-        let mut cursor: Cursor = asked.after.parse()?;
+        let mut cursor: Cursor = asked.page_token.parse()?;
         let filter =
             SessionFilter { after: cursor.at(api.context.gateway), ..api.session_filter(&asked).await? };
         let limit = filter.limit;
@@ -53,7 +54,7 @@ impl Sessions for Services {
         let (records, open) = api.records.sessions(filter).await.map_err(Problem::from)?;
         let mut sessions = Vec::with_capacity(records.len());
         for mut record in records {
-            if asked.brief {
+            if asked.omit_attempts {
                 record.attempts.clear();
             }
             sessions.push(api.context.shown(record, &names));
@@ -67,7 +68,7 @@ impl Sessions for Services {
             let mut earlier = Missing::new();
             let hear = |gateway, mut theirs: ListSessionsResponse| {
                 if cursor.at(gateway).is_some()
-                    && all::knows_no_pages(&theirs, limit.max(asked.limit as usize))
+                    && all::knows_no_pages(&theirs, limit.max(asked.page_size as usize))
                 {
                     earlier.insert(gateway, Untold::new("its release lists one page only"));
                 } else {
@@ -77,16 +78,16 @@ impl Sessions for Services {
             };
             let mut missing = api.ask_every(&others, &asked, hear).await?;
             missing.extend(earlier);
-            list.missing = all::told(missing);
+            list.unreachable = all::told(missing);
         }
         if list.sessions.len() == limit {
             cursor.pass(&list.sessions);
-            list.next = cursor.to_string();
+            list.next_page_token = cursor.to_string();
         }
         Ok(Response::new(list))
     }
 
-    async fn show(&self, request: Request<ShowSessionRequest>) -> Result<Response<Session>, Status> {
+    async fn get(&self, request: Request<GetSessionRequest>) -> Result<Response<Session>, Status> {
         let (api, others) = (self.api(&request)?, Asked::of(&request));
         let asked = request.into_inner();
         let here = api.context.gateway;
@@ -108,7 +109,7 @@ impl Sessions for Services {
         if let (Some(others), Some((id, at)), false) = (others, elsewhere, tells_all) {
             let hear =
                 |gateway, theirs| found = Some(all::better(found.take(), convert::named(theirs, gateway)));
-            let request = ShowSessionRequest { id };
+            let request = GetSessionRequest { id };
             missing = match at {
                 Some(gateway) => api.ask_one(&others, &request, gateway, hear).await,
                 None => api.ask_every(&others, &request, hear).await?,
@@ -117,9 +118,12 @@ impl Sessions for Services {
         found.map(Response::new).ok_or_else(|| all::not_found(&asked.id, &missing).into())
     }
 
-    async fn end(&self, request: Request<EndSessionRequest>) -> Result<Response<EndSessionResponse>, Status> {
+    async fn terminate(
+        &self,
+        request: Request<TerminateSessionRequest>,
+    ) -> Result<Response<TerminateSessionResponse>, Status> {
         let others = Asked::of(&request);
-        let work = |api: Api, Actor(user): Actor, asked: EndSessionRequest| async move {
+        let work = |api: Api, Actor(user): Actor, asked: TerminateSessionRequest| async move {
             let here = api.context.gateway;
             let (own, at) = match asked.id.parse()? {
                 SessionId::Number { number, at } if at.is_none_or(|at| at == here) => {
@@ -135,23 +139,23 @@ impl Sessions for Services {
                     return Err(Problem::new(Code::FailedPrecondition, "session_ended", message));
                 }
                 if api.context.registry.end_session(own, &format!("ended by {}", user.label())) {
-                    return Ok(EndSessionResponse {});
+                    return Ok(TerminateSessionResponse {});
                 }
             }
             // The gateway of its member knows a session that was passed on by its trace.
             let id = own.as_ref().map(|own| TraceId(own.trace).to_string());
             let (mut ended, mut missing) = (false, Missing::new());
             if let Some(others) = others {
-                let request = EndSessionRequest { id: id.clone().unwrap_or_else(|| asked.id.clone()) };
-                let hear = |_, EndSessionResponse {}| ended = true;
+                let request = TerminateSessionRequest { id: id.clone().unwrap_or_else(|| asked.id.clone()) };
+                let hear = |_, TerminateSessionResponse {}| ended = true;
                 missing = match at.filter(|_| id.is_none()) {
                     Some(gateway) => api.ask_one(&others, &request, gateway, hear).await,
                     None => api.ask_every(&others, &request, hear).await?,
                 };
             }
-            if ended { Ok(EndSessionResponse {}) } else { Err(all::not_found(&asked.id, &missing)) }
+            if ended { Ok(TerminateSessionResponse {}) } else { Err(all::not_found(&asked.id, &missing)) }
         };
-        self.change(request, "sessions.end", work, |asked| asked.id.clone()).await
+        self.change(request, "sessions.terminate", work, |asked| asked.id.clone()).await
     }
 }
 
@@ -161,6 +165,7 @@ impl Api {
     }
 
     async fn session_filter(&self, asked: &ListSessionsRequest) -> Result<SessionFilter, Problem> {
+        let since_ms = validate::millis("since_time", asked.since_time)?;
         Ok(SessionFilter {
             group: match asked.group.as_str() {
                 "" => None,
@@ -168,15 +173,14 @@ impl Api {
             },
             resource: match asked.resource.as_str() {
                 "" => None,
-                text => Some(text.parse()?),
+                text => Some(validate::parse("resource", text)?),
             },
-            member: self.member_filter(&asked.member).await?,
+            member: self.member_filter(&asked.agent).await?,
             caller: (!asked.caller.is_empty()).then(|| CalledBy::new(&asked.caller)),
             failed: asked.failed,
-            since: (asked.since_ms > 0)
-                .then(|| SystemTime::UNIX_EPOCH + Duration::from_millis(asked.since_ms)),
-            ended: asked.all || asked.failed,
-            limit: match usize::try_from(asked.limit).unwrap_or(usize::MAX) {
+            since: (since_ms > 0).then(|| SystemTime::UNIX_EPOCH + Duration::from_millis(since_ms)),
+            ended: asked.include_closed || asked.failed,
+            limit: match usize::try_from(asked.page_size).unwrap_or(usize::MAX) {
                 0 => LIMIT_DEFAULT,
                 limit => limit.min(LIMIT_MAX),
             },

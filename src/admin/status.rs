@@ -10,14 +10,16 @@ use tonic::Code;
 use warren_core::{
     id::{AgentId, Name},
     state::{Revision, Verdict, WEIGHT_DEFAULT},
-    status::{Judged, MemberStatus as Status},
+    status::{GroupHealth, Judged, MemberStatus as Status},
+    view::Role,
     vitals::{Vital, Vitals},
 };
 use warren_store::{AgentRecord, GroupRecord, Scope};
 use warren_traffic::registry::{GroupObserved, Standing};
+use warren_wire::time;
 use warren_wire::{
     convert::{self, Snapshot},
-    v1::{self, GroupStatus, MemberStatus, ResourceVerdict},
+    v1::{self, AgentStatus, GroupMember, GroupState, GroupStatus, MemberRole, ResourceHealth, UsageKind},
 };
 
 use super::{Api, clock::now_ms, elsewhere::NO_MEMBER, error::Problem, resources};
@@ -32,8 +34,6 @@ pub(super) struct Gathered {
     troubles: OnceLock<BTreeMap<Name, Vec<String>>>,
 }
 
-/// The status of agents that were cut off for good.
-pub(super) const REVOKED: &str = "Revoked";
 /// The reason of calls for a group that has no agents.
 pub(super) const NO_AGENTS: &str = "no_agents";
 /// Groups that are judged before others may use the thread. A session must not wait for a list.
@@ -132,14 +132,14 @@ impl Gathered {
     }
 
     /// The status for people: the judged one, or that the agent was revoked.
-    pub(super) fn status_of(&self, agent: &AgentRecord) -> &'static str {
+    pub(super) fn status_of(&self, agent: &AgentRecord) -> AgentStatus {
         if agent.revoked_s.is_some() {
-            return REVOKED;
+            return AgentStatus::Revoked;
         }
         if agent.awaits_approval() {
-            return "Awaiting approval";
+            return AgentStatus::AwaitingApproval;
         }
-        self.judged(agent.id).map_or(Status::AwaitingSetup, |judged| judged.status).as_str()
+        agent_status(self.judged(agent.id))
     }
 
     pub(super) fn tunnels_of(&self, agent: AgentId) -> u32 {
@@ -165,14 +165,19 @@ impl Gathered {
     }
 
     /// What members with a tunnel here report of their site keys.
-    pub(super) fn site_keys(&self) -> Vec<v1::MemberSiteKey> {
+    pub(super) fn site_keys(&self) -> Vec<v1::AgentSiteKey> {
         let members = self.observed.iter().flat_map(|observed| &observed.members);
         let reported = members.filter_map(|(id, member)| {
             let own = member.snapshot.as_deref()?;
             let record = self.agents.iter().find(|agent| agent.id == *id)?;
-            Some(v1::MemberSiteKey { member: record.name.to_string(), site_key: own.own.site_key.clone() })
+            Some(v1::AgentSiteKey {
+                agent_name: record.name.to_string(),
+                public_key: own.own.site_key.clone(),
+            })
         });
-        reported.collect()
+        let mut keys: Vec<_> = reported.collect();
+        keys.sort_by(|one, other| one.agent_name.cmp(&other.agent_name));
+        keys
     }
 
     /// Why members do not reach the resource, by the members' names.
@@ -190,18 +195,20 @@ impl Gathered {
         let view = self.view();
         let judged = self.standing.judgement.group;
         let resources = view.iter().flat_map(|view| view.resources.iter());
+        let mut members: Vec<_> = self.shown_members().into_iter().map(|id| self.member(id)).collect();
+        members.sort_by(|one, other| one.name.cmp(&other.name));
         GroupStatus {
             group: self.group.name.to_string(),
             group_id: self.group.id.to_string(),
-            state: judged.status.as_str().to_owned(),
-            reason: judged.why.to_string(),
-            why: judged.why.as_str().to_owned(),
-            since_ms: self.standing.since_ms,
+            state: group_state(judged.status).into(),
+            reason: judged.why.as_str().to_owned(),
+            message: judged.why.to_string(),
+            since_time: time::from_millis(self.standing.since_ms),
             leader: view.and_then(|view| view.leader).map(|leader| leader.to_string()).unwrap_or_default(),
             revision: view.map_or(0, |view| view.revision),
             quorum: view.is_some_and(|view| view.quorum),
             term: view.map_or(0, |view| view.term),
-            members: self.shown_members().into_iter().map(|id| self.member(id)).collect(),
+            members,
             resources: resources
                 .map(|(name, resource)| resources::shown(api, self, name, resource))
                 .collect(),
@@ -216,7 +223,7 @@ impl Gathered {
         enrolled.chain(members).collect()
     }
 
-    fn member(&self, id: AgentId) -> MemberStatus {
+    fn member(&self, id: AgentId) -> GroupMember {
         let record = self.agents.iter().find(|agent| agent.id == id);
         let view = self.view();
         let known = view.and_then(|view| view.members.get(&id));
@@ -227,58 +234,86 @@ impl Gathered {
         let version = known.map(|known| known.version.clone()).filter(|version| !version.is_empty());
         let expires = own.map(|own| own.own.certificate_expires_s).filter(|&expires| expires > 0);
         let role = match known {
-            Some(_) if view.and_then(|view| view.leader) == Some(id) => "leader",
-            Some(known) => known.role.map_or("none", |role| role.as_str()),
-            None => "none",
+            Some(_) if view.and_then(|view| view.leader) == Some(id) => MemberRole::Leader,
+            Some(known) if known.role == Some(Role::Voter) => MemberRole::Voter,
+            Some(known) if known.role == Some(Role::Learner) => MemberRole::Learner,
+            _ => MemberRole::None,
         };
         let judged = self.judged(id);
         let witness = self.standing.judgement.witness.get(&id).copied().unwrap_or_default();
         let status = match record {
             Some(record) => self.status_of(record),
-            None => judged.map_or(Status::AwaitingSetup, |judged| judged.status).as_str(),
+            None => agent_status(judged),
         };
-        MemberStatus {
+        GroupMember {
             id: id.to_string(),
             name: name.or_else(|| known.map(|known| known.name.clone())).unwrap_or_default(),
-            status: status.to_owned(),
-            role: role.to_owned(),
+            status: status.into(),
+            role: role.into(),
             revision: own.map_or(0, |own| own.revision),
             tunnels: self.tunnels_of(id),
             sessions: self.sessions_of(id),
             weight: known.map_or(WEIGHT_DEFAULT, |known| known.weight).into(),
-            certificate_expires_s: expires.or(record.map(|record| record.not_after_s)).unwrap_or_default(),
+            certificate_expire_time: expires
+                .or(record.map(|record| record.not_after_s))
+                .and_then(time::from_seconds),
             version: version.or_else(|| record.map(|record| record.version.clone())).unwrap_or_default(),
-            verdict: known.map(|known| convert::judged(&known.verdict)),
-            rtt_us: seen
-                .and_then(|seen| seen.rtt())
-                .map_or(0, |rtt| u64::try_from(rtt.as_micros()).unwrap_or(u64::MAX)),
-            troubles: view.map(|view| troubles(view, id)).unwrap_or_default(),
+            health: known.map(|known| convert::judged(&known.verdict)),
+            rtt: seen.and_then(|seen| seen.rtt()).map(time::duration),
+            problems: view.map(|view| troubles(view, id)).unwrap_or_default(),
             tier: known.map_or(0, |known| known.tier.into()),
-            reason: judged.map(|judged| judged.reason.clone()).unwrap_or_default(),
-            since_ms: self.standing.members_since_ms.get(&id).copied().unwrap_or_default(),
-            heard_by: witness.heard_by,
-            peers_asked: witness.asked,
-            vitals: own.map(|own| vitals(&own.vitals)).unwrap_or_default(),
+            message: judged.map(|judged| judged.reason.clone()).unwrap_or_default(),
+            since_time: self.standing.members_since_ms.get(&id).copied().and_then(time::from_millis),
+            reachable_from: witness.heard_by,
+            peers_reporting: witness.asked,
+            usage: own.map(|own| vitals(&own.vitals)).unwrap_or_default(),
         }
     }
 }
 
-fn vitals(vitals: &Vitals) -> Vec<v1::Vital> {
+pub(super) const fn group_state(health: GroupHealth) -> GroupState {
+    match health {
+        GroupHealth::AwaitingSetup => GroupState::AwaitingSetup,
+        GroupHealth::Healthy => GroupState::Healthy,
+        GroupHealth::AtRisk => GroupState::AtRisk,
+        GroupHealth::Degraded => GroupState::Degraded,
+        GroupHealth::Down => GroupState::Down,
+    }
+}
+
+fn agent_status(judged: Option<&Judged<Status>>) -> AgentStatus {
+    match judged.map_or(Status::AwaitingSetup, |judged| judged.status) {
+        Status::AwaitingSetup => AgentStatus::AwaitingSetup,
+        Status::Active => AgentStatus::Active,
+        Status::Degraded => AgentStatus::Degraded,
+        Status::NoResponse => AgentStatus::NoResponse,
+        Status::Draining => AgentStatus::Draining,
+        Status::Disabled => AgentStatus::Disabled,
+    }
+}
+
+fn vitals(vitals: &Vitals) -> Vec<v1::SystemUsage> {
     let known = Vital::ALL.into_iter().filter(|vital| vitals.of(*vital).limit > 0);
-    let shown = |vital: Vital| v1::Vital {
-        name: vital.as_str().to_owned(),
-        reading: Some(convert::reading(vitals.of(vital))),
+    let shown = |vital: Vital| {
+        let v1::Usage { used, limit, status, since_time } = convert::reading(vitals.of(vital));
+        let kind = match vital {
+            Vital::Cpu => UsageKind::Cpu,
+            Vital::Memory => UsageKind::Memory,
+            Vital::Files => UsageKind::Files,
+            Vital::Disk => UsageKind::Disk,
+        };
+        v1::SystemUsage { kind: kind.into(), used, limit, status, since_time }
     };
     known.map(shown).collect()
 }
 
-fn troubles(view: &Snapshot, id: AgentId) -> Vec<ResourceVerdict> {
+fn troubles(view: &Snapshot, id: AgentId) -> Vec<ResourceHealth> {
     let own =
         view.verdicts.iter().filter(|((member, _), judged)| *member == id && judged.verdict != Verdict::Up);
-    own.map(|((member, resource), judged)| ResourceVerdict {
-        member: member.to_string(),
+    own.map(|((member, resource), judged)| ResourceHealth {
+        agent_id: member.to_string(),
         resource: resource.to_string(),
-        judged: Some(convert::judged(judged)),
+        health: Some(convert::judged(judged)),
     })
     .collect()
 }

@@ -4,13 +4,15 @@ use warren_traffic::registry::Out;
 use warren_traffic::requester::REASON;
 use warren_traffic::testing::until;
 use warren_wire::v1::{
-    BalancingPolicy, CreateCustomerRequest, CreateGroupRequest, CreateResourceRequest, CreateTokenRequest,
-    CreateUserRequest, DeleteGroupRequest, DeleteResourceRequest, DeleteUserRequest, DrillAgentRequest,
-    GetConfigRequest, GroupStatusRequest, Intent, ListAgentsRequest, ListAuditRequest, ListGroupsRequest,
-    ListResourcesRequest, ListTokensRequest, ListUsersRequest, RevokeAgentRequest, RevokeTokenRequest,
-    RollbackConfigRequest, RotateTokensRequest, SetAgentIntentRequest, SetAgentTierRequest,
-    SetAgentWeightRequest, SetConfigRequest, UpdateResourceRequest,
+    AdminState, AgentStatus, BalancingPolicy, CreateCustomerRequest, CreateGroupRequest,
+    CreateResourceRequest, CreateTokenRequest, CreateUserRequest, DeleteGroupRequest, DeleteResourceRequest,
+    DeleteUserRequest, DrillAgentRequest, GetConfigRequest, GetGroupStatusRequest, GroupState,
+    ListAgentsRequest, ListAuditRequest, ListGroupsRequest, ListResourcesRequest, ListTokensRequest,
+    ListUsersRequest, MemberRole, RevokeAgentRequest, RevokeTokenRequest, RollbackConfigRequest,
+    RotateTokensRequest, SetAgentAdminStateRequest, SetAgentTierRequest, SetAgentWeightRequest,
+    SetConfigRequest, TokenState, UpdateResourceRequest, UserRole,
 };
+use warren_wire::{enums::ApiEnum, time};
 
 use crate::revoked::Leavers;
 use site::Site;
@@ -45,7 +47,7 @@ fn create(listen: &str) -> CreateResourceRequest {
 }
 
 fn newest(limit: u32) -> ListAuditRequest {
-    ListAuditRequest { limit, ..Default::default() }
+    ListAuditRequest { page_size: limit, ..Default::default() }
 }
 
 async fn add_group(client: &Client, name: &str, customer: &str) -> String {
@@ -64,7 +66,8 @@ async fn nobody_gets_in_without_a_token_and_a_role() {
         assert_eq!(reason(&denied), (Code::Unauthenticated, "invalid_token"));
     }
     let admin = world.admin();
-    let viewer = CreateUserRequest { name: "vera".into(), role: "viewer".into(), ..Default::default() };
+    let viewer =
+        CreateUserRequest { name: "vera".into(), role: UserRole::Viewer.into(), ..Default::default() };
     let made = admin.users().create(viewer).await.unwrap().into_inner();
     let viewer = world.client(&made.token);
     viewer.groups().list(asked()).await.unwrap();
@@ -85,8 +88,11 @@ async fn failures_are_limited_and_lock_nobody_out_who_is_known() {
     let asked = ListGroupsRequest::default;
     let admin = world.admin();
     admin.groups().list(asked()).await.unwrap();
-    let made =
-        |name: &str| CreateUserRequest { name: name.into(), role: "viewer".into(), ..Default::default() };
+    let made = |name: &str| CreateUserRequest {
+        name: name.into(),
+        role: UserRole::Viewer.into(),
+        ..Default::default()
+    };
     let viewer = admin.users().create(made("vera")).await.unwrap().into_inner().token;
     let newcomer = admin.users().create(made("nora")).await.unwrap().into_inner().token;
     let viewer = world.client(&viewer);
@@ -133,7 +139,7 @@ async fn every_change_is_in_the_audit_with_its_outcome() {
     let told: Vec<_> = entries
         .iter()
         .map(|entry| {
-            (entry.who.as_str(), entry.action.as_str(), entry.subject.as_str(), entry.outcome.as_str())
+            (entry.actor.as_str(), entry.action.as_str(), entry.subject.as_str(), entry.outcome.as_str())
         })
         .collect();
     let expected = [
@@ -151,14 +157,14 @@ async fn a_name_that_fits_two_groups_is_told() {
         admin.customers().create(CreateCustomerRequest { name: name.into() }).await.unwrap();
         add_group(&admin, "prod", name).await;
     }
-    let status = |group: &str| GroupStatusRequest { group: group.into() };
-    let ambiguous = admin.groups().status(status("prod")).await.unwrap_err();
+    let status = |group: &str| GetGroupStatusRequest { group: group.into() };
+    let ambiguous = admin.groups().get_status(status("prod")).await.unwrap_err();
     assert_eq!(reason(&ambiguous), (Code::InvalidArgument, "ambiguous_group"));
     assert!(ambiguous.message().contains("acme/prod") && ambiguous.message().contains("other/prod"));
-    let one = admin.groups().status(status("acme/prod")).await.unwrap().into_inner();
-    assert_eq!(admin.groups().status(status(&one.group_id)).await.unwrap().into_inner(), one);
-    assert_eq!(one.state, "Awaiting setup");
-    let unknown = admin.groups().status(status("nowhere")).await.unwrap_err();
+    let one = admin.groups().get_status(status("acme/prod")).await.unwrap().into_inner();
+    assert_eq!(admin.groups().get_status(status(&one.group_id)).await.unwrap().into_inner(), one);
+    assert_eq!(one.state(), GroupState::AwaitingSetup);
+    let unknown = admin.groups().get_status(status("nowhere")).await.unwrap_err();
     assert_eq!(reason(&unknown), (Code::NotFound, "unknown_group"));
     let bad = admin.customers().create(CreateCustomerRequest { name: "Acme Inc".into() }).await.unwrap_err();
     assert_eq!(reason(&bad), (Code::InvalidArgument, "invalid"));
@@ -180,8 +186,8 @@ async fn tokens_are_made_for_their_owner_only_and_end_in_every_way() {
     }
     let first = admin.tokens().create(CreateTokenRequest { customer: "acme".into(), ..asked.clone() }).await;
     let first = first.unwrap().into_inner().info.unwrap();
-    assert_eq!((first.state.as_str(), first.customer.as_str()), ("active", "acme"));
-    assert_eq!(first.expires_s - first.created_s, 3_600);
+    assert_eq!((first.state(), first.customer.as_str()), (TokenState::Active, "acme"));
+    assert_eq!(time::to_millis(first.expire_time) - time::to_millis(first.create_time), 3_600_000);
     let rotated = admin.tokens().rotate(RotateTokensRequest { group: "site".into() }).await.unwrap();
     assert_eq!(rotated.into_inner().generation, 2);
     let second = admin.tokens().create(asked).await.unwrap().into_inner().info.unwrap();
@@ -193,8 +199,8 @@ async fn tokens_are_made_for_their_owner_only_and_end_in_every_way() {
         .unwrap()
         .into_inner()
         .tokens;
-    let mut states: Vec<_> = list.iter().map(|token| (token.id.as_str(), token.state.as_str())).collect();
-    let mut expected = [(first.id.as_str(), "rotated"), (second.id.as_str(), "revoked")];
+    let mut states: Vec<_> = list.iter().map(|token| (token.id.as_str(), token.state())).collect();
+    let mut expected = [(first.id.as_str(), TokenState::Rotated), (second.id.as_str(), TokenState::Revoked)];
     states.sort_unstable();
     expected.sort_unstable();
     assert_eq!(states, expected);
@@ -259,13 +265,13 @@ async fn an_operator_opens_no_port_on_an_address_that_the_gateway_does_not_name(
     let world = World::new().await;
     let admin = world.admin();
     let _site = world.site("site").await;
-    let made = |role: &str, group: &str| CreateUserRequest {
-        name: role.into(),
+    let made = |role: UserRole, group: &str| CreateUserRequest {
+        name: role.json_name(),
         role: role.into(),
         group: group.into(),
         ..Default::default()
     };
-    for asked in [made("operator", ""), made("admin", "site")] {
+    for asked in [made(UserRole::Operator, ""), made(UserRole::Admin, "site")] {
         let user = world.client(&admin.users().create(asked).await.unwrap().into_inner().token);
         let denied = user.resources().create(create("0.0.0.0:0")).await.unwrap_err();
         assert_eq!(reason(&denied), (Code::PermissionDenied, "listen_denied"));
@@ -340,29 +346,31 @@ async fn status_shows_members_by_what_the_gateway_sees() {
     let admin = world.admin();
     let site = world.site("site").await;
     let second = world.enrol("site", "second").await;
-    let status = GroupStatusRequest { group: "site".into() };
-    let shown = admin.groups().status(status.clone()).await.unwrap().into_inner();
+    let status = GetGroupStatusRequest { group: "site".into() };
+    let shown = admin.groups().get_status(status.clone()).await.unwrap().into_inner();
     assert_eq!((shown.leader.as_str(), shown.quorum), (site.agent.to_string().as_str(), true));
-    assert_eq!((shown.state.as_str(), shown.why.as_str()), ("At risk", "single_agent"));
-    let again = admin.groups().status(status.clone()).await.unwrap().into_inner();
-    assert!(shown.since_ms > 0 && again.since_ms == shown.since_ms, "a state keeps its time");
+    assert_eq!((shown.state(), shown.reason.as_str()), (GroupState::AtRisk, "single_agent"));
+    let again = admin.groups().get_status(status.clone()).await.unwrap().into_inner();
+    assert!(shown.since_time.is_some() && again.since_time == shown.since_time, "a state keeps its time");
     let members: Vec<_> = shown
         .members
         .iter()
-        .map(|member| (member.id.clone(), member.status.as_str(), member.role.as_str(), member.tunnels))
+        .map(|member| (member.id.clone(), member.status(), member.role(), member.tunnels))
         .collect();
-    let mut expected = vec![
-        (site.agent.to_string(), "Active", "leader", 1),
-        (second.to_string(), "Awaiting setup", "none", 0),
+    let expected = vec![
+        (site.agent.to_string(), AgentStatus::Active, MemberRole::Leader, 1),
+        (second.to_string(), AgentStatus::AwaitingSetup, MemberRole::None, 0),
     ];
-    expected.sort_by_key(|(id, ..)| id.parse::<warren_core::id::AgentId>().unwrap());
     assert_eq!(members, expected);
-    assert!(shown.members.iter().all(|member| member.certificate_expires_s > 0));
-    let drain =
-        SetAgentIntentRequest { agent: "first".into(), intent: Intent::Draining.into(), force: false };
-    let refused = admin.agents().set_intent(drain.clone()).await.unwrap_err();
+    assert!(shown.members.iter().all(|member| member.certificate_expire_time.is_some()));
+    let drain = SetAgentAdminStateRequest {
+        agent: "first".into(),
+        admin_state: AdminState::Draining.into(),
+        force: false,
+    };
+    let refused = admin.agents().set_admin_state(drain.clone()).await.unwrap_err();
     assert_eq!(reason(&refused), (Code::FailedPrecondition, "last_healthy_agent"));
-    admin.agents().set_intent(SetAgentIntentRequest { force: true, ..drain }).await.unwrap();
+    admin.agents().set_admin_state(SetAgentAdminStateRequest { force: true, ..drain }).await.unwrap();
     let weight = SetAgentWeightRequest { agent: site.agent.to_string(), weight: 7 };
     admin.agents().set_weight(weight.clone()).await.unwrap();
     let bad = admin.agents().set_weight(SetAgentWeightRequest { weight: 1_001, ..weight }).await.unwrap_err();
@@ -379,7 +387,7 @@ async fn status_shows_members_by_what_the_gateway_sees() {
         .into_inner()
         .agents;
     let first = agents.iter().find(|agent| agent.name == "first").unwrap();
-    assert_eq!(first.status, "Draining", "seen by the time the call returns");
+    assert_eq!(first.status(), AgentStatus::Draining, "seen by the time the call returns");
 }
 
 #[tokio::test]
@@ -403,26 +411,27 @@ async fn a_call_about_agents_that_are_elsewhere_is_answered_there() {
     let here = there.beside().await;
     let site = there.site("site").await;
     let admin = here.admin();
-    let status = || GroupStatusRequest { group: "site".into() };
-    let told = admin.groups().status(status()).await.unwrap().into_inner();
+    let status = || GetGroupStatusRequest { group: "site".into() };
+    let told = admin.groups().get_status(status()).await.unwrap().into_inner();
     assert_eq!((told.members.len(), told.members[0].tunnels), (1, 1));
     let groups = admin.groups().list(ListGroupsRequest::default()).await.unwrap().into_inner().groups;
-    assert_eq!(groups[0].state, "At risk", "lists of all groups know it, too");
+    assert_eq!(groups[0].state(), GroupState::AtRisk, "lists of all groups know it, too");
     let agents = admin.agents().list(ListAgentsRequest::default()).await.unwrap().into_inner().agents;
-    assert_eq!((agents[0].status.as_str(), agents[0].tunnels), ("Active", 1));
+    assert_eq!((agents[0].status(), agents[0].tunnels), (AgentStatus::Active, 1));
     let made = admin.resources().create(create("127.0.0.1:0")).await.unwrap().into_inner();
     assert!(there.context.ingress.address(site.group, &made.name.parse().unwrap()).is_some());
     let weight = SetAgentWeightRequest { agent: "first".into(), weight: 7 };
     admin.agents().set_weight(weight).await.unwrap();
     assert_eq!(site.authors().last().map(String::as_str), Some("admin"), "in the name of who asked");
-    let drain = SetAgentIntentRequest {
+    let drain = SetAgentAdminStateRequest {
         agent: site.agent.to_string(),
-        intent: Intent::Draining.into(),
+        admin_state: AdminState::Draining.into(),
         force: false,
     };
-    let refused = admin.agents().set_intent(drain).await.unwrap_err();
+    let refused = admin.agents().set_admin_state(drain).await.unwrap_err();
     assert_eq!(reason(&refused), (Code::FailedPrecondition, "last_healthy_agent"), "refusals come back");
-    let viewer = CreateUserRequest { name: "vera".into(), role: "viewer".into(), ..Default::default() };
+    let viewer =
+        CreateUserRequest { name: "vera".into(), role: UserRole::Viewer.into(), ..Default::default() };
     let made = admin.users().create(viewer).await.unwrap().into_inner();
     let denied = here.client(&made.token).resources().create(create("")).await.unwrap_err();
     assert_eq!(reason(&denied), (Code::PermissionDenied, "permission_denied"));
@@ -434,8 +443,8 @@ async fn a_call_about_agents_that_are_elsewhere_is_answered_there() {
     let nobody = admin.config().get(config).await.unwrap_err();
     assert_eq!(reason(&nobody), (Code::Unavailable, "no_agent_available"));
     assert!(nobody.message().contains("or to a reachable peer gateway"), "{}", nobody.message());
-    let told = admin.groups().status(status()).await.unwrap().into_inner();
-    assert_eq!((told.state.as_str(), told.members[0].tunnels), ("Down", 0));
+    let told = admin.groups().get_status(status()).await.unwrap().into_inner();
+    assert_eq!((told.state(), told.members[0].tunnels), (GroupState::Down, 0));
 }
 
 #[tokio::test]
@@ -444,7 +453,11 @@ async fn a_drill_counts_also_where_the_member_has_no_tunnel() {
     let here = there.beside().await;
     let site = there.site("site").await;
     let second = there.enrol("site", "second").await;
-    let drill = |agent: &str| DrillAgentRequest { agent: agent.into(), seconds: 10, cut: true };
+    let drill = |agent: &str| DrillAgentRequest {
+        agent: agent.into(),
+        duration: Some(time::seconds(10)),
+        disconnect: true,
+    };
     let refused = here.admin().agents().drill(drill("first")).await.unwrap_err();
     assert_eq!(reason(&refused), (Code::FailedPrecondition, "last_healthy_agent"), "by the one that has it");
     let refused = here.admin().agents().drill(drill("second")).await.unwrap_err();
@@ -459,7 +472,7 @@ async fn a_drill_counts_also_where_the_member_has_no_tunnel() {
     let mut asked = tonic::Request::new(drill("second"));
     asked.metadata_mut().insert("warren-forwarded", "1".parse().unwrap());
     let answer = there.admin().agents().drill(asked).await.unwrap().into_inner();
-    assert!(!answer.had_tunnel);
+    assert!(!answer.was_connected);
     assert_eq!(begin(site.agent), Err(second), "it would not be let in here");
 }
 
@@ -486,7 +499,7 @@ async fn a_revoked_agent_is_cut_at_once_and_stays_out() {
     site.lose_quorum();
     let revoke = RevokeAgentRequest { agent: site.agent.to_string(), force: true };
     let revoked = admin.agents().revoke(revoke).await.unwrap().into_inner();
-    assert_ne!(revoked.membership_pending, "", "the group could not be asked");
+    assert_ne!(revoked.removal_error, "", "the group could not be asked");
     site.closed().await;
     let (code, why) = world
         .renew(&site)
@@ -498,7 +511,7 @@ async fn a_revoked_agent_is_cut_at_once_and_stays_out() {
         .unwrap_err();
     assert_eq!((code, why.as_str()), (Code::PermissionDenied, "revoked"));
     let agents = admin.agents().list(ListAgentsRequest::default()).await.unwrap().into_inner().agents;
-    assert_eq!(agents[0].status, "Revoked");
+    assert_eq!(agents[0].status(), AgentStatus::Revoked);
 }
 
 #[tokio::test]
@@ -514,7 +527,7 @@ async fn a_revoked_member_leaves_its_group_once_that_can_decide() {
     site.lose_quorum();
     until("the gateway sees the loss", || !view().quorum).await;
     let revoke = RevokeAgentRequest { agent: second.to_string(), force: true };
-    assert_ne!(admin.agents().revoke(revoke).await.unwrap().into_inner().membership_pending, "");
+    assert_ne!(admin.agents().revoke(revoke).await.unwrap().into_inner().removal_error, "");
     site.is_told_to_refuse(&second.to_string()).await;
     let mut leavers = Leavers::new(registry.clone(), world.context.store.clone());
     let now = std::time::Instant::now();
@@ -526,7 +539,7 @@ async fn a_revoked_member_leaves_its_group_once_that_can_decide() {
     until("it is gone", || !view().members.contains_key(&second)).await;
     assert_eq!(site.authors(), ["gateway"]);
     let entry = admin.audit().list(newest(1)).await.unwrap().into_inner().entries.remove(0);
-    assert_eq!((entry.who.as_str(), entry.action.as_str()), ("gateway", "agents.remove"));
+    assert_eq!((entry.actor.as_str(), entry.action.as_str()), ("gateway", "agents.remove"));
     leavers.look(now).await;
     assert_eq!(site.authors().len(), 1);
 }

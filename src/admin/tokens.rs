@@ -7,16 +7,17 @@ use warren_core::id::TokenId;
 use warren_core::text::causes;
 use warren_identity::TokenClaims;
 use warren_store::{GroupRecord, Scope, TokenRecord};
+use warren_wire::time;
 use warren_wire::v1::{
     CreateTokenRequest, CreateTokenResponse, ListTokensRequest, ListTokensResponse, RevokeTokenRequest,
-    RevokeTokenResponse, RotateTokensRequest, RotateTokensResponse, Token, tokens_server::Tokens,
+    RevokeTokenResponse, RotateTokensRequest, RotateTokensResponse, Token, TokenState, tokens_server::Tokens,
 };
 
 use super::{
     Api, Services,
     clock::{moment, now_s},
     error::Problem,
-    page,
+    page, validate,
 };
 
 pub(super) const LIFETIME_MAX: Duration = Duration::from_secs(365 * 86_400);
@@ -49,9 +50,10 @@ impl Tokens for Services {
         let mut tokens: Vec<_> = tokens.collect();
         let (asked, total) = (request.get_ref(), page::count(&tokens));
         // The newest first.
-        let key = |token: &Token| format!("{:016x},{}", u64::MAX - token.created_s, token.id);
-        let next = page::cut(&mut tokens, asked.limit, &asked.after, key);
-        Ok(Response::new(ListTokensResponse { tokens, next, total }))
+        let key =
+            |token: &Token| format!("{:016x},{}", u64::MAX - time::to_millis(token.create_time), token.id);
+        let next = page::cut(&mut tokens, asked.page_size, &asked.page_token, key);
+        Ok(Response::new(ListTokensResponse { tokens, next_page_token: next, total_size: total }))
     }
 
     async fn rotate(
@@ -85,13 +87,10 @@ impl Api {
     async fn create_token(&self, asked: CreateTokenRequest) -> Result<CreateTokenResponse, Problem> {
         let group = self.find_group(&asked.group).await?;
         check_owner(&asked, &group)?;
-        let lifetime = match asked.expires_in_s {
-            0 => self.context.config.token_lifetime,
-            seconds => Duration::from_secs(seconds),
+        let lifetime = match validate::seconds("ttl", asked.ttl, LIFETIME_MAX)? {
+            None | Some(0) => self.context.config.token_lifetime,
+            Some(seconds) => Duration::from_secs(seconds),
         };
-        if lifetime > LIFETIME_MAX {
-            return Err(Problem::invalid("a token may be good for a year at most"));
-        }
         let now_s = now_s();
         let record = TokenRecord {
             id: TokenId::from_random(rand::rng().random()),
@@ -103,7 +102,7 @@ impl Api {
             uses: 0,
             generation: group.generation,
             revoked_s: None,
-            approve: asked.approve,
+            approve: asked.require_approval,
         };
         let claims = TokenClaims {
             id: record.id,
@@ -158,12 +157,19 @@ fn shown(token: &TokenRecord, group: &GroupRecord, now_s: u64) -> Token {
         id: token.id.to_string(),
         group: group.name.to_string(),
         customer: group.customer.as_ref().map(|customer| customer.name.to_string()).unwrap_or_default(),
-        created_s: token.created_s,
-        expires_s: token.expires_s,
+        create_time: time::from_seconds(token.created_s),
+        expire_time: time::from_seconds(token.expires_s),
         max_uses: token.max_uses.unwrap_or_default(),
         uses: token.uses,
         generation: token.generation,
-        state: token.state(group.generation, now_s).as_str().to_owned(),
-        approve: token.approve,
+        state: match token.state(group.generation, now_s) {
+            warren_store::TokenState::Active => TokenState::Active,
+            warren_store::TokenState::Expired => TokenState::Expired,
+            warren_store::TokenState::UsedUp => TokenState::Exhausted,
+            warren_store::TokenState::Rotated => TokenState::Rotated,
+            warren_store::TokenState::Revoked => TokenState::Revoked,
+        }
+        .into(),
+        require_approval: token.approve,
     }
 }

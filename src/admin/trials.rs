@@ -19,7 +19,7 @@ impl Api {
         asked: TestResourceRequest,
     ) -> Result<TestResourceResponse, Problem> {
         let group = self.find_group(&asked.group).await?;
-        let name: Name = asked.name.parse()?;
+        let name: Name = crate::validate::parse("name", &asked.name)?;
         let view = self.seen(&group).await?;
         if !view.resources.contains_key(&name) {
             return Err(Problem::unknown("resource", name.as_str()));

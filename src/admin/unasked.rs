@@ -100,7 +100,7 @@ fn unasked(revision: u64, made: Option<&HistoryEntry>, asked: &Asked) -> Option<
     if asked.explains(revision, author) {
         return None;
     }
-    let through = made.map_or("", |made| made.through.as_str());
+    let through = made.map_or("", |made| made.via_agent.as_str());
     Some(match (author, through) {
         (own, _) if own.starts_with(MEMBER) => (own.to_owned(), OK.to_owned()),
         ("", _) => (
@@ -125,7 +125,7 @@ mod tests {
         let made = |author: &str, through: &str| HistoryEntry {
             revision: 7,
             author: author.into(),
-            through: through.into(),
+            via_agent: through.into(),
             ..Default::default()
         };
         let entry = |who: &str, change: &str| AuditRecord {

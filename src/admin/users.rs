@@ -4,19 +4,21 @@ use rand::Rng;
 use tonic::{Code, Request, Response, Status};
 use warren_core::id::UserId;
 use warren_identity::secret;
-use warren_store::{CustomerRef, Scope, UserRecord, UserToken};
+use warren_store::{CustomerRef, Scope, UserRecord, UserRole, UserToken};
+use warren_wire::time;
 use warren_wire::v1::{
-    CreateUserRequest, CreateUserResponse, DeleteUserRequest, DeleteUserResponse, ListUsersRequest,
-    ListUsersResponse, RenewUserRequest, RenewUserResponse, ShowUserRequest, SignOutRequest, SignOutResponse,
-    User, users_server::Users,
+    CreateUserRequest, CreateUserResponse, DeleteUserRequest, DeleteUserResponse, GetUserRequest,
+    ListUsersRequest, ListUsersResponse, RenewUserRequest, RenewUserResponse, SignOutRequest,
+    SignOutResponse, User, users_server::Users,
 };
+use warren_wire::{enums::ApiEnum, v1};
 
 use super::{
     Api, Services,
     auth::{self, Actor},
     clock::{moment, now_s},
     error::Problem,
-    page,
+    page, validate,
 };
 
 pub(super) const LIFETIME_MAX: Duration = Duration::from_secs(3_650 * 86_400);
@@ -31,12 +33,20 @@ impl Users for Services {
     ) -> Result<Response<CreateUserResponse>, Status> {
         let work = |api: Api, _, asked: CreateUserRequest| async move {
             let scope = api.scope_of(&asked).await?;
-            let (secret, token) = new_token(asked.expires_in_s, now_s())?;
+            let ttl = validate::seconds("ttl", asked.ttl, LIFETIME_MAX)?;
+            let (secret, token) = new_token(ttl.unwrap_or_default(), now_s());
             let user = UserRecord {
                 id: UserId::from_random(rand::rng().random()),
-                name: asked.name.parse()?,
+                name: validate::parse("name", &asked.name)?,
                 person: None,
-                role: asked.role.parse()?,
+                role: match asked.role() {
+                    v1::UserRole::Viewer => UserRole::Viewer,
+                    v1::UserRole::Operator => UserRole::Operator,
+                    v1::UserRole::Admin => UserRole::Admin,
+                    v1::UserRole::Unspecified => {
+                        return Err(Problem::field("role", "expected one of: viewer, operator, admin"));
+                    }
+                },
                 scope,
                 created_s: token.created_s,
                 token,
@@ -50,7 +60,7 @@ impl Users for Services {
         let subject = |asked: &CreateUserRequest| {
             let scope = [&asked.customer, &asked.group].into_iter().find(|scope| !scope.is_empty());
             let scope = scope.map(|scope| format!("{scope}/")).unwrap_or_default();
-            format!("{scope}{} {}", asked.name, asked.role)
+            format!("{scope}{} {}", asked.name, asked.role().json_name())
         };
         self.change(request, "users.create", work, subject).await
     }
@@ -58,22 +68,22 @@ impl Users for Services {
     async fn list(&self, request: Request<ListUsersRequest>) -> Result<Response<ListUsersResponse>, Status> {
         let mut users = self.api(&request)?.records.users().await.map_err(Problem::from)?;
         let (asked, total, now_s) = (request.get_ref(), page::count(&users), now_s());
-        let next =
-            page::cut(&mut users, asked.limit, &asked.after, |user| page::key_in(&user.scope, &user.name));
+        let next = page::cut(&mut users, asked.page_size, &asked.page_token, |user| {
+            page::key_in(&user.scope, &user.name)
+        });
         let users = users.iter().map(|user| shown(user, now_s)).collect();
-        Ok(Response::new(ListUsersResponse { users, next, total }))
+        Ok(Response::new(ListUsersResponse { users, next_page_token: next, total_size: total }))
     }
 
-    async fn show(&self, request: Request<ShowUserRequest>) -> Result<Response<User>, Status> {
+    async fn get(&self, request: Request<GetUserRequest>) -> Result<Response<User>, Status> {
         let user = self.api(&request)?.find_user(&request.get_ref().user).await?;
         Ok(Response::new(shown(&user, now_s())))
     }
 
     async fn renew(&self, request: Request<RenewUserRequest>) -> Result<Response<RenewUserResponse>, Status> {
         let work = |api: Api, _, asked: RenewUserRequest| async move {
-            if asked.overlap_s > OVERLAP_MAX.as_secs() {
-                return Err(Problem::invalid("the token before may be good for 30 days more at most"));
-            }
+            let ttl = validate::seconds("ttl", asked.ttl, LIFETIME_MAX)?;
+            let overlap = validate::seconds("overlap", asked.overlap, OVERLAP_MAX)?;
             let mut user = api.find_user(&asked.user).await?;
             if user.person.is_some() {
                 let message =
@@ -82,9 +92,9 @@ impl Users for Services {
             }
             api.notes.was(format_args!("token {}", end(&user)));
             let before = user.token.expires_s.map(|ends_s| ends_s.saturating_sub(user.token.created_s));
-            let lifetime_s = asked.expires_in_s.or(before).unwrap_or_default();
-            let (secret, token) = new_token(lifetime_s, now_s())?;
-            user.renew(token, asked.overlap_s);
+            let lifetime_s = ttl.or(before).unwrap_or_default();
+            let (secret, token) = new_token(lifetime_s, now_s());
+            user.renew(token, overlap.unwrap_or_default());
             api.records.within(&user.scope)?.renew_user(&user).await?;
             api.notes.is(format_args!("token {}", end(&user)));
             Ok(RenewUserResponse { user: Some(shown(&user, now_s())), token: secret })
@@ -132,21 +142,18 @@ impl Api {
                 Ok(Scope::Customer(CustomerRef { id: customer.id, name: customer.name }))
             }
             ("", group) => Ok(Scope::from(&self.find_group(group).await?)),
-            _ => Err(Problem::invalid("a user belongs to a customer or to a group, not to both")),
+            _ => Err(Problem::field("group", "cannot be combined with `customer`")),
         }
     }
 }
 
 /// A bearer token that is valid for so many seconds (0: as long as its user exists), and what the store keeps
 /// of it.
-fn new_token(lifetime_s: u64, now_s: u64) -> Result<(String, UserToken), Problem> {
-    if lifetime_s > LIFETIME_MAX.as_secs() {
-        return Err(Problem::invalid("a user's token may be good for 3650 days at most"));
-    }
+fn new_token(lifetime_s: u64, now_s: u64) -> (String, UserToken) {
     let secret = secret::new_secret();
     let expires_s = (lifetime_s > 0).then_some(now_s + lifetime_s);
     let token = UserToken { hash: secret::hash_secret(&secret), created_s: now_s, expires_s };
-    Ok((secret, token))
+    (secret, token)
 }
 
 fn end(user: &UserRecord) -> String {
@@ -165,11 +172,16 @@ fn shown(user: &UserRecord, now_s: u64) -> User {
     User {
         id: user.id.to_string(),
         name: user.called().to_owned(),
-        role: user.role.to_string(),
-        created_s: user.created_s,
+        role: match user.role {
+            UserRole::Viewer => v1::UserRole::Viewer,
+            UserRole::Operator => v1::UserRole::Operator,
+            UserRole::Admin => v1::UserRole::Admin,
+        }
+        .into(),
+        create_time: time::from_seconds(user.created_s),
         customer,
         group,
-        expires_s: user.token.expires_s.unwrap_or_default(),
-        former_expires_s: former.map_or(0, |former| former.expires_s),
+        expire_time: user.token.expires_s.and_then(time::from_seconds),
+        previous_token_expire_time: former.and_then(|former| time::from_seconds(former.expires_s)),
     }
 }

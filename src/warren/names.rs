@@ -9,6 +9,7 @@ use std::{env, ffi::OsStr, time::Duration};
 use clap::{Arg, Command, CommandFactory, FromArgMatches, Parser};
 use clap_complete::{ArgValueCompleter, CompleteEnv, CompletionCandidate};
 use tokio::time::timeout;
+use warren_wire::enums::ApiEnum;
 use warren_wire::v1;
 
 use crate::{
@@ -127,21 +128,27 @@ impl Names {
                 customers.into_iter().map(|customer| (customer.name, String::new())).collect()
             }
             Self::Groups => {
-                let asked = v1::ListGroupsRequest { search, limit, ..Default::default() };
+                let asked = v1::ListGroupsRequest { search, page_size: limit, ..Default::default() };
                 let groups = answer(api.groups().list(asked)).await?.groups;
-                groups.into_iter().map(|group| (label(&group), group.state)).collect()
+                groups.into_iter().map(|group| (label(&group), group.state().label())).collect()
             }
             Self::Agents => {
-                let asked =
-                    v1::ListAgentsRequest { group, search, limit, not_revoked: true, ..Default::default() };
+                let asked = v1::ListAgentsRequest {
+                    group,
+                    search,
+                    page_size: limit,
+                    exclude_revoked: true,
+                    ..Default::default()
+                };
                 let agents = answer(api.agents().list(asked)).await?.agents;
                 agents
                     .into_iter()
-                    .map(|agent| (agent.name, format!("{}, {}", agent.group, agent.status)))
+                    .map(|agent| (agent.name.clone(), format!("{}, {}", agent.group, agent.status().label())))
                     .collect()
             }
             Self::Resources => {
-                let asked = v1::ListResourcesRequest { group, search, limit, ..Default::default() };
+                let asked =
+                    v1::ListResourcesRequest { group, search, page_size: limit, ..Default::default() };
                 let resources = answer(api.resources().list(asked)).await?.resources;
                 resources.into_iter().map(|known| (known.name, known.target)).collect()
             }
@@ -151,7 +158,7 @@ impl Names {
                 let asked = v1::ListResourcesRequest {
                     group: group.to_owned(),
                     search: search.to_owned(),
-                    limit,
+                    page_size: limit,
                     ..Default::default()
                 };
                 let resources = answer(api.resources().list(asked)).await?.resources;
@@ -166,9 +173,9 @@ impl Names {
             }
             Self::Users => {
                 let users = answer(api.users().list(v1::ListUsersRequest::default())).await?.users;
-                let whole = |user: v1::User| match user.customer + &user.group {
-                    scope if scope.is_empty() => (user.name, user.role),
-                    scope => (format!("{scope}/{}", user.name), user.role),
+                let whole = |user: v1::User| match (user.role().json_name(), user.customer + &user.group) {
+                    (role, scope) if scope.is_empty() => (user.name, role),
+                    (role, scope) => (format!("{scope}/{}", user.name), role),
                 };
                 users.into_iter().map(whole).collect()
             }
@@ -179,7 +186,7 @@ impl Names {
             Self::Receivers => {
                 let receivers =
                     answer(api.notifications().list(v1::ListReceiversRequest {})).await?.receivers;
-                receivers.into_iter().map(|receiver| (receiver.name, receiver.place)).collect()
+                receivers.into_iter().map(|receiver| (receiver.name, receiver.destination)).collect()
             }
         })
     }

@@ -12,7 +12,7 @@ use warren_core::{
     view::Role,
 };
 
-use crate::v1;
+use crate::{time, v1};
 
 mod command;
 mod difference;
@@ -73,10 +73,10 @@ pub fn history_entry(entry: &Arc<HistoryEntry>) -> v1::HistoryEntry {
     v1::HistoryEntry {
         revision: entry.revision,
         author: entry.author.clone(),
-        at_ms: entry.at_ms,
+        create_time: time::from_millis(entry.at_ms),
         diff: entry.diff.clone(),
         document: entry.config.to_yaml(),
-        through: entry.through.map(|member| member.to_string()).unwrap_or_default(),
+        via_agent: entry.through.map(|member| member.to_string()).unwrap_or_default(),
     }
 }
 
@@ -85,71 +85,73 @@ pub fn read_document(text: &str) -> Result<GroupConfig, ConvertError> {
     Ok(GroupConfig::parse("config", text)?)
 }
 
-pub fn verdict(verdict: Verdict) -> v1::Verdict {
+pub fn verdict(verdict: Verdict) -> v1::HealthStatus {
     match verdict {
-        Verdict::Up => v1::Verdict::Up,
-        Verdict::Suspect => v1::Verdict::Suspect,
-        Verdict::Down => v1::Verdict::Down,
+        Verdict::Up => v1::HealthStatus::Up,
+        Verdict::Suspect => v1::HealthStatus::Suspect,
+        Verdict::Down => v1::HealthStatus::Down,
     }
 }
 
 pub fn read_verdict(value: i32) -> Result<Verdict, ConvertError> {
-    match v1::Verdict::try_from(value) {
-        Ok(v1::Verdict::Up) => Ok(Verdict::Up),
-        Ok(v1::Verdict::Suspect) => Ok(Verdict::Suspect),
-        Ok(v1::Verdict::Down) => Ok(Verdict::Down),
-        Ok(v1::Verdict::Unspecified) | Err(_) => Err(ConvertError::Unknown { field: "verdict", value }),
+    match v1::HealthStatus::try_from(value) {
+        Ok(v1::HealthStatus::Up) => Ok(Verdict::Up),
+        Ok(v1::HealthStatus::Suspect) => Ok(Verdict::Suspect),
+        Ok(v1::HealthStatus::Down) => Ok(Verdict::Down),
+        Ok(v1::HealthStatus::Unspecified) | Err(_) => Err(ConvertError::Unknown { field: "status", value }),
     }
 }
 
-pub fn intent(intent: Intent) -> v1::Intent {
+pub fn intent(intent: Intent) -> v1::AdminState {
     match intent {
-        Intent::Enabled => v1::Intent::Enabled,
-        Intent::Draining => v1::Intent::Draining,
-        Intent::Disabled => v1::Intent::Disabled,
+        Intent::Enabled => v1::AdminState::Enabled,
+        Intent::Draining => v1::AdminState::Draining,
+        Intent::Disabled => v1::AdminState::Disabled,
     }
 }
 
 pub fn read_intent(value: i32) -> Result<Intent, ConvertError> {
-    match v1::Intent::try_from(value) {
-        Ok(v1::Intent::Enabled) => Ok(Intent::Enabled),
-        Ok(v1::Intent::Draining) => Ok(Intent::Draining),
-        Ok(v1::Intent::Disabled) => Ok(Intent::Disabled),
-        Ok(v1::Intent::Unspecified) | Err(_) => Err(ConvertError::Unknown { field: "intent", value }),
+    match v1::AdminState::try_from(value) {
+        Ok(v1::AdminState::Enabled) => Ok(Intent::Enabled),
+        Ok(v1::AdminState::Draining) => Ok(Intent::Draining),
+        Ok(v1::AdminState::Disabled) => Ok(Intent::Disabled),
+        Ok(v1::AdminState::Unspecified) | Err(_) => {
+            Err(ConvertError::Unknown { field: "admin_state", value })
+        }
     }
 }
 
-pub fn role(role: Option<Role>) -> v1::Role {
+pub fn role(role: Option<Role>) -> v1::RaftRole {
     match role {
-        None => v1::Role::Unspecified,
-        Some(Role::Voter) => v1::Role::Voter,
-        Some(Role::Learner) => v1::Role::Learner,
+        None => v1::RaftRole::Unspecified,
+        Some(Role::Voter) => v1::RaftRole::Voter,
+        Some(Role::Learner) => v1::RaftRole::Learner,
     }
 }
 
 /// Unspecified means a member that is not in the log's membership (yet).
 pub fn read_role(value: i32) -> Result<Option<Role>, ConvertError> {
-    match v1::Role::try_from(value) {
-        Ok(v1::Role::Unspecified) => Ok(None),
-        Ok(v1::Role::Voter) => Ok(Some(Role::Voter)),
-        Ok(v1::Role::Learner) => Ok(Some(Role::Learner)),
+    match v1::RaftRole::try_from(value) {
+        Ok(v1::RaftRole::Unspecified) => Ok(None),
+        Ok(v1::RaftRole::Voter) => Ok(Some(Role::Voter)),
+        Ok(v1::RaftRole::Learner) => Ok(Some(Role::Learner)),
         Err(_) => Err(ConvertError::Unknown { field: "role", value }),
     }
 }
 
-pub fn judged(judged: &Judged) -> v1::Judged {
-    v1::Judged {
-        verdict: verdict(judged.verdict).into(),
-        since_ms: judged.since_ms,
-        detail: judged.detail.clone(),
+pub fn judged(judged: &Judged) -> v1::Health {
+    v1::Health {
+        status: verdict(judged.verdict).into(),
+        since_time: time::from_millis(judged.since_ms),
+        message: judged.detail.clone(),
     }
 }
 
-pub fn read_judged(judged: Option<&v1::Judged>) -> Result<Judged, ConvertError> {
-    let judged = judged.ok_or(ConvertError::Missing("judged"))?;
+pub fn read_judged(judged: Option<&v1::Health>) -> Result<Judged, ConvertError> {
+    let judged = judged.ok_or(ConvertError::Missing("health"))?;
     Ok(Judged {
-        verdict: read_verdict(judged.verdict)?,
-        since_ms: judged.since_ms,
-        detail: judged.detail.clone(),
+        verdict: read_verdict(judged.status)?,
+        since_ms: time::to_millis(judged.since_time),
+        detail: judged.message.clone(),
     })
 }

@@ -10,7 +10,8 @@ use std::{
 use warren_cluster_tests::Site;
 
 /// The longest answers, which the command line gets. No page asks for them.
-pub(super) const WHOLE: [&str; 4] = ["groups", "agents", "resources", "sessions?all=true&limit=1000"];
+pub(super) const WHOLE: [&str; 4] =
+    ["groups", "agents", "resources", "sessions?include_closed=true&limit=1000"];
 
 /// A stream of events, as a tab of the console has one. Ends when dropped.
 pub(super) struct Tab(Child);
@@ -50,10 +51,10 @@ pub(super) fn usual(group: &str, session: &str) -> Vec<String> {
         &format!("groups/{group}"),
         &format!("groups/{group}/status"),
         &format!("groups/{group}/secrets"),
-        &format!("sessions?group={group}&all=true&limit=10&brief=true"),
-        "sessions?all=true&limit=50&failed=false&brief=true",
-        "sessions?all=true&limit=50&failed=true&brief=true",
-        "sessions?all=true&caller=10.9.8.7",
+        &format!("sessions?group={group}&include_closed=true&limit=10&brief=true"),
+        "sessions?include_closed=true&limit=50&failed=false&brief=true",
+        "sessions?include_closed=true&limit=50&failed=true&brief=true",
+        "sessions?include_closed=true&caller=10.9.8.7",
         &format!("sessions/{session}"),
         "agents?group=site-0",
         "callers?limit=50",

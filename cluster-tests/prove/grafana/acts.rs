@@ -78,7 +78,7 @@ impl Run {
         let open: Vec<_> = self.site.sessions("echo");
         let carried = |agent: &AgentProcess| {
             let of_it =
-                |session: &&Value| session["outcome"] == "open" && session["member"] == agent.id.as_str();
+                |session: &&Value| session["outcome"] == "open" && session["agent_id"] == agent.id.as_str();
             open.iter().filter(of_it).count()
         };
         let busiest = (0..3).max_by_key(|index| carried(&self.site.agents[*index])).expect("three members");

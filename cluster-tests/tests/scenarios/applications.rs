@@ -62,7 +62,7 @@ fn an_application_sees_its_own_name_whatever_http_its_caller_speaks() {
     assert!(foreign.contains("403") && foreign.contains("cross-origin request rejected"), "{foreign}");
 
     let record = &site.sessions("shop")[0];
-    assert_eq!((&record["outcome"], &record["detail"]), (&"closed".into(), &"GET /away 302".into()));
+    assert_eq!((&record["outcome"], &record["message"]), (&"closed".into(), &"GET /away 302".into()));
 
     let mut socket = caller::connect(at).unwrap();
     socket

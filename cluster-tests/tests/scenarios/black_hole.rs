@@ -77,11 +77,11 @@ fn a_short_silence_of_all_tunnels_ends_no_session() {
     let id = site.agents[0].id.clone();
     relay.black_hole(&Way::BOTH);
     eventually("the gateway notices", Duration::from_secs(8), || {
-        (site.member_status(&id) == "No response").then_some(())
+        (site.member_status(&id) == "no_response").then_some(())
     });
     relay.heal();
     eventually("it is taken back", Duration::from_secs(10), || {
-        (site.member_status(&id) == "Active").then_some(())
+        (site.member_status(&id) == "active").then_some(())
     });
     let answered = interactive.answered();
     eventually("sessions go on", Duration::from_secs(10), || {

@@ -33,7 +33,7 @@ fn a_caller_uses_what_it_may_by_name_and_nothing_else() {
     site.resource("other", other);
     let made = site.json(&["callers", "create", "etl", "--allow", "site/echo", "--expires", "1h"]);
     let token = made["token"].as_str().unwrap();
-    assert_eq!((token.len() <= 79, made["ways"][0]["resource"].as_str()), (true, Some("site/echo")));
+    assert_eq!((token.len() <= 79, made["endpoints"][0]["resource"].as_str()), (true, Some("site/echo")));
     let mut connected = connect(&site, token, &["--proxy", "127.0.0.1:0", "site/echo"]);
     let ready = connected.ready();
     let at = listen(&ready, 0);

@@ -33,7 +33,7 @@ fn the_answer_names_its_session_whose_record_has_command_and_exit_code() {
             Some(world.site.json(&["sessions", "show", session]))
                 .filter(|record| record["outcome"] == "closed")
         });
-        assert_eq!(record["detail"], format!("POST /{path} {status}: fails, exit code 3"));
+        assert_eq!(record["message"], format!("POST /{path} {status}: fails, exit code 3"));
     }
 }
 

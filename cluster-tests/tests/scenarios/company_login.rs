@@ -61,7 +61,7 @@ fn people_sign_in_with_their_companys_login() {
                 let audit = site.json(&["audit", "list"]);
                 let made = |entry: &&serde_json::Value| entry["action"] == "callers.create";
                 let entry = audit.as_array().unwrap().iter().find(made);
-                let who = entry.unwrap_or_else(|| panic!("{audit}"))["who"].as_str().unwrap();
+                let who = entry.unwrap_or_else(|| panic!("{audit}"))["actor"].as_str().unwrap();
                 assert!(who.starts_with("site/localhost:") && who.ends_with(":ann@example.com"), "{who}");
                 site.run(&["users", "delete", who]).ok();
             }

@@ -48,7 +48,7 @@ fn a_session_on_no_tunnel_is_reset_when_the_gateway_stops() {
     let (session, _) = caller::open_echo(echo).unwrap();
     site.agents[0].process.kill();
     let dead = site.agents[0].id.clone();
-    eventually("the gateway knows", SOON, || (site.member_status(&dead) == "No response").then_some(()));
+    eventually("the gateway knows", SOON, || (site.member_status(&dead) == "no_response").then_some(()));
     site.gateway.terminate();
     caller::expect_reset(session, SOON);
     assert_eq!(site.gateway.wait(SOON).code(), Some(0));
@@ -84,7 +84,7 @@ fn sessions_of_a_draining_agent_finish_although_a_tunnel_breaks() {
     site.add_agent("agent-2", &[]);
     site.wait_for_members(2);
     site.agents[0].process.terminate();
-    eventually("the gateway knows", SOON, || (site.member_status(&drained) == "Draining").then_some(()));
+    eventually("the gateway knows", SOON, || (site.member_status(&drained) == "draining").then_some(()));
     go_on(&interactive);
     tunnels[0].cut(End::Reset);
     go_on(&interactive);

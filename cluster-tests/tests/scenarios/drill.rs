@@ -19,14 +19,14 @@ fn begin(site: &Site, more: &[&str]) -> Child {
     drill.args(["--api", &site.url(), "--ca", &site.ca(), "--token", &site.admin_token()]);
     let drill = drill.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     eventually("the member is out", SOON, || {
-        (site.member(&member.id)["reason"] == "out of service for a drill").then_some(())
+        (site.member(&member.id)["message"] == "out of service for a drill").then_some(())
     });
     drill
 }
 
 fn returns(site: &Site) {
     eventually("the member is back", SOON, || {
-        (site.member_status(&site.agents[0].id) == "Active").then_some(())
+        (site.member_status(&site.agents[0].id) == "active").then_some(())
     });
 }
 

@@ -68,7 +68,7 @@ fn a_revoked_agent_is_cut_and_stays_out() {
         caller::open_echo(echo).unwrap();
     }
     let agent = site.json(&["agents", "show", &revoked]);
-    assert_eq!(agent["status"], "Revoked", "{agent}");
+    assert_eq!(agent["status"], "revoked", "{agent}");
     assert_eq!(agent["tunnels"], 0, "{agent}");
 }
 

@@ -12,7 +12,7 @@ const NOTICED: Duration = Duration::from_secs(7);
 fn freeze_until_noticed(site: &Site) {
     site.agents[0].process.freeze();
     eventually("its tunnels count as silent", NOTICED, || {
-        (site.member_status(&site.agents[0].id) == "No response").then_some(())
+        (site.member_status(&site.agents[0].id) == "no_response").then_some(())
     });
 }
 
@@ -29,7 +29,7 @@ fn a_frozen_member_gets_nothing_new_and_returns() {
     site.agents[0].process.thaw();
     held.iter_mut().for_each(|session| caller::round_trip(session, b"after the thaw").unwrap());
     eventually("it is taken back", Duration::from_secs(10), || {
-        (site.member_status(&id) == "Active").then_some(())
+        (site.member_status(&id) == "active").then_some(())
     });
 
     // A long freeze.

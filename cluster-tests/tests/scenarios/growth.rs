@@ -21,7 +21,7 @@ fn one_member_grows_to_three_and_a_stopped_one_catches_up() {
     site.wait_for_members(3);
     let status = site.status();
     assert_eq!(status["revision"], 21, "{status}");
-    assert_eq!(status["state"], "Healthy", "{status}");
+    assert_eq!(status["state"], "healthy", "{status}");
 }
 
 #[test]

@@ -17,7 +17,7 @@ fn a_group_whose_only_agent_was_wiped_comes_back_with_its_config_and_ports() {
     // Only people can know that the former agent will not return.
     let token = site.token(&[]);
     let mut new = site.start_agent("agent-2", &token, &[]);
-    eventually("the newcomer waits", SOON, || (site.member_status(&old) == "No response").then_some(()));
+    eventually("the newcomer waits", SOON, || (site.member_status(&old) == "no_response").then_some(()));
     site.run(&["agents", "revoke", &old]).ok();
     new.process.ready();
     eventually("the port serves again", SOON, || caller::open_echo(echo).ok());

@@ -174,7 +174,7 @@ fn one_command_makes_a_member_and_another_takes_it_away() {
 
     machine.agent("uninstall", &["--leave", "--purge"]).ok();
     let revoked = site.json(&["agents", "show", id]);
-    assert_eq!(revoked["status"], "Revoked", "{revoked}");
+    assert_eq!(revoked["status"], "revoked", "{revoked}");
     site.wait_for_members(2);
     for gone in [
         "etc/warren",

@@ -13,13 +13,13 @@ fn a_disabled_member_gets_nothing_new_and_the_last_one_is_guarded() {
 
     site.run(&["agents", "drain", &first]).ok();
     eventually("it drains", Duration::from_secs(5), || {
-        (site.member_status(&first) == "Draining").then_some(())
+        (site.member_status(&first) == "draining").then_some(())
     });
     held.iter_mut().for_each(|session| caller::round_trip(session, b"still here").unwrap());
     let fresh: Vec<_> = (0..10).map(|_| caller::open_echo(echo).unwrap()).collect();
     let newest = &site.sessions("echo")[..fresh.len()];
     assert!(
-        newest.iter().all(|session| session["member"] == second.as_str()),
+        newest.iter().all(|session| session["agent_id"] == second.as_str()),
         "all on the other: {newest:?}"
     );
 
@@ -30,7 +30,7 @@ fn a_disabled_member_gets_nothing_new_and_the_last_one_is_guarded() {
     site.run(&["agents", "weight", &first, "10"]).ok();
     site.run(&["agents", "disable", &second]).ok();
     eventually("it is disabled", Duration::from_secs(5), || {
-        (site.member_status(&second) == "Disabled").then_some(())
+        (site.member_status(&second) == "disabled").then_some(())
     });
 }
 
@@ -41,7 +41,7 @@ fn a_terminated_agent_finishes_its_sessions_first() {
     let mut held: Vec<_> = (0..10).map(|_| caller::open_echo(echo).unwrap().0).collect();
     site.agents[0].process.terminate();
     eventually("new sessions go elsewhere", Duration::from_secs(10), || {
-        (site.member_status(&site.agents[0].id) != "Active").then_some(())
+        (site.member_status(&site.agents[0].id) != "active").then_some(())
     });
     for _ in 0..20 {
         caller::open_echo(echo).unwrap();

@@ -46,7 +46,7 @@ fn a_killed_gateway_resets_its_callers() {
 fn callers_of_a_killed_agent_are_told_within_seconds() {
     let mut site = Site::with_agents(3);
     let (caller, _target) = session(&site, "watched");
-    let carrier = site.sessions("watched")[0]["member"].as_str().unwrap().to_owned();
+    let carrier = site.sessions("watched")[0]["agent_id"].as_str().unwrap().to_owned();
     let killed = site.agents.iter_mut().find(|agent| agent.id == carrier).unwrap();
     killed.process.kill();
     let begun = Instant::now();

@@ -57,7 +57,7 @@ impl World {
         let at = site.resource_with("shop", target, &["--postgres", login]);
         let made = site.json(&["callers", "create", "etl", "--allow", "site/shop"]);
         let token = made["token"].as_str().unwrap().to_owned();
-        let url = made["ways"][0]["url"].as_str().unwrap();
+        let url = made["endpoints"][0]["url"].as_str().unwrap();
         let port = site.listen().port();
         let named = format!("postgresql://etl:{token}@{HOST}:{port}/shop?sslmode=verify-full");
         assert_eq!(url, named);
@@ -305,7 +305,7 @@ fn a_secret_that_the_group_keeps_is_for_agents_with_the_sites_key() {
     assert!(refused.code == 3 && refused.stderr.contains("different site keys"), "{refused:?}");
     let fingerprint = made["fingerprint"].as_str().unwrap();
     let set = world.site.json(&[&set[..], &["--site-key", made["public"].as_str().unwrap()]].concat());
-    assert_eq!(set["sealed_for"], fingerprint);
+    assert_eq!(set["site_key_fingerprint"], fingerprint);
     let login = "user=app,password=secret:vaulted,database=shop";
     world.site.run(&["resources", "update", "shop", "--postgres", login]).ok();
     (0..4).for_each(|_| assert_eq!(world.ask("SELECT 1"), "1"));
@@ -324,7 +324,10 @@ fn a_secret_that_the_group_keeps_is_for_agents_with_the_sites_key() {
     assert_eq!(world.ask("SELECT 1"), "1");
 
     let listed = world.site.json(&["secrets", "list", "--group", "site"]);
-    assert_eq!((&listed[0]["name"], &listed[0]["sealed_for"]), (&"vaulted".into(), &fingerprint.into()));
+    assert_eq!(
+        (&listed[0]["name"], &listed[0]["site_key_fingerprint"]),
+        (&"vaulted".into(), &fingerprint.into())
+    );
     let told = world.site.run(&["config", "get", "--group", "site"]).stdout
         + &world.site.run(&["config", "history", "--group", "site"]).stdout
         + &world.site.run(&["audit", "list"]).stdout;

@@ -50,7 +50,7 @@ impl World {
         let at = site.resource_with("shop", target, &["--mysql", login]);
         let made = site.json(&["callers", "create", "etl", "--allow", "site/shop"]);
         let token = made["token"].as_str().unwrap().to_owned();
-        assert_eq!(made["ways"][0]["url"], format!("mysql://etl:{token}@{at}/shop"));
+        assert_eq!(made["endpoints"][0]["url"], format!("mysql://etl:{token}@{at}/shop"));
         Self { site, database, at, token }
     }
 
@@ -96,7 +96,7 @@ fn a_caller_logs_in_to_mariadb_with_its_token() {
     eventually("the page of the agent tells of the refusal", SOON, || {
         let seen = Command::new("curl").args(["--silent", "--noproxy", "*", &page]).output().unwrap();
         let last = &serde_json::from_slice::<serde_json::Value>(&seen.stdout).unwrap()["failed"][0];
-        (last["outcome"] == "refused" && last["detail"].to_string().contains("nowhere")).then_some(())
+        (last["outcome"] == "refused" && last["message"].to_string().contains("nowhere")).then_some(())
     });
 
     // Ctrl-C logs in once more, and names the connection that it means.

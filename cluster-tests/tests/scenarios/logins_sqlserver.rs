@@ -149,7 +149,7 @@ fn a_member_dies_and_the_next_login_goes_through_another() {
     assert_eq!(session.ask("SELECT 'x'").unwrap(), ["x"]);
     let (carrier, _) = eventually("it is carried", SOON, || {
         let sessions = world.site.sessions("shop");
-        sessions.first().and_then(|session| session["member"].as_str()).map(str::to_owned)
+        sessions.first().and_then(|session| session["agent_id"].as_str()).map(str::to_owned)
     });
     let mut agents = world.site.agents.iter_mut();
     agents.find(|agent| agent.id == carrier).expect("one of ours").process.kill();

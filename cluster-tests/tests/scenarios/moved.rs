@@ -16,7 +16,7 @@ const FOLLOWED_WITHIN: Duration = Duration::from_secs(60);
 fn in_touch(site: &Site) -> usize {
     let status = site.json(&["groups", "status", GROUP]);
     let members = status["members"].as_array().expect("a list");
-    members.iter().filter(|member| member["heard_by"] == 2 && member["status"] == "Active").count()
+    members.iter().filter(|member| member["reachable_from"] == 2 && member["status"] == "active").count()
 }
 
 #[test]

@@ -35,7 +35,7 @@ fn applications_share_the_gateways_port_by_name() {
     let made = site.json(&["callers", "create", "etl", "--allow", "site/shop"]);
     let token = made["token"].as_str().unwrap();
     let url = format!("https://shop--site.{DOMAIN}:{port}/");
-    assert_eq!(made["ways"][0]["url"], url.replace("//", &format!("//etl:{token}@")));
+    assert_eq!(made["endpoints"][0]["url"], url.replace("//", &format!("//etl:{token}@")));
     let curl = |args: &[&str]| {
         let mut curl = Command::new("curl");
         curl.args(["-sS", "-i", "--max-time", "20", "--noproxy", "*", "--cacert", &site.ca()]);

@@ -86,7 +86,11 @@ fn a_killed_agent_is_told_once_by_webhook_and_mail_and_so_is_its_return() {
     let listed = site.json(&["notifications", "list"]);
     let of = |name: &str| listed.as_array().unwrap().iter().find(|one| one["name"] == name).unwrap().clone();
     assert!(of("mail")["last_error"].as_str().unwrap().contains("recipient gone@x was rejected"), "{listed}");
-    assert_eq!((&of("hangs")["waiting"], &of("ops")["waiting"]), (&1.into(), &0.into()), "{listed}");
+    assert_eq!(
+        (&of("hangs")["pending_groups"], &of("ops")["pending_groups"]),
+        (&1.into(), &0.into()),
+        "{listed}"
+    );
 
     site.agents[1].restart();
     let message = wait(&ops, 2, SOON);

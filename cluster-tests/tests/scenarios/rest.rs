@@ -26,8 +26,8 @@ fn a_resource_is_made_used_and_deleted_by_curl() {
     let (status, made) = curl(&site, &["--data", &resource], "/v1/groups/site/resources");
     assert_eq!((status.as_str(), made["healthy_agents"].as_u64()), ("201", Some(1)), "{made}");
     caller::echo_whole(made["listen"].as_str().unwrap().parse().unwrap(), 100_000).unwrap();
-    let (_, sessions) = curl(&site, &["--http1.1"], "/v1/sessions?all=true&resource=echo");
-    assert_eq!(sessions["sessions"][0]["bytes_up"], 100_000, "{sessions}");
+    let (_, sessions) = curl(&site, &["--http1.1"], "/v1/sessions?include_closed=true&resource=echo");
+    assert_eq!(sessions["sessions"][0]["bytes_to_target"], 100_000, "{sessions}");
     let path = "/v1/groups/site/resources/echo";
     assert_eq!(curl(&site, &["--request", "DELETE"], path).0, "200");
     let (status, gone) = curl(&site, &[], path);

@@ -128,7 +128,7 @@ fn an_outage_beyond_the_wait_resets_sessions_with_a_reason() {
     });
     for session in site.sessions("echo") {
         assert_eq!(session["outcome"], "tunnel_lost", "{session}");
-        assert!(session["detail"].as_str().unwrap().contains("2s"), "it says how long it waited: {session}");
+        assert!(session["message"].as_str().unwrap().contains("2s"), "it says how long it waited: {session}");
     }
     assert_eq!(resets(&mut site, "tunnel_lost"), 5.0);
     relay.heal();

@@ -62,7 +62,7 @@ fn an_agent_waits_until_people_approve_it() {
     let mut newcomer = site.start_agent("agent-2", &token, &[]);
     let (id, _) = eventually("it is listed as waiting", Duration::from_secs(30), || {
         let agents = site.json(&["agents", "list"]);
-        let waits = agents.as_array()?.iter().find(|agent| agent["status"] == "Awaiting approval")?;
+        let waits = agents.as_array()?.iter().find(|agent| agent["status"] == "awaiting_approval")?;
         Some(waits["id"].as_str()?.to_owned())
     });
     let command = format!("warren agents approve {id}");

@@ -9,7 +9,7 @@ const SOON: Duration = Duration::from_secs(30);
 /// Ids of the agents that the gateway has revoked.
 fn revoked(site: &Site) -> Vec<String> {
     let agents = site.json(&["agents", "list", "--group", GROUP]);
-    let agents = agents.as_array().unwrap().iter().filter(|agent| agent["status"] == "Revoked");
+    let agents = agents.as_array().unwrap().iter().filter(|agent| agent["status"] == "revoked");
     agents.map(|agent| agent["id"].as_str().unwrap().to_owned()).collect()
 }
 
@@ -52,11 +52,11 @@ fn members_that_are_scaled_away_leave_and_come_back_as_others() {
     }
     site.wait_for_members(3);
     let status = site.status();
-    assert_eq!(status["state"], "Healthy", "{status}");
+    assert_eq!(status["state"], "healthy", "{status}");
     // The group removes them shortly after the gateway.
     let is_out = |id: &String| {
         let member = site.member(id);
-        member.is_null() || member["status"] == "Revoked"
+        member.is_null() || member["status"] == "revoked"
     };
     assert!(gone.iter().all(is_out), "{status}");
     assert!(gone.iter().all(|id| revoked(&site).contains(id)), "{gone:?}");

@@ -61,7 +61,7 @@ impl World {
         eventually("agents have tunnels to the other gateway", SOON, || {
             let status = self.at_other(&["groups", "status", GROUP]).try_json()?;
             let members = status["members"].as_array()?;
-            let there = |member: &&Value| member["tunnels"] == 1 && member["status"] == "Active";
+            let there = |member: &&Value| member["tunnels"] == 1 && member["status"] == "active";
             (members.iter().filter(there).count() == count).then_some(())
         });
     }
@@ -107,12 +107,16 @@ fn what_is_done_at_one_gateway_counts_at_the_other_within_a_second() {
     let (_session, _) = caller::open_echo(here).unwrap();
     let listed = world.at_other(&["sessions", "list", "--resource", "second"]).ok().try_json().unwrap();
     let first = world.site.json(&["sessions", "list", "--resource", "second"])[0].clone();
-    assert_eq!((&listed[0]["id"], &listed[0]["trace"]), (&first["id"], &first["trace"]), "as at the first");
+    assert_eq!(
+        (&listed[0]["id"], &listed[0]["trace_id"]),
+        (&first["id"], &first["trace_id"]),
+        "as at the first"
+    );
     let gateway = world.site.gateway.ready()["id"].clone();
     let id = first["id"].as_str().unwrap();
     assert_eq!(Some(id.split_once('@').unwrap().1), gateway.as_str(), "which has it");
     let shown = world.at_other(&["sessions", "show", id]).ok().try_json().unwrap();
-    assert_eq!((&shown["trace"], &shown["outcome"]), (&first["trace"], &"open".into()));
+    assert_eq!((&shown["trace_id"], &shown["outcome"]), (&first["trace_id"], &"open".into()));
 
     world.site.run(&["resources", "delete", "echo", "--group", GROUP]).ok();
     let (_, took) = eventually("the other has closed it", SOON, || caller::connect(there(echo)).err());
@@ -228,7 +232,7 @@ fn any_gateway_answers_for_a_group_whose_agents_have_tunnels_to_another_one() {
     let begun = Instant::now();
     let status = world.at_other(&["groups", "status", GROUP]).try_json().unwrap();
     println!("a status from the other gateway after {:?}", begun.elapsed());
-    let is_active = |member: &Value| member["tunnels"] == 2 && member["status"] == "Active";
+    let is_active = |member: &Value| member["tunnels"] == 2 && member["status"] == "active";
     assert!(status["members"].as_array().unwrap().iter().all(is_active), "{status}");
 
     let target = target::echo().to_string();

@@ -31,7 +31,7 @@ fn site(more: &[&str]) -> Site {
 /// The trace of the newest session of a resource.
 fn newest(site: &Site, resource: &str) -> String {
     let newest = site.sessions(resource).remove(0);
-    newest["trace"].as_str().unwrap().to_owned()
+    newest["trace_id"].as_str().unwrap().to_owned()
 }
 
 /// The spans of a trace so far, in order.
@@ -96,7 +96,7 @@ fn one_session_is_one_trace_from_the_caller_to_the_target() {
     assert_eq!(dial.attributes["server.address"], "127.0.0.1");
 
     let shown = site.json(&["sessions", "show", &trace]);
-    assert_eq!(shown["trace"], trace.as_str());
+    assert_eq!(shown["trace_id"], trace.as_str());
     assert_eq!(site.run(&["sessions", "show", &trace.replace(|_: char| true, "0")]).code, 1);
 
     // Both processes report a failed session as an error.

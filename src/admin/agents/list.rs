@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use warren_core::id::GroupId;
 use warren_store::{GroupRecord, Scope};
-use warren_wire::v1::{ListAgentsRequest, ListAgentsResponse};
+use warren_wire::v1::{AgentStatus, ListAgentsRequest, ListAgentsResponse};
 
 use super::shown;
 use crate::{
@@ -12,7 +12,6 @@ use crate::{
     error::Problem,
     everywhere::Asked,
     page::{self, group_key},
-    status::REVOKED,
 };
 
 impl Api {
@@ -30,21 +29,21 @@ impl Api {
             }
         };
         let is_wanted =
-            |name: &str, is_revoked| name.contains(&asked.search) && !(asked.not_revoked && is_revoked);
+            |name: &str, is_revoked| name.contains(&asked.search) && !(asked.exclude_revoked && is_revoked);
         let mut counts = BTreeMap::new();
         for agent in known.iter().filter(|agent| is_wanted(agent.name.as_str(), agent.revoked_s.is_some())) {
             *counts.entry(agent.group).or_default() += 1;
         }
         let groups = of_the_page(groups, &counts, &asked);
         let unseen = groups.iter().filter(|group| self.is_unseen(group.id)).map(GroupRecord::label).collect();
-        let mut list = ListAgentsResponse { total: counts.values().sum(), ..Default::default() };
+        let mut list = ListAgentsResponse { total_size: counts.values().sum(), ..Default::default() };
         for gathered in self.gather_among(groups, &known).await {
             list.agents.extend(gathered.agents.iter().map(|agent| shown(&gathered, agent)));
         }
         let whole = ListAgentsRequest { group: asked.group.clone(), ..Default::default() };
         self.complete(others, &whole, unseen, &mut list).await;
-        list.agents.retain(|agent| is_wanted(&agent.name, agent.status == REVOKED));
-        list.next = page::cut(&mut list.agents, asked.limit, &asked.after, |agent| {
+        list.agents.retain(|agent| is_wanted(&agent.name, agent.status() == AgentStatus::Revoked));
+        list.next_page_token = page::cut(&mut list.agents, asked.page_size, &asked.page_token, |agent| {
             format!("{}/{}/{}", group_key(&agent.group), agent.name, agent.id)
         });
         Ok(list)
@@ -63,14 +62,14 @@ fn of_the_page(
     let (mut taken, mut agents) = (Vec::new(), 0);
     for (prefix, group) in sorted {
         let Some(count) = counts.get(&group.id) else { continue };
-        if asked.after.starts_with(&prefix) {
+        if asked.page_token.starts_with(&prefix) {
             // The page before may have had all of its agents.
             taken.push(group);
-        } else if prefix > asked.after {
+        } else if prefix > asked.page_token {
             taken.push(group);
             agents += count;
         }
-        if asked.limit > 0 && agents > asked.limit {
+        if asked.page_size > 0 && agents > asked.page_size {
             break;
         }
     }

@@ -17,13 +17,13 @@ const forget = () => sessionStorage.removeItem(KEY);
 
 // A session of the company's login ends at the gateway, too. Any other token stays good.
 export function signOut() {
-  remove('session').catch(() => {});
+  remove('auth/session').catch(() => {});
   forget();
 }
 
 // Keeps the token only if the gateway knows it.
 export async function signIn(token) {
-  await ask('GET', 'groups?limit=1', undefined, undefined, token.trim());
+  await ask('GET', 'groups?page_size=1', undefined, undefined, token.trim());
   keep(token.trim());
 }
 

@@ -1,7 +1,7 @@
 // Who changed what.
 
 import { get } from './api.js';
-import { action, ago, badge, make, table } from './dom.js';
+import { action, ago, badge, make, notice, table } from './dom.js';
 import { live } from './live.js';
 import { t } from './words.js';
 
@@ -9,16 +9,17 @@ const PAGE = 50;
 
 export function show() {
   const failed = make('input', { type: 'checkbox' });
-  const load = (read, before) => read('audit', { limit: PAGE, failed: failed.checked, before });
+  const load = (read, token) => read('audit', { page_size: PAGE, failed: failed.checked, page_token: token });
   const older = make('div', { class: 'parts' });
   let last;
   let newest;
   // Once earlier ones are shown, what is above them stays: there must be no gap.
-  const entries = live(async (read) => (last ? newest : (newest = await load(read))), (page) => rows(page.entries));
+  const entries = live(async (read) => (last !== undefined ? newest : (newest = await load(read))), (page) => rows(page.entries));
   const more = action(t`Load more`, async () => {
-    last ??= newest.entries.at(-1)?.id;
-    const { entries: next } = await load(get, last);
-    last = next.at(-1)?.id ?? last;
+    const from = last ?? newest.next_page_token;
+    if (!from) return notice(t`There are no older entries.`);
+    const { entries: next, next_page_token: token } = await load(get, from);
+    last = token;
     older.append(rows(next));
   });
   failed.addEventListener('change', () => {
@@ -34,8 +35,8 @@ export function show() {
 
 function rows(entries) {
   return table(t`Audit log`, [
-    [t`Time`, (entry) => ago(entry.at_ms)],
-    [t`Actor`, (entry) => [entry.who, make('div', { class: 'soft' }, entry.address)]],
+    [t`Time`, (entry) => ago(entry.create_time)],
+    [t`Actor`, (entry) => [entry.actor, make('div', { class: 'soft' }, entry.actor_address)]],
     [t`Action`, (entry) => make('code', {}, entry.action)],
     [t`Target`, (entry) => [entry.subject, ...entry.changes.map((change) => make('div', { class: 'soft' }, change))]],
     [t`Result`, (entry) => badge(entry.outcome, entry.outcome === 'ok' ? 'OK' : entry.outcome)],

@@ -12,12 +12,12 @@ export function show() {
   const search = make('input', { type: 'search' });
   const pages = pager(() => list.refresh());
   search.addEventListener('input', pages.first);
-  const load = (read) => read('callers', { search: search.value.trim().toLowerCase(), limit: PAGE, after: pages.after() });
-  const list = live(load, ({ callers, next }) => [table(t`Callers`, [
+  const load = (read) => read('callers', { search: search.value.trim().toLowerCase(), page_size: PAGE, page_token: pages.after() });
+  const list = live(load, ({ callers, next_page_token: next }) => [table(t`Callers`, [
     [t`Name`, (caller) => caller.name],
     [t`Allowed resources`, (caller) => caller.allow.join(', ')],
-    [t`Created`, (caller) => ago(caller.created_s * 1000)],
-    [t`Expires`, (caller) => (caller.expires_s ? new Date(caller.expires_s * 1000).toLocaleString() : t`Never`)],
+    [t`Created`, (caller) => ago(caller.create_time)],
+    [t`Expires`, (caller) => (caller.expire_time ? new Date(caller.expire_time).toLocaleString() : t`Never`)],
     [t`Actions`, (caller) => action(t`Delete`, async () => ask(t`Delete caller ${caller.name}?`, [], t`Delete`, async () => {
       await remove(path('callers', caller.id));
       await list.refresh();
@@ -29,7 +29,7 @@ export function show() {
     ['allow', t`Allowed resources`, t`A comma-separated list of GROUP/RESOURCE. Use GROUP/* for all resources in a group.`, { required: true }],
     ['hours', t`Expires in (hours)`, t`Leave blank for no expiration.`, { type: 'number', min: 1 }],
   ], t`Create`, async ({ name, allow, hours }) => {
-    const wanted = { name, allow: allow.split(',').map((one) => one.trim()), expires_in_s: Number(hours) * 3600 };
+    const wanted = { name, allow: allow.split(',').map((one) => one.trim()), ttl: `${Math.ceil(Number(hours) * 3600)}s` };
     const { token } = await post('callers', wanted);
     await list.refresh();
     return [make('p', {}, t`Copy the token for ${name} now. It will not be shown again.`), lines(token)];

@@ -21,7 +21,7 @@ export async function editor(group) {
   const save = change(() => put(`${group}/config`, { document: text.value }, config.revision));
   const back = (revision) => change(() => post(`${group}/config/rollback`, { revision, expected_revision: config.revision }));
   const history = entries.map((entry) => make('details', {},
-    make('summary', {}, t`Revision ${entry.revision} by ${entry.author}`, ' ', ago(entry.at_ms)),
+    make('summary', {}, t`Revision ${entry.revision} by ${entry.author}`, ' ', ago(entry.create_time)),
     make('pre', {}, entry.diff.join('\n')),
     entry.revision === config.revision ? '' : make('button', { type: 'button', class: 'quiet', onclick: back(entry.revision) }, t`Roll back to this revision`)));
   const dialog = open(t`Configuration (revision ${config.revision})`, text, error,

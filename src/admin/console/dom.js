@@ -18,7 +18,7 @@ export function make(tag, properties = {}, ...children) {
 export function table(caption, columns, rows, empty) {
   if (!rows.length) return make('p', { class: 'soft' }, empty);
   const head = columns.map(([title, , kind]) => make('th', { scope: 'col', class: kind }, title));
-  const line = (row) => make('tr', { 'data-key': row.trace ?? row.id ?? row.member ?? row.name }, columns.map(([, cell, kind]) => make('td', { class: kind }, cell(row))));
+  const line = (row) => make('tr', { 'data-key': row.trace_id ?? row.id ?? row.agent_id ?? row.member ?? row.name }, columns.map(([, cell, kind]) => make('td', { class: kind }, cell(row))));
   const body = make('tbody', {}, rows.map(line));
   const whole = make('table', { 'aria-label': caption }, make('thead', {}, make('tr', {}, head)), body);
   return make('div', { class: 'table', tabindex: 0, role: 'region', 'aria-label': caption }, whole);
@@ -34,8 +34,16 @@ export function badge(state, label = state) {
   return make('span', { class: `badge ${kind}` }, translated(label));
 }
 
-export function ago(ms) {
-  if (!ms) return '';
+// A badge for an enum value of the API: `at_risk` is shown as "At risk".
+export const stateBadge = (state) => badge(state.replaceAll('_', ' ').replace(/^./, (first) => first.toUpperCase()));
+
+// Formats a duration of the API, such as "0.001500s".
+export const milliseconds = (duration) => (duration ? `${(parseFloat(duration) * 1000).toFixed(1)} ms` : '');
+
+// `time` is an RFC 3339 timestamp, or Unix milliseconds.
+export function ago(time) {
+  if (!time) return '';
+  const ms = new Date(time).getTime();
   const seconds = Math.max(0, Math.round((Date.now() - ms) / 1000));
   const [size, unit] = [[86400, 'd'], [3600, 'h'], [60, 'm'], [1, 's']].find(([length]) => seconds >= length) ?? [1, 's'];
   return make('time', { datetime: new Date(ms).toISOString() }, t`${Math.floor(seconds / size)}${translated(unit)} ago`);
@@ -77,7 +85,7 @@ export function action(label, work, { kind = 'quiet', about } = {}) {
   return button;
 }
 
-// Leafs through a list whose answers have a `next`.
+// Leafs through a list whose answers have a `next_page_token`.
 export function pager(refresh) {
   // With what each page up to this one begins.
   let pages = [''];

@@ -1,7 +1,7 @@
 // One group: its members, resources and sessions as they are now.
 
 import { path, post, put, remove } from './api.js';
-import { action, ago, badge, make, setTitle, table } from './dom.js';
+import { action, ago, make, milliseconds, setTitle, stateBadge, table } from './dom.js';
 import { ask, close, lines, open } from './dialog.js';
 import { outcomeBadge, reach } from './tables.js';
 import { sessionTable } from './sessions.js';
@@ -18,7 +18,7 @@ export function show(id) {
     return [head(status), members(status, () => state.refresh()), resources(own, status, () => state.refresh()), ...reach(status, judge)];
   });
   state.className = 'parts';
-  const sessions = live((read) => read('sessions', { group: id, all: true, limit: 10, brief: true }), ({ sessions: latest }) => sessionTable(latest));
+  const sessions = live((read) => read('sessions', { group: id, include_closed: true, page_size: 10, omit_attempts: true }), ({ sessions: latest }) => sessionTable(latest));
   return [
     make('div', { class: 'row' }, title,
       action(t`Add agent`, () => addAgent(id), { kind: '' }),
@@ -31,23 +31,23 @@ export function show(id) {
 }
 
 function head(status) {
-  return make('section', {}, make('div', { class: 'row' }, badge(status.state), make('span', {}, status.reason), ago(status.since_ms),
+  return make('section', {}, make('div', { class: 'row' }, stateBadge(status.state), make('span', {}, status.message), ago(status.since_time),
     make('span', { class: 'soft' }, t`Revision ${status.revision}`)));
 }
 
 function members(status, refresh) {
-  const intend = (member, intent) => async () => {
-    await put(`${path('agents', member.id)}/intent`, { intent });
+  const intend = (member, state) => async () => {
+    await put(`${path('agents', member.id)}/admin-state`, { admin_state: state });
     await refresh();
   };
-  const isOut = (member) => ['Draining', 'Disabled'].includes(member.status);
+  const isOut = (member) => ['draining', 'disabled'].includes(member.status);
   return make('section', {}, make('h2', {}, t`Agents`), table(t`Agents`, [
     [t`Name`, (member) => member.name],
-    [t`Status`, (member) => [badge(member.status), make('div', { class: 'soft' }, member.reason)]],
+    [t`Status`, (member) => [stateBadge(member.status), make('div', { class: 'soft' }, member.message)]],
     [t`Raft role`, (member) => member.role],
     [t`Sessions`, (member) => member.sessions, 'number'],
     [t`Weight`, (member) => member.weight, 'number'],
-    [t`RTT`, (member) => (member.rtt_us ? `${(member.rtt_us / 1000).toFixed(1)} ms` : ''), 'number'],
+    [t`RTT`, (member) => milliseconds(member.rtt), 'number'],
     [t`Version`, (member) => member.version],
     [t`Actions`, (member) => make('div', { class: 'row' },
       isOut(member)
@@ -76,8 +76,9 @@ function resources(own, status, refresh) {
 
 // The group tells of troubles only. Their absence means nothing for a member that is away, or that may not have looked yet.
 function judge(member, resource) {
-  const judged = member.troubles.find((trouble) => trouble.resource === resource.name)?.judged;
-  const isKnown = member.tunnels > 0 && member.status !== 'No response' && (judged || !resource.pending_agents);
+  const health = member.problems.find((problem) => problem.resource === resource.name)?.health;
+  const judged = health && { verdict: health.status, detail: health.message };
+  const isKnown = member.tunnels > 0 && member.status !== 'no_response' && (judged || !resource.pending_agents);
   return isKnown ? judged ?? { verdict: 'up' } : { detail: judged?.detail };
 }
 
@@ -115,7 +116,7 @@ async function test(own, resource) {
   open(t`Connection test for ${resource.name}`, table(t`Test results`, [
     [t`Agent`, (probe) => probe.agent_name],
     [t`Result`, (probe) => outcomeBadge(probe.result)],
-    [t`Duration`, (probe) => (probe.duration ? `${(parseFloat(probe.duration) * 1000).toFixed(1)} ms` : ''), 'number'],
+    [t`Duration`, (probe) => milliseconds(probe.duration), 'number'],
     [t`Details`, (probe) => probe.message],
   ], results, t`This group has no agents.`), close(t`Done`));
 }

@@ -1,7 +1,7 @@
 // Groups, and what is wrong with those in trouble.
 
 import { path, post } from './api.js';
-import { action, badge, make, pager, table } from './dom.js';
+import { action, make, pager, stateBadge, table } from './dom.js';
 import { ask } from './dialog.js';
 import { live } from './live.js';
 import { t } from './words.js';
@@ -15,15 +15,15 @@ export function show() {
   const troubled = make('input', { type: 'checkbox' });
   const pages = pager(() => list.refresh());
   const load = async (read) => {
-    const asked = { search: search.value.trim().toLowerCase(), limit: PAGE };
+    const asked = { search: search.value.trim().toLowerCase(), page_size: PAGE };
     const [page, worst] = await Promise.all([
-      read('groups', { ...asked, troubled: troubled.checked, after: pages.after() }),
-      read('groups', { ...asked, troubled: true, limit: TROUBLED_MAX }),
+      read('groups', { ...asked, unhealthy: troubled.checked, page_token: pages.after() }),
+      read('groups', { ...asked, unhealthy: true, page_size: TROUBLED_MAX }),
     ]);
-    const isPart = page.next || pages.after();
+    const isPart = page.next_page_token || pages.after();
     return { ...page, worst: isPart && !troubled.checked ? worst.groups : [] };
   };
-  const list = live(load, ({ groups, next, total, troubled: bad, worst }) => {
+  const list = live(load, ({ groups, next_page_token: next, total_size: total, unhealthy_size: bad, worst }) => {
     return [
       make('p', { class: 'soft' }, total === 1 ? t`1 group, ${bad} unhealthy` : t`${total} groups, ${bad} unhealthy`),
       worst.length ? rows(t`Unhealthy groups`, worst) : undefined,
@@ -52,8 +52,8 @@ export function show() {
 function rows(caption, groups) {
   return table(caption, [
     [t`Group`, ({ id, name, customer }) => make('a', { href: `#/groups/${path(id)}` }, customer ? `${customer}/${name}` : name)],
-    [t`Status`, (group) => badge(group.state)],
-    [t`Details`, (group) => (group.state === 'Healthy' ? '' : group.reason)],
+    [t`Status`, (group) => stateBadge(group.state)],
+    [t`Details`, (group) => (group.state === 'healthy' ? '' : group.message)],
     [t`Agents`, (group) => group.agents, 'number'],
   ], groups, t`No groups found. A group is a set of agents that serve the same site.`);
 }

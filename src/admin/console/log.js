@@ -16,14 +16,14 @@ export async function log(member) {
   let after;
   const more = async () => {
     const from = after;
-    const answer = await get(own, { after, limit: 1000 });
+    const answer = await get(own, { after_line: after, limit: 1000 });
     if (from !== after) return;
     lines = lines.concat(answer.lines).slice(-2000);
-    after = answer.last;
+    after = answer.last_line;
   };
   // The last line tells that there are new ones.
   const load = async (read) => {
-    if ((await read(own, { limit: 1 })).last !== after) await more();
+    if ((await read(own, { limit: 1 })).last_line !== after) await more();
     return lines;
   };
   // A site that keeps its log says so here.
@@ -32,7 +32,7 @@ export async function log(member) {
   const text = live(load, (all) => make('pre', { tabindex: 0 }, all.filter((line) => !troubles.checked || !CALM.test(line)).join('\n')));
   const said = make('p', { role: 'status', class: 'soft' });
   const detail = async () => {
-    said.textContent = await get(own, { limit: 1, detail: true }).then(() => t`Debug logging is enabled for 10 minutes.`, (problem) => problem.message);
+    said.textContent = await get(own, { limit: 1, debug: true }).then(() => t`Debug logging is enabled for 10 minutes.`, (problem) => problem.message);
   };
   open(t`Logs for ${member.name}`,
     make('div', { class: 'row' }, make('button', { type: 'button', class: 'quiet', onclick: detail }, t`Enable debug logging`),

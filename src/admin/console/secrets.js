@@ -10,8 +10,8 @@ export async function secrets(group) {
   open(t`Secrets`, table(t`Secrets`, [
     [t`Name`, (secret) => secret.name],
     [t`Updated by`, (secret) => secret.author],
-    [t`Last updated`, (secret) => ago(secret.set_s * 1000)],
-    [t`Site key`, (secret) => make('code', {}, secret.sealed_for)],
+    [t`Last updated`, (secret) => ago(secret.update_time)],
+    [t`Site key`, (secret) => make('code', {}, secret.site_key_fingerprint)],
   ], all, t`No secrets yet.`),
   make('p', {}, t`To add or update a secret, run this command. It encrypts the value locally, so only this site’s agents can read it.`),
   lines(`warren secrets set NAME --group ${id}`), close(t`Done`));

@@ -1,7 +1,7 @@
 // Who is connected to what, and how the member was chosen.
 
 import { path, remove } from './api.js';
-import { action, ago, bytes, make, pager, setTitle, table } from './dom.js';
+import { action, ago, bytes, make, milliseconds, pager, setTitle, table } from './dom.js';
 import { live } from './live.js';
 import { codeLabel, outcomeBadge, outcomeLabel, sessionRows } from './tables.js';
 import { t, translated } from './words.js';
@@ -40,8 +40,8 @@ export function show(id) {
 function list() {
   const failed = make('input', { type: 'checkbox', id: 'failed' });
   const pages = pager(() => sessions.refresh());
-  const load = (read) => read('sessions', { all: true, limit: PAGE, failed: failed.checked, brief: true, after: pages.after() });
-  const sessions = live(load, (page) => [...all(page), pages.buttons(page.next)].filter(Boolean));
+  const load = (read) => read('sessions', { include_closed: true, page_size: PAGE, failed: failed.checked, omit_attempts: true, page_token: pages.after() });
+  const sessions = live(load, (page) => [...all(page), pages.buttons(page.next_page_token)].filter(Boolean));
   sessions.className = 'parts';
   failed.addEventListener('change', pages.first);
   return [
@@ -50,52 +50,48 @@ function list() {
   ];
 }
 
-function all({ sessions, total_open: open, missing }) {
-  const unheard = missing.map(({ gateway, why }) => make('p', { class: 'badge warn' }, t`Sessions from gateway ${gateway} are unavailable: ${why}`));
+function all({ sessions, total_open: open, unreachable }) {
+  const unheard = unreachable.map(({ gateway, message: why }) => make('p', { class: 'badge warn' }, t`Sessions from gateway ${gateway} are unavailable: ${why}`));
   return [make('p', { class: 'soft' }, open === 1 ? t`1 open session` : t`${open} open sessions`), ...unheard, sessionTable(sessions)];
 }
 
 // Numbers begin anew with the gateway. Traces do not.
-export const sessionTable = (sessions) => sessionRows(sessions, (session) => make('a', { href: `#/sessions/${path(session.trace)}` }, session.id));
+export const sessionTable = (sessions) => sessionRows(sessions, (session) => make('a', { href: `#/sessions/${path(session.trace_id)}` }, session.id));
 
 function one(id) {
-  const load = async (read) => {
-    const session = await read(path('sessions', id));
-    const { agents } = await read('agents', { group: session.group }).catch(() => ({ agents: [] }));
-    return { session, names: Object.fromEntries(agents.map((agent) => [agent.id, agent.name])) };
-  };
+  const load = (read) => read(path('sessions', id));
   const title = make('h1', {}, t`Session`);
-  const record = live(load, ({ session, names }) => {
+  const record = live(load, (session) => {
     title.textContent = t`Session ${session.id}`;
     setTitle(title.textContent);
-    return parts(id, session, names);
+    return parts(id, session);
   });
   record.className = 'parts';
   return [title, record];
 }
 
-function parts(id, session, names) {
-  const [caller, resource] = [session.caller_name || session.caller, `${session.group}/${session.resource}`];
+function parts(id, session) {
+  const [caller, resource] = [session.caller_name || session.caller_address, `${session.group}/${session.resource}`];
   return [
-    make('section', {}, make('div', { class: 'row' }, outcomeBadge(session.outcome), make('span', {}, session.detail), ago(session.opened_ms),
-      session.closed_ms ? '' : action(t`Terminate session`, () => remove(path('sessions', id)))),
-    make('p', {}, session.member_name ? t`From ${caller} to ${resource} via ${session.member_name}.` : t`From ${caller} to ${resource}.`,
-      ' ', t`${bytes(session.bytes_up)} sent, ${bytes(session.bytes_down)} received.`)),
-    ...session.attempts.map((tried, number) => attempt(tried, number, names)),
+    make('section', {}, make('div', { class: 'row' }, outcomeBadge(session.outcome), make('span', {}, session.message), ago(session.start_time),
+      session.end_time ? '' : action(t`Terminate session`, () => remove(path('sessions', id)))),
+    make('p', {}, session.agent_name ? t`From ${caller} to ${resource} via ${session.agent_name}.` : t`From ${caller} to ${resource}.`,
+      ' ', t`${bytes(session.bytes_to_target)} sent, ${bytes(session.bytes_to_caller)} received.`)),
+    ...session.attempts.map((tried, number) => attempt(tried, number)),
   ];
 }
 
-function decision({ chosen, rule }, candidate) {
-  if (candidate.member === chosen) return t`Selected: ${translated(codeLabel(RULES, rule))}`;
-  return candidate.excluded ? t`Skipped: ${translated(codeLabel(EXCLUSIONS, candidate.excluded))}` : t`Eligible`;
+function decision({ agent_id: chosen, rule }, candidate) {
+  if (candidate.agent_id === chosen) return t`Selected: ${translated(codeLabel(RULES, rule))}`;
+  return candidate.exclusion_reason ? t`Skipped: ${translated(codeLabel(EXCLUSIONS, candidate.exclusion_reason))}` : t`Eligible`;
 }
 
-function attempt(tried, number, names) {
-  const name = (member) => make(member === tried.chosen ? 'strong' : 'span', {}, names[member] ?? member);
+function attempt(tried, number) {
+  const name = (candidate) => make(candidate.agent_id === tried.agent_id ? 'strong' : 'span', {}, candidate.agent_name || candidate.agent_id);
   return make('section', {},
-    make('h2', {}, t`Attempt ${number + 1}: ${translated(outcomeLabel(tried.result))} (${(tried.took_us / 1000).toFixed(1)} ms)`),
+    make('h2', {}, t`Attempt ${number + 1}: ${translated(outcomeLabel(tried.result))} (${milliseconds(tried.duration)})`),
     table(t`Attempt ${number + 1}`, [
-      [t`Agent`, (candidate) => name(candidate.member)],
+      [t`Agent`, (candidate) => name(candidate)],
       [t`Score (lower is better)`, (candidate) => candidate.score.toFixed(3), 'number'],
       [t`Sessions`, (candidate) => candidate.sessions, 'number'],
       [t`Routing decision`, (candidate) => decision(tried, candidate)],

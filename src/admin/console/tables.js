@@ -44,12 +44,12 @@ export function sessionRows(sessions, name) {
   return table(t`Sessions`, [
     [t`Session`, name],
     [t`Resource`, (session) => session.resource],
-    [t`Caller`, (session) => session.caller_name || session.caller],
-    [t`Agent`, (session) => session.member_name],
-    [t`Started`, (session) => ago(session.opened_ms)],
-    [t`Sent`, (session) => bytes(session.bytes_up), 'number'],
-    [t`Received`, (session) => bytes(session.bytes_down), 'number'],
-    [t`Status`, (session) => [outcomeBadge(session.outcome), make('div', { class: 'soft' }, session.detail)]],
+    [t`Caller`, (session) => session.caller_name || session.caller_address],
+    [t`Agent`, (session) => session.agent_name],
+    [t`Started`, (session) => ago(session.start_time)],
+    [t`Sent`, (session) => bytes(session.bytes_to_target), 'number'],
+    [t`Received`, (session) => bytes(session.bytes_to_caller), 'number'],
+    [t`Status`, (session) => [outcomeBadge(session.outcome), make('div', { class: 'soft' }, session.message)]],
   ], sessions, t`No sessions to show.`);
 }
 

@@ -4,8 +4,8 @@ use warren_identity::{PrivateKey, TokenClaims, TokenKey, leaf::Validity};
 use warren_store::AuditFilter;
 use warren_traffic::requester::REASON;
 use warren_wire::v1::{
-    ApproveAgentRequest, CreateGroupRequest, CreateTokenRequest, ListAgentsRequest, RevokeAgentRequest,
-    RotateTokensRequest, ShowAgentRequest,
+    ApproveAgentRequest, CreateGroupRequest, CreateTokenRequest, GetAgentRequest, ListAgentsRequest,
+    RevokeAgentRequest, RotateTokensRequest,
 };
 
 use super::*;
@@ -168,8 +168,8 @@ async fn a_copied_identity_gets_no_other_certificate_and_people_see_it() {
     }
     let again = world.enrol_with(&token, "a", &own).await.unwrap_err();
     assert_eq!(reason(&again), (Code::PermissionDenied, "identity_cloned"), "the key is in other hands");
-    let asked = ShowAgentRequest { agent: agent.to_string() };
-    assert!(world.admin().agents().show(asked).await.unwrap().into_inner().copied_s > 0);
+    let asked = GetAgentRequest { agent: agent.to_string() };
+    assert!(world.admin().agents().get(asked).await.unwrap().into_inner().clone_detect_time.is_some());
     let audit = store.audit(&AuditFilter::newest(100)).await.unwrap();
     let count = |action: &str| audit.iter().filter(|entry| entry.action == action).count();
     assert_eq!((count("agents.clone-detected"), count("agents.renew")), (1, 1), "{audit:?}");
@@ -178,9 +178,9 @@ async fn a_copied_identity_gets_no_other_certificate_and_people_see_it() {
 #[tokio::test]
 async fn an_agent_gets_nothing_before_people_have_approved_it() {
     let world = world().await;
-    let asked = CreateTokenRequest { group: "site".into(), approve: true, ..Default::default() };
+    let asked = CreateTokenRequest { group: "site".into(), require_approval: true, ..Default::default() };
     let made = world.admin().tokens().create(asked).await.unwrap().into_inner();
-    assert!(made.info.unwrap().approve);
+    assert!(made.info.unwrap().require_approval);
     let (one, two) = (key(), key());
     for key in [&one, &one, &two] {
         let waits = world.enrol_with(&made.token, "a", key).await.unwrap_err();
@@ -191,11 +191,18 @@ async fn an_agent_gets_nothing_before_people_have_approved_it() {
         world.admin().agents().list(asked).await.unwrap().into_inner().agents
     };
     let waiting = list().await;
-    assert!(waiting.iter().all(|agent| agent.status == "Awaiting approval"), "{waiting:?}");
+    assert!(
+        waiting.iter().all(|agent| agent.status() == warren_wire::v1::AgentStatus::AwaitingApproval),
+        "{waiting:?}"
+    );
     let [first, second] = &waiting[..] else { panic!("{waiting:?}") };
     let approve =
         async |agent: &str| world.admin().agents().approve(ApproveAgentRequest { agent: agent.into() }).await;
-    assert!(approve("a").await.unwrap_err().message().contains("ambiguous"), "two have that name");
+    let ambiguous = approve("a").await.unwrap_err();
+    assert!(ambiguous.message().contains("ambiguous"), "two have that name");
+    for agent in [first, second] {
+        assert!(ambiguous.message().contains(&format!("{} (offline)", agent.id)), "{ambiguous}");
+    }
     approve(&first.id).await.unwrap();
     approve(&first.id).await.unwrap();
     let answers = [&one, &two].map(|key| world.enrol_with(&made.token, "a", key));
@@ -208,7 +215,8 @@ async fn an_agent_gets_nothing_before_people_have_approved_it() {
     let never_waited = world.enrol_with(&world.token("site", 0).await, "b", &key()).await.unwrap().agent_id;
     let refused = approve(&never_waited).await.unwrap_err();
     assert_eq!(reason(&refused), (Code::FailedPrecondition, "not_pending_approval"));
-    let mut states: Vec<_> = list().await.into_iter().map(|agent| agent.status).collect();
+    let mut states: Vec<_> =
+        list().await.into_iter().map(|agent| warren_wire::enums::ApiEnum::label(agent.status())).collect();
     states.sort();
     assert_eq!(states, ["Awaiting setup", "Awaiting setup", "Revoked"]);
     let audit = world.context.store.audit(&AuditFilter::newest(100)).await.unwrap();

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use warren_core::status::{GroupHealth, GroupJudged};
 use warren_store::GroupRecord;
-use warren_wire::v1::{Group, ListGroupsRequest, ListGroupsResponse};
+use warren_wire::time;
+use warren_wire::v1::{Group, GroupState, ListGroupsRequest, ListGroupsResponse};
 
 use crate::{
     Api,
@@ -12,7 +13,7 @@ use crate::{
     error::Problem,
     everywhere::Asked,
     page::{self, count},
-    status::Gathered,
+    status::{Gathered, group_state},
 };
 
 /// A list of more groups shows them as the gateway has judged them last.
@@ -51,9 +52,10 @@ impl Api {
         let mut list =
             ListGroupsResponse { groups: rows.iter().map(Row::shown).collect(), ..Default::default() };
         // Other gateways know other groups in trouble, so pages are cut here.
-        let whole = ListGroupsRequest { troubled: false, limit: 0, after: String::new(), ..asked.clone() };
+        let whole =
+            ListGroupsRequest { unhealthy: false, page_size: 0, page_token: String::new(), ..asked.clone() };
         self.complete(others, &whole, unseen, &mut list).await;
-        let is_troubled = |group: &Group| group.state != GroupHealth::Healthy.as_str();
+        let is_troubled = |group: &Group| group.state() != GroupState::Healthy;
         let key = |group: &Group| [&group.customer, "/", &group.name].concat();
         Ok(cut(list.groups, &asked, is_troubled, key, |group| group))
     }
@@ -96,10 +98,11 @@ impl Row {
             id: group.id.to_string(),
             name: group.name.to_string(),
             customer: group.customer.as_ref().map(|customer| customer.name.to_string()).unwrap_or_default(),
-            created_s: group.created_s,
-            state: judged.status.as_str().to_owned(),
+            create_time: time::from_seconds(group.created_s),
+            state: group_state(judged.status).into(),
             agents: *agents,
-            reason: judged.why.to_string(),
+            reason: judged.why.as_str().to_owned(),
+            message: judged.why.to_string(),
         }
     }
 }
@@ -113,9 +116,14 @@ fn cut<T>(
     shown: impl Fn(T) -> Group,
 ) -> ListGroupsResponse {
     let (total, troubled) = (count(&all), count(all.iter().filter(|group| is_troubled(group))));
-    if asked.troubled {
+    if asked.unhealthy {
         all.retain(is_troubled);
     }
-    let next = page::cut(&mut all, asked.limit, &asked.after, key);
-    ListGroupsResponse { groups: all.into_iter().map(shown).collect(), next, total, troubled }
+    let next = page::cut(&mut all, asked.page_size, &asked.page_token, key);
+    ListGroupsResponse {
+        groups: all.into_iter().map(shown).collect(),
+        next_page_token: next,
+        total_size: total,
+        unhealthy_size: troubled,
+    }
 }

@@ -2,9 +2,8 @@
 
 use serde_json::{Value, json};
 use warren_core::state::{TIER_MAX, WEIGHT_MAX};
-use warren_store::UserRole;
 
-use crate::{callers, drill, resources, tokens, users};
+use crate::{callers, resources};
 
 /// As `warren_core::id::Name` takes them.
 const NAME: &str = "^[a-z0-9][a-z0-9._-]{0,62}$";
@@ -25,26 +24,15 @@ pub(super) fn of(call: &str, field: &str) -> Value {
         ("Resources", "allowed_networks") => json!({ "items": { "type": "string", "format": "network" } }),
         ("Agents", "weight") => json!({ "minimum": 1, "maximum": WEIGHT_MAX }),
         ("Agents", "tier") => json!({ "maximum": TIER_MAX }),
-        ("Agents", "seconds") => json!({ "maximum": drill::SECONDS_MAX }),
         ("Callers", "allow") => json!({
             "minItems": 1,
             "maxItems": callers::RIGHTS_MAX,
             "items": { "type": "string", "format": "right" },
         }),
-        ("Callers", "expires_in_s") => json!({ "maximum": callers::LIFETIME_MAX.as_secs() }),
-        ("Tokens", "expires_in_s") => json!({ "maximum": tokens::LIFETIME_MAX.as_secs() }),
-        ("Users", "expires_in_s") => json!({ "maximum": users::LIFETIME_MAX.as_secs() }),
-        ("Users", "overlap_s") => json!({ "maximum": users::OVERLAP_MAX.as_secs() }),
-        ("Users", "role") => words(&UserRole::ALL.map(UserRole::as_str)),
         ("Sessions", "resource") => json!({ "pattern": NAME_OR_NONE }),
-        ("Sessions", "after") => json!({ "format": "cursor" }),
+        ("Sessions", "page_token") => json!({ "format": "cursor" }),
         ("Config", "document") => json!({ "format": "config" }),
-        ("Secrets", "sealed") => json!({ "format": "sealed" }),
+        ("Secrets", "sealed_value") => json!({ "format": "sealed" }),
         _ => json!({}),
     }
-}
-
-/// One of these. Generated clients take it as a text: enums would have a name for the empty one.
-fn words(known: &[&str]) -> Value {
-    json!({ "pattern": format!("^({})$", known.join("|")) })
 }

@@ -23,7 +23,7 @@ const PATTERNS: [(&str, Method); 5] = [
 const NEEDED: [(&str, &[&str]); 13] = [
     ("Customers/Create", &["name"]),
     ("Groups/Create", &["name"]),
-    ("Agents/SetIntent", &["intent"]),
+    ("Agents/SetAdminState", &["admin_state"]),
     ("Agents/SetWeight", &["weight"]),
     ("Agents/SetTier", &["tier"]),
     ("Resources/Create", &["name"]),
@@ -33,7 +33,7 @@ const NEEDED: [(&str, &[&str]); 13] = [
     ("Users/Create", &["name", "role"]),
     ("Callers/Create", &["name", "allow"]),
     ("Callers/Update", &["allow"]),
-    ("Secrets/Set", &["sealed"]),
+    ("Secrets/Set", &["sealed_value"]),
 ];
 
 /// One call, and the request that makes it.
@@ -121,7 +121,7 @@ mod tests {
         let paths: BTreeSet<_> = calls.iter().map(|call| (call.verb.as_str(), &call.path)).collect();
         assert_eq!(paths.len(), calls.len());
         assert!(calls.iter().all(|call| axum::routing::MethodFilter::try_from(call.verb.clone()).is_ok()));
-        let show = calls.iter().find(|call| call.name == "Resources/Show").unwrap();
+        let show = calls.iter().find(|call| call.name == "Resources/Get").unwrap();
         assert!(show.is_in_path("group") && show.is_in_path("name") && !show.is_in_path("resources"));
         for (name, needed) in NEEDED {
             let call = calls.iter().find(|call| call.name == name).unwrap();
@@ -130,6 +130,6 @@ mod tests {
         }
         let revoke = calls.iter().find(|call| call.name == "Agents/Revoke").unwrap();
         assert_eq!((revoke.takes_body, revoke.verb.as_str()), (false, "DELETE"));
-        assert!(revoke.about.starts_with("Cuts the agent's tunnels"));
+        assert!(revoke.about.starts_with("Revoke an agent"));
     }
 }

@@ -56,7 +56,7 @@ fn has_enum(kind: &MessageDescriptor) -> bool {
     })
 }
 
-/// The fields in a query such as `group=site&limit=5`.
+/// The fields in a query such as `group=site&page_size=5`.
 pub(super) fn query(kind: &MessageDescriptor, query: &str) -> Result<Map<String, Value>, Problem> {
     let mut named = BTreeMap::<_, Vec<_>>::new();
     for (name, text) in form_urlencoded::parse(query.as_bytes()) {
@@ -78,7 +78,7 @@ pub(super) fn parameter(kind: &MessageDescriptor, name: &str, texts: &[&str]) ->
     };
     let read = |text: &&str| {
         let value = match field.kind() {
-            Kind::String | Kind::Enum(_) => Some(Value::from(*text)),
+            Kind::String | Kind::Enum(_) | Kind::Message(_) => Some(Value::from(*text)),
             Kind::Bool => text.parse().ok().map(Value::Bool),
             _ => text.parse().ok().map(Value::Number),
         };
@@ -105,28 +105,18 @@ fn rename(value: &mut Value, kind: &MessageDescriptor, name: fn(&EnumDescriptor,
     }
 }
 
-/// `INTENT_DRAINING` as `draining`.
+/// `ADMIN_STATE_DRAINING` as `draining`.
 pub(super) fn short(kind: &EnumDescriptor, word: &str) -> String {
-    let word = word.to_lowercase();
-    word.strip_prefix(&prefix(kind).to_lowercase()).unwrap_or(&word).to_owned()
+    warren_wire::enums::json_name(kind.name(), word)
 }
 
 fn long(kind: &EnumDescriptor, word: &str) -> String {
     if kind.get_value_by_name(word).is_some() {
         return word.to_owned();
     }
-    prefix(kind) + &word.to_uppercase()
-}
-
-fn prefix(kind: &EnumDescriptor) -> String {
-    let mut prefix = String::new();
-    for letter in kind.name().chars() {
-        if letter.is_ascii_uppercase() && !prefix.is_empty() {
-            prefix.push('_');
-        }
-        prefix.push(letter.to_ascii_uppercase());
-    }
-    prefix + "_"
+    kind.values()
+        .find(|value| short(kind, value.name()) == word)
+        .map_or_else(|| word.to_owned(), |value| value.name().to_owned())
 }
 
 #[cfg(test)]
@@ -149,19 +139,19 @@ mod tests {
 
     #[test]
     fn fields_read_back_by_their_own_names() {
-        let kind = input("Agents/SetIntent");
-        let said = json!({ "agent": "a1", "intent": "draining", "force": true });
+        let kind = input("Agents/SetAdminState");
+        let said = json!({ "agent": "a1", "admin_state": "draining", "force": true });
         let message = read(&kind, fields(said.clone())).unwrap();
-        assert_eq!(message.get_field_by_name("intent").unwrap().as_enum_number(), Some(2));
+        assert_eq!(message.get_field_by_name("admin_state").unwrap().as_enum_number(), Some(2));
         assert_eq!(written(&message), said);
-        let long = read(&kind, fields(json!({ "intent": "INTENT_DRAINING" }))).unwrap();
-        assert_eq!(written(&long), json!({ "agent": "", "intent": "draining", "force": false }));
+        let long = read(&kind, fields(json!({ "admin_state": "ADMIN_STATE_DRAINING" }))).unwrap();
+        assert_eq!(written(&long), json!({ "agent": "", "admin_state": "draining", "force": false }));
         for wrong in [
             json!({ "agnet": "a1" }),
-            json!({ "intent": "resting" }),
+            json!({ "admin_state": "resting" }),
             json!({ "force": 7 }),
             json!({ "force": null }),
-            json!({ "intent": u64::MAX }),
+            json!({ "admin_state": u64::MAX }),
         ] {
             let error = read(&kind, fields(wrong)).unwrap_err();
             assert_eq!(error.reason, "invalid", "{error}");
@@ -172,10 +162,10 @@ mod tests {
     fn a_query_has_the_types_of_its_fields() {
         let kind = input("Sessions/List");
         let read = |text| query(&kind, text).map(Value::Object).map_err(|error| error.message);
-        let expected = json!({ "group": "a/b c", "limit": 5, "failed": true });
-        assert_eq!(read("group=a%2Fb+c&limit=5&failed=true"), Ok(expected));
+        let expected = json!({ "group": "a/b c", "page_size": 5, "failed": true });
+        assert_eq!(read("group=a%2Fb+c&page_size=5&failed=true"), Ok(expected));
         assert_eq!(read(""), Ok(json!({})));
-        for wrong in ["limit=many", "failed=1", "limit=1&limit=2", "colour=red"] {
+        for wrong in ["page_size=many", "failed=1", "page_size=1&page_size=2", "colour=red"] {
             assert!(read(wrong).is_err(), "{wrong}");
         }
         let error = query(&input("Notifications/List"), "a=1").unwrap_err();

@@ -127,7 +127,7 @@ impl Answer {
         let is_refused = StatusCode::from_u16(self.status).is_ok_and(|status| status.is_client_error())
             || said["reason"] == "no_quorum"
             || said["reason"] == NO_MEMBER;
-        !(is_refused && said["unsure"] == false)
+        !(is_refused && said["maybe_applied"] == false)
     }
 
     fn response(self) -> Result<Response, Problem> {

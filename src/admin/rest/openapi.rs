@@ -118,7 +118,7 @@ fn stream() -> Value {
             "name": events::WATCH,
             "in": "query",
             "required": true,
-            "description": "Path and query of a call without /v1/, such as groups?troubled=true.",
+            "description": "Path and query of a call without /v1/, such as groups?unhealthy=true.",
             "schema": { "type": "array", "items": { "type": "string" }, "minItems": 1, "maxItems": events::WATCHES_MAX },
         }],
         "responses": {
@@ -207,9 +207,10 @@ fn schema(field: &FieldDescriptor) -> Value {
             let words: Vec<_> = kind.values().map(|value| short(&kind, value.name())).collect();
             json!({ "type": "string", "enum": words })
         }
-        Kind::Message(kind) if kind.full_name() == "google.protobuf.Duration" => {
-            json!({ "type": "string", "pattern": "^[0-9]+(\\.[0-9]{1,9})?s$" })
+        Kind::Message(kind) if kind.full_name() == "google.protobuf.Timestamp" => {
+            json!({ "type": "string", "format": "date-time" })
         }
+        Kind::Message(kind) if kind.full_name() == "google.protobuf.Duration" => json!({ "type": "string" }),
         Kind::Message(kind) => reference(called(&kind)),
         _ => json!({ "type": "integer", "format": "int64", "minimum": 0, "maximum": NUMBER_MAX }),
     };
@@ -236,9 +237,9 @@ fn problem() -> Value {
             "status": { "type": "integer" },
             "detail": { "type": "string", "description": "For people." },
             "reason": { "type": "string", "description": "A stable word, such as no_quorum, stale or unknown_group." },
-            "unsure": { "type": "boolean", "description": "What was asked for may still be done." },
+            "maybe_applied": { "type": "boolean", "description": "What was asked for may still be done." },
         },
-        "required": ["title", "status", "detail", "reason", "unsure"],
+        "required": ["title", "status", "detail", "reason", "maybe_applied"],
     })
 }
 

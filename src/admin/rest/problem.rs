@@ -12,7 +12,7 @@ use serde_json::json;
 use tonic::{Code, Status};
 use warren_traffic::requester::REASON;
 
-use crate::error::UNSURE;
+use crate::error::{FIELD, UNSURE};
 
 const PROBLEM: HeaderValue = HeaderValue::from_static("application/problem+json");
 
@@ -39,13 +39,16 @@ pub(super) fn respond(status: Status, is_conditional: bool) -> Response {
         Code::DeadlineExceeded | Code::Cancelled => StatusCode::GATEWAY_TIMEOUT,
         _ => StatusCode::INTERNAL_SERVER_ERROR,
     };
-    let body = json!({
+    let mut body = json!({
         "title": code.canonical_reason(),
         "status": code.as_u16(),
         "detail": status.message(),
         "reason": reason,
-        "unsure": status.metadata().contains_key(UNSURE),
+        "maybe_applied": status.metadata().contains_key(UNSURE),
     });
+    if let Some(field) = status.metadata().get(FIELD).and_then(|field| field.to_str().ok()) {
+        body["field"] = field.into();
+    }
     let mut response = (code, Json(body)).into_response();
     response.headers_mut().insert(CONTENT_TYPE, PROBLEM);
     if code == StatusCode::UNAUTHORIZED {

@@ -4,7 +4,8 @@ use std::{cmp::Reverse, iter, mem};
 
 use tonic::Code;
 use warren_core::id::GatewayId;
-use warren_wire::v1::{ListSessionsResponse, Session, Unheard};
+use warren_wire::time;
+use warren_wire::v1::{ListSessionsResponse, Session, UnreachableGateway};
 
 use super::convert::named;
 use crate::{
@@ -23,8 +24,8 @@ pub(super) fn join(
     list.total_open = list.total_open.saturating_add(theirs.total_open);
     let mut ours = mem::take(&mut list.sessions).into_iter().peekable();
     let mut theirs = theirs.sessions.into_iter().map(|session| named(session, gateway)).peekable();
-    let key = |session: &Session| match session.closed_ms {
-        0 => (false, Reverse(session.opened_ms)),
+    let key = |session: &Session| match time::to_millis(session.end_time) {
+        0 => (false, Reverse(time::to_millis(session.start_time))),
         closed => (true, Reverse(closed)),
     };
     // Not sorted anew: the next page relies on each gateway's own order.
@@ -36,12 +37,12 @@ pub(super) fn join(
 
 /// A gateway of an earlier release fills each page with the same sessions.
 pub(super) fn knows_no_pages(theirs: &ListSessionsResponse, limit: usize) -> bool {
-    theirs.sessions.len() >= limit && theirs.next.is_empty()
+    theirs.sessions.len() >= limit && theirs.next_page_token.is_empty()
 }
 
 /// Returns the more useful of two records of one trace: one that was tried on a member, then the newer.
 pub(super) fn better(one: Option<Session>, other: Session) -> Session {
-    let tells = |session: &Session| (!session.attempts.is_empty(), session.opened_ms);
+    let tells = |session: &Session| (!session.attempts.is_empty(), time::to_millis(session.start_time));
     match one {
         Some(one) if tells(&one) >= tells(&other) => one,
         _ => other,
@@ -64,8 +65,11 @@ pub(super) fn not_found(id: &str, missing: &Missing) -> Problem {
 }
 
 /// For people who read a list.
-pub(super) fn told(missing: Missing) -> Vec<Unheard> {
-    let told = |(gateway, Untold { why, .. }): (GatewayId, _)| Unheard { gateway: gateway.to_string(), why };
+pub(super) fn told(missing: Missing) -> Vec<UnreachableGateway> {
+    let told = |(gateway, Untold { why, .. }): (GatewayId, _)| UnreachableGateway {
+        gateway: gateway.to_string(),
+        message: why,
+    };
     missing.into_iter().map(told).collect()
 }
 
@@ -74,7 +78,12 @@ mod tests {
     use super::*;
 
     fn session(id: &str, opened_ms: u64, closed_ms: u64) -> Session {
-        Session { id: id.into(), opened_ms, closed_ms, ..Session::default() }
+        Session {
+            id: id.into(),
+            start_time: time::from_millis(opened_ms),
+            end_time: time::from_millis(closed_ms),
+            ..Session::default()
+        }
     }
 
     fn list(sessions: Vec<Session>, total_open: u64) -> ListSessionsResponse {

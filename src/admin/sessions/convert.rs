@@ -1,16 +1,14 @@
 //! Converts session records for the API.
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, SystemTime},
-};
+use std::{collections::BTreeMap, time::SystemTime};
 
 use warren_core::{
     balance::CandidateRecord,
-    id::{GatewayId, GroupId, Name},
+    id::{AgentId, GatewayId, GroupId, Name},
     trace::TraceId,
 };
 use warren_traffic::sessions::{self, SessionRecord};
+use warren_wire::time;
 use warren_wire::v1::{Attempt, Candidate, Session};
 
 use crate::api::Live;
@@ -18,25 +16,37 @@ use crate::api::Live;
 impl Live {
     pub(crate) fn shown(&self, record: SessionRecord, groups: &BTreeMap<GroupId, Name>) -> Session {
         let group = groups.get(&record.group);
+        // Sessions without attempts are common in long lists, and need no agent names.
+        let names = if record.attempts.is_empty() { BTreeMap::new() } else { self.agent_names(record.group) };
         let session = Session {
             group: group.map_or_else(|| record.group.to_string(), ToString::to_string),
             resource: record.resource.to_string(),
-            caller: record.caller.to_string(),
+            caller_address: record.caller.to_string(),
             caller_name: record.caller_name.map(|name| name.to_string()).unwrap_or_default(),
-            member: record.member.map(|member| member.to_string()).unwrap_or_default(),
-            member_name: record.member_name,
-            opened_ms: ms(record.opened),
-            closed_ms: record.closed.map(ms).unwrap_or_default(),
-            bytes_up: record.bytes_up,
-            bytes_down: record.bytes_down,
+            agent_id: record.member.map(|member| member.to_string()).unwrap_or_default(),
+            agent_name: record.member_name,
+            start_time: timestamp(record.opened),
+            end_time: record.closed.and_then(timestamp),
+            bytes_to_target: record.bytes_up,
+            bytes_to_caller: record.bytes_down,
             outcome: record.outcome.as_str().to_owned(),
-            detail: record.detail,
-            attempts: record.attempts.into_iter().map(attempt).collect(),
-            trace: TraceId(record.trace).to_string(),
+            message: record.detail,
+            attempts: record.attempts.into_iter().map(|tried| attempt(tried, &names)).collect(),
+            trace_id: TraceId(record.trace).to_string(),
             gateway: self.gateway.to_string(),
             id: record.id.to_string(),
         };
         if self.neighbours.is_alone() { session } else { named(session, self.gateway) }
+    }
+
+    /// Names of the group's agents: those in its replicated state, and those that are enrolled.
+    fn agent_names(&self, group: GroupId) -> BTreeMap<AgentId, String> {
+        let view = self.registry.group(group).and_then(|observed| observed.view.clone());
+        let members =
+            view.iter().flat_map(|view| &view.members).map(|(id, member)| (*id, member.name.clone()));
+        members
+            .chain(self.registry.names(group).into_iter().map(|(id, name)| (id, name.to_string())))
+            .collect()
     }
 }
 
@@ -50,31 +60,32 @@ pub(super) fn named(mut session: Session, gateway: GatewayId) -> Session {
     session
 }
 
-fn attempt(attempt: sessions::Attempt) -> Attempt {
+fn attempt(attempt: sessions::Attempt, names: &BTreeMap<AgentId, String>) -> Attempt {
+    let mut candidates: Vec<_> =
+        attempt.candidates.into_iter().map(|record| candidate(record, names)).collect();
+    candidates.sort_by(|one, other| one.agent_name.cmp(&other.agent_name));
     Attempt {
-        candidates: attempt.candidates.into_iter().map(candidate).collect(),
-        chosen: attempt.chosen.to_string(),
+        agent_id: attempt.chosen.to_string(),
+        agent_name: names.get(&attempt.chosen).cloned().unwrap_or_default(),
         rule: attempt.rule.as_str().to_owned(),
         result: attempt.result.to_owned(),
-        took_us: us(attempt.took),
-        after_us: us(attempt.after),
+        start_offset: Some(time::duration(attempt.after)),
+        duration: Some(time::duration(attempt.took)),
+        candidates,
     }
 }
 
-fn ms(time: SystemTime) -> u64 {
-    let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+fn timestamp(at: SystemTime) -> Option<time::Timestamp> {
+    let since = at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    time::from_millis(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
-fn us(time: Duration) -> u64 {
-    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
-}
-
-fn candidate(candidate: CandidateRecord) -> Candidate {
+fn candidate(candidate: CandidateRecord, names: &BTreeMap<AgentId, String>) -> Candidate {
     Candidate {
-        member: candidate.member.to_string(),
+        agent_id: candidate.member.to_string(),
+        agent_name: names.get(&candidate.member).cloned().unwrap_or_default(),
         score: candidate.score,
         sessions: candidate.sessions,
-        excluded: candidate.excluded.map(|why| why.as_str().to_owned()).unwrap_or_default(),
+        exclusion_reason: candidate.excluded.map(|why| why.as_str().to_owned()).unwrap_or_default(),
     }
 }

@@ -4,10 +4,11 @@ use std::{collections::BTreeMap, fmt, str::FromStr};
 
 use warren_core::id::GatewayId;
 use warren_traffic::sessions::Mark;
+use warren_wire::time;
 use warren_wire::v1::Session;
 
 use super::id::SessionId;
-use crate::error::Problem;
+use crate::{error::Problem, validate};
 
 /// As a text `GATEWAY.NUMBER.CLOSED_MS`, joined by `_`.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -39,7 +40,7 @@ impl Cursor {
 
 fn mark(session: &Session) -> Option<Mark> {
     let Ok(SessionId::Number { number, .. }) = session.id.parse() else { return None };
-    Some(Mark { id: number, closed_ms: session.closed_ms })
+    Some(Mark { id: number, closed_ms: time::to_millis(session.end_time) })
 }
 
 impl FromStr for Cursor {
@@ -52,7 +53,7 @@ impl FromStr for Cursor {
             Some((gateway.parse().ok()?, Mark { id: id.parse().ok()?, closed_ms: closed_ms.parse().ok()? }))
         };
         let marks: Option<_> = text.split_terminator('_').map(read).collect();
-        marks.map(Self).ok_or_else(|| Problem::invalid("`after` takes the `next` of the page before"))
+        marks.map(Self).ok_or_else(validate::invalid_page_token)
     }
 }
 

@@ -35,7 +35,10 @@ async fn an_entry_tells_from_where_by_whom_and_what_was_before() {
     let token = admin.tokens().create(asked).await.unwrap().into_inner().info.unwrap().id;
 
     let told = entries(&admin, newest(5)).await;
-    assert!(told.iter().all(|entry| entry.address == "192.0.2.1:4711" && entry.who_id.starts_with("usr-")));
+    assert!(
+        told.iter()
+            .all(|entry| entry.actor_address == "192.0.2.1:4711" && entry.actor_id.starts_with("usr-"))
+    );
     assert!(told[0].changes[0].starts_with(&format!("+ token {token}, 1 uses, ends 20")), "{:?}", told[0]);
     let changes: Vec<_> = told[1..].iter().map(|entry| (&*entry.action, entry.changes.join("; "))).collect();
     let db = "resource db {type: tcp, target: db";
@@ -53,8 +56,10 @@ async fn an_entry_tells_from_where_by_whom_and_what_was_before() {
 
     let enrolled = ListAuditRequest { action: "agents.enroll".into(), ..newest(1) };
     let enrolled = entries(&admin, enrolled).await.remove(0);
-    assert!(enrolled.who_id.starts_with("tok-") && enrolled.who == format!("token {}", enrolled.who_id));
-    assert_eq!(enrolled.address, "192.0.2.1:4711");
+    assert!(
+        enrolled.actor_id.starts_with("tok-") && enrolled.actor == format!("token {}", enrolled.actor_id)
+    );
+    assert_eq!(enrolled.actor_address, "192.0.2.1:4711");
     assert_eq!(enrolled.subject, format!("{} first", site.agent));
     let of_group = ListAuditRequest { group: site.group.to_string(), ..newest(100) };
     assert!(entries(&admin, of_group).await.contains(&enrolled), "it is the affair of its group");
@@ -103,7 +108,7 @@ async fn a_customer_reads_what_was_done_to_it_and_not_from_where_others_did_it()
     }
     let asked = CreateUserRequest {
         name: "ann".into(),
-        role: "admin".into(),
+        role: warren_wire::v1::UserRole::Admin.into(),
         customer: "acme".into(),
         ..Default::default()
     };
@@ -111,7 +116,7 @@ async fn a_customer_reads_what_was_done_to_it_and_not_from_where_others_did_it()
     add_group(&ann, "own", "").await;
     let told = entries(&ann, newest(10)).await;
     let told: Vec<_> =
-        told.iter().map(|entry| (&*entry.who, &*entry.subject, entry.address.is_empty())).collect();
+        told.iter().map(|entry| (&*entry.actor, &*entry.subject, entry.actor_address.is_empty())).collect();
     let expected = [("acme/ann", "own", false), ("admin", "acme/ann admin", true), ("admin", "site", true)];
     assert_eq!(told, expected);
 }

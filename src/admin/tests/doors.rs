@@ -34,7 +34,7 @@ impl By {
         } else {
             ask(world, token, &format!("{} {path}", call.verb), body).await.2
         };
-        let reason = said["reason"].as_str().filter(|_| said["unsure"].is_boolean());
+        let reason = said["reason"].as_str().filter(|_| said["maybe_applied"].is_boolean());
         Answer { reason: reason.unwrap_or_default().to_owned(), told: said.to_string() }
     }
 }

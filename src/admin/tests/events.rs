@@ -46,7 +46,7 @@ async fn a_stream_tells_what_changes_until_its_token_ends() {
     let first = [events.next().await, events.next().await];
     assert!(
         first.contains(
-            &json!({ "watch": "callers", "status": 200, "body": { "callers": [], "next": "", "total": 0 } })
+            &json!({ "watch": "callers", "status": 200, "body": { "callers": [], "next_page_token": "", "total_size": 0 } })
         ),
         "{first:?}"
     );
@@ -79,7 +79,7 @@ async fn only_users_watch_and_only_calls_that_read() {
         );
     }
     for (call, status) in
-        [("events?watch=groups", 404), ("../console/", 404), ("session", 405), ("groups?a=1", 400)]
+        [("events?watch=groups", 404), ("../console/", 404), ("auth/session", 405), ("groups?a=1", 400)]
     {
         let mut events = Events::open(&world, world.admin_token(), &[call]).await;
         assert_eq!(events.next().await["status"], status, "{call}");

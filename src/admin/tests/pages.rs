@@ -22,11 +22,11 @@ async fn pages_agree(world: &World, call: &str, count: usize) {
     for limit in [count.div_ceil(12), count.div_ceil(4), count.div_ceil(2), count] {
         let (mut entries, mut after) = (Vec::new(), String::new());
         loop {
-            let page = get(world, &format!("{call}&limit={limit}&after={after}")).await;
-            assert_eq!(page["total"], whole["total"]);
+            let page = get(world, &format!("{call}&page_size={limit}&page_token={after}")).await;
+            assert_eq!(page["total_size"], whole["total_size"]);
             assert!(page[list].as_array().unwrap().len() <= limit);
             entries.extend_from_slice(page[list].as_array().unwrap());
-            after = page["next"].as_str().unwrap().to_owned();
+            after = page["next_page_token"].as_str().unwrap().to_owned();
             if after.is_empty() || entries.len() > count {
                 break;
             }
@@ -52,7 +52,7 @@ async fn agents_of_groups_whose_names_begin_alike() {
     }
     for (call, count) in [("agents?", 7), ("agents?search=x", 4), ("agents?group=a", 3)] {
         pages_agree(&world, call, count).await;
-        assert_eq!(get(&world, call).await["total"], count);
+        assert_eq!(get(&world, call).await["total_size"], count);
     }
 }
 
@@ -66,7 +66,7 @@ async fn many_groups_show_a_new_agent_at_once() {
     pages_agree(&world.beside().await, "groups?", 101).await;
     let before = get(&world, "groups/site-0").await;
     world.enrol("site-0", "first").await;
-    let listed = get(&world, "groups?limit=1").await["groups"][0].take();
+    let listed = get(&world, "groups?page_size=1").await["groups"][0].take();
     assert_ne!(listed, before);
     assert_eq!(listed, get(&world, "groups/site-0").await);
 }
@@ -87,15 +87,19 @@ async fn sessions_of_two_gateways() {
         begin(world).end(Outcome::NotOpened(Failure::NoMember), String::new());
     }
     for (call, count) in
-        [("sessions?all=true", 12), ("sessions?caller=127.0.0.1", 4), ("sessions?failed=true", 4)]
+        [("sessions?include_closed=true", 12), ("sessions?caller=127.0.0.1", 4), ("sessions?failed=true", 4)]
     {
         pages_agree(&here, call, count).await;
     }
     open.extend((0..1_000).map(|_| begin(&there)));
-    let first = get(&here, "sessions?limit=5000").await;
-    let second = get(&here, &format!("sessions?limit=5000&after={}", first["next"].as_str().unwrap())).await;
+    let first = get(&here, "sessions?page_size=5000").await;
+    let second = get(
+        &here,
+        &format!("sessions?page_size=5000&page_token={}", first["next_page_token"].as_str().unwrap()),
+    )
+    .await;
     assert_eq!([first, second].map(|page| page["sessions"].as_array().unwrap().len()), [1_000, 4]);
-    assert_eq!(ask(&here, here.admin_token(), "GET /v1/sessions?after=7", Value::Null).await.0, 400);
+    assert_eq!(ask(&here, here.admin_token(), "GET /v1/sessions?page_token=7", Value::Null).await.0, 400);
 }
 
 #[tokio::test]

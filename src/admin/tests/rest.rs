@@ -128,11 +128,13 @@ async fn long_lists_come_in_parts() {
     let parts = async |list: &str, query: &str| {
         let (mut parts, mut after) = (Vec::new(), String::new());
         loop {
-            let part = ask(&format!("GET /v1/{list}?limit=2&after={after}{query}"), json!(null)).await;
+            let part =
+                ask(&format!("GET /v1/{list}?page_size=2&page_token={after}{query}"), json!(null)).await;
             let names =
                 part[list].as_array().unwrap().iter().map(|one| one["name"].as_str().unwrap().to_owned());
-            parts.push((names.collect::<Vec<_>>().join(" "), part["total"].as_u64().unwrap()));
-            after = form_urlencoded::byte_serialize(part["next"].as_str().unwrap().as_bytes()).collect();
+            parts.push((names.collect::<Vec<_>>().join(" "), part["total_size"].as_u64().unwrap()));
+            after = form_urlencoded::byte_serialize(part["next_page_token"].as_str().unwrap().as_bytes())
+                .collect();
             if after.is_empty() {
                 return parts;
             }
@@ -144,9 +146,9 @@ async fn long_lists_come_in_parts() {
     assert_eq!(parts("groups", "").await, told(&[("annex plant", 4), ("site yard", 4)]));
     assert_eq!(parts("groups", "&search=an").await, told(&[("annex plant", 2)]));
     // A group of one member is at risk.
-    let troubled = ask("GET /v1/groups?troubled=true&search=s", json!(null)).await;
+    let troubled = ask("GET /v1/groups?unhealthy=true&search=s", json!(null)).await;
     assert_eq!(
-        (&troubled["troubled"], &troubled["groups"][0]["reason"]),
+        (&troubled["unhealthy_size"], &troubled["groups"][0]["message"]),
         (&json!(1), &json!("only one agent, so there is no failover"))
     );
     assert_eq!(parts("resources", "").await, told(&[("db web", 3), ("web-2", 3)]));

@@ -8,7 +8,7 @@ use warren_traffic::{
     metrics::SessionMeters,
     sessions::{Entry, Wanted},
 };
-use warren_wire::v1::*;
+use warren_wire::v1::{self, *};
 
 use super::{
     doors::By,
@@ -54,7 +54,7 @@ impl Estate {
         admin.resources().create(asked).await.unwrap();
         let asked = CreateUserRequest {
             name: user.clone(),
-            role: "admin".into(),
+            role: v1::UserRole::Admin.into(),
             group: id.clone(),
             ..Default::default()
         };
@@ -70,8 +70,8 @@ impl Estate {
         let caller = admin.callers().create(asked).await.unwrap().into_inner().caller.unwrap();
         let asked = CreateTokenRequest { group: id.clone(), ..Default::default() };
         let token = admin.tokens().create(asked).await.unwrap().into_inner().info.unwrap().id;
-        let asked = ShowCustomerRequest { customer: customer.into() };
-        let owner = admin.customers().show(asked).await.unwrap().into_inner();
+        let asked = GetCustomerRequest { customer: customer.into() };
+        let owner = admin.customers().get(asked).await.unwrap().into_inner();
 
         let wanted = Wanted { group: site.group, resource: resource.parse().unwrap() };
         let meters = SessionMeters::of(group.into());
@@ -149,25 +149,26 @@ fn request(method: &str, names: &Names) -> Vec<u8> {
         // A name that is not in use.
         "Customers/Create" => CreateCustomerRequest { name: format!("{customer}-2") }.encode_to_vec(),
         "Customers/List" => ListCustomersRequest::default().encode_to_vec(),
-        "Customers/Show" => ShowCustomerRequest { customer }.encode_to_vec(),
+        "Customers/Get" => GetCustomerRequest { customer }.encode_to_vec(),
         "Customers/Delete" => DeleteCustomerRequest { customer }.encode_to_vec(),
         "Groups/Create" => {
             CreateGroupRequest { name: "second".into(), customer: or(customer, "-") }.encode_to_vec()
         }
         "Groups/List" => ListGroupsRequest { customer, ..Default::default() }.encode_to_vec(),
-        "Groups/Show" => ShowGroupRequest { group }.encode_to_vec(),
+        "Groups/Get" => GetGroupRequest { group }.encode_to_vec(),
         "Groups/Delete" => DeleteGroupRequest { group, force: true }.encode_to_vec(),
-        "Groups/Status" => GroupStatusRequest { group }.encode_to_vec(),
+        "Groups/GetStatus" => GetGroupStatusRequest { group }.encode_to_vec(),
         "Agents/List" => ListAgentsRequest { group, ..Default::default() }.encode_to_vec(),
-        "Agents/Show" => ShowAgentRequest { agent }.encode_to_vec(),
-        "Agents/SetIntent" => {
-            SetAgentIntentRequest { agent, intent: Intent::Draining.into(), force: true }.encode_to_vec()
+        "Agents/Get" => GetAgentRequest { agent }.encode_to_vec(),
+        "Agents/SetAdminState" => {
+            SetAgentAdminStateRequest { agent, admin_state: AdminState::Draining.into(), force: true }
+                .encode_to_vec()
         }
         "Agents/SetWeight" => SetAgentWeightRequest { agent, weight: 7 }.encode_to_vec(),
         "Agents/SetTier" => SetAgentTierRequest { agent, tier: 1 }.encode_to_vec(),
-        "Agents/Log" => AgentLogRequest { agent, ..Default::default() }.encode_to_vec(),
+        "Agents/GetLog" => GetAgentLogRequest { agent, ..Default::default() }.encode_to_vec(),
         // Its only member may not be taken out.
-        "Agents/Drill" => DrillAgentRequest { agent, seconds: 0, cut: false }.encode_to_vec(),
+        "Agents/Drill" => DrillAgentRequest { agent, duration: None, disconnect: false }.encode_to_vec(),
         "Agents/Approve" => ApproveAgentRequest { agent }.encode_to_vec(),
         "Agents/Revoke" => RevokeAgentRequest { agent, force: true }.encode_to_vec(),
         "Resources/Create" => {
@@ -176,7 +177,7 @@ fn request(method: &str, names: &Names) -> Vec<u8> {
                 .encode_to_vec()
         }
         "Resources/List" => ListResourcesRequest { group, ..Default::default() }.encode_to_vec(),
-        "Resources/Show" => ShowResourceRequest { group, name: resource }.encode_to_vec(),
+        "Resources/Get" => GetResourceRequest { group, name: resource }.encode_to_vec(),
         "Resources/Update" => {
             let description = Some("changed".into());
             UpdateResourceRequest { group, name: resource, description, ..Default::default() }.encode_to_vec()
@@ -192,19 +193,21 @@ fn request(method: &str, names: &Names) -> Vec<u8> {
         "Config/Get" => GetConfigRequest { group, revision: None }.encode_to_vec(),
         "Config/Set" => SetConfigRequest { group, document: "resources: {}".into(), expected_revision: None }
             .encode_to_vec(),
-        "Config/History" => ConfigHistoryRequest { group, limit: 0 }.encode_to_vec(),
+        "Config/GetHistory" => GetConfigHistoryRequest { group, limit: 0 }.encode_to_vec(),
         "Config/Rollback" => {
             RollbackConfigRequest { group, revision: 1, expected_revision: None }.encode_to_vec()
         }
-        "Sessions/List" => ListSessionsRequest { group, all: true, ..Default::default() }.encode_to_vec(),
-        "Sessions/Show" => ShowSessionRequest { id: session }.encode_to_vec(),
-        "Sessions/End" => EndSessionRequest { id: session }.encode_to_vec(),
+        "Sessions/List" => {
+            ListSessionsRequest { group, include_closed: true, ..Default::default() }.encode_to_vec()
+        }
+        "Sessions/Get" => GetSessionRequest { id: session }.encode_to_vec(),
+        "Sessions/Terminate" => TerminateSessionRequest { id: session }.encode_to_vec(),
         "Users/Create" => {
-            let (name, role) = ("eve".into(), "admin".into());
+            let (name, role) = ("eve".into(), v1::UserRole::Admin.into());
             CreateUserRequest { name, role, group: or(group, "-"), ..Default::default() }.encode_to_vec()
         }
         "Users/List" => ListUsersRequest::default().encode_to_vec(),
-        "Users/Show" => ShowUserRequest { user }.encode_to_vec(),
+        "Users/Get" => GetUserRequest { user }.encode_to_vec(),
         "Users/Renew" => RenewUserRequest { user, ..Default::default() }.encode_to_vec(),
         "Users/Delete" => DeleteUserRequest { user }.encode_to_vec(),
         "Users/SignOut" => SignOutRequest {}.encode_to_vec(),
@@ -213,14 +216,14 @@ fn request(method: &str, names: &Names) -> Vec<u8> {
             CreateCallerRequest { name: "eve".into(), allow, ..Default::default() }.encode_to_vec()
         }
         "Callers/List" => ListCallersRequest::default().encode_to_vec(),
-        "Callers/Show" => ShowCallerRequest { caller }.encode_to_vec(),
+        "Callers/Get" => GetCallerRequest { caller }.encode_to_vec(),
         "Callers/Update" => {
             UpdateCallerRequest { caller, allow: vec![format!("{group}/{resource}")] }.encode_to_vec()
         }
-        "Callers/Rotate" => RotateCallerRequest { caller, expires_in_s: None }.encode_to_vec(),
+        "Callers/Rotate" => RotateCallerRequest { caller, ttl: None }.encode_to_vec(),
         "Callers/Delete" => DeleteCallerRequest { caller }.encode_to_vec(),
         "Secrets/Set" => {
-            SetSecretRequest { group, name: "password".into(), sealed: "warren-secret-1.k.b".into() }
+            SetSecretRequest { group, name: "password".into(), sealed_value: "warren-secret-1.k.b".into() }
                 .encode_to_vec()
         }
         "Secrets/List" => ListSecretsRequest { group }.encode_to_vec(),
@@ -240,10 +243,12 @@ fn or(text: String, other: &str) -> String {
 async fn user(world: &World, role: UserRole, (customer, group): (&str, &str)) -> String {
     let asked = CreateUserRequest {
         name: role.to_string(),
-        role: role.to_string(),
+        role: v1::UserRole::from_str_name(&format!("USER_ROLE_{}", role.as_str().to_uppercase()))
+            .unwrap()
+            .into(),
         customer: customer.into(),
         group: group.into(),
-        expires_in_s: 0,
+        ttl: None,
     };
     world.admin().users().create(asked).await.unwrap().into_inner().token
 }

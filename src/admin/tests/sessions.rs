@@ -7,7 +7,7 @@ use warren_traffic::{
     testing,
 };
 use warren_tunnel::{CloseReason, Hello};
-use warren_wire::v1::{ListSessionsRequest, ShowSessionRequest};
+use warren_wire::v1::{GetSessionRequest, ListSessionsRequest};
 
 use super::{reason, world::World};
 
@@ -24,12 +24,17 @@ async fn sessions_of_all_gateways_are_told_by_each() {
     let (theirs, ours) = (begin(&there, 1), begin(&here, 2));
     begin(&there, 3).end(Outcome::Closed, String::new());
     let sessions = here.admin().sessions();
-    let list = |all, limit| ListSessionsRequest { group: "site".into(), all, limit, ..Default::default() };
+    let list = |include_closed, page_size| ListSessionsRequest {
+        group: "site".into(),
+        include_closed,
+        page_size,
+        ..Default::default()
+    };
     let listed = sessions.clone().list(list(true, 0)).await.unwrap().into_inner();
     let (near, far) = (here.context.gateway.to_string(), there.context.gateway.to_string());
     let gateways: Vec<_> = listed.sessions.iter().map(|session| &*session.gateway).collect();
     assert_eq!(gateways, [&near, &far, &far], "the newest first, the ended one last");
-    assert_eq!((listed.total_open, listed.missing.len()), (2, 0));
+    assert_eq!((listed.total_open, listed.unreachable.len()), (2, 0));
     assert_eq!(sessions.clone().list(list(false, 1)).await.unwrap().into_inner().sessions.len(), 1);
 
     // The store has a gateway whose tunnel has ended.
@@ -47,7 +52,7 @@ async fn sessions_of_all_gateways_are_told_by_each() {
     here.context.neighbours.up(silent.id, gone);
     here.context.store.beat(&silent).await.unwrap();
     let listed = sessions.clone().list(list(true, 0)).await.unwrap().into_inner();
-    let missing: Vec<_> = listed.missing.iter().map(|one| (&*one.gateway, &*one.why)).collect();
+    let missing: Vec<_> = listed.unreachable.iter().map(|one| (&*one.gateway, &*one.message)).collect();
     assert_eq!(
         (listed.sessions.len(), missing),
         (3, vec![(&*silent.id.to_string(), "there is no tunnel to it")])
@@ -55,10 +60,10 @@ async fn sessions_of_all_gateways_are_told_by_each() {
 
     let show = |id: String| {
         let mut sessions = sessions.clone();
-        async move { sessions.show(ShowSessionRequest { id }).await.map(tonic::Response::into_inner) }
+        async move { sessions.get(GetSessionRequest { id }).await.map(tonic::Response::into_inner) }
     };
     let id = format!("{}@{far}", theirs.id());
-    assert_eq!(show(id).await.unwrap().trace, "01".repeat(16), "by the id as listed");
+    assert_eq!(show(id).await.unwrap().trace_id, "01".repeat(16), "by the id as listed");
     assert_eq!(show("01".repeat(16)).await.unwrap().gateway, far, "by its trace");
     assert_eq!(show(ours.id().to_string()).await.unwrap().gateway, near, "of the one that is asked");
     let unknown = show(format!("99@{far}")).await.unwrap_err();
@@ -70,6 +75,6 @@ async fn sessions_of_all_gateways_are_told_by_each() {
     let nonsense = show(format!("1@{far}@")).await.unwrap_err();
     assert_eq!(reason(&nonsense), (Code::NotFound, "unknown_session"));
 
-    let alone = there.admin().sessions().show(ShowSessionRequest { id: theirs.id().to_string() }).await;
+    let alone = there.admin().sessions().get(GetSessionRequest { id: theirs.id().to_string() }).await;
     assert_eq!(alone.unwrap().into_inner().id, theirs.id().to_string(), "who is alone names no gateway");
 }

@@ -6,6 +6,7 @@ use warren_wire::v1::{
     CreateCustomerRequest, CreateGroupRequest, CreateUserRequest, DeleteUserRequest, ListAuditRequest,
     ListGroupsRequest, ListUsersRequest, RenewUserRequest,
 };
+use warren_wire::{time, v1};
 
 use super::{
     add_group, newest, reason,
@@ -23,8 +24,8 @@ async fn create(by: &Client, asked: CreateUserRequest) -> Result<String, (Code, 
 }
 
 fn asked(name: &str, customer: &str, group: &str) -> CreateUserRequest {
-    let (name, role) = (name.into(), "admin".into());
-    CreateUserRequest { name, role, customer: customer.into(), group: group.into(), expires_in_s: 0 }
+    let (name, role) = (name.into(), v1::UserRole::Admin.into());
+    CreateUserRequest { name, role, customer: customer.into(), group: group.into(), ttl: None }
 }
 
 #[tokio::test]
@@ -80,22 +81,24 @@ async fn an_admin_makes_and_ends_users_of_its_own_scope_only() {
 async fn a_token_ends_when_it_was_said_and_a_renewed_one_at_once_or_later() {
     let world = World::new().await;
     let admin = world.admin();
-    let token =
-        create(&admin, CreateUserRequest { expires_in_s: 3_600, ..asked("ann", "", "") }).await.unwrap();
+    let token = create(&admin, CreateUserRequest { ttl: Some(time::seconds(3_600)), ..asked("ann", "", "") })
+        .await
+        .unwrap();
     let groups = async |token: &str| {
         let listed = world.client(token).groups().list(ListGroupsRequest::default()).await;
         listed.map(drop).map_err(|status| (reason(&status).1.to_owned(), status.message().to_owned()))
     };
     groups(&token).await.unwrap();
     let renew = async |overlap_s| {
-        let asked = RenewUserRequest { user: "ann".into(), expires_in_s: None, overlap_s };
+        let asked =
+            RenewUserRequest { user: "ann".into(), ttl: None, overlap: Some(time::seconds(overlap_s)) };
         admin.users().renew(asked).await.unwrap().into_inner()
     };
     let second = renew(60).await;
     let shown = second.user.unwrap();
-    let left = |ends_s: u64| ends_s.saturating_sub(warren_store::clock::now_s());
-    assert!((3_500..=3_600).contains(&left(shown.expires_s)), "as long as the first: {shown:?}");
-    assert!((1..=60).contains(&left(shown.former_expires_s)), "{shown:?}");
+    let left = |expires| (time::to_millis(expires) / 1_000).saturating_sub(warren_store::clock::now_s());
+    assert!((3_500..=3_600).contains(&left(shown.expire_time)), "as long as the first: {shown:?}");
+    assert!((1..=60).contains(&left(shown.previous_token_expire_time)), "{shown:?}");
     for good in [&token, &second.token] {
         groups(good).await.unwrap();
     }
@@ -106,9 +109,9 @@ async fn a_token_ends_when_it_was_said_and_a_renewed_one_at_once_or_later() {
     assert_eq!(groups(&token).await.unwrap_err().0, "invalid_token");
     let failed = ListAuditRequest { failed: true, ..newest(9) };
     let failed = admin.audit().list(failed).await.unwrap().into_inner().entries;
-    let told: Vec<_> = failed.iter().map(|entry| [&*entry.who, &entry.action, &entry.outcome]).collect();
+    let told: Vec<_> = failed.iter().map(|entry| [&*entry.actor, &entry.action, &entry.outcome]).collect();
     assert_eq!(told, [["ann", "Groups/List", "token has ended"]], "whose the other token was is not known");
-    let long = RenewUserRequest { user: "ann".into(), expires_in_s: None, overlap_s: 31 * 86_400 };
+    let long = RenewUserRequest { user: "ann".into(), ttl: None, overlap: Some(time::seconds(31 * 86_400)) };
     assert_eq!(reason(&admin.users().renew(long).await.unwrap_err()), (Code::InvalidArgument, "invalid"));
 }
 
@@ -136,7 +139,7 @@ async fn a_person_who_signed_in_has_a_session_that_ends_and_no_other_token() {
     let refused = create(&inside, asked("eve", "", "")).await;
     assert_eq!(refused, Err((Code::PermissionDenied, "permission_denied".into())));
     let audit = world.admin().audit().list(newest(1)).await.unwrap().into_inner();
-    assert_eq!(audit.entries[0].who, "login.example:p1");
+    assert_eq!(audit.entries[0].actor, "login.example:p1");
     let late = ended.groups().list(ListGroupsRequest::default()).await.unwrap_err();
     assert_eq!(reason(&late), (Code::Unauthenticated, "token_expired"));
     let renew = RenewUserRequest { user: "login.example:p1".into(), ..Default::default() };

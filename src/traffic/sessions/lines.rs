@@ -91,15 +91,15 @@ impl Lines {
             Self::Off => {}
             Self::Log => info!(
                 session = line.id,
-                trace = %line.trace,
+                trace_id = %line.trace,
                 group = &*line.group,
                 resource = %line.resource,
-                caller = %line.caller,
+                caller_address = %line.caller,
                 caller_name = line.caller_name.as_deref(),
-                agent = line.member.map(tracing::field::display),
+                agent_id = line.member.map(tracing::field::display),
                 opened = %time(line.opened),
-                bytes_up = line.bytes_up,
-                bytes_down = line.bytes_down,
+                bytes_to_target = line.bytes_up,
+                bytes_to_caller = line.bytes_down,
                 outcome = line.outcome.as_str(),
                 "session ended"
             ),
@@ -123,34 +123,34 @@ impl Line {
             id: String,
             group: &'a str,
             resource: &'a Name,
-            caller: SocketAddr,
+            caller_address: SocketAddr,
             caller_name: Option<&'a str>,
-            agent: Option<AgentId>,
+            agent_id: Option<AgentId>,
             agent_name: &'a str,
             opened: Timestamp,
             closed: Timestamp,
-            bytes_up: u64,
-            bytes_down: u64,
+            bytes_to_target: u64,
+            bytes_to_caller: u64,
             outcome: &'a str,
-            detail: &'a str,
-            trace: String,
+            message: &'a str,
+            trace_id: String,
             gateway: GatewayId,
         }
         let fields = Fields {
             id: format!("{}@{gateway}", self.id),
             group: &self.group,
             resource: &self.resource,
-            caller: self.caller,
+            caller_address: self.caller,
             caller_name: self.caller_name.as_deref(),
-            agent: self.member,
+            agent_id: self.member,
             agent_name: &self.member_name,
             opened: time(self.opened),
             closed: time(self.closed),
-            bytes_up: self.bytes_up,
-            bytes_down: self.bytes_down,
+            bytes_to_target: self.bytes_up,
+            bytes_to_caller: self.bytes_down,
             outcome: self.outcome.as_str(),
-            detail: &self.detail,
-            trace: self.trace.to_string(),
+            message: &self.detail,
+            trace_id: self.trace.to_string(),
             gateway,
         };
         // This cannot fail: keys are strings, and memory takes all.
@@ -207,20 +207,20 @@ mod tests {
         assert_eq!((told.len(), &told[1]["resource"]), (2, &Value::from("web")));
         let line = &told[0];
         assert_eq!(line["id"], format!("1@{gateway}"));
-        assert_eq!(line["trace"], "07".repeat(16));
+        assert_eq!(line["trace_id"], "07".repeat(16));
         for (field, expected) in [
             ("group", "acme/site"),
             ("resource", "db"),
-            ("caller", "192.0.2.7:9"),
+            ("caller_address", "192.0.2.7:9"),
             ("outcome", "closed"),
-            ("detail", "a \"detail\"\nof two lines"),
+            ("message", "a \"detail\"\nof two lines"),
         ] {
             assert_eq!(line[field], expected);
         }
         assert!(
             line["opened"].as_str().unwrap().ends_with('Z')
-                && line["bytes_up"] == 0
-                && line["agent"].is_null()
+                && line["bytes_to_target"] == 0
+                && line["agent_id"].is_null()
         );
         assert_eq!(read(&path)[0]["resource"], "ssh");
     }

@@ -129,13 +129,13 @@ struct Revoked<'a> {
     id: &'a str,
     revoked: bool,
     /// Why the group's membership could not be changed yet.
-    membership_pending: Option<&'a str>,
+    removal_error: Option<&'a str>,
 }
 
 #[derive(Debug, Serialize)]
 struct Log<'a> {
     lines: &'a [String],
-    last: u64,
+    last_line: u64,
 }
 
 pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> {
@@ -144,24 +144,27 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
         Verb::List { group, all, search, part: Part { limit, after } } => {
             let group = group.unwrap_or_default();
             let not_revoked = format.is_for_people() && !all;
-            let request = v1::ListAgentsRequest { group, search, limit, after, not_revoked };
-            let mut found = answer(api.agents().list(request)).await?;
-            Part::tell_next(&found.next);
-            // Gateways of the release before send them all the same.
-            if not_revoked {
-                found.agents.retain(|agent| agent.status != "Revoked");
-            }
+            let request = v1::ListAgentsRequest {
+                group,
+                search,
+                page_size: limit,
+                page_token: after,
+                exclude_revoked: not_revoked,
+            };
+            let found = answer(api.agents().list(request)).await?;
+            Part::tell_next(&found.next_page_token);
+
             format.show(&found.agents.into_iter().map(Agent::from).collect::<List<_>>())
         }
         Verb::Show(which) => {
             let agent = which.find(&api).await?;
-            format.show(&Agent::from(answer(api.agents().show(v1::ShowAgentRequest { agent })).await?))
+            format.show(&Agent::from(answer(api.agents().get(v1::GetAgentRequest { agent })).await?))
         }
         Verb::Logs { which, lines, follow, debug, level } => {
             let detail = debug || level >= Some(Level::DEBUG);
             let agent = which.find(&api).await?;
-            let mut request = v1::AgentLogRequest { agent, after: 0, limit: lines, detail };
-            let mut log = answer(api.agents().log(request.clone())).await?;
+            let mut request = v1::GetAgentLogRequest { agent, after_line: 0, limit: lines, debug: detail };
+            let mut log = answer(api.agents().get_log(request.clone())).await?;
             loop {
                 if level.is_some() {
                     // The level follows the time. A line without one is shown.
@@ -170,17 +173,17 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
                     });
                 }
                 if !format.is_for_people() {
-                    format.done(&Log { lines: &log.lines, last: log.last }, "")?;
+                    format.done(&Log { lines: &log.lines, last_line: log.last_line }, "")?;
                 } else if !log.lines.is_empty() {
                     print(&log.lines.join("\n"))?;
                 }
                 if !follow {
                     return Ok(());
                 }
-                (request.after, request.limit) = (log.last, LINES_MAX);
+                (request.after_line, request.limit) = (log.last_line, LINES_MAX);
                 log = loop {
                     sleep(FOLLOW_EVERY).await;
-                    match answer(api.agents().log(request.clone())).await {
+                    match answer(api.agents().get_log(request.clone())).await {
                         Ok(log) if log.lines.is_empty() => {}
                         Ok(log) => break log,
                         // The agent or the gateway may be starting anew.
@@ -195,9 +198,9 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
             let told = format_args!("Approved agent {}. It will enroll within 15 seconds.", which.agent);
             format.done(&Approved { id: &agent, approved: true }, told)
         }
-        Verb::Enable(which) => intend(&api, which, v1::Intent::Enabled, false, format).await,
-        Verb::Disable { which, force } => intend(&api, which, v1::Intent::Disabled, force, format).await,
-        Verb::Drain { which, force } => intend(&api, which, v1::Intent::Draining, force, format).await,
+        Verb::Enable(which) => intend(&api, which, v1::AdminState::Enabled, false, format).await,
+        Verb::Disable { which, force } => intend(&api, which, v1::AdminState::Disabled, force, format).await,
+        Verb::Drain { which, force } => intend(&api, which, v1::AdminState::Draining, force, format).await,
         Verb::Weight { which, weight } => {
             let agent = which.find(&api).await?;
             let request = v1::SetAgentWeightRequest { agent: agent.clone(), weight };
@@ -219,17 +222,19 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
 async fn intend(
     api: &Api,
     which: Which,
-    intent: v1::Intent,
+    intent: v1::AdminState,
     force: bool,
     format: Format,
 ) -> anyhow::Result<()> {
     let agent = which.find(api).await?;
-    let request = v1::SetAgentIntentRequest { agent: agent.clone(), intent: intent.into(), force };
-    let changed = answer(api.agents().set_intent(request)).await?;
+    let request = v1::SetAgentAdminStateRequest { agent: agent.clone(), admin_state: intent.into(), force };
+    let changed = answer(api.agents().set_admin_state(request)).await?;
     let told = match intent {
-        v1::Intent::Draining => "is draining. Open sessions continue, and no new sessions are routed to it.",
-        v1::Intent::Disabled => "is disabled. No new sessions are routed to it.",
-        v1::Intent::Enabled | v1::Intent::Unspecified => "is enabled.",
+        v1::AdminState::Draining => {
+            "is draining. Open sessions continue, and no new sessions are routed to it."
+        }
+        v1::AdminState::Disabled => "is disabled. No new sessions are routed to it.",
+        v1::AdminState::Enabled | v1::AdminState::Unspecified => "is enabled.",
     };
     format.done(
         &Changed { id: &agent, revision: changed.revision },
@@ -244,12 +249,12 @@ async fn revoke(api: &Api, which: &Which, force: bool, format: Format) -> anyhow
     }
     let answered =
         answer(api.agents().revoke(v1::RevokeAgentRequest { agent: agent.clone(), force })).await?;
-    let pending = Some(answered.membership_pending.as_str()).filter(|why| !why.is_empty());
+    let pending = Some(answered.removal_error.as_str()).filter(|why| !why.is_empty());
     if let (true, Some(why)) = (format.is_for_people(), pending) {
         talk(format_args!("warning: the agent has not been removed from its group yet: {why}"));
         talk(format_args!("The gateway will keep retrying until the agent is removed."));
     }
-    let revoked = Revoked { id: &agent, revoked: true, membership_pending: pending };
+    let revoked = Revoked { id: &agent, revoked: true, removal_error: pending };
     format.done(&revoked, format_args!("Revoked agent {}.", which.agent))
 }
 
@@ -258,12 +263,17 @@ impl Which {
     async fn find(&self, api: &Api) -> anyhow::Result<String> {
         let Some(group) = &self.group else {
             let agent = self.agent.clone();
-            return Ok(answer(api.agents().show(v1::ShowAgentRequest { agent })).await?.id);
+            return Ok(answer(api.agents().get(v1::GetAgentRequest { agent })).await?.id);
         };
         let found =
             answer(api.agents().list(v1::ListAgentsRequest { group: group.clone(), ..Default::default() }))
                 .await?;
         let ids = matching(&found.agents, &self.agent);
+        let describe = |agent: &v1::Agent| {
+            format!("{} ({})", agent.id, if agent.tunnels > 0 { "online" } else { "offline" })
+        };
+        let candidates: Vec<_> =
+            found.agents.iter().filter(|agent| ids.contains(&agent.id)).map(describe).collect();
         match ids.as_slice() {
             [id] => Ok(id.clone()),
             [] => anyhow::bail!("agent `{}` not found in group {group}", self.agent),
@@ -271,7 +281,7 @@ impl Which {
                 let message = format!(
                     "group {group} has more than one agent named `{}`; specify one by ID: {}",
                     self.agent,
-                    ids.join(", ")
+                    candidates.join(", ")
                 );
                 Err(Failure::usage(message).into())
             }
@@ -284,7 +294,8 @@ fn matching(agents: &[v1::Agent], text: &str) -> Vec<String> {
     let mut ids = Vec::new();
     for revoked in [false, true] {
         let fits = |agent: &&v1::Agent| {
-            (agent.id == text || agent.name == text) && (agent.status == "Revoked") == revoked
+            (agent.id == text || agent.name == text)
+                && (agent.status() == v1::AgentStatus::Revoked) == revoked
         };
         ids.extend(agents.iter().filter(fits).map(|agent| agent.id.clone()));
         if !ids.is_empty() {
@@ -298,14 +309,17 @@ fn matching(agents: &[v1::Agent], text: &str) -> Vec<String> {
 mod tests {
     use super::*;
 
-    fn agent(id: &str, name: &str, status: &str) -> v1::Agent {
+    fn agent(id: &str, name: &str, status: v1::AgentStatus) -> v1::Agent {
         v1::Agent { id: id.into(), name: name.into(), status: status.into(), ..Default::default() }
     }
 
     #[test]
     fn a_revoked_agent_does_not_make_its_successor_ambiguous() {
-        let agents =
-            [agent("agt-1", "a", "Revoked"), agent("agt-2", "a", "Active"), agent("agt-3", "b", "Revoked")];
+        let agents = [
+            agent("agt-1", "a", v1::AgentStatus::Revoked),
+            agent("agt-2", "a", v1::AgentStatus::Active),
+            agent("agt-3", "b", v1::AgentStatus::Revoked),
+        ];
         assert_eq!(matching(&agents, "a"), ["agt-2"]);
         assert_eq!(matching(&agents, "agt-1"), ["agt-1"]);
         assert_eq!(matching(&agents, "b"), ["agt-3"]);

@@ -3,6 +3,7 @@
 use clap::{Args, Subcommand};
 use jiff::{SignedDuration, Timestamp};
 use warren_core::fields::parse_duration;
+use warren_wire::time;
 use warren_wire::v1;
 
 use crate::{
@@ -49,10 +50,10 @@ pub(crate) struct ListArgs {
 pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> {
     let Verb::List(args) = noun.verb;
     let request = v1::ListAuditRequest {
-        limit: args.limit,
-        before: args.before.unwrap_or_default(),
-        since_ms: args.since.and_then(|since| since.as_millisecond().try_into().ok()).unwrap_or_default(),
-        who: args.who.unwrap_or_default(),
+        page_size: args.limit,
+        page_token: args.before.map(|id| id.to_string()).unwrap_or_default(),
+        since_time: args.since.and_then(timestamp),
+        actor: args.who.unwrap_or_default(),
         action: args.action.unwrap_or_default(),
         group: args.group.unwrap_or_default(),
         failed: args.failed,
@@ -76,6 +77,11 @@ pub(super) fn since(text: &str) -> Result<Timestamp, String> {
         }
         None => text.parse().map_err(|_| wrong()),
     }
+}
+
+/// Converts a time for the API. A time before 1970 becomes `None`, which filters out nothing.
+pub(super) fn timestamp(at: Timestamp) -> Option<time::Timestamp> {
+    time::from_millis(at.as_millisecond().try_into().ok()?)
 }
 
 #[cfg(test)]

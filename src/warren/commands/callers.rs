@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use warren_wire::v1;
 
-use super::tokens::lifetime;
+use super::tokens::{lifetime, whole_seconds};
 use crate::{
     cli::Noun,
     client::answer,
@@ -75,7 +75,7 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
             let request = v1::CreateCallerRequest {
                 name: args.name,
                 allow: args.allow,
-                expires_in_s: args.expires.map_or(0, |expires| expires.as_secs()),
+                ttl: args.expires.map(whole_seconds),
                 customer: args.customer.unwrap_or_default(),
             };
             told(answer(callers.create(request)).await?, format)
@@ -85,15 +85,15 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
             format.show(&Caller::from(updated))
         }
         Verb::Rotate { caller, expires } => {
-            let expires_in_s = expires.map(|expires| expires.as_secs());
-            told(answer(callers.rotate(v1::RotateCallerRequest { caller, expires_in_s })).await?, format)
+            let ttl = expires.map(whole_seconds);
+            told(answer(callers.rotate(v1::RotateCallerRequest { caller, ttl })).await?, format)
         }
         Verb::List => {
             let found = answer(callers.list(v1::ListCallersRequest::default())).await?;
             format.show(&found.callers.into_iter().map(Caller::from).collect::<List<_>>())
         }
         Verb::Show { caller } => {
-            format.show(&Caller::from(answer(callers.show(v1::ShowCallerRequest { caller })).await?))
+            format.show(&Caller::from(answer(callers.get(v1::GetCallerRequest { caller })).await?))
         }
         Verb::Delete { caller } => {
             answer(callers.delete(v1::DeleteCallerRequest { caller: caller.clone() })).await?;
@@ -119,7 +119,7 @@ fn told(new: v1::CallerToken, format: Format) -> anyhow::Result<()> {
         "Created a token for caller {}. It {ends} and will not be shown again.",
         new.caller.name
     ));
-    for way in &new.ways {
+    for way in &new.endpoints {
         match way.place_by_name() {
             Some(place) => {
                 talk(format_args!("Connect to {place}, or run: warren connect {}", way.resource));

@@ -116,7 +116,8 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
         Verb::Diff(args) => diff::run(&noun.api, args, format).await,
         Verb::History { of, limit } => {
             let mut config = noun.api.connect().await?.config();
-            let found = answer(config.history(v1::ConfigHistoryRequest { group: of.group, limit })).await?;
+            let found =
+                answer(config.get_history(v1::GetConfigHistoryRequest { group: of.group, limit })).await?;
             format.show(&found.entries.into_iter().map(HistoryEntry::from).collect::<List<_>>())
         }
         Verb::Rollback { revision, of, expect_revision } => {

@@ -43,7 +43,7 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
             format.show(&found.customers.into_iter().map(Customer::from).collect::<List<_>>())
         }
         Verb::Show { customer } => {
-            let found = answer(customers.show(v1::ShowCustomerRequest { customer })).await?;
+            let found = answer(customers.get(v1::GetCustomerRequest { customer })).await?;
             format.show(&Customer::from(found))
         }
         Verb::Delete { customer } => {

@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use tokio::time::{sleep, timeout};
 use warren_core::fields::parse_duration;
-use warren_wire::v1;
+use warren_wire::time;
+use warren_wire::v1::{self, AgentStatus};
 
 use super::connect::link::Link;
 use crate::{
@@ -76,10 +77,10 @@ pub(crate) async fn run(args: DrillArgs, format: Format) -> anyhow::Result<()> {
     let access = args.api.access()?;
     let api = Api::connect(&access).await?;
     let mut status =
-        answer(api.groups().status(v1::GroupStatusRequest { group: args.group.clone() })).await?;
-    for member in status.members.iter_mut().filter(|member| !serves(&member.status)) {
+        answer(api.groups().get_status(v1::GetGroupStatusRequest { group: args.group.clone() })).await?;
+    for member in status.members.iter_mut().filter(|member| !serves(member.status())) {
         // Its tunnels may be at another gateway.
-        member.status = status_of(&api, &member.id).await.unwrap_or_default();
+        member.status = status_of(&api, &member.id).await.unwrap_or_default().into();
     }
     let members = members(&status, &args.agent)?;
     let ways = Ways::of(&status, &args.resource)?;
@@ -116,9 +117,9 @@ pub(crate) async fn run(args: DrillArgs, format: Format) -> anyhow::Result<()> {
 }
 
 /// The members to take out, in their order.
-fn members<'a>(status: &'a v1::GroupStatus, named: &[String]) -> Result<Vec<&'a v1::MemberStatus>, Failure> {
+fn members<'a>(status: &'a v1::GroupStatus, named: &[String]) -> Result<Vec<&'a v1::GroupMember>, Failure> {
     if named.is_empty() {
-        let members: Vec<_> = status.members.iter().filter(|member| serves(&member.status)).collect();
+        let members: Vec<_> = status.members.iter().filter(|member| serves(member.status())).collect();
         if members.len() < 2 {
             let message = format!(
                 "a drill needs at least two agents serving sessions, but only {} of {} are available in group {}",
@@ -137,13 +138,13 @@ fn members<'a>(status: &'a v1::GroupStatus, named: &[String]) -> Result<Vec<&'a 
     named.iter().map(find).collect()
 }
 
-fn serves(status: &str) -> bool {
-    matches!(status, "Active" | "Degraded")
+fn serves(status: AgentStatus) -> bool {
+    matches!(status, AgentStatus::Active | AgentStatus::Degraded)
 }
 
 /// As a gateway sees the agent that has a tunnel of it.
-async fn status_of(api: &Api, agent: &str) -> anyhow::Result<String> {
-    Ok(answer(api.agents().show(v1::ShowAgentRequest { agent: agent.to_owned() })).await?.status)
+async fn status_of(api: &Api, agent: &str) -> anyhow::Result<AgentStatus> {
+    Ok(answer(api.agents().get(v1::GetAgentRequest { agent: agent.to_owned() })).await?.status())
 }
 
 fn stopped() -> Failure {
@@ -151,7 +152,7 @@ fn stopped() -> Failure {
 }
 
 impl Drill<'_> {
-    async fn take_out(&self, member: &v1::MemberStatus) -> anyhow::Result<MemberReport> {
+    async fn take_out(&self, member: &v1::GroupMember) -> anyhow::Result<MemberReport> {
         let load = Load::start(&self.link, &self.ways, self.args.rate);
         load.hold().await;
         sleep(BEFORE).await;
@@ -197,22 +198,26 @@ impl Drill<'_> {
     }
 
     /// Takes the member out for `seconds`, or back when they are 0.
-    async fn ask(&self, member: &v1::MemberStatus, seconds: u32) -> anyhow::Result<()> {
-        let request = v1::DrillAgentRequest { agent: member.id.clone(), seconds, cut: self.args.disconnect };
+    async fn ask(&self, member: &v1::GroupMember, seconds: u32) -> anyhow::Result<()> {
+        let request = v1::DrillAgentRequest {
+            agent: member.id.clone(),
+            duration: Some(time::seconds(seconds.into())),
+            disconnect: self.args.disconnect,
+        };
         let done = answer(self.api.agents().drill(request)).await?;
-        for v1::Unheard { gateway, why } in done.missing {
+        for v1::UnreachableGateway { gateway, message: why } in done.unreachable {
             talk(format_args!("warning: gateway {gateway} is not taking part in the drill: {why}"));
         }
         Ok(())
     }
 
     /// How long the member takes until it serves again; `None` if it does not.
-    async fn back(&self, member: &v1::MemberStatus) -> Option<Duration> {
+    async fn back(&self, member: &v1::GroupMember) -> Option<Duration> {
         let since = Instant::now();
         let seen = async {
             loop {
                 // The gateway may be away for a moment.
-                if status_of(&self.api, &member.id).await.is_ok_and(|status| serves(&status)) {
+                if status_of(&self.api, &member.id).await.is_ok_and(serves) {
                     return since.elapsed();
                 }
                 sleep(LOOK_EVERY).await;
@@ -237,8 +242,8 @@ fn time(text: &str) -> Result<u32, String> {
 mod tests {
     use super::*;
 
-    fn status(members: [(&str, &str); 3]) -> v1::GroupStatus {
-        let member = |(name, status): (&str, &str)| v1::MemberStatus {
+    fn status(members: [(&str, AgentStatus); 3]) -> v1::GroupStatus {
+        let member = |(name, status): (&str, AgentStatus)| v1::GroupMember {
             name: name.into(),
             status: status.into(),
             ..Default::default()
@@ -253,11 +258,19 @@ mod tests {
             let found = members(status, &named).map_err(|failure| failure.exit());
             found.map(|members| members.iter().map(|member| member.name.clone()).collect::<Vec<_>>())
         };
-        let two = status([("a", "Active"), ("b", "No response"), ("c", "Degraded")]);
+        let two = status([
+            ("a", AgentStatus::Active),
+            ("b", AgentStatus::NoResponse),
+            ("c", AgentStatus::Degraded),
+        ]);
         assert_eq!(names(&two, &[]).unwrap(), ["a", "c"]);
         assert_eq!(names(&two, &["c"]).unwrap(), ["c"]);
         assert_eq!(names(&two, &["d"]), Err(Exit::Usage));
-        let one = status([("a", "Active"), ("b", "No response"), ("c", "Draining")]);
+        let one = status([
+            ("a", AgentStatus::Active),
+            ("b", AgentStatus::NoResponse),
+            ("c", AgentStatus::Draining),
+        ]);
         assert_eq!(names(&one, &[]), Err(Exit::Refused));
     }
 }

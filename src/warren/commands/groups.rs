@@ -72,15 +72,20 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
         }
         Verb::List { customer, search, troubled, part: Part { limit, after } } => {
             let customer = customer.unwrap_or_default();
-            let request = v1::ListGroupsRequest { customer, search, troubled, limit, after };
-            let mut found = answer(groups.list(request)).await?;
-            // Gateways of the release before send all.
-            found.groups.retain(|group| !troubled || group.state != "Healthy");
-            Part::tell_next(&found.next);
+            let request = v1::ListGroupsRequest {
+                customer,
+                search,
+                unhealthy: troubled,
+                page_size: limit,
+                page_token: after,
+            };
+            let found = answer(groups.list(request)).await?;
+
+            Part::tell_next(&found.next_page_token);
             format.show(&found.groups.into_iter().map(Group::from).collect::<List<_>>())
         }
         Verb::Show { group } => {
-            format.show(&Group::from(answer(groups.show(v1::ShowGroupRequest { group })).await?))
+            format.show(&Group::from(answer(groups.get(v1::GetGroupRequest { group })).await?))
         }
         Verb::Delete { group, force } => {
             answer(groups.delete(v1::DeleteGroupRequest { group: group.clone(), force })).await?;
@@ -91,6 +96,6 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
 }
 
 async fn status(api: &ApiArgs, group: &str) -> anyhow::Result<GroupStatus> {
-    let request = v1::GroupStatusRequest { group: group.to_owned() };
-    Ok(answer(api.connect().await?.groups().status(request)).await?.into())
+    let request = v1::GetGroupStatusRequest { group: group.to_owned() };
+    Ok(answer(api.connect().await?.groups().get_status(request)).await?.into())
 }

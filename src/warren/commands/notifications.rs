@@ -30,12 +30,12 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
         }
         Verb::Test { receiver } => {
             let asked = v1::TestReceiverRequest { receiver: receiver.clone() };
-            let refused = answer(notifications.test(asked)).await?.refused;
+            let refused = answer(notifications.test(asked)).await?.warning;
             let told = match refused.as_str() {
                 "" => format!("Test notification delivered to {receiver}."),
                 _ => format!("Test notification to {receiver} was only partly delivered: {refused}"),
             };
-            format.done(&Tested { tested: &receiver, refused: &refused }, format_args!("{told}"))
+            format.done(&Tested { tested: &receiver, warning: &refused }, format_args!("{told}"))
         }
     }
 }

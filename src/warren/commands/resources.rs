@@ -239,9 +239,9 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
         }
         Verb::List { group, search, part: Part { limit, after } } => {
             let group = group.unwrap_or_default();
-            let request = v1::ListResourcesRequest { group, search, limit, after };
+            let request = v1::ListResourcesRequest { group, search, page_size: limit, page_token: after };
             let found = answer(resources.list(request)).await?;
-            Part::tell_next(&found.next);
+            Part::tell_next(&found.next_page_token);
             format.show(&found.resources.into_iter().map(Resource::from).collect::<List<_>>())
         }
         Verb::Hosts { group } => {
@@ -251,7 +251,7 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
         }
         Verb::Show { name, group } => {
             let group = group_of(&api, group, &name).await?;
-            let found = answer(resources.show(v1::ShowResourceRequest { group, name })).await?;
+            let found = answer(resources.get(v1::GetResourceRequest { group, name })).await?;
             show(found, format)
         }
         Verb::Test { name, group } => {

@@ -94,7 +94,7 @@ async fn set(api: &Api, gateway: &str, args: SetArgs, format: Format) -> anyhow:
     let secret = read(args.from_file.as_deref())?;
     let bound = Zeroizing::new(bind(&args.servers, &secret));
     let sealed = key.seal(&format!("{}/{}", listed.group_id, args.name), &bound)?;
-    let request = v1::SetSecretRequest { group: args.group, name: args.name, sealed };
+    let request = v1::SetSecretRequest { group: args.group, name: args.name, sealed_value: sealed };
     let set = Secret::from(answer(api.secrets().set(request)).await?);
     let told = format!("Saved secret {}, encrypted with site key {}.", set.name, key.fingerprint());
     format.done(&set, told)
@@ -103,7 +103,7 @@ async fn set(api: &Api, gateway: &str, args: SetArgs, format: Format) -> anyhow:
 /// The key that all members report. A gateway that is not to be trusted could name a key of its own, so the first key is
 /// remembered, and its fingerprint is shown.
 fn reported(listed: &v1::ListSecretsResponse, place: &str) -> anyhow::Result<SitePublicKey> {
-    let mut keys: Vec<&str> = listed.site_keys.iter().map(|one| &*one.site_key).collect();
+    let mut keys: Vec<&str> = listed.site_keys.iter().map(|one| &*one.public_key).collect();
     keys.sort_unstable();
     keys.dedup();
     let key: SitePublicKey = match keys[..] {
@@ -119,9 +119,13 @@ fn reported(listed: &v1::ListSecretsResponse, place: &str) -> anyhow::Result<Sit
         }
         [only] => only.parse()?,
         _ => {
-            let told = |one: &v1::MemberSiteKey| {
-                let key = one.site_key.parse::<SitePublicKey>();
-                format!("{} {}", one.member, key.map_or_else(|_| "none".to_owned(), |key| key.fingerprint()))
+            let told = |one: &v1::AgentSiteKey| {
+                let key = one.public_key.parse::<SitePublicKey>();
+                format!(
+                    "{} {}",
+                    one.agent_name,
+                    key.map_or_else(|_| "none".to_owned(), |key| key.fingerprint())
+                )
             };
             let all: Vec<_> = listed.site_keys.iter().map(told).collect();
             let message = format!(

@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 use warren_wire::v1;
 
-use super::audit::since;
+use super::audit::{since, timestamp};
 use crate::{
     cli::Noun,
     client::answer,
@@ -74,15 +74,15 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
             let request = v1::ListSessionsRequest {
                 group: group.unwrap_or_default(),
                 resource: resource.unwrap_or_default(),
-                member: member.unwrap_or_default(),
+                agent: member.unwrap_or_default(),
                 caller: caller.unwrap_or_default(),
                 failed,
-                since_ms: since.and_then(|since| since.as_millisecond().try_into().ok()).unwrap_or_default(),
-                all,
-                limit,
+                since_time: since.and_then(timestamp),
+                include_closed: all,
+                page_size: limit,
                 // Tables count the tries.
-                brief: false,
-                after: String::new(),
+                omit_attempts: false,
+                page_token: String::new(),
             };
             if follow {
                 return follow::run(sessions, request, format).await;
@@ -91,17 +91,17 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
             if format.is_for_people() {
                 talk(format_args!("{} open, {} shown", found.total_open, found.sessions.len()));
             }
-            for v1::Unheard { gateway, why } in &found.missing {
+            for v1::UnreachableGateway { gateway, message: why } in &found.unreachable {
                 talk(format_args!("warning: sessions on gateway {gateway} are not included: {why}"));
             }
             format.show(&found.sessions.into_iter().map(Session::from).collect::<List<_>>())
         }
         Verb::Terminate { id } => {
-            answer(sessions.end(v1::EndSessionRequest { id: id.clone() })).await?;
+            answer(sessions.terminate(v1::TerminateSessionRequest { id: id.clone() })).await?;
             format.done(&Terminated { terminated: &id }, format_args!("Terminated session {id}."))
         }
         Verb::Show { id } => {
-            format.show(&Session::from(answer(sessions.show(v1::ShowSessionRequest { id })).await?))
+            format.show(&Session::from(answer(sessions.get(v1::GetSessionRequest { id })).await?))
         }
     }
 }

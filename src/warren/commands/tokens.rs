@@ -5,6 +5,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use warren_core::fields::parse_duration;
+use warren_wire::time;
 use warren_wire::v1;
 
 use crate::{
@@ -106,9 +107,9 @@ async fn create(api: &Api, args: CreateArgs, format: Format) -> anyhow::Result<(
         group: args.group.clone(),
         customer: args.customer.unwrap_or_default(),
         org_only: args.org_only,
-        expires_in_s: args.expires.map(|expires| expires.as_secs()).unwrap_or_default(),
+        ttl: args.expires.map(whole_seconds),
         max_uses: args.max_uses.unwrap_or_default(),
-        approve: args.approve,
+        require_approval: args.approve,
     };
     let created = answer(api.tokens().create(request)).await?;
     let new = NewToken { token: created.token, info: Token::from(created.info.unwrap_or_default()) };
@@ -134,4 +135,9 @@ pub(super) fn lifetime(text: &str) -> Result<Duration, String> {
     parse_duration(text)
         .filter(|time| time.as_secs() > 0)
         .ok_or_else(|| "expected a duration of at least 1s, such as 30m, 1h or 7d".into())
+}
+
+/// Converts a lifetime for the API, which accepts only whole seconds.
+pub(super) fn whole_seconds(lifetime: Duration) -> time::Duration {
+    time::seconds(lifetime.as_secs())
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::{Subcommand, ValueEnum};
 use warren_wire::v1;
 
-use super::tokens::lifetime;
+use super::tokens::{lifetime, whole_seconds};
 use crate::{
     cli::Noun,
     client::answer,
@@ -62,12 +62,12 @@ pub(crate) enum Role {
     Viewer,
 }
 
-impl Role {
-    const fn as_str(self) -> &'static str {
-        match self {
-            Self::Admin => "admin",
-            Self::Operator => "operator",
-            Self::Viewer => "viewer",
+impl From<Role> for v1::UserRole {
+    fn from(role: Role) -> Self {
+        match role {
+            Role::Admin => Self::Admin,
+            Role::Operator => Self::Operator,
+            Role::Viewer => Self::Viewer,
         }
     }
 }
@@ -78,10 +78,10 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
         Verb::Create { name, role, customer, group, expires } => {
             let request = v1::CreateUserRequest {
                 name,
-                role: role.as_str().into(),
+                role: v1::UserRole::from(role).into(),
                 customer: customer.unwrap_or_default(),
                 group: group.unwrap_or_default(),
-                expires_in_s: expires.map(|expires| expires.as_secs()).unwrap_or_default(),
+                ttl: expires.map(whole_seconds),
             };
             let created = answer(users.create(request)).await?;
             hand_over(created.user, created.token, format)
@@ -93,8 +93,8 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
         Verb::Renew { user, expires, overlap } => {
             let request = v1::RenewUserRequest {
                 user,
-                expires_in_s: expires.map(|expires| expires.as_secs()),
-                overlap_s: overlap.map(|overlap| overlap.as_secs()).unwrap_or_default(),
+                ttl: expires.map(whole_seconds),
+                overlap: overlap.map(whole_seconds),
             };
             let renewed = answer(users.renew(request)).await?;
             hand_over(renewed.user, renewed.token, format)

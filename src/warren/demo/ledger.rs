@@ -6,6 +6,7 @@ use std::{
     time::Instant,
 };
 
+use warren_wire::time;
 use warren_wire::v1;
 
 use super::{
@@ -84,7 +85,9 @@ impl Ledger {
     pub(super) fn record(&self, sessions: Vec<v1::Session>) {
         let mut books = self.books();
         for session in sessions {
-            let v1::Session { id, caller, member: tried, opened_ms, attempts, .. } = session;
+            let v1::Session { id, caller_address: caller, agent_id: tried, start_time, attempts, .. } =
+                session;
+            let opened_ms = time::to_millis(start_time);
             // The gateway names the member that it tried last. That member carried the session only if this
             // try ended with `ok`.
             let carried = attempts.last().is_some_and(|attempt| attempt.result == "ok");
@@ -171,16 +174,16 @@ mod tests {
         let attempts = vec![attempt(member, "ok")];
         v1::Session {
             id: id.to_string(),
-            caller,
-            member: member.into(),
-            opened_ms,
+            caller_address: caller,
+            agent_id: member.into(),
+            start_time: time::from_millis(opened_ms),
             attempts,
             ..Default::default()
         }
     }
 
     fn attempt(chosen: &str, result: &str) -> v1::Attempt {
-        v1::Attempt { chosen: chosen.into(), result: result.into(), ..Default::default() }
+        v1::Attempt { agent_id: chosen.into(), result: result.into(), ..Default::default() }
     }
 
     fn failed(port: u16) -> Failed {

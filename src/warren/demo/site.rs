@@ -94,7 +94,7 @@ impl Site {
     }
 
     pub(super) async fn status(&self) -> anyhow::Result<v1::GroupStatus> {
-        Ok(answer(self.api.groups().status(v1::GroupStatusRequest { group: GROUP.into() })).await?)
+        Ok(answer(self.api.groups().get_status(v1::GetGroupStatusRequest { group: GROUP.into() })).await?)
     }
 
     /// Fetches the group's status repeatedly until `wanted` accepts it.
@@ -213,11 +213,11 @@ async fn resource(api: &Api, name: &str, target: String) -> anyhow::Result<Strin
 }
 
 fn is_formed(status: &v1::GroupStatus) -> bool {
-    let serves = |member: &v1::MemberStatus| {
+    let serves = |member: &v1::GroupMember| {
         member.tunnels > 0
             && member.revision >= status.revision
-            && member.status == "Active"
-            && matches!(member.role.as_str(), "leader" | "voter")
+            && member.status() == v1::AgentStatus::Active
+            && matches!(member.role(), v1::MemberRole::Leader | v1::MemberRole::Voter)
     };
     status.quorum
         && !status.leader.is_empty()

@@ -7,6 +7,7 @@ use std::{
 
 use anyhow::{Context, bail};
 use tokio::time::{sleep, timeout};
+use warren_wire::enums::ApiEnum;
 use warren_wire::v1;
 
 use super::{
@@ -129,7 +130,7 @@ async fn watch(
 /// takes too long on this machine, the current status is returned.
 async fn settled(site: &Site) -> anyhow::Result<v1::GroupStatus> {
     let is_whole = |status: &v1::GroupStatus| status.quorum && !status.leader.is_empty();
-    let is_well = |member: &v1::MemberStatus| member.status == "Active";
+    let is_well = |member: &v1::GroupMember| member.status() == v1::AgentStatus::Active;
     let all_well = |status: &v1::GroupStatus| is_whole(status) && status.members.iter().all(is_well);
     match timeout(TRUST, site.until("every member is well", all_well)).await {
         Ok(status) => status,
@@ -202,8 +203,12 @@ async fn returned(
 
 /// Fetches the gateway's newest records.
 async fn look(site: &Site, ledger: &Ledger) -> anyhow::Result<()> {
-    let request =
-        v1::ListSessionsRequest { group: GROUP.into(), all: true, limit: RECORDS, ..Default::default() };
+    let request = v1::ListSessionsRequest {
+        group: GROUP.into(),
+        include_closed: true,
+        page_size: RECORDS,
+        ..Default::default()
+    };
     ledger.record(pages::list(&mut site.api.sessions(), request).await?.sessions);
     Ok(())
 }
@@ -216,9 +221,9 @@ fn rows(site: &Site, ledger: &Ledger) -> Vec<Vec<String>> {
 
 fn show_members(site: &Site, ledger: &Ledger, status: &v1::GroupStatus, display: &Display) {
     let spread = ledger.spread();
-    let row = |member: &v1::MemberStatus| {
+    let row = |member: &v1::GroupMember| {
         let taken = spread.get(&member.id).copied().unwrap_or_default();
-        vec![member.name.clone(), member.status.clone(), member.role.clone(), taken.to_string()]
+        vec![member.name.clone(), member.status().label(), member.role().json_name(), taken.to_string()]
     };
     display.done(&format!(
         "at the end, {} leads, revision {}:",

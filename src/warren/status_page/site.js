@@ -65,16 +65,7 @@ const failed = make('input', { type: 'checkbox', onchange: () => state.refresh()
 function sessions(seen, self) {
   const shown = failed.checked ? seen.failed_sessions : [...seen.active_sessions, ...seen.recent_sessions];
   // Retries share a trace ID, so it cannot be the key of a row.
-  const rows = shown.map(({ trace_id: name, ...session }) => ({
-    ...session,
-    name,
-    member_name: self?.name,
-    caller: session.caller_address,
-    opened_ms: Date.parse(session.start_time),
-    bytes_up: session.bytes_to_target,
-    bytes_down: session.bytes_to_caller,
-    detail: session.message,
-  }));
+  const rows = shown.map(({ trace_id: name, ...session }) => ({ ...session, name, agent_name: self?.name }));
   return section(t`Sessions on this agent`, make('p', { class: 'soft' }, t`${seen.total_active_sessions} active`),
     sessionRows(rows, ({ name }) => make('code', { title: name }, name.slice(0, 8))));
 }

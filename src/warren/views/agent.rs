@@ -1,6 +1,7 @@
 //! Agents, from the gateway's store and registry.
 
 use serde::Serialize;
+use warren_wire::enums::{ApiEnum, label};
 use warren_wire::v1;
 
 use super::Moment;
@@ -19,23 +20,24 @@ pub(crate) struct Agent {
     enrolled: Moment,
     certificate_expires: Moment,
     /// When the gateway first noticed that another process uses the same identity.
-    identity_copied: Moment,
+    clone_detected: Moment,
 }
 
 impl From<v1::Agent> for Agent {
     fn from(agent: v1::Agent) -> Self {
         Self {
+            status: agent.status().json_name(),
             id: agent.id,
             name: agent.name,
             group: agent.group,
-            status: agent.status,
+
             tunnels: agent.tunnels,
             sessions: agent.sessions,
             version: agent.version,
             peer_address: agent.peer_address,
-            enrolled: Moment::from_seconds(agent.enrolled_s),
-            certificate_expires: Moment::from_seconds(agent.certificate_expires_s),
-            identity_copied: Moment::from_seconds(agent.copied_s),
+            enrolled: Moment::from(agent.enroll_time),
+            certificate_expires: Moment::from(agent.certificate_expire_time),
+            clone_detected: Moment::from(agent.clone_detect_time),
         }
     }
 }
@@ -49,9 +51,9 @@ impl Row for Agent {
             self.id.clone(),
             self.name.clone(),
             self.group.clone(),
-            match self.identity_copied.is_known() {
-                true => format!("{}, cloned", self.status),
-                false => self.status.clone(),
+            match self.clone_detected.is_known() {
+                true => format!("{}, cloned", label(&self.status)),
+                false => label(&self.status),
             },
             self.version.clone(),
             self.tunnels.to_string(),
@@ -67,16 +69,16 @@ impl View for Agent {
         page.field("id", &self.id);
         page.field("name", &self.name);
         page.field("group", &self.group);
-        page.field("status", &self.status);
+        page.field("status", label(&self.status));
         page.field("tunnels", self.tunnels);
         page.field("sessions", self.sessions);
         page.field("version", &self.version);
         page.field("peer address", &self.peer_address);
         page.field("enrolled", self.enrolled.full());
         page.field("certificate expires", self.certificate_expires.full());
-        if self.identity_copied.is_known() {
+        if self.clone_detected.is_known() {
             let advice = "revoke this agent, clear its data directory and enroll it again";
-            page.field("identity", format_args!("clone detected {}; {advice}", self.identity_copied.full()));
+            page.field("identity", format_args!("clone detected {}; {advice}", self.clone_detected.full()));
         }
     }
 }

@@ -2,11 +2,11 @@
 
 use std::net::IpAddr;
 
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
+use warren_wire::enums::ApiEnum;
 use warren_wire::v1;
 
-use super::Moment;
+use super::{Moment, some};
 use crate::output::{Page, Row, View};
 
 #[derive(Debug, Serialize)]
@@ -23,12 +23,12 @@ pub(crate) struct NewCaller {
     #[serde(flatten)]
     pub(crate) caller: Caller,
     pub(crate) token: String,
-    pub(crate) ways: Vec<Way>,
+    pub(crate) endpoints: Vec<Endpoint>,
 }
 
 /// A resource that the caller may use, with the address of its port.
 #[derive(Debug, Serialize)]
-pub(crate) struct Way {
+pub(crate) struct Endpoint {
     pub(crate) resource: String,
     host: Option<String>,
     port: Option<u32>,
@@ -38,6 +38,8 @@ pub(crate) struct Way {
     user: Option<String>,
     password: Option<String>,
     url: Option<String>,
+    /// `token` if the port requires a token, otherwise `none`.
+    auth: String,
 }
 
 impl From<v1::Caller> for Caller {
@@ -46,8 +48,8 @@ impl From<v1::Caller> for Caller {
             id: caller.id,
             name: caller.name,
             allow: caller.allow,
-            created: Moment::from_seconds(caller.created_s),
-            expires: Moment::from_seconds(caller.expires_s),
+            created: Moment::from(caller.create_time),
+            expires: Moment::from(caller.expire_time),
         }
     }
 }
@@ -55,40 +57,30 @@ impl From<v1::Caller> for Caller {
 impl From<v1::CallerToken> for NewCaller {
     fn from(new: v1::CallerToken) -> Self {
         let caller = Caller::from(new.caller.unwrap_or_default());
-        // Drivers want a user. The token alone says who it is.
-        let user = caller.name.rsplit('/').next().unwrap_or_default();
-        let ways = new.ways.into_iter().map(|way| Way::new(way, user, &new.token)).collect();
-        Self { ways, caller, token: new.token }
+        let endpoints =
+            new.endpoints.into_iter().map(|endpoint| Endpoint::new(endpoint, &new.token)).collect();
+        Self { endpoints, caller, token: new.token }
     }
 }
 
-impl Way {
-    fn new(way: v1::Way, name: &str, token: &str) -> Self {
-        let v1::Way { resource, host, port, protocol, database } = way;
-        let (is_known, has_login) = (!host.is_empty(), !protocol.is_empty());
-        let place = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
-        let path = utf8_percent_encode(&database, NON_ALPHANUMERIC);
-        let url = match protocol.as_str() {
-            "" => format!("tcp://{place}"),
-            "http" => format!("https://{name}:{token}@{place}/"),
-            "postgres" => format!("postgresql://{name}:{token}@{place}/{path}?sslmode=verify-full"),
-            "sqlserver" => format!("sqlserver://{name}:{token}@{place}?database={path}&encrypt=true"),
-            // Each driver has a word of its own for TLS.
-            other => format!("{other}://{name}:{token}@{place}/{path}"),
-        };
+impl Endpoint {
+    fn new(endpoint: v1::Endpoint, token: &str) -> Self {
+        let auth = endpoint.auth().json_name();
+        let v1::Endpoint { resource, host, port, user, database, url, .. } = endpoint;
         Self {
             resource,
-            host: is_known.then_some(host),
-            port: is_known.then_some(port),
-            database: (!database.is_empty()).then_some(database),
-            user: has_login.then(|| name.to_owned()),
-            password: has_login.then(|| token.to_owned()),
-            url: is_known.then_some(url),
+            port: (!host.is_empty()).then_some(port),
+            host: some(host),
+            database: some(database),
+            password: (!user.is_empty()).then(|| token.to_owned()),
+            user: some(user),
+            url: some(url),
+            auth,
         }
     }
 }
 
-impl Way {
+impl Endpoint {
     /// Where the resource is, without a secret, if that is the same from everywhere.
     pub(crate) fn place_by_name(&self) -> Option<String> {
         let host =

@@ -22,8 +22,8 @@ pub(crate) struct HistoryEntry {
     revision: u64,
     author: String,
     /// The member through which a gateway made the change. Empty if a member made it in its own name.
-    through: String,
-    at: Moment,
+    via_agent: String,
+    created: Moment,
     diff: Vec<String>,
 }
 
@@ -49,8 +49,8 @@ impl View for ConfigDiff {
 
 impl From<v1::HistoryEntry> for HistoryEntry {
     fn from(entry: v1::HistoryEntry) -> Self {
-        let v1::HistoryEntry { revision, author, at_ms, diff, document: _, through } = entry;
-        Self { revision, author, through, at: Moment::from_millis(at_ms), diff }
+        let v1::HistoryEntry { revision, author, create_time, diff, document: _, via_agent } = entry;
+        Self { revision, author, via_agent, created: Moment::from(create_time), diff }
     }
 }
 
@@ -58,6 +58,6 @@ impl Row for HistoryEntry {
     const COLUMNS: &'static [&'static str] = &["REVISION", "TIME", "AUTHOR", "CHANGE"];
 
     fn cells(&self) -> Vec<String> {
-        vec![self.revision.to_string(), self.at.ago(), self.author.clone(), self.diff.join("\n")]
+        vec![self.revision.to_string(), self.created.ago(), self.author.clone(), self.diff.join("\n")]
     }
 }

@@ -1,6 +1,7 @@
 //! Groups and their status.
 
 use serde::Serialize;
+use warren_wire::enums::{ApiEnum, label};
 use warren_wire::v1;
 
 use super::{Moment, Resource, member::Member, some};
@@ -13,6 +14,7 @@ pub(crate) struct Group {
     customer: Option<String>,
     state: String,
     reason: String,
+    message: String,
     agents: u32,
     created: Moment,
 }
@@ -24,8 +26,8 @@ pub(crate) struct GroupStatus {
     group_id: String,
     state: String,
     /// Stable word for the reason.
-    why: String,
     reason: String,
+    message: String,
     since: Moment,
     leader: Option<String>,
     revision: u64,
@@ -37,21 +39,22 @@ pub(crate) struct GroupStatus {
 
 impl From<v1::Group> for Group {
     fn from(group: v1::Group) -> Self {
-        let v1::Group { id, name, customer, created_s, state, agents, reason } = group;
-        let created = Moment::from_seconds(created_s);
-        Self { id, name, customer: some(customer), state, reason, agents, created }
+        let state = group.state().json_name();
+        let v1::Group { id, name, customer, create_time, agents, reason, message, .. } = group;
+        let created = Moment::from(create_time);
+        Self { id, name, customer: some(customer), state, reason, message, agents, created }
     }
 }
 
 impl From<v1::GroupStatus> for GroupStatus {
     fn from(status: v1::GroupStatus) -> Self {
         Self {
+            state: status.state().json_name(),
             group: status.group,
             group_id: status.group_id,
-            state: status.state,
-            why: status.why,
             reason: status.reason,
-            since: Moment::from_millis(status.since_ms),
+            message: status.message,
+            since: Moment::from(status.since_time),
             leader: some(status.leader),
             revision: status.revision,
             quorum: status.quorum,
@@ -70,7 +73,7 @@ impl Row for Group {
             self.id.clone(),
             self.name.clone(),
             self.customer.clone().unwrap_or_default(),
-            self.state.clone(),
+            label(&self.state),
             self.agents.to_string(),
             self.created.ago(),
         ]
@@ -82,7 +85,7 @@ impl View for Group {
         page.field("id", &self.id);
         page.field("name", &self.name);
         page.field("customer", self.customer.as_deref().unwrap_or("none"));
-        page.field("state", told(&self.state, &self.reason));
+        page.field("state", told(&label(&self.state), &self.message));
         page.field("agents", self.agents);
         page.field("created", self.created.full());
     }
@@ -91,7 +94,7 @@ impl View for Group {
 impl View for GroupStatus {
     fn page(&self, page: &mut Page) {
         page.field("group", format!("{} ({})", self.group, self.group_id));
-        page.field("state", told(&self.state, &self.reason));
+        page.field("state", told(&label(&self.state), &self.message));
         page.field("since", self.since.full());
         page.field("leader", self.leader_name());
         page.field("revision", self.revision);
@@ -119,7 +122,7 @@ fn told(state: &str, reason: &str) -> String {
 impl GroupStatus {
     /// Cells of a table: group, state, since when, why.
     pub(crate) fn trouble(&self) -> Vec<String> {
-        vec![self.group.clone(), self.state.clone(), self.since.ago(), self.reason.clone()]
+        vec![self.group.clone(), label(&self.state), self.since.ago(), self.message.clone()]
     }
 
     fn leader_name(&self) -> String {
@@ -136,26 +139,30 @@ mod tests {
     use super::*;
 
     fn status() -> GroupStatus {
-        let judged = v1::Judged { verdict: v1::Verdict::Down.into(), since_ms: 5, detail: "refused".into() };
+        let judged = v1::Health {
+            status: v1::HealthStatus::Down.into(),
+            since_time: warren_wire::time::from_millis(5),
+            message: "refused".into(),
+        };
         let trouble =
-            v1::ResourceVerdict { member: "agt-1".into(), resource: "db".into(), judged: Some(judged) };
-        let member = v1::MemberStatus {
+            v1::ResourceHealth { agent_id: "agt-1".into(), resource: "db".into(), health: Some(judged) };
+        let member = v1::GroupMember {
             id: "agt-1".into(),
             name: "site-a".into(),
-            status: "Active".into(),
-            role: "leader".into(),
+            status: v1::AgentStatus::Active.into(),
+            role: v1::MemberRole::Leader.into(),
             revision: 7,
             tunnels: 2,
             weight: 100,
-            certificate_expires_s: 60,
-            troubles: vec![trouble],
+            certificate_expire_time: warren_wire::time::from_seconds(60),
+            problems: vec![trouble],
             ..Default::default()
         };
         let resource =
             v1::ResourceView { name: "db".into(), listen: "127.0.0.1:5".into(), ..Default::default() };
         let status = v1::GroupStatus {
             group: "demo".into(),
-            state: "Healthy".into(),
+            state: v1::GroupState::Healthy.into(),
             leader: "agt-1".into(),
             revision: 7,
             quorum: true,
@@ -173,12 +180,12 @@ mod tests {
             assert!(!value[key].is_null(), "{key}");
         }
         let member = value["members"][0].as_object().unwrap();
-        let contract = json!({"id": "agt-1", "name": "site-a", "status": "Active", "role": "leader", "revision": 7,
+        let contract = json!({"id": "agt-1", "name": "site-a", "status": "active", "role": "leader", "revision": 7,
             "tunnels": 2, "sessions": 0, "weight": 100, "certificate_expires": "1970-01-01T00:01:00Z"});
         for (key, expected) in contract.as_object().unwrap() {
             assert_eq!(member.get(key), Some(expected), "{key}");
         }
-        assert_eq!(value["members"][0]["troubles"][0]["verdict"], "down");
+        assert_eq!(value["members"][0]["problems"][0]["status"], "down");
     }
 
     #[test]

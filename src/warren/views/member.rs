@@ -1,6 +1,8 @@
 //! A member as `groups status` shows it.
 
 use serde::Serialize;
+use warren_wire::enums::{ApiEnum, label};
+use warren_wire::time;
 use warren_wire::v1;
 
 use super::Moment;
@@ -10,7 +12,7 @@ pub(crate) struct Member {
     pub(super) id: String,
     pub(super) name: String,
     status: String,
-    reason: String,
+    message: String,
     since: Moment,
     role: String,
     revision: u64,
@@ -21,101 +23,104 @@ pub(crate) struct Member {
     certificate_expires: Moment,
     version: String,
     rtt_us: Option<u64>,
-    verdict: Verdict,
+    health: Health,
     /// How many other members are in contact with this one, out of those with a recent report.
-    heard_by: u32,
-    peers_asked: u32,
-    vitals: Vec<Vital>,
-    troubles: Vec<Trouble>,
+    reachable_from: u32,
+    peers_reporting: u32,
+    usage: Vec<Usage>,
+    problems: Vec<Problem>,
 }
 
 /// A limited resource, as the member reports it.
 #[derive(Debug, Serialize)]
-struct Vital {
-    name: String,
+struct Usage {
+    kind: String,
     used: u64,
     limit: u64,
-    verdict: &'static str,
+    status: &'static str,
     since: Moment,
 }
 
 #[derive(Debug, Serialize)]
-struct Verdict {
-    verdict: &'static str,
+struct Health {
+    status: &'static str,
     since: Moment,
-    detail: String,
+    message: String,
 }
 
 /// A resource that a member cannot reach well.
 #[derive(Debug, Serialize)]
-struct Trouble {
+struct Problem {
     resource: String,
     #[serde(flatten)]
-    verdict: Verdict,
+    health: Health,
 }
 
-impl From<v1::MemberStatus> for Member {
-    fn from(member: v1::MemberStatus) -> Self {
-        let trouble = |trouble: v1::ResourceVerdict| Trouble {
+impl From<v1::GroupMember> for Member {
+    fn from(member: v1::GroupMember) -> Self {
+        let trouble = |trouble: v1::ResourceHealth| Problem {
             resource: trouble.resource,
-            verdict: Verdict::from(trouble.judged.unwrap_or_default()),
+            health: Health::from(trouble.health.unwrap_or_default()),
         };
         Self {
+            status: member.status().json_name(),
+            role: member.role().json_name(),
             id: member.id,
             name: member.name,
-            status: member.status,
-            reason: member.reason,
-            since: Moment::from_millis(member.since_ms),
-            role: member.role,
+            message: member.message,
+            since: Moment::from(member.since_time),
+
             revision: member.revision,
             tunnels: member.tunnels,
             sessions: member.sessions,
             weight: member.weight,
             tier: member.tier,
-            certificate_expires: Moment::from_seconds(member.certificate_expires_s),
+            certificate_expires: Moment::from(member.certificate_expire_time),
             version: member.version,
-            rtt_us: Some(member.rtt_us).filter(|rtt| *rtt != 0),
-            verdict: Verdict::from(member.verdict.unwrap_or_default()),
-            heard_by: member.heard_by,
-            peers_asked: member.peers_asked,
-            vitals: member.vitals.into_iter().map(Vital::from).collect(),
-            troubles: member.troubles.into_iter().map(trouble).collect(),
+            rtt_us: member.rtt.map(|rtt| time::to_micros(Some(rtt))),
+            health: Health::from(member.health.unwrap_or_default()),
+            reachable_from: member.reachable_from,
+            peers_reporting: member.peers_reporting,
+            usage: member.usage.into_iter().map(Usage::from).collect(),
+            problems: member.problems.into_iter().map(trouble).collect(),
         }
     }
 }
 
-impl From<v1::Judged> for Verdict {
-    fn from(judged: v1::Judged) -> Self {
-        let verdict = word(judged.verdict());
-        Self { verdict, since: Moment::from_millis(judged.since_ms), detail: judged.detail }
-    }
-}
-
-impl From<v1::Vital> for Vital {
-    fn from(vital: v1::Vital) -> Self {
-        let reading = vital.reading.unwrap_or_default();
+impl From<v1::Health> for Health {
+    fn from(judged: v1::Health) -> Self {
         Self {
-            name: vital.name,
-            used: reading.used,
-            limit: reading.limit,
-            verdict: word(reading.verdict()),
-            since: Moment::from_millis(reading.since_ms),
+            status: word(judged.status()),
+            since: Moment::from(judged.since_time),
+            message: judged.message,
         }
     }
 }
 
-impl Vital {
+impl From<v1::SystemUsage> for Usage {
+    fn from(vital: v1::SystemUsage) -> Self {
+        Self {
+            kind: vital.kind().json_name(),
+            used: vital.used,
+            limit: vital.limit,
+            status: word(vital.status()),
+            since: Moment::from(vital.since_time),
+        }
+    }
+}
+
+impl Usage {
     fn told(&self) -> String {
         format!("{}% used", u128::from(self.used) * 100 / u128::from(self.limit.max(1)))
     }
 }
 
-const fn word(verdict: v1::Verdict) -> &'static str {
+const fn word(verdict: v1::HealthStatus) -> &'static str {
     match verdict {
-        v1::Verdict::Unspecified => "unknown",
-        v1::Verdict::Up => "up",
-        v1::Verdict::Suspect => "suspect",
-        v1::Verdict::Down => "down",
+        v1::HealthStatus::Unspecified => "unknown",
+        v1::HealthStatus::Up => "up",
+        v1::HealthStatus::Suspect => "suspect",
+        v1::HealthStatus::Down => "down",
     }
 }
 
@@ -142,7 +147,7 @@ impl Member {
         vec![
             self.id.clone(),
             self.name.clone(),
-            self.status.clone(),
+            label(&self.status),
             self.role.clone(),
             self.revision.to_string(),
             self.tunnels.to_string(),
@@ -152,9 +157,9 @@ impl Member {
                 tier => format!("{} (tier {tier})", self.weight),
             },
             self.rtt_us.map(|rtt| format!("{:.1} ms", rtt as f64 / 1e3)).unwrap_or_default(),
-            match self.peers_asked {
+            match self.peers_reporting {
                 0 => String::new(),
-                asked => format!("{} of {asked}", self.heard_by),
+                asked => format!("{} of {asked}", self.reachable_from),
             },
             self.certificate_expires.ago(),
         ]
@@ -167,13 +172,14 @@ impl Member {
             vec![self.name.clone(), of.to_owned(), verdict.to_owned(), since.ago(), why.to_owned()]
         };
         let judged =
-            |of: &str, judged: &Verdict| line(of, judged.verdict, judged.since, judged.detail.as_str());
-        let status = (!self.reason.is_empty()).then(|| line("agent", &self.status, self.since, &self.reason));
-        let peers = is_trouble(self.verdict.verdict).then(|| judged("peers", &self.verdict));
+            |of: &str, judged: &Health| line(of, judged.status, judged.since, judged.message.as_str());
+        let status = (!self.message.is_empty())
+            .then(|| line("agent", &label(&self.status), self.since, &self.message));
+        let peers = is_trouble(self.health.status).then(|| judged("peers", &self.health));
         // Without a tunnel the vitals are old.
-        let vitals = self.vitals.iter().filter(|vital| self.tunnels > 0 && is_trouble(vital.verdict));
-        let vitals = vitals.map(|vital| line(&vital.name, vital.verdict, vital.since, &vital.told()));
-        let resources = self.troubles.iter().map(|trouble| judged(&trouble.resource, &trouble.verdict));
+        let vitals = self.usage.iter().filter(|vital| self.tunnels > 0 && is_trouble(vital.status));
+        let vitals = vitals.map(|vital| line(&vital.kind, vital.status, vital.since, &vital.told()));
+        let resources = self.problems.iter().map(|trouble| judged(&trouble.resource, &trouble.health));
         status.into_iter().chain(peers).chain(vitals).chain(resources).collect()
     }
 }

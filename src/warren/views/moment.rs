@@ -2,6 +2,7 @@
 
 use jiff::{SignedDuration, Timestamp, tz::TimeZone};
 use serde::{Serialize, Serializer};
+use warren_wire::time;
 
 /// A time that may be unknown; serializes as RFC 3339 in UTC, or null.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,6 +49,12 @@ impl Moment {
     /// Like [`Self::exact`], and the distance.
     pub(crate) fn full(self) -> String {
         if self.is_known() { format!("{} ({})", self.exact(), self.ago()) } else { String::new() }
+    }
+}
+
+impl From<Option<time::Timestamp>> for Moment {
+    fn from(at: Option<time::Timestamp>) -> Self {
+        Self::from_millis(time::to_millis(at))
     }
 }
 

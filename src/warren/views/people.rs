@@ -1,6 +1,7 @@
 //! Customers, users of the admin API, and the audit log.
 
 use serde::Serialize;
+use warren_wire::enums::ApiEnum;
 use warren_wire::v1;
 
 use super::{Moment, some};
@@ -26,7 +27,7 @@ pub(crate) struct User {
     /// When its token ends.
     expires: Moment,
     /// When the token before the current one ends.
-    former_expires: Moment,
+    previous_token_expires: Moment,
 }
 
 /// The answer to `users create` and `users renew`. No other answer contains the user's bearer token.
@@ -40,11 +41,11 @@ pub(crate) struct NewUser {
 #[derive(Debug, Serialize)]
 pub(crate) struct AuditEntry {
     id: u64,
-    at: Moment,
-    who: String,
+    created: Moment,
+    actor: String,
     /// The id of the user, token or agent.
-    who_id: Option<String>,
-    address: Option<String>,
+    actor_id: Option<String>,
+    actor_address: Option<String>,
     action: String,
     subject: String,
     outcome: String,
@@ -53,26 +54,49 @@ pub(crate) struct AuditEntry {
 
 impl From<v1::Customer> for Customer {
     fn from(customer: v1::Customer) -> Self {
-        let v1::Customer { id, name, created_s, groups } = customer;
-        Self { id, name, groups, created: Moment::from_seconds(created_s) }
+        let v1::Customer { id, name, create_time, groups } = customer;
+        Self { id, name, groups, created: Moment::from(create_time) }
     }
 }
 
 impl From<v1::User> for User {
     fn from(user: v1::User) -> Self {
-        let v1::User { id, name, role, created_s, customer, group, expires_s, former_expires_s } = user;
-        let [created, expires, former_expires] =
-            [created_s, expires_s, former_expires_s].map(Moment::from_seconds);
+        let role = user.role().json_name();
+        let v1::User {
+            id, name, create_time, customer, group, expire_time, previous_token_expire_time, ..
+        } = user;
+        let [created, expires, previous_token_expires] =
+            [create_time, expire_time, previous_token_expire_time].map(Moment::from);
         let (customer, group) = (some(customer), some(group));
-        Self { id, name, role, customer, group, created, expires, former_expires }
+        Self { id, name, role, customer, group, created, expires, previous_token_expires }
     }
 }
 
 impl From<v1::AuditEntry> for AuditEntry {
     fn from(entry: v1::AuditEntry) -> Self {
-        let v1::AuditEntry { at_ms, who, action, subject, outcome, id, who_id, address, changes } = entry;
-        let (who_id, address) = (some(who_id), some(address));
-        Self { id, at: Moment::from_millis(at_ms), who, who_id, address, action, subject, outcome, changes }
+        let v1::AuditEntry {
+            create_time,
+            actor,
+            action,
+            subject,
+            outcome,
+            id,
+            actor_id,
+            actor_address,
+            changes,
+        } = entry;
+        let (actor_id, actor_address) = (some(actor_id), some(actor_address));
+        Self {
+            id,
+            created: Moment::from(create_time),
+            actor,
+            actor_id,
+            actor_address,
+            action,
+            subject,
+            outcome,
+            changes,
+        }
     }
 }
 
@@ -133,12 +157,12 @@ impl Row for AuditEntry {
 
     fn cells(&self) -> Vec<String> {
         vec![
-            self.at.exact(),
+            self.created.exact(),
             self.action.clone(),
             self.subject.clone(),
-            self.who.clone(),
+            self.actor.clone(),
             self.outcome.clone(),
-            self.address.clone().unwrap_or_default(),
+            self.actor_address.clone().unwrap_or_default(),
             self.changes.join("\n"),
         ]
     }

@@ -1,6 +1,7 @@
 //! Who is told of trouble.
 
 use serde::Serialize;
+use warren_wire::enums::ApiEnum;
 use warren_wire::v1;
 
 use super::{Moment, some};
@@ -9,13 +10,13 @@ use crate::output::{Page, Row, View};
 #[derive(Debug, Serialize)]
 pub(crate) struct Receiver {
     name: String,
-    /// `webhook` or `mail`.
-    way: String,
-    place: String,
+    /// `webhook` or `email`.
+    r#type: String,
+    destination: String,
     last_sent: Moment,
     last_error: Option<String>,
     /// Groups with news that it has not got.
-    waiting: u32,
+    pending_groups: u32,
 }
 
 /// A test message that was taken.
@@ -23,14 +24,15 @@ pub(crate) struct Receiver {
 pub(crate) struct Tested<'a> {
     pub(crate) tested: &'a str,
     /// What was refused of it, such as one of several addresses.
-    pub(crate) refused: &'a str,
+    pub(crate) warning: &'a str,
 }
 
 impl From<v1::Receiver> for Receiver {
     fn from(receiver: v1::Receiver) -> Self {
-        let v1::Receiver { name, way, place, last_sent_ms, last_error, waiting } = receiver;
-        let last_sent = Moment::from_millis(last_sent_ms);
-        Self { name, way, place, last_sent, last_error: some(last_error), waiting }
+        let r#type = receiver.r#type().json_name();
+        let v1::Receiver { name, destination, last_send_time, last_error, pending_groups, .. } = receiver;
+        let last_sent = Moment::from(last_send_time);
+        Self { name, r#type, destination, last_sent, last_error: some(last_error), pending_groups }
     }
 }
 
@@ -41,10 +43,10 @@ impl Row for Receiver {
     fn cells(&self) -> Vec<String> {
         vec![
             self.name.clone(),
-            self.way.clone(),
-            self.place.clone(),
+            self.r#type.clone(),
+            self.destination.clone(),
             self.last_sent.ago(),
-            self.waiting.to_string(),
+            self.pending_groups.to_string(),
             self.last_error.clone().unwrap_or_default(),
         ]
     }
@@ -53,10 +55,10 @@ impl Row for Receiver {
 impl View for Receiver {
     fn page(&self, page: &mut Page) {
         page.field("receiver", &self.name);
-        page.field("type", &self.way);
-        page.field("destination", &self.place);
+        page.field("type", &self.r#type);
+        page.field("destination", &self.destination);
         page.field("last sent", self.last_sent.full());
-        page.field("pending", self.waiting.to_string());
+        page.field("pending", self.pending_groups.to_string());
         page.field("last error", self.last_error.clone().unwrap_or_default());
     }
 }

@@ -11,15 +11,15 @@ pub(crate) struct Secret {
     pub(crate) name: String,
     group: String,
     author: String,
-    set: Moment,
+    updated: Moment,
     /// Fingerprint of the site key that opens it.
-    sealed_for: String,
+    site_key_fingerprint: String,
 }
 
 impl From<v1::Secret> for Secret {
     fn from(secret: v1::Secret) -> Self {
-        let v1::Secret { name, group, author, set_s, sealed_for } = secret;
-        Self { name, group, author, set: Moment::from_seconds(set_s), sealed_for }
+        let v1::Secret { name, group, author, update_time, site_key_fingerprint } = secret;
+        Self { name, group, author, updated: Moment::from(update_time), site_key_fingerprint }
     }
 }
 
@@ -30,9 +30,9 @@ impl Row for Secret {
         vec![
             self.name.clone(),
             self.group.clone(),
-            self.set.ago(),
+            self.updated.ago(),
             self.author.clone(),
-            self.sealed_for.clone(),
+            self.site_key_fingerprint.clone(),
         ]
     }
 }
@@ -41,8 +41,8 @@ impl View for Secret {
     fn page(&self, page: &mut Page) {
         page.field("secret", &self.name);
         page.field("group", &self.group);
-        page.field("updated", self.set.full());
+        page.field("updated", self.updated.full());
         page.field("author", &self.author);
-        page.field("site key", &self.sealed_for);
+        page.field("site key", &self.site_key_fingerprint);
     }
 }

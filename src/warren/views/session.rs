@@ -1,6 +1,7 @@
 //! Sessions, each with the record of how its member was chosen.
 
 use serde::Serialize;
+use warren_wire::time;
 use warren_wire::v1;
 
 use super::{Moment, some};
@@ -11,18 +12,18 @@ pub(crate) struct Session {
     id: String,
     group: String,
     resource: String,
-    caller: String,
+    caller_address: String,
     /// The caller's name, if it used a token.
     caller_name: Option<String>,
-    member: Option<String>,
-    member_name: Option<String>,
+    agent_id: Option<String>,
+    agent_name: Option<String>,
     opened: Moment,
     closed: Moment,
-    bytes_up: u64,
-    bytes_down: u64,
+    bytes_to_target: u64,
+    bytes_to_caller: u64,
     outcome: String,
-    detail: String,
-    trace: String,
+    message: String,
+    trace_id: String,
     gateway: Option<String>,
     attempts: Vec<Attempt>,
 }
@@ -30,21 +31,23 @@ pub(crate) struct Session {
 /// One try to open the session through a member.
 #[derive(Debug, Serialize)]
 struct Attempt {
-    chosen: Option<String>,
+    agent_id: Option<String>,
+    agent_name: Option<String>,
     rule: String,
     result: String,
     /// The time from the caller's connection to the start of this try.
-    after_us: u64,
-    took_us: u64,
+    start_offset_us: u64,
+    duration_us: u64,
     candidates: Vec<Candidate>,
 }
 
 #[derive(Debug, Serialize)]
 struct Candidate {
-    member: String,
+    agent_id: String,
+    agent_name: Option<String>,
     score: f64,
     sessions: u32,
-    excluded: Option<String>,
+    exclusion_reason: Option<String>,
 }
 
 impl From<v1::Session> for Session {
@@ -53,17 +56,17 @@ impl From<v1::Session> for Session {
             id: session.id,
             group: session.group,
             resource: session.resource,
-            caller: session.caller,
+            caller_address: session.caller_address,
             caller_name: some(session.caller_name),
-            member: some(session.member),
-            member_name: some(session.member_name),
-            opened: Moment::from_millis(session.opened_ms),
-            closed: Moment::from_millis(session.closed_ms),
-            bytes_up: session.bytes_up,
-            bytes_down: session.bytes_down,
+            agent_id: some(session.agent_id),
+            agent_name: some(session.agent_name),
+            opened: Moment::from(session.start_time),
+            closed: Moment::from(session.end_time),
+            bytes_to_target: session.bytes_to_target,
+            bytes_to_caller: session.bytes_to_caller,
             outcome: session.outcome,
-            detail: session.detail,
-            trace: session.trace,
+            message: session.message,
+            trace_id: session.trace_id,
             gateway: some(session.gateway),
             attempts: session.attempts.into_iter().map(Attempt::from).collect(),
         }
@@ -72,18 +75,21 @@ impl From<v1::Session> for Session {
 
 impl From<v1::Attempt> for Attempt {
     fn from(attempt: v1::Attempt) -> Self {
-        let candidate = |v1::Candidate { member, score, sessions, excluded }| Candidate {
-            member,
-            score,
-            sessions,
-            excluded: some(excluded),
-        };
+        let candidate =
+            |v1::Candidate { agent_id, agent_name, score, sessions, exclusion_reason }| Candidate {
+                agent_id,
+                agent_name: some(agent_name),
+                score,
+                sessions,
+                exclusion_reason: some(exclusion_reason),
+            };
         Self {
-            chosen: some(attempt.chosen),
+            agent_id: some(attempt.agent_id),
+            agent_name: some(attempt.agent_name),
             rule: attempt.rule,
             result: attempt.result,
-            after_us: attempt.after_us,
-            took_us: attempt.took_us,
+            start_offset_us: time::to_micros(attempt.start_offset),
+            duration_us: time::to_micros(attempt.duration),
             candidates: attempt.candidates.into_iter().map(candidate).collect(),
         }
     }
@@ -97,11 +103,11 @@ impl Row for Session {
         vec![
             self.id.clone(),
             format!("{}/{}", self.group, self.resource),
-            self.caller_name.clone().unwrap_or_else(|| self.caller.clone()),
-            self.member_name.clone().or_else(|| self.member.clone()).unwrap_or_default(),
+            self.caller_name.clone().unwrap_or_else(|| self.caller_address.clone()),
+            self.agent_name.clone().or_else(|| self.agent_id.clone()).unwrap_or_default(),
             self.opened.ago(),
-            bytes(self.bytes_up),
-            bytes(self.bytes_down),
+            bytes(self.bytes_to_target),
+            bytes(self.bytes_to_caller),
             self.outcome.clone(),
             self.attempts.len().to_string(),
         ]
@@ -113,22 +119,22 @@ impl View for Session {
         page.field("session", &self.id);
         page.field("resource", format!("{}/{}", self.group, self.resource));
         let caller = match &self.caller_name {
-            Some(name) => format!("{name} ({})", self.caller),
-            None => self.caller.clone(),
+            Some(name) => format!("{name} ({})", self.caller_address),
+            None => self.caller_address.clone(),
         };
         page.field("caller", caller);
-        let member = match (&self.member_name, &self.member) {
+        let member = match (&self.agent_name, &self.agent_id) {
             (Some(name), Some(id)) => format!("{name} ({id})"),
             (_, id) => id.clone().unwrap_or_else(|| "none".into()),
         };
         page.field("agent", member);
         page.field("opened", self.opened.full());
         page.field("closed", self.closed.full());
-        page.field("caller to target", bytes(self.bytes_up));
-        page.field("target to caller", bytes(self.bytes_down));
+        page.field("caller to target", bytes(self.bytes_to_target));
+        page.field("target to caller", bytes(self.bytes_to_caller));
         page.field("outcome", &self.outcome);
-        page.field("detail", &self.detail);
-        page.field("trace ID", &self.trace);
+        page.field("detail", &self.message);
+        page.field("trace ID", &self.trace_id);
         page.field("gateway", self.gateway.as_deref().unwrap_or("unknown"));
         let rows = self.attempts.iter().enumerate().flat_map(|(number, attempt)| attempt.rows(number + 1));
         page.table(&["ATTEMPT", "AGENT", "SCORE", "SESSIONS", "DECISION", "DURATION"], rows);
@@ -138,22 +144,22 @@ impl View for Session {
 impl Attempt {
     /// One row for each candidate of the attempt, the chosen one marked with its rule and result.
     fn rows(&self, number: usize) -> Vec<Vec<String>> {
-        let took = format!("{:.1} ms", self.took_us as f64 / 1e3);
+        let took = format!("{:.1} ms", self.duration_us as f64 / 1e3);
         let chosen_row = |score: String, sessions: String| {
             let decision = format!("selected ({}): {}", self.rule, self.result);
-            let member = self.chosen.clone().unwrap_or_default();
+            let member = self.agent_name.clone().or_else(|| self.agent_id.clone()).unwrap_or_default();
             vec![number.to_string(), member, score, sessions, decision, took.clone()]
         };
         let mut rows = Vec::new();
         for candidate in &self.candidates {
             let (score, sessions) = (format!("{:.2}", candidate.score), candidate.sessions.to_string());
-            if Some(&candidate.member) == self.chosen.as_ref() {
+            if Some(&candidate.agent_id) == self.agent_id.as_ref() {
                 rows.push(chosen_row(score, sessions));
                 continue;
             }
             let decision =
-                candidate.excluded.as_ref().map(|why| format!("excluded: {why}")).unwrap_or_default();
-            let member = candidate.member.clone();
+                candidate.exclusion_reason.as_ref().map(|why| format!("excluded: {why}")).unwrap_or_default();
+            let member = candidate.agent_name.clone().unwrap_or_else(|| candidate.agent_id.clone());
             rows.push(vec![number.to_string(), member, score, sessions, decision, String::new()]);
         }
         if rows.iter().all(|row| row[5].is_empty()) {
@@ -181,18 +187,20 @@ mod tests {
 
     fn session() -> Session {
         let candidate = |member: &str, excluded: &str| v1::Candidate {
-            member: member.into(),
+            agent_id: member.into(),
+            agent_name: member.replace("agt", "agent"),
             score: 1.5,
             sessions: 2,
-            excluded: excluded.into(),
+            exclusion_reason: excluded.into(),
         };
         let attempt = v1::Attempt {
             candidates: vec![candidate("agt-1", ""), candidate("agt-2", "draining")],
-            chosen: "agt-1".into(),
+            agent_id: "agt-1".into(),
+            agent_name: "agent-1".into(),
             rule: "p2c".into(),
             result: "ok".into(),
-            took_us: 900,
-            after_us: 6_000_000,
+            duration: Some(time::duration(std::time::Duration::from_micros(900))),
+            start_offset: Some(time::seconds(6)),
         };
         let session = v1::Session {
             id: "7".into(),
@@ -207,9 +215,9 @@ mod tests {
     fn the_decision_record_is_there_for_programs() {
         let value = serde_json::to_value(session()).unwrap();
         assert_eq!(value["attempts"][0]["rule"], "p2c");
-        assert_eq!(value["attempts"][0]["after_us"], 6_000_000);
-        assert_eq!(value["attempts"][0]["candidates"][1]["excluded"], "draining");
-        assert!(value["member"].is_null() && value["closed"].is_null());
+        assert_eq!(value["attempts"][0]["start_offset_us"], 6_000_000);
+        assert_eq!(value["attempts"][0]["candidates"][1]["exclusion_reason"], "draining");
+        assert!(value["agent_id"].is_null() && value["closed"].is_null());
     }
 
     #[test]
@@ -217,6 +225,7 @@ mod tests {
         let mut page = Page::new(false);
         session().page(&mut page);
         let text = page.finish();
+        assert!(text.contains("agent-1") && text.contains("agent-2") && !text.contains("agt-"), "{text}");
         assert!(text.contains("selected (p2c): ok") && text.contains("excluded: draining"), "{text}");
     }
 

@@ -29,7 +29,7 @@ fn agent() -> Agent {
         id: "agt-1".into(),
         name: "site-a".into(),
         group: "site".into(),
-        status: "Active".into(),
+        status: v1::AgentStatus::Active.into(),
         tunnels: 2,
         version: "0.1.0".into(),
         peer_address: "10.0.0.1:7400".into(),
@@ -49,8 +49,8 @@ fn agents() {
     let copied = || {
         Agent::from(v1::Agent {
             name: "a".into(),
-            status: "Active".into(),
-            copied_s: 1,
+            status: v1::AgentStatus::Active.into(),
+            clone_detect_time: warren_wire::time::from_seconds(1),
             ..Default::default()
         })
     };
@@ -58,9 +58,9 @@ fn agents() {
     assert!(page(&copied()).contains("revoke this agent, clear its data directory and enroll it again"));
     assert_eq!(
         data(&agent()),
-        json!({"id": "agt-1", "name": "site-a", "group": "site", "status": "Active", "tunnels": 2, "sessions": 0,
+        json!({"id": "agt-1", "name": "site-a", "group": "site", "status": "active", "tunnels": 2, "sessions": 0,
                "version": "0.1.0", "peer_address": "10.0.0.1:7400", "enrolled": null, "certificate_expires": null,
-               "identity_copied": null})
+               "clone_detected": null})
     );
 }
 
@@ -91,7 +91,7 @@ fn important_columns_survive_a_narrow_terminal() {
 fn customers() {
     let customer = || {
         let groups = vec!["a".into(), "b".into()];
-        Customer::from(v1::Customer { id: "cus-1".into(), name: "acme".into(), created_s: 0, groups })
+        Customer::from(v1::Customer { id: "cus-1".into(), name: "acme".into(), create_time: None, groups })
     };
     assert_eq!(table(customer()), "ID     NAME  GROUPS  CREATED\ncus-1  acme  a, b    -\n");
     assert_eq!(page(&customer()), "id      cus-1\nname    acme\ngroups  a, b\n");
@@ -101,7 +101,7 @@ fn customers() {
 #[test]
 fn groups() {
     let group = |customer: &str| {
-        let state = "Healthy".into();
+        let state = v1::GroupState::Healthy.into();
         let (id, name) = ("grp-1".into(), "site".into());
         let customer = customer.into();
         Group::from(v1::Group { id, name, customer, state, agents: 3, ..Default::default() })
@@ -146,7 +146,7 @@ fn resources() {
 #[test]
 fn tokens() {
     let token = |max_uses| {
-        let (id, group, state) = ("tok-1".into(), "site".into(), "active".into());
+        let (id, group, state) = ("tok-1".into(), "site".into(), v1::TokenState::Active.into());
         Token::from(v1::Token { id, group, state, max_uses, uses: 1, generation: 2, ..Default::default() })
     };
     assert_eq!(
@@ -154,7 +154,7 @@ fn tokens() {
         "ID     GROUP  CUSTOMER  STATE   USES    APPROVAL  GENERATION  CREATED  EXPIRES\n\
          tok-1  site   -         active  1 of 3  -         2           -        -\n"
     );
-    let asks = Token::from(v1::Token { id: "tok-2".into(), approve: true, ..Default::default() });
+    let asks = Token::from(v1::Token { id: "tok-2".into(), require_approval: true, ..Default::default() });
     assert!(table(asks).contains("  required  "));
     assert!(table(token(0)).contains("  1     -  "), "no limit is not told as one");
     assert_eq!(data(&token(0))["max_uses"], Value::Null);
@@ -166,7 +166,7 @@ fn tokens() {
 #[test]
 fn users_and_their_deeds() {
     let user = || {
-        let (id, name, role) = ("usr-1".into(), "ann".into(), "viewer".into());
+        let (id, name, role) = ("usr-1".into(), "ann".into(), v1::UserRole::Viewer.into());
         User::from(v1::User { id, name, role, group: "acme/site".into(), ..Default::default() })
     };
     assert_eq!(
@@ -177,19 +177,19 @@ fn users_and_their_deeds() {
     assert_eq!((&data(&user())["group"], &data(&user())["customer"]), (&json!("acme/site"), &Value::Null));
     let new = NewUser { token: "wrn_x".into(), user: user() };
     assert_eq!((&data(&new)["token"], &data(&new)["role"]), (&json!("wrn_x"), &json!("viewer")));
-    let (who, action) = ("ann".into(), "groups.create".into());
+    let (actor, action) = ("ann".into(), "groups.create".into());
     let entry = AuditEntry::from(v1::AuditEntry {
-        at_ms: 0,
-        who,
+        create_time: None,
+        actor,
         action,
         subject: "site".into(),
         outcome: "ok".into(),
         id: 7,
-        address: "192.0.2.1:9".into(),
+        actor_address: "192.0.2.1:9".into(),
         changes: vec!["- weight 1".into(), "+ weight 2".into()],
         ..Default::default()
     });
-    assert_eq!((&data(&entry)["id"], &data(&entry)["who_id"]), (&json!(7), &Value::Null));
+    assert_eq!((&data(&entry)["id"], &data(&entry)["actor_id"]), (&json!(7), &Value::Null));
     assert_eq!(
         table(entry),
         "TIME  ACTION         TARGET  ACTOR  OUTCOME  SOURCE       CHANGE\n\
@@ -209,13 +209,13 @@ fn configs() {
     let entry = HistoryEntry::from(v1::HistoryEntry {
         revision: 4,
         author: "ann".into(),
-        at_ms: 0,
+        create_time: None,
         diff: diff.clone(),
         document: String::new(),
-        through: "agt-0000000001".into(),
+        via_agent: "agt-0000000001".into(),
     });
     let expected =
-        json!({"revision": 4, "author": "ann", "through": "agt-0000000001", "at": null, "diff": diff});
+        json!({"revision": 4, "author": "ann", "via_agent": "agt-0000000001", "created": null, "diff": diff});
     assert_eq!(data(&entry), expected);
     assert_eq!(
         table(entry),
@@ -238,8 +238,8 @@ fn sessions_in_lists() {
         id: "7".into(),
         group: "site".into(),
         resource: "db".into(),
-        caller: "127.0.0.1:9".into(),
-        bytes_up: 2_048,
+        caller_address: "127.0.0.1:9".into(),
+        bytes_to_target: 2_048,
         outcome: "no_agent_available".into(),
         ..Default::default()
     });

@@ -1,6 +1,7 @@
 //! Registration tokens. Only the answer to `tokens create` contains the token.
 
 use serde::Serialize;
+use warren_wire::enums::ApiEnum;
 use warren_wire::v1;
 
 use super::{Moment, some};
@@ -16,7 +17,7 @@ pub(crate) struct Token {
     max_uses: Option<u32>,
     generation: u32,
     /// Whether an agent that enrols with this token waits until a person approves it.
-    approve: bool,
+    require_approval: bool,
     created: Moment,
     pub(crate) expires: Moment,
 }
@@ -46,16 +47,17 @@ impl Token {
 impl From<v1::Token> for Token {
     fn from(token: v1::Token) -> Self {
         Self {
+            state: token.state().json_name(),
             id: token.id,
             group: token.group,
             customer: some(token.customer),
-            state: token.state,
+
             uses: token.uses,
             max_uses: Some(token.max_uses).filter(|max| *max != 0),
             generation: token.generation,
-            approve: token.approve,
-            created: Moment::from_seconds(token.created_s),
-            expires: Moment::from_seconds(token.expires_s),
+            require_approval: token.require_approval,
+            created: Moment::from(token.create_time),
+            expires: Moment::from(token.expire_time),
         }
     }
 }
@@ -75,7 +77,7 @@ impl Row for Token {
             self.customer.clone().unwrap_or_default(),
             self.state.clone(),
             uses,
-            if self.approve { "required" } else { "" }.to_owned(),
+            if self.require_approval { "required" } else { "" }.to_owned(),
             self.generation.to_string(),
             self.created.ago(),
             self.expires.ago(),

@@ -126,6 +126,6 @@ mod tests {
         assert_eq!(error.to_string(), "invalid tier 10: must be between 0 and 9");
         let intent = v1::SetIntent { member: "agt-0000000001".into(), intent: 9, force: false };
         let error = read(Some(v1::change_request::Command::Intent(intent))).unwrap_err();
-        assert_eq!(error.to_string(), "unknown value 9 for field `intent`");
+        assert_eq!(error.to_string(), "unknown value 9 for field `admin_state`");
     }
 }

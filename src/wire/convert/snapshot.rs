@@ -106,18 +106,18 @@ pub fn snapshot(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnapshot {
         id: id.to_string(),
         name: member.name.clone(),
         peer_address: member.peer_address.clone(),
-        intent: intent(member.intent).into(),
+        admin_state: intent(member.intent).into(),
         weight: member.weight.into(),
         tier: member.tier.into(),
-        verdict: Some(judged(&member.verdict)),
+        health: Some(judged(&member.verdict)),
         role: role(view.roles.get(id).copied()).into(),
         version: member.version.clone(),
     });
     let verdicts = state.resource_verdicts.iter().flat_map(|(member, resources)| {
-        resources.iter().map(|(resource, verdict)| v1::ResourceVerdict {
-            member: member.to_string(),
+        resources.iter().map(|(resource, verdict)| v1::ResourceHealth {
+            agent_id: member.to_string(),
             resource: resource.to_string(),
-            judged: Some(judged(verdict)),
+            health: Some(judged(verdict)),
         })
     });
     v1::GroupSnapshot {
@@ -163,10 +163,10 @@ pub fn lasting(view: &Snapshot) -> v1::GroupSnapshot {
         id: id.to_string(),
         name: member.name.clone(),
         peer_address: member.peer_address.clone(),
-        intent: intent(member.intent).into(),
+        admin_state: intent(member.intent).into(),
         weight: member.weight.into(),
         tier: member.tier.into(),
-        verdict: Some(judged(&Judged::default())),
+        health: Some(judged(&Judged::default())),
         role: role(member.role).into(),
         version: member.version.clone(),
     });
@@ -213,22 +213,22 @@ pub(super) fn read_rest(
         let read = SnapshotMember {
             name: member.name.clone(),
             peer_address: member.peer_address.clone(),
-            intent: read_intent(member.intent)?,
+            intent: read_intent(member.admin_state)?,
             weight,
             tier: u8::try_from(member.tier).map_err(|_| ConvertError::Tier(member.tier))?,
-            verdict: read_short(member.verdict.as_ref())?,
+            verdict: read_short(member.health.as_ref())?,
             role: read_role(member.role)?,
             version: member.version.clone(),
         };
         members.insert(member.id.parse()?, read);
     }
     let (own, others): (Vec<_>, Vec<_>) =
-        snapshot.verdicts.iter().partition(|verdict| verdict.member == snapshot.member);
+        snapshot.verdicts.iter().partition(|verdict| verdict.agent_id == snapshot.member);
     let mut verdicts = BTreeMap::new();
     for verdict in own.into_iter().chain(others).take(VERDICTS_MAX) {
-        let (member, resource) = (verdict.member.parse()?, verdict.resource.parse()?);
+        let (member, resource) = (verdict.agent_id.parse()?, verdict.resource.parse()?);
         if members.contains_key(&member) && resources.contains_key(&resource) {
-            verdicts.insert((member, resource), read_short(verdict.judged.as_ref())?);
+            verdicts.insert((member, resource), read_short(verdict.health.as_ref())?);
         }
     }
     let mut own = snapshot.self_.clone().unwrap_or_default();
@@ -273,7 +273,7 @@ fn is_short(secret: &v1::SecretInfo) -> bool {
     [&secret.name, &secret.author, &secret.sealed_for].into_iter().all(|text| text.len() <= TEXT_MAX)
 }
 
-fn read_short(judged: Option<&v1::Judged>) -> Result<Judged, ConvertError> {
+fn read_short(judged: Option<&v1::Health>) -> Result<Judged, ConvertError> {
     let mut judged = read_judged(judged)?;
     cut(&mut judged.detail);
     Ok(judged)
@@ -410,8 +410,8 @@ mod tests {
         peer.id = other.to_string();
         wire.members.push(peer);
         let own = wire.verdicts[0].clone();
-        let of = |member: AgentId, resource: &str| v1::ResourceVerdict {
-            member: member.to_string(),
+        let of = |member: AgentId, resource: &str| v1::ResourceHealth {
+            agent_id: member.to_string(),
             resource: resource.to_owned(),
             ..own.clone()
         };
@@ -432,8 +432,8 @@ mod tests {
         let (mut wire, long) = (snapshot(&view, Default::default()), "é".repeat(SENTENCE_MAX));
         wire.error.clone_from(&long);
         wire.resources[0].description.clone_from(&long);
-        wire.verdicts[0].judged.as_mut().unwrap().detail.clone_from(&long);
-        wire.members[0].verdict.as_mut().unwrap().detail = long;
+        wire.verdicts[0].health.as_mut().unwrap().message.clone_from(&long);
+        wire.members[0].health.as_mut().unwrap().message = long;
         let read = read_snapshot(&wire).unwrap();
         let resource = read.resources.values().next().unwrap();
         let member = read.members.values().next().unwrap();

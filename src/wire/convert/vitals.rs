@@ -3,7 +3,7 @@
 use warren_core::vitals::{Reading, Vitals};
 
 use super::{ConvertError, read_verdict, verdict};
-use crate::v1;
+use crate::{time, v1};
 
 /// Writes `vitals` into a report.
 pub fn tell_vitals(report: &mut v1::SelfReport, vitals: &Vitals) {
@@ -12,18 +12,18 @@ pub fn tell_vitals(report: &mut v1::SelfReport, vitals: &Vitals) {
     (report.files, report.disk) = (told(&vitals.files), told(&vitals.disk));
 }
 
-pub fn reading(reading: &Reading) -> v1::Reading {
+pub fn reading(reading: &Reading) -> v1::Usage {
     let Reading { used, limit, verdict: judged, since_ms } = *reading;
-    v1::Reading { used, limit, verdict: verdict(judged).into(), since_ms }
+    v1::Usage { used, limit, status: verdict(judged).into(), since_time: time::from_millis(since_ms) }
 }
 
 /// A missing reading counts as Up.
 pub fn read_vitals(report: &v1::SelfReport) -> Result<Vitals, ConvertError> {
-    let read = |one: &Option<v1::Reading>| -> Result<Reading, ConvertError> {
-        let Some(v1::Reading { used, limit, verdict, since_ms }) = *one else {
+    let read = |one: &Option<v1::Usage>| -> Result<Reading, ConvertError> {
+        let Some(v1::Usage { used, limit, status, since_time }) = *one else {
             return Ok(Reading::default());
         };
-        Ok(Reading { used, limit, verdict: read_verdict(verdict)?, since_ms })
+        Ok(Reading { used, limit, verdict: read_verdict(status)?, since_ms: time::to_millis(since_time) })
     };
     Ok(Vitals {
         cpu: read(&report.cpu)?,

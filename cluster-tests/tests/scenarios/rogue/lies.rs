@@ -37,9 +37,13 @@ impl Liar {
         some
     }
 
-    fn judged(&mut self) -> Option<v1::Judged> {
+    fn judged(&mut self) -> Option<v1::Health> {
         let verdict = self.random.random_range(1..=3);
-        Some(v1::Judged { verdict, since_ms: 1, detail: "so it says".into() })
+        Some(v1::Health {
+            status: verdict,
+            since_time: warren_wire::time::from_millis(1),
+            message: "so it says".into(),
+        })
     }
 
     /// One lie of the agent `own`.
@@ -51,9 +55,9 @@ impl Liar {
             id,
             name: "a".into(),
             peer_address: "127.0.0.1:9".into(),
-            intent: self.random.random_range(1..=3),
+            admin_state: self.random.random_range(1..=3),
             weight: self.random.random_range(1..=1_000),
-            verdict: self.judged(),
+            health: self.judged(),
             role: self.random.random_range(0..=2),
             version: "9.9.9".into(),
             tier: self.random.random_range(0..=9),
@@ -73,10 +77,10 @@ impl Liar {
         });
         let resources = resources.collect();
         let verdicts = agents.iter().flat_map(|member| names.iter().map(move |name| (member, name)));
-        let verdicts = verdicts.map(|(member, resource)| v1::ResourceVerdict {
-            member: member.clone(),
+        let verdicts = verdicts.map(|(member, resource)| v1::ResourceHealth {
+            agent_id: member.clone(),
             resource: resource.clone(),
-            judged: self.judged(),
+            health: self.judged(),
         });
         let verdicts = verdicts.collect();
         let leader = if self.random.random_bool(0.8) { self.one_of(&agents).clone() } else { String::new() };

@@ -71,7 +71,7 @@ impl Report {
 }
 
 impl MemberReport {
-    pub(super) fn new(member: &v1::MemberStatus, felt: Felt, back: Option<Duration>) -> Self {
+    pub(super) fn new(member: &v1::GroupMember, felt: Felt, back: Option<Duration>) -> Self {
         let is_calm = felt.failed == 0 && felt.cut == 0 && felt.gap <= GAP_MAX;
         Self {
             id: member.id.clone(),

@@ -18,7 +18,7 @@ pub(super) async fn is_given_up(api: &Api, group: &str, resource: &str) -> anyho
     let request = v1::ListSessionsRequest {
         group: group.to_owned(),
         resource: resource.to_owned(),
-        limit: COUNTED_MAX,
+        page_size: COUNTED_MAX,
         ..Default::default()
     };
     let used = match stdin().is_terminal() {

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use jiff::Timestamp;
 use tokio::time::sleep;
+use warren_wire::time;
 use warren_wire::v1;
 
 use super::pages;
@@ -32,9 +33,14 @@ pub(super) async fn run(
     loop {
         // Open sessions first, so that the limit never hides one behind others that have ended.
         let open =
-            pages::list(&mut sessions, v1::ListSessionsRequest { all: false, ..request.clone() }).await?;
-        let since = request.since_ms.max(millis(begun - CLOCKS_DIFFER_BY));
-        let all = v1::ListSessionsRequest { all: true, since_ms: since, ..request.clone() };
+            pages::list(&mut sessions, v1::ListSessionsRequest { include_closed: false, ..request.clone() })
+                .await?;
+        let since = time::to_millis(request.since_time).max(millis(begun - CLOCKS_DIFFER_BY));
+        let all = v1::ListSessionsRequest {
+            include_closed: true,
+            since_time: time::from_millis(since),
+            ..request.clone()
+        };
         let all = pages::list(&mut sessions, all).await?;
         let known: Vec<_> = open.sessions.into_iter().chain(all.sessions).collect();
         for session in known.iter().rev() {
