@@ -17,6 +17,8 @@ FORMATS = {
     "listen": st.sampled_from(["", "0", "127.0.0.1:0"]),
     "network": networks,
     "right": st.builds("{}/{}".format, st.one_of(st.just("site-1"), names), st.one_of(st.just("*"), names)),
+    "seconds": st.builds("{}s".format, st.integers(0, 300)),
+    "date-time": st.builds("{}-01-31T08:00:00Z".format, st.integers(1970, 9999)),
     "cursor": st.one_of(st.just(""), st.builds("gwy-0k3v9m2xqd.{}.{}".format, ports, ports)),
     "config": st.one_of(
         st.just("{}"),

@@ -80,7 +80,7 @@ pub(super) async fn pass_on(State(door): State<Door>, mut request: Request, next
     }
     let (head, body) = request.into_parts();
     let Ok(body) = to_bytes(body, REQUEST_BYTES_MAX + FRAME_HEAD).await else {
-        return auth::failed(Problem::invalid("request is too long, or was cut off"));
+        return auth::failed(crate::rest::unreadable_body());
     };
     let here = |head, body: Bytes| next.run(Request::from_parts(head, Body::from(body)));
     // The service reports what cannot be found.

@@ -43,7 +43,7 @@ impl Api {
 
     async fn search_group(&self, text: &str) -> Result<GroupRecord, Problem> {
         if text.is_empty() {
-            return Err(Problem::invalid("group is missing, give its name or id"));
+            return Err(Problem::field("group", "required"));
         }
         if let Ok(id) = text.parse::<GroupId>()
             && let Some(group) = self.records.group(id).await?

@@ -46,9 +46,10 @@ pub(super) use calls::DESCRIPTORS;
 mod bounds;
 pub(super) mod calls;
 mod events;
-mod json;
+mod examples;
+pub(super) mod json;
 mod once;
-mod openapi;
+pub(super) mod openapi;
 mod problem;
 
 /// Fields with the config's revision, which is the entity tag. What belongs to the config has a revision of its own, too.
@@ -73,7 +74,7 @@ pub(super) fn router(grpc: &Router, door: &Door) -> Router {
         let handler = async move |named: Result<RawPathParams, RawPathParamsRejection>, request: Request| {
             let named = match named {
                 Ok(named) => named.iter().map(|(name, text)| (name.to_owned(), text.to_owned())).collect(),
-                Err(error) => return problem::respond(Problem::invalid(error.body_text()).into(), false),
+                Err(_) => return problem::respond(invalid_path(&call, request.uri().path()).into(), false),
             };
             answer(call.clone(), grpc.clone(), named, request).await
         };
@@ -85,6 +86,14 @@ pub(super) fn router(grpc: &Router, door: &Door) -> Router {
         .route(events::PATH, events)
         .route("/v1/openapi.json", get(described))
         .method_not_allowed_fallback(other_method)
+}
+
+/// The error for a path parameter that is not valid UTF-8.
+fn invalid_path(call: &Call, path: &str) -> Problem {
+    let mut segments = call.path.split('/').zip(path.split('/'));
+    let invalid =
+        segments.find(|(_, text)| percent_encoding::percent_decode_str(text).decode_utf8().is_err());
+    Problem::field(invalid.map_or("path", |(name, _)| name.trim_matches(['{', '}'])), "must be valid UTF-8")
 }
 
 async fn other_method(request: Request) -> Response {
@@ -151,34 +160,36 @@ impl Asked {
     /// Reads the request as the call's message, with the bytes that gRPC puts in front.
     async fn message(self, call: &Call) -> Result<Bytes, Problem> {
         let (body, query) = (read_body(self.body).await?, &*self.query);
-        let mut fields = match call.takes_body {
-            // Fields in the wrong place must not be ignored silently.
-            true if !query.is_empty() => {
-                return Err(Problem::invalid("this call takes its fields in the body, not in the query"));
+        // Fields in the wrong place must not be silently ignored.
+        let mut fields = if call.takes_body {
+            if let Some((name, _)) = form_urlencoded::parse(query.as_bytes()).next() {
+                return Err(Problem::field(&name, "this operation takes a JSON body, not query parameters"));
             }
-            false if !body.is_empty() => {
-                return Err(Problem::invalid("this call takes its fields in the query, not in the body"));
+            body
+        } else {
+            if let Some(name) = body.keys().next() {
+                return Err(Problem::field(
+                    name,
+                    "this operation takes query parameters, not a request body",
+                ));
             }
-            true => body,
-            false => json::query(&call.input, query)?,
+            json::query(&call.input, query)?
         };
-        if let Some(missing) = call.needed.iter().find(|name| !fields.contains_key(**name)) {
-            return Err(Problem::invalid(format!("`{missing}` is missing")));
-        }
+        let missing = call.needed.iter().find(|name| !fields.contains_key(**name));
         for (name, text) in self.named {
-            let value = json::parameter(&call.input, &name, &[&text])?;
-            if fields.insert(name.clone(), value.clone()).is_some_and(|other| other != value) {
-                let message = format!("`{name}` is `{text}` in the path, and another in the request");
-                return Err(Problem::invalid(message));
+            if fields.insert(name.clone(), text.as_str().into()).is_some_and(|other| other != text) {
+                return Err(Problem::field(&name, "does not match the value in the URL path"));
             }
         }
         if let Some(tag) = self.revision {
-            let revision = tag.to_str().ok().and_then(revision);
-            let Some(revision) =
-                revision.filter(|_| call.input.get_field_by_name(EXPECTED_REVISION).is_some())
-            else {
-                let message = "`if-match` takes a config revision such as \"7\", where the config is changed";
-                return Err(Problem::invalid(message));
+            if call.input.get_field_by_name(EXPECTED_REVISION).is_none() {
+                return Err(Problem::field(
+                    "If-Match",
+                    "supported only by operations that change a group's config",
+                ));
+            }
+            let Some(revision) = tag.to_str().ok().and_then(revision) else {
+                return Err(Problem::field("If-Match", "expected a config revision such as \"7\""));
             };
             let revision = Value::from(revision);
             if fields
@@ -191,6 +202,10 @@ impl Asked {
             }
         }
         let message = json::read(&call.input, fields)?.encode_to_vec();
+        // Checked last, because a missing field is often a misspelled one, for which there is a better error.
+        if let Some(missing) = missing {
+            return Err(Problem::field(missing, "required"));
+        }
         let length = u32::try_from(message.len()).unwrap_or(u32::MAX).to_be_bytes();
         Ok([&[0], &length[..], &message].concat().into())
     }
@@ -205,12 +220,28 @@ fn revision(tag: &str) -> Option<u64> {
 /// An empty body has no fields.
 async fn read_body(body: Body) -> Result<Map<String, Value>, Problem> {
     let body = Limited::new(body, REQUEST_BYTES_MAX).collect().await;
-    let body = body.map_err(|error| Problem::invalid(format!("request cannot be read: {error}")))?.to_bytes();
+    let body = body.map_err(|_| unreadable_body())?.to_bytes();
     if body.is_empty() {
         return Ok(Map::new());
     }
-    serde_json::from_slice(&body)
-        .map_err(|error| Problem::invalid(format!("request is not a JSON object: {error}")))
+    match serde_json::from_slice(&body) {
+        Ok(Value::Object(fields)) => Ok(fields),
+        Ok(other) => Err(Problem::invalid(format!(
+            "request body must be a JSON object, got {}",
+            json::type_name(&other)
+        ))),
+        Err(error) => {
+            let fault = if error.is_eof() { "unexpected end of input" } else { "syntax error" };
+            let (line, column) = (error.line(), error.column());
+            Err(Problem::invalid(format!(
+                "request body is not valid JSON: {fault} at line {line}, column {column}"
+            )))
+        }
+    }
+}
+
+pub(super) fn unreadable_body() -> Problem {
+    Problem::invalid(format!("request body is incomplete or larger than {} MiB", REQUEST_BYTES_MAX >> 20))
 }
 
 /// The call's answer as JSON.

@@ -22,6 +22,7 @@ mod book;
 mod declared;
 mod doors;
 mod events;
+mod malformed;
 mod once;
 mod pages;
 mod rest;

@@ -30,6 +30,8 @@ pub(super) fn of(call: &str, field: &str) -> Value {
             "items": { "type": "string", "format": "right" },
         }),
         ("Sessions", "resource") => json!({ "pattern": NAME_OR_NONE }),
+        ("Audit", "page_token") => json!({ "pattern": "^[0-9]{0,18}$" }),
+        (_, "ttl" | "overlap" | "duration") => json!({ "format": "seconds" }),
         ("Sessions", "page_token") => json!({ "format": "cursor" }),
         ("Config", "document") => json!({ "format": "config" }),
         ("Secrets", "sealed_value") => json!({ "format": "sealed" }),

@@ -41,17 +41,21 @@ const NEEDED: [(&str, &[&str]); 13] = [
 pub(crate) struct Call {
     /// `Service/Method`.
     pub(crate) name: String,
-    /// What it does, empty where the name says it.
-    pub(super) about: String,
+    /// The first paragraph of the method's comment.
+    pub(super) summary: String,
+    /// The rest of the method's comment.
+    pub(super) description: String,
+    /// The service's comment.
+    pub(super) service_description: String,
     pub(crate) verb: Method,
     /// Fields of the input stand in braces.
     pub(crate) path: String,
     /// The other fields come as a JSON body, otherwise as the query.
     pub(crate) takes_body: bool,
     /// Fields of the body that must be there.
-    pub(super) needed: &'static [&'static str],
+    pub(crate) needed: &'static [&'static str],
     pub(crate) input: MessageDescriptor,
-    pub(super) output: MessageDescriptor,
+    pub(crate) output: MessageDescriptor,
     /// Where gRPC has it.
     pub(super) rpc: Uri,
 }
@@ -73,10 +77,14 @@ impl Call {
         let service = method.parent_service();
         let name = format!("{}/{}", service.name(), method.name());
         let needed = NEEDED.into_iter().find(|(call, _)| *call == name);
+        let about = comment(&service.parent_file(), method.path());
+        let (summary, description) = about.split_once("\n\n").unwrap_or((&about, ""));
         Some(Self {
             name,
             needed: needed.map_or(&[], |(_, needed)| needed),
-            about: comment(&service.parent_file(), method.path()),
+            summary: summary.to_owned(),
+            description: description.to_owned(),
+            service_description: comment(&service.parent_file(), service.path()),
             verb,
             path,
             takes_body: text("body").is_some(),
@@ -98,12 +106,14 @@ impl Call {
     }
 }
 
-/// What stands above a thing in its file, as one line. `path` is the thing's place by the numbers of its descriptor.
+/// The comment above a definition, with each paragraph on one line. `path` is the definition's descriptor path.
 pub(super) fn comment(file: &FileDescriptor, path: &[i32]) -> String {
     let places = file.file_descriptor_proto().source_code_info.iter().flat_map(|info| &info.location);
     let found = places.into_iter().find(|place| place.path == path);
     let words = found.and_then(|place| place.leading_comments.as_deref()).unwrap_or_default();
-    words.split_whitespace().collect::<Vec<_>>().join(" ")
+    let paragraphs =
+        words.split("\n\n").map(|paragraph| paragraph.split_whitespace().collect::<Vec<_>>().join(" "));
+    paragraphs.collect::<Vec<_>>().join("\n\n")
 }
 
 #[cfg(test)]
@@ -130,6 +140,9 @@ mod tests {
         }
         let revoke = calls.iter().find(|call| call.name == "Agents/Revoke").unwrap();
         assert_eq!((revoke.takes_body, revoke.verb.as_str()), (false, "DELETE"));
-        assert!(revoke.about.starts_with("Revoke an agent"));
+        assert!(
+            revoke.summary == "Revoke an agent"
+                && revoke.description.starts_with("Closes the agent's tunnels")
+        );
     }
 }

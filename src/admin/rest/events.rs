@@ -87,13 +87,19 @@ async fn open(door: &Door, calls: Router, seats: &Arc<Seats>, request: Request) 
 
 /// Each call as the user has named it, and its address.
 fn watches(query: &str) -> Result<Vec<(String, Uri)>, Problem> {
-    let named = form_urlencoded::parse(query.as_bytes()).map(|(name, call)| {
-        let uri = format!("/v1/{call}").parse().ok().filter(|_| name == WATCH)?;
+    if let Some((name, _)) = form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name != WATCH) {
+        return Err(Problem::field(&name, format!("unknown parameter; did you mean `{WATCH}`?")));
+    }
+    let named = form_urlencoded::parse(query.as_bytes()).map(|(_, call)| {
+        let uri = format!("/v1/{call}").parse().ok()?;
         Some((call.into_owned(), uri))
     });
     let all: Option<Vec<_>> = named.collect();
     all.filter(|all| (1..=WATCHES_MAX).contains(&all.len())).ok_or_else(|| {
-        Problem::invalid(format!("name 1 to {WATCHES_MAX} calls, such as `{WATCH}=groups/site-1/status`"))
+        Problem::field(
+            WATCH,
+            format!("expected 1 to {WATCHES_MAX} API paths, such as `{WATCH}=groups/site-1/status`"),
+        )
     })
 }
 

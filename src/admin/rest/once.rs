@@ -53,7 +53,7 @@ async fn once(
     let (user, token) = auth::identify(&door, &head, &call.name).await?;
     let body =
         timeout(auth::CALL_MAX, to_bytes(body, REQUEST_BYTES_MAX)).await.map_err(|_| auth::too_slow())?;
-    let body = body.map_err(|error| Problem::invalid(format!("request cannot be read: {error}")))?;
+    let body = body.map_err(|_| super::unreadable_body())?;
     let revision = head.headers.get(IF_MATCH).map(|tag| STANDARD.encode(tag)).unwrap_or_default();
     let (path, query) = (head.uri.path(), head.uri.query().unwrap_or_default());
     let asked = [&*token, &call.name, path, query, &revision, &STANDARD.encode(&body)].join("\n");

@@ -1,39 +1,50 @@
-//! The description of the REST paths, in OpenAPI 3.1, from the same descriptors.
+//! Generates the OpenAPI 3.1 document from the protobuf descriptors and their comments.
 
 use std::collections::BTreeMap;
 
-use prost_reflect::{Cardinality, FieldDescriptor, Kind, MessageDescriptor};
+use prost_reflect::{EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value, json};
 
 use super::{
     EXPECTED_REVISION, REVISIONS, bounds,
     calls::{Call, comment},
-    events,
-    json::{NUMBER_MAX, short},
+    events, examples,
+    json::{DURATION, NUMBER_MAX, TIMESTAMP, enum_names},
     once,
 };
 use crate::verbs;
 
-pub(super) fn document(calls: &[Call]) -> Value {
-    let (mut paths, mut schemas) = (BTreeMap::<_, Map<_, _>>::new(), BTreeMap::new());
+const DESCRIPTION: &str = "The Warren admin API. Authenticate with the header `Authorization: Bearer TOKEN`.\n\n\
+    You can refer to groups, customers and agents by name or by ID. In a URL path, encode a slash in a name as `%2F`.\n\n\
+    Timestamps are RFC 3339 strings, and are omitted when they are not set. Durations are strings that give a number of \
+    seconds, such as `900s`. Errors are returned as problem details (RFC 9457).";
+
+type Schemas = BTreeMap<String, Value>;
+
+pub(crate) fn document(calls: &[Call]) -> Value {
+    let (mut paths, mut schemas) = (BTreeMap::<_, Map<_, _>>::new(), Schemas::new());
+    // Requests come first, so a message that is used in both directions gets the schema for requests.
     for call in calls {
-        paths
-            .entry(call.path.as_str())
-            .or_default()
-            .insert(call.verb.as_str().to_lowercase(), operation(call));
-        define(&call.output, &mut schemas);
+        call.input.fields().for_each(|field| define(&field.kind(), true, &mut schemas));
     }
+    let mut tags = Vec::new();
+    for call in calls {
+        let method = call.verb.as_str().to_lowercase();
+        paths.entry(call.path.as_str()).or_default().insert(method, operation(call));
+        if call.output.fields().len() > 0 {
+            define(&Kind::Message(call.output.clone()), false, &mut schemas);
+        }
+        tags.push(json!({ "name": call.name.split('/').next(), "description": call.service_description }));
+    }
+    tags.dedup();
+    tags.push(json!({ "name": "Events", "description": "Live updates, delivered as server-sent events." }));
     paths.entry(events::PATH).or_default().insert("get".to_owned(), stream());
     schemas.insert("Problem".to_owned(), problem());
     json!({
         "openapi": "3.1.0",
-        "info": {
-            "title": "Warren",
-            "version": env!("CARGO_PKG_VERSION"),
-            "description": "The admin API. Where a path or a field names a group, customer or agent, its id and its name both do; \
-                            a slash in a name is %2F in a path.",
-        },
+        "info": { "title": "Warren", "version": env!("CARGO_PKG_VERSION"), "description": DESCRIPTION },
         "security": [{ "bearer": [] }],
+        "tags": tags,
         "paths": paths,
         "components": {
             "securitySchemes": { "bearer": { "type": "http", "scheme": "bearer" } },
@@ -44,46 +55,53 @@ pub(super) fn document(calls: &[Call]) -> Value {
 
 fn operation(call: &Call) -> Value {
     let (service, method) = call.name.split_once('/').unwrap_or_default();
-    let role = verbs::find(&call.name).map(|verb| format!("Needs the role {}.", verb.role));
-    let about = [Some(call.about.clone()).filter(|about| !about.is_empty()), role];
-    let fields = || call.input.fields();
-    let mut parameters: Vec<_> = fields()
-        .filter(|field| call.is_in_path(field.name()))
-        .map(|field| parameter(&call.name, &field, "path"))
-        .collect();
+    let role = verbs::find(&call.name).map(|verb| format!("\n\nMinimum role: `{}`.", verb.role));
     let mut operation = json!({
         "operationId": format!("{}{method}", service.to_lowercase()),
         "tags": [service],
-        "description": about.into_iter().flatten().collect::<Vec<_>>().join(" "),
+        "summary": call.summary,
+        "description": format!("{}{}", call.description, role.unwrap_or_default()),
+        "parameters": parameters(call, service),
         "responses": { "default": failure() },
     });
-    let rest = || fields().filter(|field| !call.is_in_path(field.name()));
     if call.takes_body {
-        let properties: Map<_, _> = rest()
-            .map(|field| (field.name().to_owned(), with_about(&field, asked(&call.name, &field))))
-            .collect();
-        let needed = call.needed;
-        let mut schema = json!({
-            "type": "object",
-            "properties": properties,
-            "required": needed,
-            "additionalProperties": false,
+        operation["requestBody"] = request_body(call);
+    }
+    if call.output.fields().len() == 0 {
+        operation["responses"]["204"] = json!({ "description": "Success. The response has no body." });
+        return operation;
+    }
+    let content = json!({ "schema": reference(schema_name(&call.output)), "example": examples::of(call.output.name()) });
+    let success = &mut operation["responses"][call.success().as_str()];
+    *success = json!({ "description": "Success.", "content": { "application/json": content } });
+    if REVISIONS.iter().any(|name| call.output.get_field_by_name(name).is_some()) {
+        let description = "The group's config revision, for use in `If-Match`.";
+        success["headers"]["ETag"] = json!({ "description": description, "schema": { "type": "string" } });
+    }
+    operation
+}
+
+fn parameters(call: &Call, service: &str) -> Vec<Value> {
+    let mut parameters = Vec::new();
+    for field in call.input.fields().filter(|field| !call.takes_body || call.is_in_path(field.name())) {
+        let is_in_path = call.is_in_path(field.name());
+        let mut parameter = json!({
+            "name": field.name(),
+            "in": if is_in_path { "path" } else { "query" },
+            "required": is_in_path,
+            "description": description(&field),
+            "schema": bounded_schema(call, &field),
         });
-        for name in needed {
-            let property = &mut schema["properties"][name];
-            if property["type"] == "string" && property["pattern"].is_null() {
-                property["minLength"] = 1.into();
-            }
+        if is_in_path {
+            parameter["example"] = examples::parameter(service, field.name());
         }
-        operation["requestBody"] = json!({ "required": !needed.is_empty(), "content": { "application/json": { "schema": schema } } });
-    } else {
-        parameters.extend(rest().map(|field| parameter(&call.name, &field, "query")));
+        parameters.push(parameter);
     }
     if call.input.get_field_by_name(EXPECTED_REVISION).is_some() {
         parameters.push(json!({
             "name": "If-Match",
             "in": "header",
-            "description": "The config's revision that the change is meant for, such as \"7\". With another one by now it is refused with 412.",
+            "description": "The expected config revision, such as `\"7\"`. If the current revision is different, the request fails with status 412.",
             "schema": { "type": "string", "pattern": bounds::REVISION },
         }));
     }
@@ -91,40 +109,46 @@ fn operation(call: &Call) -> Value {
         parameters.push(json!({
             "name": once::KEY,
             "in": "header",
-            "description": "A text that is new for each change, such as a UUID. A repeat of the request gets the first answer, and changes nothing.",
+            "description": "A unique value, such as a UUID, that makes the request safe to retry. A retry with the same key returns the original response and does not repeat the change.",
             "schema": { "type": "string" },
         }));
     }
-    operation["parameters"] = parameters.into();
-    if call.output.fields().len() == 0 {
-        operation["responses"]["204"] = json!({ "description": "Done." });
-    } else {
-        let schema = reference(called(&call.output));
-        let done = &mut operation["responses"][call.success().as_str()];
-        *done = json!({ "description": "Done.", "content": { "application/json": { "schema": schema } } });
-        if REVISIONS.iter().any(|name| call.output.get_field_by_name(name).is_some()) {
-            done["headers"]["ETag"] = json!({ "description": "The config's revision, for If-Match.", "schema": { "type": "string" } });
+    parameters
+}
+
+fn request_body(call: &Call) -> Value {
+    let fields = call.input.fields().filter(|field| !call.is_in_path(field.name()));
+    let properties: Map<_, _> = fields.map(|field| property(&field, bounded_schema(call, &field))).collect();
+    let mut schema = json!({ "type": "object", "properties": properties, "required": call.needed, "additionalProperties": false });
+    for name in call.needed {
+        let property = &mut schema["properties"][name];
+        if property.get("type").is_some_and(|kind| kind == "string") && property.get("pattern").is_none() {
+            property["minLength"] = 1.into();
         }
     }
-    operation
+    let content = json!({ "schema": schema, "example": examples::of(call.input.name()) });
+    json!({ "required": !call.needed.is_empty(), "content": { "application/json": content } })
 }
 
 fn stream() -> Value {
+    let event = json!({ "watch": "groups/site-1", "status": 200, "body": examples::of("Group") });
     json!({
         "operationId": "eventsWatch",
         "tags": ["Events"],
-        "description": "Server-sent events with the answers of GET calls: at once, and again when they have changed.",
+        "summary": "Watch for changes",
+        "description": "Streams the responses of one or more GET operations as server-sent events. Each response is sent once immediately, and again whenever it changes.",
         "parameters": [{
             "name": events::WATCH,
             "in": "query",
             "required": true,
-            "description": "Path and query of a call without /v1/, such as groups?unhealthy=true.",
+            "description": "The path and query of a GET operation without the `/v1/` prefix, such as `groups?unhealthy=true`. Repeat the parameter to watch multiple operations.",
             "schema": { "type": "array", "items": { "type": "string" }, "minItems": 1, "maxItems": events::WATCHES_MAX },
+            "example": ["groups/site-1"],
         }],
         "responses": {
             "200": {
-                "description": "The data of each event is a JSON object with watch, status and body.",
-                "content": { "text/event-stream": { "schema": { "type": "string" } } },
+                "description": "Each event is a JSON object with the watched path (`watch`), the HTTP status (`status`) and the response body (`body`).",
+                "content": { "text/event-stream": { "schema": { "type": "string" }, "example": format!("data: {event}\n\n") } },
             },
             "default": failure(),
         },
@@ -133,95 +157,102 @@ fn stream() -> Value {
 
 fn failure() -> Value {
     json!({
-        "description": "Why it failed.",
+        "description": "The request failed.",
         "content": { "application/problem+json": { "schema": reference("Problem") } },
     })
 }
 
-fn parameter(call: &str, field: &FieldDescriptor, place: &str) -> Value {
-    json!({
-        "name": field.name(),
-        "in": place,
-        "required": place == "path",
-        "description": about(field),
-        "schema": asked(call, field),
-    })
-}
-
-/// A field as a request may have it.
-fn asked(call: &str, field: &FieldDescriptor) -> Value {
+/// The schema of a request field, with the limits that its protobuf type does not express.
+fn bounded_schema(call: &Call, field: &FieldDescriptor) -> Value {
     let mut schema = schema(field);
-    if let Kind::Enum(kind) = field.kind() {
-        // The first word stands for none.
-        schema["enum"] = kind.values().skip(1).map(|value| short(&kind, value.name())).collect();
-    }
-    if let (Value::Object(schema), Value::Object(bounds)) = (&mut schema, bounds::of(call, field.name())) {
+    if let (Value::Object(schema), Value::Object(bounds)) =
+        (&mut schema, bounds::of(&call.name, field.name()))
+    {
         schema.extend(bounds);
     }
     schema
 }
 
-/// Adds a message, and those in it.
-fn define(kind: &MessageDescriptor, schemas: &mut BTreeMap<String, Value>) {
-    if schemas.contains_key(called(kind)) {
-        return;
-    }
-    let properties: Map<_, _> =
-        kind.fields().map(|field| (field.name().to_owned(), described(&field))).collect();
-    let always = kind.fields().filter(|field| !field.supports_presence());
-    let required: Vec<_> = always.map(|field| field.name().to_owned()).collect();
-    let schema = json!({ "type": "object", "properties": properties, "required": required });
-    schemas.insert(called(kind).to_owned(), schema);
-    for field in kind.fields() {
-        if let Kind::Message(inner) = field.kind()
-            && inner.package_name() != "google.protobuf"
-        {
-            define(&inner, schemas);
+/// Adds the schema of an enum or a message, and those of the types that it contains.
+fn define(kind: &Kind, is_request: bool, schemas: &mut Schemas) {
+    match kind {
+        Kind::Enum(kind) => drop(schemas.insert(kind.name().to_owned(), enum_schema(kind))),
+        Kind::Message(kind) if ![TIMESTAMP, DURATION].contains(&kind.full_name()) => {
+            schemas.entry(schema_name(kind).to_owned()).or_insert_with(|| message_schema(kind, is_request));
+            kind.fields().for_each(|field| define(&field.kind(), is_request, schemas));
         }
+        _ => {}
     }
 }
 
-fn described(field: &FieldDescriptor) -> Value {
-    with_about(field, schema(field))
+fn enum_schema(kind: &EnumDescriptor) -> Value {
+    let (file, names) = (kind.parent_file(), enum_names(kind));
+    let values =
+        names.iter().zip(kind.values().skip(1)).map(|(name, value)| match comment(&file, value.path()) {
+            text if text.is_empty() => format!("\n- `{name}`"),
+            text => format!("\n- `{name}`: {text}"),
+        });
+    let description = format!("{}\n{}", comment(&file, kind.path()), values.collect::<String>());
+    json!({ "type": "string", "enum": names, "description": description })
 }
 
-fn with_about(field: &FieldDescriptor, mut schema: Value) -> Value {
-    let about = about(field);
-    if !about.is_empty() {
-        schema["description"] = about.into();
+fn message_schema(kind: &MessageDescriptor, is_request: bool) -> Value {
+    let properties: Map<_, _> = kind.fields().map(|field| property(&field, schema(&field))).collect();
+    let mut schema = json!({ "type": "object", "properties": properties });
+    if is_request {
+        schema["additionalProperties"] = false.into();
+    } else {
+        // Responses always include the fields that cannot be unset.
+        let required = kind.fields().filter(|field| !field.supports_presence());
+        schema["required"] = required.map(|field| field.name().to_owned()).collect();
+    }
+    described(schema, comment(&kind.parent_file(), kind.path()))
+}
+
+fn property(field: &FieldDescriptor, schema: Value) -> (String, Value) {
+    (field.name().to_owned(), described(schema, description(field)))
+}
+
+fn described(mut schema: Value, description: String) -> Value {
+    if !description.is_empty() {
+        schema["description"] = description.into();
     }
     schema
 }
 
-fn about(field: &FieldDescriptor) -> String {
-    comment(&field.parent_file(), field.path())
+/// A field's comment. Client generators handle `oneOf` poorly, so a oneof is described in prose.
+fn description(field: &FieldDescriptor) -> String {
+    let text = comment(&field.parent_file(), field.path());
+    let others = field
+        .containing_oneof()
+        .map(|oneof| oneof.fields().filter(|other| other != field).collect::<Vec<_>>());
+    let others: Vec<_> = others.iter().flatten().map(|other| format!("`{}`", other.name())).collect();
+    if others.is_empty() {
+        return text;
+    }
+    format!("{text} Mutually exclusive with {}.", others.join(", ")).trim_start().to_owned()
 }
 
 fn schema(field: &FieldDescriptor) -> Value {
-    let one = match field.kind() {
+    let item = match field.kind() {
         Kind::String => json!({ "type": "string" }),
         Kind::Bool => json!({ "type": "boolean" }),
         Kind::Double | Kind::Float => json!({ "type": "number" }),
         Kind::Uint32 => json!({ "type": "integer", "minimum": 0, "maximum": u32::MAX }),
-        Kind::Enum(kind) => {
-            let words: Vec<_> = kind.values().map(|value| short(&kind, value.name())).collect();
-            json!({ "type": "string", "enum": words })
-        }
-        Kind::Message(kind) if kind.full_name() == "google.protobuf.Timestamp" => {
-            json!({ "type": "string", "format": "date-time" })
-        }
-        Kind::Message(kind) if kind.full_name() == "google.protobuf.Duration" => json!({ "type": "string" }),
-        Kind::Message(kind) => reference(called(&kind)),
+        Kind::Enum(kind) => reference(kind.name()),
+        Kind::Message(kind) => match kind.full_name() {
+            TIMESTAMP => json!({ "type": "string", "format": "date-time" }),
+            // The format `duration` would mean ISO 8601.
+            DURATION => json!({ "type": "string", "pattern": "^[0-9]+(\\.[0-9]{1,9})?s$" }),
+            _ => reference(schema_name(&kind)),
+        },
         _ => json!({ "type": "integer", "format": "int64", "minimum": 0, "maximum": NUMBER_MAX }),
     };
-    if field.cardinality() == Cardinality::Repeated {
-        return json!({ "type": "array", "items": one });
-    }
-    one
+    if field.is_list() { json!({ "type": "array", "items": item }) } else { item }
 }
 
-/// Generators of clients call answers `...Response` themselves.
-fn called(kind: &MessageDescriptor) -> &str {
+/// Client generators use the suffix `Response` for their own types.
+fn schema_name(kind: &MessageDescriptor) -> &str {
     kind.name().trim_end_matches("Response")
 }
 
@@ -232,20 +263,26 @@ fn reference(name: &str) -> Value {
 fn problem() -> Value {
     json!({
         "type": "object",
+        "description": "An error, in the format of RFC 9457.",
         "properties": {
-            "title": { "type": "string" },
-            "status": { "type": "integer" },
-            "detail": { "type": "string", "description": "For people." },
-            "reason": { "type": "string", "description": "A stable word, such as no_quorum, stale or unknown_group." },
-            "maybe_applied": { "type": "boolean", "description": "What was asked for may still be done." },
+            "title": { "type": "string", "description": "The name of the HTTP status." },
+            "status": { "type": "integer", "description": "The HTTP status code." },
+            "detail": { "type": "string", "description": "Human-readable error message. The wording may change between releases." },
+            "reason": { "type": "string", "description": "Stable error code, such as `no_quorum` or `unknown_group`." },
+            "field": { "type": "string", "description": "Path of the invalid request field, such as `allow[0]`. Present only if the error is about one field." },
+            "maybe_applied": { "type": "boolean", "description": "If true, the change may have been applied despite the error. Check the current state before you retry." },
         },
         "required": ["title", "status", "detail", "reason", "maybe_applied"],
+        "examples": [examples::of("Problem")],
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{super::calls, *};
+    use super::{
+        super::{calls, json},
+        *,
+    };
 
     #[test]
     fn the_document_describes_every_call() {
@@ -264,6 +301,56 @@ mod tests {
         for named in text.split("#/components/schemas/").skip(1) {
             let name = named.split('"').next().unwrap();
             assert!(document["components"]["schemas"][name].is_object(), "{name}");
+        }
+    }
+
+    #[test]
+    fn every_operation_has_a_summary_a_description_and_valid_examples() {
+        let calls = calls::all();
+        let document = document(&calls);
+        for call in &calls {
+            let (name, operation) =
+                (&call.name, &document["paths"][&call.path][call.verb.as_str().to_lowercase()]);
+            assert!((1..=60).contains(&call.summary.len()) && operation["summary"] == call.summary, "{name}");
+            assert!(call.description.ends_with('.') && !call.service_description.is_empty(), "{name}");
+            for parameter in operation["parameters"].as_array().unwrap() {
+                assert_ne!(parameter["description"], "", "{name}: {parameter}");
+                assert!(parameter["in"] != "path" || parameter["example"].is_string(), "{name}: {parameter}");
+            }
+            let parse = |kind, body: &Value| {
+                let example = body["content"]["application/json"]["example"].as_object();
+                let example =
+                    example.unwrap_or_else(|| panic!("{name} needs an entry in examples.json")).clone();
+                (json::read(kind, example.clone()).unwrap_or_else(|error| panic!("{name}: {error}")), example)
+            };
+            if call.takes_body {
+                let (_, example) = parse(&call.input, &operation["requestBody"]);
+                assert!(call.needed.iter().all(|field| example.contains_key(*field)), "{name}");
+            }
+            if call.output.fields().len() > 0 {
+                let (message, example) =
+                    parse(&call.output, &operation["responses"][call.success().as_str()]);
+                let written: Value = serde_json::from_slice(&json::write(&message).unwrap()).unwrap();
+                assert_eq!(
+                    Value::Object(example),
+                    written,
+                    "{name}: the example must look like a real response"
+                );
+            }
+        }
+        let watch = &document["paths"][events::PATH]["get"];
+        assert!(
+            watch["summary"].is_string()
+                && watch["responses"]["200"]["content"]["text/event-stream"]["example"].is_string()
+        );
+    }
+
+    #[test]
+    fn every_property_has_a_description() {
+        for (name, schema) in document(&calls::all())["components"]["schemas"].as_object().unwrap() {
+            for (property, schema) in schema["properties"].as_object().into_iter().flatten() {
+                assert!(schema["description"].is_string(), "{name}.{property}");
+            }
         }
     }
 }

@@ -21,7 +21,7 @@ pub(super) async fn ask(world: &World, token: &str, request: &str, body: Value) 
     ask_if(world, token, request, body, "").await
 }
 
-async fn ask_if(world: &World, token: &str, request: &str, body: Body, tag: &str) -> Answer {
+pub(super) async fn ask_if(world: &World, token: &str, request: &str, body: Body, tag: &str) -> Answer {
     let (verb, path) = request.split_once(' ').unwrap();
     let mut request = hyper::Request::builder().method(verb).uri(path);
     if !token.is_empty() {

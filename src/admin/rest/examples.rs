@@ -1,0 +1,37 @@
+//! Examples for the OpenAPI document.
+//!
+//! `examples.json` has one example for each message, by the message's name. The string `"$Name"` stands for the example of
+//! the message `Name`. A request example omits path parameters, which share the entry `parameters`.
+
+use std::sync::LazyLock;
+
+use serde_json::Value;
+
+static EXAMPLES: LazyLock<Value> =
+    LazyLock::new(|| serde_json::from_str(include_str!("examples.json")).unwrap_or_default());
+
+/// The example of a message, or `Null` if there is none.
+pub(super) fn of(message: &str) -> Value {
+    let mut example = EXAMPLES[message].clone();
+    expand(&mut example);
+    example
+}
+
+/// The example of a path parameter, or `Null` if there is none.
+pub(super) fn parameter(service: &str, name: &str) -> Value {
+    let all = &EXAMPLES["parameters"];
+    all.get(format!("{service}.{name}")).unwrap_or(&all[name]).clone()
+}
+
+fn expand(value: &mut Value) {
+    match value {
+        Value::String(text) => {
+            if let Some(message) = text.strip_prefix('$') {
+                *value = of(message);
+            }
+        }
+        Value::Array(items) => items.iter_mut().for_each(expand),
+        Value::Object(fields) => fields.values_mut().for_each(expand),
+        _ => {}
+    }
+}

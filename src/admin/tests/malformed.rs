@@ -1,0 +1,199 @@
+//! Every malformed request gets a 400 that names the field. The cases are derived from the descriptors, so new operations
+//! and fields are covered automatically.
+
+use axum::body::Body;
+use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
+use serde_json::{Value, json};
+
+use super::{
+    rest::{ask, ask_if},
+    world::World,
+};
+use crate::rest::{
+    calls::{self, Call},
+    json::{DURATION, TIMESTAMP, enum_names},
+    openapi,
+};
+
+/// An invalid value, the path of the field that the error must name, and text that the error must contain.
+struct Case {
+    value: Value,
+    field: String,
+    text: String,
+}
+
+fn case(value: Value, field: &str, text: &str) -> Case {
+    Case { value, field: field.to_owned(), text: text.to_owned() }
+}
+
+fn value_cases(kind: &Kind, path: &str) -> Vec<Case> {
+    let each = |values: &[Value], text: &str| -> Vec<Case> {
+        values.iter().map(|value| case(value.clone(), path, text)).collect()
+    };
+    match kind {
+        Kind::String => each(&[json!(1), json!({}), json!(["a"])], "expected a string"),
+        Kind::Bool => each(&[json!("yes"), json!(1)], "expected true or false"),
+        Kind::Uint32 | Kind::Uint64 => {
+            let mut cases = each(&[json!("many"), json!(-1), json!(1.5), json!(true)], "integer");
+            cases.push(case(json!(u64::MAX), path, "must be at most"));
+            cases
+        }
+        Kind::Enum(kind) => each(&[json!("bogus"), json!(1)], &enum_names(kind).join(", ")),
+        Kind::Message(kind) if kind.full_name() == TIMESTAMP => {
+            let mut cases = each(&[json!("yesterday"), json!("2027-13-01T00:00:00Z"), json!(1)], "RFC 3339");
+            cases.push(case(json!("1969-12-31T23:59:59Z"), path, "between the years"));
+            cases
+        }
+        Kind::Message(kind) if kind.full_name() == DURATION => {
+            let mut cases = each(&[json!("1h"), json!(900), json!("999999999999999s")], "such as \"900s\"");
+            cases.extend(each(&[json!("-1s"), json!("-0.5s")], "must not be negative"));
+            cases
+        }
+        Kind::Message(kind) => {
+            let mut cases = each(&[json!("text"), json!([])], "expected an object");
+            cases.extend(message_cases(kind, &format!("{path}."), &|_| true));
+            cases
+        }
+        other => panic!("{path}: the request reader does not support {other:?}"),
+    }
+}
+
+fn field_cases(field: &FieldDescriptor, path: &str) -> Vec<Case> {
+    assert!(!field.is_map(), "{path}: the request reader does not support maps");
+    if !field.is_list() {
+        return value_cases(&field.kind(), path);
+    }
+    let items = value_cases(&field.kind(), &format!("{path}[0]")).into_iter();
+    let items = items.map(|item| Case { value: json!([item.value]), ..item });
+    items.chain([case(json!("a"), path, "expected an array")]).collect()
+}
+
+fn message_cases(kind: &MessageDescriptor, prefix: &str, is_tested: &dyn Fn(&str) -> bool) -> Vec<Case> {
+    let mut cases = vec![case(json!({ "zzzzzz": 1 }), &format!("{prefix}zzzzzz"), "unknown ")];
+    for field in kind.fields().filter(|field| is_tested(field.name())) {
+        let (name, path) = (field.name(), format!("{prefix}{}", field.name()));
+        let values =
+            field_cases(&field, &path).into_iter().chain([case(Value::Null, &path, "must not be null")]);
+        cases.extend(values.map(|inner| Case { value: json!({ name: inner.value }), ..inner }));
+        let misspelled = format!("{name}x");
+        cases.push(case(json!({ misspelled: 1 }), &format!("{path}x"), &format!("did you mean `{name}`?")));
+    }
+    for oneof in kind.oneofs() {
+        if let [first, second, ..] = &oneof.fields().collect::<Vec<_>>()[..] {
+            let (first, second) = (first.name(), second.name());
+            let text = format!("cannot be combined with `{prefix}{first}`");
+            cases.push(case(json!({ first: {}, second: {} }), &format!("{prefix}{second}"), &text));
+        }
+    }
+    cases
+}
+
+/// The method and path of an operation. The path parameter `invalid` is not UTF-8.
+fn request_line(call: &Call, invalid: &str) -> String {
+    let segments = call.path.split('/').map(|segment| match segment.strip_prefix('{') {
+        Some(name) if name.trim_end_matches('}') == invalid => "%FF",
+        Some(_) => "a",
+        None => segment,
+    });
+    format!("{} {}", call.verb, segments.collect::<Vec<_>>().join("/"))
+}
+
+async fn assert_rejected(world: &World, request: &str, body: Value, field: &str, text: &str) {
+    let (status, _, problem) = ask(world, world.admin_token(), request, body.clone()).await;
+    let detail = problem["detail"].as_str().unwrap_or_default();
+    assert_eq!((status, problem["field"].as_str()), (400, Some(field)), "{request} {body}: {problem}");
+    assert!(detail.starts_with(&format!("{field}: ")) && detail.contains(text), "{request} {body}: {detail}");
+}
+
+#[tokio::test]
+async fn every_invalid_body_field_is_named() {
+    let world = World::new().await;
+    let calls = calls::all();
+    let document = openapi::document(&calls);
+    for call in calls.iter().filter(|call| call.takes_body) {
+        let request = request_line(call, "");
+        for Case { value, field, text } in message_cases(&call.input, "", &|name| !call.is_in_path(name)) {
+            assert_rejected(&world, &request, value, &field, &text).await;
+        }
+        let operation = &document["paths"][&call.path][call.verb.as_str().to_lowercase()];
+        for required in call.needed {
+            let mut body = operation["requestBody"]["content"]["application/json"]["example"].clone();
+            body.as_object_mut().unwrap().remove(*required);
+            assert_rejected(&world, &request, body, required, "required").await;
+        }
+        assert_rejected(&world, &format!("{request}?force=true"), json!({}), "force", "JSON body").await;
+    }
+}
+
+#[tokio::test]
+async fn every_invalid_parameter_is_named() {
+    let world = World::new().await;
+    for call in &calls::all() {
+        let request = request_line(call, "");
+        for field in call.input.fields() {
+            let name = field.name();
+            if call.is_in_path(name) {
+                assert_rejected(&world, &request_line(call, name), Value::Null, name, "UTF-8").await;
+            } else if !call.takes_body {
+                let rejects = async |query: String, field: &str, text: &str| {
+                    assert_rejected(&world, &format!("{request}?{query}"), Value::Null, field, text).await;
+                };
+                rejects(format!("{name}x=1"), &format!("{name}x"), &format!("did you mean `{name}`?")).await;
+                rejects(format!("{name}=1&{name}=1"), name, "must not be repeated").await;
+                // Every query value is a valid string.
+                for Case { value, text, .. } in
+                    field_cases(&field, name).into_iter().filter(|_| field.kind() != Kind::String)
+                {
+                    let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+                    rejects(format!("{name}={value}"), name, &text).await;
+                }
+                assert_rejected(&world, &request, json!({ name: 1 }), name, "query parameters").await;
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn values_that_the_services_reject_are_named() {
+    let world = World::new().await;
+    ask(&world, world.admin_token(), "POST /v1/groups", json!({ "name": "site" })).await;
+    for (request, body, field, text) in [
+        ("POST /v1/customers", json!({ "name": "Acme Inc" }), "name", ""),
+        ("POST /v1/groups", json!({ "name": "" }), "name", ""),
+        ("POST /v1/tokens", json!({ "group": "" }), "group", "required"),
+        ("POST /v1/tokens", json!({ "group": "site", "ttl": "31536001s" }), "ttl", "365 days"),
+        ("POST /v1/users", json!({ "name": "a", "role": "unspecified" }), "role", "viewer, operator, admin"),
+        ("POST /v1/users", json!({ "name": "a", "role": "viewer", "ttl": "0.5s" }), "ttl", "whole number"),
+        ("POST /v1/callers", json!({ "name": "a", "allow": [] }), "allow", "between 1 and 100"),
+        ("POST /v1/callers", json!({ "name": "a", "allow": ["site/*", "db"] }), "allow[1]", "GROUP/RESOURCE"),
+        ("PUT /v1/agents/a/weight", json!({ "weight": 0 }), "weight", "between 1 and 1000"),
+        ("POST /v1/agents/a/drill", json!({ "duration": "301s" }), "duration", "at most 300s"),
+        ("PUT /v1/groups/site/secrets/a", json!({ "sealed_value": "" }), "sealed_value", "required"),
+        ("POST /v1/groups/site/resources", json!({ "name": "D B", "target": "db:1" }), "name", ""),
+        (
+            "POST /v1/groups/site/resources",
+            json!({ "name": "db", "target": "db:1", "postgres": {} }),
+            "postgres.user",
+            "required",
+        ),
+        ("GET /v1/audit?page_token=x", Value::Null, "page_token", "next_page_token"),
+        ("GET /v1/sessions?resource=D%20B", Value::Null, "resource", ""),
+        ("GET /v1/events?wach=groups", Value::Null, "wach", "did you mean `watch`?"),
+    ] {
+        assert_rejected(&world, request, body, field, text).await;
+    }
+}
+
+#[tokio::test]
+async fn invalid_json_is_reported_with_its_position() {
+    let world = World::new().await;
+    for (body, detail) in [
+        ("{\n  \"name\": site\n}", "request body is not valid JSON: syntax error at line 2, column 11"),
+        ("{\"name\":", "request body is not valid JSON: unexpected end of input at line 1, column 8"),
+        ("[]", "request body must be a JSON object, got an array"),
+    ] {
+        let (status, _, problem) =
+            ask_if(&world, world.admin_token(), "POST /v1/groups", Body::from(body), "").await;
+        assert_eq!((status, problem["detail"].as_str()), (400, Some(detail)));
+    }
+}
