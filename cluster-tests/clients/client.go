@@ -42,15 +42,16 @@ func main() {
 	shown := must(client.GroupsGetWithResponse(ctx, made.JSON201.Id))
 	expect(shown.JSON200, made.JSON201)
 
-	must(client.ResourcesCreateWithResponse(ctx, "site", nil, ResourcesCreateJSONRequestBody{Name: "go", Target: "127.0.0.1:9"}))
+	text := func(text string) *string { return &text }
+	must(client.ResourcesCreateWithResponse(ctx, "site", nil, ResourcesCreateJSONRequestBody{Name: "go", Target: text("127.0.0.1:9")}))
 	resource := must(client.ResourcesGetWithResponse(ctx, "site", "go"))
 	expect(resource.JSON200.Target, "127.0.0.1:9")
 	known := resource.HTTPResponse.Header.Get("etag")
-	text := func(text string) *string { return &text }
 	revision := &ResourcesUpdateParams{IfMatch: &known}
 	changed := must(client.ResourcesUpdateWithResponse(ctx, "site", "go", revision, ResourcesUpdateJSONRequestBody{Description: text("changed")}))
 	expect(changed.JSON200.Description, "changed")
-	stale := must(client.ResourcesUpdateWithResponse(ctx, "site", "go", revision, ResourcesUpdateJSONRequestBody{Policy: text("sticky")}))
+	sticky := BalancingPolicy("sticky")
+	stale := must(client.ResourcesUpdateWithResponse(ctx, "site", "go", revision, ResourcesUpdateJSONRequestBody{Policy: &sticky}))
 	expect([]any{stale.StatusCode(), stale.ApplicationproblemJSONDefault.Reason}, []any{412, "revision_conflict"})
 
 	missing := must(client.GroupsGetWithResponse(ctx, "nowhere")).ApplicationproblemJSONDefault

@@ -6,7 +6,7 @@ import sys
 from warren_client import AuthenticatedClient
 from warren_client.api.groups import groups_create, groups_get
 from warren_client.api.resources import resources_create, resources_get, resources_update
-from warren_client.models import GroupsCreateBody, Problem, ResourcesCreateBody, ResourcesUpdateBody
+from warren_client.models import BalancingPolicy, GroupsCreateBody, Problem, ResourcesCreateBody, ResourcesUpdateBody
 
 url, ca, token = sys.argv[1:]
 with AuthenticatedClient(base_url=url, token=token, verify_ssl=ssl.create_default_context(cafile=ca)) as client:
@@ -20,7 +20,7 @@ with AuthenticatedClient(base_url=url, token=token, verify_ssl=ssl.create_defaul
     change = ResourcesUpdateBody(description="changed")
     changed = resources_update.sync("site", "python", client=client, body=change, if_match=known)
     assert changed.description == "changed", changed
-    stale = resources_update.sync_detailed("site", "python", client=client, body=ResourcesUpdateBody(policy="sticky"), if_match=known)
+    stale = resources_update.sync_detailed("site", "python", client=client, body=ResourcesUpdateBody(policy=BalancingPolicy.STICKY), if_match=known)
     assert (stale.status_code, stale.parsed.reason) == (412, "revision_conflict"), stale
 
     missing = groups_get.sync("nowhere", client=client)

@@ -51,7 +51,7 @@ async function signIn(name) {
 }
 
 const bob = await signIn('bob');
-await bob.getByText('bob@example.com` has no role here').waitFor();
+await bob.getByText(/no role is assigned to .*bob@example.com`/i).waitFor();
 assert.equal(new URL(bob.url()).search, '');
 
 const ann = await signIn('ann');
@@ -68,7 +68,7 @@ await ann.getByRole('button', { name: 'Done' }).click();
 
 // An answer that this browser has not asked for, as another site could send it.
 await bob.goto(`${url}/console/signed-in?code=guess&state=guess&error=call-us`);
-await bob.getByText('has not begun to sign in here').waitFor();
+await bob.getByText('was started in another browser').waitFor();
 assert.equal(await bob.getByText('call-us').count(), 0);
 
 // Who signs out leaves no session behind, whoever may have kept its token.

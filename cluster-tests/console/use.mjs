@@ -40,7 +40,7 @@ await page.goto(url);
 await judge('door');
 await page.getByLabel('Token').fill('wrn_guess');
 await button('Sign in').click();
-await page.getByText('token is not known').waitFor();
+await page.getByText('invalid token').waitFor();
 await page.getByLabel('Token').fill(readFileSync(tokenFile, 'utf8'));
 await button('Sign in').click();
 

@@ -68,7 +68,7 @@ impl Agents for Services {
         };
         let subject = |asked: &SetAgentAdminStateRequest| {
             let intent = convert::read_intent(asked.admin_state).map_or("?", |intent| intent.as_str());
-            format!("{} {intent}{}", asked.agent, if asked.force { " by force" } else { "" })
+            format!("{} {intent}{}", asked.agent, if asked.force { " (forced)" } else { "" })
         };
         self.change(request, "agents.set-admin-state", work, subject).await
     }
@@ -127,12 +127,12 @@ impl Agents for Services {
         let work = |api: Api, _, asked| async move { api.drill(others, is_passed_on, asked).await };
         let subject = |asked: &DrillAgentRequest| match asked.duration.map_or(0, |duration| duration.seconds)
         {
-            0 => format!("{} back", asked.agent),
+            0 => format!("{} (stopped)", asked.agent),
             seconds => {
                 format!(
-                    "{} {} for {seconds} s",
+                    "{} ({} for {seconds}s)",
                     asked.agent,
-                    if asked.disconnect { "cut" } else { "drained" }
+                    if asked.disconnect { "disconnected" } else { "drained" }
                 )
             }
         };
@@ -147,17 +147,18 @@ impl Agents for Services {
             let agent = api.find_agent(&asked.agent).await?;
             let group = api.group_of(&agent).await?;
             if api.records.within(&Scope::from(&group))?.approve_agent(agent.id, now_s()).await? {
-                info!(agent = %agent.id, name = %agent.name, by = actor.0.label(), "agent approved");
+                info!(agent = %agent.id, name = %agent.name, actor = actor.0.label(), "agent approved");
                 return Ok(ApproveAgentResponse {});
             }
             // Read again: another admin may have been faster.
             let now = api.records.agent(agent.id).await?.unwrap_or(agent);
             let (reason, message) = match now {
-                AgentRecord { id, revoked_s: Some(_), .. } => ("revoked", format!("{id} was revoked")),
-                AgentRecord { id, approved_s: None, .. } => (
-                    "not_pending_approval",
-                    format!("{id} does not wait to be approved, its token let it in"),
-                ),
+                AgentRecord { id, revoked_s: Some(_), .. } => {
+                    ("revoked", format!("agent {id} has been revoked"))
+                }
+                AgentRecord { id, approved_s: None, .. } => {
+                    ("not_pending_approval", format!("agent {id} does not need approval"))
+                }
                 // Approved before; a second approval changes nothing.
                 AgentRecord { .. } => return Ok(ApproveAgentResponse {}),
             };
@@ -178,7 +179,7 @@ impl Agents for Services {
             api.revoke_agent(&actor, agent).await
         };
         let subject = |asked: &RevokeAgentRequest| {
-            format!("{}{}", asked.agent, if asked.force { " by force" } else { "" })
+            format!("{}{}", asked.agent, if asked.force { " (forced)" } else { "" })
         };
         self.change(request, "agents.revoke", work, subject).await
     }
@@ -191,7 +192,7 @@ impl Api {
         let group = self.group_of(&agent).await?;
         self.records.within(&Scope::from(&group))?.revoke_agent(agent.id, now_s()).await?;
         let cut = self.context.registry.cut_agent(group.id, agent.id, CloseReason::Revoked);
-        info!(agent = %agent.id, group = group.label(), by = actor.0.label(), tunnels = cut, "agent revoked");
+        info!(agent = %agent.id, group = group.label(), actor = actor.0.label(), closed_tunnels = cut, "agent revoked");
         // Also for an agent that has not joined yet: while its certificate is valid it still could, through a
         // member that does not know of the revocation.
         let command = Command::Remove(RemoveMember { member: agent.id.to_string() });
@@ -212,8 +213,7 @@ impl Api {
             return Ok(());
         }
         let message = format!(
-            "{} ({}) is the last member that takes sessions at this gateway: new ones would have nowhere to go \
-             (--force if that is meant)",
+            "agent `{}` ({}) is the last available agent in its group; without it, new sessions would fail",
             agent.name, agent.id
         );
         Err(Problem::new(Code::FailedPrecondition, "last_healthy_agent", message))
@@ -233,7 +233,7 @@ impl Api {
         let agent = self.find_agent(text).await?;
         let group = self.group_of(&agent).await?;
         if agent.revoked_s.is_some() {
-            let message = format!("{} was revoked", agent.id);
+            let message = format!("agent {} has been revoked", agent.id);
             return Err(Problem::new(Code::FailedPrecondition, "revoked", message));
         }
         Ok((agent, group))
@@ -241,7 +241,7 @@ impl Api {
 
     async fn group_of(&self, agent: &AgentRecord) -> Result<GroupRecord, Problem> {
         let group = self.records.group(agent.group).await?.ok_or_else(|| {
-            let message = format!("group of {} was deleted, and the agent revoked with it", agent.id);
+            let message = format!("agent {} was revoked when its group was deleted", agent.id);
             Problem::new(Code::NotFound, "group_deleted", message)
         })?;
         self.notes.about(Scope::from(&group));

@@ -79,8 +79,8 @@ impl Services {
         match task.await {
             Ok(done) => Ok(Response::new(done?)),
             Err(error) => {
-                error!(%error, action, "change ended in a panic");
-                Err(Status::internal("gateway failed at this change, its log says why"))
+                error!(%error, action, "request handler panicked");
+                Err(Status::internal("internal error; see the gateway log for details"))
             }
         }
     }

@@ -36,7 +36,7 @@ impl Actor {
             .extensions()
             .get()
             .cloned()
-            .ok_or_else(|| Status::unauthenticated("nobody has checked who calls"))
+            .ok_or_else(|| Status::unauthenticated("request is not authenticated"))
     }
 }
 
@@ -97,11 +97,10 @@ pub(super) fn method_of(uri: &Uri) -> &str {
 
 async fn admit(door: &Door, from: IpAddr, method: &str, bearer: Option<&str>) -> Result<UserRecord, Problem> {
     let Some(bearer) = bearer else {
-        let message = "this call needs `authorization: Bearer TOKEN`";
+        let message = "authentication required; send the header `Authorization: Bearer TOKEN`";
         return Err(Problem::new(Code::Unauthenticated, "missing_token", message));
     };
-    let unknown =
-        || Problem::new(Code::Unauthenticated, "invalid_token", "token is not known to this gateway");
+    let unknown = || Problem::new(Code::Unauthenticated, "invalid_token", "invalid token");
     if bearer.len() > BEARER_BYTES_MAX || !bearer.starts_with(secret::PREFIX) {
         return Err(unknown());
     }
@@ -115,7 +114,7 @@ async fn admit(door: &Door, from: IpAddr, method: &str, bearer: Option<&str>) ->
     let Some((ends_s, user)) = found else {
         if store.caller_by_token(&hash).await?.is_some() {
             door.failed(from);
-            let message = "this is a caller's token, which is for `warren connect` only: use a user's";
+            let message = "caller tokens cannot access the admin API; use a user's API token";
             return Err(Problem::new(Code::PermissionDenied, "caller_token_not_allowed", message));
         }
         door.forgets(&hash);
@@ -125,20 +124,20 @@ async fn admit(door: &Door, from: IpAddr, method: &str, bearer: Option<&str>) ->
     if now_s() >= ends_s {
         door.forgets(&hash);
         door.failed(from);
-        let action = verbs::find(method).map_or("unknown call", |verb| verb.method);
-        door.write_down(&user, audit::Noted::default(), (action, ""), Err("token has ended")).await;
-        let message = format!("token of `{}` has ended", user.label());
+        let action = verbs::find(method).map_or_else(|| "unknown".to_owned(), verbs::Verb::action);
+        door.write_down(&user, audit::Noted::default(), (&action, ""), Err("token expired")).await;
+        let message = format!("the token for user `{}` has expired", user.label());
         return Err(Problem::new(Code::Unauthenticated, "token_expired", message));
     }
     door.knows(hash);
     let Some(verb) = verbs::find(method) else {
-        let message = format!("this gateway has no call `{method}`");
+        let message = format!("unknown API method `{method}`");
         return Err(Problem::new(Code::Unimplemented, "unknown_method", message));
     };
     let Some(refusal) = verb.refusal(&user) else { return Ok(user) };
     debug!(user = user.label(), method, "permission denied");
     door.failed(from);
-    door.write_down(&user, audit::Noted::default(), (method, ""), Err("permission denied")).await;
+    door.write_down(&user, audit::Noted::default(), (&verb.action(), ""), Err("permission denied")).await;
     Err(Problem::new(Code::PermissionDenied, "permission_denied", refusal))
 }
 
@@ -160,11 +159,15 @@ async fn within_problem<T>(
 }
 
 fn no_caller() -> Problem {
-    Problem::new(Code::Internal, "missing_remote_address", "request came without its caller's address")
+    Problem::new(
+        Code::Internal,
+        "missing_remote_address",
+        "internal error: the request has no remote address",
+    )
 }
 
 pub(super) fn too_slow() -> Problem {
-    Problem::new(Code::DeadlineExceeded, "timeout", "call took too long and was given up")
+    Problem::new(Code::DeadlineExceeded, "timeout", "request timed out")
 }
 
 fn refuse(problem: Problem) -> Response {

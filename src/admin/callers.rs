@@ -60,14 +60,13 @@ impl Callers for Services {
                 let name = caller.label();
                 let mut problem = Problem::from(error);
                 if problem.code == Code::AlreadyExists {
-                    let cure = format!("`warren callers rotate {name}` gives it another token");
-                    problem.message = format!("caller `{name}` exists already; {cure}");
+                    problem.message = format!("caller `{name}` already exists");
                 }
                 problem
             })?;
             api.notes.about(caller.scope.clone());
             api.notes.is(format_args!("caller {}, {}", caller.id, told_end(&caller)));
-            asked.allow.iter().for_each(|right| api.notes.is(format_args!("may use {right}")));
+            asked.allow.iter().for_each(|right| api.notes.is(format_args!("allow {right}")));
             api.told(caller, token).await
         };
         self.change(request, "callers.create", work, |asked| asked.name.clone()).await
@@ -80,11 +79,11 @@ impl Callers for Services {
             shown(&caller, &groups)
                 .allow
                 .iter()
-                .for_each(|right| api.notes.was(format_args!("may use {right}")));
+                .for_each(|right| api.notes.was(format_args!("allow {right}")));
             caller.allow = api.rights(&asked.allow, &caller.scope).await?;
             api.records.within(&caller.scope)?.update_caller(&caller).await?;
             let caller = shown(&caller, &groups);
-            caller.allow.iter().for_each(|right| api.notes.is(format_args!("may use {right}")));
+            caller.allow.iter().for_each(|right| api.notes.is(format_args!("allow {right}")));
             Ok(caller)
         };
         self.change(request, "callers.update", work, |asked| asked.caller.clone()).await
@@ -158,7 +157,8 @@ impl Api {
                 text.rsplit_once('/').filter(|(group, _)| !group.is_empty()).ok_or_else(wrong)?;
             let group = self.find_group(group).await?;
             if !scope.has_group(&group) {
-                let message = format!("group `{}` does not belong to the caller's customer", group.label());
+                let message =
+                    format!("group `{}` does not belong to the same customer as the caller", group.label());
                 return Err(Problem::field(&field, message));
             }
             let resource = match resource {
@@ -283,7 +283,9 @@ fn url(endpoint: &Endpoint, token: &str) -> String {
 }
 
 fn told_end(caller: &CallerRecord) -> String {
-    caller.expires_s.map_or_else(|| "without an end".to_owned(), |ends_s| format!("ends {}", moment(ends_s)))
+    caller
+        .expires_s
+        .map_or_else(|| "never expires".to_owned(), |ends_s| format!("expires {}", moment(ends_s)))
 }
 
 fn shown(caller: &CallerRecord, groups: &[GroupRecord]) -> Caller {

@@ -80,7 +80,8 @@ impl Config for Services {
             let revision = api.change_config(&group, &actor, asked.expected_revision, change).await?;
             Ok(ChangeResponse { revision })
         };
-        let subject = |asked: &RollbackConfigRequest| format!("{} to {}", asked.group, asked.revision);
+        let subject =
+            |asked: &RollbackConfigRequest| format!("{} to revision {}", asked.group, asked.revision);
         self.change(request, "config.rollback", work, subject).await
     }
 }

@@ -59,7 +59,7 @@ impl Door {
         if lock(&self.shared.enrolments).admit(from, Instant::now()) {
             return Ok(());
         }
-        Err(limited("too many enrolment calls from this address, ask again in a few seconds"))
+        Err(limited("too many enrollment requests from this address; retry in a few seconds"))
     }
 
     /// Counts a step of a person's login; false when there were too many.
@@ -74,7 +74,7 @@ impl Door {
         {
             return Ok(());
         }
-        Err(limited("too many failed calls from this address, ask again in a few seconds"))
+        Err(limited("too many failed requests from this address; retry in a few seconds"))
     }
 
     /// Counts a failure; false when there were too many already.

@@ -45,7 +45,7 @@ impl Api {
                 self.guard_drill(&group, &agent).await?;
             }
             registry.begin_drill(group.id, agent.id, out, time).map_err(|other| {
-                let message = format!("{other} is out for a drill already: one member at a time");
+                let message = format!("a drill is already running on agent {other}; wait for it to finish");
                 Problem::new(Code::FailedPrecondition, "drill_in_progress", message)
             })?;
         }
@@ -78,7 +78,7 @@ impl Api {
             return Ok(());
         }
         let message = format!(
-            "callers' open sessions would end: by this gateway's tunnel.resume_timeout a member may be cut for {} s at most",
+            "an agent can be disconnected for at most {}s, or open sessions would fail; shorten the drill or raise the gateway's `tunnel.resume_timeout`",
             most.as_secs()
         );
         Err(Problem::new(Code::FailedPrecondition, "active_sessions", message))
@@ -90,18 +90,18 @@ impl Api {
         let name = &agent.name;
         if !gathered.serves(agent.id) {
             let message = format!(
-                "{name} ({}) takes no sessions now, it is {}: its loss would show nothing",
+                "cannot run a drill on agent `{name}` ({}) because it is not accepting sessions (status: {})",
                 agent.id,
                 gathered.status_of(agent).json_name()
             );
             return Err(Problem::new(Code::FailedPrecondition, "not_serving", message));
         }
-        let refused = |message| Err(Problem::new(Code::FailedPrecondition, "last_healthy_agent", message));
+        let refused = |message| Err(Problem::new(Code::FailedPrecondition, "no_failover_agent", message));
         let others = gathered.agents.iter().map(|other| other.id).filter(|id| *id != agent.id);
         let others: Vec<_> = others.filter(|id| gathered.serves(*id)).collect();
         if others.is_empty() {
             return refused(format!(
-                "{name} ({}) is the only member that takes sessions: callers would have nowhere to go",
+                "cannot run a drill on agent `{name}` ({}) because it is the only available agent in its group",
                 agent.id
             ));
         }
@@ -111,9 +111,10 @@ impl Api {
             reaches(agent.id, resource) && !others.iter().any(|other| reaches(*other, resource))
         });
         match needed {
-            Some(resource) => {
-                refused(format!("{name} ({}) is the only member that reaches `{resource}`", agent.id))
-            }
+            Some(resource) => refused(format!(
+                "cannot run a drill on agent `{name}` ({}) because no other agent can reach resource `{resource}`",
+                agent.id
+            )),
             None => Ok(()),
         }
     }
@@ -124,10 +125,14 @@ fn nobody_had(agent: &AgentRecord, missing: Missing) -> Problem {
     let refused = missing.into_iter().find_map(|(gateway, untold)| Some((gateway, untold.reason?)));
     let (reason, why) = match refused {
         Some((gateway, reason)) => {
-            let why = format!("{gateway} refuses: {reason}");
+            let why = format!("gateway {gateway} rejected the request ({reason})");
             (reason, why)
         }
-        None => ("not_serving".to_owned(), "it has no tunnel, its loss would show nothing".to_owned()),
+        None => ("not_serving".to_owned(), "it is not connected".to_owned()),
     };
-    Problem::new(Code::FailedPrecondition, reason, format!("{} ({}) stays: {why}", agent.name, agent.id))
+    Problem::new(
+        Code::FailedPrecondition,
+        reason,
+        format!("cannot run a drill on agent `{}` ({}) because {why}", agent.name, agent.id),
+    )
 }

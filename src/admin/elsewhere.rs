@@ -104,12 +104,14 @@ pub(super) async fn pass_on(State(door): State<Door>, mut request: Request, next
             Ok(answer) if reason_of(&answer) == Some(NO_MEMBER) => {}
             Ok(answer) => {
                 neighbours.took(group, gateway);
-                debug!(%group, %gateway, method = verb.method, "call answered by another gateway");
+                debug!(%group, %gateway, method = verb.method, "request forwarded to peer gateway");
                 return answer;
             }
-            Err(Unanswered::Unreached(why)) => debug!(%group, %gateway, why, "another gateway was not asked"),
+            Err(Unanswered::Unreached(why)) => {
+                debug!(%group, %gateway, error = why, "failed to reach peer gateway")
+            }
             Err(Unanswered::Lost(why)) => {
-                info!(%group, %gateway, method = verb.method, why, "another gateway did not answer a call");
+                info!(%group, %gateway, method = verb.method, error = why, "peer gateway did not respond to a forwarded request");
                 if verb.is_change {
                     return auth::failed(lost(gateway, &why));
                 }
@@ -160,7 +162,7 @@ pub(super) async fn ask(tunnel: &Handle, head: &Parts, body: Bytes) -> Result<Re
         let spoken = http2::handshake(TokioExecutor::new(), TokioIo::new(session)).await;
         spoken.map_err(|error| unreached(&error))
     };
-    let slow = |_| Unanswered::Unreached(format!("not reached within {} s", REACH_WITHIN.as_secs()));
+    let slow = |_| Unanswered::Unreached(format!("connection timed out after {}s", REACH_WITHIN.as_secs()));
     let (mut sender, connection) = timeout(REACH_WITHIN, reach).await.map_err(slow)??;
     let connection = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(connection));
     let answer = async {
@@ -173,7 +175,7 @@ pub(super) async fn ask(tunnel: &Handle, head: &Parts, body: Bytes) -> Result<Re
     drop(connection);
     match answer {
         Ok(answer) => answer.map_err(Unanswered::Lost),
-        Err(_) => Err(Unanswered::Lost(format!("no answer within {} s", ANSWER_WITHIN.as_secs()))),
+        Err(_) => Err(Unanswered::Lost(format!("no response within {}s", ANSWER_WITHIN.as_secs()))),
     }
 }
 
@@ -197,7 +199,7 @@ pub(super) fn reason_of(answer: &Response) -> Option<&str> {
 }
 
 fn no_member() -> Problem {
-    Problem::new(Code::Unavailable, NO_MEMBER, "no member of the group has a tunnel to this gateway")
+    Problem::new(Code::Unavailable, NO_MEMBER, "none of the group's agents is connected to this gateway")
 }
 
 impl fmt::Display for Unanswered {
@@ -210,7 +212,7 @@ impl fmt::Display for Unanswered {
 
 fn lost(gateway: GatewayId, why: &str) -> Problem {
     let message = format!(
-        "{gateway}, which the group has a tunnel to, did not answer ({why}); the change may still be made"
+        "the request was forwarded to gateway {gateway} and failed ({why}); the change may still be applied"
     );
     Problem { unsure: true, ..Problem::new(Code::Unavailable, "unreachable", message) }
 }

@@ -102,15 +102,15 @@ impl EnrollmentService {
         if enrolled.awaits_approval {
             let subject = format!("{} {} from {}", enrolled.agent, newcomer.name, from.ip());
             if !enrolled.again {
-                info!(agent = %enrolled.agent, group = enrolled.group.label(), name = %newcomer.name, %from, "agent waits to be approved");
-                audit::write(&*self.store, &who, "agents.enroll", &subject, "waits to be approved").await;
+                info!(agent = %enrolled.agent, group = enrolled.group.label(), name = %newcomer.name, remote_addr = %from, "agent is awaiting approval");
+                audit::write(&*self.store, &who, "agents.enroll", &subject, "awaiting approval").await;
             }
             return Err(awaiting(enrolled.agent, &enrolled.group));
         }
         let request = request.after(&claims.id.to_string());
         let (issued, bundle) = self.issue(&request, enrolled.group.id, enrolled.agent).await?;
         let (agent, group) = (enrolled.agent, enrolled.group);
-        info!(%agent, group = group.label(), name = %newcomer.name, %from, again = enrolled.again, "agent enrolled");
+        info!(%agent, group = group.label(), name = %newcomer.name, remote_addr = %from, repeated = enrolled.again, "agent enrolled");
         audit::write(&*self.store, &who, "agents.enroll", &format!("{agent} {}", newcomer.name), "ok").await;
         Ok(EnrollResponse {
             agent_id: agent.to_string(),
@@ -157,7 +157,7 @@ impl EnrollmentService {
         if !asked.name.is_empty() {
             let name = agent_name(&asked.name)?;
             if name != agent.name {
-                info!(agent = %agent.id, before = %agent.name, %name, "agent has another name");
+                info!(agent = %agent.id, old_name = %agent.name, %name, "agent renamed");
                 self.store.rename_agent(agent.id, &name).await?;
             }
         }
@@ -174,7 +174,7 @@ impl EnrollmentService {
             views::read(&self.registry, &*self.store).await?;
         }
         if found {
-            info!(agent = %agent.id, group = %agent.group, "agent founds its group");
+            info!(agent = %agent.id, group = %agent.group, "agent selected to bootstrap its group");
             let subject = format!("{} {}", agent.group, agent.id);
             audit::write(&*self.store, &format!("agent {}", agent.id), "groups.bootstrap", &subject, "ok")
                 .await;
@@ -192,7 +192,7 @@ impl EnrollmentService {
         let (agent, _) = self.known(caller).await?;
         self.store.revoke_agent(agent.id, now_s()).await?;
         self.registry.cut_agent(agent.group, agent.id, CloseReason::Revoked);
-        info!(agent = %agent.id, group = %agent.group, name = %agent.name, "agent has left, its identity is revoked");
+        info!(agent = %agent.id, group = %agent.group, name = %agent.name, "agent left its group and was revoked");
         let subject = format!("{} {}", agent.id, agent.name);
         audit::write(&*self.store, &format!("agent {}", agent.id), "agents.leave", &subject, "ok").await;
         Ok(LeaveResponse {})
@@ -205,8 +205,10 @@ impl EnrollmentService {
         identity.check(SystemTime::now()).map_err(unidentified)?;
         let agent = self.store.agent(identity.agent).await?.filter(|agent| agent.group == identity.group);
         let Some(agent) = agent else {
-            let message =
-                format!("{} is not known to this gateway's store, it must enrol again", identity.agent);
+            let message = format!(
+                "agent {} is not registered with this gateway and must be re-enrolled",
+                identity.agent
+            );
             return Err(Problem::new(Code::PermissionDenied, "unknown_agent", message));
         };
         if agent.revoked_s.is_some() {
@@ -228,7 +230,7 @@ impl EnrollmentService {
                 refused_call(&problem.reason);
             }
             let agent = caller.identity.as_ref().ok().map(|identity| identity.agent);
-            debug!(from = %caller.address, ?agent, call, reason = &*problem.reason, message = problem.message, "call refused");
+            debug!(remote_addr = %caller.address, agent = agent.map(tracing::field::display), method = call, reason = &*problem.reason, error = problem.message, "agent request rejected");
             if let Some(agent) = agent.filter(|_| problem.code == Code::PermissionDenied) {
                 self.write_refusal(&format!("agent {agent}"), call, &agent.to_string(), problem).await;
             }
@@ -304,7 +306,11 @@ impl Enrollment for EnrollmentService {
 
 fn caller<T>(request: &Request<T>) -> Result<Requester, Problem> {
     let missing = || {
-        Problem::new(Code::Internal, "missing_remote_address", "request came without its caller's address")
+        Problem::new(
+            Code::Internal,
+            "missing_remote_address",
+            "internal error: the request has no remote address",
+        )
     };
     request.extensions().get().cloned().ok_or_else(missing)
 }
@@ -327,11 +333,11 @@ fn request_problem(error: AuthorityError) -> Problem {
             Problem::new(Code::InvalidArgument, "csr_invalid", error.to_string())
         }
         other => {
-            tracing::error!(error = causes(&other), "cannot issue a certificate");
+            tracing::error!(error = causes(&other), "failed to issue agent certificate");
             Problem::new(
                 Code::Unavailable,
                 "signing_failed",
-                "gateway cannot issue certificates, its log says why",
+                "the gateway failed to issue a certificate; see the gateway log for details",
             )
         }
     }
@@ -355,19 +361,19 @@ fn refusal_problem(refusal: EnrolRefusal) -> Problem {
 /// `Unavailable`, so that agents that do not know this reason try again, too.
 fn awaiting(agent: AgentId, group: &GroupRecord) -> Problem {
     let message = format!(
-        "{agent} of group {} waits to be approved by an admin: `warren agents approve {agent}`",
+        "an admin must approve agent {agent} before it can join group `{}` (run `warren agents approve {agent}`)",
         group.label()
     );
     Problem::new(Code::Unavailable, AWAITING, message)
 }
 
 fn revoked(agent: AgentId) -> Problem {
-    Problem::new(Code::PermissionDenied, "revoked", format!("{agent} was revoked"))
+    Problem::new(Code::PermissionDenied, "revoked", format!("agent {agent} has been revoked"))
 }
 
 fn agent_name(asked: &str) -> Result<Name, Problem> {
     if asked.len() > NAME_BYTES_MAX {
-        return Err(Problem::invalid("agent's name is too long"));
+        return Err(Problem::invalid("the agent name is too long"));
     }
     Ok(Name::slug(asked)?)
 }
@@ -376,7 +382,7 @@ fn agent_name(asked: &str) -> Result<Name, Problem> {
 fn check_address(address: &str) -> Result<(), Problem> {
     let wrong = || {
         Problem::invalid(format!(
-            "`{}` is not a peer address, expected HOST:PORT",
+            "invalid peer address `{}`: expected HOST:PORT",
             short(address.to_owned(), 80)
         ))
     };

@@ -60,12 +60,15 @@ impl Problem {
 
     pub(crate) fn unknown(what: &'static str, name: &str) -> Self {
         let reason = format!("unknown_{}", what.replace(' ', "_"));
-        Self::new(Code::NotFound, reason, format!("there is no {what} `{name}`"))
+        Self::new(Code::NotFound, reason, format!("{what} `{name}` not found"))
     }
 
     /// Several things have this name.
     pub(crate) fn ambiguous(what: &'static str, name: &str, candidates: &[String]) -> Self {
-        let message = format!("{what} `{name}` is ambiguous, say which one: {}", candidates.join(", "));
+        let message = format!(
+            "{what} name `{name}` is ambiguous; specify one of these by ID: {}",
+            candidates.join(", ")
+        );
         Self::new(Code::InvalidArgument, format!("ambiguous_{}", what.replace(' ', "_")), message)
     }
 
@@ -125,11 +128,11 @@ impl From<StoreError> for Problem {
             }
             StoreError::LastAdmin { .. } => Self::new(Code::FailedPrecondition, "last_admin", message),
             failed @ StoreError::Away { .. } => {
-                error!(error = causes(&failed), "store does not answer");
+                error!(error = causes(&failed), "store unavailable");
                 Self::new(
                     Code::Unavailable,
                     "store_unavailable",
-                    "gateway's store does not answer at the moment: sessions go on, whatever needs the store must wait",
+                    "the gateway's database is unavailable; try again later (open sessions are not affected)",
                 )
             }
             failed @ (StoreError::Database { .. }
@@ -139,11 +142,11 @@ impl From<StoreError> for Problem {
             | StoreError::OtherTables { .. }
             | StoreError::OpenAway { .. }
             | StoreError::Open { .. }) => {
-                error!(error = causes(&failed), "store failed");
+                error!(error = causes(&failed), "store operation failed");
                 Self::new(
                     Code::Unavailable,
                     "store_failed",
-                    "gateway's store does not work at the moment, its log says why",
+                    "the gateway's database returned an error; see the gateway log for details",
                 )
             }
         }
@@ -163,7 +166,7 @@ impl From<IngressError> for Problem {
             }
             IngressError::Stopping => Code::Unavailable,
             IngressError::Store(_) => {
-                error!(error = causes(&error), "listener cannot be kept");
+                error!(error = causes(&error), "failed to save listener address");
                 Code::Unavailable
             }
         };

@@ -56,11 +56,11 @@ impl Untold {
     }
 
     fn no_tunnel() -> Self {
-        Self::new("there is no tunnel to it")
+        Self::new("not connected")
     }
 
     fn busy() -> Self {
-        Self::new("too many calls ask all gateways at once")
+        Self::new("too many concurrent requests to peer gateways")
     }
 }
 
@@ -173,7 +173,7 @@ impl Api {
             match answer {
                 Ok(answer) => hear(gateway, answer),
                 Err(untold) => {
-                    debug!(%gateway, why = untold.why, "another gateway did not tell what it knows");
+                    debug!(%gateway, error = untold.why, "request to peer gateway failed");
                     missing.insert(gateway, untold);
                 }
             }
@@ -214,7 +214,7 @@ async fn ask<A: Message + Default>(
         let answer = elsewhere::ask(&other.tunnel, head, body).await;
         read(answer.map_err(|error| Untold::new(error.to_string()))?).await
     };
-    let slow = |_| Err(Untold::new(format!("no answer within {} s", WITHIN.as_secs())));
+    let slow = |_| Err(Untold::new(format!("no response within {}s", WITHIN.as_secs())));
     (other.gateway, timeout(WITHIN, answer).await.unwrap_or_else(slow))
 }
 
@@ -223,7 +223,7 @@ async fn read<A: Message + Default>(answer: Response) -> Result<A, Untold> {
     let unfit = |error: &dyn std::error::Error| Untold::new(error.to_string());
     let body = to_bytes(answer.into_body(), ANSWER_BYTES_MAX).await.map_err(|error| unfit(&error))?;
     let Some(message) = body.get(FRAME_HEAD..) else {
-        let why = format!("it refused to tell: {}", reason.as_deref().unwrap_or("no reason given"));
+        let why = format!("request rejected ({})", reason.as_deref().unwrap_or("no reason given"));
         return Err(Untold { reason, why });
     };
     A::decode(message).map_err(|error| unfit(&error))

@@ -86,7 +86,7 @@ impl Api {
         let live = agents.iter().filter(|agent| agent.revoked_s.is_none()).count();
         if live > 0 && !asked.force {
             let message = format!(
-                "group `{}` has {live} agents that would be revoked for good (force it if that is meant)",
+                "group `{}` still has agents ({live}); deleting it would permanently revoke them",
                 group.name
             );
             return Err(Problem::new(Code::FailedPrecondition, "group_has_agents", message));

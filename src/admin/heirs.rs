@@ -68,7 +68,7 @@ pub async fn run(registry: Registry, store: Arc<dyn Store>) {
                 }
             }
             Err(error) => {
-                debug!(error = &error as &dyn Error, "not known which groups wait for their config")
+                debug!(error = &error as &dyn Error, "failed to list groups with a pending config restore")
             }
         }
         sleep(LOOK_EVERY).await;
@@ -87,29 +87,33 @@ async fn restore(registry: &Registry, store: &dyn Store, group: GroupId) {
     let inherited = match store.inheritance(group).await {
         Ok(Some(inherited)) => inherited,
         Ok(None) => return,
-        Err(error) => return warn!(%group, error = &error as &dyn Error, "config not put back, again soon"),
+        Err(error) => {
+            return warn!(%group, error = &error as &dyn Error, "failed to restore group config, retrying");
+        }
     };
     let document = match together(&inherited, &view.document) {
         Ok(document) => document,
-        Err(error) => return warn!(%group, error = &error as &dyn Error, "config not put back, again soon"),
+        Err(error) => {
+            return warn!(%group, error = &error as &dyn Error, "failed to restore group config, retrying");
+        }
     };
     match put(registry, group, view.revision, document).await {
         Ok(revision) => {
-            info!(%group, revision, "group was founded anew, its config is put back");
+            info!(%group, revision, "group config restored after a new bootstrap");
             let (subject, made) = (format!("{group} revision {revision}"), audit::made(revision));
             audit::write_changes(store, (WHO, RESTORE, &subject, "ok"), vec![made]).await;
             if let Err(error) = store.forget_inheritance(group).await {
-                warn!(%group, error = &error as &dyn Error, "not noted that the group has its config back");
+                warn!(%group, error = &error as &dyn Error, "failed to mark group config as restored");
             }
         }
-        Err(why) => warn!(%group, why, "config not put back yet, it is tried again"),
+        Err(why) => warn!(%group, error = why, "failed to restore group config, retrying"),
     }
 }
 
 /// Merges the former config with what the group has got since, which wins: the founder declares its quick
 /// start at once, and people may have made changes, too.
 fn together(inherited: &str, since: &str) -> Result<String, ConfigError> {
-    let mut config = GroupConfig::parse("inherited config", inherited)?;
+    let mut config = GroupConfig::parse("saved config", inherited)?;
     let since = GroupConfig::parse("config", since)?;
     config.resources.extend(since.resources);
     if !since.destinations.is_empty() {
@@ -131,7 +135,7 @@ async fn put(registry: &Registry, group: GroupId, revision: u64, document: Strin
         Some(Outcome::Revision(revision)) => Ok(revision),
         Some(Outcome::Refused(refused)) => Err(refused.message),
         Some(Outcome::Failed(failed)) => Err(failed.message),
-        None => Err("no answer".to_owned()),
+        None => Err("empty response from the agent".to_owned()),
     }
 }
 

@@ -18,7 +18,7 @@ impl Api {
         let request = LogRequest { after: asked.after_line, limit, verbose: asked.debug };
         let answer = self.context.registry.log_of((agent.group, agent.id), request).await;
         let Some(answer) = answer else {
-            let message = format!("agent `{}` is no member with a tunnel to this gateway", agent.name);
+            let message = format!("agent `{}` is not connected to this gateway", agent.name);
             return Err(Problem::new(Code::Unavailable, "no_tunnel", message));
         };
         let answer = answer.map_err(|status| match status.code() {
@@ -28,7 +28,7 @@ impl Api {
             Code::Unimplemented => Problem::new(
                 Code::FailedPrecondition,
                 "agent_too_old",
-                "the agent's version cannot show its log",
+                "this agent does not support remote logs; upgrade the agent",
             ),
             _ => Problem::new(Code::Unavailable, "unreachable", status.message()),
         })?;

@@ -81,8 +81,8 @@ pub(super) fn router(door: &Door) -> Router {
 async fn try_out(login: Login) {
     let issuer = &login.provider.config.issuer;
     match login.provider.try_out().await {
-        Ok(()) => info!(issuer, return_to = login.return_to, "people can sign in with the company's login"),
-        Err(error) => warn!(issuer, %error, "nobody can sign in with the company's login now"),
+        Ok(()) => info!(issuer, redirect_uri = login.return_to, "SSO enabled"),
+        Err(error) => warn!(issuer, %error, "SSO is unavailable"),
     }
 }
 
@@ -127,8 +127,8 @@ fn refuse(caller: &Requester, error: &LoginError) -> Response {
     let (from, status) = (caller.address, error.status());
     // Strangers must not fill the log.
     match status.is_server_error() {
-        true => warn!(%from, %error, "the company's login lets nobody in"),
-        false => debug!(%from, %error, "somebody could not sign in with the company's login"),
+        true => warn!(remote_addr = %from, %error, "SSO sign-in failed"),
+        false => debug!(remote_addr = %from, %error, "SSO sign-in rejected"),
     }
     finished(status, "problem", &error.to_string())
 }

@@ -44,7 +44,11 @@ pub(crate) async fn propose(
         Some(Outcome::Revision(revision)) => Ok(revision),
         Some(Outcome::Refused(refused)) => Err(Problem::refused(refused)),
         Some(Outcome::Failed(failed)) => Err(Problem::failed(failed)),
-        None => Err(Problem::new(Code::Internal, "invalid_agent_response", "member's answer says nothing")),
+        None => Err(Problem::new(
+            Code::Internal,
+            "invalid_agent_response",
+            "the agent returned an empty response",
+        )),
     }
 }
 
@@ -86,7 +90,7 @@ impl Api {
             let store = self.records.within(&Scope::from(group))?;
             if let Err(error) = views::keep_now(&self.context.registry, store, group.id).await {
                 let error = &error as &dyn std::error::Error;
-                tracing::warn!(group = %group.id, error, "other gateways may be behind for a moment");
+                tracing::warn!(group = %group.id, error, "failed to save group state, peer gateways may briefly be out of date");
             }
         }
         self.notes.change(warren_store::audit::made(revision));

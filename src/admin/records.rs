@@ -41,7 +41,7 @@ impl Records {
             return Ok(&*self.store);
         }
         // Calls that find their records here never get this far.
-        Err(Problem::unknown("thing", &whose.label().unwrap_or_default()))
+        Err(Problem::unknown("scope", &whose.label().unwrap_or_default()))
     }
 
     pub(super) async fn customers(&self) -> Result<Vec<CustomerRecord>> {

@@ -98,12 +98,12 @@ fn invalid_path(call: &Call, path: &str) -> Problem {
 
 async fn other_method(request: Request) -> Response {
     let (method, path) = (request.method(), request.uri().path());
-    let message = format!("`{path}` takes no {method}: see /v1/openapi.json");
+    let message = format!("method {method} is not allowed for `{path}`; see /v1/openapi.json");
     problem::respond(Problem::new(Code::Unimplemented, problem::METHOD, message).into(), false)
 }
 
 async fn unknown(request: Request) -> Response {
-    let message = format!("there is no path `{}`: see /v1/openapi.json", request.uri().path());
+    let message = format!("unknown API path `{}`; see /v1/openapi.json", request.uri().path());
     problem::respond(Problem::new(Code::NotFound, UNKNOWN_PATH, message).into(), false)
 }
 
@@ -125,7 +125,7 @@ async fn answer(call: Arc<Call>, grpc: Router, named: Vec<(String, String)>, req
         async move {
             asked.message(&call).await.map_err(|problem| {
                 let _ = fault.set(problem);
-                io::Error::other("request cannot be understood")
+                io::Error::other("invalid request")
             })
         }
     };
@@ -196,8 +196,7 @@ impl Asked {
                 .insert(EXPECTED_REVISION.to_owned(), revision.clone())
                 .is_some_and(|other| other != revision)
             {
-                let message =
-                    "`if-match` has one revision, and `expected_revision` another: one of them is stale";
+                let message = "`If-Match` and `expected_revision` specify different revisions";
                 return Err(Problem::new(Code::Aborted, "revision_conflict", message));
             }
         }
@@ -247,14 +246,14 @@ pub(super) fn unreadable_body() -> Problem {
 /// The call's answer as JSON.
 async fn reply(call: &Call, response: Response) -> Result<Response, Status> {
     let (head, body) = response.into_parts();
-    let cut = |error| Status::internal(format!("answer cannot be read: {error}"));
+    let cut = |error| Status::internal(format!("failed to read the gRPC response: {error}"));
     let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(cut)?;
     let status = body.trailers().and_then(Status::from_header_map);
     let status = status.or_else(|| Status::from_header_map(&head.headers));
     match status {
         Some(status) if status.code() == Code::Ok => {}
         Some(status) => return Err(status),
-        None => return Err(Status::internal("answer has no status")),
+        None => return Err(Status::internal("the gRPC response has no status")),
     }
     if call.output.fields().len() == 0 {
         return Ok(StatusCode::NO_CONTENT.into_response());
@@ -275,7 +274,8 @@ async fn reply(call: &Call, response: Response) -> Result<Response, Status> {
 /// A message as JSON, and the revision in it.
 fn show(kind: MessageDescriptor, body: &[u8]) -> Result<(Option<u64>, Vec<u8>), Status> {
     // The answer may come from another gateway, so its length is checked.
-    let message = body.get(FRAME_HEAD..).ok_or_else(|| Status::internal("answer has no message"))?;
+    let message =
+        body.get(FRAME_HEAD..).ok_or_else(|| Status::internal("the gRPC response has no message"))?;
     let message =
         DynamicMessage::decode(kind, message).map_err(|error| Status::internal(error.to_string()))?;
     let revision = REVISIONS.iter().find_map(|name| message.get_field_by_name(name)?.as_u64());

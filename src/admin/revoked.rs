@@ -68,7 +68,7 @@ impl Leavers {
         let command = Command::Remove(RemoveMember { member: member.to_string() });
         match propose(&self.registry, group, AUTHOR, command).await {
             Ok(_) => {
-                info!(%group, %member, "revoked agent taken out of its group");
+                info!(%group, agent = %member, "revoked agent removed from its group");
                 audit::write(&*self.store, AUTHOR, "agents.remove", &member.to_string(), "ok").await;
                 true
             }
@@ -76,10 +76,10 @@ impl Leavers {
             Err(problem) => {
                 warn!(
                     %group,
-                    %member,
+                    agent = %member,
                     reason = &*problem.reason,
                     error = problem.message,
-                    "revoked agent is still counted by its group, it is asked again"
+                    "failed to remove revoked agent from its group, retrying"
                 );
                 false
             }

@@ -70,7 +70,7 @@ impl Sessions for Services {
                 if cursor.at(gateway).is_some()
                     && all::knows_no_pages(&theirs, limit.max(asked.page_size as usize))
                 {
-                    earlier.insert(gateway, Untold::new("its release lists one page only"));
+                    earlier.insert(gateway, Untold::new("its version does not support pagination"));
                 } else {
                     cursor.drop_listed(gateway, &mut theirs.sessions);
                     all::join(&mut list, gateway, theirs, limit);
@@ -134,11 +134,14 @@ impl Sessions for Services {
             };
             if let Some(own) = &own {
                 if own.closed.is_some() {
-                    let message =
-                        format!("session `{}` has ended already: {}", asked.id, own.outcome.as_str());
+                    let message = format!(
+                        "session `{}` is no longer open (outcome: {})",
+                        asked.id,
+                        own.outcome.as_str()
+                    );
                     return Err(Problem::new(Code::FailedPrecondition, "session_ended", message));
                 }
-                if api.context.registry.end_session(own, &format!("ended by {}", user.label())) {
+                if api.context.registry.end_session(own, &format!("terminated by {}", user.label())) {
                     return Ok(TerminateSessionResponse {});
                 }
             }

@@ -107,9 +107,7 @@ impl Api {
             return problem;
         }
         let label = group.label();
-        let message = format!(
-            "group `{label}` has no agents yet: `warren tokens create --group {label}` lets some enrol"
-        );
+        let message = format!("group `{label}` has no agents yet; enroll an agent first");
         Problem::new(Code::FailedPrecondition, NO_AGENTS, message)
     }
 
@@ -118,7 +116,7 @@ impl Api {
         let observed = self.context.registry.group(group.id);
         observed.and_then(|observed| observed.view.clone()).ok_or_else(|| {
             let message = format!(
-                "group `{}` has not told this gateway anything yet: no member has a tunnel to it, or to another one that it reaches",
+                "group `{}` is unavailable: none of its agents is connected to this gateway or to a reachable peer gateway",
                 group.name
             );
             Problem::new(Code::Unavailable, NO_MEMBER, message)

@@ -74,7 +74,10 @@ async fn nobody_gets_in_without_a_token_and_a_role() {
     viewer.groups().list(asked()).await.unwrap();
     let denied = viewer.groups().create(CreateGroupRequest::default()).await.unwrap_err();
     assert_eq!(reason(&denied), (Code::PermissionDenied, "permission_denied"));
-    assert_eq!(denied.message(), "`groups create` needs the role admin, `vera` is viewer");
+    assert_eq!(
+        denied.message(),
+        "permission denied: `groups.create` requires the admin role, but user `vera` has the viewer role"
+    );
     admin.users().delete(DeleteUserRequest { user: "vera".into() }).await.unwrap();
     let gone = viewer.groups().list(asked()).await.unwrap_err();
     assert_eq!(reason(&gone), (Code::Unauthenticated, "invalid_token"));
@@ -144,7 +147,7 @@ async fn every_change_is_in_the_audit_with_its_outcome() {
         })
         .collect();
     let expected = [
-        ("admin", "groups.create", "site", "group `site` exists already"),
+        ("admin", "groups.create", "site", "group `site` already exists"),
         ("admin", "groups.create", "site", "ok"),
     ];
     assert_eq!(told, expected);
@@ -220,7 +223,7 @@ async fn a_group_without_agents_is_empty_and_takes_no_config() {
         admin.config().get(config).await.unwrap_err(),
     ] {
         assert_eq!(reason(&refused), (Code::FailedPrecondition, "no_agents"));
-        assert!(refused.message().contains("warren tokens create --group site"), "{}", refused.message());
+        assert!(refused.message().contains("enroll an agent first"), "{}", refused.message());
     }
 }
 
@@ -460,7 +463,7 @@ async fn a_drill_counts_also_where_the_member_has_no_tunnel() {
         disconnect: true,
     };
     let refused = here.admin().agents().drill(drill("first")).await.unwrap_err();
-    assert_eq!(reason(&refused), (Code::FailedPrecondition, "last_healthy_agent"), "by the one that has it");
+    assert_eq!(reason(&refused), (Code::FailedPrecondition, "no_failover_agent"), "by the one that has it");
     let refused = here.admin().agents().drill(drill("second")).await.unwrap_err();
     assert_eq!(reason(&refused), (Code::FailedPrecondition, "not_serving"), "no gateway has it");
     let begin = |agent| {

@@ -116,12 +116,16 @@ impl Api {
             generation: record.generation,
         };
         let token = self.context.tokens.issue(&claims).map_err(|failed| {
-            error!(error = causes(&failed), "cannot sign a token");
+            error!(error = causes(&failed), "failed to sign registration token");
             Problem::new(Code::Internal, failed.reason(), failed.to_string())
         })?;
         self.records.within(&Scope::from(&group))?.create_token(&record).await?;
-        let uses = record.max_uses.map_or_else(|| "any number of".to_owned(), |uses| uses.to_string());
-        self.notes.is(format_args!("token {}, {uses} uses, ends {}", record.id, moment(record.expires_s)));
+        let uses = record.max_uses.map_or_else(|| "unlimited".to_owned(), |uses| uses.to_string());
+        self.notes.is(format_args!(
+            "token {}, max uses {uses}, expires {}",
+            record.id,
+            moment(record.expires_s)
+        ));
         Ok(CreateTokenResponse { info: Some(shown(&record, &group, now_s)), token })
     }
 }
@@ -130,12 +134,13 @@ impl Api {
 fn check_owner(asked: &CreateTokenRequest, group: &GroupRecord) -> Result<(), Problem> {
     let wrong = |message: String| Err(Problem::new(Code::InvalidArgument, "wrong_customer", message));
     if asked.org_only && !asked.customer.is_empty() {
-        return wrong("a token cannot be org-only and of a customer at once".to_owned());
+        return wrong("`org_only` cannot be combined with `customer`".to_owned());
     }
     match &group.customer {
-        Some(owner) if asked.org_only => {
-            wrong(format!("group `{}` belongs to customer `{}`, it is not org-only", group.name, owner.name))
-        }
+        Some(owner) if asked.org_only => wrong(format!(
+            "group `{}` belongs to customer `{}`, but an organization-only token was requested",
+            group.name, owner.name
+        )),
         Some(owner) if !asked.customer.is_empty() => {
             if owner.name.as_str() == asked.customer || owner.id.to_string() == asked.customer {
                 return Ok(());
@@ -146,7 +151,7 @@ fn check_owner(asked: &CreateTokenRequest, group: &GroupRecord) -> Result<(), Pr
             ))
         }
         None if !asked.customer.is_empty() => {
-            wrong(format!("group `{}` is org-only, it has no customer", group.name))
+            wrong(format!("group `{}` does not belong to a customer", group.name))
         }
         _ => Ok(()),
     }

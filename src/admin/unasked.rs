@@ -31,7 +31,7 @@ const MEMBER: &str = "agent ";
 enum LookError {
     #[error(transparent)]
     Store(#[from] StoreError),
-    #[error("group's history cannot be read")]
+    #[error("failed to read the group's config history")]
     History(#[from] ProposeError),
 }
 
@@ -49,7 +49,7 @@ pub async fn run(registry: Registry, store: Arc<dyn Store>) {
             match look(&registry, &*store, group, revision).await {
                 Ok(()) => drop(looked.insert(group, revision)),
                 Err(error) => {
-                    warn!(%group, error = &error as &dyn Error, "group's changes not compared with the audit, again soon");
+                    warn!(%group, error = &error as &dyn Error, "failed to check config changes against the audit log, retrying");
                 }
             }
         }
@@ -84,7 +84,7 @@ async fn look(registry: &Registry, store: &dyn Store, group: GroupId, to: u64) -
         let made = history.iter().find(|entry| entry.revision == revision);
         if let Some((who, outcome)) = unasked(revision, made, &asked) {
             if outcome != OK {
-                warn!(%group, revision, who, outcome, "a group's config was changed, and no gateway asked for it");
+                warn!(%group, revision, actor = who, outcome, "detected a config change that no gateway requested");
             }
             let changes = made.map(|made| made.diff.clone()).unwrap_or_default();
             let subject = format!("{group} revision {revision}");
@@ -104,12 +104,18 @@ fn unasked(revision: u64, made: Option<&HistoryEntry>, asked: &Asked) -> Option<
     Some(match (author, through) {
         (own, _) if own.starts_with(MEMBER) => (own.to_owned(), OK.to_owned()),
         ("", _) => (
-            "a member".to_owned(),
-            "no gateway asked for it, and the group's history does not have it".into(),
+            "unknown agent".to_owned(),
+            "not requested by any gateway, and missing from the config history".into(),
         ),
         (author, through) => {
-            let who = if through.is_empty() { "a member".to_owned() } else { format!("{MEMBER}{through}") };
-            (who, format!("no gateway asked for it, though the group's history names {author}"))
+            let who =
+                if through.is_empty() { "unknown agent".to_owned() } else { format!("{MEMBER}{through}") };
+            (
+                who,
+                format!(
+                    "not requested by any gateway, although the config history attributes it to {author}"
+                ),
+            )
         }
     })
 }
@@ -144,8 +150,8 @@ mod tests {
         assert_eq!(told(Some(&made("eve", "agt-1")), &audit), None, "it may have been hers");
         let (who, outcome) = told(Some(&made("ann", "agt-1")), &audit).unwrap();
         assert_eq!(who, "agent agt-1");
-        assert!(outcome.ends_with("names ann"), "{outcome}");
+        assert!(outcome.ends_with("attributes it to ann"), "{outcome}");
         assert_eq!(told(Some(&made("agent agt-2", "")), &audit), Some(("agent agt-2".into(), "ok".into())));
-        assert_eq!(told(None, &audit).unwrap().0, "a member");
+        assert_eq!(told(None, &audit).unwrap().0, "unknown agent");
     }
 }

@@ -87,7 +87,7 @@ impl Users for Services {
             let mut user = api.find_user(&asked.user).await?;
             if user.person.is_some() {
                 let message =
-                    format!("`{}` signs in with the company's login and has no token", user.label());
+                    format!("user `{}` signs in with SSO and has no API token to renew", user.label());
                 return Err(Problem::new(Code::FailedPrecondition, "sso_user", message));
             }
             api.notes.was(format_args!("token {}", end(&user)));
@@ -159,7 +159,7 @@ fn new_token(lifetime_s: u64, now_s: u64) -> (String, UserToken) {
 fn end(user: &UserRecord) -> String {
     user.token
         .expires_s
-        .map_or_else(|| "without an end".to_owned(), |ends_s| format!("ends {}", moment(ends_s)))
+        .map_or_else(|| "never expires".to_owned(), |ends_s| format!("expires {}", moment(ends_s)))
 }
 
 fn shown(user: &UserRecord, now_s: u64) -> User {

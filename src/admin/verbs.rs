@@ -132,26 +132,34 @@ impl Verb {
     /// Why `user` may not make this call.
     pub(super) fn refusal(&self, user: &UserRecord) -> Option<String> {
         let Self { role, extent, .. } = self;
-        let command = self.command();
+        let (action, name) = (self.action(), user.label());
         if user.role < *role {
-            return Some(format!("`{command}` needs the role {role}, `{}` is {}", user.label(), user.role));
+            return Some(format!(
+                "permission denied: `{action}` requires the {role} role, but user `{name}` has the {} role",
+                user.role
+            ));
         }
-        let wanted = match extent {
+        let required = match extent {
             _ if user.scope.extent() >= *extent => return None,
-            Extent::All => "a user for all customers",
-            Extent::Customer | Extent::Group => "a user for a whole customer, or for all",
+            Extent::All => "global scope",
+            Extent::Customer | Extent::Group => "customer or global scope",
         };
-        Some(format!("`{command}` needs {wanted}, `{}` is for less", user.label()))
+        let scope = user.scope.label().unwrap_or_default();
+        Some(format!(
+            "permission denied: `{action}` requires {required}, but user `{name}` is limited to `{scope}`"
+        ))
     }
 
-    /// The call as people know it: `groups create`.
-    fn command(&self) -> String {
-        match self.method {
-            "Agents/SetAdminState" => "agents drain, disable and enable".to_owned(),
-            "Agents/SetWeight" => "agents weight".to_owned(),
-            "Agents/SetTier" => "agents tier".to_owned(),
-            method => method.to_lowercase().replace('/', " "),
+    /// The method's name in the audit log, such as `agents.set-weight`.
+    pub(super) fn action(&self) -> String {
+        let mut action = String::new();
+        for letter in self.method.replace('/', ".").chars() {
+            if letter.is_ascii_uppercase() && action.ends_with(|last: char| last.is_ascii_lowercase()) {
+                action.push('-');
+            }
+            action.push(letter.to_ascii_lowercase());
         }
+        action
     }
 }
 
@@ -194,6 +202,7 @@ mod tests {
             let verb = find(method).unwrap();
             assert_eq!((verb.role, verb.subject, verb.is_wide), (role, subject, is_wide), "{method}");
         }
+        assert_eq!(find("Agents/SetAdminState").unwrap().action(), "agents.set-admin-state");
         for method in ["", "Brand/New", "Groups/", "Groups/list"] {
             assert_eq!(find(method), None, "{method}");
         }

@@ -65,7 +65,7 @@ fn a_member_comes_back_whatever_becomes_of_the_command() {
         "it is out, also without the command"
     );
     let other = site.run(&["drill", GROUP, "--agent", &site.agents[1].name]);
-    assert!(other.code == 3 && other.stderr.contains("last_healthy_agent"), "{other:?}");
+    assert!(other.code == 3 && other.stderr.contains("no_failover_agent"), "{other:?}");
     returns(&site);
 
     let stopped = begin(&site, &["--duration", "5m"]);

@@ -27,7 +27,7 @@ fn a_caller_proves_that_it_has_its_token() {
     assert_eq!(ask(&world.token, "user=scram.nobody channel_binding=require").unwrap_err(), wrong);
 
     let made = world.site.run(&["callers", "create", "scram.etl", "--allow", "site/shop"]);
-    assert!(made.stderr.contains("no caller's name begins with `scram.`"), "{made:?}");
+    assert!(made.stderr.contains("name: must not start with `scram.`"), "{made:?}");
 
     let rotated = world.site.json(&["callers", "rotate", "etl"]);
     assert_eq!(ask(&world.token, strict).unwrap_err(), wrong);

@@ -179,7 +179,7 @@ fn a_database_that_is_away_ends_no_session_and_keeps_no_new_one_out() {
 
     world.postgres.end();
     let refused = world.site.run(&["groups", "list"]);
-    assert!(refused.code != 0 && refused.stderr.contains("store does not answer"), "{refused:?}");
+    assert!(refused.code != 0 && refused.stderr.contains("database is unavailable"), "{refused:?}");
     for (session, at) in sessions.iter_mut().zip([echo, there(echo)]) {
         caller::round_trip(session, b"as before").unwrap();
         caller::open_echo(at).unwrap();

@@ -220,7 +220,7 @@ async fn an_agent_gets_nothing_before_people_have_approved_it() {
     states.sort();
     assert_eq!(states, ["Awaiting setup", "Awaiting setup", "Revoked"]);
     let audit = world.context.store.audit(&AuditFilter::newest(100)).await.unwrap();
-    let waits = audit.iter().filter(|entry| entry.outcome == "waits to be approved");
+    let waits = audit.iter().filter(|entry| entry.outcome == "awaiting approval");
     assert_eq!(waits.count(), 2, "asking again is no news");
 }
 

@@ -31,7 +31,10 @@ pub(super) fn pick<T: Named>(all: Vec<T>, text: &str, own: &Scope) -> Result<T, 
         let namesakes: Vec<_> = names.filter(|name| name.ends_with(&ending)).take(HINTS_MAX).collect();
         let mut problem = Problem::unknown(T::KIND, text);
         if !namesakes.is_empty() {
-            problem.message += &format!("; give the whole name if you mean {}", namesakes.join(" or "));
+            problem.message += &format!(
+                "; did you mean {}?",
+                namesakes.iter().map(|name| format!("`{name}`")).collect::<Vec<_>>().join(" or ")
+            );
         }
         problem
     })

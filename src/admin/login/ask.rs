@@ -21,19 +21,19 @@ const TOLD_MAX: usize = 300;
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub(super) enum AskError {
-    #[error("`{0}` is not an address with https://")]
+    #[error("`{0}` is not a valid HTTPS URL")]
     Address(String),
-    #[error("cannot connect to {at}: {why}")]
+    #[error("failed to connect to {at}: {why}")]
     Connect { at: String, why: String },
-    #[error("no TLS with {at}: {why}. The root that vouches for it can be named under `oidc.ca`")]
+    #[error("TLS handshake with {at} failed: {why}; if it uses a private CA, set `oidc.ca`")]
     Tls { at: String, why: String },
-    #[error("cannot read `oidc.ca`")]
+    #[error("failed to read the CA certificate file set in `oidc.ca`")]
     Roots,
-    #[error("{0} broke off")]
+    #[error("lost the connection to {0}")]
     Lost(String),
-    #[error("{at} answers {status}")]
+    #[error("{at} returned HTTP {status}")]
     Status { at: String, status: StatusCode },
-    #[error("the answer of {0} cannot be read")]
+    #[error("{0} returned an invalid response")]
     Unreadable(String),
 }
 

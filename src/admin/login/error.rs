@@ -10,37 +10,37 @@ use crate::error::Problem;
 
 #[derive(Debug, Error)]
 pub(super) enum LoginError {
-    #[error("too many attempts to sign in from this address, try again in a few seconds")]
+    #[error("too many sign-in attempts from this address; try again in a few seconds")]
     TooOften,
-    #[error("too many people sign in at this moment, try again in a few seconds")]
+    #[error("too many sign-ins are in progress; try again in a few seconds")]
     Crowded,
-    #[error("this browser has not begun to sign in here, or more than 10 minutes ago: sign in again")]
+    #[error("this sign-in attempt has expired or was started in another browser; sign in again")]
     NotBegun,
-    #[error("the company's login cannot be asked: {0}")]
+    #[error("request to the identity provider failed: {0}")]
     Ask(#[from] AskError),
-    #[error("the company's login does not answer in time, try again")]
+    #[error("request to the identity provider timed out; try again")]
     Late,
-    #[error("the company's login calls itself `{0}`: the gateway's `oidc.issuer` must be exactly that")]
+    #[error("the identity provider reports its issuer as `{0}`; `oidc.issuer` must match it exactly")]
     OtherIssuer(String),
-    #[error("the company's login does not say where people sign in: is `oidc.issuer` right?")]
+    #[error("the identity provider's discovery document is invalid; check `oidc.issuer`")]
     NoLogin,
-    #[error("the gateway cannot read its `oidc.client_secret_file`")]
+    #[error("failed to read the file set in `oidc.client_secret_file`")]
     SecretFile,
     #[error(
-        "the company's login does not take the gateway's id or secret: check `oidc.client_id` and `oidc.client_secret_file`"
+        "the identity provider rejected the gateway's client credentials; check `oidc.client_id` and `oidc.client_secret_file`"
     )]
     Secret,
-    #[error("the company's login does not know this attempt any more: sign in again")]
+    #[error("the authorization code is invalid or has expired; sign in again")]
     Code,
-    #[error("the company's login says: {0}")]
+    #[error("the identity provider returned an error: {0}")]
     Refused(String),
-    #[error("the company's login is not believed: {0}")]
+    #[error("failed to verify the identity provider's response: {0}")]
     IdToken(#[from] IdTokenError),
-    #[error("the company's login does not say who you are")]
+    #[error("the ID token has no `sub` claim")]
     Nameless,
-    #[error("`{0}` has no role here: ask whoever runs this gateway for one")]
+    #[error("no role is assigned to `{0}`; ask your Warren administrator for access")]
     NoRole(String),
-    #[error("your role is for {0}, which is not here: tell whoever runs this gateway")]
+    #[error("your role is limited to {0}, which does not exist; contact your Warren administrator")]
     Nowhere(String),
     #[error("{}", .0.message)]
     Store(Problem),

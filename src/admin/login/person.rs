@@ -33,7 +33,7 @@ impl Person {
     pub(super) fn user(&self, role: UserRole, scope: Scope, token: UserToken) -> UserRecord {
         UserRecord {
             id: self.id,
-            name: self.id.to_string().parse().expect("an id is a name"),
+            name: self.id.to_string().parse().expect("a user ID is always a valid name"),
             person: Some(self.name.clone()),
             role,
             scope,

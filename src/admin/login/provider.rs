@@ -210,7 +210,7 @@ impl Provider {
             Ok(Value::Object(more)) => more,
             Ok(_) => return claims,
             Err(error) => {
-                warn!(%error, "the company's login tells a person's name and groups in its ID token only");
+                warn!(%error, "OIDC userinfo request failed, using only the ID token's claims");
                 return claims;
             }
         };

@@ -78,7 +78,7 @@ impl Call {
         let name = format!("{}/{}", service.name(), method.name());
         let needed = NEEDED.into_iter().find(|(call, _)| *call == name);
         let about = comment(&service.parent_file(), method.path());
-        let (summary, description) = about.split_once("\n\n").unwrap_or((&about, ""));
+        let (summary, description) = about.split_once("\n\n").unwrap_or((about.as_str(), ""));
         Some(Self {
             name,
             needed: needed.map_or(&[], |(_, needed)| needed),

@@ -163,7 +163,7 @@ impl Watcher {
         let long = Problem::new(
             Code::OutOfRange,
             "response_too_large",
-            "answer is too long for an event: give a `page_size`",
+            "the response is too large for an event; set `page_size` to request fewer results",
         );
         let answer = problem::respond(long.into(), false);
         (answer.status(), to_bytes(answer.into_body(), EVENT_BYTES_MAX).await.unwrap_or_default())

@@ -66,11 +66,12 @@ async fn once(
             Repeat::First => {}
             Repeat::Answered(sealed) => return replay(&seal, &sealed),
             Repeat::Other => {
-                let message = "this idempotency key came with another request or token: use a new key";
+                let message =
+                    "this idempotency key was already used with a different request or token; use a new key";
                 return Err(Problem::new(Code::AlreadyExists, "idempotency_key_reused", message));
             }
             Repeat::Begun => {
-                let message = "the change with this idempotency key has begun, and no answer is kept: ask again, or look at what is there";
+                let message = "a request with this idempotency key is in progress or its response was not saved; retry, or check whether the change was applied";
                 return Err(Problem {
                     unsure: true,
                     ..Problem::new(Code::Aborted, "idempotency_key_in_use", message)
@@ -82,7 +83,7 @@ async fn once(
             let sealed =
                 seal.seal(PURPOSE, &serde_json::to_vec(&answer).map_err(internal)?).map_err(internal)?;
             if let Err(error) = store.end_once(&change, answer.may_have_changed().then_some(&sealed)).await {
-                warn!(error = &error as &dyn Error, "answer for an idempotency key is not kept");
+                warn!(error = &error as &dyn Error, "failed to save response for idempotency key");
             }
         }
         answer.response()
@@ -138,6 +139,6 @@ impl Answer {
 }
 
 fn internal(error: impl Error) -> Problem {
-    let message = format!("change with an idempotency key has no answer: {error}");
+    let message = format!("failed to process a request with an idempotency key: {error}");
     Problem { unsure: true, ..Problem::new(Code::Internal, "internal", message) }
 }

@@ -59,8 +59,10 @@ pub(super) fn not_found(id: &str, missing: &Missing) -> Problem {
     if unheard.is_empty() {
         return Problem::unknown("session", id);
     }
-    let message =
-        format!("session `{id}` is not known here, and not everybody was heard ({})", unheard.join(", "));
+    let message = format!(
+        "session `{id}` was not found, but some gateways could not be queried ({})",
+        unheard.join(", ")
+    );
     Problem::new(Code::Unavailable, "unreachable", message)
 }
 

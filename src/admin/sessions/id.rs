@@ -32,8 +32,9 @@ impl FromStr for SessionId {
         match (number.parse(), at.map(str::parse).transpose()) {
             (Ok(number), Ok(at)) => Ok(Self::Number { number, at }),
             _ => {
-                let message =
-                    format!("`{text}` is neither the id of a session, NUMBER or NUMBER@GATEWAY, nor a trace");
+                let message = format!(
+                    "session `{text}` not found; expected a session ID (NUMBER or NUMBER@GATEWAY) or a trace ID"
+                );
                 Err(Problem::new(Code::NotFound, "unknown_session", message))
             }
         }

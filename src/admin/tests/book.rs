@@ -39,7 +39,11 @@ async fn an_entry_tells_from_where_by_whom_and_what_was_before() {
         told.iter()
             .all(|entry| entry.actor_address == "192.0.2.1:4711" && entry.actor_id.starts_with("usr-"))
     );
-    assert!(told[0].changes[0].starts_with(&format!("+ token {token}, 1 uses, ends 20")), "{:?}", told[0]);
+    assert!(
+        told[0].changes[0].starts_with(&format!("+ token {token}, max uses 1, expires 20")),
+        "{:?}",
+        told[0]
+    );
     let changes: Vec<_> = told[1..].iter().map(|entry| (&*entry.action, entry.changes.join("; "))).collect();
     let db = "resource db {type: tcp, target: db";
     let listen = &made.listen;

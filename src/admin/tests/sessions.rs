@@ -53,10 +53,7 @@ async fn sessions_of_all_gateways_are_told_by_each() {
     here.context.store.beat(&silent).await.unwrap();
     let listed = sessions.clone().list(list(true, 0)).await.unwrap().into_inner();
     let missing: Vec<_> = listed.unreachable.iter().map(|one| (&*one.gateway, &*one.message)).collect();
-    assert_eq!(
-        (listed.sessions.len(), missing),
-        (3, vec![(&*silent.id.to_string(), "there is no tunnel to it")])
-    );
+    assert_eq!((listed.sessions.len(), missing), (3, vec![(&*silent.id.to_string(), "not connected")]));
 
     let show = |id: String| {
         let mut sessions = sessions.clone();

@@ -105,12 +105,12 @@ async fn a_token_ends_when_it_was_said_and_a_renewed_one_at_once_or_later() {
     let third = renew(0).await;
     groups(&third.token).await.unwrap();
     let (ended, told) = groups(&second.token).await.unwrap_err();
-    assert_eq!((ended.as_str(), told.as_str()), ("token_expired", "token of `ann` has ended"));
+    assert_eq!((ended.as_str(), told.as_str()), ("token_expired", "the token for user `ann` has expired"));
     assert_eq!(groups(&token).await.unwrap_err().0, "invalid_token");
     let failed = ListAuditRequest { failed: true, ..newest(9) };
     let failed = admin.audit().list(failed).await.unwrap().into_inner().entries;
     let told: Vec<_> = failed.iter().map(|entry| [&*entry.actor, &entry.action, &entry.outcome]).collect();
-    assert_eq!(told, [["ann", "Groups/List", "token has ended"]], "whose the other token was is not known");
+    assert_eq!(told, [["ann", "groups.list", "token expired"]], "whose the other token was is not known");
     let long = RenewUserRequest { user: "ann".into(), ttl: None, overlap: Some(time::seconds(31 * 86_400)) };
     assert_eq!(reason(&admin.users().renew(long).await.unwrap_err()), (Code::InvalidArgument, "invalid"));
 }

@@ -90,6 +90,10 @@ fn after(reason: &str) -> String {
         "unknown_revision" => "; see `warren config history`",
         "unknown_session" => "; see `warren sessions list --all`",
         "unknown_user" => "; see `warren users list`",
+        "no_agents" => "; create a registration token with `warren tokens create`",
+        "group_has_agents" => "; use --force to delete it anyway",
+        "caller_exists" => "; to issue a new token, run `warren callers rotate`",
+        "caller_token_not_allowed" => "; caller tokens are for `warren connect`",
         "invalid_token" => "; check --token or WARREN_TOKEN, or run `warren login`",
         "token_expired" => "; ask an admin to issue a new token with `warren users renew`",
         "permission_denied" => "; run `warren whoami` to see your role and scope",
@@ -140,10 +144,21 @@ mod tests {
 
     #[test]
     fn the_next_step_is_told_where_there_is_one() {
-        let mut status = Status::new(Code::NotFound, "there is no group `x`");
+        let mut status = Status::new(Code::NotFound, "group `x` not found");
         status.metadata_mut().insert(REASON, "unknown_group".parse().unwrap());
         let told = Refusal::from(status).to_string();
-        assert_eq!(told, "there is no group `x` (unknown_group); see `warren groups list`");
+        assert_eq!(told, "group `x` not found (unknown_group); see `warren groups list`");
+    }
+
+    #[test]
+    fn hints_name_the_commands_and_flags_that_the_api_does_not() {
+        for (reason, hint) in [
+            ("no_agents", "`warren tokens create`"),
+            ("group_has_agents", "--force"),
+            ("caller_exists", "`warren callers rotate`"),
+        ] {
+            assert!(with_reason(Code::FailedPrecondition, reason).to_string().contains(hint), "{reason}");
+        }
     }
 
     #[test]

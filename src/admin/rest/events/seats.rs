@@ -70,7 +70,7 @@ impl Seats {
             // Customers cannot keep those out who run the gateway.
             || party != (None, None) && taken.values().map(|row| row.users.len()).sum::<usize>() >= STREAMS_MAX
         {
-            let message = "too many streams of events are open: close one, or make the calls yourself";
+            let message = "too many open event streams; close one, or poll the API instead";
             return Err(Problem::new(Code::ResourceExhausted, "rate_limited", message));
         }
         let row = taken.entry(party).or_default();
