@@ -1,14 +1,21 @@
-//! `warren demo`: a gateway and three agents as real processes on loopback, a killed member, and the effect
-//! on callers.
+//! `warren demo`: a gateway and three agents as separate processes on loopback.
 //!
-//! `site` starts the processes, `targets` run behind the firewall, `load` makes calls, `ledger` counts them,
-//! `story` sets the order of events, `report` prints the result.
+//! With `--target`, `service` publishes the user's own service. Otherwise `story` runs a failover test:
+//! `targets` are the sample services, `load` opens connections, `ledger` counts them, and `report` prints the
+//! result. Both modes use `site` to start the processes and `guide` to print the next steps.
+//!
+//! Nothing here has a deadline, because a busy machine can miss any deadline. Each step waits, showing
+//! progress, until it succeeds, gets a definite error, or a child process exits.
 
-use std::{path::Path, time::Duration};
+use std::{convert::Infallible, time::Duration};
 
-use anyhow::Context;
+use anyhow::{Context, anyhow, bail};
 use clap::Args;
-use tokio::time::timeout;
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use serde::Serialize;
+use tempfile::TempDir;
+use tokio::time::sleep;
+use warren_core::destination::Target;
 
 use crate::{
     output::{print, talk},
@@ -17,83 +24,172 @@ use crate::{
 
 mod caller;
 mod display;
+mod guide;
 mod ledger;
 mod load;
 mod process;
 mod report;
+mod service;
 mod site;
 mod story;
 mod targets;
 
 use display::Display;
-use report::Report;
-use site::Site;
+use guide::Guide;
+use process::Processes;
+use site::{Endpoint, GATEWAY, Site};
+use targets::Targets;
 
-/// The time limit of the whole demo, so that a part that hangs does not block the program that started the
-/// demo.
-const STORY: Duration = Duration::from_secs(120);
+/// How long an agent that the user killed stays down: long enough to see it in the console.
+const RESTART_DELAY: Duration = Duration::from_secs(15);
 
-/// Show Warren at work on this machine.
+/// Run a gateway and three agents on this machine.
 ///
-/// Starts a gateway and three agents as processes of their own on loopback, and two applications that only the agents
-/// know. Drives sessions through them, kills the busiest agent with SIGKILL, shows what callers notice, and starts it
-/// again. Needs nothing, leaves nothing behind.
+/// Without --target, the demo opens connections to two sample services, kills the busiest agent, and reports the
+/// impact on clients. With --target, it publishes your own service instead and sends it no test data. Either way, it
+/// keeps running until you press Ctrl-C, then stops its processes and deletes its temporary files.
 #[derive(Debug, Args)]
 pub(crate) struct DemoArgs {
-    /// Print one JSON object as the last line of stdout, and all else on stderr
+    /// Publish your own TCP service, such as localhost:5432, and skip the failover test
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_target)]
+    target: Option<Target>,
+    /// Print the result to stdout as one line of JSON, and everything else to stderr
     #[arg(long)]
     json: bool,
-    /// End when all is shown, instead of staying up to be tried
+    /// Exit after the failover test (with --target, after checking that the target is reachable)
     #[arg(long)]
     once: bool,
-    /// Sessions to drive before the kill
-    #[arg(long, value_name = "N", default_value_t = 600, value_parser = clap::value_parser!(u32).range(30..=5_000))]
+    /// Number of connections to open before killing an agent
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 600,
+        value_parser = clap::value_parser!(u32).range(30..=5_000),
+        conflicts_with = "target"
+    )]
     sessions: u32,
 }
 
+/// The `--json` output. The guide is omitted with `--once`, where its addresses would already be closed.
+#[derive(Serialize)]
+struct Output<'a, R> {
+    #[serde(flatten)]
+    report: R,
+    #[serde(flatten)]
+    guide: Option<&'a Guide>,
+}
+
 pub(crate) async fn run(args: DemoArgs) -> anyhow::Result<()> {
-    let signals = Signals::listen()?;
-    let mut display = Display::new(args.json);
-    let folder = tempfile::Builder::new().prefix("warren-demo-").tempdir().context("cannot make a folder")?;
-    let outcome = tokio::select! {
-        outcome = show(&args, folder.path(), &mut display) => outcome,
-        () = signals.drain.cancelled() => {
-            display.close();
-            anyhow::bail!("interrupted")
-        }
+    let mut signals = Signals::listen()?;
+    let directory = private_directory().context("failed to create a temporary directory")?;
+    let processes = Processes::new(directory.path());
+    let display = Display::new(args.json);
+    let mut is_ready = false;
+    let finished = tokio::select! {
+        biased;
+        () = signals.drain.cancelled() => None,
+        // SIGHUP: the terminal was closed.
+        Some(()) = signals.reload.recv() => None,
+        result = run_demo(&args, &processes, &display, &mut is_ready) => Some(result),
+        never = display.report_slow_steps() => match never {},
     };
-    display.close();
-    let mut site = match outcome {
-        Ok(site) => site,
-        Err(error) => {
-            talk(format_args!("the processes' logs are kept in {}", folder.keep().display()));
-            return Err(error);
-        }
-    };
-    if !args.once {
-        display.lines(&site.how_to_try());
-        signals.drain.cancelled().await;
+    display.end_step();
+    processes.kill_all().await;
+    if let Err(error) = directory.close() {
+        talk(format_args!("warning: failed to delete the temporary directory: {error}"));
     }
-    site.stop().await;
-    // If the folder cannot be removed, the system cleans it up later. The demo has succeeded all the same.
-    drop(folder);
+    finished.unwrap_or_else(|| if is_ready { Ok(()) } else { Err(anyhow!("interrupted")) })
+}
+
+/// Sets `is_ready` once the demo has a result, after which Ctrl-C is the normal way to stop it.
+async fn run_demo(
+    args: &DemoArgs,
+    processes: &Processes,
+    display: &Display,
+    is_ready: &mut bool,
+) -> anyhow::Result<()> {
+    let setup = async {
+        let site = Site::start(processes, display).await?;
+        let samples = if let Some(target) = &args.target {
+            let (endpoint, report) = service::publish(&site, target).await?;
+            print_result(args, &site, vec![endpoint], report)?;
+            None
+        } else {
+            let samples = Targets::start().await?;
+            let (endpoints, report) = story::run(&site, &samples, args.sessions).await?;
+            display.lines(&report.summary());
+            print_result(args, &site, endpoints, report)?;
+            Some(samples)
+        };
+        anyhow::Ok((site, samples))
+    };
+    let (site, _samples) = tokio::select! {
+        result = setup => result?,
+        exited = processes.next_exit() => bail!("{}", exited?),
+    };
+    *is_ready = true;
+    if args.once {
+        return Ok(());
+    }
+    match supervise(&site).await? {}
+}
+
+fn print_result(
+    args: &DemoArgs,
+    site: &Site<'_>,
+    endpoints: Vec<Endpoint>,
+    report: impl Serialize,
+) -> anyhow::Result<()> {
+    site.display.end_step();
+    let guide = if args.once { None } else { Some(Guide::create(site, endpoints)?) };
+    if let Some(guide) = &guide {
+        site.display.lines(&guide.lines(args.target.as_ref()));
+    }
+    if args.json {
+        let output = Output { report, guide: guide.as_ref() };
+        print(&serde_json::to_string(&output).context("failed to encode the result as JSON")?)?;
+    }
     Ok(())
 }
 
-/// Runs the whole demo. The processes still run when this returns.
-async fn show(args: &DemoArgs, folder: &Path, display: &mut Display) -> anyhow::Result<Site> {
-    let mut site = Site::start(folder, display).await?;
-    let told = timeout(STORY, story::tell(&mut site, args.sessions, display)).await;
-    let report = told.context("the demo did not come to its end in time")??;
-    tell(&report, args.json, display)?;
-    Ok(site)
+/// Restarts the agents that the user kills. Fails if the gateway exits.
+async fn supervise(site: &Site<'_>) -> anyhow::Result<Infallible> {
+    let mut restarts = FuturesUnordered::new();
+    loop {
+        tokio::select! {
+            exited = site.processes.next_exit() => {
+                let exited = exited?;
+                if exited.name == GATEWAY {
+                    bail!("{exited}");
+                }
+                if !exited.was_stopped() {
+                    // For example, the user revoked it. A restart would fail the same way.
+                    site.display.event(&exited.to_string());
+                    continue;
+                }
+                let (name, seconds) = (exited.name, RESTART_DELAY.as_secs());
+                site.display.event(&format!("{name} stopped; restarting it in {seconds} seconds"));
+                restarts.push(async move {
+                    sleep(RESTART_DELAY).await;
+                    name
+                });
+            }
+            Some(name) = restarts.next() => {
+                let kill = process::kill_command(site.restart(&name)?);
+                site.display.event(&format!("Restarted {name}; to kill it again, run: {kill}"));
+            }
+        }
+    }
 }
 
-fn tell(report: &Report, json: bool, display: &mut Display) -> anyhow::Result<()> {
-    display.close();
-    display.lines(&report.for_people());
-    if json {
-        print(&serde_json::to_string(report).context("cannot write the report as JSON")?)?;
-    }
-    Ok(())
+/// The directory holds tokens and private keys, so other users must not be able to read it.
+fn private_directory() -> std::io::Result<TempDir> {
+    let mut builder = tempfile::Builder::new();
+    #[cfg(unix)]
+    builder.permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
+    builder.prefix("warren-demo-").tempdir()
+}
+
+fn parse_target(text: &str) -> Result<Target, &'static str> {
+    text.parse().map_err(|_| "expected HOST:PORT, such as localhost:5432 or [::1]:8080")
 }

@@ -65,7 +65,7 @@ fn the_console_serves_twelve_tabs_and_keeps_strangers_out() {
 }
 
 /// `None` where something is missing for it.
-fn browser(script: &str) -> Option<Command> {
+pub(super) fn browser(script: &str) -> Option<Command> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
     if !are_here(&[Need::Program("node"), Need::Program("chromium")]) {
         return None;

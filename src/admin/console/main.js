@@ -12,6 +12,8 @@ const PAGES = new Map([
 const DIALOGS = ['config', 'connect', 'secrets'];
 // The rest follows soon: later the gateway may be away, or of another version.
 const REST_AFTER_MS = 1000;
+const TOKEN_LINK = '#token=';
+const LOOPBACK_HOSTS = ['127.0.0.1', '[::1]', 'localhost'];
 
 const page = document.getElementById('page');
 const header = document.getElementById('top');
@@ -32,8 +34,20 @@ if (location.pathname !== '/console/') history.replaceState(null, '', '/console/
 const load = (modules) => Promise.all(modules.map((name) => import(`./${name}.js`)));
 let shown = 0;
 
+// The demo prints a link with a token in the fragment. Only a gateway on this machine accepts such links: anywhere else, an attacker
+// could use one to sign a victim in to the attacker's account.
+async function signInFromLink() {
+  const token = location.hash.slice(TOKEN_LINK.length);
+  history.replaceState(null, '', '/console/');
+  if (!LOOPBACK_HOSTS.includes(location.hostname)) return;
+  await signIn(token).catch((failure) => {
+    problem = failure.message;
+  });
+}
+
 // By the address behind the #: `#/groups/site-1`.
 async function show() {
+  if (location.hash.startsWith(TOKEN_LINK)) await signInFromLink();
   shown += 1;
   const own = shown;
   notice('');

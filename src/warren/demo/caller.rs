@@ -1,17 +1,17 @@
 //! One caller of a resource: plain TCP, as any database driver uses it.
+//!
+//! Callers have no timeout, so a slow response does not count as a failure. The gateway resets any connection that
+//! it cannot serve.
 
-use std::{io, net::SocketAddr, time::Duration};
+use std::{io, net::SocketAddr};
 
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
-    time::timeout,
 };
 
 use super::targets::PAGE;
 
-/// How long a caller waits for one answer.
-const ANSWER: Duration = Duration::from_secs(15);
 const MESSAGE_BYTES: usize = 256;
 
 /// An open echo session.
@@ -44,8 +44,7 @@ impl EchoSession {
     pub(super) async fn say(&mut self) -> Result<(), Failed> {
         self.said += 1;
         let caller = self.stream.local_addr().ok();
-        let round_trip = round_trip(&mut self.stream, self.said);
-        within(round_trip).await.map_err(|why| Failed { caller, why })
+        round_trip(&mut self.stream, self.said).await.map_err(|why| Failed { caller, why })
     }
 }
 
@@ -53,11 +52,11 @@ impl EchoSession {
 pub(super) async fn fetch(address: &str) -> Result<(), Failed> {
     let mut stream = connect(address).await.map_err(|why| Failed { caller: None, why })?;
     let caller = stream.local_addr().ok();
-    within(get(&mut stream, address)).await.map_err(|why| Failed { caller, why })
+    get(&mut stream, address).await.map_err(|why| Failed { caller, why })
 }
 
 async fn connect(address: &str) -> io::Result<TcpStream> {
-    let stream = within(TcpStream::connect(address)).await?;
+    let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }
@@ -67,7 +66,11 @@ async fn round_trip(stream: &mut TcpStream, number: u64) -> io::Result<()> {
     stream.write_all(&message).await?;
     let mut answer = vec![0; MESSAGE_BYTES];
     stream.read_exact(&mut answer).await?;
-    if answer == message { Ok(()) } else { Err(io::Error::other("the echo said something else")) }
+    if answer == message {
+        Ok(())
+    } else {
+        Err(io::Error::other("the echo response did not match the request"))
+    }
 }
 
 async fn get(stream: &mut TcpStream, address: &str) -> io::Result<()> {
@@ -79,11 +82,7 @@ async fn get(stream: &mut TcpStream, address: &str) -> io::Result<()> {
         return Ok(());
     }
     let kind = if answer.is_empty() { io::ErrorKind::UnexpectedEof } else { io::ErrorKind::InvalidData };
-    Err(io::Error::new(kind, "the page came not or not whole"))
-}
-
-async fn within<T>(act: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    timeout(ANSWER, act).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    Err(io::Error::new(kind, "the HTTP response was missing or incomplete"))
 }
 
 #[cfg(test)]

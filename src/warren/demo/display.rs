@@ -1,104 +1,117 @@
-//! Progress messages of the demo: live on a terminal, plain lines elsewhere.
+//! The demo's progress output: a spinner on a terminal, and periodic lines on stderr otherwise.
 
 use std::{
-    io::{IsTerminal, Write, stderr, stdout},
+    cell::RefCell,
+    convert::Infallible,
+    io::{Write, stderr, stdout},
     time::{Duration, Instant},
 };
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use tokio::time::sleep;
 
-use crate::output::Page;
+use crate::output::{is_styled, talk};
 
-const WAIT: &str = "{spinner} {msg}";
-const PROGRESS: &str = "{spinner} {prefix} [{bar:30}] {percent:>3} %\n{msg}";
+const SPINNER: &str = "{spinner} {wide_msg}";
 const TICK: Duration = Duration::from_millis(100);
+/// Without a spinner, a step is first reported after this long. The interval doubles up to the maximum.
+const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
-/// Prints to stdout, or to stderr when stdout is reserved for the report.
+/// Prints to stdout, or to stderr when stdout is reserved for JSON.
 #[derive(Debug)]
 pub(super) struct Display {
-    began: Instant,
+    started: Instant,
     on_stderr: bool,
-    /// On a terminal only: a line with a spinner, and a small table below it.
-    bar: Option<ProgressBar>,
+    step: RefCell<Option<Step>>,
+}
+
+/// The step in progress.
+#[derive(Debug)]
+struct Step {
+    name: String,
+    detail: String,
+    spinner: Option<ProgressBar>,
+    last_report: Instant,
+    report_interval: Duration,
 }
 
 impl Display {
     pub(super) fn new(on_stderr: bool) -> Self {
-        let terminal = if on_stderr { stderr().is_terminal() } else { stdout().is_terminal() };
-        let bar = terminal.then(|| {
-            let target = if on_stderr { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::stdout() };
-            let bar = ProgressBar::with_draw_target(None, target);
-            bar.set_style(style(WAIT));
-            bar.enable_steady_tick(TICK);
-            bar
+        Self { started: Instant::now(), on_stderr, step: RefCell::new(None) }
+    }
+
+    /// Starts a step, replacing the current one.
+    pub(super) fn begin_step(&self, name: &str) {
+        self.end_step();
+        let spinner = is_styled(&stderr()).then(|| {
+            let spinner = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr());
+            spinner.set_style(spinner_style());
+            spinner.set_message(name.to_owned());
+            spinner.enable_steady_tick(TICK);
+            spinner
         });
-        Self { began: Instant::now(), on_stderr, bar }
+        self.step.replace(Some(Step {
+            name: name.to_owned(),
+            detail: String::new(),
+            spinner,
+            last_report: Instant::now(),
+            report_interval: REPORT_INTERVAL,
+        }));
     }
 
-    /// Shows that a longer step has begun, on a terminal only.
-    pub(super) fn begin(&self, what: &str) {
-        if let Some(bar) = &self.bar {
-            bar.set_style(style(WAIT));
-            bar.set_message(what.to_owned());
+    /// Shows how far the current step has come, or why it is being retried.
+    pub(super) fn progress(&self, detail: &str) {
+        if let Some(step) = self.step.borrow_mut().as_mut() {
+            step.detail = format!(" ({detail})");
+            if let Some(spinner) = &step.spinner {
+                spinner.set_message(format!("{}{}", step.name, step.detail));
+            }
         }
     }
 
-    /// Prints that a step is done.
-    pub(super) fn done(&self, what: &str) {
-        self.line(&format!("[{:5.1} s] {what}", self.began.elapsed().as_secs_f64()));
-    }
-
-    /// Shows the progress of a step, with a table that replaces the previous one, on a terminal only.
-    pub(super) fn progress(&self, what: &str, count: u64, of: u64, columns: &[&str], rows: Vec<Vec<String>>) {
-        let Some(bar) = &self.bar else { return };
-        bar.set_prefix(what.to_owned());
-        bar.set_length(of);
-        bar.set_position(count.min(of));
-        bar.set_style(style(PROGRESS));
-        bar.set_message(table(columns, rows, true));
-    }
-
-    /// Prints a table that stays.
-    pub(super) fn table(&self, columns: &[&str], rows: Vec<Vec<String>>) {
-        for line in table(columns, rows, self.bar.is_some()).lines() {
-            self.line(&format!("  {line}"));
+    pub(super) fn end_step(&self) {
+        if let Some(Step { spinner: Some(spinner), .. }) = self.step.take() {
+            spinner.finish_and_clear();
         }
     }
 
+    /// Ends the current step and prints a line with the elapsed time.
+    pub(super) fn event(&self, text: &str) {
+        self.lines(&[self.with_time(text)]);
+    }
+
+    /// Ends the current step and prints `lines`.
     pub(super) fn lines(&self, lines: &[String]) {
+        self.end_step();
         for line in lines {
-            self.line(line);
-        }
-    }
-
-    /// Removes the moving parts from the terminal. Lines may follow.
-    pub(super) fn close(&mut self) {
-        if let Some(bar) = self.bar.take() {
-            bar.finish_and_clear();
-        }
-    }
-
-    fn line(&self, line: &str) {
-        let say = || {
             // A closed output does not stop the demo.
             let _ = if self.on_stderr { writeln!(stderr(), "{line}") } else { writeln!(stdout(), "{line}") };
-        };
-        match &self.bar {
-            Some(bar) => bar.suspend(say),
-            None => say(),
         }
+    }
+
+    /// Prints the current step from time to time if there is no spinner, so that a log shows progress too.
+    pub(super) async fn report_slow_steps(&self) -> Infallible {
+        loop {
+            sleep(TICK).await;
+            if let Some(step) = self.step.borrow_mut().as_mut()
+                && step.spinner.is_none()
+                && step.last_report.elapsed() >= step.report_interval
+            {
+                talk(self.with_time(&format!("{}{}...", step.name, step.detail)));
+                step.last_report = Instant::now();
+                step.report_interval = (step.report_interval * 2).min(REPORT_INTERVAL_MAX);
+            }
+        }
+    }
+
+    fn with_time(&self, text: &str) -> String {
+        format!("[{:4.1}s] {text}", self.started.elapsed().as_secs_f64())
     }
 }
 
-fn table(columns: &[&str], rows: Vec<Vec<String>>, terminal: bool) -> String {
-    let mut page = Page::new(terminal);
-    page.table(columns, rows);
-    page.finish()
-}
-
-fn style(template: &str) -> ProgressStyle {
-    // The templates are constants of this file.
-    ProgressStyle::with_template(template).expect("the template is well formed").progress_chars("=> ")
+fn spinner_style() -> ProgressStyle {
+    ProgressStyle::with_template(SPINNER).expect("the spinner template is valid")
 }
 
 #[cfg(test)]
@@ -106,8 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_template_is_well_formed() {
-        style(WAIT);
-        style(PROGRESS);
+    fn spinner_template_is_valid() {
+        spinner_style();
     }
 }

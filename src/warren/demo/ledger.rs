@@ -31,7 +31,6 @@ struct Failure {
     began: Instant,
     /// `began` by the wall clock, which the gateway's records use.
     began_ms: u64,
-    ended: Instant,
     failed: Failed,
     /// Whether the session had been open before.
     was_open: bool,
@@ -70,15 +69,16 @@ impl Ledger {
         self.books().opened += 1;
     }
 
-    /// The number of sessions opened so far.
-    pub(super) fn opened_so_far(&self) -> u64 {
-        self.books().opened
+    /// The number of sessions that were opened or failed to open so far.
+    pub(super) fn attempts(&self) -> u64 {
+        let books = self.books();
+        books.opened + books.failures.iter().filter(|failure| !failure.was_open).count() as u64
     }
 
     /// Records a session that could not be opened, or one that broke after it `was_open`.
     pub(super) fn failed(&self, began: Instant, failed: Failed, was_open: bool) {
         let began_ms = unix_ms().saturating_sub(millis(began.elapsed()));
-        self.books().failures.push(Failure { began, began_ms, ended: Instant::now(), failed, was_open });
+        self.books().failures.push(Failure { began, began_ms, failed, was_open });
     }
 
     /// Stores the gateway's records of its sessions.
@@ -116,7 +116,7 @@ impl Ledger {
     /// A failure counts as cut by the kill only if its session began before the process had ended and the
     /// gateway's record names the killed member as carrying the session or as tried last. Every other failure
     /// counts as a failed open, even if the session broke later.
-    pub(super) fn totals(&self, kill: Option<&Kill>) -> Totals {
+    pub(super) fn totals(&self, kill: Option<&Kill>, agent_name: impl Fn(&str) -> String) -> Totals {
         let books = self.books();
         let mut totals = Totals { opened: books.opened, ..Totals::default() };
         for failure in &books.failures {
@@ -124,7 +124,7 @@ impl Ledger {
                 totals.cut_by_kill += 1;
             } else {
                 totals.failed_open += 1;
-                totals.unexcused.push(books.tell(failure, kill));
+                totals.unexcused.push(books.describe(failure, &agent_name));
             }
         }
         totals
@@ -149,17 +149,11 @@ impl Books {
             && self.record_of(failure).is_some_and(|record| record.tried == kill.member)
     }
 
-    fn tell(&self, failure: &Failure, kill: Option<&Kill>) -> String {
-        let what = if failure.was_open { "broke" } else { "could not be opened" };
-        let on = self.record_of(failure).map_or_else(|| "no member".into(), |record| record.tried.clone());
-        let since = |at: Instant, kill: &Kill| match at.checked_duration_since(kill.gone) {
-            Some(after) => format!("{} ms after the kill", millis(after)),
-            None => format!("{} ms before the kill", millis(kill.gone - at)),
-        };
-        let when = kill.map_or_else(String::new, |kill| {
-            format!(", begun {}, ended {}", since(failure.began, kill), since(failure.ended, kill))
-        });
-        format!("a session on {on} {what}{when}: {}", failure.failed.why)
+    fn describe(&self, failure: &Failure, agent_name: impl Fn(&str) -> String) -> String {
+        let event = if failure.was_open { "was interrupted" } else { "failed to open" };
+        let agent = self.record_of(failure).map(|record| record.tried.as_str()).filter(|id| !id.is_empty());
+        let via = agent.map(|id| format!(" via {}", agent_name(id))).unwrap_or_default();
+        format!("connection{via} {event}: {}", failure.failed.why)
     }
 }
 
@@ -204,12 +198,12 @@ mod tests {
         ledger.failed(later, failed(12), false);
         ledger.failed(began, failed(99), false);
         ledger.opened();
-        let totals = ledger.totals(Some(&kill));
+        let totals = ledger.totals(Some(&kill), str::to_uppercase);
         assert_eq!((totals.opened, totals.cut_by_kill, totals.failed_open), (1, 1, 3));
-        let told = &totals.unexcused[0];
-        assert!(told.starts_with("a session on b broke, begun 5 ms before the kill, ended "), "{told}");
-        assert!(totals.unexcused[2].starts_with("a session on no member could not be opened"));
-        assert_eq!(ledger.totals(None).failed_open, 4);
+        assert_eq!(totals.unexcused[0], "connection via B was interrupted: connection reset");
+        assert_eq!(totals.unexcused[2], "connection failed to open: connection reset");
+        assert_eq!(ledger.attempts(), 3);
+        assert_eq!(ledger.totals(None, str::to_owned).failed_open, 4);
     }
 
     #[test]
@@ -220,7 +214,7 @@ mod tests {
         ledger.record(vec![tried]);
         ledger.failed(began, failed(10), false);
         let kill = Kill { member: "a".into(), gone: began };
-        assert_eq!(ledger.totals(Some(&kill)).cut_by_kill, 1);
+        assert_eq!(ledger.totals(Some(&kill), str::to_uppercase).cut_by_kill, 1);
         assert!(ledger.spread().is_empty() && ledger.first_of("a", 0).is_none());
     }
 

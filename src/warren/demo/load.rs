@@ -169,9 +169,10 @@ mod tests {
         let places =
             Places { echo: targets.echo.to_string(), web: targets.web.to_string(), ledger: ledger.clone() };
         drive(&places, 50).await;
-        assert_eq!(ledger.totals(None), Totals { opened: 50, ..Totals::default() });
+        assert_eq!(ledger.totals(None, str::to_owned), Totals { opened: 50, ..Totals::default() });
+        assert_eq!(ledger.attempts(), 50);
         let crowd = Crowd::gather(&places);
         crowd.dismiss().await;
-        assert_eq!(ledger.totals(None).failed_open, 0);
+        assert_eq!(ledger.totals(None, str::to_owned).failed_open, 0);
     }
 }

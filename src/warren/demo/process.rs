@@ -1,18 +1,21 @@
-//! One process of the demo, with its folder, log and ready file.
+//! The demo's child processes, each with a data directory, a log and a ready file.
 
 use std::{
-    fs::{File, OpenOptions},
+    cell::RefCell,
+    collections::BTreeMap,
+    fmt,
+    fs::{self, OpenOptions},
     io,
     path::{Path, PathBuf},
-    process::Stdio,
+    process::{ExitStatus, Stdio},
     time::Duration,
 };
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use serde::de::DeserializeOwned;
 use tokio::{
     process::{Child, Command},
-    time::{Instant, sleep, timeout},
+    time::sleep,
 };
 
 use crate::ready;
@@ -20,105 +23,141 @@ use crate::ready;
 #[cfg_attr(windows, path = "process/windows.rs")]
 mod system;
 
-const READY: Duration = Duration::from_secs(30);
-const LOOK: Duration = Duration::from_millis(10);
-const STOP: Duration = Duration::from_secs(3);
-/// How many lines of a log's end are printed when its process fails.
-const LOG_LINES: usize = 8;
+pub(super) use system::kill_command;
 
-/// A running `warren gateway` or `warren agent`. The process ends when this value is dropped. It also ends
-/// when the demo itself is killed, because its stdin closes then.
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// How many log lines are shown when a process exits unexpectedly.
+const LOG_LINES: usize = 15;
+
+/// The running `warren gateway` and `warren agent` processes, by name. They also exit if the demo itself is
+/// killed, because their stdin closes.
 #[derive(Debug)]
-pub(super) struct Process {
-    name: String,
-    child: Child,
-    log: PathBuf,
-    ready_file: PathBuf,
+pub(super) struct Processes {
+    directory: PathBuf,
+    children: RefCell<BTreeMap<String, Child>>,
 }
 
-/// Starts a Warren process in `folder`, which also gets the process's log.
-pub(super) fn start(folder: &Path, name: &str, role: &str, arguments: &[String]) -> anyhow::Result<Process> {
-    let program = system::own_program()?;
-    let (log, ready_file) = (folder.join(format!("{name}.log")), folder.join(format!("{name}.ready")));
-    ready::clear(&ready_file)?;
-    let mut command = Command::new(program);
-    // The user's own settings must not affect the demo's processes.
-    let own = |name: &str| name.starts_with("WARREN_");
-    let strangers = ["REGISTRATION_JWT", "NAME", "APP_HOST", "APP_PORT"];
-    for (variable, _) in std::env::vars_os() {
-        if variable.to_str().is_some_and(|name| own(name) || strangers.contains(&name)) {
-            command.env_remove(variable);
-        }
+/// A process that exited without the demo killing it. Displays as an error message with the end of its log.
+#[derive(Debug)]
+pub(super) struct Exited {
+    pub(super) name: String,
+    status: ExitStatus,
+    log: String,
+}
+
+impl Processes {
+    pub(super) fn new(directory: &Path) -> Self {
+        Self { directory: directory.to_owned(), children: RefCell::default() }
     }
-    command
-        .arg(role)
-        .args(["--data-dir".as_ref(), folder.join(name).as_os_str()])
-        .args(["--ready-file".as_ref(), ready_file.as_os_str()])
-        .args(["--metrics", "127.0.0.1:0", "--stop-with-stdin"])
-        .args(arguments)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .stderr(open_log(&log).with_context(|| format!("cannot write `{}`", log.display()))?)
-        .kill_on_drop(true);
-    // Ctrl-C at the terminal must reach only the demo, which then ends its processes.
-    system::own_group(&mut command);
-    let child = command.spawn().with_context(|| format!("cannot start {name}"))?;
-    Ok(Process { name: name.to_owned(), child, log, ready_file })
-}
 
-impl Process {
-    /// The content of the ready file, once the process serves.
-    pub(super) async fn ready<T: DeserializeOwned>(&mut self) -> anyhow::Result<T> {
-        let deadline = Instant::now() + READY;
+    pub(super) fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    /// Starts `warren ROLE ARGUMENTS` and returns its process ID.
+    pub(super) fn spawn(&self, name: &str, role: &str, arguments: &[String]) -> anyhow::Result<u32> {
+        let (log, ready_file) = (self.file(name, "log"), self.file(name, "ready"));
+        ready::clear(&ready_file)?;
+        let log = (OpenOptions::new().create(true).append(true).open(&log))
+            .with_context(|| format!("failed to open log file {}", log.display()))?;
+        let mut command = Command::new(system::own_program()?);
+        // The user's own settings must not affect the demo's processes.
+        let unprefixed = ["REGISTRATION_JWT", "NAME", "APP_HOST", "APP_PORT"];
+        for (variable, _) in std::env::vars_os() {
+            if variable.to_str().is_some_and(|name| name.starts_with("WARREN_") || unprefixed.contains(&name))
+            {
+                command.env_remove(variable);
+            }
+        }
+        command
+            .arg(role)
+            .args(["--data-dir".as_ref(), self.directory.join(name).as_os_str()])
+            .args(["--ready-file".as_ref(), ready_file.as_os_str()])
+            .args(["--metrics", "127.0.0.1:0", "--stop-with-stdin"])
+            .args(arguments)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(log)
+            .kill_on_drop(true);
+        // Ctrl-C at the terminal must reach only the demo, which then stops its processes.
+        system::own_group(&mut command);
+        let child = command.spawn().with_context(|| format!("failed to start {name}"))?;
+        self.children.borrow_mut().insert(name.to_owned(), child);
+        self.id(name)
+    }
+
+    pub(super) fn id(&self, name: &str) -> anyhow::Result<u32> {
+        self.children.borrow().get(name).and_then(Child::id).with_context(|| format!("{name} is not running"))
+    }
+
+    /// Waits for the process's ready file. Run this alongside [`Self::next_exit`], since it has no timeout.
+    pub(super) async fn ready<T: DeserializeOwned>(&self, name: &str) -> anyhow::Result<T> {
+        let context = || format!("failed to read the ready file of {name}");
         loop {
-            match std::fs::read(&self.ready_file) {
-                Ok(text) => {
-                    return serde_json::from_slice(&text)
-                        .with_context(|| format!("cannot understand the ready file of {}", self.name));
-                }
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => {
-                    return Err(error)
-                        .with_context(|| format!("cannot read the ready file of {}", self.name));
-                }
+            match fs::read(self.file(name, "ready")) {
+                Ok(text) => return serde_json::from_slice(&text).with_context(context),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => sleep(POLL_INTERVAL).await,
+                Err(error) => return Err(error).with_context(context),
             }
-            if let Some(status) = self.child.try_wait().context("cannot ask after a process")? {
-                bail!("{} ended with {status} before it was ready{}", self.name, self.last_lines());
-            }
-            if Instant::now() > deadline {
-                bail!("{} was not ready within {} s{}", self.name, READY.as_secs(), self.last_lines());
-            }
-            sleep(LOOK).await;
         }
     }
 
-    /// Kills the process and waits until it has ended, so that its sockets are closed.
-    pub(super) async fn kill(&mut self) -> anyhow::Result<()> {
-        self.child.kill().await.with_context(|| format!("cannot kill {}", self.name))
-    }
-
-    /// Asks the process to end, and kills it if that takes too long.
-    pub(super) async fn stop(&mut self) {
-        if self.child.id().is_none() {
-            return;
-        }
-        system::ask_to_end(&mut self.child);
-        if timeout(STOP, self.child.wait()).await.is_err() {
-            let _ = self.child.kill().await;
+    /// Waits until a process exits that was not killed with [`Self::kill`]. Cancel safe.
+    pub(super) async fn next_exit(&self) -> anyhow::Result<Exited> {
+        loop {
+            if let Some((name, status)) = self.reap().context("failed to check on a child process")? {
+                let log = fs::read_to_string(self.file(&name, "log")).unwrap_or_default();
+                return Ok(Exited { name, status, log });
+            }
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn last_lines(&self) -> String {
-        let text = std::fs::read_to_string(&self.log).unwrap_or_default();
-        let lines: Vec<&str> = text.lines().rev().take(LOG_LINES).collect();
-        if lines.is_empty() {
-            return ", its log is empty".into();
+    /// Kills the process and waits until it has exited, so that its sockets are closed.
+    pub(super) async fn kill(&self, name: &str) -> anyhow::Result<()> {
+        let child = self.children.borrow_mut().remove(name);
+        let mut child = child.with_context(|| format!("{name} is not running"))?;
+        child.kill().await.with_context(|| format!("failed to kill {name}"))
+    }
+
+    /// Kills all processes and waits until they have exited. Their data is about to be deleted, so a graceful
+    /// shutdown would only keep the user waiting.
+    pub(super) async fn kill_all(&self) {
+        // An error means that the process has already exited.
+        futures_util::future::join_all(self.children.take().values_mut().map(Child::kill)).await;
+    }
+
+    fn reap(&self) -> io::Result<Option<(String, ExitStatus)>> {
+        let mut children = self.children.borrow_mut();
+        for (name, child) in children.iter_mut() {
+            if let Some(status) = child.try_wait()? {
+                let name = name.clone();
+                children.remove(&name);
+                return Ok(Some((name, status)));
+            }
         }
-        let told: String = lines.iter().rev().map(|line| format!("\n  {line}")).collect();
-        format!(", its log ends with:{told}")
+        Ok(None)
+    }
+
+    fn file(&self, name: &str, extension: &str) -> PathBuf {
+        self.directory.join(format!("{name}.{extension}"))
     }
 }
 
-fn open_log(path: &Path) -> io::Result<File> {
-    OpenOptions::new().create(true).append(true).open(path)
+impl Exited {
+    /// Whether the process was killed or shut down on request, as opposed to failing.
+    pub(super) fn was_stopped(&self) -> bool {
+        self.status.success() || system::was_killed(self.status)
+    }
+}
+
+impl fmt::Display for Exited {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} exited unexpectedly ({})", self.name, self.status)?;
+        let lines: Vec<_> = self.log.lines().rev().take(LOG_LINES).collect();
+        if !lines.is_empty() {
+            f.write_str("; last log lines:")?;
+        }
+        lines.iter().rev().try_for_each(|line| write!(f, "\n  {line}"))
+    }
 }

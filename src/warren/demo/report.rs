@@ -44,19 +44,16 @@ impl From<&Totals> for Sessions {
 }
 
 impl Report {
-    pub(super) fn for_people(&self) -> Vec<String> {
+    /// One line with the totals, followed by the first few unexpected failures.
+    pub(super) fn summary(&self) -> Vec<String> {
         let Sessions { opened, failed_open, cut_by_kill } = &self.sessions;
-        let mut lines = vec![
-            String::new(),
-            format!("sessions opened            {opened}"),
-            format!("could not be opened        {failed_open}"),
-            format!("cut by the kill            {cut_by_kill}  (those that {} was carrying)", self.killed),
-            format!("first session after it     {} ms", self.first_session_after_kill_ms),
-            format!("first config change after  {} ms", self.config_after_kill_ms),
-            format!("back after its restart     {} ms", self.returned_ms),
-        ];
-        lines.extend(self.unexcused.iter().take(TOLD_MAX).map(|why| format!("! {why}")));
-        lines
+        let verb = if *cut_by_kill == 1 { "was" } else { "were" };
+        let totals = format!(
+            "Result: {opened} connections opened and {failed_open} failed; {cut_by_kill} that {verb} open on {} {verb} reset.",
+            self.killed
+        );
+        let failures = self.unexcused.iter().take(TOLD_MAX).map(|failure| format!("  {failure}"));
+        std::iter::once(totals).chain(failures).collect()
     }
 }
 
@@ -92,6 +89,10 @@ mod tests {
         assert_eq!(
             serde_json::to_string(&report).unwrap(),
             r#"{"members":3,"leader":"agent-1","revision":4,"sessions":{"opened":9,"failed_open":0,"cut_by_kill":2},"spread":{"agent-1":5,"agent-2":4},"first_session_after_kill_ms":3,"config_after_kill_ms":40,"returned_ms":900}"#
+        );
+        assert_eq!(
+            report.summary(),
+            ["Result: 9 connections opened and 0 failed; 2 that were open on agent-1 were reset."]
         );
     }
 

@@ -1,226 +1,259 @@
 //! The demo's gateway, group and agents.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{error::Error, fs, path::PathBuf, time::Duration};
 
-use anyhow::{Context, bail};
-use futures_util::future::{join_all, try_join_all};
-use serde::Deserialize;
-use tokio::time::{Instant, sleep};
+use anyhow::Context;
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+use tonic::{Code, Response, Status};
 use warren_wire::v1;
 
-use super::{
-    display::Display,
-    process::{self, Process},
-    targets::Targets,
+use super::{display::Display, process::Processes};
+use crate::{
+    client::{Access, Api, Refusal},
+    exit::Exit,
 };
-use crate::client::{Access, Api, answer};
 
 pub(super) const GROUP: &str = "demo";
-pub(super) const ECHO: &str = "echo";
-pub(super) const WEB: &str = "web";
-/// How many agents the group has.
-pub(super) const MEMBERS: usize = 3;
+pub(super) const GATEWAY: &str = "gateway";
+pub(super) const AGENTS: [&str; 3] = ["agent-1", "agent-2", "agent-3"];
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-const FORMED: Duration = Duration::from_secs(30);
-const LOOK: Duration = Duration::from_millis(50);
-
-/// All processes of the demo.
+/// A running gateway with one group.
 #[derive(Debug)]
-pub(super) struct Site {
-    folder: PathBuf,
-    gateway: Process,
-    facts: GatewayFacts,
-    pub(super) agents: Vec<Agent>,
+pub(super) struct Site<'a> {
+    pub(super) processes: &'a Processes,
+    pub(super) display: &'a Display,
+    pub(super) gateway: Gateway,
     pub(super) api: Api,
-    pub(super) echo: String,
-    pub(super) web: String,
-    _targets: Targets,
+    /// In the order of [`AGENTS`].
+    pub(super) agent_ids: Vec<String>,
 }
 
-#[derive(Debug)]
-pub(super) struct Agent {
-    pub(super) id: String,
-    pub(super) name: String,
-    process: Process,
+/// The parts of the gateway's ready file that the demo uses. `ca` and `token` are paths.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Gateway {
+    pub(super) url: String,
+    pub(super) ca: PathBuf,
+    pub(super) token: PathBuf,
 }
 
-/// The parts of the gateway's ready file that the demo uses.
+/// Where clients connect to a resource.
+#[derive(Debug, Clone, Serialize)]
+pub(super) struct Endpoint {
+    pub(super) resource: &'static str,
+    pub(super) listen: String,
+}
+
 #[derive(Debug, Deserialize)]
-struct GatewayFacts {
-    url: String,
-    ca: PathBuf,
-    token: PathBuf,
-}
-
-#[derive(Debug, Deserialize)]
-struct AgentFacts {
+struct AgentReady {
     id: String,
 }
 
-impl Site {
-    /// Starts everything. Returns when every member votes and every resource is usable through every member.
-    pub(super) async fn start(folder: &Path, display: &mut Display) -> anyhow::Result<Self> {
-        display.begin("starting a gateway");
-        let listen = ["--listen", "127.0.0.1:0"].map(String::from);
-        let mut gateway = process::start(folder, "gateway", "gateway", &listen)?;
-        let facts: GatewayFacts = gateway.ready().await?;
-        let token = format!("@{}", facts.token.display());
-        let api = Api::connect(&Access::new(&facts.url, &token, Some(facts.ca.clone()))?).await?;
-        display.done(&format!("gateway at {}", facts.url));
+impl<'a> Site<'a> {
+    /// Starts the gateway and the agents, and waits until every agent is a connected voter.
+    pub(super) async fn start(processes: &'a Processes, display: &'a Display) -> anyhow::Result<Self> {
+        display.begin_step("Starting a gateway");
+        processes.spawn(GATEWAY, "gateway", &["--listen", "127.0.0.1:0"].map(String::from))?;
+        let gateway: Gateway = processes.ready(GATEWAY).await?;
+        let api = connect(&gateway, display).await?;
+        display.event(&format!("Started a gateway at {}", gateway.url));
 
-        display.begin("enrolling three agents");
-        let jwt = folder.join("agents.jwt");
-        enrolment(&api, &jwt).await?;
-        let starts =
-            (1..=MEMBERS).map(|number| Agent::enrol(folder, format!("agent-{number}"), &facts, &jwt));
-        let agents = try_join_all(starts).await?;
-        display.done("three agents enrolled with one token, each with a key and certificate of its own");
-
-        display.begin("waiting for the group to agree on its configuration");
-        let targets = Targets::start().await?;
-        let echo = resource(&api, ECHO, targets.echo.to_string()).await?;
-        let web = resource(&api, WEB, targets.web.to_string()).await?;
-        let folder = folder.to_owned();
-        let site = Self { folder, gateway, facts, agents, api, echo, web, _targets: targets };
-        let status = site.until("every member votes and has the configuration", is_formed).await?;
-        let leader = site.name_of(&status.leader);
-        display.done(&format!("the group votes, {leader} leads, revision {}", status.revision));
-        display.done(&format!("{ECHO} is at {}, {WEB} at {}", site.echo, site.web));
+        display.begin_step("Starting 3 agents");
+        let mut site = Self { processes, display, gateway, api, agent_ids: Vec::new() };
+        let token = site.create_group().await?;
+        for name in AGENTS {
+            site.spawn_agent(name, &["--token", &format!("@{}", token.display())])?;
+        }
+        for name in AGENTS {
+            let AgentReady { id } = processes.ready(name).await?;
+            site.agent_ids.push(id);
+        }
+        display.begin_step("Waiting for the agents to form a group");
+        let leader = site.name_of(&site.wait_until(is_formed).await?.leader);
+        display.event(&format!("Started 3 agents in group \"{GROUP}\" (leader: {leader})"));
         Ok(site)
     }
 
-    pub(super) async fn status(&self) -> anyhow::Result<v1::GroupStatus> {
-        Ok(answer(self.api.groups().get_status(v1::GetGroupStatusRequest { group: GROUP.into() })).await?)
-    }
-
-    /// Fetches the group's status repeatedly until `wanted` accepts it.
-    pub(super) async fn until(
+    /// Repeats an API call until it succeeds or fails with an error that waiting cannot fix.
+    pub(super) async fn retry<T>(
         &self,
-        what: &str,
-        wanted: impl Fn(&v1::GroupStatus) -> bool,
-    ) -> anyhow::Result<v1::GroupStatus> {
-        let deadline = Instant::now() + FORMED;
+        call: impl AsyncFn(&Api) -> Result<Response<T>, Status>,
+    ) -> Result<T, Refusal> {
         loop {
-            let status = self.status().await?;
-            if wanted(&status) {
-                return Ok(status);
+            match call(&self.api).await {
+                Ok(response) => return Ok(response.into_inner()),
+                Err(status) if is_transient(&status) => {
+                    let is_timeout = matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded);
+                    let reason = if is_timeout {
+                        "request timed out".into()
+                    } else {
+                        Refusal::from(status).to_string()
+                    };
+                    self.display.progress(&format!("retrying: {reason}"));
+                }
+                Err(status) => return Err(status.into()),
             }
-            if Instant::now() > deadline {
-                bail!("waited {} s in vain until {what}: {status:?}", FORMED.as_secs());
-            }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// The agent's name, or the id itself if it belongs to no agent of the demo.
+    pub(super) async fn status(&self) -> anyhow::Result<v1::GroupStatus> {
+        let request = v1::GetGroupStatusRequest { group: GROUP.into() };
+        let status = self.retry(async |api| api.groups().get_status(request.clone()).await).await;
+        status.context("failed to get the group's status")
+    }
+
+    /// Polls the group's status until it satisfies `condition`.
+    pub(super) async fn wait_until(
+        &self,
+        condition: impl Fn(&v1::GroupStatus) -> bool,
+    ) -> anyhow::Result<v1::GroupStatus> {
+        loop {
+            let status = self.status().await?;
+            if condition(&status) {
+                return Ok(status);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Creates a TCP resource and waits until every agent has it.
+    pub(super) async fn create_resource(
+        &self,
+        name: &'static str,
+        target: String,
+    ) -> anyhow::Result<Endpoint> {
+        let request = v1::CreateResourceRequest {
+            group: GROUP.into(),
+            name: name.into(),
+            target,
+            listen: "127.0.0.1:0".into(),
+            ..Default::default()
+        };
+        (self.retry(async |api| created(api.resources().create(request.clone()).await)).await)
+            .with_context(|| format!("failed to create resource {name}"))?;
+        loop {
+            let status = self.wait_until(is_formed).await?;
+            let mut resources = status.resources.into_iter();
+            if let Some(resource) =
+                resources.find(|resource| resource.name == name && !resource.listen.is_empty())
+            {
+                return Ok(Endpoint { resource: name, listen: resource.listen });
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// The agent's name, or the ID itself if it is not one of the demo's agents.
     pub(super) fn name_of(&self, id: &str) -> String {
-        self.agents
-            .iter()
-            .find(|agent| agent.id == id)
-            .map_or_else(|| id.to_owned(), |agent| agent.name.clone())
+        self.agent_ids.iter().position(|known| known == id).map_or(id, |index| AGENTS[index]).to_owned()
     }
 
-    /// Sends SIGKILL. Returns when the process has ended.
-    pub(super) async fn kill(&mut self, agent: usize) -> anyhow::Result<()> {
-        self.agents[agent].process.kill().await
+    /// Starts an enrolled agent again and returns its process ID, without waiting for it to be ready.
+    pub(super) fn restart(&self, name: &str) -> anyhow::Result<u32> {
+        self.spawn_agent(name, &[])
     }
 
-    /// Starts a killed agent again with the data in its folder. Does not wait for it.
-    pub(super) fn restart(&mut self, agent: usize) -> anyhow::Result<()> {
-        let name = self.agents[agent].name.clone();
-        self.agents[agent].process = spawn(&self.folder, &name, &self.facts, None)?;
-        Ok(())
+    fn spawn_agent(&self, name: &str, extra: &[&str]) -> anyhow::Result<u32> {
+        let ca = self.gateway.ca.display().to_string();
+        let identity = ["--gateway", &self.gateway.url, "--ca", &ca, "--name", name];
+        // A proxy from the environment could not reach a gateway on this machine's loopback interface.
+        let network = ["--peer-listen", "127.0.0.1:0", "--proxy", "none"];
+        let arguments: Vec<_> =
+            identity.iter().chain(&network).chain(extra).map(|&word| word.to_owned()).collect();
+        self.processes.spawn(name, "agent", &arguments)
     }
 
-    /// Ends the agents first, so that each can close its tunnels.
-    pub(super) async fn stop(&mut self) {
-        join_all(self.agents.iter_mut().map(|agent| agent.process.stop())).await;
-        self.gateway.stop().await;
-    }
-
-    /// Commands that the user can copy.
-    pub(super) fn how_to_try(&self) -> Vec<String> {
-        let program =
-            std::env::current_exe().map_or_else(|_| "warren".into(), |path| path.display().to_string());
-        let GatewayFacts { url, ca, token } = &self.facts;
-        let port = self.echo.rsplit(':').next().unwrap_or_default();
-        vec![
-            String::new(),
-            "It stays up until Ctrl-C. In another terminal:".into(),
-            String::new(),
-            format!("  export WARREN_API={url} WARREN_TOKEN=@{} WARREN_CA={}", token.display(), ca.display()),
-            format!("  {program} groups status {GROUP}"),
-            format!("  {program} sessions list --all --limit 10"),
-            format!("  {program} agents drain {}", self.agents[0].name),
-            format!("  curl http://{}/", self.web),
-            format!("  nc 127.0.0.1 {port}          # says back what you type"),
-            String::new(),
-            format!("Or in a browser, which does not know the certificate: {url}"),
-            format!("Its token: {}", fs::read_to_string(token).unwrap_or_default().trim()),
-        ]
+    /// Creates the group and returns the path of a registration token for its agents.
+    async fn create_group(&self) -> anyhow::Result<PathBuf> {
+        let request = v1::CreateGroupRequest { name: GROUP.into(), customer: String::new() };
+        (self.retry(async |api| created(api.groups().create(request.clone()).await)).await)
+            .context("failed to create the group")?;
+        let request = v1::CreateTokenRequest {
+            group: GROUP.into(),
+            org_only: true,
+            max_uses: u32::try_from(AGENTS.len())?,
+            ..Default::default()
+        };
+        let response = self.retry(async |api| api.tokens().create(request.clone()).await).await;
+        let token = response.context("failed to create a registration token")?.token;
+        let path = self.processes.directory().join("agents.jwt");
+        fs::write(&path, token).with_context(|| format!("failed to write token file {}", path.display()))?;
+        Ok(path)
     }
 }
 
-impl Agent {
-    async fn enrol(folder: &Path, name: String, gateway: &GatewayFacts, jwt: &Path) -> anyhow::Result<Self> {
-        let mut process = spawn(folder, &name, gateway, Some(jwt))?;
-        let AgentFacts { id } = process.ready().await?;
-        Ok(Self { id, name, process })
+async fn connect(gateway: &Gateway, display: &Display) -> anyhow::Result<Api> {
+    let access =
+        Access::new(&gateway.url, &format!("@{}", gateway.token.display()), Some(gateway.ca.clone()))?;
+    loop {
+        match Api::connect(&access).await {
+            Err(failure) if failure.exit() == Exit::Unreachable => {
+                display.progress("waiting for it to respond")
+            }
+            result => return Ok(result?),
+        }
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-fn spawn(folder: &Path, name: &str, gateway: &GatewayFacts, jwt: Option<&Path>) -> anyhow::Result<Process> {
-    let ca = gateway.ca.display().to_string();
-    let mut arguments: Vec<String> =
-        ["--gateway", &gateway.url, "--ca", &ca, "--name", name, "--peer-listen", "127.0.0.1:0"]
-            .map(String::from)
-            .into();
-    if let Some(jwt) = jwt {
-        arguments.extend(["--token".into(), format!("@{}", jwt.display())]);
+/// Treats "already exists" as success: an earlier attempt timed out after it had taken effect.
+fn created<T>(result: Result<Response<T>, Status>) -> Result<Response<()>, Status> {
+    match result {
+        Err(status) if status.code() != Code::AlreadyExists => Err(status),
+        _ => Ok(Response::new(())),
     }
-    process::start(folder, name, "agent", &arguments)
 }
 
-/// Makes the group, and a token that is valid for all of its agents.
-async fn enrolment(api: &Api, jwt: &Path) -> anyhow::Result<()> {
-    let group = v1::CreateGroupRequest { name: GROUP.into(), customer: String::new() };
-    answer(api.groups().create(group)).await.context("cannot make the group")?;
-    let token = v1::CreateTokenRequest {
-        group: GROUP.into(),
-        org_only: true,
-        max_uses: u32::try_from(MEMBERS)?,
-        ..Default::default()
-    };
-    let token = answer(api.tokens().create(token)).await.context("cannot make a token")?.token;
-    fs::write(jwt, token).with_context(|| format!("cannot write `{}`", jwt.display()))
+/// Whether the error can be caused by slowness alone: a timeout, a lost connection, or a group that has no
+/// leader or quorum at the moment.
+fn is_transient(status: &Status) -> bool {
+    let is_transport_error = status.source().is_some();
+    is_transport_error
+        || matches!(
+            status.code(),
+            Code::Cancelled
+                | Code::DeadlineExceeded
+                | Code::Unavailable
+                | Code::FailedPrecondition
+                | Code::Aborted
+                | Code::ResourceExhausted
+        )
 }
 
-/// Makes a resource and returns the address for callers.
-async fn resource(api: &Api, name: &str, target: String) -> anyhow::Result<String> {
-    let request = v1::CreateResourceRequest {
-        group: GROUP.into(),
-        name: name.into(),
-        target,
-        listen: "127.0.0.1:0".into(),
-        ..Default::default()
-    };
-    let made = answer(api.resources().create(request)).await;
-    Ok(made.with_context(|| format!("cannot make the resource {name}"))?.listen)
+pub(super) fn has_leader(status: &v1::GroupStatus) -> bool {
+    status.quorum && !status.leader.is_empty()
 }
 
+/// Does not require the agents to be healthy: on an overloaded machine, they may stay degraded and still work.
 fn is_formed(status: &v1::GroupStatus) -> bool {
-    let serves = |member: &v1::GroupMember| {
-        member.tunnels > 0
-            && member.revision >= status.revision
-            && member.status() == v1::AgentStatus::Active
-            && matches!(member.role(), v1::MemberRole::Leader | v1::MemberRole::Voter)
+    let is_ready = |agent: &v1::GroupMember| {
+        agent.tunnels > 0
+            && agent.revision >= status.revision
+            && matches!(agent.role(), v1::MemberRole::Leader | v1::MemberRole::Voter)
     };
-    status.quorum
-        && !status.leader.is_empty()
-        && status.members.len() == MEMBERS
-        && status.members.iter().all(serves)
+    has_leader(status) && status.members.len() == AGENTS.len() && status.members.iter().all(is_ready)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_errors_that_slowness_can_cause_are_retried() {
+        for code in [Code::Cancelled, Code::DeadlineExceeded, Code::Unavailable, Code::FailedPrecondition] {
+            assert!(is_transient(&Status::new(code, "")), "{code}");
+        }
+        assert!(is_transient(&Status::from_error("connection reset".into())));
+        for code in [Code::InvalidArgument, Code::Unauthenticated, Code::NotFound, Code::Internal] {
+            assert!(!is_transient(&Status::new(code, "")), "{code}");
+        }
+    }
+
+    #[test]
+    fn a_create_that_already_took_effect_succeeds() {
+        assert!(created::<()>(Err(Status::already_exists(""))).is_ok());
+        assert!(created::<()>(Err(Status::unavailable(""))).is_err());
+    }
 }

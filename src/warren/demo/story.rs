@@ -1,234 +1,188 @@
-//! The order of events: spread, kill, continue, return.
+//! The failover test: balance connections, kill an agent, keep connecting, restart the agent.
 
 use std::{
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, bail};
-use tokio::time::{sleep, timeout};
-use warren_wire::enums::ApiEnum;
+use anyhow::Context;
+use tokio::time::sleep;
 use warren_wire::v1;
 
 use super::{
-    display::Display,
     ledger::{Kill, Ledger},
     load::{self, Crowd, Places},
     report::{Report, Sessions, millis, unix_ms},
-    site::{GROUP, MEMBERS, Site, WEB},
+    site::{AGENTS, Endpoint, GROUP, POLL_INTERVAL, Site, has_leader},
+    targets::Targets,
 };
-use crate::{client::answer, commands::sessions::pages};
 
-/// How often the gateway's records are fetched while callers call.
-const LOOK: Duration = Duration::from_millis(100);
-/// How long the crowd runs before the kill and after it.
-const WATCH: Duration = Duration::from_millis(1_500);
-const WRITE_AGAIN: Duration = Duration::from_millis(20);
-const RETURN: Duration = Duration::from_secs(40);
-/// Enough for members on a slow machine to exchange several rounds of messages.
-const TRUST: Duration = Duration::from_secs(10);
-/// More than the number of sessions between two fetches.
-const RECORDS: u32 = 2_000;
+const ECHO: &str = "echo";
+const WEB: &str = "web";
+/// How many connections are attempted just before the kill, and again before the restart.
+const CONNECTIONS_PER_PHASE: u64 = 100;
+const RECONNECT_DELAY: Duration = Duration::from_millis(20);
+/// Small enough for an overloaded gateway to return a page within the API's timeout.
+const PAGE_SIZE: u32 = 200;
+/// More sessions than one agent accepts between two polls.
+const RECENT_SESSIONS: u32 = 50;
 
-pub(super) async fn tell(site: &mut Site, sessions: u32, display: &mut Display) -> anyhow::Result<Report> {
+/// Runs the test against the sample services. Returns their endpoints, the web server's first, and the result.
+pub(super) async fn run(
+    site: &Site<'_>,
+    samples: &Targets,
+    sessions: u32,
+) -> anyhow::Result<(Vec<Endpoint>, Report)> {
+    let display = site.display;
+    display.begin_step("Publishing two sample services");
+    let web = site.create_resource(WEB, samples.web.to_string()).await?;
+    let echo = site.create_resource(ECHO, samples.echo.to_string()).await?;
+    display
+        .event(&format!("Published two sample services: {WEB} at {}, {ECHO} at {}", web.listen, echo.listen));
+
     let ledger = Arc::new(Ledger::default());
-    let places = Places { echo: site.echo.clone(), web: site.web.clone(), ledger: ledger.clone() };
+    let places = Places { echo: echo.listen.clone(), web: web.listen.clone(), ledger: ledger.clone() };
+    balance(site, &places, sessions).await?;
 
-    spread(site, &places, sessions, display).await?;
+    display.begin_step("Opening connections to keep the agents busy");
     let crowd = Crowd::gather(&places);
-    watch(site, &ledger, display, "callers come and go", WATCH).await?;
-
-    let victim = busiest(site).await?;
-    let victim_id = site.agents[victim].id.clone();
-    let victim_name = site.agents[victim].name.clone();
+    wait_for_attempts(site, &ledger, ledger.attempts(), CONNECTIONS_PER_PHASE).await;
+    let victim_id = busiest_agent(site).await?;
+    let victim = site.name_of(&victim_id);
     let killed = Instant::now();
-    site.kill(victim).await?;
+    site.processes.kill(&victim).await?;
     let kill = Kill { member: victim_id.clone(), gone: Instant::now() };
-    display.done(&format!("killed {victim_name}, the busiest, with SIGKILL"));
-    let (first_session, config) = tokio::join!(first_session(&places, killed), first_write(site, killed));
-    let (first_session, config) = (first_session?, config?);
-    display.done(&format!("the next session was open after {} ms", millis(first_session)));
-    display.done(&format!("the next config change was agreed after {} ms", millis(config)));
-    watch(site, &ledger, display, &format!("sessions go on without {victim_name}"), WATCH).await?;
+    display.event(&format!("Killed the busiest agent, {victim}, with SIGKILL"));
 
-    let restarted = unix_ms();
-    site.restart(victim)?;
-    display.begin(&format!("waiting for {victim_name} to take sessions again"));
-    let returned = returned(site, &ledger, &victim_id, restarted, display).await?;
-    display.done(&format!("{victim_name}, started again, took a session after {returned} ms"));
-    watch(site, &ledger, display, &format!("{victim_name} takes its part again"), WATCH / 2).await?;
+    display.begin_step("Waiting for failover");
+    let (session_ms, config_ms) =
+        tokio::join!(first_session(&places, killed), first_config_change(site, killed));
+    let config_ms = config_ms?;
+    display.event(&format!(
+        "Failed over: first new connection after {session_ms} ms, first config change after {config_ms} ms"
+    ));
+    display.begin_step(&format!("Opening connections while {victim} is down"));
+    wait_for_attempts(site, &ledger, ledger.attempts(), CONNECTIONS_PER_PHASE).await;
 
+    display.begin_step(&format!("Restarting {victim}"));
+    let restarted_ms = unix_ms();
+    site.restart(&victim)?;
+    let returned_ms = first_session_on(site, &ledger, &victim_id, restarted_ms).await? - restarted_ms;
+    display.event(&format!("Restarted {victim}; it was serving connections again after {returned_ms} ms"));
+
+    display.begin_step("Collecting results");
     crowd.dismiss().await;
-    look(site, &ledger).await?;
-    display.begin(&format!("waiting for the others to trust {victim_name} again"));
-    let status = settled(site).await?;
-    show_members(site, &ledger, &status, display);
-    let totals = ledger.totals(Some(&kill));
-    let spread = ledger.spread().into_iter().map(|(id, count)| (site.name_of(&id), count)).collect();
-    Ok(Report {
-        members: MEMBERS,
+    record_all_sessions(site, &ledger).await?;
+    let status = site.wait_until(has_leader).await?;
+    let totals = ledger.totals(Some(&kill), |id| site.name_of(id));
+    let report = Report {
+        members: AGENTS.len(),
         leader: site.name_of(&status.leader),
         revision: status.revision,
         sessions: Sessions::from(&totals),
-        spread,
-        first_session_after_kill_ms: millis(first_session),
-        config_after_kill_ms: millis(config),
-        returned_ms: returned,
-        killed: victim_name,
+        spread: ledger.spread().into_iter().map(|(id, count)| (site.name_of(&id), count)).collect(),
+        first_session_after_kill_ms: session_ms,
+        config_after_kill_ms: config_ms,
+        returned_ms,
+        killed: victim,
         unexcused: totals.unexcused,
-    })
-}
-
-/// Drives `sessions` sessions and shows which members took them.
-async fn spread(site: &Site, places: &Places, sessions: u32, display: &mut Display) -> anyhow::Result<()> {
-    let driving = load::drive(places, sessions);
-    tokio::pin!(driving);
-    loop {
-        let done = tokio::select! {
-            () = &mut driving => true,
-            () = sleep(LOOK) => false,
-        };
-        look(site, &places.ledger).await?;
-        let count = places.ledger.opened_so_far();
-        display.progress(
-            "driving sessions",
-            count,
-            sessions.into(),
-            &["MEMBER", "SESSIONS"],
-            rows(site, &places.ledger),
-        );
-        if done {
-            break;
-        }
-    }
-    display.done(&format!("{} sessions were spread like this:", places.ledger.opened_so_far()));
-    display.table(&["MEMBER", "SESSIONS"], rows(site, &places.ledger));
-    Ok(())
-}
-
-/// Shows the crowd for a while and records its sessions.
-async fn watch(
-    site: &Site,
-    ledger: &Ledger,
-    display: &mut Display,
-    what: &str,
-    time: Duration,
-) -> anyhow::Result<()> {
-    let (began, before) = (Instant::now(), ledger.opened_so_far());
-    while began.elapsed() < time {
-        sleep(LOOK).await;
-        look(site, ledger).await?;
-        let (passed, all) = (began.elapsed().as_millis(), time.as_millis());
-        display.progress(what, passed as u64, all as u64, &["MEMBER", "SESSIONS"], rows(site, ledger));
-    }
-    let opened = ledger.opened_so_far() - before;
-    display.done(&format!("{what}: {opened} more sessions in {:.1} s", time.as_secs_f64()));
-    Ok(())
-}
-
-/// The status once the group is whole. Members take a few seconds to trust a member that was away. If that
-/// takes too long on this machine, the current status is returned.
-async fn settled(site: &Site) -> anyhow::Result<v1::GroupStatus> {
-    let is_whole = |status: &v1::GroupStatus| status.quorum && !status.leader.is_empty();
-    let is_well = |member: &v1::GroupMember| member.status() == v1::AgentStatus::Active;
-    let all_well = |status: &v1::GroupStatus| is_whole(status) && status.members.iter().all(is_well);
-    match timeout(TRUST, site.until("every member is well", all_well)).await {
-        Ok(status) => status,
-        Err(_) => site.until("the group is whole again", is_whole).await,
-    }
-}
-
-/// The member with the most open sessions.
-async fn busiest(site: &Site) -> anyhow::Result<usize> {
-    let status = site.status().await?;
-    let busiest =
-        status.members.iter().max_by_key(|member| member.sessions).context("the group has no members")?;
-    let position = site.agents.iter().position(|agent| agent.id == busiest.id);
-    position.with_context(|| format!("{} is no agent of this demo", busiest.id))
-}
-
-/// The time from the kill to the first answer in a session that began after it.
-async fn first_session(places: &Places, killed: Instant) -> anyhow::Result<Duration> {
-    while killed.elapsed() < RETURN {
-        if places.open(Instant::now()).await.is_some() {
-            return Ok(killed.elapsed());
-        }
-        sleep(WRITE_AGAIN).await;
-    }
-    bail!("no session could be opened within {} s of the kill", RETURN.as_secs())
-}
-
-/// The time from the kill until the group has agreed on a config change.
-async fn first_write(site: &Site, killed: Instant) -> anyhow::Result<Duration> {
-    loop {
-        let request = v1::UpdateResourceRequest {
-            group: GROUP.into(),
-            name: WEB.into(),
-            description: Some("changed while a member was dead".into()),
-            ..Default::default()
-        };
-        match answer(site.api.resources().update(request)).await {
-            Ok(_) => return Ok(killed.elapsed()),
-            Err(error) if killed.elapsed() > RETURN => {
-                return Err(error).context("no config change was agreed");
-            }
-            Err(_) => sleep(WRITE_AGAIN).await,
-        }
-    }
-}
-
-/// The time from the restart until the member took a session. Both moments are from the wall clock, which the
-/// gateway shares.
-async fn returned(
-    site: &Site,
-    ledger: &Ledger,
-    member: &str,
-    restarted_ms: u64,
-    display: &mut Display,
-) -> anyhow::Result<u64> {
-    let waiting = async {
-        loop {
-            look(site, ledger).await?;
-            if let Some(opened_ms) = ledger.first_of(member, restarted_ms) {
-                return Ok(opened_ms - restarted_ms);
-            }
-            sleep(LOOK / 2).await;
-        }
     };
-    display.begin("waiting for it to take sessions again");
-    timeout(RETURN, waiting)
-        .await
-        .with_context(|| format!("the member took no session within {} s of its restart", RETURN.as_secs()))?
+    Ok((vec![web, echo], report))
 }
 
-/// Fetches the gateway's newest records.
-async fn look(site: &Site, ledger: &Ledger) -> anyhow::Result<()> {
-    let request = v1::ListSessionsRequest {
+/// Opens `sessions` connections and prints how many each agent carried.
+async fn balance(site: &Site<'_>, places: &Places, sessions: u32) -> anyhow::Result<()> {
+    let ledger = &places.ledger;
+    site.display.begin_step("Opening connections");
+    tokio::join!(load::drive(places, sessions), wait_for_attempts(site, ledger, 0, sessions.into()));
+    record_all_sessions(site, ledger).await?;
+    let spread = ledger.spread();
+    let share = |id: &String| format!("{} on {}", spread.get(id).unwrap_or(&0), site.name_of(id));
+    let shares: Vec<_> = site.agent_ids.iter().map(share).collect();
+    let total: u64 = spread.values().sum();
+    site.display.event(&format!("Load balanced {total} connections: {}", shares.join(", ")));
+    Ok(())
+}
+
+/// Shows progress until `count` connections beyond the first `start` have been opened or have failed to open.
+async fn wait_for_attempts(site: &Site<'_>, ledger: &Ledger, start: u64, count: u64) {
+    loop {
+        let done = (ledger.attempts() - start).min(count);
+        site.display.progress(&format!("{done} of {count}"));
+        if done == count {
+            return;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// The ID of the agent with the most open sessions.
+async fn busiest_agent(site: &Site<'_>) -> anyhow::Result<String> {
+    let agents = site.status().await?.members;
+    Ok(agents.into_iter().max_by_key(|agent| agent.sessions).context("the group has no agents")?.id)
+}
+
+/// Milliseconds from the kill to the first response on a connection that was opened after it.
+async fn first_session(places: &Places, killed: Instant) -> u64 {
+    while places.open(Instant::now()).await.is_none() {
+        sleep(RECONNECT_DELAY).await;
+    }
+    millis(killed.elapsed())
+}
+
+/// Milliseconds from the kill until the group has committed a configuration change.
+async fn first_config_change(site: &Site<'_>, killed: Instant) -> anyhow::Result<u64> {
+    let request = v1::UpdateResourceRequest {
         group: GROUP.into(),
-        include_closed: true,
-        page_size: RECORDS,
+        name: WEB.into(),
+        description: Some("Sample web server".into()),
         ..Default::default()
     };
-    ledger.record(pages::list(&mut site.api.sessions(), request).await?.sessions);
-    Ok(())
+    (site.retry(async |api| api.resources().update(request.clone()).await).await)
+        .context("failed to change the configuration after the kill")?;
+    Ok(millis(killed.elapsed()))
 }
 
-fn rows(site: &Site, ledger: &Ledger) -> Vec<Vec<String>> {
-    let spread = ledger.spread();
-    let count = |id: &str| spread.get(id).copied().unwrap_or_default().to_string();
-    site.agents.iter().map(|agent| vec![agent.name.clone(), count(&agent.id)]).collect()
+/// Waits for the agent's first session since `since_ms`, and returns when it started. Both are Unix times.
+async fn first_session_on(
+    site: &Site<'_>,
+    ledger: &Ledger,
+    agent: &str,
+    since_ms: u64,
+) -> anyhow::Result<u64> {
+    let request = v1::ListSessionsRequest { agent: agent.into(), ..list_request(RECENT_SESSIONS) };
+    loop {
+        record_sessions(site, ledger, &request).await?;
+        if let Some(opened_ms) = ledger.first_of(agent, since_ms) {
+            return Ok(opened_ms);
+        }
+        sleep(POLL_INTERVAL * 2).await;
+    }
 }
 
-fn show_members(site: &Site, ledger: &Ledger, status: &v1::GroupStatus, display: &Display) {
-    let spread = ledger.spread();
-    let row = |member: &v1::GroupMember| {
-        let taken = spread.get(&member.id).copied().unwrap_or_default();
-        vec![member.name.clone(), member.status().label(), member.role().json_name(), taken.to_string()]
-    };
-    display.done(&format!(
-        "at the end, {} leads, revision {}:",
-        site.name_of(&status.leader),
-        status.revision
-    ));
-    display.table(&["MEMBER", "STATUS", "ROLE", "SESSIONS"], status.members.iter().map(row).collect());
+/// Copies all of the gateway's session records to the ledger. No connections may be opened meanwhile.
+async fn record_all_sessions(site: &Site<'_>, ledger: &Ledger) -> anyhow::Result<()> {
+    let mut request = list_request(PAGE_SIZE);
+    loop {
+        request.page_token = record_sessions(site, ledger, &request).await?;
+        if request.page_token.is_empty() {
+            return Ok(());
+        }
+    }
+}
+
+/// Copies one page of session records to the ledger and returns the token for the next page.
+async fn record_sessions(
+    site: &Site<'_>,
+    ledger: &Ledger,
+    request: &v1::ListSessionsRequest,
+) -> anyhow::Result<String> {
+    let page = site.retry(async |api| api.sessions().list(request.clone()).await).await;
+    let page = page.context("failed to list sessions")?;
+    ledger.record(page.sessions);
+    Ok(page.next_page_token)
+}
+
+fn list_request(page_size: u32) -> v1::ListSessionsRequest {
+    v1::ListSessionsRequest { group: GROUP.into(), include_closed: true, page_size, ..Default::default() }
 }

@@ -12,7 +12,7 @@ use tokio::{
 };
 
 /// The page's text.
-pub(super) const PAGE: &str = "hello from behind the firewall\n";
+pub(super) const PAGE: &str = "Hello from behind the firewall!\n";
 
 /// Both servers end when this is dropped.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ impl Drop for Targets {
 }
 
 async fn bind() -> anyhow::Result<TcpListener> {
-    TcpListener::bind("127.0.0.1:0").await.context("cannot listen on loopback")
+    TcpListener::bind("127.0.0.1:0").await.context("failed to listen on 127.0.0.1")
 }
 
 async fn serve_echo(listener: TcpListener) {
@@ -58,6 +58,6 @@ async fn echo(mut stream: TcpStream) {
 async fn serve_web(listener: TcpListener) {
     let page = Router::new().route("/", get(async || PAGE));
     if let Err(error) = axum::serve(listener, page).await {
-        tracing::error!(%error, "the demo's web page ended");
+        tracing::error!(%error, "sample web server failed");
     }
 }

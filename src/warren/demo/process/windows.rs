@@ -1,9 +1,9 @@
 //! Processes on Windows.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, process::ExitStatus};
 
 use anyhow::Context;
-use tokio::process::{Child, Command};
+use tokio::process::Command;
 
 const CREATE_NEW_PROCESS_GROUP: u32 = 0x200;
 
@@ -11,11 +11,16 @@ pub(super) fn own_group(command: &mut Command) {
     command.creation_flags(CREATE_NEW_PROCESS_GROUP);
 }
 
-/// Windows has no signal for this. The demo's processes stop when their stdin closes.
-pub(super) fn ask_to_end(child: &mut Child) {
-    drop(child.stdin.take());
+/// The shell command that kills a process.
+pub(in crate::demo) fn kill_command(id: u32) -> String {
+    format!("taskkill /F /PID {id}")
+}
+
+/// `taskkill /F` sets exit code 1.
+pub(super) fn was_killed(status: ExitStatus) -> bool {
+    status.code() == Some(1)
 }
 
 pub(super) fn own_program() -> anyhow::Result<PathBuf> {
-    std::env::current_exe().context("cannot find the program itself")
+    std::env::current_exe().context("failed to locate the warren binary")
 }

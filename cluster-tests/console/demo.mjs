@@ -1,0 +1,43 @@
+// Opens the sign-in link that `warren demo --target` prints: `node demo.mjs LINK`.
+
+import assert from 'node:assert/strict';
+import { chromium } from 'playwright-core';
+
+const link = new URL(process.argv[2]);
+const token = link.hash.slice('#token='.length);
+const args = ['--no-sandbox', '--no-proxy-server', '--host-resolver-rules=MAP gateway.example 127.0.0.1'];
+const browser = await chromium.launch({ executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium', args });
+const context = await browser.newContext({ ignoreHTTPSErrors: true });
+context.setDefaultTimeout(90_000);
+const requested = [];
+context.on('request', (request) => requested.push(request.url().split('#')[0], request.headers().referer ?? ''));
+
+async function open(url) {
+  const page = await context.newPage();
+  await page.goto(url);
+  return page;
+}
+
+const page = await open(link.href);
+await page.getByRole('link', { name: 'demo', exact: true }).waitFor();
+assert.equal(page.url(), `${link.origin}/console/`);
+await page.getByRole('link', { name: 'demo', exact: true }).click();
+await page.getByRole('button', { name: 'Connect service' }).waitFor();
+await page.goBack();
+assert.equal(page.url(), `${link.origin}/console/`);
+
+// An invalid token shows an error. Pasting the real link into the same tab only changes the fragment, and still signs in.
+const retried = await open(`${link.origin}/console/#token=wrn_guess`);
+await retried.getByRole('alert').getByText(/token/i).waitFor();
+await retried.goto(link.href);
+await retried.getByRole('heading', { name: 'Groups' }).waitFor();
+assert.equal(new URL(retried.url()).hash, '');
+
+// On any other host, the token is removed and ignored.
+const remote = await open(link.href.replace(link.hostname, 'gateway.example'));
+await remote.getByRole('button', { name: 'Sign in' }).waitFor();
+assert.equal(new URL(remote.url()).hash, '');
+assert.equal(await remote.evaluate(() => sessionStorage.length), 0);
+
+assert.deepEqual(requested.filter((url) => url.includes(token)), []);
+await browser.close();

@@ -1,0 +1,78 @@
+//! `warren demo --target`: publishes the user's own service.
+
+use anyhow::Context;
+use serde::Serialize;
+use tokio::time::sleep;
+use warren_core::destination::Target;
+use warren_tunnel::OpenResult;
+use warren_wire::v1;
+
+use super::site::{AGENTS, Endpoint, GROUP, POLL_INTERVAL, Site, has_leader};
+use crate::exit::Failure;
+
+const RESOURCE: &str = "service";
+/// Test results that a slow agent cannot cause. The gateway also reports a slow agent as a timeout, and a
+/// broken tunnel as unreachable.
+const DEFINITE_FAILURES: [OpenResult; 3] = [OpenResult::Refused, OpenResult::Dns, OpenResult::Denied];
+
+/// The result in the `--json` output.
+#[derive(Debug, Serialize)]
+pub(super) struct Report {
+    members: usize,
+    leader: String,
+    revision: u64,
+    target: String,
+}
+
+/// Creates a resource for `target` and checks that the agents can reach it.
+///
+/// # Errors
+/// Fails with exit code 4 if no agent can reach the target.
+pub(super) async fn publish(site: &Site<'_>, target: &Target) -> anyhow::Result<(Endpoint, Report)> {
+    site.display.begin_step(&format!("Publishing {target}"));
+    let endpoint = site.create_resource(RESOURCE, target.to_string()).await?;
+    site.display.begin_step(&format!("Checking that the agents can reach {target}"));
+    check_reachable(site, target).await?;
+    let status = site.wait_until(has_leader).await?;
+    site.display.event(&format!("{target} is reachable through the agents at {}", endpoint.listen));
+    let (leader, target) = (site.name_of(&status.leader), target.to_string());
+    Ok((endpoint, Report { members: AGENTS.len(), leader, revision: status.revision, target }))
+}
+
+/// Uses the agents' TCP health check, which sends no data to the target.
+async fn check_reachable(site: &Site<'_>, target: &Target) -> anyhow::Result<()> {
+    let request = v1::TestResourceRequest { group: GROUP.into(), name: RESOURCE.into() };
+    let is_definite = |result: &str| DEFINITE_FAILURES.iter().any(|failure| failure.as_str() == result);
+    loop {
+        let response = site.retry(async |api| api.resources().test(request.clone()).await).await;
+        let results = response.with_context(|| format!("failed to test the connection to {target}"))?.results;
+        // The agents share one machine, so one agent's answer holds for all of them.
+        if results.iter().any(|agent| agent.result == OpenResult::Ok.as_str()) {
+            return Ok(());
+        }
+        let error = match results.iter().find(|agent| is_definite(&agent.result)) {
+            Some(agent) => Some(agent.message.clone()),
+            None => health_check_error(&site.status().await?),
+        };
+        if let Some(error) = error {
+            let advice =
+                "Check the address, and that the service is running and reachable from this machine.";
+            return Err(
+                Failure::unreachable(format!("the agents cannot reach {target}: {error}\n{advice}")).into()
+            );
+        }
+        if let Some(agent) = results.first() {
+            site.display.progress(&format!("retrying: {}", agent.message));
+        }
+        sleep(POLL_INTERVAL * 5).await;
+    }
+}
+
+/// The reason, if every agent has marked the resource as down after repeated health checks of its own.
+fn health_check_error(status: &v1::GroupStatus) -> Option<String> {
+    let error = |agent: &v1::GroupMember| {
+        let health = agent.problems.first()?.health.as_ref()?;
+        (health.status() == v1::HealthStatus::Down).then(|| health.message.clone())
+    };
+    status.members.iter().map(error).collect::<Option<Vec<_>>>()?.pop()
+}
