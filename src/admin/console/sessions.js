@@ -14,7 +14,7 @@ const RULES = {
   round_robin: 'round robin',
   least_sessions: 'fewest sessions',
   sticky: 'session affinity',
-  only: 'only eligible agent',
+  'only-candidate': 'only eligible agent',
   panic: 'last resort, no healthy agents',
 };
 
@@ -22,15 +22,15 @@ const RULES = {
 const EXCLUSIONS = {
   no_tunnel: 'not connected',
   suspect: 'not responding',
-  behind: 'configuration out of date',
+  stale_config: 'configuration out of date',
   down: 'health check failing',
   ejected: 'ejected after repeated failures',
   unreachable: 'cannot reach the target',
   flapping: 'unstable connection',
-  exhausted: 'low on memory or file descriptors',
+  overloaded: 'low on memory or file descriptors',
   standby: 'standby tier',
-  not_member: 'has not joined the group',
-  tried: 'already tried',
+  not_joined: 'has not joined the group',
+  already_tried: 'already tried',
 };
 
 export function show(id) {
