@@ -153,11 +153,11 @@ fn advice(told: &Told, group: &str) -> String {
         }
         What::ResourceDown => format!("Run `warren resources test {name} --group {group}`."),
         What::NoQuorum => format!("{status} and restore the agents that are not responding."),
-        What::AgentDegraded => format!("{status} and `warren agents log {name}`."),
+        What::AgentDegraded => format!("{status} and `warren agents logs {name}`."),
         What::CertificateExpiring if group == crate::GATEWAYS => {
             "For the caller certificate, replace the `caller_cert` and `caller_key` files. For the gateway certificate, check the gateway's log for renewal errors. For the CA certificate, rotate the CA.".to_owned()
         }
-        What::CertificateExpiring => format!("Run `warren agents log {name}` and look for renewal errors."),
+        What::CertificateExpiring => format!("Run `warren agents logs {name}` and look for renewal errors."),
     }
 }
 
