@@ -208,7 +208,7 @@ mod tests {
             "resources test db --group g -o json",
             "agents drain agt-0123456789 --force",
             "tokens create --group g --customer c --expires 1h --max-uses 3",
-            "tokens create --group g --org-only --approve",
+            "tokens create --group g --org-only --require-approval",
             "agents approve agt-0123456789",
             "tokens rotate --group g",
             "users create ann --role operator --customer acme --expires 90d",

@@ -304,7 +304,7 @@ fn a_secret_that_the_group_keeps_is_for_agents_with_the_sites_key() {
     let refused = world.site.run(&set);
     assert!(refused.code == 3 && refused.stderr.contains("different site keys"), "{refused:?}");
     let fingerprint = made["fingerprint"].as_str().unwrap();
-    let set = world.site.json(&[&set[..], &["--site-key", made["public"].as_str().unwrap()]].concat());
+    let set = world.site.json(&[&set[..], &["--site-key", made["public_key"].as_str().unwrap()]].concat());
     assert_eq!(set["site_key_fingerprint"], fingerprint);
     let login = "user=app,password=secret:vaulted,database=shop";
     world.site.run(&["resources", "update", "shop", "--postgres", login]).ok();
@@ -318,7 +318,7 @@ fn a_secret_that_the_group_keeps_is_for_agents_with_the_sites_key() {
     // A new value is in use at once.
     world.database.sql("ALTER ROLE app PASSWORD 'the-next-one'");
     fs::write(&plain, "the-next-one").unwrap();
-    let public = ["--site-key", made["public"].as_str().unwrap()];
+    let public = ["--site-key", made["public_key"].as_str().unwrap()];
     let set = ["secrets", "set", "vaulted", "--group", "site", "--from-file", file];
     world.site.run(&[&set[..], &public].concat()).ok();
     assert_eq!(world.ask("SELECT 1"), "1");

@@ -58,7 +58,7 @@ fn the_authoritys_root_is_replaced_and_no_session_is_cut() {
 #[test]
 fn an_agent_waits_until_people_approve_it() {
     let mut site = Site::with_agents(1);
-    let token = site.token(&["--approve"]);
+    let token = site.token(&["--require-approval"]);
     let mut newcomer = site.start_agent("agent-2", &token, &[]);
     let (id, _) = eventually("it is listed as waiting", Duration::from_secs(30), || {
         let agents = site.json(&["agents", "list"]);

@@ -31,7 +31,7 @@ enum Verb {
 struct Shown<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<&'a str>,
-    public: String,
+    public_key: String,
     fingerprint: String,
 }
 
@@ -46,7 +46,7 @@ pub(crate) fn run(args: &SiteKeyArgs, format: Format) -> anyhow::Result<()> {
     };
     let (public, fingerprint) = (key.public().to_string(), key.public().fingerprint());
     if !format.is_for_people() {
-        return format.done(&Shown { key: text, public, fingerprint }, "");
+        return format.done(&Shown { key: text, public_key: public, fingerprint }, "");
     }
     talk(format_args!("Fingerprint: {fingerprint}"));
     // The output ends up in a file, or in the command that needs the public half.

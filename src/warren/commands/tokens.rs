@@ -60,7 +60,7 @@ pub(crate) struct CreateArgs {
     max_uses: Option<u32>,
     /// Require approval with `warren agents approve` for each agent that uses the token
     #[arg(long)]
-    approve: bool,
+    require_approval: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -109,7 +109,7 @@ async fn create(api: &Api, args: CreateArgs, format: Format) -> anyhow::Result<(
         org_only: args.org_only,
         ttl: args.expires.map(whole_seconds),
         max_uses: args.max_uses.unwrap_or_default(),
-        require_approval: args.approve,
+        require_approval: args.require_approval,
     };
     let created = answer(api.tokens().create(request)).await?;
     let new = NewToken { token: created.token, info: Token::from(created.info.unwrap_or_default()) };
@@ -123,7 +123,7 @@ async fn create(api: &Api, args: CreateArgs, format: Format) -> anyhow::Result<(
         new.info.limit(),
         new.info.expires.full(),
     ));
-    if args.approve {
+    if args.require_approval {
         talk(
             "Agents that use this token need approval. Find them with `warren agents list`, then run `warren agents approve`.",
         );
