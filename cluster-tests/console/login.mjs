@@ -75,6 +75,8 @@ assert.equal(await bob.getByText('call-us').count(), 0);
 const token = await ann.evaluate(() => sessionStorage.getItem('warren-token'));
 const ask = () => ann.evaluate((kept) => fetch('/v1/groups', { headers: { authorization: `Bearer ${kept}` } }).then(({ status }) => status), token);
 assert.equal(await ask(), 200);
+const me = await ann.evaluate((kept) => fetch('/v1/whoami', { headers: { authorization: `Bearer ${kept}` } }).then((response) => response.json()), token);
+assert.deepEqual([me.sso, me.user.role, me.user.group, typeof me.token_expire_time], [true, 'operator', 'site', 'string']);
 await ann.getByRole('button', { name: 'Sign out' }).click();
 await ann.getByRole('link', { name: sso }).waitFor();
 while (await ask() !== 401);

@@ -313,7 +313,7 @@ pub(super) fn shown(
     let spec = ResourceSpec { when_down: Some(resource.resource.when_down), ..(&resource.resource).into() };
     let view = ResourceView {
         name: name.to_string(),
-        group: gathered.group.name.to_string(),
+        group: gathered.group.label(),
         listen: listen.map(|listen| listen.to_string()).unwrap_or_default(),
         auth: convert::auth(&resource.resource).into(),
         revision: resource.revision,

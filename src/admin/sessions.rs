@@ -8,7 +8,7 @@ use std::{
 use tokio::task::yield_now;
 use tonic::{Code, Request, Response, Status};
 use warren_core::{
-    id::{AgentId, GroupId, Name},
+    id::{AgentId, GroupId},
     trace::TraceId,
 };
 use warren_traffic::sessions::{CalledBy, SessionFilter};
@@ -163,8 +163,8 @@ impl Sessions for Services {
 }
 
 impl Api {
-    async fn group_names(&self) -> Result<BTreeMap<GroupId, Name>, Problem> {
-        Ok(self.records.groups().await?.into_iter().map(|group| (group.id, group.name)).collect())
+    async fn group_names(&self) -> Result<BTreeMap<GroupId, String>, Problem> {
+        Ok(self.records.groups().await?.into_iter().map(|group| (group.id, group.label())).collect())
     }
 
     async fn session_filter(&self, asked: &ListSessionsRequest) -> Result<SessionFilter, Problem> {

@@ -9,7 +9,7 @@ use warren_wire::time;
 use warren_wire::v1::{
     CreateUserRequest, CreateUserResponse, DeleteUserRequest, DeleteUserResponse, GetUserRequest,
     ListUsersRequest, ListUsersResponse, RenewUserRequest, RenewUserResponse, SignOutRequest,
-    SignOutResponse, User, users_server::Users,
+    SignOutResponse, User, WhoamiRequest, WhoamiResponse, users_server::Users,
 };
 use warren_wire::{enums::ApiEnum, v1};
 
@@ -113,6 +113,21 @@ impl Users for Services {
             Ok(DeleteUserResponse {})
         };
         self.change(request, "users.delete", work, |asked| asked.user.clone()).await
+    }
+
+    async fn whoami(&self, request: Request<WhoamiRequest>) -> Result<Response<WhoamiResponse>, Status> {
+        let Actor(user) = Actor::of(&request)?;
+        // The request may use the user's previous token, which has its own expiration time.
+        let header = request.metadata().get("authorization").and_then(|value| value.to_str().ok());
+        let token = auth::bearer(header).unwrap_or_default();
+        let expires_s = user.end_of(|hash| secret::matches(token, hash)).filter(|end_s| *end_s != u64::MAX);
+        Ok(Response::new(WhoamiResponse {
+            user: Some(shown(&user, now_s())),
+            token_expire_time: expires_s.and_then(time::from_seconds),
+            sso: user.person.is_some(),
+            gateway_id: self.api(&request)?.context.gateway.to_string(),
+            gateway_version: env!("CARGO_PKG_VERSION").to_owned(),
+        }))
     }
 
     async fn sign_out(&self, request: Request<SignOutRequest>) -> Result<Response<SignOutResponse>, Status> {

@@ -32,7 +32,7 @@ pub(super) enum Subject {
     AgentItself,
 }
 
-pub(super) static VERBS: [Verb; 53] = [
+pub(super) static VERBS: [Verb; 54] = [
     admin("Customers/Create").not_below(Extent::All),
     viewer("Customers/List"),
     viewer("Customers/Get"),
@@ -73,6 +73,7 @@ pub(super) static VERBS: [Verb; 53] = [
     viewer("Users/Get"),
     admin("Users/Renew"),
     admin("Users/Delete"),
+    viewer("Users/Whoami"),
     viewer("Users/SignOut"),
     operator("Callers/Create"),
     operator("Callers/Update"),

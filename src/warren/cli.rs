@@ -6,7 +6,8 @@ use crate::{
     client::ApiArgs,
     commands::{
         agents, audit, ca, callers, completion, config, connect, contexts, customers, doctor, drill, groups,
-        man, notifications, probe, recover, resources, secrets, sessions, site_key, tokens, top, users,
+        login, man, notifications, probe, recover, resources, secrets, sessions, site_key, status, tokens,
+        top, users, version, whoami,
     },
     demo::DemoArgs,
     install::ServiceVerb,
@@ -25,14 +26,14 @@ Try it on this machine, with no setup:
 
 Start a gateway, then an agent behind the firewall:
   warren gateway --data-dir gw --listen 0.0.0.0:443
-  export WARREN_API=https://gateway.example.com WARREN_TOKEN=@gw/admin.token WARREN_CA=gw/ca.pem
+  warren login https://gateway.example.com --ca gw/ca.pem --token @gw/admin.token
   warren groups create site-1
   warren tokens create --group site-1 > site-1.jwt
   warren agent --data-dir agent --gateway https://gateway.example.com --ca ca.pem --token @site-1.jwt
 
 Make a private database reachable through the gateway:
   warren resources create db --group site-1 --target db.internal:5432
-  warren groups status site-1
+  warren status
 
 Exit codes:
   0  Success
@@ -69,6 +70,28 @@ pub(crate) struct Cli {
 pub(crate) enum Command {
     /// Run a local demo with a gateway, three agents and a failover
     Demo(DemoArgs),
+    /// Log in to a gateway and save the connection as a context
+    ///
+    /// Verifies the API token with the gateway, then saves it with the URL and the CA certificate's path in
+    /// ~/.config/warren/config.yaml, which only you can read. Later commands use this context by default. The initial
+    /// admin token is in admin.token in the gateway's data directory.
+    Login(login::LoginArgs),
+    /// Remove the saved token from a context
+    ///
+    /// The context keeps its URL and CA certificate, so you can log in again with `warren login`. The token is not
+    /// revoked.
+    Logout(login::LogoutArgs),
+    /// Show the current user, role and gateway
+    Whoami(whoami::WhoamiArgs),
+    /// Show an overview of the gateway, its groups and any problems
+    ///
+    /// Lists up to 15 groups, unhealthy groups first. An agent is online if it has a tunnel to any gateway. Exits with
+    /// code 0 even if there are problems.
+    Status(status::StatusArgs),
+    /// Print the client and gateway versions
+    ///
+    /// If no gateway is configured or it cannot be reached, the command still prints the client version and succeeds.
+    Version(version::VersionArgs),
     /// Run a gateway, or install it as a system service
     Gateway(Box<GatewayCommand>),
     /// Run an agent, or install it as a system service
@@ -108,6 +131,8 @@ pub(crate) enum Command {
     /// View the audit log
     Audit(Noun<audit::Verb>),
     /// Show live session activity and recent failures
+    ///
+    /// Lists the 10 busiest groups, agents and resources across all gateways, and refreshes every 2 seconds.
     Top(top::TopArgs),
     /// Test failover by taking agents out of service one at a time
     ///
@@ -204,6 +229,12 @@ mod tests {
             "groups status g --output json",
             "groups status g --watch",
             "top --once -o json",
+            "status site-1 -o json",
+            "version --client",
+            "login https://x --ca c --token @t --context prod",
+            "logout",
+            "whoami -o json",
+            "agents drain a --wait --timeout 5m",
             "agents logs a --lines 5 --follow",
             "resources test db --group g -o json",
             "agents drain agt-0123456789 --force",

@@ -19,6 +19,7 @@ pub(crate) mod customers;
 pub(crate) mod doctor;
 pub(crate) mod drill;
 pub(crate) mod groups;
+pub(crate) mod login;
 pub(crate) mod man;
 pub(crate) mod notifications;
 pub(crate) mod probe;
@@ -27,9 +28,12 @@ pub(crate) mod resources;
 pub(crate) mod secrets;
 pub(crate) mod sessions;
 pub(crate) mod site_key;
+pub(crate) mod status;
 pub(crate) mod tokens;
 pub(crate) mod top;
 pub(crate) mod users;
+pub(crate) mod version;
+pub(crate) mod whoami;
 
 pub(crate) fn run(cli: Cli) -> anyhow::Result<()> {
     match cli.command {
@@ -61,6 +65,8 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<()> {
             // A name lookup without an answer blocks a thread. The process does not wait for that thread.
             runtime::wait_and_leave(doctor::run(*args, cli.output))
         }
+        // Likewise, a name lookup may still be running after the timeout.
+        Command::Version(args) => runtime::wait_and_leave(version::run(args, cli.output)),
         command => runtime::wait(run_once(command, cli.output)),
     }
 }
@@ -76,10 +82,18 @@ fn hide_secrets_if_possible() {
 
 async fn run_once(command: Command, format: Format) -> anyhow::Result<()> {
     match command {
-        Command::Gateway(_) | Command::Agent(_) | Command::Doctor(_) | Command::Connect(_) => {
+        Command::Gateway(_)
+        | Command::Agent(_)
+        | Command::Doctor(_)
+        | Command::Connect(_)
+        | Command::Version(_) => {
             unreachable!("these commands start their own runtime")
         }
         Command::Demo(args) => Box::pin(demo::run(args)).await,
+        Command::Login(args) => login::login(args, format).await,
+        Command::Logout(args) => login::logout(&args, format),
+        Command::Whoami(args) => whoami::run(args, format).await,
+        Command::Status(args) => status::run(args, format).await,
         Command::Customers(noun) => customers::run(noun, format).await,
         Command::Groups(noun) => groups::run(noun, format).await,
         Command::Agents(noun) => agents::run(noun, format).await,

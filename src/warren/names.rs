@@ -216,7 +216,7 @@ impl Typed {
 }
 
 /// As commands take it: with its customer, if it has one.
-fn label(group: &v1::Group) -> String {
+pub(crate) fn label(group: &v1::Group) -> String {
     if group.customer.is_empty() { group.name.clone() } else { format!("{}/{}", group.customer, group.name) }
 }
 

@@ -32,7 +32,7 @@ pub(crate) use receiver::{Receiver, Tested};
 pub(crate) use recovery::Recovered;
 pub(crate) use resource::Resource;
 pub(crate) use secret::Secret;
-pub(crate) use session::Session;
+pub(crate) use session::{Session, bytes};
 pub(crate) use token::{NewToken, Token};
 pub(crate) use trial::ProbeResult;
 

@@ -3640,7 +3640,7 @@ pub struct ResourceView {
     /// The resource name, unique within its group.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// The name of the group.
+    /// The resource's group, as `GROUP` or `CUSTOMER/GROUP`.
     #[prost(string, tag = "2")]
     pub group: ::prost::alloc::string::String,
     /// The kind of service that the resource exposes.
@@ -4124,7 +4124,7 @@ pub struct Session {
     /// `NUMBER`, or `NUMBER@GATEWAY` if there are multiple gateways. Numbers can be reused after a gateway restarts.
     #[prost(string, tag = "1")]
     pub id: ::prost::alloc::string::String,
-    /// Group name.
+    /// The session's group, as `GROUP` or `CUSTOMER/GROUP`.
     #[prost(string, tag = "2")]
     pub group: ::prost::alloc::string::String,
     /// Resource name.
@@ -4399,6 +4399,26 @@ pub struct DeleteUserRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteUserResponse {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WhoamiRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WhoamiResponse {
+    /// The authenticated user.
+    #[prost(message, optional, tag = "1")]
+    pub user: ::core::option::Option<User>,
+    /// When the token used for this request expires. Absent if it never expires.
+    #[prost(message, optional, tag = "2")]
+    pub token_expire_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// Whether the user signed in with SSO.
+    #[prost(bool, tag = "3")]
+    pub sso: bool,
+    /// ID of the gateway that handled the request.
+    #[prost(string, tag = "4")]
+    pub gateway_id: ::prost::alloc::string::String,
+    /// Warren version that the gateway is running.
+    #[prost(string, tag = "5")]
+    pub gateway_version: ::prost::alloc::string::String,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SignOutRequest {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -9517,6 +9537,28 @@ pub mod users_client {
             req.extensions_mut().insert(GrpcMethod::new("warren.v1.Users", "Delete"));
             self.inner.unary(req, path, codec).await
         }
+        /// Get the current user
+        ///
+        /// Returns the user that the request's token authenticates, when that token expires, and the gateway's version. Every
+        /// role and scope can call this method.
+        pub async fn whoami(
+            &mut self,
+            request: impl tonic::IntoRequest<super::WhoamiRequest>,
+        ) -> std::result::Result<tonic::Response<super::WhoamiResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/warren.v1.Users/Whoami");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("warren.v1.Users", "Whoami"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Sign out
         ///
         /// Invalidates the SSO session token that authenticates this request. Has no effect on API tokens.
@@ -9604,6 +9646,14 @@ pub mod users_server {
             tonic::Response<super::DeleteUserResponse>,
             tonic::Status,
         >;
+        /// Get the current user
+        ///
+        /// Returns the user that the request's token authenticates, when that token expires, and the gateway's version. Every
+        /// role and scope can call this method.
+        async fn whoami(
+            &self,
+            request: tonic::Request<super::WhoamiRequest>,
+        ) -> std::result::Result<tonic::Response<super::WhoamiResponse>, tonic::Status>;
         /// Sign out
         ///
         /// Invalidates the SSO session token that authenticates this request. Has no effect on API tokens.
@@ -9889,6 +9939,49 @@ pub mod users_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DeleteSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Users/Whoami" => {
+                    #[allow(non_camel_case_types)]
+                    struct WhoamiSvc<T: Users>(pub Arc<T>);
+                    impl<T: Users> tonic::server::UnaryService<super::WhoamiRequest>
+                    for WhoamiSvc<T> {
+                        type Response = super::WhoamiResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::WhoamiRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Users>::whoami(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = WhoamiSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -50,7 +50,7 @@ fn each_way_a_target_fails_has_its_own_result() {
     }
     let top = site.json(&["top", "--once"]);
     assert_eq!(
-        (top["groups"].as_u64(), top["failed"].as_array().map(Vec::len)),
+        (top["total_groups"].as_u64(), top["failed"].as_array().map(Vec::len)),
         (Some(1), Some(cases_count))
     );
     drop(fill);

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::SystemTime};
 
 use warren_core::{
     balance::CandidateRecord,
-    id::{AgentId, GatewayId, GroupId, Name},
+    id::{AgentId, GatewayId, GroupId},
     trace::TraceId,
 };
 use warren_traffic::sessions::{self, SessionRecord};
@@ -14,7 +14,7 @@ use warren_wire::v1::{Attempt, Candidate, Session};
 use crate::api::Live;
 
 impl Live {
-    pub(crate) fn shown(&self, record: SessionRecord, groups: &BTreeMap<GroupId, Name>) -> Session {
+    pub(crate) fn shown(&self, record: SessionRecord, groups: &BTreeMap<GroupId, String>) -> Session {
         let group = groups.get(&record.group);
         // Sessions without attempts are common in long lists, and need no agent names.
         let names = if record.attempts.is_empty() { BTreeMap::new() } else { self.agent_names(record.group) };

@@ -210,6 +210,7 @@ fn request(method: &str, names: &Names) -> Vec<u8> {
         "Users/Get" => GetUserRequest { user }.encode_to_vec(),
         "Users/Renew" => RenewUserRequest { user, ..Default::default() }.encode_to_vec(),
         "Users/Delete" => DeleteUserRequest { user }.encode_to_vec(),
+        "Users/Whoami" => WhoamiRequest {}.encode_to_vec(),
         "Users/SignOut" => SignOutRequest {}.encode_to_vec(),
         "Callers/Create" => {
             let allow = vec![format!("{group}/{resource}")];

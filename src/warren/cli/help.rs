@@ -6,14 +6,14 @@ use clap::Command;
 
 /// Each section's heading and commands, in display order.
 const SECTIONS: &[(&str, &[&str])] = &[
-    ("Get started", &["demo"]),
+    ("Get started", &["demo", "login", "status"]),
     ("Run", &["gateway", "agent", "ca", "site-key"]),
     ("Manage sites", &["groups", "agents", "tokens", "resources", "secrets", "config"]),
     ("Manage access", &["customers", "users", "callers"]),
     ("Connect", &["connect", "s3-keys"]),
     ("Monitor", &["top", "sessions", "audit", "notifications"]),
     ("Troubleshoot", &["doctor", "probe", "drill", "recover"]),
-    ("Other", &["context", "completion", "man"]),
+    ("Other", &["whoami", "logout", "context", "version", "completion", "man"]),
 ];
 
 /// Replaces the flat command list in the help of `root` with [`SECTIONS`].

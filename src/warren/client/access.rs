@@ -53,6 +53,12 @@ impl ApiArgs {
         Ok(Api::connect(&self.access()?).await?)
     }
 
+    /// The gateway's URL, if one is configured.
+    pub(crate) fn url(&self) -> anyhow::Result<Option<String>> {
+        let context = self.resolve(|name| env::var(name).ok(), || Contexts::load(&context::path()?))?;
+        Ok(Some(context.api).filter(|api| !api.is_empty()))
+    }
+
     pub(crate) fn access(&self) -> anyhow::Result<Access> {
         let Context { api, token, ca } =
             self.resolve(|name| env::var(name).ok(), || Contexts::load(&context::path()?))?;

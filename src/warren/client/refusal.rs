@@ -31,6 +31,11 @@ impl Refusal {
         Self { code: Code::DeadlineExceeded, reason: String::new(), message, source: None }
     }
 
+    /// The message without the reason code and the hint.
+    pub(crate) fn message(&self) -> &str {
+        &self.message
+    }
+
     pub(crate) fn exit(&self) -> Exit {
         exit_of(self.code, &self.reason, self.source.is_some())
     }

@@ -8,6 +8,7 @@ use tokio::time::sleep;
 use tracing::Level;
 use warren_wire::v1;
 
+use super::tokens::lifetime;
 use crate::{
     cli::Noun,
     client::{Api, answer},
@@ -15,6 +16,8 @@ use crate::{
     output::{Format, List, Part, confirmed, print, talk},
     views::{Agent, Changed},
 };
+
+mod wait;
 
 /// Time between two requests for new lines.
 const FOLLOW_EVERY: Duration = Duration::from_secs(1);
@@ -80,6 +83,12 @@ pub(crate) enum Verb {
         /// Proceed even if this is the last healthy agent in its group
         #[arg(long)]
         force: bool,
+        /// Wait until no gateway has an open session on the agent
+        #[arg(long)]
+        wait: bool,
+        /// Stop waiting after this long and exit with code 1; the agent keeps draining [default: no timeout]
+        #[arg(long, value_name = "DURATION", requires = "wait", value_parser = lifetime)]
+        timeout: Option<Duration>,
     },
     /// Set an agent's share of new sessions
     Weight {
@@ -121,6 +130,13 @@ pub(crate) struct Which {
 struct Approved<'a> {
     id: &'a str,
     approved: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct Drained<'a> {
+    id: &'a str,
+    revision: u64,
+    drained: bool,
 }
 
 /// The result of a revocation.
@@ -200,7 +216,12 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
         }
         Verb::Enable(which) => intend(&api, which, v1::AdminState::Enabled, false, format).await,
         Verb::Disable { which, force } => intend(&api, which, v1::AdminState::Disabled, force, format).await,
-        Verb::Drain { which, force } => intend(&api, which, v1::AdminState::Draining, force, format).await,
+        Verb::Drain { which, force, wait: true, timeout } => {
+            drain_and_wait(&api, &which, force, timeout, format).await
+        }
+        Verb::Drain { which, force, .. } => {
+            intend(&api, which, v1::AdminState::Draining, force, format).await
+        }
         Verb::Weight { which, weight } => {
             let agent = which.find(&api).await?;
             let request = v1::SetAgentWeightRequest { agent: agent.clone(), weight };
@@ -240,6 +261,22 @@ async fn intend(
         &Changed { id: &agent, revision: changed.revision },
         format_args!("Agent {} {told}", which.agent),
     )
+}
+
+async fn drain_and_wait(
+    api: &Api,
+    which: &Which,
+    force: bool,
+    timeout: Option<Duration>,
+    format: Format,
+) -> anyhow::Result<()> {
+    let agent = which.find(api).await?;
+    let admin_state = v1::AdminState::Draining.into();
+    let request = v1::SetAgentAdminStateRequest { agent: agent.clone(), admin_state, force };
+    let revision = answer(api.agents().set_admin_state(request)).await?.revision;
+    wait::until_drained(api, &agent, &which.agent, timeout).await?;
+    let message = format_args!("Agent {} is drained and has no open sessions.", which.agent);
+    format.done(&Drained { id: &agent, revision, drained: true }, message)
 }
 
 async fn revoke(api: &Api, which: &Which, force: bool, format: Format) -> anyhow::Result<()> {

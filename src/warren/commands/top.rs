@@ -1,25 +1,45 @@
 //! `warren top`
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{collections::BTreeMap, time::Duration};
 
 use clap::Args;
-use futures_util::future::join_all;
+use jiff::Timestamp;
 use serde::Serialize;
-use warren_wire::time;
-use warren_wire::v1;
-
-use crate::{
-    client::{Api, ApiArgs, answer},
-    output::{Format, Page, Row, View},
-    views::{GroupStatus, Session},
+use tokio::time::sleep;
+use warren_wire::{
+    enums::{ApiEnum, label},
+    time, v1,
 };
 
-/// Groups in trouble that are explained; each needs a call of its own.
-const EXPLAINED_MAX: u32 = 10;
+use super::status::{group_count, unhealthy_first};
+use crate::{
+    client::{Api, ApiArgs, answer},
+    names::label as full_name,
+    output::{Format, Page, Row, View},
+    views::Session,
+};
+
+mod activity;
+
+use activity::{Activity, Meter, Sample};
+
+/// Rows in each table.
+const ROWS_MAX: u32 = 10;
+/// Groups whose state is fetched. Any others are healthy, unless this many are unhealthy.
+const GROUPS_MAX: u32 = 100;
 const FAILED_MAX: u32 = 10;
-const FAILED_WITHIN: Duration = Duration::from_secs(3_600);
+const FAILED_WINDOW: Duration = Duration::from_secs(3_600);
+/// Throughput needs two samples, so the first screen takes this long.
+const FIRST_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
+#[command(after_help = "\
+Columns:
+  OPEN        Open sessions
+  NEW/S       New sessions per second in the last minute
+  FAILED      Sessions that failed or were interrupted in the last minute
+  LATENCY     Median time to connect to the target in the last minute
+  THROUGHPUT  Data transferred in both directions since the last refresh")]
 pub(crate) struct TopArgs {
     #[command(flatten)]
     api: ApiArgs,
@@ -28,61 +48,161 @@ pub(crate) struct TopArgs {
     once: bool,
 }
 
-/// What an operator looks at first.
 #[derive(Debug, Serialize)]
 struct Top {
-    groups: u32,
+    total_groups: u32,
+    unhealthy_groups: u32,
     open_sessions: u64,
-    /// Those that are not healthy, at most 10 of them.
-    unhealthy: Vec<GroupStatus>,
-    /// Sessions that failed within the last hour, the newest 10.
+    /// The period that rates, failures and latency cover. 0 if there are too many open sessions to measure them.
+    window_ms: u64,
+    /// Gateways whose sessions are not included.
+    unreachable_gateways: Vec<String>,
+    /// The busiest groups, after those that are not healthy.
+    groups: Vec<Entry>,
+    /// The busiest agents.
+    agents: Vec<Entry>,
+    /// The busiest resources.
+    resources: Vec<Entry>,
+    /// The most recent failed sessions of the last hour.
     failed: Vec<Session>,
 }
 
-pub(crate) async fn run(args: TopArgs, format: Format) -> anyhow::Result<()> {
-    if args.once {
-        return format.show(&load(&args.api.connect().await?).await?);
-    }
-    format.watch(async || load(&args.api.connect().await?).await).await
+/// A group, agent or resource.
+#[derive(Debug, Serialize)]
+struct Entry {
+    /// Includes the customer and the group, such as `acme/site-1/orders`.
+    name: String,
+    /// Only groups have a state.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    state: Option<String>,
+    #[serde(flatten)]
+    activity: Activity,
 }
 
-async fn load(api: &Api) -> anyhow::Result<Top> {
-    let asked = v1::ListGroupsRequest { unhealthy: true, page_size: EXPLAINED_MAX, ..Default::default() };
-    let groups = answer(api.groups().list(asked)).await?;
-    let total = groups.total_size;
-    let explained = groups.groups.into_iter().map(async |group| {
-        answer(api.groups().get_status(v1::GetGroupStatusRequest { group: group.id })).await
-    });
-    // A group may have been deleted a moment ago.
-    let unhealthy = join_all(explained).await.into_iter().flatten().map(GroupStatus::from).collect();
-    let since =
-        SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(FAILED_WITHIN);
-    let since_ms = u64::try_from(since.as_millis()).unwrap_or_default();
-    let request = v1::ListSessionsRequest {
-        failed: true,
-        page_size: FAILED_MAX,
-        since_time: time::from_millis(since_ms),
-        ..Default::default()
+pub(crate) async fn run(args: TopArgs, format: Format) -> anyhow::Result<()> {
+    let api = args.api.connect().await?;
+    let mut sample = Sample::take(&api).await?;
+    sleep(FIRST_INTERVAL).await;
+    if args.once {
+        return format.show(&load(&api, &mut sample).await?);
+    }
+    // Connects for each refresh, so that a rotated token file is read again.
+    format.watch(async || load(&args.api.connect().await?, &mut sample).await).await
+}
+
+/// Replaces `previous` with a new sample.
+async fn load(api: &Api, previous: &mut Sample) -> anyhow::Result<Top> {
+    let sample = Sample::take(api).await?;
+    let groups = unhealthy_first(api, GROUPS_MAX).await?;
+    // Idle agents and resources fill the rows that active ones leave.
+    let request = v1::ListAgentsRequest { exclude_revoked: true, page_size: ROWS_MAX, ..Default::default() };
+    let agents = answer(api.agents().list(request)).await?.agents;
+    let request = v1::ListResourcesRequest { page_size: ROWS_MAX, ..Default::default() };
+    let resources = answer(api.resources().list(request)).await?.resources;
+    let since_s = u64::try_from(Timestamp::now().as_second()).unwrap_or_default();
+    let since_time = time::from_seconds(since_s.saturating_sub(FAILED_WINDOW.as_secs()));
+    let request =
+        v1::ListSessionsRequest { failed: true, page_size: FAILED_MAX, since_time, ..Default::default() };
+    let failed = answer(api.sessions().list(request)).await?.sessions;
+
+    let meter = Meter::new(previous, &sample);
+    let top = Top {
+        total_groups: groups.total_size,
+        unhealthy_groups: groups.unhealthy_size,
+        open_sessions: sample.total_open,
+        window_ms: sample.window_ms,
+        unreachable_gateways: sample.unreachable.iter().cloned().collect(),
+        groups: entries(
+            &meter,
+            &sample,
+            groups.groups.iter().map(|group| (full_name(group), Some(group.state().json_name()))).collect(),
+            |session| Some(session.group.clone()),
+        ),
+        agents: entries(
+            &meter,
+            &sample,
+            agents.iter().map(|agent| (format!("{}/{}", agent.group, agent.name), None)).collect(),
+            |session| {
+                (!session.agent_id.is_empty()).then(|| format!("{}/{}", session.group, session.agent_name))
+            },
+        ),
+        resources: entries(
+            &meter,
+            &sample,
+            resources
+                .iter()
+                .map(|resource| (format!("{}/{}", resource.group, resource.name), None))
+                .collect(),
+            |session| Some(format!("{}/{}", session.group, session.resource)),
+        ),
+        failed: failed.into_iter().map(Session::from).collect(),
     };
-    let found = answer(api.sessions().list(request)).await?;
-    let failed = found.sessions.into_iter().map(Session::from).collect();
-    Ok(Top { groups: total, open_sessions: found.total_open, unhealthy, failed })
+    drop(meter);
+    *previous = sample;
+    Ok(top)
+}
+
+/// Measures the sessions in `sample` by `name_of`. `known` lists names, with their states, to include even if idle.
+fn entries(
+    meter: &Meter<'_>,
+    sample: &Sample,
+    known: Vec<(String, Option<String>)>,
+    name_of: impl Fn(&v1::Session) -> Option<String>,
+) -> Vec<Entry> {
+    let mut all: BTreeMap<String, (Option<String>, Vec<&v1::Session>)> =
+        known.into_iter().map(|(name, state)| (name, (state, Vec::new()))).collect();
+    for session in &sample.sessions {
+        if let Some(name) = name_of(session) {
+            all.entry(name).or_default().1.push(session);
+        }
+    }
+    let measured = all.into_iter().map(|(name, (state, sessions))| Entry {
+        name,
+        state,
+        activity: meter.measure(&sessions),
+    });
+    busiest(measured.collect())
+}
+
+/// Keeps the unhealthy entries, then those with the most open sessions, then those with the most new ones.
+fn busiest(mut entries: Vec<Entry>) -> Vec<Entry> {
+    let healthy = v1::GroupState::Healthy.json_name();
+    let rank = |entry: &Entry| {
+        (entry.state.as_ref().is_some_and(|state| *state != healthy), entry.activity.open_sessions)
+    };
+    let rate = |entry: &Entry| entry.activity.new_sessions_per_second.unwrap_or_default();
+    entries.sort_by(|a, b| rank(b).cmp(&rank(a)).then(rate(b).total_cmp(&rate(a))));
+    entries.truncate(ROWS_MAX as usize);
+    entries
 }
 
 impl View for Top {
     fn page(&self, page: &mut Page) {
-        page.field("groups", self.groups);
+        page.field("groups", group_count(self.total_groups, self.unhealthy_groups));
         page.field("open sessions", self.open_sessions);
-        if self.unhealthy.is_empty() {
-            page.field("problems", "none");
-        } else {
-            page.table(
-                &["GROUP", "STATE", "SINCE", "REASON"],
-                self.unhealthy.iter().map(GroupStatus::trouble),
-            );
+        match self.window_ms {
+            0 => page.field("warning", "too many open sessions to measure; the tables count only the newest"),
+            window_ms => page.field("window", format_args!("last {}s", window_ms as f64 / 1e3)),
         }
-        if !self.failed.is_empty() {
-            page.lines(["", "Failed sessions in the last hour:"]);
+        for gateway in &self.unreachable_gateways {
+            page.field("warning", format_args!("sessions on unreachable gateway {gateway} are not included"));
+        }
+        let tables: [(&[&str], _); 3] = [
+            (&["GROUP", "STATE"], &self.groups),
+            (&["AGENT"], &self.agents),
+            (&["RESOURCE"], &self.resources),
+        ];
+        for (headings, entries) in tables.into_iter().filter(|(_, entries)| !entries.is_empty()) {
+            let cells = |entry: &Entry| {
+                let identity = [entry.name.clone(), label(entry.state.as_deref().unwrap_or_default())];
+                identity.into_iter().take(headings.len()).chain(entry.activity.cells()).collect::<Vec<_>>()
+            };
+            page.table(&[headings, &Activity::COLUMNS].concat(), entries.iter().map(cells));
+        }
+        if self.failed.is_empty() {
+            page.lines(["", "No failed sessions in the last hour."]);
+        } else {
+            page.lines(["", "Most recent failed sessions in the last hour:"]);
             page.table(Session::COLUMNS, self.failed.iter().map(Row::cells));
         }
     }

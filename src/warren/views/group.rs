@@ -120,11 +120,6 @@ fn told(state: &str, reason: &str) -> String {
 }
 
 impl GroupStatus {
-    /// Cells of a table: group, state, since when, why.
-    pub(crate) fn trouble(&self) -> Vec<String> {
-        vec![self.group.clone(), label(&self.state), self.since.ago(), self.message.clone()]
-    }
-
     fn leader_name(&self) -> String {
         let Some(id) = &self.leader else { return "none".into() };
         let name = self.members.iter().find(|member| member.id == *id).map(|member| member.name.as_str());

@@ -170,7 +170,7 @@ impl Attempt {
 }
 
 /// A size in the largest binary unit in which it is at least one.
-fn bytes(count: u64) -> String {
+pub(crate) fn bytes(count: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut value = count as f64;
     let mut unit = 0;

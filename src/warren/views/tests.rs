@@ -77,6 +77,7 @@ fn important_columns_survive_a_narrow_terminal() {
         (narrow_heading::<Session>(), &["RESOURCE", "OUTCOME"][..]),
         (narrow_heading::<Agent>(), &["NAME", "STATUS", "VERSION", "SESSIONS"]),
         (narrow_heading::<Group>(), &["NAME", "CUSTOMER", "STATE"]),
+        (narrow_heading::<Resource>(), &["TYPE", "LISTEN", "AUTH", "HEALTHY"]),
         (narrow_heading::<Token>(), &["STATE", "EXPIRES"]),
         (narrow_heading::<User>(), &["ROLE", "EXPIRES"]),
         (narrow_heading::<Caller>(), &["NAME", "EXPIRES"]),

@@ -18,7 +18,6 @@ const ESSENTIAL: &[&str] = &[
     "DETAIL",
     "EXPIRES",
     "FAILED",
-    "HEALTH",
     "HEALTHY",
     "INTERRUPTED",
     "LAST ERROR",
@@ -52,7 +51,7 @@ const MINOR: &[&str] = &[
 ];
 /// Columns of unbounded length. They are wrapped before any column is dropped to make room for them.
 const FREE_TEXT: &[&str] =
-    &["ALLOWED RESOURCES", "CHANGE", "DETAIL", "GROUPS", "LAST ERROR", "OUTCOME", "REASON"];
+    &["ALLOWED RESOURCES", "CHANGE", "DETAIL", "GROUPS", "LAST ERROR", "OUTCOME", "PROBLEM", "REASON"];
 
 /// A column to print.
 #[derive(Debug, PartialEq, Eq)]

@@ -1,0 +1,84 @@
+//! `warren version`
+
+use std::time::Duration;
+
+use anyhow::anyhow;
+use clap::Args;
+use serde::Serialize;
+use tokio::time::timeout;
+
+use super::whoami::Identity;
+use crate::{
+    client::{Api, ApiArgs},
+    output::{Format, Page, View, talk},
+};
+
+/// Short, so that the command stays usable offline.
+const GATEWAY_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Debug, Args)]
+pub(crate) struct VersionArgs {
+    /// Print only the client version, without contacting the gateway
+    #[arg(long)]
+    client: bool,
+    #[command(flatten)]
+    api: ApiArgs,
+}
+
+#[derive(Debug, Serialize)]
+struct Versions {
+    client: ClientVersion,
+    /// `None` if no gateway is configured.
+    gateway: Option<GatewayVersion>,
+}
+
+#[derive(Debug, Serialize)]
+struct ClientVersion {
+    version: &'static str,
+}
+
+/// Has either a version or an error.
+#[derive(Debug, Serialize)]
+struct GatewayVersion {
+    url: String,
+    version: Option<String>,
+    error: Option<String>,
+}
+
+pub(crate) async fn run(args: VersionArgs, format: Format) -> anyhow::Result<()> {
+    let mut gateway = None;
+    if !args.client {
+        match args.api.url() {
+            Ok(None) => {}
+            Ok(Some(url)) => {
+                let result = gateway_version(&args.api).await;
+                let error = result.as_ref().err().map(|error| format!("{error:#}"));
+                gateway = Some(GatewayVersion { url, version: result.ok(), error });
+            }
+            Err(error) => talk(format_args!("warning: {error:#}")),
+        }
+    }
+    let versions = Versions { client: ClientVersion { version: env!("CARGO_PKG_VERSION") }, gateway };
+    format.show(&versions)?;
+    if let Some(error) = versions.gateway.and_then(|gateway| gateway.error).filter(|_| format.is_for_people())
+    {
+        talk(format_args!("warning: {error}"));
+    }
+    Ok(())
+}
+
+async fn gateway_version(args: &ApiArgs) -> anyhow::Result<String> {
+    let access = args.access()?;
+    let fetch = async { Identity::fetch(&Api::connect(&access).await?, &access).await };
+    let timed_out = |_| anyhow!("the gateway did not respond within {}s", GATEWAY_TIMEOUT.as_secs());
+    Ok(timeout(GATEWAY_TIMEOUT, fetch).await.map_err(timed_out)??.gateway.version)
+}
+
+impl View for Versions {
+    fn page(&self, page: &mut Page) {
+        page.field("client", self.client.version);
+        if let Some(GatewayVersion { url, version, .. }) = &self.gateway {
+            page.field("gateway", format_args!("{} ({url})", version.as_deref().unwrap_or("unknown")));
+        }
+    }
+}
