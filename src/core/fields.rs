@@ -151,6 +151,18 @@ fn is_overridden(path: &str, overridden: &[String]) -> bool {
     })
 }
 
+/// The format of a standard library address type, whose own parse error does not say what is expected.
+fn expected_format<T>() -> Option<&'static str> {
+    let name = std::any::type_name::<T>();
+    if name == std::any::type_name::<std::net::SocketAddr>() {
+        Some("IP:PORT, such as 0.0.0.0:8443")
+    } else if name == std::any::type_name::<std::net::IpAddr>() {
+        Some("an IP address, such as 127.0.0.1")
+    } else {
+        None
+    }
+}
+
 fn join(path: &str, key: &str) -> String {
     if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") }
 }
@@ -382,7 +394,13 @@ impl<'p> Fields<'p> {
         T: FromStr,
         T::Err: fmt::Display,
     {
-        text.parse().map_err(|error: T::Err| self.problems.note(path, error)).ok()
+        let note = |error: T::Err| match expected_format::<T>() {
+            Some(expected) => {
+                self.problems.note(path, format!("invalid address `{text}`: expected {expected}"))
+            }
+            None => self.problems.note(path, error),
+        };
+        text.parse::<T>().map_err(note).ok()
     }
 
     fn mismatch<T>(&self, key: &str, expected: &str, found: &Value) -> Option<T> {
@@ -487,7 +505,7 @@ mod tests {
         assert_eq!(
             errors(text).to_string(),
             "gateway.yaml: 5 errors\n  \
-             line 1: listen: invalid socket address syntax\n  \
+             line 1: listen: invalid address `127.0.0.1`: expected IP:PORT, such as 0.0.0.0:8443\n  \
              line 3: limits.sessions: expected an integer from 1 to 10, found `many`\n  \
              line 4: limits.opens: expected an integer from 1 to 10, found 0\n  \
              line 5: drain_timeout: invalid duration `soon`: expected a value such as 500ms, 30s, 5m, 1h or 7d\n  \

@@ -98,7 +98,7 @@ pub(crate) enum Command {
     Agent(Box<AgentCommand>),
     /// Manage customers (the tenants that own groups)
     Customers(Noun<customers::Verb>),
-    /// Manage groups (the agents of one site)
+    /// Manage groups (sets of agents that serve the same site)
     Groups(Noun<groups::Verb>),
     /// Manage enrolled agents: list, drain, revoke and more
     Agents(Noun<agents::Verb>),
@@ -116,7 +116,7 @@ pub(crate) enum Command {
     Callers(Noun<callers::Verb>),
     /// Forward local ports to resources
     ///
-    /// Requires only access to the gateway's HTTPS port and a caller or operator token. If the connection to the gateway
+    /// Requires only access to the gateway's HTTPS port and a caller token or API token. If the connection to the gateway
     /// drops, the command reconnects automatically and resumes open sessions.
     Connect(connect::ConnectArgs),
     /// Print a caller's S3 credentials for accessing folders

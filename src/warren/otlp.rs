@@ -76,13 +76,13 @@ pub(crate) fn set_up(otlp: &Otlp) -> Result<(Tracer, Option<Exporter>), Failure>
     for fate in Fate::ALL {
         fate.counter().increment(0);
     }
-    tracing::info!(%collector, sample = %otlp.sample_ratio, "trace export enabled");
+    tracing::info!(%collector, sample_ratio = %otlp.sample_ratio, "trace export enabled");
     // The header's file may appear later. Sessions work without it.
     for error in Headers::new(otlp.headers.clone()).missing() {
-        tracing::warn!(%collector, error = &error as &dyn Error, "failed to read OTLP header, trace export is paused until it is available");
+        tracing::warn!(%collector, error = &error as &dyn Error, "failed to read OTLP header, pausing trace export");
     }
     if otlp.exposes_headers() {
-        tracing::warn!(%collector, "OTLP headers are sent unencrypted, use an https:// collector URL");
+        tracing::warn!(%collector, "OTLP headers are sent unencrypted because the collector URL does not use HTTPS");
     }
     Ok((tracer, Some(Exporter { queue, delivery })))
 }

@@ -69,7 +69,9 @@ fn a_caller_uses_what_it_may_by_name_and_nothing_else() {
     let refused = site.run_as(&["connect", "site/other"], &[("WARREN_TOKEN", token)]);
     assert!(
         refused.code == 2
-            && refused.stderr.contains("resource `site/other` not found or not allowed for `etl`"),
+            && refused
+                .stderr
+                .contains("resource `site/other` does not exist or `etl` is not allowed to use it"),
         "{refused:?}"
     );
     let stranger = site.run_as(&["connect", "site/echo"], &[("WARREN_TOKEN", "wrn_unknown")]);

@@ -18,7 +18,7 @@ export function make(tag, properties = {}, ...children) {
 export function table(caption, columns, rows, empty) {
   if (!rows.length) return make('p', { class: 'soft' }, empty);
   const head = columns.map(([title, , kind]) => make('th', { scope: 'col', class: kind }, title));
-  const line = (row) => make('tr', { 'data-key': row.trace_id ?? row.id ?? row.agent_id ?? row.member ?? row.name }, columns.map(([, cell, kind]) => make('td', { class: kind }, cell(row))));
+  const line = (row) => make('tr', { 'data-key': row.trace_id ?? row.id ?? row.agent_id ?? row.name }, columns.map(([, cell, kind]) => make('td', { class: kind }, cell(row))));
   const body = make('tbody', {}, rows.map(line));
   const whole = make('table', { 'aria-label': caption }, make('thead', {}, make('tr', {}, head)), body);
   return make('div', { class: 'table', tabindex: 0, role: 'region', 'aria-label': caption }, whole);

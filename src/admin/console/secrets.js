@@ -13,6 +13,6 @@ export async function secrets(group) {
     [t`Last updated`, (secret) => ago(secret.update_time)],
     [t`Site key`, (secret) => make('code', {}, secret.site_key_fingerprint)],
   ], all, t`No secrets yet.`),
-  make('p', {}, t`To add or update a secret, run this command. It encrypts the value locally, so only this site’s agents can read it.`),
+  make('p', {}, t`To add or update a secret, run this command. It encrypts the value with the site’s public key before sending it.`),
   lines(`warren secrets set NAME --group ${id}`), close(t`Done`));
 }

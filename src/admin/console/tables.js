@@ -26,7 +26,7 @@ const OUTCOMES = {
   caller_denied: 'Source address not allowed',
   session_limit: 'Session limit reached',
   stopping: 'Gateway shutting down',
-  unknown: 'Could not be resumed',
+  unknown: 'Failed to resume',
   overflow: 'Buffer limit exceeded',
   internal: 'Internal error',
   other: 'Unknown error',

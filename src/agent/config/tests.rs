@@ -31,7 +31,7 @@ fn five_mistakes_are_told_at_once() {
     for part in [
         "6 errors",
         "gateways[0]: invalid gateway URL `http://gw.example.com`",
-        "peer_listen: invalid socket address",
+        "peer_listen: invalid address `7400`: expected IP:PORT",
         "tunnels: expected an integer from 1 to 8, found 9",
         "egress.deny[0]: invalid pattern `10.0.0.0/40`",
         "health_check.interval: invalid duration `soon`",

@@ -24,7 +24,7 @@ pub(crate) struct ApiArgs {
     /// Gateway URL, such as https://gateway.example.com
     #[arg(long, env = "WARREN_API", value_name = "URL", global = true, help_heading = HEADING)]
     pub(crate) api: Option<String>,
-    /// Access token, or @FILE to read it from a file
+    /// API token or caller token, or @FILE to read it from a file
     #[arg(long, env = "WARREN_TOKEN", value_name = "TOKEN|@FILE", global = true, help_heading = HEADING, hide_env_values = true)]
     pub(crate) token: Option<String>,
     /// CA certificate (PEM) used to verify the gateway [default: the system trust store]

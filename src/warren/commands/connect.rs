@@ -108,7 +108,7 @@ async fn serve(args: &ConnectArgs, format: Format, link: &mut Link) -> anyhow::R
     let offer = link.offer().await?;
     let wanted = wanted(args, &offer)?;
     if args.listen.len() > wanted.len() {
-        return Err(Failure::usage("there are more --listen addresses than resources").into());
+        return Err(Failure::usage("too many --listen addresses; specify at most one per resource").into());
     }
     let mut ways = Vec::new();
     for (number, way) in wanted.into_iter().enumerate() {
@@ -171,7 +171,7 @@ fn of<'a>(name: &str, offer: &'a Offer) -> Result<&'a Offered, Failure> {
             let all: Vec<_> = offer.ways.iter().collect();
             let all = if all.is_empty() { "none".to_owned() } else { names(&all) };
             let message = format!(
-                "resource `{name}` not found or not allowed for `{}`; available resources: {all}",
+                "resource `{name}` does not exist or `{}` is not allowed to use it; available resources: {all}",
                 offer.caller
             );
             Err(Failure::usage(message))
@@ -209,7 +209,7 @@ mod tests {
         assert!(
             found("site/wbe")
                 .unwrap_err()
-                .starts_with("resource `site/wbe` not found or not allowed for `etl`")
+                .starts_with("resource `site/wbe` does not exist or `etl` is not allowed to use it")
         );
         assert_eq!(address("15432").unwrap(), "127.0.0.1:15432".parse().unwrap());
     }

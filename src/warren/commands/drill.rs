@@ -122,7 +122,7 @@ fn members<'a>(status: &'a v1::GroupStatus, named: &[String]) -> Result<Vec<&'a 
         let members: Vec<_> = status.members.iter().filter(|member| serves(member.status())).collect();
         if members.len() < 2 {
             let message = format!(
-                "a drill needs at least two agents serving sessions, but only {} of {} are available in group {}",
+                "a drill needs at least two available agents (found {} of {} in group {})",
                 members.len(),
                 status.members.len(),
                 status.group

@@ -134,15 +134,15 @@ struct Options {
     /// Resource type: tcp, postgres, mysql, sqlserver, http, folder or commands; usually implied by the options below
     #[arg(long = "type", value_name = "TYPE")]
     resource_type: Option<ResourceType>,
-    /// Proxy PostgreSQL logins: callers use a token, and agents use this account, such as user=app,password=secret:orders-db
+    /// PostgreSQL account that agents log in with on behalf of callers, such as user=app,password=secret:orders-db
     ///
     /// Keys: user, password=secret:NAME, database, tls=prefer|require|off|ca:SECRET|pin:SHA256.
     #[arg(long, value_name = "SETTINGS")]
     postgres: Option<Login>,
-    /// Proxy MySQL or MariaDB logins; takes the same settings as --postgres
+    /// MySQL or MariaDB account that agents log in with; takes the same settings as --postgres
     #[arg(long, value_name = "SETTINGS")]
     mysql: Option<Login>,
-    /// Proxy SQL Server logins; takes the same settings as --postgres
+    /// SQL Server account that agents log in with; takes the same settings as --postgres
     #[arg(long, value_name = "SETTINGS")]
     sqlserver: Option<Login>,
     /// Proxy HTTP requests: `on`, or settings such as tls=ca:corp-ca,bearer=secret:erp
@@ -174,7 +174,7 @@ struct Options {
     /// Health check interval, such as 30s; `off` disables health checks, and `default` uses each agent's own setting
     #[arg(long, value_name = "INTERVAL")]
     health_check: Option<Probe>,
-    /// How a TCP port treats connections while no agent can reach the target: refuse (the default) or accept
+    /// What to do with new TCP connections while no agent can reach the target: refuse (the default) or accept
     #[arg(long, value_name = "ACTION")]
     when_down: Option<WhenDown>,
     /// Send the client address to the target in a PROXY protocol v2 header; the target must expect it

@@ -26,10 +26,10 @@ const SECRET_MAX: u64 = 16 * 1024;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Create or replace a secret that only the group's agents can read
+    /// Create or replace a secret
     ///
-    /// The secret is encrypted on this machine with the site's public key, so the gateway cannot read it. Agents start
-    /// using the new value within a second.
+    /// The secret is encrypted with the site's public key before it is sent. Agents start using the new value within a
+    /// second.
     #[command(
         after_help = "Examples:\n  warren secrets set orders-db --group site-1\n  warren secrets set corp-ca --group site-1 --from-file corp-ca.pem"
     )]
@@ -60,7 +60,7 @@ pub(crate) struct SetArgs {
     /// Read the secret from this file, or - for stdin [default: prompt on a terminal, otherwise stdin]
     #[arg(long, value_name = "FILE")]
     from_file: Option<PathBuf>,
-    /// Server that may receive the secret in cleartext, such as erp.corp.internal:443 (repeatable); required for HTTP resources
+    /// Server that agents are allowed to send the secret to in cleartext, such as erp.corp.internal:443 (repeatable); required for HTTP resources
     #[arg(long = "for", value_name = "HOST:PORT")]
     servers: Vec<Pattern>,
     /// Site key file or public key to encrypt with [default: the key that the agents report, pinned on first use]
@@ -114,7 +114,7 @@ fn reported(listed: &v1::ListSecretsResponse, place: &str) -> anyhow::Result<Sit
             .into());
         }
         [""] => {
-            let message = "no connected agent has loaded a site key; if you already added one, restart the agents, otherwise create one with `warren site-key new` and pass it to each agent with --site-key";
+            let message = "no connected agent has loaded a site key; create one with `warren site-key new`, then restart each agent with --site-key FILE";
             return Err(Failure::usage(message).into());
         }
         [only] => only.parse()?,

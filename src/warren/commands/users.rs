@@ -56,7 +56,7 @@ pub(crate) enum Verb {
 pub(crate) enum Role {
     /// Full access, including managing customers, groups, tokens and users, and revoking agents
     Admin,
-    /// Read access, plus changing resources, configuration and how sessions are routed to agents
+    /// Read access, plus permission to change resources, configuration and session routing
     Operator,
     /// Read-only access
     Viewer,

@@ -105,7 +105,9 @@ impl Processes {
     /// Waits until a process exits that was not killed with [`Self::kill`]. Cancel safe.
     pub(super) async fn next_exit(&self) -> anyhow::Result<Exited> {
         loop {
-            if let Some((name, status)) = self.reap().context("failed to check on a child process")? {
+            if let Some((name, status)) =
+                self.reap().context("failed to get the status of a child process")?
+            {
                 let log = fs::read_to_string(self.file(&name, "log")).unwrap_or_default();
                 return Ok(Exited { name, status, log });
             }

@@ -47,9 +47,8 @@ impl Report {
     /// One line with the totals, followed by the first few unexpected failures.
     pub(super) fn summary(&self) -> Vec<String> {
         let Sessions { opened, failed_open, cut_by_kill } = &self.sessions;
-        let verb = if *cut_by_kill == 1 { "was" } else { "were" };
         let totals = format!(
-            "Result: {opened} connections opened and {failed_open} failed; {cut_by_kill} that {verb} open on {} {verb} reset.",
+            "Result: {opened} connections opened, {failed_open} failed, {cut_by_kill} reset when {} was killed.",
             self.killed
         );
         let failures = self.unexcused.iter().take(TOLD_MAX).map(|failure| format!("  {failure}"));
@@ -92,7 +91,7 @@ mod tests {
         );
         assert_eq!(
             report.summary(),
-            ["Result: 9 connections opened and 0 failed; 2 that were open on agent-1 were reset."]
+            ["Result: 9 connections opened, 0 failed, 2 reset when agent-1 was killed."]
         );
     }
 

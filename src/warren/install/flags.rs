@@ -61,7 +61,7 @@ pub(crate) struct InstallArgs {
     pub(super) re_enroll: bool,
     #[command(flatten)]
     pub(super) which: WhichService,
-    /// Service manager to show the --dry-run output for; launchd must be set up manually [default: systemd]
+    /// Service manager to use for --dry-run output; launchd must be set up manually [default: systemd]
     #[arg(long = "service-manager", value_name = "MANAGER", value_enum, requires = "dry_run")]
     pub(super) manager: Option<Manager>,
 }

@@ -51,7 +51,7 @@ pub(crate) struct GatewayArgs {
     /// JSON file to write when the gateway is ready: {"id","listen","metrics","url","ca","token"}
     #[arg(long, env = "WARREN_READY_FILE", value_name = "FILE", help_heading = "Runtime")]
     pub(super) ready_file: Option<PathBuf>,
-    /// Exit immediately when stdin is closed, so that the process never outlives its parent
+    /// Exit immediately when stdin is closed, such as when the parent process exits
     #[arg(long, hide = true)]
     pub(super) stop_with_stdin: bool,
 }
@@ -165,10 +165,10 @@ pub(crate) struct AgentArgs {
     /// This agent's StatefulSet pod; the agent leaves its group when a scale-down removes the pod
     #[arg(long, env = "WARREN_POD", value_name = "NAMESPACE/NAME", help_heading = "Group")]
     pub(super) pod: Option<String>,
-    /// JSON file that exists while the agent is in its group and has a working tunnel: {"id","group","peer","metrics"}
+    /// JSON file to write when the agent is ready and remove when it is not: {"id","group","peer","metrics"}
     #[arg(long, env = "WARREN_READY_FILE", value_name = "FILE", help_heading = "Runtime")]
     pub(super) ready_file: Option<PathBuf>,
-    /// Exit immediately when stdin is closed, so that the process never outlives its parent
+    /// Exit immediately when stdin is closed, such as when the parent process exits
     #[arg(long, hide = true)]
     pub(super) stop_with_stdin: bool,
     /// Write logs to FILE instead of stderr

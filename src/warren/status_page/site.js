@@ -36,7 +36,7 @@ function group({ quorum, leader, revision, raft_error: error }) {
 const agents = (seen) => section(t`Agents`, table(t`Agents`, [
   [t`Name`, (agent) => (agent.id === seen.agent_id ? make('strong', {}, agent.name) : agent.name)],
   [t`Status`, (agent) => [badge(agent.status), make('div', { class: 'soft' }, agent.message)]],
-  [t`Role`, (agent) => agent.role],
+  [t`Raft role`, (agent) => agent.role],
   [t`Weight`, (agent) => agent.weight, 'number'],
   [t`Version`, (agent) => agent.version],
 ], seen.agents, t`This agent has not joined its group yet.`));
@@ -80,7 +80,7 @@ function config({ revision, document: text, history }) {
   return [
     make('pre', { tabindex: 0, 'aria-label': t`Configuration, revision ${revision}` }, text),
     ...history.map((change) => make('details', { 'data-key': change.revision },
-      make('summary', {}, t`Revision ${change.revision} by ${change.author}`, ', ', ago(Date.parse(change.create_time))),
+      make('summary', {}, t`Revision ${change.revision} by ${change.author}`, ', ', ago(change.create_time)),
       make('pre', {}, change.diff.join('\n')))),
   ];
 }

@@ -68,13 +68,13 @@ impl Recovered {
                 self.survivor, self.group, self.next_epoch
             ),
             format!(
-                "  Its Raft log is kept up to index {} (term {}, config revision {}).",
+                "  Its Raft log will be retained through index {} (term {}, config revision {}).",
                 self.last_log, self.term, self.revision
             ),
             "  Any changes that were not replicated to this agent will be lost.".to_owned(),
         ];
         if unsure > 0 {
-            lines.push(format!("  Uncommitted log entries ({unsure}) will be treated as committed."));
+            lines.push(format!("  Uncommitted log entries that will be committed: {unsure}"));
         }
         for member in self.members.iter().filter(|member| !member.retained) {
             let (id, name, address) = (&member.id, &member.name, &member.address);

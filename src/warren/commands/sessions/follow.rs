@@ -65,5 +65,31 @@ fn millis(at: Timestamp) -> u64 {
 }
 
 fn line(cells: impl Iterator<Item = String>) -> String {
-    cells.map(|cell| format!("{cell:<16}")).collect::<Vec<_>>().join("  ").trim_end().to_owned()
+    let padded = cells.zip(Session::COLUMNS).map(|(cell, heading)| {
+        let width = column_width(heading);
+        format!("{cell:<width$}")
+    });
+    padded.collect::<Vec<_>>().join("  ").trim_end().to_owned()
+}
+
+/// Rows are printed as they arrive, so widths cannot depend on their contents.
+fn column_width(heading: &str) -> usize {
+    match heading {
+        "RESOURCE" | "CALLER" | "OUTCOME" => 22,
+        "SENT" | "RECEIVED" => 10,
+        _ => 16,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_outcome_does_not_shift_the_next_column() {
+        let header = line(Session::COLUMNS.iter().map(ToString::to_string));
+        let row =
+            line(Session::COLUMNS.iter().map(|heading| heading.replace("OUTCOME", "caller_disconnected")));
+        assert_eq!(row.find("ATTEMPTS"), header.find("ATTEMPTS"));
+    }
 }

@@ -64,7 +64,7 @@ pub(crate) struct SiteArgs {
     /// Host of an application to publish as a resource named after the agent
     #[arg(long, env = "APP_HOST", value_name = "HOST", help_heading = "Quick start")]
     pub(crate) app_host: Option<String>,
-    /// Port of that application
+    /// Port of the application given by --app-host
     #[arg(long, env = "APP_PORT", value_name = "PORT", help_heading = "Quick start")]
     pub(crate) app_port: Option<String>,
 }
