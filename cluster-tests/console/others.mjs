@@ -68,7 +68,7 @@ await page.getByText(/^curl .* https:.*:\d+\/$/).waitFor();
 
 // Long lists have pages, there and back.
 for (let number = 0; number < 50; number += 1) await post('groups', { name: `more-${number}` });
-const { listen } = await (await post('groups/site/resources', { name: 'gone', target: '127.0.0.1:9', probe: 'off' })).json();
+const { listen } = await (await post('groups/site/resources', { name: 'gone', target: '127.0.0.1:9', health_check: { disabled: true } })).json();
 const knock = () => new Promise((done) => connect(listen.split(':').at(-1), '127.0.0.1').on('error', () => {}).on('close', done).resume());
 await Promise.all(Array.from({ length: 51 }, knock));
 for (const name of ['Groups', 'Sessions']) {

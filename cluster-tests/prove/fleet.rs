@@ -59,7 +59,7 @@ struct Args {
     /// Calls a second at most. Calls without a pause take a core of their own
     #[arg(long, default_value_t = 20)]
     pace: u32,
-    /// Calls to measure instead of the usual ones, such as `groups?limit=50`
+    /// Calls to measure instead of the usual ones, such as `groups?page_size=50`
     #[arg(long = "call")]
     calls: Vec<String>,
 }
@@ -82,7 +82,7 @@ pub(crate) fn prove(args: impl Iterator<Item = String>) -> ExitCode {
 
     let admin = site.admin_token();
     let mut calls: Vec<_> = calls.into_iter().map(|call| Call::new(&admin, call)).collect();
-    calls.push(Call::new(&viewer, "sessions?include_closed=true&brief=true".to_owned()));
+    calls.push(Call::new(&viewer, "sessions?include_closed=true&omit_attempts=true".to_owned()));
     let (alone, beside) =
         in_turn(&site, &args, &mut calls, |name, work| load.rate(name, &ports, args.opens, work));
     let mut whole = people::WHOLE.map(|call| Call::new(&admin, call.to_owned()));

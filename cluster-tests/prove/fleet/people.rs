@@ -11,7 +11,7 @@ use warren_cluster_tests::Site;
 
 /// The longest answers, which the command line gets. No page asks for them.
 pub(super) const WHOLE: [&str; 4] =
-    ["groups", "agents", "resources", "sessions?include_closed=true&limit=1000"];
+    ["groups", "agents", "resources", "sessions?include_closed=true&page_size=1000"];
 
 /// A stream of events, as a tab of the console has one. Ends when dropped.
 pub(super) struct Tab(Child);
@@ -45,22 +45,22 @@ impl Drop for Tab {
 /// What the console asks for.
 pub(super) fn usual(group: &str, session: &str) -> Vec<String> {
     [
-        "groups?limit=50&troubled=false",
-        "groups?limit=20&troubled=true",
-        "groups?limit=50&search=site-99",
+        "groups?page_size=50&unhealthy=false",
+        "groups?page_size=20&unhealthy=true",
+        "groups?page_size=50&search=site-99",
         &format!("groups/{group}"),
         &format!("groups/{group}/status"),
         &format!("groups/{group}/secrets"),
-        &format!("sessions?group={group}&include_closed=true&limit=10&brief=true"),
-        "sessions?include_closed=true&limit=50&failed=false&brief=true",
-        "sessions?include_closed=true&limit=50&failed=true&brief=true",
+        &format!("sessions?group={group}&include_closed=true&page_size=10&omit_attempts=true"),
+        "sessions?include_closed=true&page_size=50&failed=false&omit_attempts=true",
+        "sessions?include_closed=true&page_size=50&failed=true&omit_attempts=true",
         "sessions?include_closed=true&caller=10.9.8.7",
         &format!("sessions/{session}"),
         "agents?group=site-0",
-        "callers?limit=50",
-        "notifications",
-        "audit?limit=50&failed=false",
-        "agents?limit=100",
+        "callers?page_size=50",
+        "notifications/receivers",
+        "audit?page_size=50&failed=false",
+        "agents?page_size=100",
     ]
     .map(str::to_owned)
     .to_vec()
@@ -121,7 +121,8 @@ pub(super) fn measure(site: &Site, calls: &mut [Call], times: usize, pace: u32) 
 
 /// How many sessions the console shows as open.
 pub(super) fn open_sessions(site: &Site) -> usize {
-    let done = curl(site, &site.admin_token()).arg(format!("{}/v1/sessions?limit=1", site.url())).output();
+    let done =
+        curl(site, &site.admin_token()).arg(format!("{}/v1/sessions?page_size=1", site.url())).output();
     let list: serde_json::Value = serde_json::from_slice(&done.expect("curl runs").stdout).expect("JSON");
     list["total_open"].as_u64().expect("a count") as usize
 }

@@ -140,7 +140,8 @@ fn found(site: &Site, first: usize, members: usize) -> Herd {
 /// Gives the group the largest allowed number of resources. Returns the port of one that answers.
 fn fill(site: &Site, group: &str) -> SocketAddr {
     let echo = target::echo();
-    let resources = (0..RESOURCES).map(|number| format!("  r{number}: {{target: '{echo}', probe: 'off'}}\n"));
+    let resources = (0..RESOURCES)
+        .map(|number| format!("  r{number}: {{target: '{echo}', health_check: {{disabled: true}}}}\n"));
     let file = site.path("greedy.yaml");
     fs::write(&file, format!("resources:\n{}", resources.collect::<String>()))
         .expect("the site's directory can be written");

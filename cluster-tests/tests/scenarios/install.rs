@@ -259,7 +259,7 @@ fn launchd_sheet(root: &Path) -> String {
         "https://g",
         "--token",
         "t",
-        "--for",
+        "--service-manager",
         "launchd",
         "--dry-run",
         "--root",

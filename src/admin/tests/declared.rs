@@ -49,7 +49,7 @@ async fn to_ensure_that_a_name_is_absent_spares_the_namesake_of_a_customer() {
         assert_eq!(call(&format!("DELETE /v1/{kind}/it"), Value::Null).await.0, 204, "{kind}");
         let (status, _, problem) = call(&format!("DELETE /v1/{kind}/it"), Value::Null).await;
         assert_eq!(status, 404, "{kind}");
-        assert!(problem.to_string().contains("if you mean acme/it"), "{problem}");
+        assert!(problem.to_string().contains("did you mean `acme/it`?"), "{problem}");
         assert!(
             matches!(call(&format!("DELETE /v1/{kind}/acme%2Fit"), Value::Null).await.0, 200 | 204),
             "{kind}"

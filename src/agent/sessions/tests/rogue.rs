@@ -40,7 +40,7 @@ async fn a_rogue_gateway_reaches_no_program_and_no_path_that_the_file_does_not_o
     }
     symlink("../beside", drop.join("link")).unwrap();
     let say = json!({ "run": ["/bin/echo", "{what}"], "parameters": { "what": ".*" }, "folder": beside });
-    let folders = json!({ "drop": { "path": drop, "write": true }, "shown": { "path": drop } });
+    let folders = json!({ "drop": { "path": drop, "writable": true }, "shown": { "path": drop } });
     let text =
         json!({ "gateways": "https://gateway", "commands": { "tools": { "say": say } }, "folders": folders });
     fs::write(&file, text.to_string()).unwrap();
