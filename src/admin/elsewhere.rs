@@ -199,7 +199,7 @@ pub(super) fn reason_of(answer: &Response) -> Option<&str> {
 }
 
 fn no_member() -> Problem {
-    Problem::new(Code::Unavailable, NO_MEMBER, "none of the group's agents is connected to this gateway")
+    Problem::new(Code::Unavailable, NO_MEMBER, "none of the group's agents are connected to this gateway")
 }
 
 impl fmt::Display for Unanswered {

@@ -116,7 +116,7 @@ impl Api {
         let observed = self.context.registry.group(group.id);
         observed.and_then(|observed| observed.view.clone()).ok_or_else(|| {
             let message = format!(
-                "group `{}` is unavailable: none of its agents is connected to this gateway or to a reachable peer gateway",
+                "group `{}` is unavailable: none of its agents are connected to this gateway or to a reachable peer gateway",
                 group.name
             );
             Problem::new(Code::Unavailable, NO_MEMBER, message)

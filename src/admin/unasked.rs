@@ -84,7 +84,7 @@ async fn look(registry: &Registry, store: &dyn Store, group: GroupId, to: u64) -
         let made = history.iter().find(|entry| entry.revision == revision);
         if let Some((who, outcome)) = unasked(revision, made, &asked) {
             if outcome != OK {
-                warn!(%group, revision, actor = who, outcome, "detected a config change that no gateway requested");
+                warn!(%group, revision, actor = who, outcome, "detected a config change that did not come from a gateway");
             }
             let changes = made.map(|made| made.diff.clone()).unwrap_or_default();
             let subject = format!("{group} revision {revision}");

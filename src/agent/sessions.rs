@@ -166,7 +166,7 @@ impl Sessions {
         let opened = tokio::select! {
             opened = self.open(&incoming, followed.as_deref()) => opened,
             () = incoming.cancelled() => {
-                tracing::debug!(session = id, %trace, "caller disconnected before the target connection was established");
+                tracing::debug!(session = id, trace_id = %trace, "caller disconnected before the target connection was established");
                 opens("cancelled").increment(1);
                 if let Some(followed) = followed {
                     followed.ended(&End::cancelled());
@@ -179,7 +179,7 @@ impl Sessions {
             Ok(opened) => opened,
             Err(No { result, detail }) => {
                 let resource = &*incoming.request().name;
-                tracing::debug!(session = id, resource, %trace, %result, error = detail, "failed to open session");
+                tracing::debug!(session = id, resource, trace_id = %trace, %result, error = detail, "failed to open session");
                 opens(result.as_str()).increment(1);
                 let end = End::refused(result, &detail);
                 if let Some(followed) = followed {
@@ -470,7 +470,7 @@ fn tell_end(session: u64, request: &OpenRequest, report: &SpliceReport) {
             resource = request.name,
             caller = request.caller,
             caller_name = request.caller_name,
-            trace = %TraceId(request.trace),
+            trace_id = %TraceId(request.trace),
             to_target = report.to_socket,
             from_target = report.from_socket,
             outcome = end.outcome,

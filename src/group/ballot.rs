@@ -172,7 +172,7 @@ pub(crate) async fn run(member: Arc<Member>) {
                 let asked = Instant::now();
                 let mut agreed = ask(&member, &roster, last_leader).await;
                 if !agreed && idle_since.elapsed() > UNASKED_AFTER {
-                    tracing::warn!("quorum is reachable but there is no leader, skipping pre-vote");
+                    tracing::warn!("a majority is reachable but there is no leader, skipping pre-vote");
                     agreed = true;
                 }
                 // Meanwhile this member may have heard a leader or voted for another. Then the answers are

@@ -120,7 +120,7 @@ impl ProposeError {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum JoinError {
-    #[error("no peers to join through; at least one is required")]
+    #[error("at least one peer is required to join a group")]
     NoPeers,
     #[error("{peer} rejected the join request: {reason}")]
     Refused { peer: AgentId, reason: String },

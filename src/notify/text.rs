@@ -137,9 +137,9 @@ fn noticed(told: &Told) -> String {
         What::AgentNotResponding => {
             format!("Sessions on {name} are interrupted. New sessions are routed to the other agents.")
         }
-        What::AgentDegraded => "None, as long as other agents are healthy.".to_owned(),
+        What::AgentDegraded => "No impact while the other agents are healthy.".to_owned(),
         What::CertificateExpiring => {
-            "None yet. Connections will fail when the certificate expires.".to_owned()
+            "No impact yet. Connections will fail when the certificate expires.".to_owned()
         }
     }
 }

@@ -59,7 +59,7 @@ use refused::Refused;
 use who::Who;
 
 /// Path where callers ask which resources they may use.
-pub(crate) const WAYS: &str = "/ways";
+pub(crate) const ENDPOINTS_PATH: &str = "/endpoints";
 /// Tunnels of callers at once.
 const TUNNELS_MAX: usize = 10_000;
 /// Tunnels of one caller at once. A process has one.
@@ -241,7 +241,7 @@ impl Shared {
 
     /// What the caller may use, as JSON.
     fn told_ways(&self, who: &Who) -> String {
-        serde_json::json!({ "caller": &*who.name, "ways": self.ways_of(who) }).to_string()
+        serde_json::json!({ "caller": &*who.name, "endpoints": self.ways_of(who) }).to_string()
     }
 
     /// The keys by which programs of S3 sign, as JSON.

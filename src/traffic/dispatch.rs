@@ -360,11 +360,11 @@ impl Shared {
             session = entry.id(),
             group = &*meters.label,
             resource = %wanted.resource,
-            trace = %TraceId(entry.trace()),
+            trace_id = %TraceId(entry.trace()),
             outcome = outcome.as_str(),
             detail,
-            up,
-            down,
+            bytes_to_target = up,
+            bytes_to_caller = down,
             "session closed"
         );
         entry.end(outcome, detail);
@@ -462,7 +462,7 @@ impl Shared {
             entry.attempted(tried_so);
             let trace = TraceId(entry.trace());
             let detail = failed.describe(&shown);
-            debug!(session = entry.id(), %trace, agent = %member, result, detail, "session attempt failed");
+            debug!(session = entry.id(), trace_id = %trace, agent = %member, result, detail, "session attempt failed");
             if options.is_strangers {
                 return Err(Lost { failure: failed.failure(), detail });
             }
@@ -489,7 +489,7 @@ impl Shared {
             session = entry.id(),
             group = &*meters.label,
             resource = %wanted.resource,
-            trace = %TraceId(entry.trace()),
+            trace_id = %TraceId(entry.trace()),
             reason = failure.as_str(),
             detail,
             "failed to open session, resetting caller connection"

@@ -45,7 +45,7 @@ use warren_identity::{GatewayIdentity, IdentityError, PeerIdentity, tls::failure
 use warren_tunnel::{tls::TlsStream, upgrade};
 
 use crate::{
-    callers::{Asks, Callers, Named, WAYS},
+    callers::{Asks, Callers, ENDPOINTS_PATH, Named},
     ingress::accept,
     metrics::{Rejected, rejected},
     neighbours::Guests,
@@ -275,7 +275,7 @@ impl Front {
         let asks = match request.method() {
             &Method::CONNECT => Some(Asks::Session),
             _ if path == upgrade::PATH && Callers::brings_token(request.headers()) => Some(Asks::Tunnel),
-            _ if path == WAYS => Some(Asks::Ways),
+            _ if path == ENDPOINTS_PATH => Some(Asks::Ways),
             _ => None,
         };
         if let Some(asks) = asks {

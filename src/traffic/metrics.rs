@@ -169,7 +169,7 @@ pub const CATALOGUE: &[Metric] = &[
         CLONED_AGENTS,
         Kind::Gauge,
         &["group"],
-        "Number of unrevoked agents whose identity is in use on more than one host.",
+        "Number of agents whose identity is in use on more than one host, excluding revoked agents.",
     ),
     metric(
         CONFIG_REVISION,

@@ -626,27 +626,27 @@ impl TlsMode {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WatchRequest {
-    /// The gateway understands snapshots with a `difference`.
+    /// Whether the gateway accepts snapshots that contain a `delta`.
     #[prost(bool, tag = "1")]
     pub accept_deltas: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GroupSnapshot {
-    /// Who says so.
+    /// ID of the reporting agent.
     #[prost(string, tag = "1")]
     pub member: ::prost::alloc::string::String,
-    /// The last revision that this member has applied.
+    /// Latest config revision that the agent has applied.
     #[prost(uint64, tag = "2")]
     pub revision: u64,
-    /// Leader that this member knows of, empty when it knows none.
+    /// Agent ID of the leader. Empty if no leader is known.
     #[prost(string, tag = "3")]
     pub leader: ::prost::alloc::string::String,
     #[prost(uint64, tag = "4")]
     pub term: u64,
-    /// Whether a majority of the voters is in touch, as far as this member can tell.
+    /// Whether a majority of the voters is reachable, as seen by this agent.
     #[prost(bool, tag = "5")]
     pub quorum: bool,
-    /// Index of the last log entry that this member has applied.
+    /// Index of the last Raft log entry that the agent has applied.
     #[prost(uint64, tag = "6")]
     pub applied: u64,
     #[prost(message, repeated, tag = "7")]
@@ -655,35 +655,35 @@ pub struct GroupSnapshot {
     pub members: ::prost::alloc::vec::Vec<Member>,
     #[prost(message, repeated, tag = "9")]
     pub verdicts: ::prost::alloc::vec::Vec<ResourceHealth>,
-    /// The whole config, YAML.
+    /// The complete config, as YAML.
     #[prost(string, tag = "10")]
     pub document: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "11")]
     pub self_: ::core::option::Option<SelfReport>,
-    /// Why this member takes no part in its group, in words for people; empty while it does.
+    /// Why the agent is not participating in its group. Empty if it is.
     #[prost(string, tag = "12")]
     pub error: ::prost::alloc::string::String,
-    /// How often the group was founded or recovered, 0 from members that do not say. What members of an earlier epoch say no
-    /// longer counts.
+    /// The group's epoch, which increases with each bootstrap or recovery. 0 if not reported. Reports from an earlier
+    /// epoch are ignored.
     #[prost(uint64, tag = "13")]
     pub epoch: u64,
-    /// Whom it hears at this moment; absent when it does not say.
+    /// Which peers the agent can currently reach. Absent if not reported.
     #[prost(message, optional, tag = "14")]
     pub reachability: ::core::option::Option<Reachability>,
-    /// What there is, and never the secrets themselves.
+    /// Secret metadata. Values are never included.
     #[prost(message, repeated, tag = "15")]
     pub secrets: ::prost::alloc::vec::Vec<SecretInfo>,
-    /// If present, `resources` and `document` hold only what has changed since the snapshot before, in the same call.
+    /// If present, `resources` and `document` contain only the changes since the previous snapshot on this stream.
     #[prost(message, optional, tag = "16")]
     pub delta: ::core::option::Option<Delta>,
 }
-/// What a snapshot takes over from the one before it.
+/// Describes how to apply a snapshot to the previous one.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Delta {
-    /// Names of resources that are gone. All others stay, unless `resources` has them anew.
+    /// Names of deleted resources. All others are kept, unless `resources` replaces them.
     #[prost(string, repeated, tag = "1")]
     pub removed: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Bytes at the start and at the end of the document that stay. `document` is what stands between them.
+    /// Number of unchanged bytes at the start and end of the previous document. `document` replaces the text between them.
     #[prost(uint64, tag = "2")]
     pub prefix_length: u64,
     #[prost(uint64, tag = "3")]
@@ -695,83 +695,83 @@ pub struct SecretInfo {
     pub name: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub author: ::prost::alloc::string::String,
-    /// Milliseconds since the Unix epoch, by the leader's clock.
+    /// Milliseconds since the Unix epoch, according to the leader's clock.
     #[prost(uint64, tag = "3")]
     pub at_ms: u64,
-    /// Fingerprint of the site key that it is sealed for.
+    /// Fingerprint of the site key that the secret is sealed with.
     #[prost(string, tag = "4")]
     pub sealed_for: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Reachability {
-    /// Agent ids.
+    /// Agent IDs.
     #[prost(string, repeated, tag = "1")]
     pub reachable_peers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Ids of members that it heard before, whose port refuses since, and that call it no more: their process has ended.
+    /// IDs of peers whose process has exited: they were reachable, but now refuse connections and send no requests.
     #[prost(string, repeated, tag = "2")]
     pub exited_peers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-/// How the member is doing by its own account.
+/// Status that the agent reports about itself.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SelfReport {
     #[prost(uint64, tag = "1")]
     pub resident_bytes: u64,
     #[prost(uint32, tag = "2")]
     pub sessions: u32,
-    /// Seconds since the process began.
+    /// Seconds since the process started.
     #[prost(uint64, tag = "3")]
     pub uptime_s: u64,
-    /// End of the agent's certificate, seconds since the Unix epoch.
+    /// When the agent's certificate expires, in seconds since the Unix epoch.
     #[prost(uint64, tag = "4")]
     pub certificate_expires_s: u64,
-    /// Processor time of the last half minute, all processors together, milliseconds.
+    /// CPU time in the last 30 seconds across all cores, in milliseconds.
     #[prost(message, optional, tag = "5")]
     pub cpu: ::core::option::Option<Usage>,
-    /// Bytes, of the machine or the container.
+    /// Memory of the host or container, in bytes.
     #[prost(message, optional, tag = "6")]
     pub memory: ::core::option::Option<Usage>,
     /// Open file descriptors of the process.
     #[prost(message, optional, tag = "7")]
     pub files: ::core::option::Option<Usage>,
-    /// Bytes of the file system with the data directory.
+    /// Space on the file system that holds the data directory, in bytes.
     #[prost(message, optional, tag = "8")]
     pub disk: ::core::option::Option<Usage>,
-    /// Config revision up to which it has looked at every resource; absent when it does not say.
+    /// Latest config revision for which the agent has checked every resource. Absent if not reported.
     #[prost(uint64, optional, tag = "9")]
     pub probed_revision: ::core::option::Option<u64>,
-    /// Resources that it judges down and that took a connection at its last look.
+    /// Resources that are still marked down but accepted a connection in their latest health check.
     #[prost(string, repeated, tag = "10")]
     pub recovering_resources: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Public half of the site's key, empty when it has none.
+    /// Public part of the site key. Empty if the agent has no site key.
     #[prost(string, tag = "11")]
     pub site_key: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProposeRequest {
-    /// An `ChangeRequest`. The leader reads these very bytes, whoever passes them on.
+    /// A serialized `ChangeRequest`. It is forwarded to the leader unmodified.
     #[prost(bytes = "bytes", tag = "1")]
     pub change_request: ::prost::bytes::Bytes,
-    /// The gateways' signature under it, 64 bytes.
+    /// The gateway's signature of `change_request` (64 bytes).
     #[prost(bytes = "bytes", tag = "2")]
     pub signature: ::prost::bytes::Bytes,
-    /// How long the caller will wait, milliseconds.
+    /// How long the gateway will wait for a response, in milliseconds.
     #[prost(uint32, tag = "3")]
     pub timeout_ms: u32,
 }
-/// What a gateway wants of a group.
+/// A change that a gateway requests from a group.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChangeRequest {
-    /// 32 hexadecimal digits; the same request sent again is applied once.
+    /// Idempotency key of 32 hexadecimal digits. A repeated request is applied only once.
     #[prost(string, tag = "1")]
     pub request_id: ::prost::alloc::string::String,
-    /// Who asks, for history and audit.
+    /// Who requested the change, for the config history and the audit log.
     #[prost(string, tag = "2")]
     pub author: ::prost::alloc::string::String,
-    /// Id of the group that is asked.
+    /// ID of the target group.
     #[prost(string, tag = "3")]
     pub group: ::prost::alloc::string::String,
-    /// Index of the group's log up to which the gateway knows it. Once the log is much longer, the request's id may be forgotten,
-    /// and the ask is refused.
+    /// Latest Raft log index known to the gateway. If the log has advanced too far past it to detect a duplicate
+    /// `request_id`, the request is rejected.
     #[prost(uint64, tag = "4")]
     pub known_index: u64,
     #[prost(oneof = "change_request::Command", tags = "5, 6, 7, 8, 9, 10")]
@@ -787,7 +787,7 @@ pub mod change_request {
         Intent(super::SetIntent),
         #[prost(message, tag = "7")]
         Weight(super::SetWeight),
-        /// Takes a member out of the group for good, out of its Raft membership too.
+        /// Permanently removes an agent from the group and from the Raft membership.
         #[prost(message, tag = "8")]
         Remove(super::RemoveMember),
         #[prost(message, tag = "9")]
@@ -798,7 +798,7 @@ pub mod change_request {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConfigChange {
-    /// Refused when the group's revision is another one.
+    /// If set, the change is rejected unless this is the current revision.
     #[prost(uint64, optional, tag = "1")]
     pub expected_revision: ::core::option::Option<u64>,
     #[prost(oneof = "config_change::Change", tags = "2, 3, 4, 5, 6")]
@@ -808,19 +808,19 @@ pub struct ConfigChange {
 pub mod config_change {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Change {
-        /// Fails when the name is taken.
+        /// Creates a resource. Fails if the name is already in use.
         #[prost(message, tag = "2")]
         Create(super::Resource),
-        /// Creates or replaces.
+        /// Creates or replaces a resource.
         #[prost(message, tag = "3")]
         Put(super::Resource),
-        /// Name of a resource to delete.
+        /// Name of the resource to delete.
         #[prost(string, tag = "4")]
         Delete(::prost::alloc::string::String),
-        /// The whole config, YAML or JSON.
+        /// Replaces the entire config with this YAML or JSON document.
         #[prost(string, tag = "5")]
         Replace(::prost::alloc::string::String),
-        /// An earlier revision that becomes the newest.
+        /// Creates a new revision with the content of this earlier one.
         #[prost(uint64, tag = "6")]
         Rollback(u64),
     }
@@ -831,7 +831,7 @@ pub struct SetIntent {
     pub member: ::prost::alloc::string::String,
     #[prost(enumeration = "AdminState", tag = "2")]
     pub intent: i32,
-    /// Also when it is the last healthy member.
+    /// Apply the change even if this is the last healthy agent.
     #[prost(bool, tag = "3")]
     pub force: bool,
 }
@@ -839,7 +839,7 @@ pub struct SetIntent {
 pub struct SetSecret {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Sealed for the site's key; empty deletes the secret.
+    /// The value, sealed with the site key. An empty value deletes the secret.
     #[prost(string, tag = "2")]
     pub sealed: ::prost::alloc::string::String,
 }
@@ -871,40 +871,41 @@ pub struct ProposeResponse {
 pub mod propose_response {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Outcome {
-        /// The config's revision after it.
+        /// The config revision after the change.
         #[prost(uint64, tag = "1")]
         Revision(u64),
-        /// The group has decided against it.
+        /// The group rejected the change.
         #[prost(message, tag = "2")]
         Refused(super::Refused),
-        /// The group could not decide.
+        /// The group could not reach a decision.
         #[prost(message, tag = "3")]
         Failed(super::Failed),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Refused {
-    /// Stable word such as `stale`, `resource_exists`.
+    /// Stable code, such as `revision_conflict` or `resource_exists`.
     #[prost(string, tag = "1")]
     pub reason: ::prost::alloc::string::String,
-    /// A sentence for people.
+    /// Human-readable error message.
     #[prost(string, tag = "2")]
     pub message: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Failed {
-    /// no_quorum, no_leader, timeout, not_ready, …
+    /// Stable code, such as `no_quorum`, `no_leader`, `timeout` or `not_ready`.
     #[prost(string, tag = "1")]
     pub reason: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub message: ::prost::alloc::string::String,
-    /// A leader may have got it: it may still be applied, and asking again with the same request id is safe.
+    /// If true, a leader may have received the request and may still apply it. It is safe to retry with the same request
+    /// ID.
     #[prost(bool, tag = "3")]
     pub maybe_applied: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HistoryRequest {
-    /// At most so many, 0 for all that are kept.
+    /// Maximum number of revisions to return. 0 returns all retained revisions.
     #[prost(uint32, tag = "1")]
     pub limit: u32,
 }
@@ -915,17 +916,17 @@ pub struct HistoryResponse {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UpdateTrustRequest {
-    /// Ids of the group's agents that were revoked and may still hold a valid certificate, at most 1024. Members refuse their
-    /// calls for good, also when they are not named again.
+    /// IDs of revoked agents in the group that may still hold a valid certificate (at most 1024). Agents reject their
+    /// requests permanently, even if later updates omit them.
     #[prost(string, repeated, tag = "1")]
     pub revoked: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The epoch in which the gateway follows the group, 0 when it does not know.
+    /// The group's epoch as known to the gateway. 0 if unknown.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// Ids of the agents that have a vote, by the gateway's view; empty when it has none.
+    /// Agent IDs of the voters as known to the gateway. Empty if unknown.
     #[prost(string, repeated, tag = "3")]
     pub voters: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Public keys (Ed25519, 32 bytes) under which gateways sign what they ask. An empty list says nothing.
+    /// Ed25519 public keys (32 bytes each) that verify change requests from gateways. An empty list changes nothing.
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub signers: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
@@ -933,40 +934,40 @@ pub struct UpdateTrustRequest {
 pub struct UpdateTrustResponse {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LogRequest {
-    /// Only lines after this one, 0 for the last ones.
+    /// Return only lines after this line number. 0 returns the most recent lines.
     #[prost(uint64, tag = "1")]
     pub after: u64,
-    /// At most so many, 1 to 1000.
+    /// Maximum number of lines to return, from 1 to 1000.
     #[prost(uint32, tag = "2")]
     pub limit: u32,
-    /// From now on also lines for those who look for a fault, until ten minutes after the last such request.
+    /// Capture debug-level lines for the next 10 minutes.
     #[prost(bool, tag = "3")]
     pub verbose: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LogResponse {
-    /// Oldest first.
+    /// Log lines, oldest first.
     #[prost(string, repeated, tag = "1")]
     pub lines: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Number of the last line, for the next call.
+    /// Line number of the last line. Pass it as `after` in the next request.
     #[prost(uint64, tag = "2")]
     pub last: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProbeRequest {
-    /// Name of the resource.
+    /// Resource name.
     #[prost(string, tag = "1")]
     pub resource: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProbeResponse {
-    /// ok, or what a session would be refused with: refused, timeout, login, ...
+    /// `ok`, or the error code that a session would fail with, such as `refused`, `timeout` or `login_failed`.
     #[prost(string, tag = "1")]
     pub result: ::prost::alloc::string::String,
-    /// Why, in words for people.
+    /// Human-readable description of the error.
     #[prost(string, tag = "2")]
     pub detail: ::prost::alloc::string::String,
-    /// Microseconds.
+    /// How long the check took, in microseconds.
     #[prost(uint64, tag = "3")]
     pub duration_us: u64,
 }
@@ -1061,7 +1062,7 @@ pub mod control_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// The group as this member sees it: at once, and again whenever something changed. Changes are coalesced.
+        /// Streams the agent's view of the group: once immediately, and again after each change. Changes are coalesced.
         pub async fn watch(
             &mut self,
             request: impl tonic::IntoRequest<super::WatchRequest>,
@@ -1083,7 +1084,7 @@ pub mod control_client {
             req.extensions_mut().insert(GrpcMethod::new("warren.v1.Control", "Watch"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Asks the group for a change. Any member takes it and forwards it once to the leader.
+        /// Proposes a change to the group. Any agent accepts the request, and a follower forwards it once to the leader.
         pub async fn propose(
             &mut self,
             request: impl tonic::IntoRequest<super::ProposeRequest>,
@@ -1107,7 +1108,7 @@ pub mod control_client {
             req.extensions_mut().insert(GrpcMethod::new("warren.v1.Control", "Propose"));
             self.inner.unary(req, path, codec).await
         }
-        /// Config revisions, newest first.
+        /// Returns config revisions, newest first.
         pub async fn history(
             &mut self,
             request: impl tonic::IntoRequest<super::HistoryRequest>,
@@ -1131,8 +1132,8 @@ pub mod control_client {
             req.extensions_mut().insert(GrpcMethod::new("warren.v1.Control", "History"));
             self.inner.unary(req, path, codec).await
         }
-        /// What the gateway knows of the group: when the session begins, and again when it changes. Answered once the member has
-        /// written down whom to refuse.
+        /// Sends the gateway's trust data for the group, when the session starts and after each change. Returns once the agent
+        /// has persisted the revocations.
         pub async fn update_trust(
             &mut self,
             request: impl tonic::IntoRequest<super::UpdateTrustRequest>,
@@ -1157,7 +1158,7 @@ pub mod control_client {
                 .insert(GrpcMethod::new("warren.v1.Control", "UpdateTrust"));
             self.inner.unary(req, path, codec).await
         }
-        /// Tries to reach a resource now, with its login if it has one.
+        /// Checks a resource immediately, including its login if it has one.
         pub async fn probe(
             &mut self,
             request: impl tonic::IntoRequest<super::ProbeRequest>,
@@ -1176,7 +1177,7 @@ pub mod control_client {
             req.extensions_mut().insert(GrpcMethod::new("warren.v1.Control", "Probe"));
             self.inner.unary(req, path, codec).await
         }
-        /// The last lines of the agent's log, if the site lets gateways have them.
+        /// Returns recent lines of the agent's log, if the agent allows remote log access.
         pub async fn log(
             &mut self,
             request: impl tonic::IntoRequest<super::LogRequest>,
@@ -1216,23 +1217,23 @@ pub mod control_server {
             >
             + std::marker::Send
             + 'static;
-        /// The group as this member sees it: at once, and again whenever something changed. Changes are coalesced.
+        /// Streams the agent's view of the group: once immediately, and again after each change. Changes are coalesced.
         async fn watch(
             &self,
             request: tonic::Request<super::WatchRequest>,
         ) -> std::result::Result<tonic::Response<Self::WatchStream>, tonic::Status>;
-        /// Asks the group for a change. Any member takes it and forwards it once to the leader.
+        /// Proposes a change to the group. Any agent accepts the request, and a follower forwards it once to the leader.
         async fn propose(
             &self,
             request: tonic::Request<super::ProposeRequest>,
         ) -> std::result::Result<tonic::Response<super::ProposeResponse>, tonic::Status>;
-        /// Config revisions, newest first.
+        /// Returns config revisions, newest first.
         async fn history(
             &self,
             request: tonic::Request<super::HistoryRequest>,
         ) -> std::result::Result<tonic::Response<super::HistoryResponse>, tonic::Status>;
-        /// What the gateway knows of the group: when the session begins, and again when it changes. Answered once the member has
-        /// written down whom to refuse.
+        /// Sends the gateway's trust data for the group, when the session starts and after each change. Returns once the agent
+        /// has persisted the revocations.
         async fn update_trust(
             &self,
             request: tonic::Request<super::UpdateTrustRequest>,
@@ -1240,12 +1241,12 @@ pub mod control_server {
             tonic::Response<super::UpdateTrustResponse>,
             tonic::Status,
         >;
-        /// Tries to reach a resource now, with its login if it has one.
+        /// Checks a resource immediately, including its login if it has one.
         async fn probe(
             &self,
             request: tonic::Request<super::ProbeRequest>,
         ) -> std::result::Result<tonic::Response<super::ProbeResponse>, tonic::Status>;
-        /// The last lines of the agent's log, if the site lets gateways have them.
+        /// Returns recent lines of the agent's log, if the agent allows remote log access.
         async fn log(
             &self,
             request: tonic::Request<super::LogRequest>,
@@ -1634,18 +1635,19 @@ pub mod control_server {
 pub struct Envelope {
     #[prost(string, tag = "1")]
     pub group: ::prost::alloc::string::String,
-    /// Agent id of the caller; must be the one in its certificate.
+    /// Agent ID of the sender. Must match its certificate.
     #[prost(string, tag = "2")]
     pub from: ::prost::alloc::string::String,
-    /// Agent id of the addressee.
+    /// Agent ID of the recipient.
     #[prost(string, tag = "3")]
     pub to: ::prost::alloc::string::String,
-    /// The group's epoch by the caller: 1 from the founding on, a later one after each recovery; 0 without a log. Calls of
-    /// another epoch are refused; an earlier one with the present one in the metadata `warren-epoch`.
+    /// The group's epoch as known to the sender: 1 after bootstrap, higher after each recovery, and 0 if the sender has no
+    /// log. Requests from other epochs are rejected. If the sender's epoch is older, the error includes the current one in
+    /// the `warren-epoch` metadata.
     #[prost(uint64, tag = "4")]
     pub epoch: u64,
-    /// Number of the caller's log, and of the one that it means to call, by its roster; 0 when not known. A member that lost
-    /// its log comes back with another one, and is refused.
+    /// IDs of the sender's log and of the log that it expects the recipient to have. 0 if unknown. A member that has lost
+    /// its log restarts with a different log ID and is rejected.
     #[prost(uint64, tag = "5")]
     pub from_log_id: u64,
     #[prost(uint64, tag = "6")]
@@ -1663,7 +1665,8 @@ pub struct RaftReply {
     #[prost(bytes = "bytes", tag = "1")]
     pub payload: ::prost::bytes::Bytes,
 }
-/// The first chunk carries `head` (JSON: vote and snapshot meta) and the size and digest of the whole.
+/// The first chunk includes `head` (the vote and snapshot metadata, as JSON) and the size and digest of the whole
+/// snapshot.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotChunk {
     #[prost(message, optional, tag = "1")]
@@ -1681,12 +1684,12 @@ pub struct SnapshotChunk {
 pub struct PeerProposal {
     #[prost(message, optional, tag = "1")]
     pub envelope: ::core::option::Option<Envelope>,
-    /// JSON of the group crate's own ChangeRequest: a proposal of core's, the removal of a member, or how far the log reaches.
+    /// A JSON-encoded proposal: a state change, a member removal, or a request for the current log index.
     #[prost(bytes = "bytes", tag = "2")]
     pub proposal: ::prost::bytes::Bytes,
     #[prost(uint32, tag = "3")]
     pub timeout_ms: u32,
-    /// What a gateway asked of the caller, in place of a proposal: the `ask` and `signature` of control's ProposeRequest.
+    /// A gateway's request, sent instead of `proposal`. Both fields are copied from `ProposeRequest` in control.proto.
     #[prost(bytes = "bytes", tag = "4")]
     pub change_request: ::prost::bytes::Bytes,
     #[prost(bytes = "bytes", tag = "5")]
@@ -1701,11 +1704,12 @@ pub struct PeerProposalResponse {
 pub mod peer_proposal_response {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Outcome {
-        /// JSON of the group crate's own Told: what core answered, or how far the log reaches.
+        /// The JSON-encoded result of the proposal, or the log index.
         #[prost(bytes, tag = "1")]
         Answer(::prost::bytes::Bytes),
-        /// Why the leader could not decide: a word such as no_quorum, would_lose_quorum, not_leader or timeout; behind the
-        /// first two how many voters are in touch of how many, as in `no_quorum 1/3`, and `sent` if it may still be decided.
+        /// Why the leader could not reach a decision, such as `no_quorum`, `would_lose_quorum`, `not_leader` or `timeout`.
+        /// The first two are followed by the number of reachable and total voters, as in `no_quorum 1/3`, and by `sent` if
+        /// the proposal may still be applied.
         #[prost(string, tag = "2")]
         Failed(::prost::alloc::string::String),
     }
@@ -1720,7 +1724,7 @@ pub struct JoinRequest {
     pub peer_address: ::prost::alloc::string::String,
     #[prost(string, tag = "4")]
     pub version: ::prost::alloc::string::String,
-    /// Feature level that its program knows (core's `Level`); one below the group's is refused.
+    /// Highest feature level that the agent supports. The request is rejected if it is lower than the group's level.
     #[prost(uint32, tag = "5")]
     pub feature_level: u32,
 }
@@ -1733,7 +1737,7 @@ pub struct JoinResponse {
 pub mod join_response {
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Outcome {
-        /// The newcomer is a learner; the log follows.
+        /// The agent was added as a learner, and log replication will follow.
         #[prost(message, tag = "1")]
         Joined(super::Joined),
         #[prost(message, tag = "2")]
@@ -1756,7 +1760,7 @@ pub struct PeerAddress {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaderHint {
-    /// Empty when the addressee knows none.
+    /// Empty if no leader is known.
     #[prost(message, optional, tag = "1")]
     pub leader: ::core::option::Option<PeerAddress>,
 }
@@ -1764,10 +1768,10 @@ pub struct LeaderHint {
 pub struct TransferLeadershipRequest {
     #[prost(message, optional, tag = "1")]
     pub envelope: ::core::option::Option<Envelope>,
-    /// Agent id of the voter that shall lead.
+    /// Agent ID of the successor, which must be a voter.
     #[prost(string, tag = "2")]
     pub to: ::prost::alloc::string::String,
-    /// Term in which the caller leads.
+    /// The sender's term as leader.
     #[prost(uint64, tag = "3")]
     pub term: u64,
 }
@@ -1782,25 +1786,25 @@ pub struct PingRequest {
 pub struct PingResponse {
     #[prost(uint64, tag = "1")]
     pub term: u64,
-    /// Empty when the addressee knows none.
+    /// Agent ID of the leader. Empty if no leader is known.
     #[prost(string, tag = "2")]
     pub leader: ::prost::alloc::string::String,
     #[prost(uint64, tag = "3")]
     pub applied: u64,
-    /// Other members it has heard of lately, for telling a dead member from a cut path.
+    /// Members that the recipient has heard from recently. Used to distinguish a failed member from a network partition.
     #[prost(string, repeated, tag = "4")]
     pub reachable_peers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Last entry of its log, JSON of the Raft library's own type: who is behind it does not stand for election. Empty when
-    /// its log is.
+    /// ID of the recipient's last log entry, as JSON. Empty if its log is empty. A member whose log is behind this entry
+    /// does not start an election.
     #[prost(bytes = "bytes", tag = "5")]
     pub last_log: ::prost::bytes::Bytes,
-    /// It is about to stop: nobody hands the lead over to it.
+    /// Whether the recipient is shutting down, in which case leadership is not transferred to it.
     #[prost(bool, tag = "6")]
     pub shutting_down: bool,
-    /// Feature level that its program knows (core's `Level`): the group works at that of the lowest member.
+    /// Highest feature level that the recipient supports. The group runs at the lowest level among its members.
     #[prost(uint32, tag = "7")]
     pub feature_level: u32,
-    /// Of one that leads: whether a majority has acknowledged that lately.
+    /// Set only by the leader: whether a majority has recently acknowledged its leadership.
     #[prost(bool, optional, tag = "8")]
     pub leadership_confirmed: ::core::option::Option<bool>,
 }
@@ -1895,7 +1899,7 @@ pub mod peer_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Raft messages; the payload is JSON of the Raft library's own types.
+        /// Raft messages. Payloads are the Raft library's types, encoded as JSON.
         pub async fn append(
             &mut self,
             request: impl tonic::IntoRequest<super::RaftMessage>,
@@ -1950,8 +1954,8 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("warren.v1.Peer", "Snapshot"));
             self.inner.client_streaming(req, path, codec).await
         }
-        /// A proposal forwarded by a follower. The leader answers; another follower refuses with not_leader. What a
-        /// gateway asked comes with its signature; in its own name a member asks only for what it says of itself.
+        /// Forwards a proposal from a follower to the leader. Other followers respond with `not_leader`. A proposal from a
+        /// gateway must carry the gateway's signature. Without one, an agent can only propose changes about itself.
         pub async fn propose(
             &mut self,
             request: impl tonic::IntoRequest<super::PeerProposal>,
@@ -1973,7 +1977,7 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("warren.v1.Peer", "Propose"));
             self.inner.unary(req, path, codec).await
         }
-        /// A newcomer asks to be a member. Answered by the leader, refused with not_leader and its address by others.
+        /// Requests to join the group. Followers respond with `not_leader` and the leader's address.
         pub async fn join(
             &mut self,
             request: impl tonic::IntoRequest<super::JoinRequest>,
@@ -1992,8 +1996,8 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("warren.v1.Peer", "Join"));
             self.inner.unary(req, path, codec).await
         }
-        /// The leader is about to stop, and names who shall lead: the addressee stands for election at once if it is the one
-        /// named, and promises its vote to that one otherwise. Refused unless the caller leads.
+        /// Announces that the leader is stopping and names its successor. The successor starts an election immediately, and
+        /// other recipients promise it their vote. Only the leader can call this method.
         pub async fn transfer_leadership(
             &mut self,
             request: impl tonic::IntoRequest<super::TransferLeadershipRequest>,
@@ -2018,7 +2022,7 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("warren.v1.Peer", "TransferLeadership"));
             self.inner.unary(req, path, codec).await
         }
-        /// Is the addressee there, and what does it know? Answered to members.
+        /// Checks that the recipient is alive and returns its Raft status. Only members can call this method.
         pub async fn ping(
             &mut self,
             request: impl tonic::IntoRequest<super::PingRequest>,
@@ -2052,7 +2056,7 @@ pub mod peer_server {
     /// Generated trait containing gRPC methods that should be implemented for use with PeerServer.
     #[async_trait]
     pub trait Peer: std::marker::Send + std::marker::Sync + 'static {
-        /// Raft messages; the payload is JSON of the Raft library's own types.
+        /// Raft messages. Payloads are the Raft library's types, encoded as JSON.
         async fn append(
             &self,
             request: tonic::Request<super::RaftMessage>,
@@ -2065,8 +2069,8 @@ pub mod peer_server {
             &self,
             request: tonic::Request<tonic::Streaming<super::SnapshotChunk>>,
         ) -> std::result::Result<tonic::Response<super::RaftReply>, tonic::Status>;
-        /// A proposal forwarded by a follower. The leader answers; another follower refuses with not_leader. What a
-        /// gateway asked comes with its signature; in its own name a member asks only for what it says of itself.
+        /// Forwards a proposal from a follower to the leader. Other followers respond with `not_leader`. A proposal from a
+        /// gateway must carry the gateway's signature. Without one, an agent can only propose changes about itself.
         async fn propose(
             &self,
             request: tonic::Request<super::PeerProposal>,
@@ -2074,13 +2078,13 @@ pub mod peer_server {
             tonic::Response<super::PeerProposalResponse>,
             tonic::Status,
         >;
-        /// A newcomer asks to be a member. Answered by the leader, refused with not_leader and its address by others.
+        /// Requests to join the group. Followers respond with `not_leader` and the leader's address.
         async fn join(
             &self,
             request: tonic::Request<super::JoinRequest>,
         ) -> std::result::Result<tonic::Response<super::JoinResponse>, tonic::Status>;
-        /// The leader is about to stop, and names who shall lead: the addressee stands for election at once if it is the one
-        /// named, and promises its vote to that one otherwise. Refused unless the caller leads.
+        /// Announces that the leader is stopping and names its successor. The successor starts an election immediately, and
+        /// other recipients promise it their vote. Only the leader can call this method.
         async fn transfer_leadership(
             &self,
             request: tonic::Request<super::TransferLeadershipRequest>,
@@ -2088,7 +2092,7 @@ pub mod peer_server {
             tonic::Response<super::TransferLeadershipResponse>,
             tonic::Status,
         >;
-        /// Is the addressee there, and what does it know? Answered to members.
+        /// Checks that the recipient is alive and returns its Raft status. Only members can call this method.
         async fn ping(
             &self,
             request: tonic::Request<super::PingRequest>,
@@ -2521,10 +2525,10 @@ pub mod peer_server {
 pub struct EnrollRequest {
     #[prost(string, tag = "1")]
     pub token: ::prost::alloc::string::String,
-    /// PKCS#10, DER. Only its public key is used; the gateway chooses the names.
+    /// A DER-encoded PKCS#10 request. Only its public key is used; the gateway sets the certificate's names.
     #[prost(bytes = "bytes", tag = "2")]
     pub csr: ::prost::bytes::Bytes,
-    /// What people will call the agent.
+    /// Display name of the agent.
     #[prost(string, tag = "3")]
     pub name: ::prost::alloc::string::String,
     #[prost(string, tag = "4")]
@@ -2538,13 +2542,13 @@ pub struct EnrollResponse {
     pub group_id: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
     pub group_name: ::prost::alloc::string::String,
-    /// PEM, the agent's certificate first.
+    /// The PEM certificate chain, starting with the agent's certificate.
     #[prost(string, tag = "4")]
     pub certificate: ::prost::alloc::string::String,
-    /// PEM, the roots to trust for the gateway and for peers; two while the CA is rotated.
+    /// The PEM CA certificates for verifying the gateway and peers. There are two during a CA rotation.
     #[prost(string, tag = "5")]
     pub bundle: ::prost::alloc::string::String,
-    /// Seconds since the Unix epoch.
+    /// When the certificate expires, in seconds since the Unix epoch.
     #[prost(uint64, tag = "6")]
     pub not_after_s: u64,
 }
@@ -2568,22 +2572,22 @@ pub struct ConfirmRequest {}
 pub struct ConfirmResponse {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DiscoverRequest {
-    /// Where the other members reach the caller, host:port.
+    /// Address (`HOST:PORT`) at which the other agents in the group reach this agent.
     #[prost(string, tag = "1")]
     pub peer_address: ::prost::alloc::string::String,
-    /// The caller already holds the group's log (it restarted).
+    /// Whether the agent already has the group's Raft log, for example after a restart.
     #[prost(bool, tag = "2")]
     pub has_log: bool,
-    /// What people call the agent now; empty leaves it as it was.
+    /// Current display name of the agent. An empty value leaves the name unchanged.
     #[prost(string, tag = "3")]
     pub name: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DiscoverResponse {
-    /// The caller, and nobody else ever, starts the group's log.
+    /// Whether this agent must bootstrap the group. Only one agent is chosen.
     #[prost(bool, tag = "1")]
     pub bootstrap: bool,
-    /// Other agents of the group that have introduced themselves.
+    /// Other agents in the group that have registered a peer address.
     #[prost(message, repeated, tag = "2")]
     pub peers: ::prost::alloc::vec::Vec<discover_response::Peer>,
 }
@@ -2692,8 +2696,8 @@ pub mod enrollment_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Trades a registration token and a certificate request for an identity. UNAVAILABLE with `warren-reason:
-        /// awaiting_approval` while people have to approve the caller: it asks again, with the same key and token.
+        /// Exchanges a registration token and a certificate signing request for an identity. While approval is pending, it
+        /// returns `UNAVAILABLE` with the reason `awaiting_approval`, and the agent retries with the same key and token.
         pub async fn enroll(
             &mut self,
             request: impl tonic::IntoRequest<super::EnrollRequest>,
@@ -2715,7 +2719,7 @@ pub mod enrollment_client {
                 .insert(GrpcMethod::new("warren.v1.Enrollment", "Enroll"));
             self.inner.unary(req, path, codec).await
         }
-        /// A fresh certificate for the caller's own identity, at half life.
+        /// Issues a new certificate for the agent's identity. Agents renew halfway through the certificate's lifetime.
         pub async fn renew(
             &mut self,
             request: impl tonic::IntoRequest<super::RenewRequest>,
@@ -2737,7 +2741,7 @@ pub mod enrollment_client {
                 .insert(GrpcMethod::new("warren.v1.Enrollment", "Renew"));
             self.inner.unary(req, path, codec).await
         }
-        /// The caller has stored the certificate that it shows, and will never again show one from before.
+        /// Confirms that the agent has saved the certificate it is presenting and will not use an earlier one again.
         pub async fn confirm(
             &mut self,
             request: impl tonic::IntoRequest<super::ConfirmRequest>,
@@ -2762,7 +2766,7 @@ pub mod enrollment_client {
                 .insert(GrpcMethod::new("warren.v1.Enrollment", "Confirm"));
             self.inner.unary(req, path, codec).await
         }
-        /// Tells the gateway where the caller's peers reach it, and learns whether to found the group or whom to join.
+        /// Registers the agent's peer address, and returns whether to bootstrap the group or which peers to join.
         pub async fn discover(
             &mut self,
             request: impl tonic::IntoRequest<super::DiscoverRequest>,
@@ -2787,7 +2791,7 @@ pub mod enrollment_client {
                 .insert(GrpcMethod::new("warren.v1.Enrollment", "Discover"));
             self.inner.unary(req, path, codec).await
         }
-        /// The caller has left its group for good, by its own wish: its identity is revoked, as if people had done it.
+        /// Reports that the agent has permanently left its group. The gateway then revokes its identity.
         pub async fn leave(
             &mut self,
             request: impl tonic::IntoRequest<super::LeaveRequest>,
@@ -2824,23 +2828,23 @@ pub mod enrollment_server {
     /// Generated trait containing gRPC methods that should be implemented for use with EnrollmentServer.
     #[async_trait]
     pub trait Enrollment: std::marker::Send + std::marker::Sync + 'static {
-        /// Trades a registration token and a certificate request for an identity. UNAVAILABLE with `warren-reason:
-        /// awaiting_approval` while people have to approve the caller: it asks again, with the same key and token.
+        /// Exchanges a registration token and a certificate signing request for an identity. While approval is pending, it
+        /// returns `UNAVAILABLE` with the reason `awaiting_approval`, and the agent retries with the same key and token.
         async fn enroll(
             &self,
             request: tonic::Request<super::EnrollRequest>,
         ) -> std::result::Result<tonic::Response<super::EnrollResponse>, tonic::Status>;
-        /// A fresh certificate for the caller's own identity, at half life.
+        /// Issues a new certificate for the agent's identity. Agents renew halfway through the certificate's lifetime.
         async fn renew(
             &self,
             request: tonic::Request<super::RenewRequest>,
         ) -> std::result::Result<tonic::Response<super::RenewResponse>, tonic::Status>;
-        /// The caller has stored the certificate that it shows, and will never again show one from before.
+        /// Confirms that the agent has saved the certificate it is presenting and will not use an earlier one again.
         async fn confirm(
             &self,
             request: tonic::Request<super::ConfirmRequest>,
         ) -> std::result::Result<tonic::Response<super::ConfirmResponse>, tonic::Status>;
-        /// Tells the gateway where the caller's peers reach it, and learns whether to found the group or whom to join.
+        /// Registers the agent's peer address, and returns whether to bootstrap the group or which peers to join.
         async fn discover(
             &self,
             request: tonic::Request<super::DiscoverRequest>,
@@ -2848,7 +2852,7 @@ pub mod enrollment_server {
             tonic::Response<super::DiscoverResponse>,
             tonic::Status,
         >;
-        /// The caller has left its group for good, by its own wish: its identity is revoked, as if people had done it.
+        /// Reports that the agent has permanently left its group. The gateway then revokes its identity.
         async fn leave(
             &self,
             request: tonic::Request<super::LeaveRequest>,
@@ -4179,7 +4183,7 @@ pub struct Attempt {
     /// Name of the selected agent. Empty if the gateway no longer knows the agent.
     #[prost(string, tag = "2")]
     pub agent_name: ::prost::alloc::string::String,
-    /// The load balancing rule that selected the agent, such as `p2c` or `round-robin`.
+    /// The load balancing rule that selected the agent, such as `p2c` or `round_robin`.
     #[prost(string, tag = "3")]
     pub rule: ::prost::alloc::string::String,
     /// `ok`, or a stable code for the failure.
@@ -4868,7 +4872,7 @@ pub enum AgentStatus {
     Active = 3,
     /// Accepting sessions, but has a problem.
     Degraded = 4,
-    /// Has no working tunnel.
+    /// The agent has no working tunnel.
     NoResponse = 5,
     /// Finishing its open sessions and accepting no new ones.
     Draining = 6,
@@ -5004,7 +5008,7 @@ pub enum EndpointProtocol {
     Mysql = 3,
     /// TDS, the SQL Server wire protocol.
     Sqlserver = 4,
-    /// HTTP, which is also used for folder and commands resources.
+    /// HTTP, which is also used for folder and command resources.
     Http = 5,
 }
 impl EndpointProtocol {
@@ -9539,7 +9543,7 @@ pub mod users_client {
         }
         /// Get the current user
         ///
-        /// Returns the user that the request's token authenticates, when that token expires, and the gateway's version. Every
+        /// Returns the authenticated user, the expiration time of the token, and the gateway's version. Every
         /// role and scope can call this method.
         pub async fn whoami(
             &mut self,
@@ -9648,7 +9652,7 @@ pub mod users_server {
         >;
         /// Get the current user
         ///
-        /// Returns the user that the request's token authenticates, when that token expires, and the gateway's version. Every
+        /// Returns the authenticated user, the expiration time of the token, and the gateway's version. Every
         /// role and scope can call this method.
         async fn whoami(
             &self,

@@ -27,7 +27,7 @@ pub(super) enum AskError {
     Connect { at: String, why: String },
     #[error("TLS handshake with {at} failed: {why}; if it uses a private CA, set `oidc.ca`")]
     Tls { at: String, why: String },
-    #[error("failed to read the CA certificate file set in `oidc.ca`")]
+    #[error("failed to read the CA certificate file (`oidc.ca`)")]
     Roots,
     #[error("lost the connection to {0}")]
     Lost(String),

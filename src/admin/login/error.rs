@@ -24,7 +24,7 @@ pub(super) enum LoginError {
     OtherIssuer(String),
     #[error("the identity provider's discovery document is invalid; check `oidc.issuer`")]
     NoLogin,
-    #[error("failed to read the file set in `oidc.client_secret_file`")]
+    #[error("failed to read the client secret file (`oidc.client_secret_file`)")]
     SecretFile,
     #[error(
         "the identity provider rejected the gateway's client credentials; check `oidc.client_id` and `oidc.client_secret_file`"

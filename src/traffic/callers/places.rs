@@ -23,7 +23,7 @@ pub(super) struct Way {
     port: u16,
     /// The target is on the agent's own machine. On that machine `warren connect` must not listen on the
     /// target's port: it would connect to itself.
-    is_beside_agent: bool,
+    target_is_loopback: bool,
     description: String,
     #[serde(skip)]
     wanted: Place,
@@ -97,7 +97,7 @@ impl Shared {
                 resource: format!("{label}/{name}"),
                 // Folders and commands are served over HTTP.
                 port: known.resource.target().map_or(80, |target| target.port()),
-                is_beside_agent: known.resource.target().is_some_and(|target| is_loopback(target.host())),
+                target_is_loopback: known.resource.target().is_some_and(|target| is_loopback(target.host())),
                 description: known.resource.description.clone(),
                 wanted: (group, name.clone()),
             }));

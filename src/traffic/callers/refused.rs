@@ -40,7 +40,7 @@ pub(super) enum Refused {
     NoRights { who: String, wanted: String },
     #[error("`{wanted}` is ambiguous; specify one of {all}")]
     Ambiguous { wanted: String, all: String },
-    #[error("this token has access to several databases; set the database name to one of {all}")]
+    #[error("this token has access to multiple databases; set the database name to one of {all}")]
     Database { all: String },
     #[error("no resource matches the hostname `{host}`")]
     NoHost { host: String },

@@ -241,7 +241,7 @@ impl Call {
             // Dropping the splice cuts both sides.
             () = ended => (Outcome::Cut(ResetReason::Revoked), GONE.to_owned()),
         };
-        debug!(session = entry.id(), trace = %TraceId(entry.trace()), outcome = outcome.as_str(), detail, "caller session closed");
+        debug!(session = entry.id(), trace_id = %TraceId(entry.trace()), outcome = outcome.as_str(), detail, "caller session closed");
         entry.end(outcome, detail);
         drop(held);
     }

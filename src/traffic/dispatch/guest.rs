@@ -93,7 +93,7 @@ impl Shared {
                     session = entry.id(),
                     group = &*label,
                     resource = %wanted.resource,
-                    %trace,
+                    trace_id = %trace,
                     outcome = outcome.as_str(),
                     detail,
                     "forwarded session closed"
@@ -115,7 +115,7 @@ impl Shared {
             Failure::TunnelLost | Failure::NoAnswer | Failure::CallerGone => OpenResult::Internal,
         };
         let trace = TraceId(entry.trace());
-        debug!(session = entry.id(), %trace, reason = failure.as_str(), detail, "failed to open forwarded session");
+        debug!(session = entry.id(), trace_id = %trace, reason = failure.as_str(), detail, "failed to open forwarded session");
         incoming.refuse(result, &detail);
         entry.end(Outcome::NotOpened(failure), detail);
     }

@@ -107,7 +107,7 @@ impl PassOn<'_> {
                 }
                 Err(failed) => failed,
             };
-            debug!(session = self.entry.id(), trace = %TraceId(self.entry.trace()), %gateway, result = failed.as_str(), detail = failed.describe("the peer gateway"), "failed to forward session");
+            debug!(session = self.entry.id(), trace_id = %TraceId(self.entry.trace()), %gateway, result = failed.as_str(), detail = failed.describe("the peer gateway"), "failed to forward session");
             if is_final(&failed) {
                 metrics::passed_on(failed.as_str());
                 return Err(Lost { failure: failed.failure(), detail: told(gateway, &failed) });
@@ -136,7 +136,7 @@ impl PassOn<'_> {
         let Neighbour { tunnel, room, .. } = to;
         let group = self.wanted.group;
         let (Ok(_open), Ok(share)) = (room.opens.take(group), room.sessions.take(group)) else {
-            let detail = "the group has reached its session limit on the peer tunnel".to_owned();
+            let detail = "the group has reached its limit of forwarded sessions".to_owned();
             return Err(Failed::Answered { result: OpenResult::Busy, detail });
         };
         let request = OpenRequest {

@@ -113,7 +113,7 @@ async fn serve(args: &ConnectArgs, format: Format, link: &mut Link) -> anyhow::R
     let mut ways = Vec::new();
     for (number, way) in wanted.into_iter().enumerate() {
         // If the target runs on the agent's own machine, the target itself uses that port.
-        let usual = Some(way.port).filter(|_| !way.is_beside_agent);
+        let usual = Some(way.port).filter(|_| !way.target_is_loopback);
         let listen = local::serve(link, &way.resource, usual, args.listen.get(number).copied()).await?;
         ways.push(Way { resource: way.resource.clone(), listen, port: way.port });
     }
@@ -147,28 +147,28 @@ async fn serve(args: &ConnectArgs, format: Format, link: &mut Link) -> anyhow::R
 
 fn wanted<'a>(args: &ConnectArgs, offer: &'a Offer) -> Result<Vec<&'a Offered>, Failure> {
     if args.resources.is_empty() {
-        if offer.ways.is_empty() && args.proxy.is_none() {
+        if offer.endpoints.is_empty() && args.proxy.is_none() {
             let message = format!("no resources are currently available to `{}`", offer.caller);
             return Err(Failure::usage(message));
         }
         // The proxy alone needs no local ports.
-        return Ok(offer.ways.iter().filter(|_| args.proxy.is_none()).collect());
+        return Ok(offer.endpoints.iter().filter(|_| args.proxy.is_none()).collect());
     }
     args.resources.iter().map(|name| of(name, offer)).collect()
 }
 
 /// The resource with this name. A group may be named without its customer if that is unambiguous.
 fn of<'a>(name: &str, offer: &'a Offer) -> Result<&'a Offered, Failure> {
-    if let Some(exact) = offer.ways.iter().find(|way| way.resource == name) {
+    if let Some(exact) = offer.endpoints.iter().find(|way| way.resource == name) {
         return Ok(exact);
     }
     let ending = format!("/{name}");
-    let found: Vec<_> = offer.ways.iter().filter(|way| way.resource.ends_with(&ending)).collect();
+    let found: Vec<_> = offer.endpoints.iter().filter(|way| way.resource.ends_with(&ending)).collect();
     let names = |ways: &[&Offered]| ways.iter().map(|way| &*way.resource).collect::<Vec<_>>().join(", ");
     match *found {
         [only] => Ok(only),
         [] => {
-            let all: Vec<_> = offer.ways.iter().collect();
+            let all: Vec<_> = offer.endpoints.iter().collect();
             let all = if all.is_empty() { "none".to_owned() } else { names(&all) };
             let message = format!(
                 "resource `{name}` does not exist or `{}` is not allowed to use it; available resources: {all}",
@@ -199,9 +199,9 @@ mod tests {
 
     #[test]
     fn a_whole_name_goes_before_one_that_ends_like_it() {
-        let way = |resource: &str| Offered { resource: resource.into(), port: 1, is_beside_agent: false };
+        let way = |resource: &str| Offered { resource: resource.into(), port: 1, target_is_loopback: false };
         let ways = ["acme/site/db", "site/db", "acme/site/web", "acme/lab/x", "zulu/lab/x"].map(way).into();
-        let offer = Offer { caller: "etl".into(), ways };
+        let offer = Offer { caller: "etl".into(), endpoints: ways };
         let found =
             |name: &str| of(name, &offer).map(|way| way.resource.as_str()).map_err(|error| error.to_string());
         assert_eq!((found("site/db"), found("site/web")), (Ok("site/db"), Ok("acme/site/web")));

@@ -66,14 +66,14 @@ enum State {
 #[derive(Debug, Deserialize)]
 pub(super) struct Offer {
     pub(super) caller: String,
-    pub(super) ways: Vec<Offered>,
+    pub(super) endpoints: Vec<Offered>,
 }
 
 #[derive(Debug, Deserialize)]
 pub(super) struct Offered {
     pub(super) resource: String,
     pub(super) port: u16,
-    pub(super) is_beside_agent: bool,
+    pub(super) target_is_loopback: bool,
 }
 
 struct Dialer {
