@@ -10,6 +10,7 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use warren_core::{
     id::{AgentId, GroupId},
+    text,
     trace::Tracer,
 };
 use warren_group::Group;
@@ -18,7 +19,6 @@ use crate::{
     Journal,
     config::{AgentConfig, Live},
     departure::{self, Departure},
-    duration::format_duration,
     membership::{self, Membership},
     peers::Listener,
     probes::Probes,
@@ -199,7 +199,7 @@ impl Agent {
         let (mut cut, mut leaves) = (0, false);
         if !stop.is_cancelled() {
             let deadline = live.borrow().drain_timeout;
-            tracing::info!(timeout = %format_duration(deadline), sessions = *sessions.carried().borrow(), "draining");
+            tracing::info!(timeout = %text::duration(deadline), sessions = *sessions.carried().borrow(), "draining");
             let finish = async {
                 cut = tunnels.drain(deadline, "agent is draining").await;
                 // Received data may still be on its way to a target.

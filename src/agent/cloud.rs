@@ -12,13 +12,13 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 use tower::service_fn;
+use warren_core::text;
 use warren_identity::tls;
 use warren_tunnel::dial::{Connector, DialError};
 use warren_wire::v1::enrollment_client::EnrollmentClient;
 
 use crate::{
     config::GatewayUrl,
-    duration::format_duration,
     inspection::{self, GatewayTls, Opened},
 };
 
@@ -113,12 +113,12 @@ impl Cloud {
         let channel = timeout(STEP_WITHIN, channel(gateway, stream))
             .await
             .map_err(|_| {
-                unreachable(format!("HTTP/2 handshake timed out after {}", format_duration(STEP_WITHIN)))
+                unreachable(format!("HTTP/2 handshake timed out after {}", text::duration(STEP_WITHIN)))
             })?
             .map_err(|error| unreachable(causes(&error)))?;
-        let answer = timeout(ANSWER_WITHIN, call(EnrollmentClient::new(channel))).await.map_err(|_| {
-            unreachable(format!("request timed out after {}", format_duration(ANSWER_WITHIN)))
-        })?;
+        let answer = timeout(ANSWER_WITHIN, call(EnrollmentClient::new(channel)))
+            .await
+            .map_err(|_| unreachable(format!("request timed out after {}", text::duration(ANSWER_WITHIN))))?;
         answer.map(Response::into_inner).map_err(|status| judge(gateway, &status, &opened))
     }
 
@@ -135,7 +135,7 @@ impl Cloud {
         let stream = timeout(STEP_WITHIN, TlsConnector::from(tls).connect(name, socket))
             .await
             .map_err(|_| {
-                unreachable(format!("TLS handshake timed out after {}", format_duration(STEP_WITHIN)))
+                unreachable(format!("TLS handshake timed out after {}", text::duration(STEP_WITHIN)))
             })?
             .map_err(|error| unreachable(causes(&with_advice(error))))?;
         Ok((stream, opened))

@@ -8,14 +8,13 @@
 use std::time::{Duration, SystemTime};
 
 use tokio::time::{Instant, sleep, timeout};
-use warren_core::{id::AgentId, state::Refusal};
+use warren_core::{id::AgentId, state::Refusal, text};
 use warren_group::Group;
 use warren_wire::v1;
 
 use crate::{
     cloud::{Cloud, CloudError, causes},
     config::Kubernetes,
-    duration::format_duration,
     identity::Folder,
     stateful_set,
 };
@@ -105,7 +104,7 @@ impl Departure {
             // An earlier answer was lost.
             Ok(Err(CloudError::Refused { reason, .. })) if reason == "revoked" => Ok(()),
             Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err(format!("request timed out after {}", format_duration(GATEWAY_WITHIN))),
+            Err(_) => Err(format!("request timed out after {}", text::duration(GATEWAY_WITHIN))),
         }
     }
 }

@@ -8,13 +8,13 @@ use tokio::{sync::watch, time::sleep};
 use warren_core::{
     backoff::Backoff,
     id::{AgentId, GroupId},
+    text,
 };
 use warren_wire::v1;
 
 use crate::{
     cloud::{Cloud, CloudError},
     config::Token,
-    duration::format_duration,
     identity::{Facts, Folder, Issued, StoredIdentityError},
 };
 
@@ -77,12 +77,12 @@ pub(crate) async fn enrol(
             }
             Err(error @ CloudError::Unreachable { .. }) => {
                 let wait = backoff.next_wait(rand::random()).max(Duration::from_millis(50));
-                tracing::warn!(%error, retry_in = %format_duration(wait), "enrollment failed, retrying");
+                tracing::warn!(%error, retry_in = %text::duration(wait), "enrollment failed, retrying");
                 sleep(wait).await;
             }
             Err(error @ CloudError::Barred { .. }) => {
                 let wait = barred.next_wait(rand::random()).max(BARRED_MIN);
-                tracing::error!(%error, retry_in = %format_duration(wait), "enrollment blocked by the proxy, retrying");
+                tracing::error!(%error, retry_in = %text::duration(wait), "enrollment blocked by the proxy, retrying");
                 sleep(wait).await;
             }
         }

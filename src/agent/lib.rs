@@ -28,7 +28,6 @@ mod cloud;
 pub mod config;
 mod control;
 mod departure;
-mod duration;
 mod enrol;
 pub mod examine;
 mod identity;

@@ -19,12 +19,12 @@ use warren_core::{
     destination::Target,
     id::Name,
     judge::Evidence,
+    text,
 };
 use warren_tunnel::OpenResult;
 
 use crate::{
     applications::Applications,
-    duration::format_duration,
     secrets::{Secret, SecretError, Secrets},
     targets::{DialFailure, Targets},
 };
@@ -83,7 +83,7 @@ pub(crate) enum LoginFailure {
     NotOffered(String),
     #[error("invalid login request from the gateway: {0}")]
     Preface(#[from] StartupError),
-    #[error("login to {target} timed out after {}", format_duration(*after))]
+    #[error("login to {target} timed out after {}", text::duration(*after))]
     Timeout { target: String, after: Duration },
 }
 

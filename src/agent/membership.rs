@@ -17,6 +17,7 @@ use warren_core::{
     config::Resource,
     id::AgentId,
     state::{Change, Command, Refusal, RequestId},
+    text,
     view::GroupView,
 };
 use warren_group::Group;
@@ -26,7 +27,6 @@ use crate::{
     agent::Whereabouts,
     cloud::{Cloud, CloudError},
     config::App,
-    duration::format_duration,
 };
 
 /// How often a member checks its own address.
@@ -111,7 +111,7 @@ impl Membership {
                 Trouble::Passing(why) => why,
                 Trouble::Refused(why) => {
                     let wait = patient.next_wait(rand::random()).max(Duration::from_secs(5));
-                    tracing::error!(error = why, retry_in = %format_duration(wait), "gateway rejected the request to join the group");
+                    tracing::error!(error = why, retry_in = %text::duration(wait), "gateway rejected the request to join the group");
                     sleep(wait).await;
                     continue;
                 }
@@ -119,9 +119,9 @@ impl Membership {
             let wait = backoff.next_wait(rand::random()).max(Duration::from_millis(50));
             if is_member(&current_view(&self.group), self.me) {
                 // This is not urgent: the group works, only an address may be stale.
-                tracing::info!(error = why, retry_in = %format_duration(wait), "failed to advertise peer address, retrying");
+                tracing::info!(error = why, retry_in = %text::duration(wait), "failed to advertise peer address, retrying");
             } else {
-                tracing::warn!(error = why, retry_in = %format_duration(wait), "failed to join the group, retrying");
+                tracing::warn!(error = why, retry_in = %text::duration(wait), "failed to join the group, retrying");
             }
             sleep(wait).await;
         }

@@ -8,14 +8,13 @@ use std::{
 use jiff::Timestamp;
 use tokio::{sync::mpsc, time::sleep};
 use tokio_util::sync::CancellationToken;
-use warren_core::backoff::Backoff;
+use warren_core::{backoff::Backoff, text};
 use warren_identity::{Validity, authority::SKEW};
 use warren_wire::v1;
 
 use crate::{
     cloud::{Cloud, CloudError, causes},
     config::Token,
-    duration::format_duration,
     enrol,
     identity::{Identity, Issued},
     metrics,
@@ -102,15 +101,15 @@ impl Renewal {
         while let Err(Failure { why: error, refused }) = self.renew().await {
             let wait = backoff.next_wait(rand::random()).max(APART);
             let now = SystemTime::now();
-            let retry_in = format_duration(wait);
+            let retry_in = text::duration(wait);
             match plan.urgency(now) {
                 Urgency::Calm | Urgency::Late if refused => {
-                    let expires_in = format_duration(plan.validity.remaining(now));
+                    let expires_in = text::duration(plan.validity.remaining(now));
                     tracing::error!(error, %retry_in, %expires_in, "gateway rejected certificate renewal");
                 }
                 Urgency::Calm => tracing::info!(error, %retry_in, "certificate renewal failed, retrying"),
                 Urgency::Late => {
-                    let expires_in = format_duration(plan.validity.remaining(now));
+                    let expires_in = text::duration(plan.validity.remaining(now));
                     tracing::warn!(error, %retry_in, %expires_in, "certificate expires soon and renewal failed, retrying");
                 }
                 Urgency::Over => match self.enrol_again().await {

@@ -19,9 +19,10 @@ use serde::Deserialize;
 use thiserror::Error;
 use tokio::{fs, net::TcpStream, time::timeout};
 use tokio_rustls::TlsConnector;
+use warren_core::text;
 use warren_identity::{TlsError, Trust, tls};
 
-use crate::{config::Kubernetes, duration::format_duration};
+use crate::config::Kubernetes;
 
 /// A pod that ends has little time, and the drain does not wait for this.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
@@ -47,7 +48,7 @@ pub(crate) enum AskError {
     Status(StatusCode),
     #[error("the Kubernetes API response is not a valid StatefulSet")]
     Answer(#[from] serde_json::Error),
-    #[error("Kubernetes API request timed out after {}", format_duration(ANSWER_WITHIN))]
+    #[error("Kubernetes API request timed out after {}", text::duration(ANSWER_WITHIN))]
     Late,
 }
 

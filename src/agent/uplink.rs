@@ -12,12 +12,14 @@ use tokio::{
     time::sleep_until,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use warren_core::uplink::{Command, Ending, Uplink as Machine};
+use warren_core::{
+    text,
+    uplink::{Command, Ending, Uplink as Machine},
+};
 use warren_tunnel::{Bundles, CloseReason, Handle, dial::Connector};
 
 use crate::{
-    config::GatewayUrl, control::Desk, duration::format_duration, inspection::GatewayTls, metrics,
-    sessions::Sessions, sight::now_ms,
+    config::GatewayUrl, control::Desk, inspection::GatewayTls, metrics, sessions::Sessions, sight::now_ms,
 };
 
 mod tunnel;
@@ -233,7 +235,7 @@ impl Away {
 pub const REVOKED: &str = "this agent has been revoked";
 
 fn tell(slot: usize, ending: Ending, detail: &str, wait: Option<Duration>) {
-    let retry_in = wait.map(|wait| tracing::field::display(format_duration(wait)));
+    let retry_in = wait.map(|wait| tracing::field::display(text::duration(wait)));
     match ending {
         Ending::Closed | Ending::Duplicate => {
             tracing::info!(slot, reason = %ending.as_str(), detail, retry_in, "tunnel closed");

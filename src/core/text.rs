@@ -8,9 +8,10 @@ use std::{
 
 use jiff::{SignedDuration, Timestamp};
 
-/// Formats a duration for a message, truncated to milliseconds: `250ms`, `5s`, `1h 30m`.
+/// Formats a duration for a message: `250ms`, `5s`, `1h 30m`. Milliseconds are omitted from one minute up.
 pub fn duration(duration: Duration) -> String {
     let millis = i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
+    let millis = if millis < 60_000 { millis } else { millis - millis % 1_000 };
     format!("{:#}", SignedDuration::from_millis(millis))
 }
 
@@ -49,6 +50,7 @@ mod tests {
         assert_eq!(duration(Duration::from_micros(250_900)), "250ms");
         assert_eq!(duration(Duration::from_secs(5)), "5s");
         assert_eq!(duration(Duration::from_secs(5_400)), "1h 30m");
+        assert_eq!(duration(Duration::from_millis(90_400)), "1m 30s");
     }
 
     #[test]

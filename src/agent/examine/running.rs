@@ -12,11 +12,11 @@ use hyper::body::Bytes;
 use hyper::{Request, client::conn::http1, header};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
-use warren_core::id::AgentId;
+use warren_core::{id::AgentId, text};
 use warren_group::metrics as group;
 
 use super::{Check, Sheet, check::Hop, verdict};
-use crate::{config::AgentConfig, duration::format_duration, metrics};
+use crate::{config::AgentConfig, metrics};
 
 /// How long the agent may take to answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
@@ -64,7 +64,7 @@ pub(super) async fn look(config: &AgentConfig, own: Option<AgentId>, sheet: &mut
             }
         }
         Err(super::Late::Silent { after }) => {
-            sheet.note(silent(address, &format!("timed out after {}", format_duration(after))));
+            sheet.note(silent(address, &format!("timed out after {}", text::duration(after))));
         }
         Err(late) => sheet.note(verdict::late(Hop::Agent, late)),
     }

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use warren_core::destination::Target;
+use warren_core::{destination::Target, text};
 
 use super::{
     Late,
     check::{Check, Hop},
 };
-use crate::{duration::format_duration, targets::DialFailure};
+use crate::targets::DialFailure;
 
 mod gateway;
 mod identity;
@@ -26,7 +26,7 @@ pub(super) fn late(hop: Hop, late: Late) -> Check {
         }
         Late::Silent { after } => Check::failed(
             hop,
-            format!("timed out after {}", format_duration(after)),
+            format!("timed out after {}", text::duration(after)),
             match hop {
                 Hop::Dns => "check that the DNS servers in /etc/resolv.conf are reachable",
                 Hop::DataDir | Hop::Identity | Hop::Folder | Hop::Commands => {

@@ -6,10 +6,9 @@ use thiserror::Error;
 use warren_core::{
     destination::{Denial, Target},
     judge::Evidence,
+    text,
 };
 use warren_tunnel::OpenResult;
-
-use crate::duration::format_duration;
 
 /// Whose rules denied a destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,7 +46,7 @@ pub(crate) enum DialFailure {
     Denied { target: Target, address: IpAddr, list: List, denial: Denial },
     #[error("{target} refused the connection")]
     Refused { target: Target, source: io::Error },
-    #[error("connection to {target} timed out after {}", format_duration(*after))]
+    #[error("connection to {target} timed out after {}", text::duration(*after))]
     Timeout { target: Target, after: Duration },
     #[error("connection to {target} timed out")]
     Silent { target: Target, source: io::Error },

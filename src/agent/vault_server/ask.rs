@@ -16,11 +16,10 @@ use serde_json::Value;
 use thiserror::Error;
 use tokio::{net::TcpStream, time::timeout};
 use warren_access::target::{self, Judgement, TargetStream};
-use warren_core::destination::Target;
+use warren_core::{destination::Target, text};
 use zeroize::Zeroizing;
 
 use super::access::{VaultAccess, VaultUrl};
-use crate::duration::format_duration;
 
 /// Longest answer, in bytes.
 const ANSWER_MAX: usize = 1 << 20;
@@ -40,7 +39,7 @@ pub(super) enum AskError {
     Tls { at: Target, why: String },
     #[error("failed to read `vault.ca`: {0}")]
     Roots(String),
-    #[error("request to {0} timed out after {timeout}", timeout = format_duration(ANSWER_WITHIN))]
+    #[error("request to {0} timed out after {timeout}", timeout = text::duration(ANSWER_WITHIN))]
     Late(Target),
     #[error("connection to {0} closed unexpectedly")]
     Lost(Target),
