@@ -24,7 +24,7 @@ use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpStream,
 };
-use warren_tunnel::{splice::OverSocket, tls::TlsStream};
+use warren_tunnel::{dial::describe_tls_error, splice::OverSocket, tls::TlsStream};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::sqlserver::InRecords;
@@ -98,7 +98,10 @@ pub async fn connect_as(
         config.client_auth_cert_resolver = own;
     }
     config.alpn_protocols = alpn.into_iter().map(|name| name.as_bytes().to_vec()).collect();
-    TlsStream::connect(Arc::new(config), name, socket).await.map_err(TargetTlsError::Handshake)
+    TlsStream::connect(Arc::new(config), name, socket)
+        .await
+        .map_err(describe_tls_error)
+        .map_err(TargetTlsError::Handshake)
 }
 
 /// For protocols that carry the handshake in packets of their own. Their servers know TLS up to 1.2 there.

@@ -14,7 +14,7 @@ use tonic::{
 use tower::service_fn;
 use warren_core::text;
 use warren_identity::tls;
-use warren_tunnel::dial::{Connector, DialError};
+use warren_tunnel::dial::{Connector, DialError, describe_tls_error};
 use warren_wire::v1::enrollment_client::EnrollmentClient;
 
 use crate::{
@@ -171,7 +171,7 @@ fn with_advice(error: io::Error) -> io::Error {
         "unknown_issuer" => {
             io::Error::other(format!("certificate is not signed by a trusted CA; {NEEDS_CA}"))
         }
-        _ => error,
+        _ => describe_tls_error(error),
     }
 }
 

@@ -21,6 +21,7 @@ use tokio::{fs, net::TcpStream, time::timeout};
 use tokio_rustls::TlsConnector;
 use warren_core::text;
 use warren_identity::{TlsError, Trust, tls};
+use warren_tunnel::dial::describe_tls_error;
 
 use crate::config::Kubernetes;
 
@@ -84,7 +85,7 @@ async fn read(kubernetes: &Kubernetes) -> Result<Wanted, AskError> {
     let tls = tls::agent_client(Trust::from_pem(&roots)?, None, &["http/1.1"])?;
     let name = ServerName::try_from(api.host().to_owned()).map_err(io::Error::other)?;
     let socket = TcpStream::connect((api.host(), api.port())).await?;
-    let stream = TlsConnector::from(tls).connect(name, socket).await?;
+    let stream = TlsConnector::from(tls).connect(name, socket).await.map_err(describe_tls_error)?;
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     let request =
         Request::get(format!("/apis/apps/v1/namespaces/{}/statefulsets/{}", pod.namespace, pod.set))

@@ -21,6 +21,7 @@ use tokio_rustls::TlsConnector;
 use tokio_util::task::AbortOnDropHandle;
 use warren_foundation::config::notify::{HookUrl, UrlSource, Webhook, WebhookFormat};
 use warren_identity::tls::{native_roots, roots_from_pem};
+use warren_tunnel::dial::describe_tls_error;
 
 use crate::{
     event,
@@ -122,7 +123,8 @@ async fn exchange(
     }
     let name = ServerName::try_from(host.to_owned()).map_err(|error| refused(io::Error::other(error)))?;
     let connector = TlsConnector::from(Arc::new(tls(ca)?));
-    talk(url, connector.connect(name, socket).await.map_err(refused)?, request).await
+    talk(url, connector.connect(name, socket).await.map_err(describe_tls_error).map_err(refused)?, request)
+        .await
 }
 
 async fn talk(

@@ -35,7 +35,7 @@ mod race;
 #[cfg(test)]
 mod tests;
 
-pub use error::{DialError, TlsFailure};
+pub use error::{DialError, TlsFailure, describe_tls_error};
 pub use hops::{Greeting, greet, secure};
 pub use names::Resolver;
 pub use proxy::{Proxy, ProxyError, ProxyFailure, ProxyUrlError, ViaProxy};

@@ -57,7 +57,7 @@ fn the_sites_certificate_is_shown_where_its_secret_says_and_for_its_resource_onl
     says(&with, "hello, site");
     assert!(curl(&site, &[&without]).contains("hello, stranger"));
     assert!(curl(&site, &[&with]).contains("token required"));
-    says(&resource("misnamed", ",host=other.corp"), "not valid for name");
+    says(&resource("misnamed", ",host=other.corp"), "does not match the hostname");
     says(&resource("mixed", ",client_certificate=secret:mixed"), "the private key does not match");
     says(&resource("thief", ",user=x,password=secret:own"), "contains a private key");
     set("own", &whole, "other.corp:443");

@@ -209,7 +209,7 @@ fn a_collector_with_a_root_and_a_token_of_its_own_gets_spans_of_those_who_have_b
         site.agents[1].process.log().contains("trace export failed").then_some(())
     });
     let log = site.agents[1].process.log();
-    assert!(log.contains("invalid peer certificate"), "{log}");
+    assert!(log.contains("signed by an untrusted CA"), "{log}");
     assert!(
         collector
             .spans()

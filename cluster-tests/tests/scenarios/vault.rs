@@ -262,7 +262,7 @@ fn the_doctor_names_each_secret_that_cannot_be_read() {
         assert!(told(name).contains(seen), "{name}: {}", told(name));
     }
     let strange = vault.replace(&format!("ca: '{}', ", store.ca().display()), "");
-    assert!(look(&strange)("good").contains("UnknownIssuer"), "{}", look(&strange)("good"));
+    assert!(look(&strange)("good").contains("signed by an untrusted CA"), "{}", look(&strange)("good"));
     store.run(&["operator", "seal"]);
     assert!(look(&vault)("good").contains("is sealed"), "{}", look(&vault)("good"));
 }

@@ -7,7 +7,10 @@ use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
     net::TcpStream,
 };
-use warren_tunnel::tls::{Handshake, TlsStream};
+use warren_tunnel::{
+    dial::describe_tls_error,
+    tls::{Handshake, TlsStream},
+};
 
 use super::{
     ALPN, InRecords, Login, Prelogin,
@@ -181,7 +184,7 @@ async fn hear_prelogin(
 /// Shakes hands inside of packets.
 async fn secure(mut socket: TcpStream, host: &str, judgement: &Judgement) -> Result<TlsStream, LoginError> {
     let (config, name) = target::older(host, judgement)?;
-    let failed = |error| LoginError::Tls(target::TargetTlsError::Handshake(error));
+    let failed = |error| LoginError::Tls(target::TargetTlsError::Handshake(describe_tls_error(error)));
     let mut handshake = Handshake::client(config, name).map_err(failed)?;
     let mut heard = Vec::new();
     loop {

@@ -107,6 +107,14 @@ impl DialError {
     }
 }
 
+/// Rewords the error of a client's TLS handshake for users. Errors that are not from TLS are returned as is.
+pub fn describe_tls_error(error: io::Error) -> io::Error {
+    match tls_error(&error).map(TlsFailure::of) {
+        Some(failure) => io::Error::new(error.kind(), failure),
+        None => error,
+    }
+}
+
 impl TlsFailure {
     fn of(error: &rustls::Error) -> Self {
         use CertificateError as E;
@@ -117,6 +125,10 @@ impl TlsFailure {
                 E::Expired | E::ExpiredContext { .. } => Self::Expired,
                 E::NotValidYet | E::NotValidYetContext { .. } => Self::NotYetValid,
                 E::NotValidForName | E::NotValidForNameContext { .. } => Self::WrongName,
+                // Only certificate pinning reports this.
+                E::ApplicationVerificationFailure => {
+                    Self::Other("the server certificate does not match the pinned fingerprint".to_owned())
+                }
                 other => Self::Other(format!("invalid server certificate: {other}")),
             },
             rustls::Error::AlertReceived(alert) => Self::of_alert(*alert),
@@ -146,5 +158,20 @@ impl TlsFailure {
             A::NoApplicationProtocol => other("no_application_protocol"),
             _ => other(&u8::from(alert).to_string()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_tls_errors_are_reworded() {
+        let error = io::Error::other(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer));
+        assert_eq!(
+            describe_tls_error(error).to_string(),
+            "the server certificate is signed by an untrusted CA"
+        );
+        assert_eq!(describe_tls_error(io::Error::other("reset")).to_string(), "reset");
     }
 }

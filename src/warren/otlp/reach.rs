@@ -9,6 +9,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::transport::{Channel, Endpoint, Uri};
 use warren_core::{destination::Target, trace::Collector};
 use warren_identity::tls::{self, Trust};
+use warren_tunnel::dial::describe_tls_error;
 
 use crate::exit::Failure;
 
@@ -72,7 +73,7 @@ impl Https {
 
     pub(super) async fn connect(&self) -> io::Result<TlsStream<TcpStream>> {
         let socket = TcpStream::connect((self.target.host(), self.target.port())).await?;
-        self.tls.connect(self.name.clone(), socket).await
+        self.tls.connect(self.name.clone(), socket).await.map_err(describe_tls_error)
     }
 }
 

@@ -21,11 +21,7 @@ use warren_core::{
     id::GatewayId,
     trace::{Kind, SpanId, TraceId},
 };
-use warren_identity::{
-    Authority, SwappableKey, Trust,
-    authority::GATEWAY_LIFETIME,
-    tls::{failure_reason, gateway_server},
-};
+use warren_identity::{Authority, SwappableKey, Trust, authority::GATEWAY_LIFETIME, tls::gateway_server};
 
 use super::{reach::Https, *};
 
@@ -316,12 +312,15 @@ async fn a_collector_of_another_root_gets_nothing() {
     let ways = [Https::new(&url, Some(&other)).ok(), Https::new(&url, None).ok()];
     assert!(ways[0].is_some());
     for way in ways.iter().flatten() {
-        assert_eq!(failure_reason(&way.connect().await.unwrap_err()), "unknown_issuer");
+        assert_eq!(
+            way.connect().await.unwrap_err().to_string(),
+            "the server certificate is signed by an untrusted CA"
+        );
     }
 
     let (tracer, exporting) = started_as(&Otlp { endpoint: Some(url), ca: Some(other), ..Otlp::default() });
     tell(&tracer, 1);
-    log.has("invalid peer certificate").await;
+    log.has("signed by an untrusted CA").await;
     exporting.finish(&CancellationToken::new()).await;
     assert_eq!(collector.spans(), 0);
 }
