@@ -70,7 +70,7 @@ impl Departure {
         }
         match self.leave_gateway().await {
             Ok(()) => {
-                tracing::info!(agent = %self.me, "left the group, the next start will enroll a new agent")
+                tracing::info!(agent = %self.me, "left the group, will enroll as a new agent on next start")
             }
             Err(why) => {
                 tracing::warn!(agent = %self.me, error = why, "left the group but failed to notify a gateway; revoke this agent manually")

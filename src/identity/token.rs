@@ -45,7 +45,7 @@ pub enum TokenError {
     NotYetValid { at: SystemTime },
     #[error("the token is not a registration token")]
     WrongAudience,
-    #[error("a registration token cannot be both customer-scoped and organization-only")]
+    #[error("a registration token cannot be scoped to both a customer and the organization")]
     TwoOwners,
     #[error("failed to generate or load the token signing key")]
     Key,

@@ -65,7 +65,7 @@ fn read_command(path: &str, name: &str, value: Value, problems: &Problems) -> Op
     if stays && max_output.is_some() {
         fields.note(
             "max_output",
-            "cannot be set for a persistent command, whose responses are limited to 4MiB each",
+            "not supported for persistent commands, which have a fixed limit of 4MiB per response",
         );
     }
     let command = Command::new(run, about, parameters.collect(), stays);

@@ -96,7 +96,7 @@ fn read_live(root: &mut Fields<'_>, log: Option<String>) -> Live {
     if names > NAMES_MAX {
         section.note(
             "deny",
-            format!("too many hostnames ({names}); the limit is {NAMES_MAX}, so deny their networks instead"),
+            format!("too many hostnames ({names}); the limit is {NAMES_MAX}, so use CIDR ranges instead"),
         );
     }
     let peers = section.list("peers").unwrap_or_default();

@@ -89,7 +89,7 @@ pub(super) fn judge(told: &Told, own: AgentId) -> Vec<Check> {
         ];
     };
     if id != own.to_string() {
-        let seen = format!("the metrics address belongs to a different agent ({id}, expected {own})");
+        let seen = format!("the metrics address is in use by a different agent ({id}, expected {own})");
         return vec![Check::warn(Hop::Agent, seen).advise("give each agent its own --metrics address")];
     }
     let mut checks = vec![agent(told, samples), peers(samples)];

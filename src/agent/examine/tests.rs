@@ -196,7 +196,7 @@ async fn a_proxy_that_refuses_is_told_from_one_that_is_away_and_without_the_pass
     let proxy = failed_at(&report, Hop::ProxyConnect);
     assert!(proxy.message.contains("407"), "{proxy:?}");
     assert_eq!(of(&report, Hop::Tcp).unwrap().message, format!("connected to {place}"));
-    assert!(of(&report, Hop::Proxy).unwrap().message.contains(&format!("http://{place} (from the file)")));
+    assert!(of(&report, Hop::Proxy).unwrap().message.contains(&format!("http://{place} (from config file)")));
     assert!(!serde_json::to_string(&report).unwrap().contains("hush"), "{report:?}");
 
     let more = through(closed_port().await);

@@ -143,7 +143,7 @@ impl Way {
                 %peer,
                 address,
                 rule,
-                "peer address denied by egress policy; add it to `egress.peers` to allow it"
+                "peer address denied by egress policy; to allow it, add it to `egress.peers`"
             );
         }
         io::Error::new(

@@ -107,7 +107,10 @@ impl fmt::Display for Why {
             Self::OneMember => write!(f, "only one agent, so there is no failover"),
             Self::OneServes { members } => write!(f, "only 1 of {members} agents available"),
             Self::QuorumThin { in_touch, voters } => {
-                write!(f, "one more agent failure will lose quorum ({in_touch} of {voters} voters reachable)")
+                write!(
+                    f,
+                    "quorum will be lost if one more agent fails ({in_touch} of {voters} voters reachable)"
+                )
             }
             Self::ResourcesThin { resources } => {
                 write!(f, "{} reachable from only one agent", are(*resources))
@@ -226,12 +229,12 @@ mod tests {
             (
                 group(&[serving(), serving()]),
                 AtRisk,
-                "one more agent failure will lose quorum (2 of 2 voters reachable)",
+                "quorum will be lost if one more agent fails (2 of 2 voters reachable)",
             ),
             (
                 group(&[serving(), serving(), dead()]),
                 AtRisk,
-                "one more agent failure will lose quorum (2 of 3 voters reachable)",
+                "quorum will be lost if one more agent fails (2 of 3 voters reachable)",
             ),
             (lost(0, 2), AtRisk, "2 resources are reachable from only one agent"),
             (
@@ -249,7 +252,7 @@ mod tests {
             (
                 group(&[serving(), serving(), MemberFacts { witness: heard(0, 2), ..serving() }]),
                 AtRisk,
-                "one more agent failure will lose quorum (2 of 3 voters reachable)",
+                "quorum will be lost if one more agent fails (2 of 3 voters reachable)",
             ),
         ];
         for (facts, status, reason) in table {

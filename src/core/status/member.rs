@@ -110,7 +110,9 @@ impl Witness {
             return format!("process exited (confirmed by {ended} of {peers})");
         }
         match (heard_by, asked) {
-            (_, 0) => "not connected to this gateway, and no peers are available to check on it".to_owned(),
+            (_, 0) => {
+                "not connected to this gateway, and no peers are available to report its status".to_owned()
+            }
             (0, _) => format!("down or isolated: not connected to this gateway and unreachable from {peers}"),
             _ => {
                 format!("running but not connected to this gateway (reachable from {heard_by} of {peers})")
@@ -220,7 +222,7 @@ mod tests {
     #[test]
     fn its_internet_is_down_is_told_from_it_is_down() {
         let table = [
-            (heard(0, 0), "no peers are available to check on it"),
+            (heard(0, 0), "no peers are available to report its status"),
             (heard(0, 2), "down or isolated: not connected to this gateway and unreachable from 2 peers"),
             (Witness { ended: 2, ..heard(2, 2) }, "process exited (confirmed by 2 of 2 peers)"),
             (Witness { ended: 1, ..heard(1, 2) }, "running but not connected"),

@@ -96,7 +96,7 @@ fn own_names(root: &Fields<'_>, config: &GatewayConfig) {
     for host in urls.chain(aliases).filter(is_resources) {
         root.note(
             "domain",
-            format!("the gateway's hostname `{host}` could collide with a resource's hostname; choose another domain"),
+            format!("the gateway's hostname `{host}` could conflict with resource hostnames; choose a different domain"),
         );
     }
 }

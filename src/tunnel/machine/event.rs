@@ -62,7 +62,7 @@ pub enum ProtocolError {
     Unanswered { frame: &'static str, session: u64 },
     #[error("session {session}: duplicate response to the open request")]
     AnsweredTwice { session: u64 },
-    #[error("session {session}: resumed on the tunnel it is already using")]
+    #[error("session {session}: cannot resume on the tunnel it is already using")]
     ResumedInPlace { session: u64 },
     #[error("protocol violation in session {session}")]
     Session { session: u64, source: Violation },

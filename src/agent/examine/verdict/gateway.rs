@@ -279,7 +279,7 @@ pub(in crate::examine) fn clock(date: SystemTime, begun: SystemTime, ended: Syst
         return Check::failed(
             Hop::Clock,
             seen,
-            format!("{advice}; {why} makes new certificates invalid on this host"),
+            format!("{advice}; {why} causes this host to reject newly issued certificates"),
         );
     }
     let off = ahead.max(behind);

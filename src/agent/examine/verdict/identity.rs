@@ -50,7 +50,7 @@ pub(super) fn certificate(who: &str, validity: Validity, has_token: bool, now: S
     if let Ok(wait) = not_before.duration_since(now)
         && !wait.is_zero()
     {
-        let seen = format!("{who}, certificate is not valid yet (valid in {})", span(wait));
+        let seen = format!("{who}, certificate is not valid yet (becomes valid in {})", span(wait));
         return Check::failed(Hop::Identity, seen, "this host's clock is behind; synchronize it with NTP");
     }
     if let Ok(ago) = now.duration_since(not_after) {

@@ -143,7 +143,7 @@ async fn bucket_itself(folder: &Handler, asked: Asked, content: Content) -> Answ
             let message = "this bucket is a Warren folder resource and cannot be deleted through the S3 API";
             Err(Refused::new(StatusCode::FORBIDDEN, "AccessDenied", message))
         }
-        _ => Err(Refused::not_here(format!("this {} operation is not supported on buckets", asked.method))),
+        _ => Err(Refused::not_here(format!("unsupported bucket operation ({})", asked.method))),
     }
 }
 
@@ -165,7 +165,7 @@ async fn object(folder: &Handler, asked: Asked, content: Content) -> Answered {
             objects::delete(below, &asked.key).await?;
             Ok(empty(StatusCode::NO_CONTENT))
         }
-        _ => Err(Refused::not_here(format!("this {} operation is not supported on objects", asked.method))),
+        _ => Err(Refused::not_here(format!("unsupported object operation ({})", asked.method))),
     }
 }
 

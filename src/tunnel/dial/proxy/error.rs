@@ -36,7 +36,7 @@ pub enum ProxyFailure {
     Target { to: String, how: String },
     #[error("rejected the request ({how})")]
     Answer { how: String },
-    #[error("did not respond with valid {expected}; check the proxy URL")]
+    #[error("did not send a valid {expected} response; check the proxy URL")]
     NotAProxy { expected: &'static str },
     #[error("sent more than {max} bytes of response headers")]
     TooLong { max: usize },

@@ -120,14 +120,14 @@ async fn each_refusal_is_told_in_its_own_words() {
         (
             &[b"HTTP/1.1 504 \x1b[31mred\r\n\r\n"],
             "proxy_invalid_response",
-            "did not respond with valid HTTP; check the proxy URL",
+            "did not send a valid HTTP response; check the proxy URL",
         ),
         (&[b"HTTP/1.1 405\r\n\r\n"], "proxy_invalid_response", "rejected the request (405)"),
-        (&[b"SSH-2.0-OpenSSH_9.2\r\n"], "proxy_invalid_response", "did not respond with valid HTTP; check the proxy URL"),
-        (&[b"HTTP/1.1 two\r\n\r\n"], "proxy_invalid_response", "did not respond with valid HTTP; check the proxy URL"),
+        (&[b"SSH-2.0-OpenSSH_9.2\r\n"], "proxy_invalid_response", "did not send a valid HTTP response; check the proxy URL"),
+        (&[b"HTTP/1.1 two\r\n\r\n"], "proxy_invalid_response", "did not send a valid HTTP response; check the proxy URL"),
         (&[b"HTTP/1.1 200 OK\r\n"], "proxy_closed", "closed the connection"),
         (&[], "proxy_closed", "closed the connection"),
-        (&[&[5, 0]], "proxy_invalid_response", "did not respond with valid HTTP; check the proxy URL"),
+        (&[&[5, 0]], "proxy_invalid_response", "did not send a valid HTTP response; check the proxy URL"),
     ];
     for (answer, label, words) in cases {
         let (place, _) = answering(answer).await;
@@ -261,9 +261,12 @@ async fn socks_refusals_are_told_in_words() {
         (&[HELLO_WITH_LOGIN, &[5, 0], ASK_NAME, &[5, 99, 0, 1]], "rejected the request (SOCKS5 reply 99)"),
         (
             &[HELLO_WITH_LOGIN, &[5, 0], ASK_NAME, &[5, 0, 0, 9]],
-            "did not respond with valid SOCKS5; check the proxy URL",
+            "did not send a valid SOCKS5 response; check the proxy URL",
         ),
-        (&[HELLO_WITH_LOGIN, b"HTTP/1.1 400 Bad"], "did not respond with valid SOCKS5; check the proxy URL"),
+        (
+            &[HELLO_WITH_LOGIN, b"HTTP/1.1 400 Bad"],
+            "did not send a valid SOCKS5 response; check the proxy URL",
+        ),
         (&[HELLO_WITH_LOGIN, &[5]], "closed the connection"),
     ];
     for (turns, words) in cases {
