@@ -74,7 +74,7 @@ pub const SLOW_START_SHARE: f64 = 0.1;
 
 /// The reason for a choice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
+#[serde(rename_all = "snake_case")]
 pub enum Rule {
     /// Only one member could be used.
     OnlyCandidate,
@@ -90,9 +90,9 @@ impl Rule {
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Policy(policy) => policy.as_str(),
-            Self::OnlyCandidate => "only-candidate",
+            Self::OnlyCandidate => "only_candidate",
             Self::Panic => "panic",
-            Self::NoCandidate => "no-candidate",
+            Self::NoCandidate => "no_candidate",
         }
     }
 }

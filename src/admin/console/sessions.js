@@ -14,7 +14,7 @@ const RULES = {
   round_robin: 'round robin',
   least_sessions: 'fewest sessions',
   sticky: 'session affinity',
-  'only-candidate': 'only eligible agent',
+  only_candidate: 'only eligible agent',
   panic: 'last resort, no healthy agents',
 };
 

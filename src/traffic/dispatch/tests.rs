@@ -78,7 +78,7 @@ async fn a_caller_is_carried_and_recorded() {
     let record = bench.record().await;
     assert_eq!((record.outcome, record.bytes_up, record.bytes_down), (Outcome::Closed, 5, 5));
     assert_eq!((record.member, record.member_name.as_str()), (Some(agent(1)), "a1"));
-    assert_eq!((record.attempts[0].rule.as_str(), results(&record)), ("only-candidate", vec!["ok"]));
+    assert_eq!((record.attempts[0].rule.as_str(), results(&record)), ("only_candidate", vec!["ok"]));
     let in_flight = bench.registry.group(group()).unwrap().members[&agent(1)].sessions;
     assert_eq!(in_flight, 0);
 }
