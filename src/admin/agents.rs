@@ -85,7 +85,7 @@ impl Agents for Services {
         let work = |api: Api, actor: Actor, asked: SetAgentWeightRequest| async move {
             if asked.weight == 0 || asked.weight > WEIGHT_MAX.into() {
                 let message = format!("must be between 1 and {WEIGHT_MAX}");
-                return Err(Problem::field("invalid_weight", message).with_reason("weight"));
+                return Err(Problem::field("weight", message).with_reason("invalid_weight"));
             }
             let (agent, group) = api.find_member(&asked.agent).await?;
             api.note_member(
@@ -108,7 +108,7 @@ impl Agents for Services {
         let work = |api: Api, actor: Actor, asked: SetAgentTierRequest| async move {
             if asked.tier > TIER_MAX.into() {
                 let message = format!("must be between 0 and {TIER_MAX}");
-                return Err(Problem::field("invalid_tier", message).with_reason("tier"));
+                return Err(Problem::field("tier", message).with_reason("invalid_tier"));
             }
             let (agent, group) = api.find_member(&asked.agent).await?;
             api.note_member(&agent, ("tier", |member| member.tier.to_string()), &asked.tier.to_string());

@@ -170,6 +170,9 @@ impl From<IngressError> for Problem {
                 Code::Unavailable
             }
         };
+        if matches!(error, IngressError::Address { .. }) {
+            return Self::field("listen", &error).with_reason(error.reason());
+        }
         Self::new(code, error.reason(), causes(&error))
     }
 }
@@ -184,7 +187,18 @@ macro_rules! invalid {
     };
 }
 
-invalid!(NameError, DestinationError, ConvertError);
+invalid!(NameError, DestinationError);
+
+impl From<ConvertError> for Problem {
+    fn from(error: ConvertError) -> Self {
+        match error {
+            ConvertError::Unknown { field, value } => {
+                Self::field(field, format!("unknown enum value {value}"))
+            }
+            other => Self::invalid(other),
+        }
+    }
+}
 
 #[cfg(test)]
 mod tests {
@@ -198,6 +212,13 @@ mod tests {
         assert_eq!(status.code(), Code::Aborted);
         assert_eq!(status.metadata().get(REASON).unwrap(), "revision_conflict");
         assert_eq!(status.message(), "revision is 2, not 1");
+    }
+
+    #[test]
+    fn an_unknown_enum_value_names_its_field() {
+        let problem = Problem::from(ConvertError::Unknown { field: "policy", value: 99 });
+        assert_eq!(problem.field.as_deref(), Some("policy"));
+        assert_eq!(problem.message, "policy: unknown enum value 99");
     }
 
     #[test]

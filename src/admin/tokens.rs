@@ -132,9 +132,10 @@ impl Api {
 
 /// An owner named in the request must be the owner of the group.
 fn check_owner(asked: &CreateTokenRequest, group: &GroupRecord) -> Result<(), Problem> {
-    let wrong = |message: String| Err(Problem::new(Code::InvalidArgument, "wrong_customer", message));
+    let field = if asked.org_only { "org_only" } else { "customer" };
+    let wrong = |message: String| Err(Problem::field(field, message).with_reason("wrong_customer"));
     if asked.org_only && !asked.customer.is_empty() {
-        return wrong("`org_only` cannot be combined with `customer`".to_owned());
+        return wrong("cannot be combined with `customer`".to_owned());
     }
     match &group.customer {
         Some(owner) if asked.org_only => wrong(format!(
