@@ -95,7 +95,8 @@ fn check_value(kind: &Kind, value: &mut Value, path: &str) -> Result<(), Problem
 }
 
 fn check_enum(kind: &EnumDescriptor, value: &mut Value, path: &str) -> Result<(), Problem> {
-    let mut names = kind.values().map(|known| known.name().to_owned());
+    // The zero value means "not set", so accepting it would silently apply the default.
+    let mut names = kind.values().skip(1).map(|known| known.name().to_owned());
     let found = names.find(|name| *value == **name || *value == json_name(kind.name(), name));
     let expected = || Problem::field(path, format!("expected one of: {}", enum_names(kind).join(", ")));
     *value = found.ok_or_else(expected)?.into();

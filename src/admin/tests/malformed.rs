@@ -38,7 +38,9 @@ fn value_cases(kind: &Kind, path: &str) -> Vec<Case> {
             cases.push(case(json!(u64::MAX), path, "must be at most"));
             cases
         }
-        Kind::Enum(kind) => each(&[json!("bogus"), json!(1)], &enum_names(kind).join(", ")),
+        Kind::Enum(kind) => {
+            each(&[json!("bogus"), json!("unspecified"), json!(1)], &enum_names(kind).join(", "))
+        }
         Kind::Message(kind) if kind.full_name() == TIMESTAMP => {
             let mut cases = each(&[json!("yesterday"), json!("2027-13-01T00:00:00Z"), json!(1)], "RFC 3339");
             cases.push(case(json!("1969-12-31T23:59:59Z"), path, "between the years"));
