@@ -9,6 +9,7 @@ use warren_core::{
     config::{Resource, spec::ResourceSpec},
     id::{AgentId, Name},
     state::Verdict,
+    text::redact,
 };
 use warren_store::{GroupRecord, Scope, UserRole};
 use warren_traffic::ingress::bind;
@@ -47,7 +48,7 @@ impl Resources for Services {
     ) -> Result<Response<ResourceView>, Status> {
         let work = |api: Api, actor, asked| async move { api.create_resource(&actor, asked).await };
         let subject = |asked: &CreateResourceRequest| {
-            format!("{}/{} {}", asked.group, asked.name, asked.target).trim_end().to_owned()
+            format!("{}/{} {}", asked.group, asked.name, redact(&asked.target)).trim_end().to_owned()
         };
         self.change(request, "resources.create", work, subject).await
     }

@@ -58,7 +58,7 @@ impl FromStr for Target {
     type Err = DestinationError;
 
     fn from_str(text: &str) -> Result<Self, DestinationError> {
-        let refused = || DestinationError::Target(text.to_owned());
+        let refused = || DestinationError::Target(crate::text::redact(text));
         let (host, port) = text.rsplit_once(':').ok_or_else(refused)?;
         let bare = match host.strip_prefix('[') {
             Some(rest) => rest.strip_suffix(']').ok_or_else(refused)?,

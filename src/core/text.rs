@@ -30,6 +30,18 @@ pub fn cut_short(text: &str, bytes_max: usize) -> Cow<'_, str> {
     Cow::Owned(format!("{}{MARK}", &text[..head]))
 }
 
+/// Hides an address that may contain credentials, such as a URL with a password or a connection string.
+/// Only the URL scheme is kept.
+pub fn redact(address: &str) -> String {
+    if !address.contains(['@', '=']) {
+        return address.to_owned();
+    }
+    match address.split_once("://") {
+        Some((scheme, _)) if !scheme.contains(['@', '=']) => format!("{scheme}://…"),
+        _ => "…".to_owned(),
+    }
+}
+
 /// An error with its causes, for the log.
 pub fn causes(error: &(dyn Error + 'static)) -> String {
     let mut text = error.to_string();
@@ -57,6 +69,14 @@ mod tests {
     fn timestamps_are_formatted_as_rfc_3339() {
         let time = SystemTime::UNIX_EPOCH + Duration::from_millis(1_700_000_000_250);
         assert_eq!(timestamp(time), "2023-11-14T22:13:20Z");
+    }
+
+    #[test]
+    fn addresses_with_credentials_are_redacted() {
+        assert_eq!(redact("db.corp:5432"), "db.corp:5432");
+        assert_eq!(redact("postgres://app:hunter2@db/shop"), "postgres://…");
+        assert_eq!(redact("Server=db;Password=hunter2"), "…");
+        assert_eq!(redact("app:hunter2@tcp://db"), "…");
     }
 
     #[test]

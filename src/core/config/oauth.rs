@@ -34,7 +34,7 @@ impl FromStr for TokenUrl {
     type Err = TokenUrlError;
 
     fn from_str(text: &str) -> Result<Self, TokenUrlError> {
-        let refused = || TokenUrlError(text.to_owned());
+        let refused = || TokenUrlError(crate::text::redact(text));
         let (scheme, rest) = text.split_once("://").ok_or_else(refused)?;
         let (is_tls, port) = match scheme {
             "https" => (true, 443),

@@ -52,6 +52,11 @@ fn errors_name_the_field() {
     for (text, expected) in [
         ("{type: udp, target: 'a:1'}".to_owned(), "type: invalid value `udp`"),
         ("{type: postgres, target: 'a:1'}".to_owned(), "postgres.user: required"),
+        ("{target: 'postgres://a:hunter2@db/x'}".to_owned(), "target: invalid target `postgres://…`"),
+        (
+            http("{auth: {oauth: {token_url: 'https://a:hunter2@l/t'}}}"),
+            "http.auth.oauth.token_url: invalid token URL `https://…`",
+        ),
         ("{type: folder}".to_owned(), "folder.name: required"),
         ("{folder: a, target: 'a:1'}".to_owned(), "target: not allowed for a resource of type folder"),
         ("{folder: a, commands: b}".to_owned(), "commands: not allowed for a resource of type folder"),
