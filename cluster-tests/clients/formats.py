@@ -16,6 +16,7 @@ FORMATS = {
     "target": targets,
     "listen": st.sampled_from(["", "0", "127.0.0.1:0"]),
     "network": networks,
+    "sealed": st.builds("warren-secret-1.{}.{}".format, names, names),
     "right": st.builds("{}/{}".format, st.one_of(st.just("site-1"), names), st.one_of(st.just("*"), names)),
     "seconds": st.builds("{}s".format, st.integers(0, 300)),
     "date-time": st.builds("{}-01-31T08:00:00Z".format, st.integers(1970, 9999)),

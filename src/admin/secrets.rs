@@ -1,5 +1,6 @@
 use tonic::{Request, Response, Status};
 use warren_core::id::Name;
+use warren_identity::envelope;
 use warren_store::GroupRecord;
 use warren_wire::time;
 use warren_wire::v1::{
@@ -63,6 +64,9 @@ impl Api {
         sealed: String,
     ) -> Result<Name, Problem> {
         let name: Name = validate::parse("name", name)?;
+        if !sealed.is_empty() && envelope::sealed_for(&sealed).is_err() {
+            return Err(Problem::field("sealed_value", "must be encrypted with the group's public site key"));
+        }
         let before = self.view(group).ok().and_then(|view| at(&view.secrets, &name));
         let set = SetSecret { name: name.to_string(), sealed };
         self.propose(group, actor, Command::Secret(set)).await?;

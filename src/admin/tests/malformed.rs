@@ -179,6 +179,7 @@ async fn values_that_the_services_reject_are_named() {
         ),
         ("POST /v1/agents/a/drill", json!({ "duration": "301s" }), "duration", "at most 300s"),
         ("PUT /v1/groups/site/secrets/a", json!({ "sealed_value": "" }), "sealed_value", "required"),
+        ("PUT /v1/groups/site/secrets/a", json!({ "sealed_value": "hunter2" }), "sealed_value", "encrypted"),
         ("POST /v1/groups/site/resources", json!({ "name": "D B", "target": "db:1" }), "name", ""),
         (
             "POST /v1/groups/site/resources",
