@@ -246,7 +246,16 @@ impl Api {
             let view = self.seen(&group).await?;
             let known = view.resources.get(&name).ok_or_else(unknown)?;
             let was = &known.resource;
-            let resource = check(asked.to_spec()?.or_current(was))?;
+            let update = asked.to_spec()?;
+            let sets_access = update.callers.is_some() || !update.allowed_networks.is_empty();
+            let resource = check(update.or_current(was))?;
+            if was.wants_token() && !resource.wants_token() && !sets_access {
+                let message = format!(
+                    "this update would allow connections to resource `{name}` without a token; \
+                     set `callers` to `token` to keep requiring one, or to `open` to confirm"
+                );
+                return Err(Problem::new(Code::FailedPrecondition, "would_remove_auth", message));
+            }
             let expected = asked.expected_revision.unwrap_or(view.revision);
             if resource == *was && expected == view.revision {
                 // Only the port changes.
