@@ -357,6 +357,13 @@ impl<'p> Fields<'p> {
         self.map.get(key).is_some_and(|value| !value.is_null())
     }
 
+    /// Records an error if `key` is present without a value. Use it where the default would be unsafe.
+    pub fn reject_null(&self, key: &str) {
+        if self.map.get(key).is_some_and(Value::is_null) {
+            self.note(key, "must not be empty; set a value or remove the key");
+        }
+    }
+
     /// Takes the raw value of `key`; a `null` counts as absent.
     pub fn take(&mut self, key: &'static str) -> Option<Value> {
         self.known.push(key);

@@ -10,6 +10,10 @@ use crate::fields::Fields;
 
 /// Takes the keys of a resource from `fields`. The caller finishes the section.
 pub(in crate::config) fn read_spec(fields: &mut Fields<'_>) -> ResourceSpec {
+    // Treating these as absent would leave the port open, for example after their contents are commented out.
+    for key in ["postgres", "mysql", "sqlserver", "callers", "allowed_networks"] {
+        fields.reject_null(key);
+    }
     ResourceSpec {
         r#type: fields.parse("type"),
         target: fields.text("target"),
@@ -67,6 +71,8 @@ fn database(fields: &mut Fields<'_>) -> DatabaseSpec {
 }
 
 fn http(fields: &mut Fields<'_>) -> HttpSpec {
+    fields.reject_null("auth");
+    fields.reject_null("client_certificate");
     HttpSpec {
         tls: tls(fields),
         host: fields.text("host"),
