@@ -58,7 +58,7 @@ for (const [what, rest] of Object.entries(named)) assert.equal((await post(what,
 const secret = `${url}/v1/groups/site/secrets/${encodeURIComponent(script)}`;
 const refused = await page.request.put(secret, { data: { sealed_value: 'x' }, headers: { authorization: `Bearer ${admin}` } });
 assert.match(await refused.text(), /invalid name/);
-assert.ok((await post('groups/site/resources', { name: 'vault', target: '127.0.0.1:9', http: 'on', description: script })).ok());
+assert.ok((await post('groups/site/resources', { name: 'vault', target: '127.0.0.1:9', type: 'http', description: script })).ok());
 for (const at of ['audit', `groups/${encodeURIComponent(script)}`, `sessions/${encodeURIComponent(script)}`, 'groups/site']) {
   await (await visit(page, at)).getByText(script).first().waitFor();
   assert.equal(await page.locator('[onerror]').count(), 0, at);
