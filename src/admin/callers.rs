@@ -116,7 +116,7 @@ impl Callers for Services {
         let total = page::count(&callers);
         let next = page::cut(&mut callers, asked.page_size, &asked.page_token, |caller| {
             page::key_in(&caller.scope, &caller.name)
-        });
+        })?;
         let callers = callers.iter().map(|caller| shown(caller, &groups)).collect();
         Ok(Response::new(ListCallersResponse { callers, next_page_token: next, total_size: total }))
     }

@@ -34,7 +34,7 @@ impl Customers for Services {
         let (asked, total) = (request.get_ref(), page::count(&customers));
         let next = page::cut(&mut customers, asked.page_size, &asked.page_token, |customer| {
             customer.name.to_string()
-        });
+        })?;
         let customers = customers.into_iter().map(|customer| shown(customer, &groups)).collect();
         Ok(Response::new(ListCustomersResponse { customers, next_page_token: next, total_size: total }))
     }

@@ -2,22 +2,50 @@
 //!
 //! A page ends with a key, not with a position: entries that come and go meanwhile neither repeat nor hide others.
 
+use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use warren_core::id::Name;
 use warren_store::{GroupRecord, Scope};
 
-/// The entries after the key `after`, sorted by their keys, and at most `limit` of them (0 for all). Returns with what the
-/// next page begins, which is empty after the last one.
-pub(super) fn cut<T>(all: &mut Vec<T>, limit: u32, after: &str, key: impl Fn(&T) -> String) -> String {
+use crate::{error::Problem, validate};
+
+/// Distinguishes a page token from arbitrary base64 text.
+const TOKEN_PREFIX: &str = "after:";
+
+/// Sorts `all` by key and keeps the page after `token`, with at most `limit` entries (0 for no limit). Returns the token
+/// of the next page, which is empty after the last page.
+///
+/// # Errors
+/// Fails if `token` is neither empty nor a token that this function returned.
+pub(super) fn cut<T>(
+    all: &mut Vec<T>,
+    limit: u32,
+    token: &str,
+    key: impl Fn(&T) -> String,
+) -> Result<String, Problem> {
+    let after = decode_token(token)?;
     all.sort_by_cached_key(&key);
     if !after.is_empty() {
-        all.drain(..all.partition_point(|entry| *key(entry) <= *after));
+        all.drain(..all.partition_point(|entry| key(entry) <= after));
     }
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
     if limit == 0 || all.len() <= limit {
-        return String::new();
+        return Ok(String::new());
     }
     all.truncate(limit);
-    all.last().map(key).unwrap_or_default()
+    Ok(all
+        .last()
+        .map(|last| URL_SAFE_NO_PAD.encode(format!("{TOKEN_PREFIX}{}", key(last))))
+        .unwrap_or_default())
+}
+
+/// Returns the key of the previous page's last entry, or an empty string for the first page.
+pub(super) fn decode_token(token: &str) -> Result<String, Problem> {
+    if token.is_empty() {
+        return Ok(String::new());
+    }
+    let text = URL_SAFE_NO_PAD.decode(token).ok().and_then(|bytes| String::from_utf8(bytes).ok());
+    text.and_then(|text| text.strip_prefix(TOKEN_PREFIX).map(str::to_owned))
+        .ok_or_else(validate::invalid_page_token)
 }
 
 pub(super) fn count(all: impl IntoIterator) -> u32 {
@@ -52,14 +80,14 @@ mod tests {
     fn pages_make_up_the_whole_while_entries_come_and_go() {
         let there = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
         let mut first = there(&["b", "acme/a", "c", "a"]);
-        let next = cut(&mut first, 2, "", |name| group_key(name));
-        assert_eq!((first, next.as_str()), (there(&["a", "b"]), "/b"));
+        let next = cut(&mut first, 2, "", |name| group_key(name)).unwrap();
+        assert_eq!((first, decode_token(&next).unwrap().as_str()), (there(&["a", "b"]), "/b"));
         // `b` is gone, and `aa` came in front of it.
         let mut second = there(&["acme/a", "c", "aa", "a"]);
-        let next = cut(&mut second, 2, &next, |name| group_key(name));
+        let next = cut(&mut second, 2, &next, |name| group_key(name)).unwrap();
         assert_eq!((second, next.as_str()), (there(&["c", "acme/a"]), ""));
         let mut all = there(&["b", "a"]);
-        assert_eq!(cut(&mut all, 0, "", |name| group_key(name)), "");
+        assert_eq!(cut(&mut all, 0, "", |name| group_key(name)).unwrap(), "");
         assert_eq!(all, there(&["a", "b"]));
     }
 }

@@ -83,7 +83,7 @@ impl Resources for Services {
         let total = count(&named);
         let next = page::cut(&mut named, asked.page_size, &asked.page_token, |(_, label, name)| {
             format!("{}/{name}", group_key(label))
-        });
+        })?;
         let wanted: BTreeSet<_> = named.iter().map(|(group, ..)| *group).collect();
         let groups = groups.into_iter().filter(|group| wanted.contains(&group.id)).collect();
         let gathered = api.gather_all(groups).await?.into_iter();
@@ -249,6 +249,12 @@ impl Api {
             let update = asked.to_spec()?;
             let sets_access = update.callers.is_some() || !update.allowed_networks.is_empty();
             let resource = check(update.or_current(was))?;
+            if asked.target.as_deref() == Some("") && resource.target().is_some() {
+                return Err(Problem::field(
+                    "target",
+                    "must not be empty; omit it to keep the current target",
+                ));
+            }
             if was.wants_token() && !resource.wants_token() && !sets_access {
                 let message = format!(
                     "this update would allow connections to resource `{name}` without a token; \

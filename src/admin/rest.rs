@@ -45,6 +45,7 @@ pub(super) use calls::DESCRIPTORS;
 
 mod bounds;
 pub(super) mod calls;
+mod duplicates;
 mod events;
 mod examples;
 pub(super) mod json;
@@ -224,7 +225,10 @@ async fn read_body(body: Body) -> Result<Map<String, Value>, Problem> {
         return Ok(Map::new());
     }
     match serde_json::from_slice(&body) {
-        Ok(Value::Object(fields)) => Ok(fields),
+        Ok(Value::Object(fields)) => match duplicates::find(&body) {
+            Some(path) => Err(Problem::field(&path, "must not be specified more than once")),
+            None => Ok(fields),
+        },
         Ok(other) => Err(Problem::invalid(format!(
             "request body must be a JSON object, got {}",
             json::type_name(&other)

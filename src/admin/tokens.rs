@@ -52,7 +52,7 @@ impl Tokens for Services {
         // The newest first.
         let key =
             |token: &Token| format!("{:016x},{}", u64::MAX - time::to_millis(token.create_time), token.id);
-        let next = page::cut(&mut tokens, asked.page_size, &asked.page_token, key);
+        let next = page::cut(&mut tokens, asked.page_size, &asked.page_token, key)?;
         Ok(Response::new(ListTokensResponse { tokens, next_page_token: next, total_size: total }))
     }
 

@@ -70,7 +70,7 @@ impl Users for Services {
         let (asked, total, now_s) = (request.get_ref(), page::count(&users), now_s());
         let next = page::cut(&mut users, asked.page_size, &asked.page_token, |user| {
             page::key_in(&user.scope, &user.name)
-        });
+        })?;
         let users = users.iter().map(|user| shown(user, now_s)).collect();
         Ok(Response::new(ListUsersResponse { users, next_page_token: next, total_size: total }))
     }

@@ -34,7 +34,7 @@ impl Api {
         for agent in known.iter().filter(|agent| is_wanted(agent.name.as_str(), agent.revoked_s.is_some())) {
             *counts.entry(agent.group).or_default() += 1;
         }
-        let groups = of_the_page(groups, &counts, &asked);
+        let groups = of_the_page(groups, &counts, &page::decode_token(&asked.page_token)?, asked.page_size);
         let unseen = groups.iter().filter(|group| self.is_unseen(group.id)).map(GroupRecord::label).collect();
         let mut list = ListAgentsResponse { total_size: counts.values().sum(), ..Default::default() };
         for gathered in self.gather_among(groups, &known).await {
@@ -45,7 +45,7 @@ impl Api {
         list.agents.retain(|agent| is_wanted(&agent.name, agent.status() == AgentStatus::Revoked));
         list.next_page_token = page::cut(&mut list.agents, asked.page_size, &asked.page_token, |agent| {
             format!("{}/{}/{}", group_key(&agent.group), agent.name, agent.id)
-        });
+        })?;
         Ok(list)
     }
 }
@@ -54,7 +54,8 @@ impl Api {
 fn of_the_page(
     groups: Vec<GroupRecord>,
     counts: &BTreeMap<GroupId, u32>,
-    asked: &ListAgentsRequest,
+    after: &str,
+    page_size: u32,
 ) -> Vec<GroupRecord> {
     // With what the keys of each group's agents begin.
     let sorted: BTreeMap<_, _> =
@@ -62,14 +63,14 @@ fn of_the_page(
     let (mut taken, mut agents) = (Vec::new(), 0);
     for (prefix, group) in sorted {
         let Some(count) = counts.get(&group.id) else { continue };
-        if asked.page_token.starts_with(&prefix) {
+        if after.starts_with(&prefix) {
             // The page before may have had all of its agents.
             taken.push(group);
-        } else if prefix > asked.page_token {
+        } else if prefix.as_str() > after {
             taken.push(group);
             agents += count;
         }
-        if asked.page_size > 0 && agents > asked.page_size {
+        if page_size > 0 && agents > page_size {
             break;
         }
     }

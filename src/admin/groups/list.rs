@@ -45,7 +45,7 @@ impl Api {
         let rows = self.rows(groups).await?;
         if others.is_none() || self.context.neighbours.is_alone() {
             let is_troubled = |row: &Row| row.judged.status != GroupHealth::Healthy;
-            return Ok(cut(rows, &asked, is_troubled, |row| page::key_of(&row.group), |row| row.shown()));
+            return cut(rows, &asked, is_troubled, |row| page::key_of(&row.group), |row| row.shown());
         }
         let unseen = rows.iter().map(|row| row.group.id).filter(|id| self.is_unseen(*id));
         let unseen: BTreeSet<_> = unseen.map(|id| id.to_string()).collect();
@@ -57,7 +57,7 @@ impl Api {
         self.complete(others, &whole, unseen, &mut list).await;
         let is_troubled = |group: &Group| group.state() != GroupState::Healthy;
         let key = |group: &Group| [&group.customer, "/", &group.name].concat();
-        Ok(cut(list.groups, &asked, is_troubled, key, |group| group))
+        cut(list.groups, &asked, is_troubled, key, |group| group)
     }
 
     /// In no order.
@@ -114,16 +114,16 @@ fn cut<T>(
     is_troubled: impl Fn(&T) -> bool,
     key: impl Fn(&T) -> String,
     shown: impl Fn(T) -> Group,
-) -> ListGroupsResponse {
+) -> Result<ListGroupsResponse, Problem> {
     let (total, troubled) = (count(&all), count(all.iter().filter(|group| is_troubled(group))));
     if asked.unhealthy {
         all.retain(is_troubled);
     }
-    let next = page::cut(&mut all, asked.page_size, &asked.page_token, key);
-    ListGroupsResponse {
+    let next = page::cut(&mut all, asked.page_size, &asked.page_token, key)?;
+    Ok(ListGroupsResponse {
         groups: all.into_iter().map(shown).collect(),
         next_page_token: next,
         total_size: total,
         unhealthy_size: troubled,
-    }
+    })
 }

@@ -33,6 +33,7 @@ pub(super) fn of(call: &str, field: &str) -> Value {
         ("Audit", "page_token") => json!({ "pattern": "^[0-9]{0,18}$" }),
         (_, "ttl" | "overlap" | "duration") => json!({ "format": "seconds" }),
         ("Sessions", "page_token") => json!({ "format": "cursor" }),
+        (_, "page_token") => json!({ "format": "page-token" }),
         ("Config", "document") => json!({ "format": "config" }),
         ("Secrets", "sealed_value") => json!({ "format": "sealed" }),
         _ => json!({}),

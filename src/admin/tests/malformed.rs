@@ -196,11 +196,25 @@ async fn values_that_the_services_reject_are_named() {
 }
 
 #[tokio::test]
+async fn every_list_rejects_an_invalid_page_token() {
+    let world = World::new().await;
+    let calls = calls::all();
+    let lists: Vec<_> =
+        calls.iter().filter(|call| call.input.get_field_by_name("page_token").is_some()).collect();
+    assert!(lists.len() >= 9);
+    for call in lists {
+        let request = format!("{}?page_token=bogus", request_line(call, ""));
+        assert_rejected(&world, &request, Value::Null, "page_token", "next_page_token").await;
+    }
+}
+
+#[tokio::test]
 async fn invalid_json_is_reported_with_its_position() {
     let world = World::new().await;
     for (body, detail) in [
         ("{\n  \"name\": site\n}", "request body is not valid JSON: syntax error at line 2, column 11"),
         ("{\"name\":", "request body is not valid JSON: unexpected end of input at line 1, column 8"),
+        (r#"{"name": "a", "name": "b"}"#, "name: must not be specified more than once"),
         ("[]", "request body must be a JSON object, got an array"),
     ] {
         let (status, _, problem) =

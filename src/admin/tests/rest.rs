@@ -199,6 +199,8 @@ async fn resource_settings_are_typed_and_can_change_type() {
         let (status, _, problem) = ask(update, body).await;
         assert_eq!((status, &problem["reason"]), (409, &json!("would_remove_auth")), "{problem}");
     }
+    let (status, _, problem) = ask(update, json!({ "target": "" })).await;
+    assert_eq!((status, &problem["field"]), (400, &json!("target")), "{problem}");
     let tcp = ask(update, json!({ "type": "tcp", "allowed_networks": ["10.0.0.0/8"] })).await.2;
     assert_eq!((&tcp["type"], &tcp["auth"], &tcp["postgres"]), (&json!("tcp"), &json!("none"), &Value::Null));
     assert_eq!((&tcp["callers"], &tcp["target"]), (&json!("networks"), &created["target"]));
