@@ -328,6 +328,15 @@ impl Site {
 
     /// Runs the CLI with other environment variables on top of an admin's.
     pub fn run_as(&self, args: &[&str], env: &[(&str, &str)]) -> Answer {
+        self.run_with_output(args, env, "json")
+    }
+
+    /// Runs the CLI with human-readable output.
+    pub fn run_text(&self, args: &[&str]) -> Answer {
+        self.run_with_output(args, &[], "table")
+    }
+
+    fn run_with_output(&self, args: &[&str], env: &[(&str, &str)], format: &str) -> Answer {
         let mut command = warren();
         command
             .env("WARREN_API", self.url())
@@ -336,7 +345,7 @@ impl Site {
             .env("HOME", self.dir.path())
             .envs(env.iter().copied())
             .args(args)
-            .args(["--output", "json"]);
+            .args(["--output", format]);
         Answer::from(command.output().expect("the binary runs"))
     }
 

@@ -49,6 +49,11 @@ impl Failure {
         Self::new(Exit::Usage, message)
     }
 
+    /// Has the same exit code as a `NOT_FOUND` response from the gateway.
+    pub(crate) fn not_found(message: impl fmt::Display) -> Self {
+        Self::new(Exit::Failed, message)
+    }
+
     pub(crate) fn unreachable(message: impl fmt::Display) -> Self {
         Self::new(Exit::Unreachable, message)
     }

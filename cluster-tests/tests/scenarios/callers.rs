@@ -68,7 +68,7 @@ fn a_caller_uses_what_it_may_by_name_and_nothing_else() {
     assert_eq!(ask(other).0, "HTTP/1.1 502");
     let refused = site.run_as(&["connect", "site/other"], &[("WARREN_TOKEN", token)]);
     assert!(
-        refused.code == 2
+        refused.code == 1
             && refused
                 .stderr
                 .contains("resource `site/other` does not exist or `etl` is not allowed to use it"),

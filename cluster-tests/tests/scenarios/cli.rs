@@ -61,6 +61,12 @@ fn a_stale_edit_is_refused_and_nothing_is_lost() {
     assert!(diff.stdout.contains("- resource echo"), "{diff:?}");
     site.run(&["config", "rollback", "--group", GROUP, "1"]).ok();
     assert_eq!(site.json(&["config", "get", "--group", GROUP])["revision"], 3);
+    for revision in ["1", "3"] {
+        let again = site.run_text(&["config", "rollback", "--group", GROUP, revision]).ok();
+        assert!(format!("{}{}", again.stdout, again.stderr).contains("No changes made"), "{again:?}");
+    }
+    let first = site.run(&["config", "diff", "--group", GROUP, "0..1"]).ok();
+    assert!(first.stdout.contains("+ resource echo"), "{first:?}");
 
     fs::write(site.path("bad.yaml"), "resources:\n  X: {target: 1}\n  y: {policy: best}\n").unwrap();
     let bad = site.path("bad.yaml");
@@ -77,6 +83,7 @@ fn unknown_things_are_named() {
     for (args, word) in [
         (&["groups", "status", "nowhere"][..], "nowhere"),
         (&["resources", "show", "nothing", "--group", GROUP], "nothing"),
+        (&["resources", "test", "nothing"], "nothing"),
         (&["agents", "show", "agt-0000000001"], "agt-0000000001"),
     ] {
         let answer = site.run(args);
@@ -84,6 +91,8 @@ fn unknown_things_are_named() {
         assert!(answer.stderr.contains(word), "{args:?}: {answer:?}");
     }
     assert_eq!(site.run(&["groups", "statos"]).code, 2);
+    let nested = site.run(&["groups", "create", "acme/site-1"]);
+    assert!(nested.code == 2 && nested.stderr.contains("site-1 --customer acme"), "{nested:?}");
 }
 
 /// The line as somebody types it in a real bash, up to the Tab key.

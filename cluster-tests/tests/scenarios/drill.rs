@@ -77,5 +77,5 @@ fn a_member_comes_back_whatever_becomes_of_the_command() {
 
     let too_long = site.run(&["drill", GROUP, "--disconnect", "--duration", "1m"]);
     assert!(too_long.code == 3 && too_long.stderr.contains("active_sessions"), "{too_long:?}");
-    assert_eq!(site.run(&["drill", GROUP, "--resource", "nothing"]).code, 2);
+    assert_eq!(site.run(&["drill", GROUP, "--resource", "nothing"]).code, 1);
 }

@@ -121,14 +121,21 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
             format.show(&found.entries.into_iter().map(HistoryEntry::from).collect::<List<_>>())
         }
         Verb::Rollback { revision, of, expect_revision } => {
-            let mut config = noun.api.connect().await?.config();
+            let api = noun.api.connect().await?;
+            // Only the wording of the result depends on this.
+            let before = get(&api, &of.group, None).await.ok().map(|current| current.revision);
+            let mut config = api.config();
             let group = of.group.clone();
             let request = v1::RollbackConfigRequest { group, revision, expected_revision: expect_revision };
             let changed = answer(config.rollback(request)).await?;
-            let told = format!(
-                "Rolled group {} back to revision {revision} (new revision: {}).",
-                of.group, changed.revision
-            );
+            let told = if changed.revision == revision || before == Some(changed.revision) {
+                format!("No changes made: group {} already matches revision {revision}.", of.group)
+            } else {
+                format!(
+                    "Rolled group {} back to revision {revision} (new revision: {}).",
+                    of.group, changed.revision
+                )
+            };
             format.done(&Changed { id: &of.group, revision: changed.revision }, told)
         }
     }

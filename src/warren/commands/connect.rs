@@ -174,7 +174,7 @@ fn of<'a>(name: &str, offer: &'a Offer) -> Result<&'a Offered, Failure> {
                 "resource `{name}` does not exist or `{}` is not allowed to use it; available resources: {all}",
                 offer.caller
             );
-            Err(Failure::usage(message))
+            Err(Failure::not_found(message))
         }
         _ => Err(Failure::usage(format!(
             "resource name `{name}` is ambiguous; specify one of: {}",

@@ -133,7 +133,7 @@ fn members<'a>(status: &'a v1::GroupStatus, named: &[String]) -> Result<Vec<&'a 
     }
     let find = |name: &String| {
         let found = status.members.iter().find(|member| member.id == *name || member.name == *name);
-        found.ok_or_else(|| Failure::usage(format!("agent `{name}` not found in group {}", status.group)))
+        found.ok_or_else(|| Failure::not_found(format!("agent `{name}` not found in group {}", status.group)))
     };
     named.iter().map(find).collect()
 }
@@ -265,7 +265,7 @@ mod tests {
         ]);
         assert_eq!(names(&two, &[]).unwrap(), ["a", "c"]);
         assert_eq!(names(&two, &["c"]).unwrap(), ["c"]);
-        assert_eq!(names(&two, &["d"]), Err(Exit::Usage));
+        assert_eq!(names(&two, &["d"]), Err(Exit::Failed));
         let one = status([
             ("a", AgentStatus::Active),
             ("b", AgentStatus::NoResponse),

@@ -6,6 +6,7 @@ use warren_wire::v1;
 use crate::{
     cli::Noun,
     client::{ApiArgs, answer},
+    exit::Failure,
     output::{Format, List, Part},
     views::{Gone, Group, GroupStatus},
 };
@@ -67,6 +68,13 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
     let mut groups = noun.api.connect().await?.groups();
     match noun.verb {
         Verb::Create { name, customer } => {
+            if let Some((owner, group)) = name.split_once('/') {
+                let message = format!(
+                    "invalid name `{name}`: a group name cannot contain a slash; to create a group for a customer, \
+                     run `warren groups create {group} --customer {owner}`"
+                );
+                return Err(Failure::usage(message).into());
+            }
             let request = v1::CreateGroupRequest { name, customer: customer.unwrap_or_default() };
             format.show(&Group::from(answer(groups.create(request)).await?))
         }

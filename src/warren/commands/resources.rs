@@ -262,6 +262,7 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
             format.show(&trials)?;
             if !trials.0.iter().any(ProbeResult::is_ok) {
                 let told = match trials.0.iter().any(ProbeResult::is_unasked) {
+                    _ if trials.0.iter().any(ProbeResult::is_login_failure) => "failed to log in to resource",
                     true => "no agent connected to this gateway can reach resource",
                     false => "no agent can reach resource",
                 };

@@ -22,6 +22,10 @@ impl ProbeResult {
         self.result == "no_tunnel"
     }
 
+    pub(crate) fn is_login_failure(&self) -> bool {
+        self.result == "login_failed"
+    }
+
     pub(crate) fn is_ok(&self) -> bool {
         self.result == "ok"
     }

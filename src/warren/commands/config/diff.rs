@@ -1,10 +1,16 @@
 //! `warren config diff`
 
-use std::str::FromStr;
+use std::{
+    net::{IpAddr, SocketAddr},
+    str::FromStr,
+};
+
+use warren_core::config::Document;
+use warren_wire::v1;
 
 use super::{DiffArgs, document, get};
 use crate::{
-    client::ApiArgs,
+    client::{Api, ApiArgs, answer},
     exit::Failure,
     output::{Format, talk},
     views::ConfigDiff,
@@ -35,9 +41,13 @@ pub(super) async fn run(api: &ApiArgs, args: DiffArgs, format: Format) -> anyhow
     let group = &args.of.group;
     let (from, to, diff) = if let Some(file) = &args.file {
         let origin = document::name_of(file);
-        let wanted = document::check(&origin, &document::read(file)?)?;
-        let current = get(&api.connect().await?, group, None).await?;
-        let diff = document::check("group configuration", &current.document)?.diff(&wanted);
+        let wanted = Document::parse(&origin, &document::read(file)?)?;
+        let api = api.connect().await?;
+        let current = get(&api, group, None).await?;
+        let existing = Document::parse("group configuration", &current.document)?;
+        let default_host = default_host(&api, group, &existing, &wanted).await?;
+        let mut diff = existing.config.diff(&wanted.config);
+        diff.extend(listen_diff(&existing, &wanted, default_host));
         (current.revision.to_string(), origin, diff)
     } else {
         let range = args.range.unwrap_or(Range { from: None, to: None });
@@ -47,7 +57,7 @@ pub(super) async fn run(api: &ApiArgs, args: DiffArgs, format: Format) -> anyhow
         let from = from.ok_or_else(|| Failure::usage("there is no revision before revision 0"))?;
         // Before its first change, a group has no config and no history entry.
         let older = match from {
-            0 => String::new(),
+            0 => "{}".to_owned(),
             from => get(&api, group, Some(from)).await?.document,
         };
         let config = |document: &str| document::check("group configuration", document);
@@ -60,9 +70,63 @@ pub(super) async fn run(api: &ApiArgs, args: DiffArgs, format: Format) -> anyhow
     format.show(&ConfigDiff { from, to, diff })
 }
 
+/// The gateway's default listen host, which its documents omit. Requested only if the comparison needs it.
+async fn default_host(
+    api: &Api,
+    group: &str,
+    current: &Document,
+    wanted: &Document,
+) -> anyhow::Result<Option<IpAddr>> {
+    for (name, listen) in &current.listen {
+        if listen.host.is_none() && wanted.listen.get(name).is_some_and(|new| new.host.is_some()) {
+            let request = v1::GetResourceRequest { group: group.to_owned(), name: name.to_string() };
+            let resource = answer(api.resources().get(request)).await?;
+            return Ok(resource.listen.parse::<SocketAddr>().ok().map(|address| address.ip()));
+        }
+    }
+    Ok(None)
+}
+
+/// The listen addresses that `config set` would change. A resource keeps its address if `wanted` omits it, or
+/// specifies port 0 on the same host.
+fn listen_diff(current: &Document, wanted: &Document, default_host: Option<IpAddr>) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (name, new) in &wanted.listen {
+        if let Some(old) = current.listen.get(name) {
+            let same_host = old.host.or(default_host) == new.host.or(default_host);
+            if same_host && (new.port == 0 || new.port == old.port) {
+                continue;
+            }
+            lines.push(format!("- listen {name} {old}"));
+        }
+        lines.push(format!("+ listen {name} {new}"));
+    }
+    lines
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn listen_changes_are_reported_only_if_the_address_would_change() {
+        let diff = |old: &str, new: &str| {
+            let parse = |listen: &str| {
+                let text = format!("resources:\n  db:\n    target: 'db:5432'\n    {listen}\n");
+                Document::parse("test", &text).unwrap()
+            };
+            listen_diff(&parse(old), &parse(new), Some(IpAddr::from([127, 0, 0, 1])))
+        };
+        for same in ["", "listen: 5432", "listen: 0", "listen: '127.0.0.1:5432'"] {
+            assert!(diff("listen: 5432", same).is_empty(), "{same}");
+        }
+        assert_eq!(diff("listen: 5432", "listen: 5433"), ["- listen db 5432", "+ listen db 5433"]);
+        assert_eq!(
+            diff("listen: '10.0.0.7:80'", "listen: 80"),
+            ["- listen db 10.0.0.7:80", "+ listen db 80"]
+        );
+        assert_eq!(diff("", "listen: 80"), ["+ listen db 80"]);
+    }
 
     #[test]
     fn a_range_may_be_open() {

@@ -29,7 +29,7 @@ impl Ways {
     pub(super) fn of(status: &v1::GroupStatus, named: &[String]) -> Result<Self, Failure> {
         let all = &status.resources;
         if let Some(name) = named.iter().find(|name| !all.iter().any(|resource| resource.name == **name)) {
-            return Err(Failure::usage(format!("resource `{name}` not found in group {}", status.group)));
+            return Err(Failure::not_found(format!("resource `{name}` not found in group {}", status.group)));
         }
         let (mut used, mut spared) = (Vec::new(), Vec::new());
         for resource in all.iter().filter(|resource| named.is_empty() || named.contains(&resource.name)) {
@@ -91,7 +91,8 @@ mod tests {
         let all = ways(&[]).unwrap();
         assert_eq!((names(&all), all.spared.len()), (vec!["files".to_owned()], 3));
         assert_eq!(names(&ways(&["shop"]).unwrap()), ["shop"]);
-        for wrong in ["orders", "old", "nothing"] {
+        assert_eq!(ways(&["nothing"]).unwrap_err().exit(), Exit::Failed);
+        for wrong in ["orders", "old"] {
             assert_eq!(ways(&[wrong]).unwrap_err().exit(), Exit::Usage);
         }
     }

@@ -39,7 +39,7 @@ pub(super) async fn group_of(api: &Api, given: Option<String>, resource: &str) -
     let groups: Vec<_> = found.into_iter().filter(|one| one.name == resource).map(|one| one.group).collect();
     match <[String; 1]>::try_from(groups) {
         Ok([group]) => Ok(group),
-        Err(groups) if groups.is_empty() => Err(Failure::usage(format!(
+        Err(groups) if groups.is_empty() => Err(Failure::not_found(format!(
             "resource `{resource}` not found in any group; run `warren resources list` to see all resources"
         ))
         .into()),
