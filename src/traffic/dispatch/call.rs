@@ -311,9 +311,30 @@ impl Lent {
     }
 }
 
+/// The outcome of a relay from a caller's session (first) to an agent's session (second).
 fn of_relay(end: RelayEnd) -> (Outcome, String) {
     match end {
         RelayEnd::Finished => (Outcome::Closed, String::new()),
+        // The caller's own tunnel ended, which says nothing about the agent's tunnel.
+        RelayEnd::First(cut)
+            if matches!(cut.reason, ResetReason::TunnelLost | ResetReason::PeerRestarted) =>
+        {
+            (Outcome::Cut(ResetReason::CallerGone), cut.detail)
+        }
         RelayEnd::First(cut) | RelayEnd::Second(cut) => (Outcome::Cut(cut.reason), cut.detail),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_tunnel::SessionError;
+
+    use super::*;
+
+    #[test]
+    fn losing_the_callers_tunnel_is_a_caller_disconnect() {
+        let lost = || SessionError { reason: ResetReason::TunnelLost, detail: String::new(), by_peer: false };
+        assert_eq!(of_relay(RelayEnd::First(lost())).0, Outcome::Cut(ResetReason::CallerGone));
+        assert_eq!(of_relay(RelayEnd::Second(lost())).0, Outcome::Cut(ResetReason::TunnelLost));
     }
 }
