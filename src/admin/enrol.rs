@@ -360,10 +360,7 @@ fn refusal_problem(refusal: EnrolRefusal) -> Problem {
 
 /// `Unavailable`, so that agents that do not know this reason try again, too.
 fn awaiting(agent: AgentId, group: &GroupRecord) -> Problem {
-    let message = format!(
-        "an admin must approve agent {agent} before it can join group `{}` (run `warren agents approve {agent}`)",
-        group.label()
-    );
+    let message = format!("an admin must approve agent {agent} before it can join group `{}`", group.label());
     Problem::new(Code::Unavailable, AWAITING, message)
 }
 

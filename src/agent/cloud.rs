@@ -181,7 +181,11 @@ pub(crate) fn causes(error: &dyn Error) -> String {
     let mut source = error.source();
     while let Some(cause) = source {
         let text = cause.to_string();
-        if !told.contains(&text) {
+        let is_refusal = cause
+            .downcast_ref::<io::Error>()
+            .is_some_and(|error| error.kind() == io::ErrorKind::ConnectionRefused);
+        let is_repeated = told.contains(&text) || (is_refusal && told.ends_with("refused the connection"));
+        if !is_repeated {
             told = format!("{told}: {text}");
         }
         source = cause.source();
@@ -208,7 +212,7 @@ fn judge(gateway: &GatewayUrl, status: &Status, opened: &Opened) -> CloudError {
             | Code::OutOfRange
     );
     match reason {
-        Some(AWAITING_APPROVAL) => CloudError::Awaiting { message: status.message().to_owned() },
+        Some(AWAITING_APPROVAL) => CloudError::Awaiting { message: with_approval_hint(status.message()) },
         _ if !decided => CloudError::Unreachable { gateway, why: describe_status(status) },
         reason => CloudError::Refused {
             gateway,
@@ -216,6 +220,12 @@ fn judge(gateway: &GatewayUrl, status: &Status, opened: &Opened) -> CloudError {
             message: format!("{}{advice}", status.message()),
         },
     }
+}
+
+/// Adds the command that approves this agent. Until it is enrolled, the agent knows its ID only from `message`.
+fn with_approval_hint(message: &str) -> String {
+    let agent = message.split_whitespace().find(|word| word.starts_with("agt-")).unwrap_or("AGENT");
+    format!("{message} (run `warren agents approve {agent}`)")
 }
 
 /// The message and causes of a gRPC status. Its own `Display` contains `Debug` output.

@@ -24,6 +24,8 @@ use crate::{
 pub enum EnrolError {
     #[error("no registration token provided; pass --token or set REGISTRATION_JWT")]
     NoToken,
+    #[error("the token is a user or caller token, not a registration token")]
+    WrongTokenType,
     #[error("failed to read token file `{}`", path.display())]
     TokenFile { path: PathBuf, source: std::io::Error },
     /// The gateway refuses this token.
@@ -111,7 +113,8 @@ fn claims(token: &str) -> Option<serde_json::Value> {
 
 /// The enrolment request for `csr`, DER.
 pub(crate) fn request(token: &Token, csr: Vec<u8>, name: &str) -> Result<v1::EnrollRequest, EnrolError> {
-    let (token, name, version) = (read_token(token)?, name.to_owned(), crate::VERSION.to_owned());
+    let (token, name, version) =
+        (read_registration_token(token)?, name.to_owned(), crate::VERSION.to_owned());
     Ok(v1::EnrollRequest { token, csr: csr.into(), name, version })
 }
 
@@ -136,6 +139,12 @@ pub(crate) fn read_token(token: &Token) -> Result<String, EnrolError> {
     if read.is_empty() { Err(EnrolError::NoToken) } else { Ok(read) }
 }
 
+/// Like [`read_token`], but rejects user and caller tokens.
+pub(crate) fn read_registration_token(token: &Token) -> Result<String, EnrolError> {
+    let text = read_token(token)?;
+    if text.starts_with(warren_identity::secret::PREFIX) { Err(EnrolError::WrongTokenType) } else { Ok(text) }
+}
+
 pub(crate) fn read_answer(answer: v1::EnrollResponse) -> Result<(Facts, Issued), EnrolError> {
     let unusable = |error: warren_core::id::IdError| EnrolError::Answer(error.to_string());
     let agent: AgentId = answer.agent_id.parse().map_err(unusable)?;
@@ -147,6 +156,12 @@ pub(crate) fn read_answer(answer: v1::EnrollResponse) -> Result<(Facts, Issued),
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn user_and_caller_tokens_are_not_sent_for_enrollment() {
+        let token = Token::from(warren_identity::secret::PREFIX.to_owned() + "abc");
+        assert!(matches!(request(&token, Vec::new(), "a"), Err(EnrolError::WrongTokenType)));
+    }
 
     #[test]
     fn a_token_tells_its_group() {

@@ -17,7 +17,7 @@ mod dial;
 mod refusal;
 
 pub(crate) use access::{Access, ApiArgs, secret};
-pub(crate) use dial::tls_of;
+pub(crate) use dial::{tls_of, untrusted_advice};
 pub(crate) use refusal::Refusal;
 
 /// How long one call may take, including the time that the gateway waits for the group.

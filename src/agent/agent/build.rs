@@ -70,7 +70,8 @@ impl StartError {
             Self::Ca { .. }
             | Self::SiteKey(_)
             | Self::Enrol(EnrolError::NoToken | EnrolError::TokenFile { .. }) => 2,
-            Self::Enrol(EnrolError::Refused(_)) | Self::Group(OpenError::Superseded { .. }) => 3,
+            Self::Enrol(EnrolError::Refused(_) | EnrolError::WrongTokenType)
+            | Self::Group(OpenError::Superseded { .. }) => 3,
             Self::Identity(_) | Self::Tls(_) | Self::Listen { .. } | Self::Enrol(_) | Self::Group(_) => 1,
         }
     }

@@ -145,7 +145,7 @@ async fn an_agent_that_people_must_approve_waits_and_says_so() {
     let building =
         tokio::spawn(Agent::build_telling(config.clone(), (Tracer::default(), Journal::default()), awaited));
     let told = timeout(PATIENCE, awaits.wait_for(Option::is_some)).await.unwrap().unwrap().clone().unwrap();
-    assert_eq!(told, "agt-1 waits: `warren agents approve agt-1`");
+    assert_eq!(told, "agt-1 needs approval (run `warren agents approve agt-1`)");
     let report = crate::examine::examine(&config, PATIENCE, &mut |_| ()).await;
     let identity = report.checks.iter().find(|check| check.name == crate::examine::Hop::Identity).unwrap();
     assert!(identity.message.contains("warren agents approve agt-1"), "{identity:?}");

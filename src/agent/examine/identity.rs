@@ -177,7 +177,7 @@ fn own_identity(config: &AgentConfig, ca: Option<&str>) -> (Known, Option<Identi
 }
 
 fn see_token(token: &Token) -> Result<TokenSeen, EnrolError> {
-    let text = enrol::read_token(token)?;
+    let text = enrol::read_registration_token(token)?;
     Ok(TokenSeen { group: enrol::claimed_group(&text), end: enrol::claimed_end(&text) })
 }
 

@@ -211,7 +211,7 @@ impl v1::enrollment_server::Enrollment for Enrollment {
             let mut seen = self.0.seen.lock().unwrap();
             if seen.unapproved > 0 {
                 seen.unapproved -= 1;
-                let mut status = Status::unavailable("agt-1 waits: `warren agents approve agt-1`");
+                let mut status = Status::unavailable("agt-1 needs approval");
                 status.metadata_mut().insert("warren-reason", "awaiting_approval".parse().unwrap());
                 return Err(status);
             }

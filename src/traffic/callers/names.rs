@@ -94,7 +94,7 @@ impl Callers {
             Some(_) => ends::refused(
                 StatusCode::MISDIRECTED_REQUEST,
                 "host_mismatch",
-                "this connection was established for a different host",
+                "this hostname does not belong to an HTTP resource, or the connection was established for a different host",
             ),
             None => {
                 ends::refused(StatusCode::NOT_FOUND, "unknown_resource", "no resource matches this hostname")

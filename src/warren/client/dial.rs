@@ -13,7 +13,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::transport::Uri;
 use tower::util::BoxCloneSyncService;
 use warren_identity::tls::{self, Trust};
-use warren_tunnel::dial::{Connector as _, DialError, Direct};
+use warren_tunnel::dial::{Connector as _, DialError, Direct, describe_tls_error};
 
 use super::Access;
 use crate::exit::Failure;
@@ -33,6 +33,7 @@ pub(super) struct Dialer {
     port: u16,
     name: ServerName<'static>,
     tls: TlsConnector,
+    has_ca: bool,
 }
 
 /// TLS for users' and callers' connections, with their trusted roots.
@@ -57,7 +58,14 @@ impl Dialer {
         let name = ServerName::try_from(access.host.clone())
             .map_err(|error| Failure::usage(format!("invalid host name `{}`", access.host)).because(error))?;
         let tls = TlsConnector::from(tls_of(access)?);
-        Ok(Self { api: access.api.clone(), host: access.host.clone(), port: access.port, name, tls })
+        Ok(Self {
+            api: access.api.clone(),
+            host: access.host.clone(),
+            port: access.port,
+            name,
+            tls,
+            has_ca: access.ca.is_some(),
+        })
     }
 
     /// Dials once, then makes a connector. The connector returns that first connection at its first call and
@@ -80,13 +88,29 @@ impl Dialer {
     async fn dial(&self) -> Result<Stream, Failure> {
         let tcp = Direct.connect(&self.host, self.port).await.map_err(|error| match error {
             DialError::Timeout { .. } => self.silent().because(error),
+            // Its source would only repeat the message.
+            DialError::Refused { .. } => {
+                self.failed("check the URL and that the gateway is running").because(error.to_string())
+            }
             _ => self.failed("check the URL and that the gateway is running").because(error),
         })?;
         // Sends small calls without delay. If the option cannot be set, calls are only slower.
         let _ = tcp.set_nodelay(true);
         let secured = timeout(SECURE, self.tls.connect(self.name.clone(), tcp)).await;
         let stream = secured.map_err(|_| self.silent())?;
-        Ok(TokioIo::new(stream.map_err(|error| self.failed(advice(&error)).because(error))?))
+        Ok(TokioIo::new(stream.map_err(|error| self.handshake_failed(error))?))
+    }
+
+    fn handshake_failed(&self, error: io::Error) -> Failure {
+        match tls::failure_reason(&error) {
+            "unknown_issuer" => self.failed(untrusted_advice(self.has_ca)),
+            "hostname_mismatch" => self.failed("its certificate does not match the host name; check the URL"),
+            "cert_expired" | "cert_not_yet_valid" => self
+                .failed("its certificate has expired or is not yet valid; check the clocks on both machines"),
+            _ => self
+                .failed("TLS 1.3 handshake failed; check that the URL points to a Warren gateway")
+                .because(describe_tls_error(error)),
+        }
     }
 
     fn silent(&self) -> Failure {
@@ -98,16 +122,12 @@ impl Dialer {
     }
 }
 
-fn advice(error: &io::Error) -> &'static str {
-    match tls::failure_reason(error) {
-        "unknown_issuer" => {
-            "its certificate is not signed by a trusted CA; pass the CA certificate with --ca or WARREN_CA"
-        }
-        "hostname_mismatch" => "its certificate does not match the host name; check the URL",
-        "cert_expired" | "cert_not_yet_valid" => {
-            "its certificate has expired or is not yet valid; check the clocks on both machines"
-        }
-        _ => "TLS 1.3 handshake failed; check that the URL points to a Warren gateway",
+/// Advice for a gateway certificate that is not trusted. `has_ca` is whether the user specified a CA certificate.
+pub(crate) const fn untrusted_advice(has_ca: bool) -> &'static str {
+    if has_ca {
+        "its certificate is not signed by a trusted CA; check that the CA certificate you specified belongs to this gateway"
+    } else {
+        "its certificate is not signed by a trusted CA; pass the CA certificate with --ca or WARREN_CA"
     }
 }
 
@@ -141,6 +161,7 @@ mod tests {
             )),
             "{told}"
         );
+        assert!(told.ends_with("refused the connection"), "{told}");
     }
 
     #[tokio::test]

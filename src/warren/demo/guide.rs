@@ -59,7 +59,7 @@ impl Guide {
         match target {
             Some(target) => {
                 add("Endpoint", format!("{listen} (use it in place of {target})"));
-                add("Connect", client_command(target, listen, curl));
+                add("Example", client_command(target, listen, curl));
             }
             None => add("Connect", format!("{curl} http://{listen}/")),
         }
@@ -112,7 +112,7 @@ fn client_command(target: &Target, listen: &str, curl: &str) -> String {
         3306 => format!("mysql -h {host} -P {port} -u root -p"),
         5432 | 5433 => format!("psql -h {host} -p {port} -U postgres"),
         6379 => format!("redis-cli -h {host} -p {port}"),
-        _ => format!("{http}  # for HTTP; any TCP client works"),
+        _ => format!("{http}  # if the service uses HTTP; otherwise, use its own client"),
     }
 }
 
@@ -135,7 +135,10 @@ mod tests {
             ("localhost:8000", "curl http://127.0.0.1:9/"),
             ("wiki.corp:80", "curl --connect-to ::127.0.0.1:9 http://wiki.corp:80/"),
             ("[::1]:443", "curl --connect-to ::127.0.0.1:9 'https://[::1]:443/'"),
-            ("[::1]:7", "curl http://127.0.0.1:9/  # for HTTP; any TCP client works"),
+            (
+                "[::1]:7",
+                "curl http://127.0.0.1:9/  # if the service uses HTTP; otherwise, use its own client",
+            ),
         ] {
             assert_eq!(client_command(&target.parse().unwrap(), "127.0.0.1:9", "curl"), expected);
         }

@@ -48,6 +48,7 @@ pub(crate) fn run(args: &GatewayArgs, format: Format) -> anyhow::Result<()> {
 async fn serve(args: &GatewayArgs, config: GatewayConfig, format: Format) -> anyhow::Result<()> {
     if args.new_admin_token {
         let path = warren_gateway::setup::new_admin_token(&config).await?;
+        output::talk("Created a new token for user `admin`. The previous token is no longer valid.");
         return output::print(&format!("{}\n", absolute(path).display()));
     }
     if let Some(file) = &args.export {

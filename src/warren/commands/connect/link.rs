@@ -24,7 +24,7 @@ use warren_tunnel::{
 };
 
 use crate::{
-    client::{Access, secret, tls_of},
+    client::{Access, secret, tls_of, untrusted_advice},
     exit::{Exit, Failure},
     output::talk,
 };
@@ -79,6 +79,7 @@ pub(super) struct Offered {
 struct Dialer {
     api: String,
     tls: Arc<ClientConfig>,
+    has_ca: bool,
     /// The token, or @FILE.
     token: String,
     drivers: TaskTracker,
@@ -93,6 +94,7 @@ impl Link {
         let dialer = Dialer {
             api: access.api.clone(),
             tls: tls_of(access)?,
+            has_ca: access.ca.is_some(),
             token: access.token_source.clone(),
             drivers: drivers.clone(),
             bundles: Bundles::on(Side::Client, Role::Gateway, Config::default(), Budget::new(BUDGET)),
@@ -226,9 +228,13 @@ impl Dialer {
     fn told(&self, error: DialError) -> Failure {
         match error {
             DialError::Rejected { status: 401 | 403, body } => Failure::new(Exit::Refused, body),
-            DialError::Tls { failure: TlsFailure::UnknownIssuer, .. } => self.unreachable(
-                " (its certificate is not signed by a trusted CA; pass the CA certificate with --ca or WARREN_CA)",
-            ),
+            DialError::Tls { failure: TlsFailure::UnknownIssuer, .. } => {
+                self.unreachable(&format!(" ({})", untrusted_advice(self.has_ca)))
+            }
+            // Their sources would only repeat the message.
+            error @ (DialError::Refused { .. } | DialError::Tls { .. }) => {
+                self.unreachable("").because(error.to_string())
+            }
             error => self.unreachable("").because(error),
         }
     }

@@ -67,8 +67,8 @@ pub(super) async fn import(location: &StoreLocation, file: &Path, format: Format
     let carried = Carried::new(location, file, &whole);
     let sentence = carried.sentence("Imported", "into");
     talk(format_args!(
-        "{sentence}. Start the gateways with the original store's operator key. To get a new admin \
-         token, run `warren gateway --new-admin-token`."
+        "{sentence}. Start the gateways with the original store's operator key. Existing tokens \
+         remain valid. If you no longer have an admin token, run `warren gateway --new-admin-token`."
     ));
     carried.show(format)
 }
