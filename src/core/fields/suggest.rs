@@ -100,7 +100,7 @@ fn did_you_mean(mut suggestions: Vec<String>) -> String {
 
 /// Allows one edit per four characters.
 fn is_typo(given: &str, valid: &str) -> bool {
-    strsim::damerau_levenshtein(given, valid) <= (valid.len() / 4).max(1)
+    strsim::damerau_levenshtein(given, valid) <= ((valid.len() + 1) / 4).max(1)
 }
 
 fn words(key: &str) -> impl Iterator<Item = &str> {
