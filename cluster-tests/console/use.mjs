@@ -137,7 +137,7 @@ await button('Save').click();
 await config.waitFor({ state: 'detached' });
 await button('Configuration').click();
 assert.match(await config.inputValue(), /policy: sticky/);
-await page.getByText(/^Revision/).nth(1).click();
+await page.getByText(/^Revision \d+ by /).nth(1).click();
 await judge('config');
 await button('Roll back to this revision').click();
 await config.waitFor({ state: 'detached' });

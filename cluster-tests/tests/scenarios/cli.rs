@@ -210,7 +210,8 @@ fn status_and_top_show_groups_with_their_customer() {
     let mut site = Site::with_agents(1);
     site.json(&["customers", "create", "acme"]);
     site.json(&["groups", "create", "plant", "--customer", "acme"]);
-    let agent = site.start_agent("plant-1", &site.token_of("acme/plant", &[]), &[]);
+    let token = site.json(&["tokens", "create", "--group", "acme/plant"]);
+    let agent = site.start_agent("plant-1", token["token"].as_str().unwrap(), &[]);
     site.agents.push(agent);
     let target = target::echo().to_string();
     let create = [

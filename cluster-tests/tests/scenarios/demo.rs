@@ -52,7 +52,7 @@ fn the_demo_survives_a_frozen_gateway_and_its_output_fits_on_one_screen() {
 
     let (stdout, stderr) = (demo.read("stdout"), demo.read("stderr"));
     assert!(stderr.lines().any(|line| line.ends_with("...")), "no progress was shown: {stderr}");
-    assert!(stdout.contains("were reset") || stdout.contains("was reset"), "{stdout}");
+    assert!(stdout.contains(" reset when "), "{stdout}");
     // The CLI line contains the test's temporary directory, which can be arbitrarily long.
     let too_wide = |line: &str| line.len() > 100 && !line.contains("source ");
     assert!(stdout.lines().count() <= 16 && !stdout.lines().any(too_wide), "{stdout}");

@@ -14,7 +14,7 @@ fn an_agents_log_is_read_from_afar_while_its_site_allows_it() {
     let log = site.json(&["agents", "logs", "agent-1"]);
     let lines = log["lines"].as_array().unwrap();
     assert!(lines.iter().any(|line| line.as_str().unwrap().contains("joined the group")), "{log}");
-    assert!(log["last"].as_u64() > Some(lines.len() as u64));
+    assert!(log["last_line"].as_u64() > Some(lines.len() as u64));
     assert_eq!(
         site.json(&["agents", "logs", "agent-1", "--lines", "1"])["lines"].as_array().unwrap().len(),
         1

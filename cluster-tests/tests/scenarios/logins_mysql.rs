@@ -95,7 +95,7 @@ fn a_caller_logs_in_to_mariadb_with_its_token() {
     assert!(told.contains("ERROR 1044") || told.contains("ERROR 1049"), "{told}");
     eventually("the page of the agent tells of the refusal", SOON, || {
         let seen = Command::new("curl").args(["--silent", "--noproxy", "*", &page]).output().unwrap();
-        let last = &serde_json::from_slice::<serde_json::Value>(&seen.stdout).unwrap()["failed"][0];
+        let last = &serde_json::from_slice::<serde_json::Value>(&seen.stdout).unwrap()["failed_sessions"][0];
         (last["outcome"] == "refused" && last["message"].to_string().contains("nowhere")).then_some(())
     });
 

@@ -80,5 +80,5 @@ fn a_survivor_becomes_the_group_and_a_former_member_stays_out() {
     }
     site.wait_for_members(3);
     let status = site.json(&["groups", "status", GROUP]);
-    assert_eq!((&status["state"], &status["revision"]), (&"Healthy".into(), &3.into()), "{status}");
+    assert_eq!((&status["state"], &status["revision"]), (&"healthy".into(), &3.into()), "{status}");
 }

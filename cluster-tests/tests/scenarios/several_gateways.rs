@@ -250,7 +250,7 @@ fn any_gateway_answers_for_a_group_whose_agents_have_tunnels_to_another_one() {
     assert!(trials.as_array().unwrap().iter().all(|trial| trial["result"] == "ok"), "{trials}");
     world.at_other(&["agents", "drain", "agent-1"]).ok();
     let shown = world.site.json(&["groups", "status", GROUP]).to_string();
-    assert!(shown.contains("Draining"), "{shown}");
+    assert!(shown.contains(r#""status":"draining""#), "{shown}");
     let refused = world.at_other(&["agents", "drain", "agent-2"]);
     assert_eq!(refused.code, 3, "the last one stays: {refused:?}");
     world.at_other(&["agents", "enable", "agent-1"]).ok();

@@ -44,7 +44,7 @@ fn each_way_a_target_fails_has_its_own_result() {
         let tried = site.run(&["resources", "test", name]);
         let trial = &tried.try_json().unwrap()[0];
         assert_eq!(
-            (tried.code, trial["name"].as_str(), trial["result"].as_str()),
+            (tried.code, trial["agent_name"].as_str(), trial["result"].as_str()),
             (1, Some("agent-1"), Some(result))
         );
     }

@@ -98,7 +98,7 @@ async fn the_sites_veto_wins_and_changes_live() {
     assert_eq!(denied.result(), OpenResult::Denied);
     assert_eq!(
         denied.to_string(),
-        format!("{address} at 127.0.0.1 is denied by the agent's egress policy (127.0.0.1/32)")
+        format!("{address} (127.0.0.1) is denied by the agent's egress policy (127.0.0.1/32)")
     );
     site.live.send_replace(Arc::new(live(Rules::default())));
     connect(&site).await.unwrap();

@@ -207,7 +207,7 @@ fn no_resource_can_take_a_name_of_the_gateway() {
         "{public_url: 'https://gw--prod.example.com', domain: example.com}",
         "{public_url: 'https://gw.example.com', aliases: [a.b.apps.example.com], domain: apps.example.com}",
     ] {
-        assert!(told(taken).contains("choose another domain"), "{taken}");
+        assert!(told(taken).contains("choose a different domain"), "{taken}");
     }
     let right =
         "{public_url: 'https://gw.example.com', aliases: ['*.site-1.example.com'], domain: example.com}";

@@ -330,7 +330,7 @@ fn a_data_folder_elsewhere_is_opened_to_the_service() {
 fn what_cannot_work_is_said_before_anything_is_done() {
     for (line, word) in [
         (FLAGS, "not enrolled yet"),
-        ("--token eyJ", "gateways: missing"),
+        ("--token eyJ", "gateways: required"),
         ("--gateway http://plain --token eyJ --metrics nowhere", "metrics"),
         ("--gateway https://g --token eyJ --instance acme", "--peer-listen"),
     ] {

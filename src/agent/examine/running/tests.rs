@@ -36,9 +36,9 @@ fn each_trouble_has_its_own_line() {
     };
     assert_eq!(told(503, WELL)[0], (Hop::Agent, Status::Failed));
     assert_eq!(with("agent_tunnels 2", "agent_tunnels 0")[0], (Hop::Agent, Status::Failed));
-    assert_eq!(with("verdict=\"down\"} 0", "verdict=\"down\"} 1")[1], (Hop::Peers, Status::Warn));
+    assert_eq!(with("health=\"down\"} 0", "health=\"down\"} 1")[1], (Hop::Peers, Status::Warn));
     assert_eq!(with("quorum 1", "quorum 0")[1], (Hop::Peers, Status::Failed));
-    assert_eq!(with("log_stopped 0", "log_stopped 1")[1], (Hop::Peers, Status::Failed));
+    assert_eq!(with("raft_stopped 0", "raft_stopped 1")[1], (Hop::Peers, Status::Failed));
     assert_eq!(with("\"db\"} 1", "\"db\"} 0.5")[2], (Hop::Target, Status::Warn));
     assert_eq!(with("\"db\"} 1", "\"db\"} 0")[2], (Hop::Target, Status::Failed));
 }

@@ -39,7 +39,8 @@ async fn a_rogue_gateway_reaches_no_program_and_no_path_that_the_file_does_not_o
         fs::write(folder.join("a"), text).unwrap();
     }
     symlink("../beside", drop.join("link")).unwrap();
-    let say = json!({ "run": ["/bin/echo", "{what}"], "parameters": { "what": ".*" }, "folder": beside });
+    let say =
+        json!({ "run": ["/bin/echo", "{what}"], "parameters": { "what": ".*" }, "working_dir": beside });
     let folders = json!({ "drop": { "path": drop, "writable": true }, "shown": { "path": drop } });
     let text =
         json!({ "gateways": "https://gateway", "commands": { "tools": { "say": say } }, "folders": folders });

@@ -17,7 +17,7 @@ fn what_is_dumped_reads_back() {
     let config = GatewayConfig { notify: receivers.clone(), ..GatewayConfig::default() };
     assert_eq!(parse(&config.dump()).unwrap(), receivers, "{}", config.dump());
     let Way::Mail(mail) = &receivers[2].way else { panic!() };
-    assert_eq!((mail.server.user.as_deref(), mail.server.host.as_str()), (Some("w@x.org"), "email"));
+    assert_eq!((mail.server.user.as_deref(), mail.server.host.as_str()), (Some("w@x.org"), "mail"));
     assert_eq!((mail.server.port, mail.server.tls), (465, MailTls::On));
 }
 
