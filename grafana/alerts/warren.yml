@@ -301,7 +301,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Gateway {{ $labels.instance }} is dropping audit entries ({{ $value | humanize }} in the last hour)
-          description: The store could not be written (`store_unavailable`), or the audit log is full and old entries were deleted early (`evicted`).
+          description: Writes to the store failed (`store_unavailable`), or the audit log is full and old entries were deleted early (`evicted`).
           runbook: Check the store. Entries that could not be written are in the gateway's log. If the audit log is full, find the source with `warren audit list`.
           docs: docs/reference/alerts.md#warrenauditentriesdropped
 

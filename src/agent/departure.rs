@@ -66,7 +66,7 @@ impl Departure {
         }
         if let Err(error) = self.folder.note_left(self.me) {
             let error = causes(&error);
-            tracing::error!(agent = %self.me, error, "left the group but failed to record it; clear the data directory before restarting");
+            tracing::error!(agent = %self.me, error, "left the group but failed to record the departure; clear the data directory before restarting");
         }
         match self.leave_gateway().await {
             Ok(()) => {

@@ -75,7 +75,9 @@ pub enum StoreError {
     NotEmpty { what: &'static str },
     #[error("store `{path}` has not been initialized by a gateway")]
     NoTables { path: String },
-    #[error("store `{path}` has a different schema version; start this version of the gateway on it first")]
+    #[error(
+        "store `{path}` has a different schema version; first start this version of the gateway with that store"
+    )]
     OtherTables { path: String },
     #[error("store `{path}` is unavailable")]
     OpenAway {

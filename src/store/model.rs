@@ -140,7 +140,7 @@ pub struct Enrolled {
 pub enum EnrolRefusal {
     #[error("the registration token is unknown to this gateway; create a new one")]
     UnknownToken,
-    #[error("the registration token's group has been deleted")]
+    #[error("the registration token belongs to a group that has been deleted")]
     GroupGone,
     #[error("the registration token was revoked; create a new one")]
     Revoked,

@@ -84,7 +84,10 @@ pub(super) async fn build(
 ) -> Result<Agent, StartError> {
     let folder = Folder::open(&config.data_dir)?;
     if let Some(left) = folder.forget_left()? {
-        tracing::info!(previous_agent = left, "agent previously left its group, enrolling with a new ID");
+        tracing::info!(
+            previous_agent = left,
+            "enrolling with a new ID because this agent has left its group"
+        );
     }
     // A leave note from before this start is void: it was for a stop that did not act on it.
     folder.take_leave_note(SystemTime::now())?;
@@ -232,7 +235,7 @@ fn warn_of_other_group(identity: &Identity, token: Option<&Token>) {
     let claimed = token.and_then(|token| token.read().ok()).and_then(|text| enrol::claimed_group(&text));
     let own = identity.facts.group;
     if let Some(other) = claimed.filter(|group| *group != own) {
-        tracing::warn!(group = %own, token_group = %other, "ignoring registration token for a different group, agent is already enrolled");
+        tracing::warn!(group = %own, token_group = %other, "ignoring the registration token because this agent is already enrolled in a different group");
     }
 }
 

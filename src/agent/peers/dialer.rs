@@ -143,7 +143,7 @@ impl Way {
                 %peer,
                 address,
                 rule,
-                "peer address denied by egress policy; to allow it, add it to `egress.peers`"
+                "peer address denied by egress policy; add the address to `egress.peers` to allow it"
             );
         }
         io::Error::new(

@@ -66,7 +66,7 @@ impl Bell {
                 let Err(error) = listen(&url, patience, &rings).await;
                 debug!(
                     error = &error as &dyn std::error::Error,
-                    "lost the store's change notification connection, reconnecting"
+                    "lost the connection that listens for store changes, reconnecting"
                 );
                 sleep(AGAIN_AFTER).await;
             }

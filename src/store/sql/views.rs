@@ -41,7 +41,7 @@ pub(super) async fn get(on: &Database, group: GroupId) -> Result<Option<ViewReco
 
 pub(super) async fn age(on: &Database, group: GroupId) -> Result<(u64, u64)> {
     let found = sql(
-        "read a group snapshot's version",
+        "read the version of a group snapshot",
         "SELECT epoch, applied FROM group_snapshots WHERE group_id = $1",
     )
     .bind(group.to_string())
@@ -83,7 +83,7 @@ pub(super) async fn keep(on: &Database, view: &ViewRecord) -> Result<bool> {
 
 pub(super) async fn accounted(on: &Database, group: GroupId) -> Result<u64> {
     let found = sql(
-        "read a group's last audited revision",
+        "read the last audited revision of a group",
         "SELECT audited_revision FROM group_snapshots WHERE group_id = $1",
     )
     .bind(group.to_string())
@@ -94,7 +94,7 @@ pub(super) async fn accounted(on: &Database, group: GroupId) -> Result<u64> {
 
 pub(super) async fn account(on: &Database, group: GroupId, from: u64, to: u64) -> Result<bool> {
     let moved = sql(
-        "save a group's last audited revision",
+        "save the last audited revision of a group",
         "UPDATE group_snapshots SET audited_revision = $3 WHERE group_id = $1 AND audited_revision = $2",
     )
     .bind(group.to_string())
