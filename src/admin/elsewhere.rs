@@ -212,7 +212,7 @@ impl fmt::Display for Unanswered {
 
 fn lost(gateway: GatewayId, why: &str) -> Problem {
     let message = format!(
-        "the request was forwarded to gateway {gateway} and failed ({why}); the change may still be applied"
+        "the request failed after it was forwarded to gateway {gateway} ({why}); the change may still be applied"
     );
     Problem { unsure: true, ..Problem::new(Code::Unavailable, "unreachable", message) }
 }

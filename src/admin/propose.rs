@@ -90,7 +90,7 @@ impl Api {
             let store = self.records.within(&Scope::from(group))?;
             if let Err(error) = views::keep_now(&self.context.registry, store, group.id).await {
                 let error = &error as &dyn std::error::Error;
-                tracing::warn!(group = %group.id, error, "failed to save group state, peer gateways may briefly be out of date");
+                tracing::warn!(group = %group.id, error, "failed to save group state, so peer gateways may briefly be out of date");
             }
         }
         self.notes.change(warren_store::audit::made(revision));

@@ -258,7 +258,7 @@ impl Api {
             if was.wants_token() && !resource.wants_token() && !sets_access {
                 let message = format!(
                     "this update would allow connections to resource `{name}` without a token; \
-                     set `callers` to `token` to keep requiring one, or to `open` to confirm"
+                     set `callers` to `token` to require a token, or to `open` to confirm the change"
                 );
                 return Err(Problem::new(Code::FailedPrecondition, "would_remove_auth", message));
             }

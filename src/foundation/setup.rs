@@ -87,8 +87,8 @@ fn early(stage: Stage, behind: usize) -> String {
         Stage::Signing | Stage::Settled => format!("{behind} agents"),
     };
     format!(
-        "finishing the CA rotation now would lock out {lost}; wait for or revoke the agents listed by \
-         `--rotate-ca status`, or use `--rotate-ca force-finish`"
+        "finishing the CA rotation now would lock out {lost}; list the pending agents with \
+         `--rotate-ca status` and wait for them or revoke them, or use `--rotate-ca force-finish`"
     )
 }
 

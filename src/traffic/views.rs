@@ -124,7 +124,7 @@ pub async fn read(registry: &Registry, store: &dyn Store) -> Result<()> {
             Some(view) => {
                 let snapshot = GroupSnapshot::decode(view.snapshot.as_slice()).ok();
                 let Some(snapshot) = snapshot.and_then(|wire| convert::read_snapshot(&wire).ok()) else {
-                    warn!(%group, "stored group state is unreadable, trusting only the group's bootstrap agent");
+                    warn!(%group, "stored group state is unreadable, so the gateway trusts only the group's bootstrap agent");
                     continue;
                 };
                 (snapshot.voters(), Some(snapshot))

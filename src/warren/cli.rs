@@ -72,7 +72,7 @@ pub(crate) enum Command {
     Demo(DemoArgs),
     /// Log in to a gateway and save the connection as a context
     ///
-    /// Verifies the API token with the gateway, then saves it with the URL and the CA certificate's path in
+    /// Verifies the API token with the gateway, then saves the token, the URL and the CA certificate path in
     /// ~/.config/warren/config.yaml, which only you can read. Later commands use this context by default. The initial
     /// admin token is in admin.token in the gateway's data directory.
     Login(login::LoginArgs),
@@ -116,7 +116,7 @@ pub(crate) enum Command {
     Callers(Noun<callers::Verb>),
     /// Forward local ports to resources
     ///
-    /// Requires only access to the gateway's HTTPS port and a caller token or API token. If the connection to the gateway
+    /// You need only a caller or API token and access to the gateway's HTTPS port. If the connection to the gateway
     /// drops, the command reconnects automatically and resumes open sessions.
     Connect(connect::ConnectArgs),
     /// Print a caller's S3 credentials for accessing folders

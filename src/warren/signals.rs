@@ -64,7 +64,7 @@ impl Signals {
 
 async fn end(mut ends: Ends, drain: CancellationToken, stop: CancellationToken) {
     if ends.next().await == End::Drained {
-        tracing::info!("draining before shutdown, send a second signal to stop immediately");
+        tracing::info!("draining before shutdown; send a second signal to stop immediately");
         drain.cancel();
         ends.next().await;
     }

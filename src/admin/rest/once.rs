@@ -71,7 +71,7 @@ async fn once(
                 return Err(Problem::new(Code::AlreadyExists, "idempotency_key_reused", message));
             }
             Repeat::Begun => {
-                let message = "a request with this idempotency key is in progress or its response was not saved; retry, or check whether the change was applied";
+                let message = "a request with this idempotency key is still in progress, or its response was not saved; retry, or check whether the change was applied";
                 return Err(Problem {
                     unsure: true,
                     ..Problem::new(Code::Aborted, "idempotency_key_in_use", message)

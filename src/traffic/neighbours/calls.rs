@@ -36,8 +36,8 @@ pub async fn serve(incoming: Incoming, api: Router) {
         Ok(Ok(())) => {}
         // The other side hangs up as soon as it has its answer.
         Ok(Err(error)) => {
-            debug!(error = &error as &dyn std::error::Error, "peer gateway API connection closed")
+            debug!(error = &error as &dyn std::error::Error, "API connection from peer gateway closed")
         }
-        Err(_) => debug!("peer gateway API request timed out"),
+        Err(_) => debug!("API request from peer gateway timed out"),
     }
 }

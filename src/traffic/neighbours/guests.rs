@@ -221,7 +221,7 @@ impl Shared {
         let greeted = match ends::greet(&self.bundles, upgrading, hello).await {
             Ok(greeted) => greeted,
             Err(error) => {
-                return debug!(%gateway, error = &error as &dyn Error, "peer gateway tunnel handshake failed");
+                return debug!(%gateway, error = &error as &dyn Error, "tunnel handshake with peer gateway failed");
             }
         };
         let (handle, driver) = self.bundles.join(gateway.number(), greeted);

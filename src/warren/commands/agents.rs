@@ -57,7 +57,7 @@ pub(crate) enum Verb {
         /// Keep printing new lines until interrupted
         #[arg(long, short)]
         follow: bool,
-        /// Collect debug logs until 10 minutes after this command exits; does not affect the agent's local log
+        /// Enable debug logging; it stays on for 10 minutes after this command exits and does not affect the agent's local log
         #[arg(long)]
         debug: bool,
         /// Minimum level to show: error, warn, info or debug (debug implies --debug)
@@ -98,7 +98,7 @@ pub(crate) enum Verb {
         #[arg(value_parser = clap::value_parser!(u32).range(1..=1_000))]
         weight: u32,
     },
-    /// Set an agent's priority tier; sessions go to the lowest tier with an available agent
+    /// Set an agent's priority tier; sessions go to the lowest tier that has an available agent
     Tier {
         #[command(flatten)]
         which: Which,

@@ -34,11 +34,11 @@ pub(crate) enum Verb {
     Update {
         /// Caller name or ID; use CUSTOMER/CALLER for a customer's caller
         caller: String,
-        /// Resource to allow (repeatable); replaces the current list. Removing any access closes the caller's open sessions
+        /// Resource to allow (repeatable); replaces the current list. Removing access to any resource closes the caller's open sessions
         #[arg(long, required = true, value_name = "GROUP/RESOURCE")]
         allow: Vec<String>,
     },
-    /// Issue a new token for a caller, revoke the old one and close its sessions
+    /// Issue a new token for a caller, revoke the old token and close the caller's sessions
     Rotate {
         /// Caller name or ID; use CUSTOMER/CALLER for a customer's caller
         caller: String,
@@ -116,7 +116,7 @@ fn told(new: v1::CallerToken, format: Format) -> anyhow::Result<()> {
         "does not expire".to_owned()
     };
     talk(format_args!(
-        "Created a token for caller {}. It {ends} and will not be shown again.",
+        "Created a token for caller {}. The token {ends}. It will not be shown again.",
         new.caller.name
     ));
     for way in &new.endpoints {

@@ -43,7 +43,7 @@ pub(crate) enum Verb {
         /// Configuration file, or - for stdin
         #[arg(long, short, value_name = "FILE")]
         file: PathBuf,
-        /// Fail unless this is the current revision
+        /// Fail unless the group's config is at this revision
         #[arg(long, value_name = "N")]
         expect_revision: Option<u64>,
     },
@@ -66,7 +66,7 @@ pub(crate) enum Verb {
         revision: u64,
         #[command(flatten)]
         of: Of,
-        /// Fail unless this is the current revision
+        /// Fail unless the group's config is at this revision
         #[arg(long, value_name = "N")]
         expect_revision: Option<u64>,
     },

@@ -57,10 +57,10 @@ pub(crate) struct DrillArgs {
     /// How long each agent stays out of service, up to 5m (with --disconnect, the gateway's default limit is 20s)
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = time)]
     duration: u32,
-    /// Test sessions to open per second
+    /// Number of test sessions to open per second
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=200))]
     rate: u32,
-    /// Resource to open test sessions to (repeatable) [default: every resource that is safe to test]
+    /// Resource to use for test sessions (repeatable) [default: every resource that is safe to test]
     #[arg(long, value_name = "RESOURCE")]
     resource: Vec<String>,
 }

@@ -23,7 +23,7 @@ pub(crate) enum Verb {
     },
     /// List groups
     List {
-        /// Show only this customer's groups (name or ID)
+        /// Show only groups that belong to this customer (name or ID)
         #[arg(long, value_name = "CUSTOMER")]
         customer: Option<String>,
         /// Show only groups whose name contains this text, such as acme/

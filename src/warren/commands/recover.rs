@@ -20,10 +20,10 @@ pub(crate) struct RecoverArgs {
     /// Skip the confirmation prompt
     #[arg(long)]
     yes: bool,
-    /// Show this agent's Raft state and what would change, without changing anything
+    /// Show this agent's Raft state and the planned changes without applying them
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,
-    /// Proceed even if a majority is reachable, this agent is not a voter, or the group was already recovered without it
+    /// Proceed even if a majority is reachable, if this agent is not a voter, or if the group was already recovered without this agent
     #[arg(long)]
     force: bool,
 }
@@ -59,7 +59,7 @@ pub(crate) async fn run(args: RecoverArgs, format: Format) -> anyhow::Result<()>
         &view,
         format_args!(
             "Recovery complete. This agent is now the only member of the group (epoch {}). Start it, then revoke each lost \
-             agent with `warren agents revoke AGENT`. The gateway counts them as voters until they are revoked.",
+             agent with `warren agents revoke AGENT`. The gateway counts lost agents as voters until they are revoked.",
             view.next_epoch
         ),
     )

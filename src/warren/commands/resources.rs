@@ -76,7 +76,7 @@ pub(crate) enum Verb {
     /// Update a resource
     ///
     /// Omitted options keep their values. Each of --postgres, --mysql, --sqlserver, --http, --folder and --commands sets the type and
-    /// replaces all previous settings for it. Use --type tcp to change a resource back to plain TCP.
+    /// replaces all previous settings for that type. Use --type tcp to change a resource back to plain TCP.
     Update(Box<UpdateArgs>),
     /// Delete a resource and close its port
     Delete {
@@ -165,7 +165,7 @@ struct Options {
     /// closes the port, and callers use `warren connect` instead.
     #[arg(long, value_name = "ACCESS")]
     callers: Option<Admits>,
-    /// Address to listen on at the gateway; if omitted or if the port is 0, a new resource is assigned a free port
+    /// Listen address on the gateway; a new resource gets a free port if you omit this option or specify port 0
     #[arg(long, value_name = "[IP:]PORT")]
     listen: Option<String>,
     /// Load balancing policy: p2c (the default), round_robin, least_sessions or sticky

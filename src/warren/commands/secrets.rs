@@ -60,7 +60,7 @@ pub(crate) struct SetArgs {
     /// Read the secret from this file, or - for stdin [default: prompt on a terminal, otherwise stdin]
     #[arg(long, value_name = "FILE")]
     from_file: Option<PathBuf>,
-    /// Server that agents are allowed to send the secret to in cleartext, such as erp.corp.internal:443 (repeatable); required for HTTP resources
+    /// Server that is allowed to receive the secret from agents in cleartext, such as erp.corp.internal:443 (repeatable); required for HTTP resources
     #[arg(long = "for", value_name = "HOST:PORT")]
     servers: Vec<Pattern>,
     /// Site key file or public key to encrypt with [default: the key that the agents report, pinned on first use]
@@ -140,7 +140,7 @@ fn reported(listed: &v1::ListSecretsResponse, place: &str) -> anyhow::Result<Sit
         Some(true) => {}
         Some(false) => {
             let message = format!(
-                "the group or its site key has changed since it was last used (fingerprint is now {}); if this is expected, run \
+                "the group or its site key has changed since you last used it (the fingerprint is now {}); if this is expected, run \
                  `warren site-key show FILE` at the site and pass the public key with --site-key",
                 key.fingerprint()
             );

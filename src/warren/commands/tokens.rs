@@ -24,7 +24,7 @@ pub(crate) enum Verb {
     Create(CreateArgs),
     /// List registration tokens, without their values
     List {
-        /// Show only this group's tokens (name or ID)
+        /// Show only tokens for this group (name or ID)
         #[arg(long, value_name = "GROUP")]
         group: Option<String>,
     },

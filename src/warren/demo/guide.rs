@@ -68,7 +68,10 @@ impl Guide {
         let (kill, seconds) = (kill_command(agent.pid), RESTART_DELAY.as_secs());
         add("Failover", format!("{kill}  # kills {}, which restarts after {seconds} seconds", agent.name));
         if target.is_some() {
-            add("", "New connections fail over. Connections open on the killed agent are reset.".into());
+            add(
+                "",
+                "New connections fail over. Existing connections through the killed agent are reset.".into(),
+            );
         }
         add("Console", self.console_url.clone());
         add("", "Expect a certificate warning (the demo has its own CA): click Advanced to continue.".into());

@@ -55,8 +55,7 @@ async fn check_reachable(site: &Site<'_>, target: &Target) -> anyhow::Result<()>
             None => health_check_error(&site.status().await?),
         };
         if let Some(error) = error {
-            let advice =
-                "Check the address, and that the service is running and reachable from this machine.";
+            let advice = "Check that the address is correct and that the service is running and reachable from this machine.";
             return Err(
                 Failure::unreachable(format!("the agents cannot reach {target}: {error}\n{advice}")).into()
             );

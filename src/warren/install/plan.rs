@@ -219,7 +219,7 @@ fn refuse(place: &Place, wish: &Wish, found: &Found) -> Result<(), Failure> {
         |told: String| Err(Failure::new(Exit::Refused, format!("{told}; use --force to install anyway")));
     if found.person {
         return refused(format!(
-            "user {} is a login account, which would have access to the service's private keys; rename that account",
+            "user {} is a login account, so anyone who logs in to it could read the service's private keys; rename that account",
             place.user()
         ));
     }

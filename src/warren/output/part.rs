@@ -9,7 +9,7 @@ pub(crate) struct Part {
     /// Maximum number of results [default: all]
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     pub(crate) limit: u32,
-    /// Continue a previous listing from the page token that it printed
+    /// Show the next page of results, using the token printed with the previous page
     #[arg(long = "page-token", value_name = "TOKEN", default_value = "", hide_default_value = true)]
     pub(crate) after: String,
 }

@@ -41,7 +41,7 @@ pub(crate) struct GatewayArgs {
     /// Export the store to FILE (- for stdout) and exit
     #[arg(long, value_name = "FILE", conflicts_with = "import", help_heading = "Maintenance")]
     pub(super) export: Option<PathBuf>,
-    /// Import an export from FILE (- for stdin) into an empty store and exit
+    /// Import data from FILE (- for stdin) into an empty store and exit
     #[arg(long, value_name = "FILE", help_heading = "Maintenance")]
     pub(super) import: Option<PathBuf>,
     #[command(flatten)]
@@ -80,7 +80,7 @@ pub(crate) struct GatewaySettings {
     /// Parent domain for resource hostnames, which are served on the gateway's port (for example, apps.example.com)
     #[arg(long, env = "WARREN_DOMAIN", value_name = "DOMAIN", help_heading = "Network")]
     pub(super) domain: Option<String>,
-    /// TLS certificate (PEM) for callers that do not trust the gateway's CA, such as one from a public CA; reloaded when it changes
+    /// TLS certificate (PEM), such as one from a public CA, for callers that do not trust the gateway's CA; reloaded on change
     #[arg(long, env = "WARREN_CALLER_CERT", value_name = "FILE", help_heading = "TLS")]
     pub(super) caller_cert: Option<PathBuf>,
     /// Private key (PEM) for --caller-cert [default: read from the certificate file]
@@ -162,10 +162,10 @@ pub(crate) struct AgentArgs {
     pub(super) threads: Option<String>,
     #[command(flatten)]
     pub(super) otlp: OtlpArgs,
-    /// This agent's StatefulSet pod; the agent leaves its group when a scale-down removes the pod
+    /// StatefulSet pod that runs this agent; if a scale-down removes the pod, the agent leaves its group
     #[arg(long, env = "WARREN_POD", value_name = "NAMESPACE/NAME", help_heading = "Group")]
     pub(super) pod: Option<String>,
-    /// JSON file to write when the agent is ready and remove when it is not: {"id","group","peer","metrics"}
+    /// JSON status file that exists only while the agent is ready: {"id","group","peer","metrics"}
     #[arg(long, env = "WARREN_READY_FILE", value_name = "FILE", help_heading = "Runtime")]
     pub(super) ready_file: Option<PathBuf>,
     /// Exit immediately when stdin is closed, such as when the parent process exits

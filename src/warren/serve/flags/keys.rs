@@ -9,7 +9,7 @@ pub(crate) struct KeyArgs {
     /// Run one step of a CA rotation and exit
     #[arg(long, value_name = "STEP", value_enum, help_heading = "Maintenance")]
     pub(in crate::serve) rotate_ca: Option<CaStep>,
-    /// Add the operator key in FILE (created if missing) to the store and exit; gateways can then start with either key
+    /// Add an operator key to the store from FILE (created if missing) and exit; gateways can then start with either key
     #[arg(long, value_name = "FILE", conflicts_with = "rotate_ca", help_heading = "Maintenance")]
     pub(in crate::serve) add_operator_key: Option<PathBuf>,
     /// Remove all operator keys except the configured one from the store and exit

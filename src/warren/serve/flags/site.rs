@@ -52,7 +52,7 @@ pub(crate) struct SiteArgs {
         )
     )]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Address to listen on for other agents in the group [default: 0.0.0.0:7400]
+    /// Address that accepts connections from other agents in the group [default: 0.0.0.0:7400]
     #[arg(long, env = "WARREN_PEER_LISTEN", value_name = "ADDR", help_heading = "Group")]
     pub(crate) peer_listen: Option<String>,
     /// Address that other agents use to reach this agent [default: the --peer-listen address or, if that is a wildcard, the local address used to reach the gateway]
@@ -61,7 +61,7 @@ pub(crate) struct SiteArgs {
     /// Address on which to serve /metrics, /livez and /readyz [default: none]
     #[arg(long, env = "WARREN_METRICS", value_name = "ADDR", help_heading = "Observability")]
     pub(crate) metrics: Option<String>,
-    /// Host of an application to publish as a resource named after the agent
+    /// Host of an application to publish; the resource is named after the agent
     #[arg(long, env = "APP_HOST", value_name = "HOST", help_heading = "Quick start")]
     pub(crate) app_host: Option<String>,
     /// Port of the application given by --app-host
