@@ -29,7 +29,7 @@ pub const ROWS: [Row; 43] = [
         number: 1,
         fault: "The leader crashes during config writes",
         made: "`kill -9` at a random point during continuous writes",
-        promised: "Each write is acknowledged or reported as indeterminate, and is applied at most once. Writes resume within 1 s. Other agents lose no sessions.",
+        promised: "Each write is either acknowledged or reported as indeterminate. No write is applied twice. Writes resume within 1 s. Other agents lose no sessions.",
         shown: Here(suite(NOTHING, group::leader_killed), "`history` (linearizability)"),
     },
     Row {
@@ -42,14 +42,14 @@ pub const ROWS: [Row; 43] = [
     Row {
         number: 3,
         fault: "The leader can receive packets but not send them",
-        made: "One-way nftables partition between network namespaces",
+        made: "nftables blocks traffic in one direction between network namespaces",
         promised: "There is at most one leader per term. Within 1 s, a new leader is elected and the old one steps down.",
         shown: Here(suite(NETWORK, partitions::one_way), ""),
     },
     Row {
         number: 4,
         fault: "A follower is isolated and then rejoins",
-        made: "nftables drops all of its packets for 4 s",
+        made: "nftables drops all of the follower's packets for 4 s",
         promised: "The follower never starts an election, and catches up within 5 s.",
         shown: Here(
             suite(NETWORK, partitions::isolated),
@@ -60,13 +60,13 @@ pub const ROWS: [Row; 43] = [
         number: 5,
         fault: "All three members are partitioned from each other",
         made: "nftables blocks peer traffic for at least 4 s, while tunnels stay up",
-        promised: "No write is acknowledged, and every caller is served. Writes resume within 5 s of healing.",
+        promised: "No write is acknowledged, and every caller is served. Writes resume within 5 s after the partition heals.",
         shown: Here(suite(NETWORK, partitions::each_alone), ""),
     },
     Row {
         number: 6,
         fault: "Two of three members are lost",
-        made: "`kill -9` at 100 new sessions/s; `warren recover`",
+        made: "`kill -9` under a load of 100 new sessions/s; `warren recover`",
         promised: "Writes are rejected with a reason, and new sessions succeed. Writes resume within 5 s of a restart. The group can be recovered from the survivor.",
         shown: Here(
             proof(NOTHING, group::quorum_lost),
@@ -76,21 +76,21 @@ pub const ROWS: [Row; 43] = [
     Row {
         number: 7,
         fault: "The leader is paused and then resumed",
-        made: "SIGSTOP until another write commits, then SIGCONT",
+        made: "The leader receives SIGSTOP, and then SIGCONT after another write commits",
         promised: "Writes resume within 2 s. No write based on a stale revision is accepted. The old leader becomes a follower within 2 s of resuming.",
         shown: Here(suite(NOTHING, group::leader_frozen), ""),
     },
     Row {
         number: 8,
         fault: "The clock jumps forward and back by an hour",
-        made: "libfaketime, adjusted while the leader is running",
+        made: "libfaketime changes the clock while the leader is running",
         promised: "No election is held, and no tunnel or session is lost.",
         shown: Here(suite(CLOCK, clocks::set_on_one), ""),
     },
     Row {
         number: 9,
         fault: "A disk fills up",
-        made: "The leader's data directory is on a small tmpfs, which is filled",
+        made: "The leader's data directory is on a small tmpfs, and the test fills it",
         promised: "The member reports that Raft has stopped, and the others resume writes within 1 s. No session is lost. The member recovers within 5 s after space is freed.",
         shown: Here(
             suite(DISK, disks::full),
@@ -111,7 +111,7 @@ pub const ROWS: [Row; 43] = [
         number: 11,
         fault: "The Raft log has a torn write or a flipped bit",
         made: "One bit is flipped in each page of a follower's log",
-        promised: "A torn write is discarded. A flipped bit fails startup with recovery instructions. Writes commit within 1 s.",
+        promised: "A torn write is discarded. A flipped bit causes a startup error that explains how to recover. Writes commit within 1 s.",
         shown: Here(
             proof(NOTHING, disks::damaged),
             "`group`: `a_flipped_bit_is_refused_or_is_nowhere`, `a_file_cut_short_is_refused`, `a_transaction_is_whole_or_not_there`",
@@ -120,14 +120,14 @@ pub const ROWS: [Row; 43] = [
     Row {
         number: 12,
         fault: "Power fails between any two disk operations",
-        made: "An in-memory disk that discards unsynced data, stopped at every sync",
+        made: "An in-memory disk simulates a power failure at each sync and discards unsynced data",
         promised: "Every acknowledged write survives.",
         shown: By("`group`: `what_was_acknowledged_survives_a_power_cut_at_any_sync`"),
     },
     Row {
         number: 13,
         fault: "A voter's data is wiped",
-        made: "Its data directory is deleted and the agent is restarted",
+        made: "The agent's data directory is deleted and the agent is restarted",
         promised: "The agent enrolls with a new ID, and no process panics.",
         shown: Here(
             proof(NOTHING, disks::wiped),
@@ -147,7 +147,7 @@ pub const ROWS: [Row; 43] = [
     Row {
         number: 15,
         fault: "A member needs a snapshot",
-        made: "A member misses 1,050 writes, and the leader is killed while it catches up",
+        made: "A member misses 1,050 writes, and the leader is killed while that member is catching up",
         promised: "The member catches up from the current leader within 5 s.",
         shown: Here(
             proof(NOTHING, group::snapshot_while_the_leader_dies),
@@ -167,8 +167,8 @@ pub const ROWS: [Row; 43] = [
     Row {
         number: 17,
         fault: "An agent's tunnels are blackholed in both directions",
-        made: "A relay holds all traffic, at 80 new sessions/s",
-        promised: "The agent gets no new sessions after 4 s, and its tunnels close after 8 s. It is back within 10 s of healing.",
+        made: "A relay blocks all traffic under a load of 80 new sessions/s",
+        promised: "The agent gets no new sessions after 4 s, and its tunnels close after 8 s. The agent reconnects within 10 s after the fault ends.",
         shown: Here(
             proof(NOTHING, tunnels::silent_both_ways),
             "`black_hole` (one of two tunnels); `prove black_hole` (dropped packets)",
@@ -177,8 +177,8 @@ pub const ROWS: [Row; 43] = [
     Row {
         number: 18,
         fault: "An agent's tunnels are blackholed in one direction",
-        made: "A relay holds traffic in one direction, at 80 new sessions/s",
-        promised: "As in row 17, except that an agent that can only send gets no new sessions after 9 s.",
+        made: "A relay blocks traffic in one direction under a load of 80 new sessions/s",
+        promised: "Same as row 17. However, if the agent can send but not receive, it may get new sessions for up to 9 s.",
         shown: Here(proof(NOTHING, tunnels::silent_one_way), "`black_hole` (one of two tunnels)"),
     },
     Row {
@@ -198,13 +198,13 @@ pub const ROWS: [Row; 43] = [
     Row {
         number: 21,
         fault: "Gateways undergo a rolling restart",
-        made: "Three gateways get SIGTERM and restart in turn, at 100 new sessions/s",
-        promised: "No new session fails for callers that try multiple addresses.",
+        made: "Three gateways are restarted one at a time with SIGTERM, under a load of 100 new sessions/s",
+        promised: "New sessions succeed as long as the caller tries multiple addresses.",
         shown: By("`several_gateways`; single gateway: `gateway_restart`, `drain`"),
     },
     Row {
         number: 22,
-        fault: "All agents lose the gateway at once",
+        fault: "All agents are disconnected from the gateway at once",
         made: "A gateway with five agents is killed and restarted after 3 s",
         promised: "All agents reconnect within 10 s, using backoff.",
         shown: Here(
@@ -216,7 +216,7 @@ pub const ROWS: [Row; 43] = [
         number: 23,
         fault: "An agent crashes",
         made: "`kill -9` of one of three agents, with 300 open sessions and 200 new sessions/s",
-        promised: "The next session opens within 100 ms. Only sessions being opened on that agent fail to open. Its established sessions are reset when its peers confirm the exit or when it restarts. The other agents share the load evenly.",
+        promised: "The next session opens within 100 ms. New sessions fail only if they were being opened on the crashed agent. That agent's established sessions are reset once it restarts or its peers confirm the crash. The other agents share the load evenly.",
         shown: Here(suite(NOTHING, members::killed), "`main_job`; `prove postgres`"),
     },
     Row {
@@ -236,8 +236,8 @@ pub const ROWS: [Row; 43] = [
     Row {
         number: 26,
         fault: "Bulk transfers compete with interactive traffic",
-        made: "Both share one tunnel",
-        promised: "Interactive p99 latency rises by less than 50 ms.",
+        made: "Both kinds of traffic share one tunnel",
+        promised: "The p99 latency of interactive traffic rises by less than 50 ms.",
         shown: By("`tunnel`: `a_keystroke_goes_before_the_bulk`; [benchmark](bench/README.md)"),
     },
     Row {
@@ -251,7 +251,7 @@ pub const ROWS: [Row; 43] = [
         number: 28,
         fault: "The network has high latency or packet loss",
         made: "5% packet loss at the gateway and agent hosts; a relay that adds delay",
-        promised: "Every byte arrives exactly once. With added delay, the goal is 70% of plain TCP throughput, which this test does not check.",
+        promised: "Every byte arrives exactly once. With added delay, the goal is 70% of plain TCP throughput. This test does not check that goal.",
         shown: Here(proof(NETWORK, tunnels::lossy), "added delay: [benchmark](bench/README.md)"),
     },
     Row {
@@ -272,7 +272,7 @@ pub const ROWS: [Row; 43] = [
         number: 31,
         fault: "A target is unreachable from one agent",
         made: "nftables rejects connections on that agent's host",
-        promised: "No session fails to open. The agent is skipped after at most 5 attempts, and is eligible again within 15 s of healing.",
+        promised: "No session fails to open. The agent is skipped after at most 5 attempts, and becomes eligible again within 15 s after the fault ends.",
         shown: Here(suite(NETWORK, members::cut_from_its_target), ""),
     },
     Row {
@@ -285,8 +285,8 @@ pub const ROWS: [Row; 43] = [
     Row {
         number: 33,
         fault: "All agents wrongly appear unhealthy",
-        made: "A target refuses connections until every agent reports it down",
-        promised: "Callers are served immediately, by more than one agent.",
+        made: "A target refuses connections until every agent reports that it is down",
+        promised: "Callers are served immediately, and more than one agent is used.",
         shown: Here(
             proof(NOTHING, targets::looks_dead),
             "`core`: `panic_mode_tries_all_that_people_did_not_take_out`",
@@ -303,16 +303,16 @@ pub const ROWS: [Row; 43] = [
     },
     Row {
         number: 35,
-        fault: "A peer sends malformed frames or floods resets",
+        fault: "A peer sends malformed frames or a flood of resets",
         made: "Scripted tunnel peers and fuzzers",
-        promised: "That tunnel closes with a protocol error, and other tunnels are unaffected.",
+        promised: "The peer's tunnel closes with a protocol error, and other tunnels are unaffected.",
         shown: By("`frames`; `tunnel`: `machine/tests/faults`, `tests/corpus`, the fuzzers"),
     },
     Row {
         number: 36,
         fault: "A connected agent's certificate expires and cannot be renewed",
-        made: "One-minute certificates and a relay that refuses new connections",
-        promised: "Sessions continue and the agent logs a warning. It later enrolls again with its token.",
+        made: "Certificates expire after one minute, and a relay refuses new connections",
+        promised: "Sessions continue and the agent logs a warning. Later, the agent uses its token to enroll again.",
         shown: Here(
             proof(NOTHING, identities::expired),
             "`certificates`; `agent`: `an_expired_agent_with_a_token_gets_its_own_id_back`",
@@ -322,7 +322,7 @@ pub const ROWS: [Row; 43] = [
         number: 37,
         fault: "A token is rotated, an agent is revoked, or the CA is rotated",
         made: "CLI commands, with 60 open sessions",
-        promised: "Rotation loses no sessions. The revoked agent is disconnected within 10 s.",
+        promised: "No sessions are lost during rotation. The revoked agent is disconnected within 10 s.",
         shown: Here(
             suite(NOTHING, identities::revoked),
             "CA rotation: `identity`: `roots_rotate_without_cutting_anybody_off`; `enrolment`",
@@ -340,7 +340,7 @@ pub const ROWS: [Row; 43] = [
     Row {
         number: 39,
         fault: "Two machines use the same identity",
-        made: "A running agent's data directory is copied and a second agent is started from it",
+        made: "A second agent is started from a copy of a running agent's data directory",
         promised: "The newer process keeps the tunnels. The older one reports the conflict within 2 s.",
         shown: Here(
             proof(NOTHING, identities::there_twice),
@@ -350,15 +350,15 @@ pub const ROWS: [Row; 43] = [
     Row {
         number: 40,
         fault: "Two versions run at the same time",
-        made: "A rolling upgrade of the gateway and agents, with one agent rolled back, at 100 new sessions/s",
-        promised: "No session fails to open, and config writes succeed at every step. Incompatible versions report the mismatch.",
+        made: "A rolling upgrade of the gateway and agents, including a rollback of one agent, under a load of 100 new sessions/s",
+        promised: "No session fails to open, and config writes succeed at every step. If the versions are incompatible, the mismatch is reported.",
         shown: By("`mixed_versions`; `tunnel`: `versions_must_overlap`"),
     },
     Row {
         number: 41,
         fault: "Members restart faster than the group stabilizes",
-        made: "`kill -9` and restart in turn, waiting only for readiness",
-        promised: "Only sessions being opened on the killed agent fail to open. Writes resume within 2 s of the last restart.",
+        made: "Each member is killed with `kill -9` and restarted as soon as the previous one is ready",
+        promised: "New sessions fail only if they were being opened on the killed agent. Writes resume within 2 s of the last restart.",
         shown: Here(suite(NOTHING, members::restarted_in_turn), ""),
     },
     Row {

@@ -23,7 +23,7 @@ pub(super) fn set_on_one(seen: &mut Seen) {
     });
     let echo = site.resource("echo", target::echo());
     let mut held = Held::open(&site, "echo", echo, 30);
-    seen.counted("affected member was leader", usize::from(site.leader() == 0));
+    seen.counted("faults that affected the leader", usize::from(site.leader() == 0));
     let (metrics, gateway) = (metrics(&mut site), site.gateway.address("metrics"));
     let all = || metrics.iter().filter_map(|address| said(*address)).collect::<Vec<_>>();
     let ended = || http::sum(&http::metrics(gateway), "warren_tunnel_closed_total", "") as usize;

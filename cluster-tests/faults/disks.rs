@@ -47,7 +47,7 @@ pub(super) fn full(seen: &mut Seen) {
     let start = Instant::now();
     writable(&site, "after");
     seen.time("next write", start.elapsed(), WRITABLE, SOON);
-    seen.counted("affected member was leader", usize::from(was_leader));
+    seen.counted("faults that affected the leader", usize::from(was_leader));
     seen.count("sessions lost", held.lost(), 0);
     caller::open_echo(echo).expect("callers are served");
     disk.free();
@@ -151,7 +151,7 @@ fn enrolled_anew(seen: &mut Seen, site: &mut Site, index: usize) {
     let fresh = agent.process.ready()["id"].as_str().expect("an id").to_owned();
     assert_ne!(fresh, old, "ids are never used twice");
     eventually("it is a voter", SOON, || (site.member(&fresh)["role"] == "voter").then_some(()));
-    seen.told("voter again with a new ID", start.elapsed());
+    seen.told("time to rejoin as a voter with a new ID", start.elapsed());
     let start = Instant::now();
     site.run(&["agents", "revoke", &old]).ok();
     site.agents[index].id = fresh;

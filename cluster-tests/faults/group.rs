@@ -40,7 +40,7 @@ pub(super) fn leader_killed(seen: &mut Seen) {
     let led = killed.last_after(&logs, "leader changed leader=");
     seen.told("time to start an election", stood);
     seen.told("election duration", led.saturating_sub(stood));
-    seen.told("election to first write", again.saturating_sub(led));
+    seen.told("first write after the election", again.saturating_sub(led));
     let made = edits.iter().filter(|edit| edit.outcome.is_ok()).count();
     let failures = edits.iter().filter_map(|edit| edit.outcome.as_ref().err());
     let unsure = failures.clone().filter(|failure| match failure {
@@ -148,7 +148,7 @@ pub(super) fn leader_frozen(seen: &mut Seen) {
     }
     assert_eq!(resources(&site), ["meanwhile"]);
     eventually("it follows", SOON, || said(metrics[old]).filter(|said| !said.leads && said.revision == 1));
-    seen.time("old leader follows after SIGCONT", thawed.elapsed(), Duration::from_secs(2), SOON);
+    seen.time("old leader becomes a follower after SIGCONT", thawed.elapsed(), Duration::from_secs(2), SOON);
     site.wait_for_members(3);
 }
 

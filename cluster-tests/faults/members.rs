@@ -46,7 +46,7 @@ pub(super) fn killed(seen: &mut Seen) {
     let after = |opened: &&Opened| opened.begun >= killed;
     let answered = done.iter().filter(|opened| opened.outcome.is_ok()).filter(after);
     seen.time("next open", next.expect("it is served by the others"), NEXT_OPEN, Duration::from_secs(3));
-    seen.told("slowest of the next 400", answered.map(|opened| opened.took).max().unwrap_or_default());
+    seen.told("slowest of the next 400 opens", answered.map(|opened| opened.took).max().unwrap_or_default());
     count_failed(seen, &site, &done, &[(id.clone(), dying)]);
     seen.count("sessions lost on other agents", held.lost_but(&id), 0);
     // The load on the other members, after as many new sessions as the dead member had carried.
@@ -205,7 +205,7 @@ pub(super) fn count_failed(seen: &mut Seen, site: &Site, opens: &[Opened], death
     let failed = opens.iter().filter(|opened| opened.outcome.is_err());
     let (under_way, others): (Vec<_>, Vec<_>) =
         failed.partition(|opened| member(opened).is_some_and(|id| died_with(opened, &id, deaths)));
-    seen.counted("failed opens in flight on a killed agent", under_way.len());
+    seen.counted("opens interrupted by the crash", under_way.len());
     let others: Vec<_> = others.into_iter().map(|opened| (opened, member(opened))).collect();
     seen.none("other failed opens", &others);
 }

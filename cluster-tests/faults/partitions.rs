@@ -51,7 +51,7 @@ pub(super) fn one_way(seen: &mut Seen) {
         hosts.iter().for_each(netns::Host::heals);
         let healed = Instant::now();
         site.wait_for_members(3);
-        seen.time("agreement after healing", healed.elapsed(), HEALED, SOON);
+        seen.time("members agree after the partition heals", healed.elapsed(), HEALED, SOON);
         assert_eq!(resources(&site), ["through-the-others"]);
     });
 }
