@@ -20,7 +20,7 @@ pub const CATALOGUE: &[Metric] = &[
         name: INFO,
         kind: Kind::Gauge,
         labels: &["group", "agent", "id"],
-        help: "Group, name and ID of the agent, for joining with other agent metrics. The value is always 1.",
+        help: "The agent's group, name and ID. Use this metric to add those labels to other agent metrics. The value is always 1.",
     },
     Metric { name: TUNNELS, kind: Kind::Gauge, labels: &[], help: "Number of verified tunnels to gateways." },
     Metric {
@@ -69,7 +69,7 @@ pub const CATALOGUE: &[Metric] = &[
         name: EGRESS_DENIED_TOTAL,
         kind: Kind::Counter,
         labels: &["policy"],
-        help: "Sessions, health checks and peer connections denied by an egress policy, by policy: group (the group's destinations) or site (the agent's config file).",
+        help: "Outbound connections denied for sessions, health checks and peers. The policy label is group (the group's destination rules) or site (the agent's egress policy).",
     },
     Metric {
         name: PEER_CONNECTIONS_REJECTED_TOTAL,

@@ -64,7 +64,7 @@ pub const CATALOGUE: &[Metric] = &[
         name: RAFT_LEADER_CHANGES_TOTAL,
         kind: Kind::Counter,
         labels: &[],
-        help: "Leader changes observed by this member.",
+        help: "Number of leader changes that this member has seen.",
     },
     Metric {
         name: RAFT_ELECTIONS_TOTAL,
@@ -94,7 +94,7 @@ pub const CATALOGUE: &[Metric] = &[
         name: GROUP_MEMBERS,
         kind: Kind::Gauge,
         labels: &["health"],
-        help: "Number of Raft members by health, as reported by their peers: up, suspect or down.",
+        help: "Number of Raft members in each health state (up, suspect or down), as reported by their peers.",
     },
     Metric {
         name: GROUP_QUORUM,
@@ -106,7 +106,7 @@ pub const CATALOGUE: &[Metric] = &[
         name: RAFT_STOPPED,
         kind: Kind::Gauge,
         labels: &[],
-        help: "Whether Raft has stopped on this member (1) or not (0). It stops if the disk is full or fails, or if the group was recovered without this member.",
+        help: "Whether Raft has stopped on this member (1) or not (0). Raft stops if the disk is full or faulty, or if the member was left out of a group recovery.",
     },
     Metric {
         name: GROUP_PROPOSALS_TOTAL,
@@ -118,6 +118,6 @@ pub const CATALOGUE: &[Metric] = &[
         name: GROUP_PEER_REQUESTS_REJECTED_TOTAL,
         kind: Kind::Counter,
         labels: &["reason"],
-        help: "Requests from other agents that this agent rejected, by reason: revoked, not_a_member, not_a_voter, newer_epoch, stale_epoch, log_lost or misaddressed.",
+        help: "Peer requests that this agent rejected, by reason: revoked, not_a_member, not_a_voter, newer_epoch, stale_epoch, log_lost or misaddressed.",
     },
 ];

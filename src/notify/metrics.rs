@@ -22,7 +22,7 @@ pub const CATALOGUE: &[Metric] = &[
         name: NOTIFICATIONS_PENDING,
         kind: Kind::Gauge,
         labels: &["receiver"],
-        help: "Number of groups with alerts not yet delivered to the receiver. Reported by the gateway that sends notifications.",
+        help: "Number of groups that have undelivered alerts for this receiver. Only the gateway that sends notifications reports this metric.",
     },
 ];
 

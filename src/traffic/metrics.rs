@@ -83,7 +83,7 @@ pub const CATALOGUE: &[Metric] = &[
         AGENT_SERVING,
         Kind::Gauge,
         &["group", "agent"],
-        "Whether the agent accepts sessions from this gateway (1) or is not responding (0). Absent while the agent is draining, disabled or stopping. With multiple gateways, use the maximum.",
+        "Whether the agent accepts sessions from this gateway (1) or is not responding (0). Not reported while the agent is draining, disabled or stopping. If you run multiple gateways, use the maximum value.",
     ),
     metric(
         GROUP_STATE,
@@ -101,26 +101,26 @@ pub const CATALOGUE: &[Metric] = &[
         GROUP_STATE_CHANGE,
         Kind::Gauge,
         &["group"],
-        "Time of the last group state change seen by this gateway, in seconds since the Unix epoch.",
+        "Time when this gateway last saw the group change state, in seconds since the Unix epoch.",
     ),
     metric(
         SESSIONS,
         Kind::Gauge,
         &["group"],
-        "Number of open or opening sessions from callers connected to this gateway.",
+        "Number of caller sessions on this gateway, including sessions that are still being opened.",
     ),
     metric(
         PEER_SESSIONS,
         Kind::Gauge,
         &["group"],
-        "Number of active sessions forwarded to this gateway by peer gateways.",
+        "Number of active sessions that peer gateways have forwarded to this gateway.",
     ),
     metric(SESSIONS_TOTAL, Kind::Counter, &["group", "result"], "Completed and failed sessions, by result."),
     metric(
         SESSION_OPEN_DURATION,
         Kind::Histogram,
         &["group"],
-        "Time from accepting a caller's connection to connecting to the target, including retries, in seconds.",
+        "Time taken to open a session, in seconds. Measured from when the caller connects until the agent reaches the target, including retries.",
     ),
     metric(
         SESSION_BYTES_TOTAL,
@@ -132,13 +132,13 @@ pub const CATALOGUE: &[Metric] = &[
         RETRIES_TOTAL,
         Kind::Counter,
         &["reason"],
-        "Connection attempts retried on another agent, by the reason the previous attempt failed.",
+        "Connection attempts that failed and were retried on another agent, by failure reason.",
     ),
     metric(
         FORWARDED_TOTAL,
         Kind::Counter,
         &["result"],
-        "Sessions forwarded to peer gateways because no agent was available on this gateway, by result.",
+        "Sessions forwarded to peer gateways, by result. A gateway forwards a session when it has no available agent.",
     ),
     metric(PEERS, Kind::Gauge, &[], "Number of peer gateways available for session forwarding."),
     metric(
@@ -157,7 +157,7 @@ pub const CATALOGUE: &[Metric] = &[
         ACCESS_LOG_ENTRIES_TOTAL,
         Kind::Counter,
         &["result"],
-        "Entries for the access log and the failed session log, by result: written, dropped (queue full) or failed (write error).",
+        "Entries in the access log and the log of failed sessions, by result: written, dropped (queue full) or failed (write error).",
     ),
     metric(
         ENROLLMENT_REQUESTS_TOTAL,
@@ -175,7 +175,7 @@ pub const CATALOGUE: &[Metric] = &[
         CONFIG_REVISION,
         Kind::Gauge,
         &["group"],
-        "Group config revision reported by most of the group's voters.",
+        "Config revision that most of the group's voters report.",
     ),
     metric(
         CERTIFICATE_EXPIRY,

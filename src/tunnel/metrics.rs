@@ -48,7 +48,7 @@ pub const CATALOGUE: &[Metric] = &[
         name: RESETS_TOTAL,
         kind: Kind::Counter,
         labels: &["reason"],
-        help: "Sessions reset by either side or by tunnel loss, by reason.",
+        help: "Number of sessions reset, by reason. Includes resets caused by a lost tunnel.",
     },
     Metric {
         name: RESUMED_TOTAL,

@@ -61,7 +61,7 @@ pub(crate) const CATALOGUE: &[Metric] = &[
         name: OTLP_SPANS_TOTAL,
         kind: Kind::Counter,
         labels: &["result"],
-        help: "Spans by OTLP export result: exported, dropped (queue full), failed (export request failed) or rejected (by the collector).",
+        help: "Number of trace spans, by OTLP export result: exported, dropped (queue full), failed (export request failed) or rejected (by the collector).",
     },
 ];
 
