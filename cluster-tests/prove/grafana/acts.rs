@@ -56,8 +56,10 @@ impl Run {
 
     pub(super) fn lose_target(&mut self) {
         self.made = Instant::now();
-        let refusing = self.site.resource("refusing", target::refusing());
-        let denied = self.site.resource("denied", "127.0.0.99:5432");
+        // By default the ports would close once the targets are down, and no more sessions would fail.
+        let accept = ["--when-down", "accept"];
+        let refusing = self.site.resource_with("refusing", target::refusing(), &accept);
+        let denied = self.site.resource_with("denied", "127.0.0.99:5432", &accept);
         eventually("opens are refused and denied", SLOW, || {
             assert!(caller::ends_silently(refusing) && caller::ends_silently(denied));
             let found = self.prometheus.now(&firing("WarrenTargetErrors")).expect("an expression");
