@@ -103,7 +103,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Agent {{ $labels.agent }} in group {{ $labels.group }} has a stale config (revisions behind: {{ $value }})"
-          description: The agent cannot serve resources that were created or changed in the missing revisions.
+          description: Until the agent catches up, it cannot serve resources that were created or changed in newer revisions.
           runbook: Check that the agent can reach its peers and write to its data directory.
           docs: docs/reference/alerts.md#warrenconfiglag
 

@@ -57,7 +57,7 @@ pub const CATALOGUE: &[Metric] = &[
         name: RECONNECTS_TOTAL,
         kind: Kind::Counter,
         labels: &["reason"],
-        help: "Tunnel disconnects and failed connection attempts, by reason.",
+        help: "Lost tunnels and failed connection attempts, by reason.",
     },
     Metric {
         name: CERTIFICATE_EXPIRY,

@@ -138,7 +138,7 @@ impl SessionLog {
         self.list(&SessionFilter { ended: true, limit: 1, ..filter.clone() }).0.pop()
     }
 
-    /// Sessions that are open or being opened.
+    /// Number of sessions that are open or being opened.
     pub fn open_total(&self) -> usize {
         self.lock().open.len()
     }

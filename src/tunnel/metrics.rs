@@ -54,7 +54,7 @@ pub const CATALOGUE: &[Metric] = &[
         name: RESUMED_TOTAL,
         kind: Kind::Counter,
         labels: &[],
-        help: "Sessions resumed on another tunnel after a tunnel failure. Reported by gateways only.",
+        help: "Sessions that moved to another tunnel after their own tunnel failed. Reported by gateways only.",
     },
     Metric {
         name: CLOSED_TOTAL,

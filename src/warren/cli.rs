@@ -137,7 +137,7 @@ pub(crate) enum Command {
     /// Test failover by taking agents out of service one at a time
     ///
     /// The drill runs against the live group and opens its own test sessions to measure the impact on clients. An agent is
-    /// taken out of service only if other agents can take over. The gateway restores it automatically, even if this
+    /// taken out of service only if other agents can take over. The gateway restores the agent automatically, even if this
     /// command is interrupted. Exits with code 1 if a test session fails or is interrupted, if no session can be opened
     /// for more than 5 seconds, or if an agent does not return to service.
     Drill(drill::DrillArgs),

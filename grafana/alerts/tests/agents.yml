@@ -70,7 +70,7 @@ tests:
           - exp_labels: {severity: warning, job: warren-agent, instance: a2, group: site, agent: agent-2}
             exp_annotations:
               summary: "Agent agent-2 in group site has a stale config (revisions behind: 1)"
-              description: The agent cannot serve resources that were created or changed in the missing revisions.
+              description: Until the agent catches up, it cannot serve resources that were created or changed in newer revisions.
               runbook: Check that the agent can reach its peers and write to its data directory.
               docs: docs/reference/alerts.md#warrenconfiglag
   # A disk fills up.

@@ -94,15 +94,15 @@ pub(crate) enum Verb {
     Weight {
         #[command(flatten)]
         which: Which,
-        /// Relative weight, from 1 to 1000 (agents start at 100)
+        /// Relative weight, from 1 to 1000; new agents have a weight of 100
         #[arg(value_parser = clap::value_parser!(u32).range(1..=1_000))]
         weight: u32,
     },
-    /// Set an agent's priority tier; sessions go to the lowest tier that has an available agent
+    /// Set an agent's priority tier; available agents in lower-numbered tiers are used first
     Tier {
         #[command(flatten)]
         which: Which,
-        /// Tier, from 0 (preferred) to 9 (agents start at 0)
+        /// Priority tier, from 0 (highest) to 9 (lowest); new agents are in tier 0
         #[arg(value_parser = clap::value_parser!(u32).range(0..=9))]
         tier: u32,
     },

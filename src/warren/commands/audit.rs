@@ -33,7 +33,7 @@ pub(crate) struct ListArgs {
     /// Show only entries since this time, such as 7d (ago) or 2027-01-31T08:00:00Z
     #[arg(long, value_name = "TIME", value_parser = since)]
     since: Option<Timestamp>,
-    /// Show only actions by this user (name or ID), or by the agent or token with this ID
+    /// Show only actions by this user (name or ID), agent (ID) or token (ID)
     #[arg(long = "actor", value_name = "ACTOR")]
     who: Option<String>,
     /// Show only this action or category of actions, such as resources.create or resources

@@ -57,7 +57,7 @@ pub(crate) struct ConnectArgs {
     /// Forward a single session over stdin and stdout, for use as an SSH ProxyCommand
     #[arg(long, conflicts_with_all = ["listen", "proxy", "exec", "ready_file"])]
     stdio: bool,
-    /// Write the local addresses to this file once they accept connections
+    /// Write the local addresses to this file once the ports are listening
     #[arg(long, value_name = "FILE")]
     ready_file: Option<PathBuf>,
     /// How long to keep accepting connections after SIGTERM, for example when running as a sidecar [default: 0s]

@@ -51,7 +51,7 @@ pub(crate) struct DrillArgs {
     /// Agent to test, by name or ID (repeatable) [default: every agent that is serving sessions]
     #[arg(long, value_name = "AGENT")]
     agent: Vec<String>,
-    /// Simulate a power failure by dropping the agent's tunnels and rejecting new ones, instead of draining it
+    /// Simulate a power failure instead of draining the agent: drop its tunnels and reject new ones
     #[arg(long)]
     disconnect: bool,
     /// How long each agent stays out of service, up to 5m (with --disconnect, the gateway's default limit is 20s)

@@ -156,7 +156,7 @@ struct Options {
     /// Serve a folder that is defined in the agents' config files
     #[arg(long, value_name = "NAME")]
     folder: Option<Name>,
-    /// Serve a command set that is defined in the agents' config files
+    /// Serve a set of commands that is defined in the agents' config files
     #[arg(long, value_name = "NAME")]
     commands: Option<Name>,
     /// Who can connect to the port: open (the default), token, or comma-separated networks such as 10.1.0.0/16

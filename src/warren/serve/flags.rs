@@ -77,7 +77,7 @@ pub(crate) struct GatewaySettings {
         help_heading = "TLS"
     )]
     pub(super) aliases: Vec<String>,
-    /// Parent domain for resource hostnames, which are served on the gateway's port (for example, apps.example.com)
+    /// Parent domain for resource hostnames, such as apps.example.com; these hostnames are served on the gateway's port
     #[arg(long, env = "WARREN_DOMAIN", value_name = "DOMAIN", help_heading = "Network")]
     pub(super) domain: Option<String>,
     /// TLS certificate (PEM), such as one from a public CA, for callers that do not trust the gateway's CA; reloaded on change

@@ -12,7 +12,7 @@ pub(crate) struct KeyArgs {
     /// Add an operator key to the store from FILE (created if missing) and exit; gateways can then start with either key
     #[arg(long, value_name = "FILE", conflicts_with = "rotate_ca", help_heading = "Maintenance")]
     pub(in crate::serve) add_operator_key: Option<PathBuf>,
-    /// Remove all operator keys except the configured one from the store and exit
+    /// Keep the configured operator key, remove all others from the store and exit
     #[arg(long, conflicts_with_all = ["rotate_ca", "add_operator_key"], help_heading = "Maintenance")]
     pub(in crate::serve) drop_other_operator_keys: bool,
 }
