@@ -210,7 +210,7 @@ impl Membership {
                 Ok(Err(Refusal::NotPermitted(_))) => {
                     tracing::error!(
                         resource = %app.name, target = %app.target,
-                        "not overwriting the quick-start resource, which was last changed by a user or another agent"
+                        "not overwriting the quick-start resource because a user or another agent has changed it"
                     );
                     return;
                 }

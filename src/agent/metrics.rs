@@ -33,19 +33,19 @@ pub const CATALOGUE: &[Metric] = &[
         name: SESSIONS_TOTAL,
         kind: Kind::Counter,
         labels: &["result"],
-        help: "Session requests received by this agent, by result.",
+        help: "Number of session requests that this agent has received, by result.",
     },
     Metric {
         name: REQUESTS_TOTAL,
         kind: Kind::Counter,
         labels: &["resource", "status"],
-        help: "Requests to HTTP, folder and command resources, by status class (such as 2xx or 5xx).",
+        help: "Number of requests to HTTP, folder and command resources, by status class (such as 2xx or 5xx).",
     },
     Metric {
         name: DIAL_DURATION,
         kind: Kind::Histogram,
         labels: &[],
-        help: "Time to connect to a target, including DNS resolution, in seconds.",
+        help: "Time taken to resolve a target's address and connect to it, in seconds.",
     },
     Metric {
         name: RESOURCE_HEALTH,
@@ -69,12 +69,12 @@ pub const CATALOGUE: &[Metric] = &[
         name: EGRESS_DENIED_TOTAL,
         kind: Kind::Counter,
         labels: &["policy"],
-        help: "Outbound connections denied for sessions, health checks and peers. The policy label is group (the group's destination rules) or site (the agent's egress policy).",
+        help: "Number of outbound connections that a policy denied, including health checks and peer connections. The policy label is group for the group's destination rules and site for the agent's egress policy.",
     },
     Metric {
         name: PEER_CONNECTIONS_REJECTED_TOTAL,
         kind: Kind::Counter,
         labels: &["reason"],
-        help: "Connections rejected on the peer port, by reason.",
+        help: "Number of connections rejected on the peer port, by reason.",
     },
 ];

@@ -105,7 +105,7 @@ impl Renewal {
             match plan.urgency(now) {
                 Urgency::Calm | Urgency::Late if refused => {
                     let expires_in = text::duration(plan.validity.remaining(now));
-                    tracing::error!(error, %retry_in, %expires_in, "gateway rejected certificate renewal");
+                    tracing::error!(error, %retry_in, %expires_in, "gateway refused to renew the certificate");
                 }
                 Urgency::Calm => tracing::info!(error, %retry_in, "certificate renewal failed, retrying"),
                 Urgency::Late => {
@@ -133,7 +133,7 @@ impl Renewal {
             match asked.await {
                 Ok(_) => return,
                 Err(error) => {
-                    tracing::debug!(%error, "failed to confirm the renewed certificate with a gateway");
+                    tracing::debug!(%error, "failed to notify a gateway that the renewed certificate is in use");
                     if matches!(error, CloudError::Refused { .. }) {
                         return;
                     }

@@ -74,7 +74,7 @@ const fn leaves(ordinal: u32, wanted: Wanted) -> bool {
 /// Asks Kubernetes whether this agent's pod was scaled away.
 pub(crate) async fn scaled_away(kubernetes: &Kubernetes) -> Result<bool, AskError> {
     let wanted = timeout(ANSWER_WITHIN, read(kubernetes)).await.map_err(|_| AskError::Late)??;
-    tracing::info!(pod = %kubernetes.pod, replicas = wanted.replicas, start_ordinal = wanted.start, deleting = wanted.ends, "checked StatefulSet for scale-down");
+    tracing::info!(pod = %kubernetes.pod, replicas = wanted.replicas, start_ordinal = wanted.start, deleting = wanted.ends, "checked whether the StatefulSet is scaling down");
     Ok(leaves(kubernetes.pod.ordinal, wanted))
 }
 

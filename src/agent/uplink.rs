@@ -170,7 +170,11 @@ impl Uplink {
                 self.tasks.spawn(tunnel.run());
             }
             Command::Release { slot, epoch } => {
-                tracing::info!(slot, connection_seq = epoch, "tunnel rebalanced to another gateway");
+                tracing::info!(
+                    slot,
+                    connection_seq = epoch,
+                    "tunnel moved to another gateway to balance load"
+                );
                 if let Some(handle) = self.tunnels.lock().get(&epoch) {
                     handle.close(CloseReason::Recycled, "tunnel moved to another gateway");
                 }
@@ -265,7 +269,7 @@ fn tell(slot: usize, ending: Ending, detail: &str, wait: Option<Duration>) {
                 slot,
                 error = detail,
                 retry_in,
-                "gateway and agent have no protocol version in common; upgrade the older one"
+                "gateway and agent have no protocol version in common; upgrade whichever is older"
             );
         }
         Ending::Unauthorized | Ending::Protocol => {

@@ -12,7 +12,8 @@ use super::{
 };
 use crate::{config::AgentConfig, offers::Offers};
 
-const ADVICE: &str = "check the path in the agent's config file and its permissions";
+const ADVICE: &str =
+    "check that the path in the agent's config file is correct and that the agent can access it";
 
 pub(super) async fn look(config: &AgentConfig, sheet: &mut Sheet<'_>) {
     let (_live, live) = watch::channel(Arc::new(config.live.clone()));

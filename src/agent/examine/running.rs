@@ -134,7 +134,7 @@ fn peers(samples: Samples<'_>) -> Check {
         return Check::failed(
             Hop::Peers,
             seen,
-            format!("sessions still work, but config changes need quorum; {way}"),
+            format!("sessions still work, but config changes require a quorum; {way}"),
         );
     }
     if suspect + down > 0.0 {

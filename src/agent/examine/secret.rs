@@ -45,7 +45,7 @@ fn judge(name: &Name, place: &Place, read: Result<(), String>) -> Check {
     let check = match read {
         Ok(()) => Check::ok(Hop::Secret, format!("readable from {from}")),
         Err(why) => {
-            let advice = "logins that use this secret will fail; fix its source or its entry in the agent's config file";
+            let advice = "logins that use this secret will fail; fix the secret's source or its definition in the agent's config file";
             Check::failed(Hop::Secret, format!("failed to read from {from}: {why}"), advice)
         }
     };

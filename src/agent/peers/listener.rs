@@ -66,7 +66,7 @@ impl Listener {
             match TcpListener::bind(SocketAddr::new(address.ip(), port)).await {
                 Ok(socket) => return Ok(socket),
                 Err(error) => {
-                    tracing::warn!(port, %error, "previous peer port is unavailable, choosing a new one")
+                    tracing::warn!(port, %error, "previously used peer port is unavailable, choosing a new one")
                 }
             }
         }
@@ -95,7 +95,7 @@ impl Listener {
             () = self.accept(ready, stop.clone()) => {}
             served = serving => {
                 if let Err(error) = served {
-                    tracing::error!(error = causes(&error), "peer server failed");
+                    tracing::error!(error = causes(&error), "failed to serve peer connections");
                 }
             }
         }

@@ -63,7 +63,9 @@ pub struct VaultPlace {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("invalid Vault secret reference, expected vault:PATH#FIELD, such as vault:kv/data/orders#password")]
+#[error(
+    "invalid reference to a Vault secret, expected vault:PATH#FIELD, such as vault:kv/data/orders#password"
+)]
 pub struct VaultPlaceError;
 
 impl Method {

@@ -43,7 +43,7 @@ pub(in crate::examine) fn way(proxy: Option<&Proxy>, from: Option<&str>, ignored
 
 pub(in crate::examine) fn name(host: &str, found: &io::Result<Vec<IpAddr>>) -> Check {
     let advice =
-        "check the hostname for typos, and check that the DNS servers in /etc/resolv.conf are reachable";
+        "check that the hostname is correct and that the DNS servers in /etc/resolv.conf are reachable";
     match found {
         Ok(found) if found.is_empty() => {
             Check::failed(Hop::Dns, format!("{host} has no IP addresses"), advice)
@@ -176,7 +176,7 @@ pub(in crate::examine) fn tls(
         ),
         DialError::Timeout { .. } => (
             causes(error),
-            "TCP connects but the TLS handshake stalls; check the port, and check for a firewall that filters TLS".to_owned(),
+            "the TCP connection succeeded but the TLS handshake stalled; check that the port is correct and that no firewall filters TLS".to_owned(),
         ),
         _ => (
             causes(error),
@@ -238,7 +238,7 @@ pub(in crate::examine) fn answer(
             );
         }
         Err(error) => {
-            let advice = "TLS works but the HTTP request failed; check the gateway's log and any proxy or load balancer in front of it";
+            let advice = "TLS works but the HTTP request failed; check the gateway's log and any proxy or load balancer in front of the gateway";
             return Check::failed(Hop::Auth, causes(error), advice).away();
         }
     };
@@ -251,7 +251,9 @@ pub(in crate::examine) fn answer(
     }
     match (status, enrolled) {
         (400, true) => Check::ok(Hop::Auth, "the gateway accepted this agent's certificate"),
-        (401, false) => Check::ok(Hop::Auth, "the gateway responded (no agent certificate to test yet)"),
+        (401, false) => {
+            Check::ok(Hop::Auth, "the gateway responded (this agent has no certificate to test yet)")
+        }
         (401, true) => Check::failed(Hop::Auth, told, inspection::advice(gateway)),
         (403, _) => Check::failed(
             Hop::Auth,

@@ -55,7 +55,7 @@ pub(super) fn certificate(who: &str, validity: Validity, has_token: bool, now: S
     }
     if let Ok(ago) = now.duration_since(not_after) {
         let seen = format!("{who}, certificate expired {} ago", span(ago));
-        let advice = "restart the agent with a new registration token (`warren tokens create`); it keeps its ID and group membership";
+        let advice = "restart the agent with a new registration token (`warren tokens create`); the agent keeps its ID and group membership";
         return match has_token {
             true => Check::warn(Hop::Identity, seen).advise(
                 "the agent will re-enroll automatically if its registration token is still valid; \

@@ -59,7 +59,7 @@ pub(super) enum LockError {
     Foreign,
     #[error("the folder's lock table is full (maximum {LOCKS_MAX} locks)")]
     Full,
-    #[error("lock owner exceeds the limit of {OWNER_MAX} bytes")]
+    #[error("the lock's owner field exceeds the limit of {OWNER_MAX} bytes")]
     Owner,
     #[error("timed out waiting for the folder's lock table; try again")]
     Late,

@@ -217,7 +217,7 @@ pub(super) async fn put(below: &Below, asked: &Asked, content: Content) -> Answe
         }
         if !content.whole(0).await?.is_empty() {
             return Err(Refused::argument(
-                "a key that ends with a slash is a directory and cannot have content",
+                "a key that ends with a slash represents a directory and cannot have content",
             ));
         }
         admit(below, &path, Change::Content).await?;

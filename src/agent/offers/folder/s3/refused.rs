@@ -48,7 +48,7 @@ impl Refused {
     }
 
     pub(super) fn no_upload() -> Self {
-        let message = "multipart upload not found; it may have been completed or aborted, or it expired after 24 hours of inactivity";
+        let message = "multipart upload not found; it may have been completed or aborted, or it may have expired after 24 hours of inactivity";
         Self::new(StatusCode::NOT_FOUND, "NoSuchUpload", message)
     }
 }

@@ -75,7 +75,9 @@ pub(super) async fn begin(below: &Below, asked: &Asked) -> Answered {
         return Err(Refused::read_only());
     }
     if place(&asked.key)?.is_folder {
-        return Err(Refused::argument("a key that ends with a slash is a directory and cannot have content"));
+        return Err(Refused::argument(
+            "a key that ends with a slash represents a directory and cannot have content",
+        ));
     }
     let id = format!("{:032x}", rand::random::<u128>());
     let upload = Upload { key: asked.key.clone(), about: About::of(&asked.headers) };
@@ -272,7 +274,7 @@ pub(super) async fn give_up(below: &Below, asked: &Asked, id: &str) -> Answered 
 /// A part may arrive at this moment. What is left of it goes a day later.
 fn remove(dir: &Arc<Dir>, folder: &Path) {
     if let Err(error) = dir.remove_dir_all(folder) {
-        tracing::debug!(%error, "failed to remove multipart upload parts, leaving them to expire");
+        tracing::debug!(%error, "failed to remove the parts of a multipart upload, leaving them to expire");
     }
 }
 
