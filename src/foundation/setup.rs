@@ -46,7 +46,7 @@ const TOKEN_KEY: &str = "token_key";
 pub enum SetupError {
     #[error("failed to {act} `{}`", path.display())]
     Folder { act: &'static str, path: PathBuf, source: io::Error },
-    #[error("operator key file `{}` not found; restore it, because the secrets in the store are encrypted with it", path.display())]
+    #[error("operator key file `{}` not found; restore the file, because the secrets in the store are encrypted with that key", path.display())]
     OperatorKeyMissing { path: PathBuf },
     #[error("failed to load the operator key")]
     OperatorKey(#[source] SealError),

@@ -17,7 +17,7 @@ pub enum OpenError {
     Disk { path: PathBuf, source: Box<dyn std::error::Error + Send + Sync> },
     #[error(
         "{} is corrupt; stop this agent, move its data directory aside and enroll it again with a new token \
-         (it will get a new ID and copy the Raft log from its peers)",
+         (the agent will get a new ID and copy the Raft log from its peers)",
         path.display()
     )]
     Damaged { path: PathBuf, source: Box<dyn std::error::Error + Send + Sync> },
@@ -77,7 +77,7 @@ pub enum ProposeError {
     #[error("too many changes in progress; try again shortly")]
     Busy,
     #[error(
-        "removing this agent would lose quorum (only {in_touch} of {voters} voters would be reachable); \
+        "the group would lose quorum without this agent (only {in_touch} of {voters} voters would be reachable); \
          bring another agent online first"
     )]
     WouldLoseQuorum { voters: usize, in_touch: usize },

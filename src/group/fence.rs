@@ -151,7 +151,7 @@ pub(crate) async fn run(member: Arc<Member>) {
         tracing::error!(error = %fenced, "this agent has been fenced from its group");
     }
     if let Err(error) = member.log.keep_superseded().await {
-        tracing::error!(%error, "failed to persist fenced state");
+        tracing::error!(%error, "failed to record on disk that this agent is fenced");
     }
     if let Err(error) = member.raft.shutdown().await {
         tracing::error!(%error, "failed to stop Raft");

@@ -70,7 +70,7 @@ pub const CATALOGUE: &[Metric] = &[
         name: RAFT_ELECTIONS_TOTAL,
         kind: Kind::Counter,
         labels: &[],
-        help: "Elections started by this member.",
+        help: "Number of elections that this member has started.",
     },
     Metric {
         name: RAFT_APPEND_DURATION,
@@ -82,7 +82,7 @@ pub const CATALOGUE: &[Metric] = &[
         name: GROUP_REVISION,
         kind: Kind::Gauge,
         labels: &[],
-        help: "Latest group config revision applied by this agent.",
+        help: "Latest revision of the group's config that this agent has applied.",
     },
     Metric {
         name: GROUP_VOTERS,
@@ -112,12 +112,12 @@ pub const CATALOGUE: &[Metric] = &[
         name: GROUP_PROPOSALS_TOTAL,
         kind: Kind::Counter,
         labels: &["result"],
-        help: "Raft proposals submitted through this member, by result: applied, refused or an error code.",
+        help: "Number of Raft proposals submitted through this member, by result: applied, refused or an error code.",
     },
     Metric {
         name: GROUP_PEER_REQUESTS_REJECTED_TOTAL,
         kind: Kind::Counter,
         labels: &["reason"],
-        help: "Peer requests that this agent rejected, by reason: revoked, not_a_member, not_a_voter, newer_epoch, stale_epoch, log_lost or misaddressed.",
+        help: "Number of requests from peers that this agent rejected, by reason: revoked, not_a_member, not_a_voter, newer_epoch, stale_epoch, log_lost or misaddressed.",
     },
 ];

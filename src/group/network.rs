@@ -148,7 +148,7 @@ impl Connection {
         }
         // A member that calls itself would wait for itself.
         if peer == self.me {
-            Err(Status::internal("refusing to send a Raft request to self"))
+            Err(Status::internal("this agent cannot send a Raft request to itself"))
         } else {
             Ok(peer)
         }

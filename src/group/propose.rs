@@ -179,7 +179,7 @@ pub(crate) async fn decide(
     let ask = match mandate::admit(ask.clone(), asker, &member.state()) {
         Ok(ask) => ask,
         Err(refusal) => {
-            tracing::debug!(peer = %asker.agent, reason = refusal.reason(), "rejected proposal from peer");
+            tracing::debug!(peer = %asker.agent, reason = refusal.reason(), "rejected a change proposed by a peer");
             return Ok(Told::Answer(Err(refusal)));
         }
     };

@@ -194,7 +194,7 @@ impl PeerService {
         let checked = warrant::check(&self.member, &warrant);
         Ok(checked.map(|()| (warrant.ask(), true)).inspect_err(|refusal| {
             count(refusal.reason());
-            tracing::warn!(peer = %caller, reason = refusal.reason(), "rejected request forwarded by peer");
+            tracing::warn!(peer = %caller, reason = refusal.reason(), "rejected a request that a peer forwarded");
         }))
     }
 

@@ -41,7 +41,7 @@ pub enum EnvelopeError {
     NotSealed,
     #[error("the secret was encrypted for site key {sealed_for}, but the configured site key is {given}")]
     OtherKey { sealed_for: String, given: String },
-    #[error("the secret is corrupt, or was encrypted for a different group or name")]
+    #[error("the secret is corrupt, or was encrypted for a different group or under a different name")]
     Damaged,
     #[error("failed to encrypt the secret")]
     Refused,

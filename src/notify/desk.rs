@@ -203,7 +203,7 @@ impl Desk {
 
     fn lose_turn(&mut self) {
         if self.turn.take().is_some() {
-            info!("notifier lease lost");
+            info!("notifier lease lost, this gateway no longer sends notifications");
             self.sends.abort_all();
         }
     }

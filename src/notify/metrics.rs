@@ -16,7 +16,7 @@ pub const CATALOGUE: &[Metric] = &[
         name: NOTIFICATIONS_TOTAL,
         kind: Kind::Counter,
         labels: &["receiver", "result"],
-        help: "Notification delivery attempts, by result: sent, failed (will be retried) or dropped.",
+        help: "Number of attempts to deliver a notification, by result: sent, failed (will be retried) or dropped.",
     },
     Metric {
         name: NOTIFICATIONS_PENDING,

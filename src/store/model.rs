@@ -160,7 +160,7 @@ pub enum EnrolRefusal {
         "the identity of agent {0} was cloned; revoke the agent, clear its data directory and enroll it again"
     )]
     AgentCopied(AgentId),
-    #[error("too many agents in this group are pending approval ({0}); approve or revoke some first")]
+    #[error("too many agents in this group are pending approval ({0}); approve or revoke some of them first")]
     TooManyWait(u32),
 }
 

@@ -103,11 +103,11 @@ fn roles(section: &mut Fields<'_>) -> Vec<RoleRule> {
         let mut rule = Fields::at(path, item, section.problems());
         let (claim, value, role) = (rule.text("claim"), rule.text("value"), rule.parse("role"));
         if claim.is_none() || value.is_none() || role.is_none() {
-            rule.note("role", "each rule requires claim, value and role (viewer, operator or admin)");
+            rule.note("role", "each rule requires `claim`, `value` and `role` (viewer, operator or admin)");
         }
         let (customer, group) = (rule.text("customer"), rule.text("group"));
         if customer.is_some() && group.is_some() {
-            rule.note("group", "set either customer or group, not both");
+            rule.note("group", "set either `customer` or `group`, not both");
         }
         rule.finish();
         Some(RoleRule { claim: claim?, value: value?, role: role?, customer, group })

@@ -87,7 +87,7 @@ impl LogStore {
             return Ok(());
         }
         self.own(|owner| Owner { epoch, ..owner }).await?;
-        tracing::info!(epoch, "adopting the epoch of a recovered group");
+        tracing::info!(epoch, "group was recovered, switching to its new epoch");
         Ok(())
     }
 

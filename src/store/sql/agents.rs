@@ -78,7 +78,7 @@ pub(super) async fn hold(on: &Database, id: AgentId, before: &str, serial: &str,
 
 pub(super) async fn mark_copied(on: &Database, id: AgentId, now_s: u64) -> Result<bool> {
     let marked =
-        sql("record a cloned identity", "UPDATE agents SET cloned_s = $1 WHERE id = $2 AND cloned_s IS NULL")
+        sql("mark an agent as cloned", "UPDATE agents SET cloned_s = $1 WHERE id = $2 AND cloned_s IS NULL")
             .bind(now_s)
             .bind(id.to_string())
             .execute(on)

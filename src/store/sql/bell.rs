@@ -66,7 +66,7 @@ impl Bell {
                 let Err(error) = listen(&url, patience, &rings).await;
                 debug!(
                     error = &error as &dyn std::error::Error,
-                    "lost the connection that listens for store changes, reconnecting"
+                    "lost the database connection used to watch for changes, reconnecting"
                 );
                 sleep(AGAIN_AFTER).await;
             }

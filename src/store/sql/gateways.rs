@@ -26,14 +26,15 @@ pub(super) async fn publish(on: &Database, mut work: Work, act: &'static str) ->
 }
 
 pub(super) async fn news(on: &Database) -> Result<u64> {
-    let number = sql("read the change counter", "SELECT number FROM change_counter")
+    let number = sql("check the store for changes", "SELECT number FROM change_counter")
         .one(on, |row| row.number("number"))
         .await?;
     Ok(number.unwrap_or_default())
 }
 
 pub(super) async fn news_beside_views(on: &Database) -> Result<u64> {
-    let asked = sql("read the change counter", "SELECT number - view_changes AS number FROM change_counter");
+    let asked =
+        sql("check the store for changes", "SELECT number - view_changes AS number FROM change_counter");
     Ok(asked.one(on, |row| row.number("number")).await?.unwrap_or_default())
 }
 

@@ -94,7 +94,7 @@ pub(super) async fn delete(on: &Database, id: GroupId, now_s: u64) -> Result<Vec
 }
 
 pub(super) async fn claim_founder(on: &Database, group: GroupId, agent: AgentId) -> Result<bool> {
-    let act = "choose a bootstrap agent";
+    let act = "choose an agent to bootstrap the group";
     let mut work = on.begin(act).await?;
     let claimed = sql(
         act,

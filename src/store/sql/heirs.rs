@@ -47,7 +47,7 @@ pub(super) async fn found_again(
 
 pub(super) async fn list(on: &Database) -> Result<Vec<GroupId>> {
     let keys: Vec<String> = sql(
-        "list groups with a config to restore",
+        "list groups whose config needs to be restored",
         "SELECT key FROM settings WHERE key LIKE 'inheritance %'",
     )
     .all(on, |row| row.text("key"))

@@ -29,7 +29,7 @@ impl<T> Kept<T> {
             return read.await.map(Arc::from);
         }
         // The edition is read first: a change in between only makes the next call read again.
-        let edition = sql("read the list version", "SELECT number FROM list_version")
+        let edition = sql("check whether a list has changed", "SELECT number FROM list_version")
             .one(on, |row| row.number("number"))
             .await?;
         let kept = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();

@@ -19,13 +19,18 @@ pub(super) async fn take_turn(on: &Database, gateway: GatewayId, lasts_s: u64) -
          SET gateway = excluded.gateway, expires_s = excluded.expires_s \
          WHERE notifier_lease.gateway = excluded.gateway OR notifier_lease.expires_s <= {now}"
     );
-    let taken = sql("acquire the notifier lease", text).bind(gateway.to_string()).bind(lasts_s);
+    let taken =
+        sql("acquire the lease for sending notifications", text).bind(gateway.to_string()).bind(lasts_s);
     Ok(taken.execute(on).await? > 0)
 }
 
 pub(super) async fn end_turn(on: &Database, gateway: GatewayId) -> Result<()> {
     let text = "UPDATE notifier_lease SET expires_s = 0 WHERE gateway = $1";
-    sql("release the notifier lease", text).bind(gateway.to_string()).execute(on).await.map(drop)
+    sql("release the lease for sending notifications", text)
+        .bind(gateway.to_string())
+        .execute(on)
+        .await
+        .map(drop)
 }
 
 pub(super) async fn list(on: &Database) -> Result<BTreeMap<String, String>> {
@@ -71,7 +76,7 @@ pub(super) async fn keep(
 pub(super) async fn keep_sight(on: &Database, gateway: GatewayId, made_ms: u64, seen: &str) -> Result<()> {
     let text = "INSERT INTO gateway_observations (gateway, created_ms, observations) VALUES ($1, $2, $3) \
                 ON CONFLICT (gateway) DO UPDATE SET created_ms = excluded.created_ms, observations = excluded.observations";
-    let keep = sql("save a gateway's observations", text).bind(gateway.to_string()).bind(made_ms).bind(seen);
+    let keep = sql("save a gateway's health report", text).bind(gateway.to_string()).bind(made_ms).bind(seen);
     keep.execute(on).await.map(drop)
 }
 
@@ -81,7 +86,7 @@ pub(super) async fn sights(on: &Database) -> Result<Vec<SightRecord>> {
          WHERE g.last_seen_s >= {} - $1 ORDER BY g.id",
         on.clock()
     );
-    let list = sql("list gateway observations", text).bind(GatewayRecord::SILENT_S_MAX);
+    let list = sql("list the health reports from gateways", text).bind(GatewayRecord::SILENT_S_MAX);
     list.all(on, |row| {
         Ok(SightRecord { gateway: row.parse("id")?, made_ms: row.number_optional("created_ms")? })
     })
@@ -90,7 +95,7 @@ pub(super) async fn sights(on: &Database) -> Result<Vec<SightRecord>> {
 
 pub(super) async fn sight(on: &Database, gateway: GatewayId) -> Result<Option<String>> {
     let read = sql(
-        "read a gateway's observations",
+        "read a gateway's health report",
         "SELECT observations FROM gateway_observations WHERE gateway = $1",
     );
     read.bind(gateway.to_string()).one(on, |row| row.text("observations")).await

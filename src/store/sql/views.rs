@@ -16,7 +16,7 @@ pub(super) async fn list(on: &Database) -> Result<Vec<VoterRecord>> {
         })
     };
     sql(
-        "list group snapshots",
+        "list the cached state of each group",
         "SELECT g.id, g.bootstrap_agent, g.bootstrapped, coalesce(v.epoch, 0) AS epoch, coalesce(v.applied, 0) AS applied \
          FROM groups g LEFT JOIN group_snapshots v ON v.group_id = g.id WHERE g.deleted_s IS NULL",
     )
@@ -33,15 +33,18 @@ pub(super) async fn get(on: &Database, group: GroupId) -> Result<Option<ViewReco
             snapshot: row.get("snapshot")?,
         })
     };
-    sql("read a group snapshot", "SELECT epoch, applied, snapshot FROM group_snapshots WHERE group_id = $1")
-        .bind(group.to_string())
-        .one(on, read)
-        .await
+    sql(
+        "read a group's cached state",
+        "SELECT epoch, applied, snapshot FROM group_snapshots WHERE group_id = $1",
+    )
+    .bind(group.to_string())
+    .one(on, read)
+    .await
 }
 
 pub(super) async fn age(on: &Database, group: GroupId) -> Result<(u64, u64)> {
     let found = sql(
-        "read the version of a group snapshot",
+        "check whether a group's cached state is current",
         "SELECT epoch, applied FROM group_snapshots WHERE group_id = $1",
     )
     .bind(group.to_string())
@@ -51,7 +54,7 @@ pub(super) async fn age(on: &Database, group: GroupId) -> Result<(u64, u64)> {
 }
 
 pub(super) async fn keep(on: &Database, view: &ViewRecord) -> Result<bool> {
-    let act = "save a group snapshot";
+    let act = "cache a group's state";
     let mut work = on.begin(act).await?;
     let kept = sql(
         act,
@@ -83,7 +86,7 @@ pub(super) async fn keep(on: &Database, view: &ViewRecord) -> Result<bool> {
 
 pub(super) async fn accounted(on: &Database, group: GroupId) -> Result<u64> {
     let found = sql(
-        "read the last audited revision of a group",
+        "look up the last config revision in the audit log",
         "SELECT audited_revision FROM group_snapshots WHERE group_id = $1",
     )
     .bind(group.to_string())
@@ -94,7 +97,7 @@ pub(super) async fn accounted(on: &Database, group: GroupId) -> Result<u64> {
 
 pub(super) async fn account(on: &Database, group: GroupId, from: u64, to: u64) -> Result<bool> {
     let moved = sql(
-        "save the last audited revision of a group",
+        "mark a config revision as written to the audit log",
         "UPDATE group_snapshots SET audited_revision = $3 WHERE group_id = $1 AND audited_revision = $2",
     )
     .bind(group.to_string())
