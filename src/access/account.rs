@@ -62,7 +62,7 @@ pub enum LoginError {
          authentication for the database user"
     )]
     Unknown(String),
-    #[error("SCRAM server signature verification failed: {0}")]
+    #[error("failed to verify the server's SCRAM signature: {0}")]
     Unproven(io::Error),
     #[error("unexpected response from the server; check the resource's type and target port")]
     Protocol,

@@ -142,7 +142,7 @@ impl From<StoreError> for Problem {
             | StoreError::OtherTables { .. }
             | StoreError::OpenAway { .. }
             | StoreError::Open { .. }) => {
-                error!(error = causes(&failed), "store operation failed");
+                error!(error = causes(&failed), "database operation failed");
                 Self::new(
                     Code::Unavailable,
                     "store_failed",
@@ -166,7 +166,7 @@ impl From<IngressError> for Problem {
             }
             IngressError::Stopping => Code::Unavailable,
             IngressError::Store(_) => {
-                error!(error = causes(&error), "failed to save listener address");
+                error!(error = causes(&error), "failed to save the address of a resource's listener");
                 Code::Unavailable
             }
         };

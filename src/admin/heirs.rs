@@ -68,7 +68,10 @@ pub async fn run(registry: Registry, store: Arc<dyn Store>) {
                 }
             }
             Err(error) => {
-                debug!(error = &error as &dyn Error, "failed to list groups with a pending config restore")
+                debug!(
+                    error = &error as &dyn Error,
+                    "failed to list groups whose config needs to be restored"
+                )
             }
         }
         sleep(LOOK_EVERY).await;

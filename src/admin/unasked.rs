@@ -49,7 +49,7 @@ pub async fn run(registry: Registry, store: Arc<dyn Store>) {
             match look(&registry, &*store, group, revision).await {
                 Ok(()) => drop(looked.insert(group, revision)),
                 Err(error) => {
-                    warn!(%group, error = &error as &dyn Error, "failed to check config changes against the audit log, retrying");
+                    warn!(%group, error = &error as &dyn Error, "failed to compare config changes with the audit log, retrying");
                 }
             }
         }

@@ -220,7 +220,7 @@ impl Agent {
         }
         let still_open = *sessions.carried().borrow();
         match cut.max(still_open) {
-            0 => tracing::info!("shutting down, no sessions interrupted"),
+            0 => tracing::info!("shutting down without interrupting any sessions"),
             cut => {
                 tracing::warn!(sessions = cut, "shutting down, terminating open sessions");
                 // Closing drops what is queued. The callers of cut sessions should first learn why.
@@ -271,7 +271,7 @@ fn tell_log_stopped(cause: Option<String>) {
     let cause = cause.unwrap_or_else(|| "shutdown requested".to_owned());
     tracing::error!(
         error = cause,
-        "Raft stopped, serving sessions with the last known config; fix the error and restart the agent"
+        "Raft stopped, so the agent is serving sessions with the last known config; fix the error and restart the agent"
     );
 }
 

@@ -206,7 +206,7 @@ impl Control for Service {
         let group = &self.desk.group;
         let answer = group.pass_on(&warrant, within).await;
         let asked = warrant.request();
-        tracing::info!(request_id = %asked.id, actor = asked.author, outcome = told(&answer), "processed change request from gateway");
+        tracing::info!(request_id = %asked.id, actor = asked.author, outcome = told(&answer), "processed a config change requested by a gateway");
         if let Ok(Ok(accepted)) = &answer {
             // The next request to this member should see the change that was just accepted.
             let mut views = group.watch();

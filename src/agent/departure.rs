@@ -44,7 +44,10 @@ pub(crate) async fn is_due(folder: &Folder, kubernetes: Option<&Kubernetes>) -> 
         Ok(false) => {}
         Err(error) => {
             let error = causes(&error);
-            tracing::warn!(error, "failed to check for a leave request, staying in the group");
+            tracing::warn!(
+                error,
+                "failed to check whether this agent was asked to leave, staying in the group"
+            );
         }
     }
     let Some(kubernetes) = kubernetes else { return false };
@@ -70,7 +73,7 @@ impl Departure {
         }
         match self.leave_gateway().await {
             Ok(()) => {
-                tracing::info!(agent = %self.me, "left the group, will enroll as a new agent on next start")
+                tracing::info!(agent = %self.me, "left the group and will enroll as a new agent on next start")
             }
             Err(why) => {
                 tracing::warn!(agent = %self.me, error = why, "left the group but failed to notify a gateway; revoke this agent manually")

@@ -119,10 +119,10 @@ pub(crate) enum Command {
     /// You need only a caller or API token and access to the gateway's HTTPS port. If the connection to the gateway
     /// drops, the command reconnects automatically and resumes open sessions.
     Connect(connect::ConnectArgs),
-    /// Print a caller's S3 credentials for accessing folders
+    /// Print the S3 credentials that a caller uses to access folders
     #[command(name = "s3-keys")]
     S3Keys(connect::S3KeysArgs),
-    /// Manage the encrypted credentials that agents use for targets
+    /// Manage the encrypted credentials that agents use to log in to targets
     Secrets(Noun<secrets::Verb>),
     /// Create or inspect the key that encrypts a site's secrets
     SiteKey(site_key::SiteKeyArgs),

@@ -15,7 +15,7 @@ const RULES = {
   least_sessions: 'fewest sessions',
   sticky: 'session affinity',
   only_candidate: 'only eligible agent',
-  panic: 'last resort, no healthy agents',
+  panic: 'last resort because no agent was healthy',
 };
 
 // Why an agent was skipped, by reason code.

@@ -26,7 +26,7 @@ const OUTCOMES = {
   caller_denied: 'Source address not allowed',
   session_limit: 'Session limit reached',
   stopping: 'Gateway shutting down',
-  unknown: 'Failed to resume',
+  unknown: 'Failed to resume session',
   overflow: 'Buffer limit exceeded',
   internal: 'Internal error',
   other: 'Unknown error',

@@ -210,7 +210,7 @@ impl Provider {
             Ok(Value::Object(more)) => more,
             Ok(_) => return claims,
             Err(error) => {
-                warn!(%error, "OIDC userinfo request failed, using only the ID token's claims");
+                warn!(%error, "OIDC userinfo request failed, so only the claims in the ID token are used");
                 return claims;
             }
         };

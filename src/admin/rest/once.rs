@@ -83,7 +83,10 @@ async fn once(
             let sealed =
                 seal.seal(PURPOSE, &serde_json::to_vec(&answer).map_err(internal)?).map_err(internal)?;
             if let Err(error) = store.end_once(&change, answer.may_have_changed().then_some(&sealed)).await {
-                warn!(error = &error as &dyn Error, "failed to save response for idempotency key");
+                warn!(
+                    error = &error as &dyn Error,
+                    "failed to save the response to a request with an idempotency key"
+                );
             }
         }
         answer.response()

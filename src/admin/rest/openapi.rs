@@ -136,7 +136,7 @@ fn stream() -> Value {
         "operationId": "eventsWatch",
         "tags": ["Events"],
         "summary": "Watch for changes",
-        "description": "Streams the responses of one or more GET operations as server-sent events. Each response is sent once immediately, and again whenever it changes.",
+        "description": "Streams the responses of one or more GET operations as server-sent events. Each response is sent when the stream opens, and again whenever the response changes.",
         "parameters": [{
             "name": events::WATCH,
             "in": "query",
@@ -265,7 +265,7 @@ fn problem() -> Value {
         "type": "object",
         "description": "An error, in the format of RFC 9457.",
         "properties": {
-            "title": { "type": "string", "description": "The name of the HTTP status." },
+            "title": { "type": "string", "description": "The HTTP reason phrase, such as `Not Found`." },
             "status": { "type": "integer", "description": "The HTTP status code." },
             "detail": { "type": "string", "description": "Human-readable error message. The wording may change between releases." },
             "reason": { "type": "string", "description": "Stable error code, such as `no_quorum` or `unknown_group`." },

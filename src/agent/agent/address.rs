@@ -87,7 +87,7 @@ async fn own_address(whereabouts: &Whereabouts, folder: &Folder) -> Result<IpAdd
     let before = folder.remembered_address();
     let kept = before.filter(|address| std::net::UdpSocket::bind((*address, 0)).is_ok());
     if let Some(address) = kept.or(source_towards(ELSEWHERE).await).or(before) {
-        tracing::warn!(%address, "no route to a gateway found, advertising a fallback peer address");
+        tracing::warn!(%address, "no route to a gateway found, so the agent is advertising a fallback address to peers");
         return Ok(address);
     }
     tracing::warn!(

@@ -82,7 +82,7 @@ impl Way {
         for gateway in gateways {
             match &self.proxy {
                 Some(proxy) if !self.passes_by(gateway) => {
-                    tracing::info!(%gateway, %proxy, source, "using proxy for gateway");
+                    tracing::info!(%gateway, %proxy, source, "connecting to gateway through proxy");
                 }
                 Some(_) => tracing::info!(%gateway, source, "bypassing proxy for gateway"),
                 None => tracing::info!(%gateway, source, "using direct connection to gateway"),

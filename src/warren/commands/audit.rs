@@ -30,7 +30,7 @@ pub(crate) struct ListArgs {
     /// Show only entries older than the one with this ID (for paging)
     #[arg(long, value_name = "ID")]
     before: Option<u64>,
-    /// Show only entries since this time, such as 7d (ago) or 2027-01-31T08:00:00Z
+    /// Show only entries since this time, such as 7d (7 days ago) or 2027-01-31T08:00:00Z
     #[arg(long, value_name = "TIME", value_parser = since)]
     since: Option<Timestamp>,
     /// Show only actions by this user (name or ID), agent (ID) or token (ID)

@@ -49,18 +49,18 @@ pub(crate) enum Verb {
     Show {
         /// Resource name
         name: String,
-        /// Group name or ID; required if the resource name exists in several groups
+        /// Group name or ID; required if several groups have a resource with this name
         #[arg(long, value_name = "GROUP")]
         group: Option<String>,
     },
-    /// Test the connection to a resource from every agent
+    /// Test whether each agent can connect to a resource
     ///
     /// For a database resource, agents also test the login. Exits with code 1 if no agent can reach the resource.
     #[command(after_help = "Example:\n  warren resources test orders")]
     Test {
         /// Resource name
         name: String,
-        /// Group name or ID; required if the resource name exists in several groups
+        /// Group name or ID; required if several groups have a resource with this name
         #[arg(long, value_name = "GROUP")]
         group: Option<String>,
     },
@@ -75,14 +75,14 @@ pub(crate) enum Verb {
     },
     /// Update a resource
     ///
-    /// Omitted options keep their values. Each of --postgres, --mysql, --sqlserver, --http, --folder and --commands sets the type and
+    /// Settings that you omit stay unchanged. Each of --postgres, --mysql, --sqlserver, --http, --folder and --commands sets the type and
     /// replaces all previous settings for that type. Use --type tcp to change a resource back to plain TCP.
     Update(Box<UpdateArgs>),
     /// Delete a resource and close its port
     Delete {
         /// Resource name
         name: String,
-        /// Group name or ID; required if the resource name exists in several groups
+        /// Group name or ID; required if several groups have a resource with this name
         #[arg(long, value_name = "GROUP")]
         group: Option<String>,
         /// Fail unless the group's config is at this revision
@@ -113,7 +113,7 @@ pub(crate) struct CreateArgs {
 pub(crate) struct UpdateArgs {
     /// Resource name
     name: String,
-    /// Group name or ID; required if the resource name exists in several groups
+    /// Group name or ID; required if several groups have a resource with this name
     #[arg(long, value_name = "GROUP")]
     group: Option<String>,
     #[command(flatten)]

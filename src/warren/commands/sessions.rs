@@ -37,7 +37,7 @@ pub(crate) enum Verb {
         /// Show only failed or interrupted sessions (implies --all)
         #[arg(long)]
         failed: bool,
-        /// Show only sessions opened since this time, such as 10m (ago) or 2027-01-31T08:00:00Z
+        /// Show only sessions opened since this time, such as 10m (10 minutes ago) or 2027-01-31T08:00:00Z
         #[arg(long, value_name = "TIME", value_parser = since)]
         since: Option<Timestamp>,
         /// Include recently closed sessions

@@ -38,7 +38,7 @@ Columns:
   OPEN        Open sessions
   NEW/S       New sessions per second in the last minute
   FAILED      Sessions that failed or were interrupted in the last minute
-  LATENCY     Median time to connect to the target in the last minute
+  LATENCY     Median time taken to connect to the target, over the last minute
   THROUGHPUT  Data transferred in both directions since the last refresh")]
 pub(crate) struct TopArgs {
     #[command(flatten)]

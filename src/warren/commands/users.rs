@@ -22,7 +22,7 @@ pub(crate) enum Verb {
         /// The user's role
         #[arg(long, value_enum, default_value_t = Role::Viewer)]
         role: Role,
-        /// Restrict the user to this customer (name or ID) [default: your own scope]
+        /// Restrict the user to this customer (name or ID) [default: same restriction as you]
         #[arg(long, value_name = "CUSTOMER", conflicts_with = "group")]
         customer: Option<String>,
         /// Restrict the user to this group (name or ID)
