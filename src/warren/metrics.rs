@@ -55,13 +55,13 @@ pub(crate) const CATALOGUE: &[Metric] = &[
         name: LOG_LINES_DROPPED_TOTAL,
         kind: Kind::Counter,
         labels: &[],
-        help: "Log lines dropped because the log output was blocked.",
+        help: "Number of log lines dropped because the log output was blocked.",
     },
     Metric {
         name: OTLP_SPANS_TOTAL,
         kind: Kind::Counter,
         labels: &["result"],
-        help: "Number of trace spans, by OTLP export result: exported, dropped (queue full), failed (export request failed) or rejected (by the collector).",
+        help: "Number of trace spans, by OTLP export result. The result is exported, dropped (the queue was full), failed (the request failed) or rejected (the collector refused the span).",
     },
 ];
 

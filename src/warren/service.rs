@@ -31,9 +31,8 @@ define_windows_service!(main_of_manager, run_as_service);
 
 /// Runs the service. Returns when it has ended.
 pub(crate) fn run(name: &str) -> anyhow::Result<()> {
-    service_dispatcher::start(name, main_of_manager).context(
-        "--service can only be used when the process is started by the Windows Service Control Manager",
-    )
+    service_dispatcher::start(name, main_of_manager)
+        .context("--service can only be used when the Windows Service Control Manager starts the process")
 }
 
 /// Runs on a thread of the manager. The arguments are those of the process, not the manager's.

@@ -59,7 +59,7 @@ pub(crate) async fn run(args: RecoverArgs, format: Format) -> anyhow::Result<()>
         &view,
         format_args!(
             "Recovery complete. This agent is now the only member of the group (epoch {}). Start it, then revoke each lost \
-             agent with `warren agents revoke AGENT`. The gateway counts lost agents as voters until they are revoked.",
+             agent with `warren agents revoke AGENT`. Until you do, the gateway still counts those agents as voters.",
             view.next_epoch
         ),
     )

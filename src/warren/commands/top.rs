@@ -181,7 +181,8 @@ impl View for Top {
         page.field("groups", group_count(self.total_groups, self.unhealthy_groups));
         page.field("open sessions", self.open_sessions);
         match self.window_ms {
-            0 => page.field("warning", "too many open sessions; statistics cover only the most recent ones"),
+            0 => page
+                .field("warning", "too many open sessions; only the newest are included in these statistics"),
             window_ms => page.field("window", format_args!("last {}s", window_ms as f64 / 1e3)),
         }
         for gateway in &self.unreachable_gateways {

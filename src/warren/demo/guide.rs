@@ -58,7 +58,7 @@ impl Guide {
         let mut add = |label: &str, text: String| lines.push(format!("  {label:<10}{text}"));
         match target {
             Some(target) => {
-                add("Endpoint", format!("{listen} (use it in place of {target})"));
+                add("Endpoint", format!("{listen} (use this address instead of {target})"));
                 add("Example", client_command(target, listen, curl));
             }
             None => add("Connect", format!("{curl} http://{listen}/")),

@@ -92,7 +92,7 @@ impl Processes {
 
     /// Waits for the process's ready file. Run this alongside [`Self::next_exit`], since it has no timeout.
     pub(super) async fn ready<T: DeserializeOwned>(&self, name: &str) -> anyhow::Result<T> {
-        let context = || format!("failed to read the ready file of {name}");
+        let context = || format!("failed to read the ready file for {name}");
         loop {
             match fs::read(self.file(name, "ready")) {
                 Ok(text) => return serde_json::from_slice(&text).with_context(context),

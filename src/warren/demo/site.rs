@@ -101,7 +101,7 @@ impl<'a> Site<'a> {
     pub(super) async fn status(&self) -> anyhow::Result<v1::GroupStatus> {
         let request = v1::GetGroupStatusRequest { group: GROUP.into() };
         let status = self.retry(async |api| api.groups().get_status(request.clone()).await).await;
-        status.context("failed to get the group's status")
+        status.context("failed to get the group status")
     }
 
     /// Polls the group's status until it satisfies `condition`.

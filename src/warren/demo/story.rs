@@ -139,7 +139,7 @@ async fn first_config_change(site: &Site<'_>, killed: Instant) -> anyhow::Result
         ..Default::default()
     };
     (site.retry(async |api| api.resources().update(request.clone()).await).await)
-        .context("failed to change the configuration after the kill")?;
+        .context("failed to change the configuration after the agent was killed")?;
     Ok(millis(killed.elapsed()))
 }
 

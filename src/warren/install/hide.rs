@@ -24,7 +24,7 @@ pub(crate) fn hide_secrets() -> anyhow::Result<()> {
     }
     let program = env::current_exe().context("failed to locate the warren binary")?;
     Err(Command::new(program).args(kept).envs(secrets).exec())
-        .context("failed to re-execute warren to remove the secret from its command line")
+        .context("failed to re-execute warren in order to remove the secret from its command line")
 }
 
 /// The arguments that may be visible, and variables for the secrets.

@@ -168,7 +168,7 @@ fn forget(place: &Place, wish: &Wish, found: &Found, plan: &mut Plan) -> Found {
     plan.steps.push(Step::RemoveFolder(folder.clone()));
     plan.changes.push(match &found.agent {
         Some(id) => format!(
-            "discarded the identity of {id}; if it is still in the group, run `warren agents revoke {id}`"
+            "discarded the identity of {id}; if that agent is still in the group, run `warren agents revoke {id}`"
         ),
         None => "discarded the previous agent data".to_owned(),
     });
@@ -219,7 +219,7 @@ fn refuse(place: &Place, wish: &Wish, found: &Found) -> Result<(), Failure> {
         |told: String| Err(Failure::new(Exit::Refused, format!("{told}; use --force to install anyway")));
     if found.person {
         return refused(format!(
-            "user {} is a login account, so anyone who logs in to it could read the service's private keys; rename that account",
+            "user {} is a login account, so anyone who logs in as that user could read the service's private keys; rename that account",
             place.user()
         ));
     }

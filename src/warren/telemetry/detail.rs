@@ -43,7 +43,7 @@ pub(super) fn journal<S: Subscriber + for<'a> LookupSpan<'a>>(
     let detail = Arc::new(Detail { state: Mutex::new((filter.to_owned(), false)), reload });
     let wanted = detail.clone();
     journal.detailed_by(move |is_wanted| {
-        tracing::info!(enabled = is_wanted, "remote debug logging changed");
+        tracing::info!(enabled = is_wanted, "remote debug logging setting changed");
         wanted.change(|(_, more)| *more = is_wanted);
     });
     let layer = fmt::layer().with_ansi(false).with_writer(move || journal.clone()).log_internal_errors(false);

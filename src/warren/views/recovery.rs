@@ -74,7 +74,7 @@ impl Recovered {
             "  Any changes that were not replicated to this agent will be lost.".to_owned(),
         ];
         if unsure > 0 {
-            lines.push(format!("  Uncommitted log entries that will be committed: {unsure}"));
+            lines.push(format!("  Pending log entries that recovery will commit: {unsure}"));
         }
         for member in self.members.iter().filter(|member| !member.retained) {
             let (id, name, address) = (&member.id, &member.name, &member.address);

@@ -66,7 +66,7 @@ impl Felt {
     pub(super) fn trouble(&self) -> Option<String> {
         match self.reasons.first() {
             Some(why) => Some(why.clone()),
-            None if self.opened == 0 => Some("no session opened within one second".to_owned()),
+            None if self.opened == 0 => Some("no session was opened within one second".to_owned()),
             None => None,
         }
     }

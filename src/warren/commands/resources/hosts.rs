@@ -18,11 +18,11 @@ pub(super) fn lines(resources: &[v1::ResourceView]) -> String {
             others.push(format!("# skipped {host}:{port}: the gateway listens on a different port ({at})"));
         } else if at.ip().is_unspecified() {
             others.push(format!(
-                "# skipped {host}:{port}: the gateway listens on all addresses; map {host} to one of them"
+                "# skipped {host}:{port}: the gateway listens on all addresses; map {host} to one of those addresses"
             ));
         } else if *hosts.entry(host).or_insert(at.ip()) != at.ip() {
             others.push(format!(
-                "# skipped {host}:{port}: it listens on {at}, but {host} is already mapped to another address"
+                "# skipped {host}:{port}: the gateway listens on {at}, but {host} is already mapped to another address"
             ));
         }
     }

@@ -25,8 +25,9 @@ pub(super) async fn is_given_up(api: &Api, group: &str, resource: &str) -> anyho
         true => answer(api.sessions().list(request)).await?.sessions.len(),
         false => 0,
     };
-    let told =
-        format_args!("Open sessions: {used}. They will continue, but new connections will be refused.");
+    let told = format_args!(
+        "Open sessions: {used}. These sessions will continue, but new connections will be refused."
+    );
     Ok(used == 0 || confirmed(format_args!("{told}\nDelete resource {resource}? Type yes to confirm"), true)?)
 }
 

@@ -24,7 +24,7 @@ pub(super) async fn change(args: &KeyArgs, config: &GatewayConfig, format: Forma
         let rotation = setup::rotate_ca(config, step).await?;
         if step == Step::Begin {
             talk(
-                "CA rotation started. Before you finish it, give users and new agents the output of `warren ca`, which now contains both CA certificates.",
+                "CA rotation started. `warren ca` now prints both CA certificates. Distribute them to users and new agents before you finish the rotation.",
             );
         }
         format.show(&Shown::from(rotation))?;
@@ -72,11 +72,12 @@ impl From<Rotation> for Shown {
             (Stage::Settled, _) => ("idle", "none; no rotation is in progress"),
             (Stage::Spreading, _) => (
                 "distributing",
-                "wait for all agents to receive the new CA certificate at their next renewal",
+                "wait for all agents to receive the new CA certificate when they next renew their own certificates",
             ),
-            (Stage::Signing, false) => {
-                ("signing", "wait for all agents to renew with the new CA, then run `--rotate-ca finish`")
-            }
+            (Stage::Signing, false) => (
+                "signing",
+                "wait for all agents to get certificates from the new CA, then run `--rotate-ca finish`",
+            ),
             (Stage::Signing, true) => ("signing", "run `--rotate-ca finish` to remove the old CA"),
         };
         let shown = |behind: Behind| ShownBehind {
