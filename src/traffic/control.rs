@@ -81,7 +81,7 @@ pub(crate) async fn keep(registry: Registry, store: Arc<dyn Store>, tunnel: Arc<
         match ended {
             Ok(()) => debug!(agent = %tunnel.agent, "control session closed"),
             Err(ControlError::Snapshot(error)) => {
-                warn!(agent = %tunnel.agent, error = %error, "agent sent an invalid group snapshot");
+                warn!(agent = %tunnel.agent, error = %error, "agent sent an invalid snapshot of the group's state");
             }
             Err(error) => {
                 debug!(agent = %tunnel.agent, error = &error as &dyn Error, "control session failed")

@@ -217,7 +217,7 @@ impl Shared {
             Err(StoreError::Away { .. } | StoreError::Database { .. })
                 if self.known.vouches(identity.agent, Instant::now()) =>
             {
-                info!(agent = %identity.agent, "store is unavailable, accepting agent based on cached authorization");
+                info!(agent = %identity.agent, "store is unavailable, using cached authorization to accept the agent");
                 Ok(())
             }
             Err(error) => Err(Refused::Store(error)),
@@ -366,7 +366,7 @@ impl Shared {
             Ok(None) => Some("the agent is no longer enrolled".to_owned()),
             Ok(Some(_)) => None,
             Err(error) => {
-                warn!(agent = %identity.agent, error = &error as &dyn Error, "failed to check agent certificate expiry");
+                warn!(agent = %identity.agent, error = &error as &dyn Error, "failed to check whether the agent's certificate has expired");
                 None
             }
         }

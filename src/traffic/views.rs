@@ -66,7 +66,7 @@ pub async fn keep(registry: Registry, store: Arc<dyn Store>) {
             match store.keep_view(&record(group, &settled)).await {
                 Ok(news) => {
                     if news && !kept.contains_key(&group) {
-                        info!(%group, voters = settled.electorate.voters.len(), "stored initial group state");
+                        info!(%group, voters = settled.electorate.voters.len(), "saved the group's initial state");
                     }
                     kept.insert(group, Kept::new(settled, Instant::now()));
                 }

@@ -22,11 +22,11 @@ const ECHO_MAX: u64 = 64 * 1024;
 /// Why a tunnel failed its check.
 #[derive(Debug, thiserror::Error)]
 pub enum EchoError {
-    #[error("failed to open the echo session")]
+    #[error("failed to open a session for the tunnel's echo check")]
     Open(#[from] OpenError),
     #[error("echo check timed out after {}", warren_core::text::duration(*.0))]
     Timeout(Duration),
-    #[error("echo session was interrupted")]
+    #[error("the tunnel's echo check was interrupted")]
     Cut(#[from] std::io::Error),
     #[error("echo response did not match the request")]
     Changed,

@@ -30,19 +30,19 @@ pub const CATALOGUE: &[Metric] = &[
         name: BYTES_TOTAL,
         kind: Kind::Counter,
         labels: &["direction"],
-        help: "Bytes received (in) and sent (out) over tunnels, including framing but not TLS overhead.",
+        help: "Number of bytes received (in) and sent (out) over tunnels. Includes frame headers but excludes TLS overhead.",
     },
     Metric {
         name: FRAMES_TOTAL,
         kind: Kind::Counter,
         labels: &["direction"],
-        help: "Frames received (in) and sent (out) over tunnels.",
+        help: "Number of frames received (in) and sent (out) over tunnels.",
     },
     Metric {
         name: OPENS_TOTAL,
         kind: Kind::Counter,
         labels: &["result"],
-        help: "Requests to open a session over a tunnel, by result.",
+        help: "Number of requests to open a session over a tunnel, by result.",
     },
     Metric {
         name: RESETS_TOTAL,
@@ -54,13 +54,13 @@ pub const CATALOGUE: &[Metric] = &[
         name: RESUMED_TOTAL,
         kind: Kind::Counter,
         labels: &[],
-        help: "Sessions that moved to another tunnel after their own tunnel failed. Reported by gateways only.",
+        help: "Number of sessions that moved to another tunnel after their own tunnel failed. Reported by gateways only.",
     },
     Metric {
         name: CLOSED_TOTAL,
         kind: Kind::Counter,
         labels: &["reason"],
-        help: "Tunnels closed, by reason.",
+        help: "Number of tunnels that have closed, by reason.",
     },
     Metric {
         name: RTT_SECONDS,
@@ -72,7 +72,7 @@ pub const CATALOGUE: &[Metric] = &[
         name: PROTOCOL_ERRORS_TOTAL,
         kind: Kind::Counter,
         labels: &[],
-        help: "Tunnels closed because the peer violated the protocol.",
+        help: "Number of tunnels that were closed because the peer violated the protocol.",
     },
 ];
 

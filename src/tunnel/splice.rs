@@ -113,7 +113,7 @@ async fn run(session: SessionStream, mut socket: TcpStream, on_socket_loss: Rese
 /// The peer of the socket must not take a cut for a normal end.
 fn reset_on_close(socket: &TcpStream, session: u64) {
     if let Err(error) = socket.set_zero_linger() {
-        tracing::debug!(session, %error, "failed to set SO_LINGER to reset the connection");
+        tracing::debug!(session, %error, "failed to set SO_LINGER before resetting the connection");
     }
 }
 

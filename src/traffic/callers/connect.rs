@@ -52,7 +52,7 @@ impl Shared {
         self.tasks.spawn(async move {
             match upgrading.stream::<TlsStream>().await {
                 Ok(upgraded) => call.join(upgraded.stream, upgraded.read_buf, pass.ended()).await,
-                Err(error) => debug!(remote_addr = %from, error = &error as &dyn Error, "caller disconnected before the CONNECT response"),
+                Err(error) => debug!(remote_addr = %from, error = &error as &dyn Error, "caller disconnected before the CONNECT response was sent"),
             }
         });
         Ok(Response::new(Body::empty()))

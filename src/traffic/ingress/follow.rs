@@ -57,7 +57,7 @@ impl Shared {
         let (now, mut let_go) = (Instant::now(), self.lock_let_go());
         let_go.retain(|_, at| now.duration_since(*at) < LET_GO_FOR);
         let_go.insert(key.clone(), now);
-        info!(group = %key.0, resource = %key.1, "resource listener removed by a peer gateway");
+        info!(group = %key.0, resource = %key.1, "a peer gateway removed the resource's listener");
     }
 
     fn lock_let_go(&self) -> MutexGuard<'_, BTreeMap<Key, Instant>> {

@@ -57,7 +57,7 @@ enum Refused {
     Unknown(GatewayId),
     #[error("the gateway's store is unavailable")]
     Store(#[source] StoreError),
-    #[error("the gateway has reached its limit of peer gateway tunnels")]
+    #[error("the gateway has reached its limit of tunnels from peer gateways")]
     Full,
     #[error(transparent)]
     Upgrade(#[from] UpgradeError),
@@ -125,7 +125,7 @@ impl Guests {
             Ok(response) => response,
             Err(refused) => {
                 rejected(refused.metric());
-                debug!(gateway = %identity.gateway, error = &refused as &dyn Error, "inbound peer gateway tunnel rejected");
+                debug!(gateway = %identity.gateway, error = &refused as &dyn Error, "rejected a tunnel from a peer gateway");
                 ends::refused(refused.status(), refused.metric().as_str(), &refused.to_string())
             }
         }
@@ -231,11 +231,11 @@ impl Shared {
             // The drain may have missed this tunnel.
             handle.close(CloseReason::Shutdown, "gateway is shutting down");
         }
-        info!(%gateway, "inbound peer gateway tunnel established");
+        info!(%gateway, "tunnel from peer gateway established");
         self.attend(&handle, api).await;
         self.lock().remove(&epoch);
         let closed = handle.closed().await;
-        info!(%gateway, reason = %closed.reason, detail = closed.detail, "inbound peer gateway tunnel closed");
+        info!(%gateway, reason = %closed.reason, detail = closed.detail, "tunnel from peer gateway closed");
         drop(driving.await);
     }
 

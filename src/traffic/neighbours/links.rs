@@ -142,7 +142,7 @@ impl Dialer {
                 Ok(Closed { reason, detail, .. }) => {
                     told = false;
                     backoff.connected_for(begun.elapsed());
-                    info!(%gateway, %reason, detail, "outbound peer gateway tunnel closed");
+                    info!(%gateway, %reason, detail, "tunnel to peer gateway closed");
                 }
                 Err(error) if std::mem::replace(&mut told, true) => {
                     debug!(%gateway, address, error = &*error, "failed to connect to peer gateway");
@@ -168,7 +168,7 @@ impl Dialer {
             drop(driving.await);
             return Err(error.into());
         }
-        info!(%gateway, address, "outbound peer gateway tunnel established");
+        info!(%gateway, address, "tunnel to peer gateway established");
         let number = self.neighbours.up(gateway, handle.clone());
         let closed = handle.closed().await;
         self.neighbours.down(gateway, number);

@@ -56,13 +56,13 @@ pub enum ProtocolError {
     Direction(&'static str),
     #[error("session {session}: ID was reused or is out of order")]
     SessionReused { session: u64 },
-    #[error("session {session}: {frame} frame for a session that was never opened")]
+    #[error("session {session}: {frame} frame received for a session that was never opened")]
     NeverOpened { frame: &'static str, session: u64 },
     #[error("session {session}: {frame} frame received before the session was accepted")]
     Unanswered { frame: &'static str, session: u64 },
     #[error("session {session}: duplicate response to the open request")]
     AnsweredTwice { session: u64 },
-    #[error("session {session}: cannot resume on the tunnel it is already using")]
+    #[error("session {session}: cannot be resumed on its current tunnel")]
     ResumedInPlace { session: u64 },
     #[error("protocol violation in session {session}")]
     Session { session: u64, source: Violation },

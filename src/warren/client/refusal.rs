@@ -98,7 +98,7 @@ fn after(reason: &str) -> String {
         "no_agents" => "; create a registration token with `warren tokens create`",
         "group_has_agents" => "; use --force to delete it anyway",
         "caller_exists" => "; to issue a new token, run `warren callers rotate`",
-        "caller_token_not_allowed" => "; caller tokens are for `warren connect`",
+        "caller_token_not_allowed" => "; use caller tokens with `warren connect`",
         "invalid_token" => "; check --token or WARREN_TOKEN, or run `warren login`",
         "token_expired" => "; ask an admin to issue a new token with `warren users renew`",
         "permission_denied" => "; run `warren whoami` to see your role and scope",

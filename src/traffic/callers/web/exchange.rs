@@ -180,7 +180,7 @@ impl Visit {
             Ok(response) => Some(Answered { response, lent }),
             Err(error) => {
                 let detail = told(&error);
-                debug!(session = lent.id(), detail, "pooled session closed before responding");
+                debug!(session = lent.id(), detail, "pooled session closed before the target responded");
                 lent.end(Outcome::Cut(ResetReason::TargetReset), detail);
                 None
             }
