@@ -27,7 +27,7 @@ pub(crate) enum Verb {
         /// Caller name or ID; use CUSTOMER/CALLER for a customer's caller
         caller: String,
     },
-    /// Change the resources that a caller can use; its token stays valid
+    /// Change which resources a caller can use; its token stays valid
     #[command(
         after_help = "Example:\n  warren callers update etl --allow site-1/orders --allow site-1/stock"
     )]

@@ -140,7 +140,7 @@ fn reported(listed: &v1::ListSecretsResponse, place: &str) -> anyhow::Result<Sit
         Some(true) => {}
         Some(false) => {
             let message = format!(
-                "the group or its site key has changed since the key was pinned on this machine (the fingerprint is now {}); if this is expected, run \
+                "the site key has changed (new fingerprint: {}); if the key was replaced or the group was recreated, run \
                  `warren site-key show FILE` at the site and pass the public key with --site-key",
                 key.fingerprint()
             );

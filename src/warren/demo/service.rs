@@ -34,7 +34,7 @@ pub(super) async fn publish(site: &Site<'_>, target: &Target) -> anyhow::Result<
     site.display.begin_step(&format!("Checking that the agents can reach {target}"));
     check_reachable(site, target).await?;
     let status = site.wait_until(has_leader).await?;
-    site.display.event(&format!("{target} is reachable through the agents at {}", endpoint.listen));
+    site.display.event(&format!("{target} is now reachable at {}", endpoint.listen));
     let (leader, target) = (site.name_of(&status.leader), target.to_string());
     Ok((endpoint, Report { members: AGENTS.len(), leader, revision: status.revision, target }))
 }
