@@ -60,7 +60,7 @@ pub const ROWS: [Row; 43] = [
         number: 5,
         fault: "All three members are partitioned from each other",
         made: "nftables blocks peer traffic for at least 4 s, while tunnels stay up",
-        promised: "No write is acknowledged, and every caller is served. Writes resume within 5 s after the partition heals.",
+        promised: "Writes are not acknowledged, but all callers are still served. Writes resume within 5 s after the partition heals.",
         shown: Here(suite(NETWORK, partitions::each_alone), ""),
     },
     Row {
@@ -185,7 +185,7 @@ pub const ROWS: [Row; 43] = [
         number: 19,
         fault: "A middlebox drops connections that are idle for a minute",
         made: "The longest gap in tunnel traffic is measured with 300 idle sessions",
-        promised: "Tunnels carry traffic in each direction at least every 6 s. No session is lost.",
+        promised: "Each end of a tunnel sends a keepalive at least every 6 s. No session is lost.",
         shown: Here(proof(NOTHING, tunnels::idle), ""),
     },
     Row {

@@ -68,7 +68,7 @@ impl Leavers {
         let command = Command::Remove(RemoveMember { member: member.to_string() });
         match propose(&self.registry, group, AUTHOR, command).await {
             Ok(_) => {
-                info!(%group, agent = %member, "revoked agent removed from its group");
+                info!(%group, agent = %member, "removed the revoked agent from its group");
                 audit::write(&*self.store, AUTHOR, "agents.remove", &member.to_string(), "ok").await;
                 true
             }

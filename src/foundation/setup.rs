@@ -88,7 +88,7 @@ fn early(stage: Stage, behind: usize) -> String {
     };
     format!(
         "finishing the CA rotation now would lock out {lost}; list the pending agents with \
-         `--rotate-ca status` and wait for them or revoke them, or use `--rotate-ca force-finish`"
+         `--rotate-ca status` and wait for them or revoke them; to finish anyway, use `--rotate-ca force-finish`"
     )
 }
 

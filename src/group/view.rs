@@ -65,7 +65,7 @@ pub(crate) async fn run(
             if let Some(cause) = &cause {
                 tracing::error!(
                     error = cause,
-                    "Raft stopped, this agent no longer participates in its group"
+                    "Raft stopped; this agent no longer participates in its group"
                 );
             }
             ended.send_replace(Some(cause));

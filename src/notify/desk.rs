@@ -192,7 +192,7 @@ impl Desk {
         }
         if self.turn.is_none() {
             let kept = self.store.notices().await?;
-            info!("notifier lease acquired, this gateway now sends notifications");
+            info!("notifier lease acquired; this gateway now sends notifications");
             self.turn = Some(Turn::resume(&kept, &self.receivers));
         }
         if let Some(turn) = &mut self.turn {
@@ -203,7 +203,7 @@ impl Desk {
 
     fn lose_turn(&mut self) {
         if self.turn.take().is_some() {
-            info!("notifier lease lost, this gateway no longer sends notifications");
+            info!("notifier lease lost; this gateway no longer sends notifications");
             self.sends.abort_all();
         }
     }

@@ -56,7 +56,7 @@ pub(crate) struct DemoArgs {
     /// Print the result to stdout as one line of JSON, and everything else to stderr
     #[arg(long)]
     json: bool,
-    /// Exit after the failover test (with --target, after checking that the target is reachable)
+    /// Exit after the failover test. With --target, check that the target is reachable and exit
     #[arg(long)]
     once: bool,
     /// Number of connections to open before killing an agent

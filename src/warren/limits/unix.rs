@@ -25,7 +25,7 @@ pub(crate) fn raise_open_files() -> OpenFiles {
         }
         Err(error) => {
             let limit = Shown(before);
-            tracing::warn!(%error, %limit, "failed to raise open file limit, so fewer concurrent sessions may be possible");
+            tracing::warn!(%error, %limit, "failed to raise open file limit, which may limit the number of concurrent sessions");
             OpenFiles { before, after: before }
         }
     }
