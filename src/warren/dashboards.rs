@@ -48,6 +48,8 @@ fn every_panel_says_what_it_shows_in_a_unit_that_fits() {
             let place = format!("{}: {}", path.display(), panel["title"]);
             assert!(panel["description"].as_str().is_some_and(|text| text.ends_with('.')), "{place}");
             let unit = panel["fieldConfig"]["defaults"]["unit"].as_str().unwrap();
+            // Grafana's `clocks` also takes seconds, and shows them as 01m:10s.
+            let unit = if unit == "clocks" { "s" } else { unit };
             for target in panel["targets"].as_array().unwrap() {
                 let expr = target["expr"].as_str().unwrap();
                 if let Some(wanted) = unit_of(expr).filter(|_| panel["type"] != "table") {
