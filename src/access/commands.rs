@@ -73,8 +73,8 @@ impl Default for Limits {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum CommandError {
     #[error(
-        "expected a list containing the executable's absolute path and its arguments, such as \
-         [/usr/local/bin/reindex, \"{{table}}\"]"
+        "expected a list containing the absolute path of the executable followed by its arguments, such \
+         as [/usr/local/bin/reindex, \"{{table}}\"]"
     )]
     Run,
     #[error("an argument refers to undefined parameter `{{{0}}}`")]

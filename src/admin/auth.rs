@@ -114,7 +114,8 @@ async fn admit(door: &Door, from: IpAddr, method: &str, bearer: Option<&str>) ->
     let Some((ends_s, user)) = found else {
         if store.caller_by_token(&hash).await?.is_some() {
             door.failed(from);
-            let message = "caller tokens cannot access the admin API; use a user's API token";
+            let message =
+                "caller tokens cannot be used with the admin API; use an API token issued to a user";
             return Err(Problem::new(Code::PermissionDenied, "caller_token_not_allowed", message));
         }
         door.forgets(&hash);

@@ -78,7 +78,7 @@ impl Api {
             return Ok(());
         }
         let message = format!(
-            "an agent can be disconnected for at most {}s, or open sessions would fail; shorten the drill or raise the gateway's `tunnel.resume_timeout`",
+            "open sessions would fail if an agent were disconnected for more than {}s; shorten the drill or raise the gateway's `tunnel.resume_timeout`",
             most.as_secs()
         );
         Err(Problem::new(Code::FailedPrecondition, "active_sessions", message))

@@ -174,7 +174,7 @@ impl EnrollmentService {
             views::read(&self.registry, &*self.store).await?;
         }
         if found {
-            info!(agent = %agent.id, group = %agent.group, "agent selected as the first member of its group");
+            info!(agent = %agent.id, group = %agent.group, "selected this agent as the first member of its group");
             let subject = format!("{} {}", agent.group, agent.id);
             audit::write(&*self.store, &format!("agent {}", agent.id), "groups.bootstrap", &subject, "ok")
                 .await;

@@ -86,7 +86,7 @@ impl Api {
         let live = agents.iter().filter(|agent| agent.revoked_s.is_none()).count();
         if live > 0 && !asked.force {
             let message = format!(
-                "group `{}` still has agents ({live}); deleting it would permanently revoke them",
+                "group `{}` still has agents ({live}); deleting the group would permanently revoke its agents",
                 group.name
             );
             return Err(Problem::new(Code::FailedPrecondition, "group_has_agents", message));

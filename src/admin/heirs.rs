@@ -102,7 +102,7 @@ async fn restore(registry: &Registry, store: &dyn Store, group: GroupId) {
     };
     match put(registry, group, view.revision, document).await {
         Ok(revision) => {
-            info!(%group, revision, "group config restored after a new bootstrap");
+            info!(%group, revision, "restored the group's config after the group was bootstrapped again");
             let (subject, made) = (format!("{group} revision {revision}"), audit::made(revision));
             audit::write_changes(store, (WHO, RESTORE, &subject, "ok"), vec![made]).await;
             if let Err(error) = store.forget_inheritance(group).await {

@@ -79,7 +79,7 @@ impl Leavers {
                     agent = %member,
                     reason = &*problem.reason,
                     error = problem.message,
-                    "failed to remove revoked agent from its group, retrying"
+                    "failed to remove a revoked agent from its group, retrying"
                 );
                 false
             }

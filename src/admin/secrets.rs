@@ -65,7 +65,10 @@ impl Api {
     ) -> Result<Name, Problem> {
         let name: Name = validate::parse("name", name)?;
         if !sealed.is_empty() && envelope::sealed_for(&sealed).is_err() {
-            return Err(Problem::field("sealed_value", "must be encrypted with the group's public site key"));
+            return Err(Problem::field(
+                "sealed_value",
+                "must be encrypted with the public half of the group's site key",
+            ));
         }
         let before = self.view(group).ok().and_then(|view| at(&view.secrets, &name));
         let set = SetSecret { name: name.to_string(), sealed };

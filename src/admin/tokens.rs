@@ -139,7 +139,7 @@ fn check_owner(asked: &CreateTokenRequest, group: &GroupRecord) -> Result<(), Pr
     }
     match &group.customer {
         Some(owner) if asked.org_only => wrong(format!(
-            "group `{}` belongs to customer `{}`, but the request was for a group with no customer",
+            "group `{}` belongs to customer `{}`, but the request requires a group that has no customer",
             group.name, owner.name
         )),
         Some(owner) if !asked.customer.is_empty() => {

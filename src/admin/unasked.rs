@@ -105,7 +105,7 @@ fn unasked(revision: u64, made: Option<&HistoryEntry>, asked: &Asked) -> Option<
         (own, _) if own.starts_with(MEMBER) => (own.to_owned(), OK.to_owned()),
         ("", _) => (
             "unknown agent".to_owned(),
-            "not requested by any gateway, and missing from the config history".into(),
+            "no gateway requested this change, and it is missing from the config history".into(),
         ),
         (author, through) => {
             let who =
@@ -113,7 +113,7 @@ fn unasked(revision: u64, made: Option<&HistoryEntry>, asked: &Asked) -> Option<
             (
                 who,
                 format!(
-                    "not requested by any gateway, although the config history attributes it to {author}"
+                    "no gateway requested this change, although the config history attributes it to {author}"
                 ),
             )
         }

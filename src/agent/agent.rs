@@ -262,7 +262,7 @@ fn reread(config: &AgentConfig, live: &watch::Sender<Arc<Live>>) {
                 tracing::warn!(keys, "restart required to apply these settings");
             }
         }
-        Err(error) => tracing::error!(%error, "failed to reload config file, keeping the current config"),
+        Err(error) => tracing::error!(%error, "failed to reload the config file; keeping the current config"),
     }
 }
 

@@ -46,7 +46,7 @@ pub(crate) async fn is_due(folder: &Folder, kubernetes: Option<&Kubernetes>) -> 
             let error = causes(&error);
             tracing::warn!(
                 error,
-                "failed to check whether this agent was asked to leave, staying in the group"
+                "failed to check for a request to leave the group; this agent will remain a member"
             );
         }
     }
@@ -55,7 +55,7 @@ pub(crate) async fn is_due(folder: &Folder, kubernetes: Option<&Kubernetes>) -> 
         Ok(due) => due,
         Err(error) => {
             let error = causes(&error);
-            tracing::warn!(pod = %kubernetes.pod, error, "failed to check for a StatefulSet scale-down, staying in the group");
+            tracing::warn!(pod = %kubernetes.pod, error, "failed to check whether the StatefulSet was scaled down; this agent will stay in the group");
             false
         }
     }

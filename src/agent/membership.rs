@@ -146,7 +146,7 @@ impl Membership {
             }
             let others: Vec<_> = introduction.peers.iter().map(|(id, _)| id.to_string()).collect();
             let advice = format!(
-                "; if the other agents ({}) are permanently gone, revoke them and this agent will \
+                "; if the other agents ({}) are permanently gone, revoke them so that this agent can \
                  bootstrap the group again with the same config",
                 others.join(", ")
             );

@@ -69,7 +69,7 @@ pub const CATALOGUE: &[Metric] = &[
         name: EGRESS_DENIED_TOTAL,
         kind: Kind::Counter,
         labels: &["policy"],
-        help: "Number of outbound connections that a policy denied, including health checks and peer connections. The policy label is group for the group's destination rules and site for the agent's egress policy.",
+        help: "Number of outbound connections denied by a policy, including health checks and peer connections. The `policy` label is `group` (the group's destination rules) or `site` (the agent's egress policy).",
     },
     Metric {
         name: PEER_CONNECTIONS_REJECTED_TOTAL,

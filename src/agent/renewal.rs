@@ -115,9 +115,8 @@ impl Renewal {
                 Urgency::Over => match self.enrol_again().await {
                     Ok(()) => return,
                     Err(why) => {
-                        tracing::error!(error = why, renewal_error = error, %retry_in, "certificate has expired and re-enrollment \
-                            failed; restart the agent with a valid registration token for its group (it \
-                            keeps its ID and data)")
+                        tracing::error!(error = why, renewal_error = error, %retry_in, "certificate has expired and re-enrollment failed; restart the agent with a valid \
+             registration token for its group (the agent will keep its ID and data)")
                     }
                 },
             }
@@ -170,7 +169,7 @@ impl Renewal {
         let answer = enrol::ask(&again.cloud, &request).await.map_err(|error| error.to_string())?;
         let (facts, issued) = enrol::read_answer(answer).map_err(|error| causes(&error))?;
         self.show(&issued)?;
-        tracing::warn!(agent = %facts.agent, "re-enrolled with the same ID after certificate expiry");
+        tracing::warn!(agent = %facts.agent, "agent re-enrolled with the same ID after its certificate expired");
         Ok(())
     }
 

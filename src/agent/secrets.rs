@@ -54,7 +54,7 @@ pub enum Place {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("invalid secret source, expected file:PATH, env:NAME, exec:COMMAND or vault:PATH#FIELD")]
+#[error("invalid secret source: expected file:PATH, env:NAME, exec:COMMAND or vault:PATH#FIELD")]
 pub struct PlaceError;
 
 /// Why there is no secret.

@@ -135,10 +135,10 @@ impl VaultServer {
         match timeout(END_WITHIN, ending).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                tracing::warn!(%error, "failed to revoke Vault credentials, leaving them to expire");
+                tracing::warn!(%error, "failed to revoke Vault credentials; they will remain valid until they expire");
             }
             Err(_) => {
-                tracing::warn!("timed out revoking Vault credentials, leaving them to expire")
+                tracing::warn!("timed out revoking Vault credentials; they will expire on their own")
             }
         }
     }

@@ -17,7 +17,7 @@ pub struct DataLock {
 /// Why the data directory cannot be locked.
 #[derive(Debug, Error)]
 pub enum LockError {
-    #[error("another gateway is using data directory `{}`; stop it or choose a different directory", path.display())]
+    #[error("another gateway is using data directory `{}`; stop that gateway or choose a different directory", path.display())]
     InUse { path: PathBuf },
     #[error("failed to lock `{}`", path.display())]
     Io { path: PathBuf, source: io::Error },

@@ -87,8 +87,9 @@ fn early(stage: Stage, behind: usize) -> String {
         Stage::Signing | Stage::Settled => format!("{behind} agents"),
     };
     format!(
-        "finishing the CA rotation now would lock out {lost}; list the pending agents with \
-         `--rotate-ca status` and wait for them or revoke them; to finish anyway, use `--rotate-ca force-finish`"
+        "finishing the CA rotation now would lock out {lost}; run `--rotate-ca status` to list the \
+         pending agents, then either wait for them to switch to the new CA or revoke them; to finish \
+         anyway, use `--rotate-ca force-finish`"
     )
 }
 

@@ -125,7 +125,7 @@ async fn ask(member: &Member, roster: &Roster, voter: AgentId, heir: AgentId, te
     match timeout(within, client.transfer_leadership(request)).await {
         Ok(Ok(_)) => true,
         Ok(Err(status)) => {
-            tracing::debug!(%voter, error = status.message(), "voter rejected leadership transfer");
+            tracing::debug!(%voter, error = status.message(), "a voter rejected the leadership transfer");
             false
         }
         Err(_) => false,

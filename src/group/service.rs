@@ -416,7 +416,7 @@ fn check(
     }
     if envelope.from != caller.agent.to_string() {
         let told = format!(
-            "the certificate is for agent {}, but the request claims to be from {}",
+            "the certificate is for agent {}, but the request claims to be from agent {}",
             caller.agent, envelope.from
         );
         return Err(Status::permission_denied(told));

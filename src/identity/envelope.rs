@@ -35,7 +35,7 @@ pub enum EnvelopeError {
         "the site key is too short ({length} characters); use at least {SITE_KEY_BYTES_MIN} random characters"
     )]
     ShortKey { length: usize },
-    #[error("invalid public site key: expected {PUBLIC_PREFIX}…")]
+    #[error("the site's public key is invalid: expected {PUBLIC_PREFIX}…")]
     PublicKey,
     #[error("unrecognized encrypted secret format")]
     NotSealed,

@@ -18,7 +18,7 @@ pub const FILE_BYTES_MAX: u64 = 1024 * 1024;
 /// Why a private file cannot be used.
 #[derive(Debug, Error)]
 pub enum KeyFileError {
-    #[error("`{}` is accessible by other users (mode {mode:03o}); run `chmod 600` on it", path.display())]
+    #[error("`{}` is accessible to other users (mode {mode:03o}); run `chmod 600` on the file", path.display())]
     Loose { path: PathBuf, mode: u32 },
     #[error("`{}` is not a regular file", path.display())]
     NotAFile { path: PathBuf },

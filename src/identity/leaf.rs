@@ -32,7 +32,7 @@ pub enum IdentityError {
     Ambiguous { count: usize },
     #[error("the certificate of agent {agent} expired {} ago; enroll the agent again", whole_seconds(*ago))]
     Expired { agent: AgentId, ago: Duration },
-    #[error("the certificate of agent {agent} is not valid for another {}; check for clock skew", whole_seconds(*wait))]
+    #[error("the certificate of agent {agent} does not become valid for another {}; check for clock skew", whole_seconds(*wait))]
     NotYetValid { agent: AgentId, wait: Duration },
     #[error("agent {agent} belongs to group {group}, not {expected}")]
     OtherGroup { agent: AgentId, group: GroupId, expected: GroupId },

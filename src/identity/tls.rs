@@ -56,7 +56,7 @@ pub enum TlsError {
     NoCertificate,
     #[error("failed to parse the private key as PEM")]
     KeyUnreadable { source: rustls_pki_types::pem::Error },
-    #[error("the private key does not match the certificate, or its type is not supported by TLS 1.3")]
+    #[error("the private key does not match the certificate, or the key type is not supported by TLS 1.3")]
     KeyMismatch { source: rustls::Error },
     #[error("failed to build the certificate verifier")]
     Verifier { source: rustls::server::VerifierBuilderError },

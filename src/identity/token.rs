@@ -36,7 +36,7 @@ pub enum TokenError {
     #[error("the registration token is malformed; check that it was copied in full")]
     Malformed,
     #[error(
-        "the registration token was not issued by this gateway; create one on the gateway that the agent connects to"
+        "the registration token was not issued by this gateway; create a token on the gateway that the agent connects to"
     )]
     BadSignature,
     #[error("the registration token expired at {}; create a new one", warren_core::text::timestamp(*at))]

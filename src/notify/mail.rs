@@ -79,7 +79,7 @@ async fn hand_over(
             refused => Outcome::Taken { refused },
         });
     }
-    let why = later.iter().map(|(to, why)| format!("recipient {to} was deferred: {why}")).chain(refused);
+    let why = later.iter().map(|(to, why)| format!("delivery to {to} was deferred: {why}")).chain(refused);
     let why = why.collect::<Vec<_>>().join("; ");
     Ok(Outcome::Failed { why, left: later.into_iter().map(|(to, _)| to).collect(), wait: None })
 }

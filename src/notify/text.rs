@@ -29,7 +29,7 @@ pub(crate) fn subject(message: &Message) -> String {
             match begun {
                 0 => format!("alerts resolved in {groups} groups"),
                 _ if begun + message.left_out == groups => format!("alerts firing in {groups} groups"),
-                _ => format!("alerts changed in {groups} groups ({begun} firing)"),
+                _ => format!("alert status changed in {groups} groups (new alerts in {begun} of them)"),
             }
         }
     }
@@ -137,7 +137,7 @@ fn noticed(told: &Told) -> String {
         What::AgentNotResponding => {
             format!("Sessions on {name} are interrupted. New sessions are routed to the other agents.")
         }
-        What::AgentDegraded => "No impact while the other agents are healthy.".to_owned(),
+        What::AgentDegraded => "There is no impact as long as the other agents remain healthy.".to_owned(),
         What::CertificateExpiring => {
             "No impact yet. Connections will fail when the certificate expires.".to_owned()
         }

@@ -69,14 +69,14 @@ pub enum StoreError {
     #[error("the store contains an invalid value for {what}: {found}")]
     Corrupt { what: &'static str, found: String },
     #[error(
-        "the store is not empty (table `{what}` has rows); import into an empty store, before any gateway \
-         has started on it"
+        "the store is not empty (table `{what}` has rows); import into an empty store that no gateway has \
+         used yet"
     )]
     NotEmpty { what: &'static str },
     #[error("store `{path}` has not been initialized by a gateway")]
     NoTables { path: String },
     #[error(
-        "store `{path}` has a different schema version; first start this version of the gateway with that store"
+        "store `{path}` has a different schema version; run this version of the gateway against the store first, then try again"
     )]
     OtherTables { path: String },
     #[error("store `{path}` is unavailable")]

@@ -492,7 +492,7 @@ impl Shared {
             trace_id = %TraceId(entry.trace()),
             reason = failure.as_str(),
             detail,
-            "failed to open session, resetting caller connection"
+            "failed to open a session; resetting the caller's connection"
         );
         entry.end(Outcome::NotOpened(failure), detail);
         // Fails only when the caller is gone already.

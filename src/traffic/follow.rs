@@ -98,7 +98,7 @@ impl Follower {
         for Revocation { number, group, agent } in self.store.revocations(self.revocation).await? {
             let cut = self.registry.cut_agent(group, agent, CloseReason::Revoked);
             if cut > 0 {
-                info!(%group, %agent, tunnels = cut, "agent revoked, closing its tunnels");
+                info!(%group, %agent, tunnels = cut, "agent was revoked; closing its tunnels");
             }
             self.revocation = self.revocation.max(number);
         }
@@ -113,7 +113,7 @@ impl Follower {
             self.registry.name_group(group);
         }
         for gone in before.into_iter().filter(|id| groups.iter().all(|group| group.id != *id)) {
-            info!(group = %gone, "group deleted, closing its tunnels");
+            info!(group = %gone, "closing the tunnels of a deleted group");
             self.registry.cut_group(gone, CloseReason::Revoked);
         }
         Ok(())

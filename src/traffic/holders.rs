@@ -84,8 +84,8 @@ pub async fn note(
 /// What has happened to a copied identity, and what people should do.
 pub fn advice(agent: AgentId) -> String {
     format!(
-        "two agents are using the identity {agent} (its data directory was cloned or restored from a \
-         backup), so its certificate will not be renewed; revoke the agent, clear its data directory and \
+        "two agents are using the identity {agent} because a data directory was cloned or restored from a \
+         backup, so the certificate will not be renewed; revoke the agent, clear its data directory and \
          enroll it again"
     )
 }

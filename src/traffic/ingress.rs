@@ -66,14 +66,14 @@ pub enum IngressError {
     Listening { resource: Name, address: SocketAddr },
     #[error(
         "{address} was recently used by another resource and is quarantined until {until}; choose another \
-         address, or ask a global admin to assign it"
+         address, or ask a global admin to assign this one"
     )]
     Resting { address: SocketAddr, until: String },
     #[error("no free port in the range {low}-{high}; expand `ingress.ports` in the gateway's config file")]
     NoPort { low: u16, high: u16 },
     #[error(
         "port quota reached: this group or its customer already holds {held} ports, including quarantined \
-         ones; ask a global admin to create the resource, or expand `ingress.ports`"
+         ports; either expand `ingress.ports` or ask a global admin to create the resource"
     )]
     NoShare { held: usize },
     #[error("failed to listen on {address}")]

@@ -106,7 +106,7 @@ pub const CATALOGUE: &[Metric] = &[
         GROUP_STATE_CHANGE,
         Kind::Gauge,
         &["group"],
-        "Time of the group's last state change as seen by this gateway, in seconds since the Unix epoch.",
+        "Unix timestamp, in seconds, of the group's last state change as seen by this gateway.",
     ),
     metric(
         SESSIONS,
@@ -161,13 +161,13 @@ pub const CATALOGUE: &[Metric] = &[
         warren_store::audit::AUDIT_ENTRIES_DROPPED_TOTAL,
         Kind::Counter,
         &["reason"],
-        "Number of audit log entries dropped, by reason: rate_limited (over 5 failed requests per second from one address), store_unavailable (write failed) or evicted (audit log full).",
+        "Number of audit log entries dropped, by reason. The reason is rate_limited (one address sent more than 5 failed requests per second), store_unavailable (the write failed) or evicted (the audit log was full).",
     ),
     metric(
         ACCESS_LOG_ENTRIES_TOTAL,
         Kind::Counter,
         &["result"],
-        "Number of session records sent to the access log or the log of failed sessions, by result: written, dropped (queue full) or failed (write error).",
+        "Number of session records sent to the access log or the failed-session log, by result: written, dropped (queue full) or failed (write error).",
     ),
     metric(
         ENROLLMENT_REQUESTS_TOTAL,
@@ -179,7 +179,7 @@ pub const CATALOGUE: &[Metric] = &[
         CLONED_AGENTS,
         Kind::Gauge,
         &["group"],
-        "Number of agents whose identity is in use on more than one host, excluding revoked agents.",
+        "Number of agents whose identity is in use on more than one host. Revoked agents are not counted.",
     ),
     metric(
         CONFIG_REVISION,

@@ -217,7 +217,7 @@ impl Shared {
             Err(StoreError::Away { .. } | StoreError::Database { .. })
                 if self.known.vouches(identity.agent, Instant::now()) =>
             {
-                info!(agent = %identity.agent, "store is unavailable, using cached authorization to accept the agent");
+                info!(agent = %identity.agent, "accepting the agent based on cached authorization because the store is unavailable");
                 Ok(())
             }
             Err(error) => Err(Refused::Store(error)),

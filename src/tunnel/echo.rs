@@ -26,7 +26,7 @@ pub enum EchoError {
     Open(#[from] OpenError),
     #[error("echo check timed out after {}", warren_core::text::duration(*.0))]
     Timeout(Duration),
-    #[error("the tunnel's echo check was interrupted")]
+    #[error("the echo test on the tunnel was interrupted")]
     Cut(#[from] std::io::Error),
     #[error("echo response did not match the request")]
     Changed,

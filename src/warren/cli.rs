@@ -68,13 +68,11 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run a local demo with a gateway, three agents and a failover
+    /// Run a local failover demo with one gateway and three agents
     Demo(DemoArgs),
     /// Log in to a gateway and save the connection as a context
     ///
-    /// Verifies the API token with the gateway, then saves the token, the URL and the CA certificate path in
-    /// ~/.config/warren/config.yaml, which only you can read. Later commands use this context by default. The initial
-    /// admin token is in admin.token in the gateway's data directory.
+    /// Verifies the API token with the gateway, then saves the token, URL and CA certificate path to ~/.config/warren/config.yaml, which only you can read. Later commands use these saved settings by default. To find the initial admin token, see the admin.token file in the gateway's data directory.
     Login(login::LoginArgs),
     /// Remove the saved token from a context
     ///
@@ -90,7 +88,7 @@ pub(crate) enum Command {
     Status(status::StatusArgs),
     /// Print the client and gateway versions
     ///
-    /// If no gateway is configured or it cannot be reached, the command still prints the client version and succeeds.
+    /// If the gateway is not configured or cannot be reached, the command still prints the client version and succeeds.
     Version(version::VersionArgs),
     /// Run a gateway, or install it as a system service
     Gateway(Box<GatewayCommand>),
@@ -116,13 +114,12 @@ pub(crate) enum Command {
     Callers(Noun<callers::Verb>),
     /// Forward local ports to resources
     ///
-    /// You need only a caller or API token and access to the gateway's HTTPS port. If the connection to the gateway
-    /// drops, the command reconnects automatically and resumes open sessions.
+    /// You only need a caller token (or an API token) and access to the gateway's HTTPS port. If the connection to the gateway drops, the command reconnects automatically and resumes open sessions.
     Connect(connect::ConnectArgs),
     /// Print the S3 credentials that a caller uses to access folders
     #[command(name = "s3-keys")]
     S3Keys(connect::S3KeysArgs),
-    /// Manage the encrypted credentials that agents use to log in to targets
+    /// Manage the encrypted credentials that agents use for targets
     Secrets(Noun<secrets::Verb>),
     /// Create or inspect the key that encrypts a site's secrets
     SiteKey(site_key::SiteKeyArgs),
@@ -150,8 +147,7 @@ pub(crate) enum Command {
     Doctor(Box<doctor::DoctorArgs>),
     /// Recover a group that has permanently lost quorum
     ///
-    /// Stop a surviving agent and run this command on its machine. No gateway connection is needed. The agent becomes the
-    /// only member of the group. All other agents are removed permanently and are rejected if they come back.
+    /// Stop a surviving agent and run this command on its machine. No gateway connection is needed. That agent becomes the only member of the group. All other agents are permanently removed and will be rejected if they try to reconnect.
     Recover(recover::RecoverArgs),
     /// Print the gateway's CA certificate
     Ca(ca::CaArgs),

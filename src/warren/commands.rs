@@ -75,7 +75,7 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<()> {
 fn hide_secrets_if_possible() {
     if let Err(error) = install::hide_secrets() {
         talk(format_args!(
-            "warning: failed to hide a secret from the process list, so other users on this machine can read the secret: {error:#}"
+            "warning: other users on this machine can read a secret because it could not be hidden from the process list: {error:#}"
         ));
     }
 }

@@ -58,7 +58,7 @@ impl Contexts {
         let read = |(name, value)| {
             let mut fields = Fields::at(format!("contexts.{name}"), value, &problems);
             if !fields.has("api") {
-                fields.note("api", "required: the gateway URL, such as https://gateway.example.com");
+                fields.note("api", "must be set to the gateway URL, such as https://gateway.example.com");
             }
             let api = fields.text("api").unwrap_or_default();
             let context =

@@ -50,10 +50,10 @@ const RESTART_DELAY: Duration = Duration::from_secs(15);
 /// keeps running until you press Ctrl-C, then stops its processes and deletes its temporary files.
 #[derive(Debug, Args)]
 pub(crate) struct DemoArgs {
-    /// Publish your own TCP service, such as localhost:5432, and skip the failover test
+    /// Publish your own TCP service (such as localhost:5432) instead of running the failover test
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_target)]
     target: Option<Target>,
-    /// Print the result to stdout as one line of JSON, and everything else to stderr
+    /// Print the result to stdout as one line of JSON and send all other output to stderr
     #[arg(long)]
     json: bool,
     /// Exit after the failover test. With --target, check that the target is reachable and exit

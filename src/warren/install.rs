@@ -91,7 +91,7 @@ async fn install(args: InstallArgs, format: Format) -> anyhow::Result<()> {
     tell_of_proxy(&args, &settings.text);
     if args.re_enroll && !is_agents(&machine.real(&data_dir))? {
         let told = format!(
-            "`{}` contains files that do not belong to an agent; clear it manually",
+            "directory `{}` contains files that do not belong to an agent; empty the directory manually",
             data_dir.display()
         );
         return Err(Failure::new(Exit::Refused, told).into());

@@ -34,7 +34,7 @@ pub use vitals::{read_vitals, reading, tell_vitals};
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum ConvertError {
-    #[error("the incremental config update does not apply to the previous config")]
+    #[error("the incremental config update cannot be applied to the previous config")]
     Difference,
     #[error("missing field `{0}`")]
     Missing(&'static str),

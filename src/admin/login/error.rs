@@ -40,7 +40,9 @@ pub(super) enum LoginError {
     Nameless,
     #[error("no role is assigned to `{0}`; ask your Warren administrator for access")]
     NoRole(String),
-    #[error("your role is limited to {0}, which does not exist; contact your Warren administrator")]
+    #[error(
+        "your role is restricted to {0}, but that scope does not exist; contact your Warren administrator"
+    )]
     Nowhere(String),
     #[error("{}", .0.message)]
     Store(Problem),

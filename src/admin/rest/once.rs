@@ -66,12 +66,11 @@ async fn once(
             Repeat::First => {}
             Repeat::Answered(sealed) => return replay(&seal, &sealed),
             Repeat::Other => {
-                let message =
-                    "this idempotency key was already used with a different request or token; use a new key";
+                let message = "this idempotency key was already used for a different request or with a different token; use a new key";
                 return Err(Problem::new(Code::AlreadyExists, "idempotency_key_reused", message));
             }
             Repeat::Begun => {
-                let message = "a request with this idempotency key is still in progress, or its response was not saved; retry, or check whether the change was applied";
+                let message = "a request with this idempotency key is still in progress or finished without a saved response; retry later or check whether the change was applied";
                 return Err(Problem {
                     unsure: true,
                     ..Problem::new(Code::Aborted, "idempotency_key_in_use", message)
@@ -83,10 +82,7 @@ async fn once(
             let sealed =
                 seal.seal(PURPOSE, &serde_json::to_vec(&answer).map_err(internal)?).map_err(internal)?;
             if let Err(error) = store.end_once(&change, answer.may_have_changed().then_some(&sealed)).await {
-                warn!(
-                    error = &error as &dyn Error,
-                    "failed to save the response to a request with an idempotency key"
-                );
+                warn!(error = &error as &dyn Error, "failed to save the response for an idempotency key");
             }
         }
         answer.response()

@@ -141,7 +141,7 @@ fn stream() -> Value {
             "name": events::WATCH,
             "in": "query",
             "required": true,
-            "description": "The path and query of a GET operation without the `/v1/` prefix, such as `groups?unhealthy=true`. Repeat the parameter to watch multiple operations.",
+            "description": "The path and query string of a GET operation, such as `groups?unhealthy=true`. Omit the `/v1/` prefix. Repeat this parameter to watch multiple operations.",
             "schema": { "type": "array", "items": { "type": "string" }, "minItems": 1, "maxItems": events::WATCHES_MAX },
             "example": ["groups/site-1"],
         }],

@@ -87,11 +87,11 @@ async fn own_address(whereabouts: &Whereabouts, folder: &Folder) -> Result<IpAdd
     let before = folder.remembered_address();
     let kept = before.filter(|address| std::net::UdpSocket::bind((*address, 0)).is_ok());
     if let Some(address) = kept.or(source_towards(ELSEWHERE).await).or(before) {
-        tracing::warn!(%address, "no route to a gateway found, so the agent is advertising a fallback address to peers");
+        tracing::warn!(%address, "the agent found no route to a gateway, so it is advertising a fallback address to its peers");
         return Ok(address);
     }
     tracing::warn!(
-        "failed to detect the local address, advertising 127.0.0.1 to peers; set `peer_advertise`"
+        "advertising 127.0.0.1 to peers because the local address could not be detected; set `peer_advertise`"
     );
     Ok(Ipv4Addr::LOCALHOST.into())
 }

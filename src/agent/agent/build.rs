@@ -46,7 +46,7 @@ use crate::{
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum StartError {
-    #[error("failed to load or store the agent's identity in the data directory (--data-dir)")]
+    #[error("failed to read or write the agent's identity in the data directory (--data-dir)")]
     Identity(#[from] StoredIdentityError),
     #[error("failed to read CA certificate file `{}`", path.display())]
     Ca { path: PathBuf, source: io::Error },

@@ -68,7 +68,7 @@ pub(super) fn read(mut section: Fields<'_>, overrides: &Overrides) -> Option<Kub
     let account =
         section.text("service_account_dir").map_or_else(|| PathBuf::from(ACCOUNT_DEFAULT), PathBuf::from);
     if !has_pod {
-        section.note("pod", "required: this agent's pod, as NAMESPACE/NAME");
+        section.note("pod", "must be set to this agent's pod, in the form NAMESPACE/NAME");
     }
     if !has_api && api.is_none() {
         section.note(

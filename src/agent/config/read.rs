@@ -238,7 +238,7 @@ fn read_app(mut app: Fields<'_>, name: &str) -> Option<App> {
     let has_port = app.has("port");
     let port = app.number("port", 1..=u64::from(u16::MAX)).and_then(|port| u16::try_from(port).ok());
     if host.is_none() {
-        app.note("host", "required: the hostname of the application (or set APP_HOST)");
+        app.note("host", "required; specify the application's hostname here or set APP_HOST");
     }
     if !has_port {
         app.note("port", "required: the port of the application (or set APP_PORT)");

@@ -35,8 +35,10 @@ pub(super) fn read(mut section: Fields<'_>) -> Option<Arc<VaultAccess>> {
     let role = section.text("role");
     match method {
         Method::Token if credential.is_none() => {
-            section
-                .note("credential", "required: the source of the Vault token, such as file:/run/vault/token");
+            section.note(
+                "credential",
+                "required; specify where to read the Vault token from, such as file:/run/vault/token",
+            );
         }
         Method::AppRole | Method::Kubernetes if role.is_none() => {
             section.note("role", "required: the role ID (approle) or role name (kubernetes)");

@@ -33,7 +33,7 @@ pub(super) fn late(hop: Hop, late: Late) -> Check {
                     "check for an unresponsive disk or network file system"
                 }
                 Hop::Secret => "check that the secret's source is responding",
-                _ => "check for a firewall that drops packets, or an overloaded host",
+                _ => "check whether a firewall is dropping packets or the host is overloaded",
             },
         ),
     }

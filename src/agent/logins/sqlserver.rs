@@ -84,7 +84,7 @@ impl Logins {
         let next = format!("{host}:{}", elsewhere.port).parse::<Target>();
         let next =
             next.map_err(|_| failed(target, format!("the server redirected to an invalid host `{host}`")))?;
-        tracing::debug!(%target, redirect = %next, "following SQL Server redirect");
+        tracing::debug!(%target, redirect = %next, "following a redirect from SQL Server");
         // Every rule for targets counts for this one, too.
         let socket = self.targets.dial(&next, asking.2).await?;
         let mut moved = resource.clone();

@@ -153,7 +153,7 @@ fn hear(line: &[u8], waiting: &mut BTreeMap<u64, oneshot::Sender<Result<Value, F
     let Some(asked) = answer["id"].as_u64().and_then(|id| waiting.remove(&id)) else {
         tracing::warn!(
             command = of,
-            "ignoring output from a persistent command because it matches no pending request"
+            "ignoring persistent command output that does not match any pending request"
         );
         return;
     };

@@ -66,7 +66,7 @@ impl Listener {
             match TcpListener::bind(SocketAddr::new(address.ip(), port)).await {
                 Ok(socket) => return Ok(socket),
                 Err(error) => {
-                    tracing::warn!(port, %error, "previously used peer port is unavailable, choosing a new one")
+                    tracing::warn!(port, %error, "the previous peer port is unavailable; choosing a new port")
                 }
             }
         }

@@ -101,7 +101,7 @@ fn denied(list: List, denial: &Denial) -> String {
         Denial::Denied(pattern) => format!("denied by {told} ({pattern})"),
         Denial::Credentials(pattern) => {
             format!(
-                "denied by {told} ({pattern} is a cloud metadata address; add it to `egress.allow` to allow it)"
+                "denied by {told} ({pattern} is a cloud metadata address, which is blocked unless listed in `egress.allow`)"
             )
         }
         Denial::NotListed => format!("denied by {told} (no matching allow rule)"),

@@ -91,10 +91,10 @@ fn note(book: &mut NameBook, name: &str, found: io::Result<Vec<std::net::IpAddr>
     };
     match book.failed(name, now) {
         Some(0) => {
-            tracing::warn!(host = name, %error, "failed to resolve a host in `egress.deny`, blocking it by name only")
+            tracing::warn!(host = name, %error, "failed to resolve a host in `egress.deny`; the host is blocked by name but not by IP address")
         }
         Some(kept) => {
-            tracing::warn!(host = name, %error, addresses = kept, "failed to resolve a host in `egress.deny`, still blocking its last known addresses");
+            tracing::warn!(host = name, %error, addresses = kept, "failed to resolve a host in `egress.deny`; its last known addresses remain blocked");
         }
         None => {}
     }

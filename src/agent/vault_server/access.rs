@@ -48,7 +48,7 @@ pub struct VaultUrl {
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum VaultUrlError {
-    #[error("invalid Vault address `{0}`, expected a URL such as https://vault.corp.internal:8200")]
+    #[error("invalid Vault address `{0}`: expected a URL such as https://vault.corp.internal:8200")]
     Malformed(String),
     #[error("insecure Vault address `{0}`: http:// is only allowed for localhost, use https://")]
     Open(String),
@@ -64,7 +64,7 @@ pub struct VaultPlace {
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error(
-    "invalid reference to a Vault secret, expected vault:PATH#FIELD, such as vault:kv/data/orders#password"
+    "invalid reference to a Vault secret: expected vault:PATH#FIELD, such as vault:kv/data/orders#password"
 )]
 pub struct VaultPlaceError;
 

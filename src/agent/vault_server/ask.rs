@@ -43,13 +43,17 @@ pub(super) enum AskError {
     Late(Target),
     #[error("connection to {0} closed unexpectedly")]
     Lost(Target),
-    #[error("{at} redirected to `{to}`, which is not a valid Vault address or uses a different scheme")]
+    #[error(
+        "{at} redirected to `{to}`, which either is not a valid Vault address or uses a different URL scheme"
+    )]
     Elsewhere { at: Target, to: String },
     #[error("Vault is sealed or unavailable: {0}")]
     Sealed(String),
     #[error("permission denied; check that the agent's Vault policy allows this path")]
     Forbidden,
-    #[error("permission denied; the agent's Vault token has expired or its policy does not allow this path")]
+    #[error(
+        "permission denied; either the agent's Vault token has expired or the token's policy does not allow access to this path"
+    )]
     Unknown,
     /// With what Vault says about the path.
     #[error("no secret found at this path{0}")]

@@ -93,7 +93,7 @@ impl Desk {
         };
         let is_current = self.token.as_ref().is_some_and(|(_, token)| token.number == refused.number);
         if is_current && is_refused().await {
-            tracing::info!("Vault rejected the agent's token, logging in again");
+            tracing::info!("logging in to Vault again because the agent's token was rejected");
             self.token = None;
         }
     }

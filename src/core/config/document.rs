@@ -58,7 +58,10 @@ impl Document {
         // Blank, or the `null` that programs write for an empty value.
         if is_blank(text) || parse_yaml(origin, text)?.is_null() {
             let problems = Problems::default();
-            problems.note("", "the document is empty; to delete all resources, use {} as the document");
+            problems.note(
+                "",
+                "the document is empty; to delete all resources, submit a document containing only {}",
+            );
             return problems.into_result(origin, Self::default());
         }
         let mut listen = BTreeMap::new();
@@ -111,7 +114,7 @@ impl fmt::Display for Listen {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("invalid listen address `{0}`, expected PORT or IP:PORT, such as 127.0.0.1:5432")]
+#[error("invalid listen address `{0}`: expected PORT or IP:PORT, such as 127.0.0.1:5432")]
 pub struct ListenError(String);
 
 #[cfg(test)]

@@ -142,7 +142,7 @@ pub enum Refusal {
     #[error("the encrypted secret exceeds the limit of {0} bytes")]
     SecretTooLong(usize),
     /// Never enters the log.
-    #[error("agent {0} is not allowed to make this change; it must be made through a gateway")]
+    #[error("agent {0} is not allowed to make this change; make the change through a gateway")]
     NotPermitted(AgentId),
     /// Never enters the log.
     #[error("the group has reached its limit of {0} agents; revoke agents that are no longer in use")]

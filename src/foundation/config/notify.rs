@@ -128,7 +128,7 @@ fn receiver(mut fields: Fields<'_>, names: &mut BTreeSet<Name>) -> Option<Receiv
         Some(name) if !names.insert(name.clone()) => {
             fields.note("name", format!("duplicate receiver name `{name}`"))
         }
-        None if !has_name => fields.note("name", "required: a name for the receiver, such as `ops`"),
+        None if !has_name => fields.note("name", "is required; give the receiver a name, such as `ops`"),
         _ => {}
     }
     let groups = fields.list("groups").unwrap_or_default();

@@ -76,7 +76,7 @@ pub(super) async fn follow_authority(parts: Parts) {
         if let Some(error) = error.as_ref().filter(|_| !failed) {
             warn!(
                 error = error as &dyn Error,
-                "failed to reload certificate authority, keeping the previous one"
+                "failed to reload the certificate authority; the previous one remains in use"
             );
         }
         failed = error.is_some();
@@ -95,7 +95,7 @@ pub(super) async fn follow_caller_certificate(certificate: Option<CallerCertific
             Err(error) if !failed => {
                 warn!(
                     error = error as &dyn Error,
-                    "failed to reload caller-facing certificate, keeping the previous one"
+                    "failed to reload the caller-facing certificate; keeping the previous one"
                 );
             }
             _ => {}

@@ -87,7 +87,7 @@ impl LogStore {
             return Ok(());
         }
         self.own(|owner| Owner { epoch, ..owner }).await?;
-        tracing::info!(epoch, "group was recovered, switching to its new epoch");
+        tracing::info!(epoch, "switching to a new epoch because the group was recovered");
         Ok(())
     }
 

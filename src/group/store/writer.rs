@@ -305,7 +305,7 @@ impl Desk {
 
     fn fail(&self, error: Arc<DiskError>) {
         let told = with_cause(&error);
-        tracing::error!(error = told, "failed to write the Raft log, stopping Raft");
+        tracing::error!(error = told, "stopping Raft because the Raft log could not be written");
         self.trouble.send_replace(Some(told.into()));
         drop(self.kept.send_replace(Err(error)));
     }

@@ -31,7 +31,7 @@ pub async fn keep(store: Arc<dyn Store>, lifetime: Duration) {
             Ok(lost) => warn!(
                 entries = lost,
                 limit = ENTRIES_MAX,
-                "audit log is full, evicted the oldest entries from the most active sources"
+                "evicted the oldest entries of the most active sources because the audit log is full"
             ),
             Err(error) => warn!(error = &error as &dyn Error, "failed to delete expired audit log entries"),
         }

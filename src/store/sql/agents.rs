@@ -9,7 +9,7 @@ use super::{
 use crate::{AgentRecord, Result, Revocation};
 
 pub(super) async fn get(on: &Database, id: AgentId) -> Result<Option<AgentRecord>> {
-    sql("read an agent", "SELECT * FROM agents WHERE id = $1").bind(id.to_string()).one(on, read).await
+    sql("read an agent record", "SELECT * FROM agents WHERE id = $1").bind(id.to_string()).one(on, read).await
 }
 
 pub(super) async fn list(on: &Database, group: Option<GroupId>) -> Result<Vec<AgentRecord>> {

@@ -16,7 +16,7 @@ pub(super) async fn found_again(
     agent: AgentId,
     document: &str,
 ) -> Result<bool> {
-    let act = "bootstrap a group again";
+    let act = "re-bootstrap a group";
     let mut work = on.begin(act).await?;
     let claimed = sql(
         act,

@@ -22,7 +22,7 @@ const LIFE_MAX: Duration = Duration::from_secs(1_800);
 pub(super) async fn open(url: &PostgresUrl) -> sqlx::Result<PgPool> {
     let options = options(url)?;
     if matches!(options.get_ssl_mode(), PgSslMode::Require | PgSslMode::Prefer) && url.is_remote() {
-        warn!(store = %url, "the PostgreSQL server certificate is not verified; set sslmode=verify-full");
+        warn!(store = %url, "the PostgreSQL server's certificate is not being verified; set sslmode=verify-full");
     }
     // A pool would hide the cause behind a timeout.
     let first = timeout(CONNECT_WITHIN, PgConnection::connect_with(&options)).await;

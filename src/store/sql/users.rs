@@ -50,7 +50,7 @@ pub(super) async fn renew(on: &Database, user: &UserRecord) -> Result<()> {
 }
 
 pub(super) async fn sign_in(on: &Database, user: &UserRecord, now_s: u64) -> Result<()> {
-    let act = "sign in a user";
+    let act = "complete a user's sign-in";
     let mut work = on.begin(act).await?;
     let before = sql(act, format!("{SELECT} WHERE u.id = $1"))
         .bind(user.id.to_string())

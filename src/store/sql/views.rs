@@ -16,7 +16,7 @@ pub(super) async fn list(on: &Database) -> Result<Vec<VoterRecord>> {
         })
     };
     sql(
-        "list the cached state of each group",
+        "list cached group states",
         "SELECT g.id, g.bootstrap_agent, g.bootstrapped, coalesce(v.epoch, 0) AS epoch, coalesce(v.applied, 0) AS applied \
          FROM groups g LEFT JOIN group_snapshots v ON v.group_id = g.id WHERE g.deleted_s IS NULL",
     )
@@ -97,7 +97,7 @@ pub(super) async fn accounted(on: &Database, group: GroupId) -> Result<u64> {
 
 pub(super) async fn account(on: &Database, group: GroupId, from: u64, to: u64) -> Result<bool> {
     let moved = sql(
-        "mark a config revision as written to the audit log",
+        "record that a config revision has been audited",
         "UPDATE group_snapshots SET audited_revision = $3 WHERE group_id = $1 AND audited_revision = $2",
     )
     .bind(group.to_string())

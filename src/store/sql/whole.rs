@@ -39,7 +39,7 @@ pub enum WholeError {
     Version { found: u32 },
     #[error("is truncated: the end marker is missing")]
     CutShort,
-    #[error("has {found} rows, but its end marker declares {told}")]
+    #[error("has {found} rows, but its end marker says it should have {told}")]
     Count { told: usize, found: usize },
     #[error("is invalid at line {line}: {why}")]
     Line { line: usize, why: String },

@@ -382,7 +382,7 @@ impl Shared {
             match self.dispatcher.call(wanted, calling, Kind::Cancel(packet.clone())).await {
                 Ok(call) => call.finish(),
                 Err(not_opened) => {
-                    debug!(remote_addr = %from, %resource, detail = not_opened.detail, "failed to forward cancel request")
+                    debug!(remote_addr = %from, %resource, detail = not_opened.detail, "failed to forward a query cancellation request")
                 }
             }
         }

@@ -103,7 +103,7 @@ impl Passes {
             let has_ended =
                 self.who(hash).and_then(|who| who.expires_s).is_some_and(|ends_s| ends_s <= now_s);
             if has_ended {
-                self.end(hash, "caller token expired, closing the caller's sessions");
+                self.end(hash, "closing the caller's sessions because its token expired");
             }
             !has_ended
         });
@@ -118,7 +118,7 @@ impl Passes {
             match good.get(hash) {
                 None => self.end(hash, "caller token is no longer valid, closing the caller's sessions"),
                 Some(rights) if self.may_less(hash, rights) => {
-                    self.end(hash, "caller permissions were reduced, closing the caller's sessions");
+                    self.end(hash, "closing the caller's sessions because its permissions were reduced");
                 }
                 Some(_) => {}
             }

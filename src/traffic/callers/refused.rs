@@ -34,8 +34,8 @@ pub(super) enum Refused {
     )]
     NoRight { who: String, wanted: String, example: String },
     #[error(
-        "resource `{wanted}` does not exist or `{who}` is not allowed to use it; no resources are currently \
-         available to this caller"
+        "resource `{wanted}` does not exist, or `{who}` is not allowed to use it; this caller currently \
+         has no access to any resources"
     )]
     NoRights { who: String, wanted: String },
     #[error("`{wanted}` is ambiguous; specify one of {all}")]
@@ -59,7 +59,7 @@ pub(super) enum Refused {
     NotOpened { failure: Failure, detail: String },
     #[error("the gateway is shutting down or restarting; try again shortly")]
     Stopping,
-    #[error("the gateway has reached its limit of caller tunnels")]
+    #[error("the gateway has reached the maximum number of caller tunnels")]
     Full,
     #[error("the gateway's store is unavailable")]
     Store(#[source] StoreError),

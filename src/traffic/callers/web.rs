@@ -334,7 +334,7 @@ impl Visit {
         }
         if self.is_known && !aim.is_own_host {
             refused_call("host_not_allowed");
-            let text = "Host header rejected to prevent DNS rebinding; use 127.0.0.1, localhost or the application's own hostname";
+            let text = "the Host header was rejected to prevent DNS rebinding; use 127.0.0.1, localhost or the application's own hostname";
             return ends::refused(StatusCode::MISDIRECTED_REQUEST, "host_not_allowed", text);
         }
         let has_login = request.headers().contains_key(header::AUTHORIZATION);

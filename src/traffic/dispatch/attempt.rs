@@ -174,7 +174,7 @@ impl Failed {
 fn summary(result: OpenResult, peer: &str) -> String {
     match result {
         OpenResult::Refused => format!("connection failed on {peer}"),
-        OpenResult::Timeout => format!("connection timed out on {peer}"),
+        OpenResult::Timeout => format!("connection from {peer} to the target timed out"),
         OpenResult::Dns => format!("DNS lookup failed on {peer}"),
         OpenResult::Denied => format!("access denied by {peer}"),
         OpenResult::Busy => format!("{peer} is at capacity"),

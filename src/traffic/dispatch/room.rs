@@ -36,8 +36,8 @@ impl Room {
         let places = self.places;
         let full = |who: &str, held: usize| {
             format!(
-                "session limit reached: {who} is using {held} of this gateway's {places} sessions, and the rest are \
-         reserved for others"
+                "session limit reached: {who} is using {held} of this gateway's {places} session slots, \
+                 and the rest are reserved for others"
             )
         };
         let caller = self.callers.take(network(caller)).map_err(|held| full("this source address", held))?;

@@ -105,7 +105,7 @@ async fn refuse(listener: TcpListener, open: &mut watch::Receiver<bool>) -> io::
             Ok(()) => return TcpListener::from_std(listener),
             Err(error) => {
                 if !std::mem::replace(&mut told, true) {
-                    warn!(error = &error as &dyn Error, "failed to resume listener, retrying");
+                    warn!(error = &error as &dyn Error, "failed to resume listening; retrying");
                 }
                 sleep(FULL_PAUSE).await;
             }

@@ -148,7 +148,7 @@ impl Dialer {
                     debug!(%gateway, address, error = &*error, "failed to connect to peer gateway");
                 }
                 Err(error) => {
-                    warn!(%gateway, address, error = causes(&*error), "failed to connect to peer gateway, retrying; sessions cannot be forwarded to it");
+                    warn!(%gateway, address, error = causes(&*error), "failed to connect to a peer gateway, retrying; sessions cannot be forwarded to that gateway in the meantime");
                 }
             }
             tokio::select! {

@@ -29,7 +29,7 @@ pub(super) fn open(path: &Path, now: SystemTime) -> (Vec<SessionRecord>, Option<
         warn!(
             path = %path.display(),
             error = error as &dyn Error,
-            "cannot save the history of failed sessions; it will be lost on restart"
+            "cannot save the history of failed sessions; this history will be lost on restart"
         );
     };
     let mut records = Vec::new();

@@ -26,9 +26,9 @@ pub enum OpenError {
     /// The agent, or a limit on this side, refused the open. Never [`OpenResult::Ok`].
     #[error("{result}: {detail}")]
     Answered { result: OpenResult, detail: String },
-    #[error("tunnel lost before the session was requested")]
+    #[error("the tunnel closed before the session request was sent")]
     TunnelLost(#[source] Closed),
-    #[error("session lost while opening")]
+    #[error("the session was interrupted while it was being opened")]
     Cut(#[source] SessionError),
 }
 

@@ -62,7 +62,7 @@ pub enum ProtocolError {
     Unanswered { frame: &'static str, session: u64 },
     #[error("session {session}: duplicate response to the open request")]
     AnsweredTwice { session: u64 },
-    #[error("session {session}: cannot be resumed on its current tunnel")]
+    #[error("session {session}: cannot resume on the tunnel that the session is already using")]
     ResumedInPlace { session: u64 },
     #[error("protocol violation in session {session}")]
     Session { session: u64, source: Violation },

@@ -57,7 +57,7 @@ pub(crate) enum Verb {
         /// Keep printing new lines until interrupted
         #[arg(long, short)]
         follow: bool,
-        /// Enable debug logging; it stays on for 10 minutes after this command exits and does not affect the agent's local log
+        /// Enable debug logging until 10 minutes after this command exits; the agent's local log is not affected
         #[arg(long)]
         debug: bool,
         /// Minimum level to show: error, warn, info or debug (debug implies --debug)
@@ -83,7 +83,7 @@ pub(crate) enum Verb {
         /// Proceed even if this is the last healthy agent in its group
         #[arg(long)]
         force: bool,
-        /// Wait until no gateway has an open session on the agent
+        /// Wait until the agent has no open sessions from any gateway
         #[arg(long)]
         wait: bool,
         /// Stop waiting after this long and exit with code 1; the agent keeps draining [default: no timeout]
@@ -98,7 +98,7 @@ pub(crate) enum Verb {
         #[arg(value_parser = clap::value_parser!(u32).range(1..=1_000))]
         weight: u32,
     },
-    /// Set an agent's priority tier; available agents in lower-numbered tiers are used first
+    /// Set an agent's priority tier; sessions go to the available agents in the lowest-numbered tier
     Tier {
         #[command(flatten)]
         which: Which,
@@ -289,7 +289,7 @@ async fn revoke(api: &Api, which: &Which, force: bool, format: Format) -> anyhow
     let pending = Some(answered.removal_error.as_str()).filter(|why| !why.is_empty());
     if let (true, Some(why)) = (format.is_for_people(), pending) {
         talk(format_args!("warning: the agent has not been removed from its group yet: {why}"));
-        talk(format_args!("The gateway will keep retrying until the agent is removed."));
+        talk(format_args!("The gateway will keep trying to remove the agent."));
     }
     let revoked = Revoked { id: &agent, revoked: true, removal_error: pending };
     format.done(&revoked, format_args!("Revoked agent {}.", which.agent))

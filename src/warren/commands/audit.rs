@@ -27,16 +27,16 @@ pub(crate) struct ListArgs {
     /// Maximum number of entries to show
     #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     limit: u32,
-    /// Show only entries older than the one with this ID (for paging)
+    /// Show only entries that are older than the entry with this ID (for pagination)
     #[arg(long, value_name = "ID")]
     before: Option<u64>,
     /// Show only entries since this time, such as 7d (7 days ago) or 2027-01-31T08:00:00Z
     #[arg(long, value_name = "TIME", value_parser = since)]
     since: Option<Timestamp>,
-    /// Show only actions by this user (name or ID), agent (ID) or token (ID)
+    /// Show only actions by this actor: a username, or the ID of a user, agent or token
     #[arg(long = "actor", value_name = "ACTOR")]
     who: Option<String>,
-    /// Show only this action or category of actions, such as resources.create or resources
+    /// Filter by action (such as resources.create) or by action category (such as resources)
     #[arg(long, value_name = "ACTION")]
     action: Option<String>,
     /// Show only entries for this group (name or ID)

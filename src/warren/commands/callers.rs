@@ -24,7 +24,7 @@ pub(crate) enum Verb {
     List,
     /// Show a caller's details
     Show {
-        /// Caller name or ID; use CUSTOMER/CALLER for a customer's caller
+        /// Caller name or ID; use CUSTOMER/CALLER if the caller belongs to a customer
         caller: String,
     },
     /// Change which resources a caller can use; its token stays valid
@@ -32,7 +32,7 @@ pub(crate) enum Verb {
         after_help = "Example:\n  warren callers update etl --allow site-1/orders --allow site-1/stock"
     )]
     Update {
-        /// Caller name or ID; use CUSTOMER/CALLER for a customer's caller
+        /// Caller name or ID; use CUSTOMER/CALLER if the caller belongs to a customer
         caller: String,
         /// Resource to allow (repeatable); replaces the current list. Removing access to any resource closes the caller's open sessions
         #[arg(long, required = true, value_name = "GROUP/RESOURCE")]
@@ -40,7 +40,7 @@ pub(crate) enum Verb {
     },
     /// Issue a new token for a caller, revoke the old token and close the caller's sessions
     Rotate {
-        /// Caller name or ID; use CUSTOMER/CALLER for a customer's caller
+        /// Caller name or ID; use CUSTOMER/CALLER if the caller belongs to a customer
         caller: String,
         /// Token lifetime, such as 15m or 1h [default: the previous token's lifetime]
         #[arg(long, value_name = "DURATION", value_parser = lifetime)]
@@ -48,7 +48,7 @@ pub(crate) enum Verb {
     },
     /// Delete a caller and close its sessions
     Delete {
-        /// Caller name or ID; use CUSTOMER/CALLER for a customer's caller
+        /// Caller name or ID; use CUSTOMER/CALLER if the caller belongs to a customer
         caller: String,
     },
 }

@@ -36,7 +36,7 @@ pub(crate) enum Verb {
         #[command(flatten)]
         of: Of,
     },
-    /// Replace a group's entire configuration with a YAML or JSON file
+    /// Replace a group's entire configuration with the contents of a YAML or JSON file
     Set {
         #[command(flatten)]
         of: Of,
@@ -60,7 +60,7 @@ pub(crate) enum Verb {
         #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
         limit: u32,
     },
-    /// Restore an earlier revision as a new revision
+    /// Create a new revision that restores an earlier one
     Rollback {
         /// Revision to restore
         revision: u64,
@@ -82,7 +82,7 @@ pub(crate) struct Of {
 
 #[derive(Debug, Args)]
 pub(crate) struct DiffArgs {
-    /// Revisions to compare; TO defaults to the current revision, and FROM to the revision before TO
+    /// Revisions to compare. TO defaults to the current revision. FROM defaults to the revision before TO
     #[arg(value_name = "FROM..TO", required_unless_present = "file", conflicts_with = "file")]
     range: Option<diff::Range>,
     #[command(flatten)]

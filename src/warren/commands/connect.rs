@@ -60,10 +60,10 @@ pub(crate) struct ConnectArgs {
     /// Write the local addresses to this file once the ports are listening
     #[arg(long, value_name = "FILE")]
     ready_file: Option<PathBuf>,
-    /// How long to keep accepting connections after SIGTERM, for example when running as a sidecar [default: 0s]
+    /// How long to keep accepting connections after SIGTERM; useful when running as a sidecar [default: 0s]
     #[arg(long, value_name = "DURATION", value_parser = time)]
     linger: Option<Duration>,
-    /// Run a command with the local addresses in its environment, and exit when it exits
+    /// Run a command with the local addresses set as environment variables, and exit when the command finishes
     #[arg(long, num_args = 1.., allow_hyphen_values = true, value_name = "COMMAND")]
     exec: Vec<String>,
 }

@@ -36,7 +36,7 @@ Examples:
 
 Exit codes: 0 no check failed (warnings are allowed), 1 a check failed, 2 invalid config, 4 gateway unreachable.")]
 pub(crate) struct DoctorArgs {
-    /// Agent config file [default: /etc/warren/agent.yaml, unless --gateway or --data-dir is set]
+    /// Agent config file [default: /etc/warren/agent.yaml; no default if --gateway or --data-dir is set]
     #[arg(long, env = "WARREN_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
     #[command(flatten)]

@@ -51,10 +51,10 @@ pub(crate) struct DrillArgs {
     /// Agent to test, by name or ID (repeatable) [default: every agent that is serving sessions]
     #[arg(long, value_name = "AGENT")]
     agent: Vec<String>,
-    /// Simulate a power failure instead of draining the agent: drop its tunnels and reject new ones
+    /// Instead of draining the agent, simulate a power failure by dropping its tunnels and rejecting new ones
     #[arg(long)]
     disconnect: bool,
-    /// How long each agent stays out of service, up to 5m (with --disconnect, the gateway's default limit is 20s)
+    /// How long each agent stays out of service, up to 5m. With --disconnect, the gateway allows at most 20s by default
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = time)]
     duration: u32,
     /// Number of test sessions to open per second
@@ -122,7 +122,7 @@ fn members<'a>(status: &'a v1::GroupStatus, named: &[String]) -> Result<Vec<&'a 
         let members: Vec<_> = status.members.iter().filter(|member| serves(member.status())).collect();
         if members.len() < 2 {
             let message = format!(
-                "a drill needs at least two available agents (found {} of {} in group {})",
+                "a drill needs at least two available agents, but only {} of {} in group {} can serve traffic",
                 members.len(),
                 status.members.len(),
                 status.group

@@ -50,8 +50,7 @@ pub(crate) enum Verb {
     },
     /// Show the health of a group, its agents and its resources
     ///
-    /// A group is Healthy, At risk, Degraded, Down or Awaiting setup. At risk means that one more agent failure would
-    /// cause an outage or a loss of quorum. Tunnel and session counts cover only the gateway that handles the request.
+    /// A group's status is Healthy, At risk, Degraded, Down or Awaiting setup. A group is At risk if one more agent failure would cause an outage or a loss of quorum. Tunnel and session counts cover only the gateway that handles the request.
     Status {
         /// Group name or ID
         group: String,

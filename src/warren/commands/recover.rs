@@ -23,7 +23,7 @@ pub(crate) struct RecoverArgs {
     /// Show this agent's Raft state and the planned changes without applying them
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,
-    /// Proceed even if a majority is reachable, if this agent is not a voter, or if the group was already recovered without this agent
+    /// Force recovery even when a majority is reachable, this agent is not a voter, or an earlier recovery excluded this agent
     #[arg(long)]
     force: bool,
 }
@@ -81,7 +81,7 @@ fn against(remains: &Remains, answering: usize) -> Option<String> {
     }
     (answering + 1 >= recovery.majority()).then(|| {
         format!(
-            "recovery is not needed: {} voters are reachable, including this agent, and quorum requires {}; start this agent again",
+            "recovery is not needed: {} voters (including this agent) are reachable, which meets the quorum of {}; start this agent again",
             answering + 1,
             recovery.majority()
         )

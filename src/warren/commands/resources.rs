@@ -26,7 +26,7 @@ use crate::{
 pub(crate) enum Verb {
     /// Create a resource
     ///
-    /// Makes a service in the site's network reachable through the gateway, and prints the address that clients connect to.
+    /// Exposes a service on the site's network through the gateway and prints the address that clients connect to.
     #[command(
         after_help = "Examples:\n  warren resources create ssh --group site-1 --target bastion.internal:22 --callers token\n  \
                       warren resources create orders --group site-1 --target db.internal:5432 --postgres user=app,password=secret:orders-db\n  \
@@ -75,8 +75,7 @@ pub(crate) enum Verb {
     },
     /// Update a resource
     ///
-    /// Settings that you omit stay unchanged. Each of --postgres, --mysql, --sqlserver, --http, --folder and --commands sets the type and
-    /// replaces all previous settings for that type. Use --type tcp to change a resource back to plain TCP.
+    /// Settings that you omit stay unchanged. If you pass a type option (--postgres, --mysql, --sqlserver, --http, --folder or --commands), it sets the resource type and replaces all previous settings for that type. Use --type tcp to change a resource back to plain TCP.
     Update(Box<UpdateArgs>),
     /// Delete a resource and close its port
     Delete {
@@ -147,25 +146,23 @@ struct Options {
     sqlserver: Option<Login>,
     /// Proxy HTTP requests: `on`, or settings such as tls=ca:corp-ca,bearer=secret:erp
     ///
-    /// Connection keys: tls=on|off|ca:SECRET|pin:SHA256, host=NAME, preserve_host=on, client_certificate=secret:NAME.
+    /// Connection settings: tls=on|off|ca:SECRET|pin:SHA256, host=NAME, preserve_host=on, client_certificate=secret:NAME.
     ///
-    /// To authenticate to the application, use one of: user and password=secret:NAME (add ntlm=on for NTLM); bearer=secret:NAME;
-    /// header and value=secret:NAME; or, for OAuth, token_url, client_id, client_secret=secret:NAME and optionally scope.
+    /// To authenticate to the application, choose one method. For a password, set user and password=secret:NAME (add ntlm=on for NTLM). For a bearer token, set bearer=secret:NAME. For a custom header, set header and value=secret:NAME. For OAuth, set token_url, client_id, client_secret=secret:NAME and optionally scope.
     #[arg(long, value_name = "SETTINGS")]
     http: Option<Http>,
     /// Serve a folder that is defined in the agents' config files
     #[arg(long, value_name = "NAME")]
     folder: Option<Name>,
-    /// Serve a set of commands that is defined in the agents' config files
+    /// Serve a command set defined in the agents' config files
     #[arg(long, value_name = "NAME")]
     commands: Option<Name>,
     /// Who can connect to the port: open (the default), token, or comma-separated networks such as 10.1.0.0/16
     ///
-    /// Databases, folders, commands and HTTP applications with stored credentials always require a token. For a TCP resource, `token`
-    /// closes the port, and callers use `warren connect` instead.
+    /// A token is always required for databases, folders and commands. HTTP applications also require one if they use stored credentials. For a TCP resource, choosing `token` closes the port, so callers must use `warren connect` instead.
     #[arg(long, value_name = "ACCESS")]
     callers: Option<Admits>,
-    /// Listen address on the gateway; a new resource gets a free port if you omit this option or specify port 0
+    /// Listen address on the gateway; if you omit this option or specify port 0, a new resource is assigned an unused port
     #[arg(long, value_name = "[IP:]PORT")]
     listen: Option<String>,
     /// Load balancing policy: p2c (the default), round_robin, least_sessions or sticky
@@ -177,7 +174,7 @@ struct Options {
     /// What to do with new TCP connections while no agent can reach the target: refuse (the default) or accept
     #[arg(long, value_name = "ACTION")]
     when_down: Option<WhenDown>,
-    /// Send the client address to the target in a PROXY protocol v2 header; the target must expect it
+    /// Send the client address to the target in a PROXY protocol v2 header; the target must be configured to accept this header
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     proxy_protocol: Option<bool>,
     /// Free-form description

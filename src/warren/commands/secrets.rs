@@ -57,10 +57,10 @@ pub(crate) struct SetArgs {
     /// Group name or ID
     #[arg(long, value_name = "GROUP")]
     group: String,
-    /// Read the secret from this file, or - for stdin [default: prompt on a terminal, otherwise stdin]
+    /// File to read the secret from, or - for stdin [default: prompt if run in a terminal, otherwise read stdin]
     #[arg(long, value_name = "FILE")]
     from_file: Option<PathBuf>,
-    /// Server that is allowed to receive the secret from agents in cleartext, such as erp.corp.internal:443 (repeatable); required for HTTP resources
+    /// Server to which agents may send the decrypted secret, such as erp.corp.internal:443 (repeatable); required for HTTP resources
     #[arg(long = "for", value_name = "HOST:PORT")]
     servers: Vec<Pattern>,
     /// Site key file or public key to encrypt with [default: the key that the agents report, pinned on first use]

@@ -20,7 +20,7 @@ pub(crate) mod pages;
 pub(crate) enum Verb {
     /// List sessions across all gateways, newest first
     ///
-    /// JSON and YAML output includes the routing decisions for each session.
+    /// The routing decisions for each session are included in JSON and YAML output.
     List {
         /// Show only sessions in this group (name or ID)
         #[arg(long, value_name = "GROUP")]

@@ -17,7 +17,7 @@ pub(crate) struct SiteKeyArgs {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Generate and print a site key for you to copy to every agent at the site
+    /// Generate and print a site key, which you then copy to every agent at the site
     #[command(after_help = "Example:\n  umask 077; warren site-key new > site.key")]
     New,
     /// Show a site key's public key and fingerprint

@@ -17,7 +17,7 @@ use crate::{
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Create a registration token for a group (shown only once)
+    /// Create a registration token for a group; the token is shown only once
     #[command(
         after_help = "Example:\n  warren tokens create --group site-1 --expires 1h --max-uses 3 > site-1.jwt"
     )]
@@ -58,7 +58,7 @@ pub(crate) struct CreateArgs {
     /// Maximum number of agents that can enroll with the token [default: unlimited]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     max_uses: Option<u32>,
-    /// Require approval with `warren agents approve` for each agent that uses the token
+    /// Require each agent that enrolls with the token to be approved with `warren agents approve`
     #[arg(long)]
     require_approval: bool,
 }
@@ -117,7 +117,7 @@ async fn create(api: &Api, args: CreateArgs, format: Format) -> anyhow::Result<(
         return format.done(&new, "");
     }
     talk(format_args!(
-        "Created token {} for group {}. It can enroll {} and expires {}. It will not be shown again.",
+        "Created token {} for group {}. It can enroll {} and expires {}. The token will not be shown again.",
         new.info.id(),
         args.group,
         new.info.limit(),

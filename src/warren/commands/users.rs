@@ -22,7 +22,7 @@ pub(crate) enum Verb {
         /// The user's role
         #[arg(long, value_enum, default_value_t = Role::Viewer)]
         role: Role,
-        /// Restrict the user to this customer (name or ID) [default: same restriction as you]
+        /// Restrict the user to this customer (name or ID) [default: the same restriction as your account]
         #[arg(long, value_name = "CUSTOMER", conflicts_with = "group")]
         customer: Option<String>,
         /// Restrict the user to this group (name or ID)
@@ -54,7 +54,7 @@ pub(crate) enum Verb {
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum Role {
-    /// Full access, including managing customers, groups, tokens and users, and revoking agents
+    /// Full access, including permission to revoke agents and to manage customers, groups, tokens and users
     Admin,
     /// Read access, plus permission to change resources, configuration and session routing
     Operator,

@@ -123,7 +123,7 @@ impl Acting<'_> {
             }
             if Instant::now() > deadline {
                 let told = format!(
-                    "{unit} is installed but not ready after {}s, and will keep retrying (see `systemctl status {unit}`)",
+                    "{unit} is installed but not ready after {}s; the service will keep retrying (see `systemctl status {unit}`)",
                     self.wait.as_secs_f64()
                 );
                 return Err(Failure::unreachable(self.with_log(told).await).into());

@@ -15,14 +15,11 @@ pub(crate) enum ServiceVerb {
     /// Creates the `warren` user and installs the binary, the config file, the CA certificate and a hardened systemd
     /// unit. The registration token is deleted once the agent has enrolled.
     ///
-    /// Run the command again to upgrade or repair the installation, or run it from an older binary to roll back. The
-    /// agent's identity and existing settings are preserved. Changing an existing setting requires --force.
+    /// To upgrade or repair the installation, run the command again. To roll back, run the command using an older binary. The agent's identity and existing settings are preserved. Changing an existing setting requires --force.
     Install(Box<InstallArgs>),
     /// Stop and remove the agent service, keeping its identity and config file
     ///
-    /// Drains the agent, stops it and removes its systemd unit. The agent's data and config file are kept so that you
-    /// can reinstall it, and it remains in its group as an offline agent. Use --leave to remove it from the group, and
-    /// --purge to delete its files.
+    /// Drains the agent, stops it and removes its systemd unit. The agent's data and config file are kept so that you can reinstall later. The agent remains in its group and is shown as offline. Use --leave to remove the agent from the group, and --purge to delete its files.
     Uninstall(UninstallArgs),
 }
 
@@ -61,7 +58,7 @@ pub(crate) struct InstallArgs {
     pub(super) re_enroll: bool,
     #[command(flatten)]
     pub(super) which: WhichService,
-    /// Service manager to use for --dry-run output; launchd must be set up manually [default: systemd]
+    /// Service manager to use for --dry-run output [default: systemd]; launchd services must be installed manually
     #[arg(long = "service-manager", value_name = "MANAGER", value_enum, requires = "dry_run")]
     pub(super) manager: Option<Manager>,
 }
@@ -78,7 +75,7 @@ Exit codes:
   1  An uninstallation step failed
   3  Refused (not run as root, or the agent could not leave its group)")]
 pub(crate) struct UninstallArgs {
-    /// Permanently remove the agent from its group; if that fails, the agent keeps running
+    /// Permanently remove the agent from its group; if removal fails, the agent keeps running
     #[arg(long)]
     pub(super) leave: bool,
     /// Also delete the agent's identity, data, config file, system user and binary
@@ -91,10 +88,10 @@ pub(crate) struct UninstallArgs {
 /// Which of this machine's agents.
 #[derive(Debug, Args)]
 pub(crate) struct WhichService {
-    /// Instance name, for running several agents on one machine; each needs its own --peer-listen port
+    /// Instance name, for running several agents on one machine; each agent needs its own --peer-listen port
     #[arg(long, value_name = "NAME", value_parser = instance)]
     pub(super) instance: Option<Name>,
-    /// Print the planned changes without making them; requires root only if an agent is already installed
+    /// Print the planned changes without applying them. Root privileges are required only if an agent is already installed
     #[arg(long)]
     pub(super) dry_run: bool,
     /// Alternative root directory, for tests

@@ -75,7 +75,7 @@ fn purge(place: &Place, wish: &Wish, found: &Found, plan: &mut Plan) -> Result<(
     if found.folders.contains(&wish.data_dir) {
         if !wish.data_is_agents {
             let told = format!(
-                "`{}` contains files that do not belong to an agent; remove it manually, then uninstall without --purge",
+                "`{}` contains files that do not belong to an agent; remove the directory manually, then uninstall without --purge",
                 wish.data_dir.display()
             );
             return Err(Failure::new(Exit::Refused, told));

@@ -183,7 +183,7 @@ fn refuse(place: &Place, wish: &Wish, found: &Found) -> Result<(), Failure> {
     let data_dir = &wish.settings.data_dir;
     if ["/home", "/root", "/run/user", "/tmp", "/var/tmp"].iter().any(|hidden| data_dir.starts_with(hidden)) {
         let told = format!(
-            "the service cannot access `{}`; choose a --data-dir outside home and temporary directories",
+            "the service cannot access `{}`; choose a --data-dir that is not in a home directory or a temporary directory",
             data_dir.display()
         );
         return Err(Failure::usage(told));
@@ -344,7 +344,7 @@ fn units(place: &Place, wish: &Wish, found: &Found, program: &Path, plan: &mut P
         plan.steps.push(Step::Folder { path: folder.to_owned(), mode: 0o755, owner: Owner::Root });
     }
     if write(found, plan, &drop_in, 0o644, Owner::Root, unit::drop_in(data_dir)) {
-        plan.changes.push(format!("allowed the service to write to {}", data_dir.display()));
+        plan.changes.push(format!("granted the service write access to {}", data_dir.display()));
     }
 }
 

@@ -25,7 +25,7 @@ pub(crate) fn raise_open_files() -> OpenFiles {
         }
         Err(error) => {
             let limit = Shown(before);
-            tracing::warn!(%error, %limit, "failed to raise open file limit, which may limit the number of concurrent sessions");
+            tracing::warn!(%error, %limit, "failed to raise the open file limit; the current limit may restrict the number of concurrent sessions");
             OpenFiles { before, after: before }
         }
     }

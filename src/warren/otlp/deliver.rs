@@ -95,7 +95,7 @@ impl Delivery {
             };
             if let Some(Line::Away) = self.news.failed(Instant::now()) {
                 let collector = &self.collector;
-                tracing::warn!(%collector, error = &trouble as &dyn Error, "trace export failed, further errors will not be logged until it recovers");
+                tracing::warn!(%collector, error = &trouble as &dyn Error, "trace export failed; further errors will not be logged until an export succeeds");
             }
             let pause = backoff.next_wait(rand::random());
             let ends = !trouble.may_pass() || closing.is_cancelled() || Instant::now() + pause > give_up;

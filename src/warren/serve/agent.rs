@@ -181,7 +181,7 @@ fn follow_filter(mut live: watch::Receiver<Arc<Live>>, telemetry: Telemetry) -> 
             let filter = filter.as_deref().unwrap_or(FILTER_DEFAULT);
             match telemetry.set_filter(filter) {
                 Ok(()) => tracing::info!(filter, "log filter applied"),
-                Err(error) => tracing::error!(%error, "invalid log filter, keeping the previous one"),
+                Err(error) => tracing::error!(%error, "invalid log filter; keeping the previous one"),
             }
         }
     }))

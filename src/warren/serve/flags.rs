@@ -35,7 +35,7 @@ pub(crate) struct GatewayArgs {
     /// Print the effective configuration and exit
     #[arg(long)]
     pub(super) dump_config: bool,
-    /// Replace the admin user's token, write it to DATA_DIR/admin.token and exit
+    /// Generate a new token for the admin user, write it to DATA_DIR/admin.token and exit
     #[arg(long, help_heading = "Maintenance")]
     pub(super) new_admin_token: bool,
     /// Export the store to FILE (- for stdout) and exit
@@ -80,7 +80,7 @@ pub(crate) struct GatewaySettings {
     /// Parent domain for resource hostnames, such as apps.example.com; these hostnames are served on the gateway's port
     #[arg(long, env = "WARREN_DOMAIN", value_name = "DOMAIN", help_heading = "Network")]
     pub(super) domain: Option<String>,
-    /// TLS certificate (PEM), such as one from a public CA, for callers that do not trust the gateway's CA; reloaded on change
+    /// TLS certificate (PEM) to present to callers that do not trust the gateway's CA. It can come from a public CA and is reloaded when the file changes
     #[arg(long, env = "WARREN_CALLER_CERT", value_name = "FILE", help_heading = "TLS")]
     pub(super) caller_cert: Option<PathBuf>,
     /// Private key (PEM) for --caller-cert [default: read from the certificate file]
@@ -92,7 +92,7 @@ pub(crate) struct GatewaySettings {
     /// Address on which to serve /metrics, /livez and /readyz [default: none]
     #[arg(long, env = "WARREN_METRICS", value_name = "ADDR", help_heading = "Observability")]
     pub(super) metrics: Option<String>,
-    /// Database for groups, identities, tokens and the audit log: sqlite:PATH or postgres://USER@HOST:PORT/DATABASE [default: sqlite:DATA_DIR/gateway.db]
+    /// Database that stores groups, identities, tokens and the audit log: sqlite:PATH or postgres://USER@HOST:PORT/DATABASE [default: sqlite:DATA_DIR/gateway.db]
     #[arg(
         long,
         env = "WARREN_STORE",
@@ -165,7 +165,7 @@ pub(crate) struct AgentArgs {
     /// StatefulSet pod that runs this agent; if a scale-down removes the pod, the agent leaves its group
     #[arg(long, env = "WARREN_POD", value_name = "NAMESPACE/NAME", help_heading = "Group")]
     pub(super) pod: Option<String>,
-    /// JSON status file that exists only while the agent is ready: {"id","group","peer","metrics"}
+    /// Path of a JSON status file that exists only while the agent is ready. Fields: {"id","group","peer","metrics"}
     #[arg(long, env = "WARREN_READY_FILE", value_name = "FILE", help_heading = "Runtime")]
     pub(super) ready_file: Option<PathBuf>,
     /// Exit immediately when stdin is closed, such as when the parent process exits

@@ -53,7 +53,10 @@ impl<W: Write> Write for Telling<W> {
         let written = self.to.write(line)?;
         let lost = self.counter.get().map_or(0, ErrorCounter::dropped_lines);
         if lost > self.told {
-            tracing::warn!(count = lost - self.told, "dropped log lines because the log output is too slow");
+            tracing::warn!(
+                count = lost - self.told,
+                "some log lines were dropped because the log destination is too slow"
+            );
             self.told = lost;
         }
         Ok(written)

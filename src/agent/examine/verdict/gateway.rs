@@ -119,7 +119,7 @@ pub(super) fn of_proxy(failure: &ProxyFailure) -> &'static str {
         | ProxyFailure::Closed
         | ProxyFailure::Broken
         | ProxyFailure::Silent { .. }
-        | ProxyFailure::Unspeakable { .. } => "check the proxy's log; see docs/guides/proxies.md",
+        | ProxyFailure::Unspeakable { .. } => "check the proxy's log; for help, see docs/guides/proxies.md",
     }
 }
 
@@ -192,7 +192,7 @@ pub(in crate::examine) fn tls(
 /// was bought.
 fn of_issuer(gateway: &GatewayUrl, issuer: &str, ca_file: Option<&Path>) -> String {
     if issuer.contains(authority::ROOT_NAME) {
-        let fix = "--ca (run `warren ca` on the gateway host to print it)";
+        let fix = "--ca (to print the certificate, run `warren ca` on the gateway host)";
         return match ca_file {
             None => format!("the gateway uses a private CA; pass its certificate with {fix}"),
             Some(path) => format!(
@@ -245,15 +245,16 @@ pub(in crate::examine) fn answer(
     let Greeting { status, reason, text, .. } = greeting;
     let told = format!("HTTP {status}: {}", printable(text));
     if reason.is_none() {
-        let advice = "this response did not come from a Warren gateway; check the host and port, and \
-            whether a load balancer is responding instead";
+        let advice = "this response did not come from a Warren gateway; check the host and port, and make \
+                      sure that a load balancer is not responding in place of the gateway";
         return Check::failed(Hop::Auth, told, advice);
     }
     match (status, enrolled) {
         (400, true) => Check::ok(Hop::Auth, "the gateway accepted this agent's certificate"),
-        (401, false) => {
-            Check::ok(Hop::Auth, "the gateway responded (this agent has no certificate to test yet)")
-        }
+        (401, false) => Check::ok(
+            Hop::Auth,
+            "the gateway responded (authentication was not tested because this agent has no certificate yet)",
+        ),
         (401, true) => Check::failed(Hop::Auth, told, inspection::advice(gateway)),
         (403, _) => Check::failed(
             Hop::Auth,
@@ -281,7 +282,7 @@ pub(in crate::examine) fn clock(date: SystemTime, begun: SystemTime, ended: Syst
         return Check::failed(
             Hop::Clock,
             seen,
-            format!("{advice}; {why} causes this host to reject newly issued certificates"),
+            format!("{advice}, because this host rejects newly issued certificates when there is {why}"),
         );
     }
     let off = ahead.max(behind);

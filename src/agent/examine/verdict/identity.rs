@@ -31,7 +31,7 @@ pub(in crate::examine) fn identity(known: &Known, now: SystemTime) -> Check {
         Known::Awaiting(message) => Check::failed(
             Hop::Identity,
             format!("not enrolled yet: {message}"),
-            "ask an administrator to approve this agent; enrollment then continues automatically",
+            "ask an administrator to approve this agent; enrollment will continue automatically after approval",
         ),
         Known::Broken { why, is_denied: true } => {
             Check::failed(Hop::Identity, why.clone(), "run doctor as the agent's user or as root")
@@ -39,7 +39,7 @@ pub(in crate::examine) fn identity(known: &Known, now: SystemTime) -> Check {
         Known::Broken { why, is_denied: false } => Check::failed(
             Hop::Identity,
             why.clone(),
-            "restore the data directory from a backup, or move it aside and enroll again with a new token",
+            "restore the data directory from a backup, or move the directory aside and re-enroll the agent with a new token",
         ),
     }
 }

@@ -25,16 +25,15 @@ pub(in crate::examine) fn settings(config: &AgentConfig) -> Check {
 }
 
 pub(in crate::examine) fn wrong_settings(error: &ConfigError) -> Check {
-    let advice = "doctor accepts the same config file, flags and environment variables as `warren agent`; \
-        for an installed agent, use --config /etc/warren/agent.yaml";
+    let advice = "this command accepts the same config file, flags and environment variables as `warren \
+                  agent`; for an installed agent, use --config /etc/warren/agent.yaml";
     Check::failed(Hop::Config, error.to_string(), advice)
 }
 
 pub(in crate::examine) fn folder(path: &Path, seen: &folder::Seen) -> Check {
     use folder::Seen;
     let shown = path.display();
-    let elsewhere =
-        "set --data-dir to a directory that the agent's user can write to, or run doctor as that user";
+    let elsewhere = "set --data-dir to a directory that is writable by the user the agent runs as, or run this check as that user";
     match seen {
         Seen::Ours { syncs: Ok(_) } => Check::ok(Hop::DataDir, format!("{shown} is writable")),
         Seen::Ours { syncs: Err(error) } => {
@@ -50,9 +49,9 @@ pub(in crate::examine) fn folder(path: &Path, seen: &folder::Seen) -> Check {
         ),
         Seen::Others { owner, we } => Check::warn(
             Hop::DataDir,
-            format!("{shown} is owned by UID {owner}, but doctor is running as UID {we}"),
+            format!("{shown} is owned by UID {owner}, but `warren doctor` is running as UID {we}"),
         )
-        .advise("run doctor as the agent's user or as root"),
+        .advise("run this command as root or as the user that runs the agent"),
         Seen::Absent { would: Ok(()), .. } => {
             Check::ok(Hop::DataDir, format!("{shown} does not exist yet and will be created on first start"))
         }

@@ -38,7 +38,7 @@ pub(super) async fn answer(Handler { dav, below }: &Handler, request: Request<In
             if has_definitions(&text) || is_too_deep(&text) {
                 return refuse(
                     StatusCode::BAD_REQUEST,
-                    "the request body must be UTF-8 XML without a DOCTYPE or excessive nesting",
+                    "the request body must be UTF-8 XML, must not contain a DOCTYPE and must not be nested too deeply",
                 );
             }
             dav.handle_with(own, Request::from_parts(head, Full::new(text))).await

@@ -125,7 +125,9 @@ impl Validator {
             self.reject_if(
                 proxy_protocol && kind.protocol() == Some(Speaks::Http),
                 "proxy_protocol",
-                format_args!("not supported for type {kind}; the client address is sent in X-Forwarded-For"),
+                format_args!(
+                    "not supported for type {kind}, which sends the client address in X-Forwarded-For instead"
+                ),
             );
         }
         let probe = self.within("health_check", |this| this.probe(spec.health_check.unwrap_or_default()));

@@ -49,7 +49,7 @@ impl Bundle {
             if other.is_none() && waiting.entry.unasked {
                 if !waiting.entry.released {
                     let (result, detail) =
-                        (OpenResult::Internal, "tunnel lost before the session request was sent");
+                        (OpenResult::Internal, "the tunnel was lost before the session request was sent");
                     self.events.push_back(Event::Opened { session: id, result, detail: detail.to_owned() });
                 }
                 continue;
@@ -92,7 +92,7 @@ impl Bundle {
         };
         let suspects: Vec<_> = self.tunnels.iter().filter_map(suspect).collect();
         for key in suspects {
-            let detail = "tunnel unresponsive, sessions moved to another tunnel";
+            let detail = "moved sessions from an unresponsive tunnel to another tunnel";
             self.act(key, now, |tunnel| tunnel.close(CloseReason::NotAlive, detail));
             self.touched.push(key);
         }

@@ -57,7 +57,8 @@ pub(super) async fn until_drained(
     let result = timeout(limit.unwrap_or(Duration::MAX), poll).await;
     result.unwrap_or_else(|_| {
         let reason = reported.map(|pending| format!(" ({pending})")).unwrap_or_default();
-        let message = format!("timed out waiting for agent {name} to drain{reason}; it will keep draining");
+        let message =
+            format!("timed out waiting for agent {name} to drain{reason}; the agent will continue draining");
         Err(Failure::new(Exit::Failed, message).into())
     })
 }

@@ -5,7 +5,7 @@ const ANNOUNCE: [(&str, &str, &str); 8] = [
     ("9092", "Kafka", "redirects clients to each broker's advertised address"),
     ("9093", "Kafka", "redirects clients to each broker's advertised address"),
     ("27017", "MongoDB", "redirects clients to the addresses of its replica set members"),
-    ("4222", "NATS", "advertises the addresses of its cluster to clients"),
+    ("4222", "NATS", "advertises the addresses of its cluster nodes to clients"),
     ("61616", "Artemis", "redirects clients to the broker's advertised address"),
     ("7000", "Redis Cluster", "redirects clients to each node's own address"),
     ("7001", "Redis Cluster", "redirects clients to each node's own address"),

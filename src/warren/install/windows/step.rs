@@ -156,7 +156,7 @@ impl Acting<'_> {
             }
             if Instant::now() > deadline {
                 let told = format!(
-                    "{service} is not ready after {}s, and will keep retrying",
+                    "{service} is not ready after {}s but will keep retrying",
                     self.wait.as_secs_f64()
                 );
                 return Err(Failure::unreachable(self.with_log(told)).into());

@@ -9,10 +9,10 @@ pub(crate) struct KeyArgs {
     /// Run one step of a CA rotation and exit
     #[arg(long, value_name = "STEP", value_enum, help_heading = "Maintenance")]
     pub(in crate::serve) rotate_ca: Option<CaStep>,
-    /// Add an operator key to the store from FILE (created if missing) and exit; gateways can then start with either key
+    /// Add the operator key in FILE to the store and exit. FILE is created if it does not exist. Gateways can then start with either the old key or the new one
     #[arg(long, value_name = "FILE", conflicts_with = "rotate_ca", help_heading = "Maintenance")]
     pub(in crate::serve) add_operator_key: Option<PathBuf>,
-    /// Keep the configured operator key, remove all others from the store and exit
+    /// Remove all operator keys except the configured one from the store, then exit
     #[arg(long, conflicts_with_all = ["rotate_ca", "add_operator_key"], help_heading = "Maintenance")]
     pub(in crate::serve) drop_other_operator_keys: bool,
 }
@@ -23,8 +23,8 @@ pub(crate) enum CaStep {
     Begin,
     /// Show the current stage and the agents that have not completed it
     Status,
-    /// Remove the old CA, unless that would lock out agents
+    /// Remove the old CA, unless doing so would lock agents out
     Finish,
-    /// Remove the old CA even if that locks out agents
+    /// Remove the old CA even if some agents would be locked out
     ForceFinish,
 }

@@ -52,10 +52,10 @@ pub(crate) struct SiteArgs {
         )
     )]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Address that accepts connections from other agents in the group [default: 0.0.0.0:7400]
+    /// Address to listen on for connections from other agents in the group [default: 0.0.0.0:7400]
     #[arg(long, env = "WARREN_PEER_LISTEN", value_name = "ADDR", help_heading = "Group")]
     pub(crate) peer_listen: Option<String>,
-    /// Address that other agents use to reach this agent [default: the --peer-listen address or, if that is a wildcard, the local address used to reach the gateway]
+    /// Address that other agents use to reach this agent [default: the --peer-listen address; if that is a wildcard, the local address of the connection to the gateway]
     #[arg(long, env = "WARREN_PEER_ADVERTISE", value_name = "HOST:PORT", help_heading = "Group")]
     pub(crate) peer_advertise: Option<String>,
     /// Address on which to serve /metrics, /livez and /readyz [default: none]

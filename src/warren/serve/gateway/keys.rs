@@ -24,7 +24,7 @@ pub(super) async fn change(args: &KeyArgs, config: &GatewayConfig, format: Forma
         let rotation = setup::rotate_ca(config, step).await?;
         if step == Step::Begin {
             talk(
-                "CA rotation started. `warren ca` now prints both CA certificates. Distribute them to users and new agents before you finish the rotation.",
+                "CA rotation started. `warren ca` now prints both CA certificates. Before you finish the rotation, distribute both certificates to users and to any new agents.",
             );
         }
         format.show(&Shown::from(rotation))?;
@@ -72,7 +72,7 @@ impl From<Rotation> for Shown {
             (Stage::Settled, _) => ("idle", "none; no rotation is in progress"),
             (Stage::Spreading, _) => (
                 "distributing",
-                "wait for all agents to receive the new CA certificate when they next renew their own certificates",
+                "wait until all agents have the new CA certificate; each agent receives it at its next certificate renewal",
             ),
             (Stage::Signing, false) => (
                 "signing",

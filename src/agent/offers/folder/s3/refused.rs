@@ -64,12 +64,12 @@ impl From<FsError> for Refused {
             FsError::InsufficientStorage => (
                 StatusCode::INSUFFICIENT_STORAGE,
                 "InsufficientStorage",
-                "the disk is full or has reached the folder's `min_free_space` limit",
+                "the disk is full, or its free space has dropped to the folder's `min_free_space` limit",
             ),
             FsError::TooLarge => (
                 StatusCode::BAD_REQUEST,
                 "EntityTooLarge",
-                "the object exceeds the folder's `max_file_size` or the file system's size limit",
+                "the object is larger than the folder's `max_file_size` setting or the file system allows",
             ),
             FsError::PathTooLong => (
                 StatusCode::BAD_REQUEST,

@@ -274,7 +274,7 @@ pub(super) async fn give_up(below: &Below, asked: &Asked, id: &str) -> Answered 
 /// A part may arrive at this moment. What is left of it goes a day later.
 fn remove(dir: &Arc<Dir>, folder: &Path) {
     if let Err(error) = dir.remove_dir_all(folder) {
-        tracing::debug!(%error, "failed to remove the parts of a multipart upload, leaving them to expire");
+        tracing::debug!(%error, "failed to remove the parts of a multipart upload; they will be left to expire");
     }
 }
 
