@@ -34,7 +34,7 @@ pub(crate) struct SiteArgs {
     /// Name of the agent [default: the hostname]
     #[arg(long, env = "NAME", value_name = "NAME")]
     pub(crate) name: Option<String>,
-    /// Proxy for connections to the gateway: http://[USER:PASSWORD@]HOST:PORT, socks5://[USER:PASSWORD@]HOST:PORT or none
+    /// Proxy for gateway connections: http://HOST:PORT, socks5://HOST:PORT or none. To authenticate, put USER:PASSWORD@ before HOST
     #[arg(
         long,
         env = "WARREN_PROXY",
