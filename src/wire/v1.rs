@@ -654,7 +654,7 @@ pub struct GroupSnapshot {
     #[prost(message, repeated, tag = "8")]
     pub members: ::prost::alloc::vec::Vec<Member>,
     #[prost(message, repeated, tag = "9")]
-    pub verdicts: ::prost::alloc::vec::Vec<ResourceHealth>,
+    pub health: ::prost::alloc::vec::Vec<ResourceHealth>,
     /// The complete config, as YAML.
     #[prost(string, tag = "10")]
     pub document: ::prost::alloc::string::String,

@@ -113,7 +113,7 @@ pub fn snapshot(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnapshot {
         role: role(view.roles.get(id).copied()).into(),
         version: member.version.clone(),
     });
-    let verdicts = state.resource_verdicts.iter().flat_map(|(member, resources)| {
+    let health = state.resource_verdicts.iter().flat_map(|(member, resources)| {
         resources.iter().map(|(resource, verdict)| v1::ResourceHealth {
             agent_id: member.to_string(),
             resource: resource.to_string(),
@@ -131,7 +131,7 @@ pub fn snapshot(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnapshot {
         epoch: view.epoch,
         resources: resources.collect(),
         members: members.collect(),
-        verdicts: verdicts.collect(),
+        health: health.collect(),
         document: state.config.to_yaml(),
         self_: Some(own),
         reachability: Some(v1::Reachability {
@@ -223,7 +223,7 @@ pub(super) fn read_rest(
         members.insert(member.id.parse()?, read);
     }
     let (own, others): (Vec<_>, Vec<_>) =
-        snapshot.verdicts.iter().partition(|verdict| verdict.agent_id == snapshot.member);
+        snapshot.health.iter().partition(|verdict| verdict.agent_id == snapshot.member);
     let mut verdicts = BTreeMap::new();
     for verdict in own.into_iter().chain(others).take(VERDICTS_MAX) {
         let (member, resource) = (verdict.agent_id.parse()?, verdict.resource.parse()?);
@@ -409,20 +409,20 @@ mod tests {
         let mut peer = wire.members[0].clone();
         peer.id = other.to_string();
         wire.members.push(peer);
-        let own = wire.verdicts[0].clone();
+        let own = wire.health[0].clone();
         let of = |member: AgentId, resource: &str| v1::ResourceHealth {
             agent_id: member.to_string(),
             resource: resource.to_owned(),
             ..own.clone()
         };
         let unnamed = [of(other, "made-up"), of(AgentId::from_random(9), "db")];
-        wire.verdicts = vec![of(other, "db"), unnamed[0].clone(), unnamed[1].clone(), own.clone()];
+        wire.health = vec![of(other, "db"), unnamed[0].clone(), unnamed[1].clone(), own.clone()];
         let keys = |wire: &v1::GroupSnapshot| -> Vec<_> {
             read_snapshot(wire).unwrap().verdicts.into_keys().map(|(member, _)| member).collect()
         };
         assert_eq!(keys(&wire), BTreeSet::from([me, other]).into_iter().collect::<Vec<_>>());
-        wire.verdicts = vec![unnamed[0].clone(); VERDICTS_MAX];
-        wire.verdicts.extend([of(other, "db"), own.clone()]);
+        wire.health = vec![unnamed[0].clone(); VERDICTS_MAX];
+        wire.health.extend([of(other, "db"), own.clone()]);
         assert_eq!(keys(&wire), [me], "the other one's comes too late");
     }
 
@@ -432,7 +432,7 @@ mod tests {
         let (mut wire, long) = (snapshot(&view, Default::default()), "é".repeat(SENTENCE_MAX));
         wire.error.clone_from(&long);
         wire.resources[0].description.clone_from(&long);
-        wire.verdicts[0].health.as_mut().unwrap().message.clone_from(&long);
+        wire.health[0].health.as_mut().unwrap().message.clone_from(&long);
         wire.members[0].health.as_mut().unwrap().message = long;
         let read = read_snapshot(&wire).unwrap();
         let resource = read.resources.values().next().unwrap();

@@ -82,7 +82,7 @@ impl Liar {
             resource: resource.clone(),
             health: self.judged(),
         });
-        let verdicts = verdicts.collect();
+        let health = verdicts.collect();
         let leader = if self.random.random_bool(0.8) { self.one_of(&agents).clone() } else { String::new() };
         GroupSnapshot {
             revision: self.number(),
@@ -93,7 +93,7 @@ impl Liar {
             epoch: self.number(),
             resources,
             members,
-            verdicts,
+            health,
             document: "resources: {}\n".into(),
             reachability: Some(v1::Reachability {
                 reachable_peers: vec![own.to_owned()],
