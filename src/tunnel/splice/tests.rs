@@ -185,15 +185,23 @@ async fn the_last_words_of_a_target_reach_a_caller_who_still_speaks() {
     for _ in 0..40 {
         let Path { caller, mut target, .. } = path().await;
         let (mut hears, mut speaks) = caller.into_split();
-        let speaks = tokio::spawn(async move { while speaks.write_all(&noise(30_000)).await.is_ok() {} });
+        let speaks = tokio::spawn(async move {
+            loop {
+                if let Err(error) = speaks.write_all(&noise(30_000)).await {
+                    break error;
+                }
+            }
+        });
         target.read_exact(&mut [0; 8]).await.unwrap();
         target.write_all(b"413 too large").await.unwrap();
         drop(target);
         let mut got = Vec::new();
         let end = timeout(Duration::from_secs(5), hears.read_to_end(&mut got)).await.expect("no end came");
         assert_eq!(got, b"413 too large");
-        assert_eq!(end.unwrap_err().kind(), io::ErrorKind::ConnectionReset, "a part is not the whole");
-        speaks.await.unwrap();
+        // The kernel reports a reset only once, to the reader or the writer. After a FIN, the writer would get EPIPE.
+        let write_error = speaks.await.unwrap();
+        let first_error = end.err().unwrap_or(write_error);
+        assert_eq!(first_error.kind(), io::ErrorKind::ConnectionReset, "a reset must not look like EOF");
     }
 }
 
