@@ -55,8 +55,8 @@ pub(crate) fn warren_in(place: &Place) -> Command {
 
 /// A command that runs cargo in this workspace, as from the user's shell.
 ///
-/// Cargo describes the package to each program that it runs, in variables. ring's build script watches the same
-/// variables. A cargo that inherited them would build ring again, and every crate above it.
+/// Cargo describes the package to each program that it runs, in variables. Some build scripts watch the same
+/// variables, so a cargo that inherited them would rebuild those crates and their dependents.
 pub fn cargo() -> Command {
     let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));

@@ -16,7 +16,6 @@ use super::{
     records::{RECORD, Step},
 };
 
-mod cipher;
 mod key;
 #[cfg(test)]
 mod tests;

@@ -1,13 +1,12 @@
 //! Protects the records of one direction (RFC 8446, sections 5.2 to 5.4).
 
-use aws_lc_rs::aead;
+use aws_lc_rs::aead::{self, Aad, LessSafeKey, UnboundKey};
 use bytes::{Buf, BytesMut};
 use rustls::{
     ConnectionTrafficSecrets, ContentType, Error, PeerMisbehaved,
     crypto::cipher::{Iv, Nonce, make_tls13_aad},
 };
 
-use super::cipher::{self, Cipher, Context};
 use crate::tls::{Outgoing, records::RECORD};
 
 /// Type, version and length in front of each record, bytes.
@@ -17,7 +16,7 @@ const TAG: usize = 16;
 const SEALED_MAX: usize = RECORD + 256;
 
 pub(super) struct Key {
-    cipher: Box<dyn Cipher>,
+    cipher: LessSafeKey,
     iv: Iv,
     /// The number of the next record. Each number makes one nonce.
     sequence: u64,
@@ -32,7 +31,8 @@ impl Key {
             ConnectionTrafficSecrets::Chacha20Poly1305 { key, iv } => (&aead::CHACHA20_POLY1305, key, iv),
             _ => return Err(unknown()),
         };
-        Ok(Self { cipher: cipher::fastest(algorithm, key.as_ref()).ok_or_else(unknown)?, iv, sequence })
+        let key = UnboundKey::new(algorithm, key.as_ref()).map_err(|_| unknown())?;
+        Ok(Self { cipher: LessSafeKey::new(key), iv, sequence })
     }
 
     /// Records that this key has protected.
@@ -51,12 +51,10 @@ impl Key {
         let (header, nonce) = (make_tls13_aad(length), self.nonce().ok_or(Error::EncryptError)?);
         outgoing.put(HEADER + length, |room| {
             room[..HEADER].copy_from_slice(&header);
-            self.cipher.seal(
-                Context { nonce, header },
-                plain,
-                kind.into(),
-                &mut room[HEADER..HEADER + length],
-            )?;
+            let (body, trailer) = room[HEADER..HEADER + length].split_at_mut(plain.len());
+            self.cipher
+                .seal_out_of_place_scatter(nonce, Aad::from(header), plain, body, &[kind.into()], trailer)
+                .map_err(|_| Error::EncryptError)?;
             Ok(HEADER + length)
         })
     }
@@ -76,7 +74,10 @@ impl Key {
         }
         incoming.advance(HEADER);
         let (mut record, nonce) = (incoming.split_to(length), self.nonce().ok_or(Error::DecryptError)?);
-        let inner = self.cipher.open(Context { nonce, header }, &mut record)?;
+        let inner = self
+            .cipher
+            .open_in_place(nonce, Aad::from(header), &mut record)
+            .map_err(|_| Error::DecryptError)?;
         if inner.len() > RECORD + 1 {
             return Err(Error::PeerSentOversizedRecord);
         }
@@ -89,9 +90,9 @@ impl Key {
     }
 
     /// `None` when the numbers are used up.
-    fn nonce(&mut self) -> Option<[u8; 12]> {
+    fn nonce(&mut self) -> Option<aead::Nonce> {
         let nonce = Nonce::new(&self.iv, self.sequence);
         self.sequence = self.sequence.checked_add(1)?;
-        Some(nonce.0)
+        Some(aead::Nonce::assume_unique_for_key(nonce.0))
     }
 }
