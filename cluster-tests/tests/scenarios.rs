@@ -51,6 +51,7 @@ mod scenarios {
     mod probes;
     mod proxies;
     mod quick_start;
+    mod record_layer;
     mod recover;
     mod rest;
     mod resume;

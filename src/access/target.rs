@@ -129,7 +129,6 @@ fn config(
     let builder = builder.map_err(|error| TargetTlsError::Roots(error.to_string()))?;
     let mut config = builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
     config.resumption = Resumption::disabled();
-    config.enable_secret_extraction = true;
     Ok((config, name))
 }
 
@@ -257,12 +256,6 @@ impl OverSocket for TargetStream {
             Self::Plain(socket) => socket,
             Self::Tls(stream) => stream.socket(),
             Self::Packets(stream) => stream.socket(),
-        }
-    }
-
-    fn avoid_copies(&mut self) {
-        if let Self::Tls(stream) = self {
-            stream.avoid_copies();
         }
     }
 }

@@ -18,7 +18,6 @@ use warren_core::{
     destination::Target,
     id::Name,
 };
-use warren_tunnel::splice::OverSocket;
 use zeroize::Zeroizing;
 
 use crate::{
@@ -281,9 +280,8 @@ impl Applications {
     async fn dial(&self, upstream: &Upstream, within: Duration) -> Result<Line, LoginFailure> {
         let offer = match upstream {
             Upstream::Application(application) => {
-                let mut stream = self.connect(application, within).await?;
+                let stream = self.connect(application, within).await?;
                 let end_point = stream.end_point();
-                stream.avoid_copies();
                 let line = Line::begin(stream, application.key.is_http2).await;
                 let line = line.map_err(|error| unusable(application, &error.to_string()))?;
                 return Ok(line.ending_at(end_point));

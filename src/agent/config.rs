@@ -90,6 +90,8 @@ pub struct AgentConfig {
     pub threads: Option<Threads>,
     /// How long sessions wait for another tunnel when theirs breaks; zero resets them at once. Default 30 s.
     pub resume_timeout: Duration,
+    /// Leaves all TLS records to rustls, instead of using Warren's record layer on tunnels.
+    pub rustls_only: bool,
     /// Timing of the group's log. Default `lan`.
     pub raft_profile: Profile,
     /// Most sessions at once; further ones are refused as busy. Default 16,384.
@@ -264,6 +266,7 @@ impl AgentConfig {
             ("metrics", self.metrics != newer.metrics),
             ("tunnels", self.tunnels != newer.tunnels),
             ("threads", self.threads != newer.threads),
+            ("rustls_only", self.rustls_only != newer.rustls_only),
             ("resume_timeout", self.resume_timeout != newer.resume_timeout),
             ("raft_profile", self.raft_profile != newer.raft_profile),
             ("limits.sessions", self.sessions_max != newer.sessions_max),

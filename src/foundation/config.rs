@@ -55,6 +55,8 @@ pub struct GatewayConfig {
     pub threads: Option<Threads>,
     pub agent_wait_timeout: Duration,
     pub tunnel: TunnelTimes,
+    /// Leaves all TLS records to rustls, instead of using Warren's record layer on tunnels.
+    pub rustls_only: bool,
     pub limits: Limits,
     pub notify: Vec<notify::Receiver>,
     pub access_log: SessionLines,
@@ -240,6 +242,7 @@ impl Default for GatewayConfig {
             drain_timeout: Duration::from_secs(30),
             threads: None,
             agent_wait_timeout: Duration::from_secs(5),
+            rustls_only: false,
             tunnel: TunnelTimes {
                 ping_interval: Duration::from_secs(2),
                 suspect_timeout: Duration::from_secs(4),

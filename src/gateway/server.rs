@@ -498,6 +498,7 @@ fn machine(config: &GatewayConfig) -> warren_tunnel::Config {
         suspect_after: config.tunnel.suspect_timeout,
         dead_after: config.tunnel.dead_timeout,
         resume_timeout: config.tunnel.resume_timeout,
+        rustls_only: config.rustls_only,
         ..Default::default()
     }
 }

@@ -254,7 +254,7 @@ fn unresumed(mut config: ServerConfig, alpn: &[&str]) -> ServerConfig {
     config.alpn_protocols = protocols(alpn);
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
-    // Tunnels and sessions with a login encipher their records without rustls's copies.
+    // For the tunnel's record layer, which is used only if the client presents a certificate.
     config.enable_secret_extraction = true;
     config
 }
@@ -269,13 +269,14 @@ fn client(
         .map_err(|source| TlsError::Version { source })?
         .dangerous()
         .with_custom_certificate_verifier(verifier);
+    let is_mutual = key.is_some();
     let mut config = match key {
         Some(key) => builder.with_client_cert_resolver(key),
         None => builder.with_no_client_auth(),
     };
     config.alpn_protocols = protocols(alpn);
     config.resumption = Resumption::disabled();
-    config.enable_secret_extraction = true;
+    config.enable_secret_extraction = is_mutual;
     Ok(Arc::new(config))
 }
 

@@ -4,7 +4,8 @@
 //! interface. The buffered interface reads at most one record at a time from the socket, in two calls, and
 //! gives out plaintext in pieces of 16 KiB. Exactly these calls, and the wakeups that they cause on the peer,
 //! limit a tunnel under load. Here one read takes what the socket has, up to [`READ_MAX`], and one write
-//! sends a whole batch of records. Once the peer is known, [`TlsStream::avoid_copies`] saves rustls's copies too.
+//! sends a whole batch of records. Tunnels between mutually authenticated peers can also avoid rustls's copies, with
+//! [`TlsStream::use_own_record_layer`].
 
 use std::{
     future::Future,
@@ -136,23 +137,33 @@ impl TlsStream {
         Ok(stream)
     }
 
-    /// The peer's certificate and its chain. Ask before [`Self::avoid_copies`].
+    /// The peer's certificate and its chain. Unavailable after [`Self::use_own_record_layer`].
     pub fn peer_certificates(&self) -> Option<&[CertificateDer<'static>]> {
         self.records.state()?.peer_certificates()
     }
 
-    /// The protocol that the handshake has chosen. Ask before [`Self::avoid_copies`].
+    /// The protocol that the handshake has chosen. Unavailable after [`Self::use_own_record_layer`].
     pub fn alpn_protocol(&self) -> Option<&[u8]> {
         self.records.state()?.alpn_protocol()
     }
 
-    /// Takes the records over from rustls, after one of the next writes. Call it only for a peer that was let in: strangers
-    /// meet rustls alone. Does nothing without TLS 1.3, or without `enable_secret_extraction` in the configuration.
-    pub fn avoid_copies(&mut self) {
+    /// Switches from rustls to Warren's record layer after one of the next writes.
+    ///
+    /// Does nothing unless the connection uses TLS 1.3, the peer presented a certificate, and the TLS configuration sets
+    /// `enable_secret_extraction`. Client configurations set it only if they have a certificate, so both ends are authenticated.
+    pub(crate) fn use_own_record_layer(&mut self) {
         let version = self.records.state().and_then(|state| state.protocol_version());
-        if self.keys == Keys::Allowed && version == Some(ProtocolVersion::TLSv1_3) {
+        if self.keys == Keys::Allowed
+            && version == Some(ProtocolVersion::TLSv1_3)
+            && self.peer_certificates().is_some()
+        {
             self.keys = Keys::Wanted;
         }
+    }
+
+    /// Whether Warren's record layer protects this connection, or is about to.
+    pub(crate) fn has_own_record_layer(&self) -> bool {
+        self.keys == Keys::Wanted || matches!(self.records, Records::Direct(_))
     }
 
     /// Reads, and appends the plaintext of each record. Appends nothing at the end of the stream.

@@ -132,7 +132,11 @@ pub(super) async fn build(
         None => None,
     };
     let (vitals, vitals_seen) = Vitals::new(config.data_dir.clone());
-    let machine = TunnelConfig { resume_timeout: config.resume_timeout, ..TunnelConfig::default() };
+    let machine = TunnelConfig {
+        resume_timeout: config.resume_timeout,
+        rustls_only: config.rustls_only,
+        ..TunnelConfig::default()
+    };
     let wiring = Wiring {
         gateways: config.gateways.clone(),
         connector,

@@ -16,6 +16,7 @@ pub(super) fn dump(config: &AgentConfig) -> String {
         ("peer_listen", json!(config.peer_listen)),
         ("tunnels", json!(config.tunnels)),
         ("resume_timeout", json!(time(config.resume_timeout))),
+        ("rustls_only", json!(config.rustls_only)),
         ("raft_profile", json!(config.raft_profile.as_str())),
         ("egress", json!({"allow": live.egress.allow, "deny": live.egress.deny, "peers": live.peers})),
         ("drain_timeout", json!(time(live.drain_timeout))),

@@ -66,6 +66,7 @@ fn read(mut root: Fields<'_>, source: Source) -> AgentConfig {
         tunnels: number(&mut root, "tunnels", 1..=TUNNELS_MAX, 2),
         threads: root.parse("threads"),
         resume_timeout: root.duration("resume_timeout").unwrap_or(Duration::from_secs(30)),
+        rustls_only: root.flag("rustls_only").unwrap_or(false),
         raft_profile: root.parse("raft_profile").unwrap_or(Profile::Lan),
         app: root.optional("app", |section| read_app(section, &name)),
         otlp: read_otlp(&mut root, &source.overrides),

@@ -68,6 +68,7 @@ pub(super) fn read(
     lasting(&mut ingress, "dead_peer_timeout", &mut config.ingress.dead_peer_timeout, GONE_AFTER_BOUNDS);
     ingress.finish();
 
+    config.rustls_only = root.flag("rustls_only").unwrap_or(config.rustls_only);
     tunnel(root.section("tunnel"), &mut config);
     limits(root.section("limits"), &mut config);
 

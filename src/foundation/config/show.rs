@@ -61,6 +61,7 @@ fn tree(config: &GatewayConfig) -> Value {
     put("threads", config.threads.map(|threads| json!(threads.count())));
     put("agent_wait_timeout", Some(time(config.agent_wait_timeout)));
     let tunnel = &config.tunnel;
+    put("rustls_only", Some(json!(config.rustls_only)));
     put(
         "tunnel",
         Some(json!({

@@ -224,7 +224,7 @@ impl Visit {
     }
 
     /// Answers requests until the caller leaves. `place` is held until the first request is let in. Newer callers can take it.
-    async fn serve<S: Leaves>(self: Arc<Self>, mut door: Door<S>, place: Option<(Place, Share<IpAddr>)>) {
+    async fn serve<S: Leaves>(self: Arc<Self>, door: Door<S>, place: Option<(Place, Share<IpAddr>)>) {
         let mut builder = auto::Builder::new(TokioExecutor::new());
         builder
             .http1()
@@ -240,7 +240,6 @@ impl Visit {
             .max_header_list_size(HEAD_BYTES_MAX as u32)
             .max_send_buf_size(HEAD_BYTES_MAX)
             .max_concurrent_streams(REQUESTS_AT_ONCE_MAX);
-        door.welcome = Some(self.welcome.clone());
         let (visit, watch) = (self.clone(), door.watch());
         let service = service_fn(move |request: Request<Incoming>| {
             let visit = visit.clone();

@@ -32,9 +32,10 @@ pub struct Greeted<S> {
 }
 
 impl Greeted<TlsStream> {
-    /// Lets the tunnel use what its stream can do: records without copies, and [a look for the end](Self::look_for_end_by).
+    /// Enables the TLS stream's optimizations: Warren's record layer if both peers have certificates and
+    /// [`Config::rustls_only`](crate::Config::rustls_only) is off, and [early detection of a close](Self::look_for_end_by).
     pub fn over_tls(mut self) -> Self {
-        self.wire.use_tls();
+        self.wire.use_tls(self.tunnel.config().rustls_only);
         self
     }
 }

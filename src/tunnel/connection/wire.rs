@@ -59,8 +59,12 @@ pub(super) enum Arrival {
 }
 
 impl Wire<TlsStream> {
-    pub(super) fn use_tls(&mut self) {
-        self.stream.avoid_copies();
+    pub(super) fn use_tls(&mut self, rustls_only: bool) {
+        if !rustls_only {
+            self.stream.use_own_record_layer();
+        }
+        let record_layer = if self.stream.has_own_record_layer() { "warren" } else { "rustls" };
+        tracing::debug!(record_layer, "selected TLS record layer");
         self.lend = Some(TlsStream::poll_pieces);
         self.look_for_end_by(TlsStream::has_ended);
     }

@@ -74,6 +74,8 @@ pub struct Config {
     pub resume_timeout: Duration,
     /// How long the closing side waits until its last frame is sent. Default 1 s.
     pub close_within: Duration,
+    /// Leaves all TLS records to rustls, instead of using Warren's faster record layer. Default `false`.
+    pub rustls_only: bool,
 }
 
 impl Default for Config {
@@ -97,6 +99,7 @@ impl Default for Config {
             credit_delay: Duration::from_millis(100),
             resume_timeout: Duration::from_secs(30),
             close_within: Duration::from_secs(1),
+            rustls_only: false,
         }
     }
 }

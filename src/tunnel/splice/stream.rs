@@ -24,32 +24,24 @@ use crate::{connection::SessionStream, frame::ResetReason, tls::TlsStream};
 /// A byte stream on top of a socket.
 pub trait OverSocket: AsyncRead + AsyncWrite + Unpin {
     fn socket(&self) -> &TcpStream;
-
-    /// See [`TlsStream::avoid_copies`].
-    fn avoid_copies(&mut self) {}
 }
 
 impl OverSocket for TlsStream {
     fn socket(&self) -> &TcpStream {
         Self::socket(self)
     }
-
-    fn avoid_copies(&mut self) {
-        Self::avoid_copies(self);
-    }
 }
 
 /// As [`splice`](super::splice()), for a stream whose bytes cannot be moved from socket to socket. Dropping the future cuts both sides.
 pub async fn splice_stream(
     session: SessionStream,
-    mut stream: impl OverSocket,
+    stream: impl OverSocket,
     on_socket_loss: ResetReason,
 ) -> SpliceReport {
     let (meter, id) = (session.meter(), session.id());
     if RESETS_WHEN_KILLED {
         reset_on_close(stream.socket(), id);
     }
-    stream.avoid_copies();
     let (mut read, mut write) = split(stream);
     let end = carry(&session, &mut read, &mut write).await;
     let stream = read.unsplit(write);

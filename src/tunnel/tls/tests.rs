@@ -1,7 +1,10 @@
 use std::sync::Arc;
 
 use rcgen::{CertificateParams, Issuer, KeyPair};
-use rustls::{CipherSuite, RootCertStore, crypto::aws_lc_rs::default_provider, pki_types::PrivateKeyDer};
+use rustls::{
+    CipherSuite, RootCertStore, crypto::aws_lc_rs::default_provider, pki_types::PrivateKeyDer,
+    server::WebPkiClientVerifier,
+};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpListener,
@@ -14,6 +17,10 @@ fn configs() -> (Arc<ServerConfig>, Arc<ClientConfig>) {
 }
 
 pub(super) fn configs_of(suite: CipherSuite) -> (Arc<ServerConfig>, Arc<ClientConfig>) {
+    build_configs(suite, true)
+}
+
+fn build_configs(suite: CipherSuite, is_mutual: bool) -> (Arc<ServerConfig>, Arc<ClientConfig>) {
     let mut provider = default_provider();
     provider.cipher_suites.retain(|known| known.suite() == suite);
     let ca_key = KeyPair::generate().unwrap();
@@ -24,12 +31,19 @@ pub(super) fn configs_of(suite: CipherSuite) -> (Arc<ServerConfig>, Arc<ClientCo
     let key = KeyPair::generate().unwrap();
     let leaf = CertificateParams::new(["localhost".to_owned()]).unwrap().signed_by(&key, &issuer).unwrap();
     let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
-    let server = ServerConfig::builder().with_no_client_auth();
-    let mut server = server.with_single_cert(vec![leaf.der().clone()], key).unwrap();
     let mut roots = RootCertStore::empty();
     roots.add(root.der().clone()).unwrap();
+    let verifier =
+        WebPkiClientVerifier::builder(roots.clone().into()).allow_unauthenticated().build().unwrap();
+    let server = ServerConfig::builder().with_client_cert_verifier(verifier);
+    let mut server = server.with_single_cert(vec![leaf.der().clone()], key.clone_key()).unwrap();
     let client = ClientConfig::builder_with_provider(provider.into()).with_safe_default_protocol_versions();
-    let mut client = client.unwrap().with_root_certificates(roots).with_no_client_auth();
+    let client = client.unwrap().with_root_certificates(roots);
+    let mut client = if is_mutual {
+        client.with_client_auth_cert(vec![leaf.der().clone()], key).unwrap()
+    } else {
+        client.with_no_client_auth()
+    };
     (server.enable_secret_extraction, client.enable_secret_extraction) = (true, true);
     (Arc::new(server), Arc::new(client))
 }
@@ -204,15 +218,20 @@ async fn a_connection_that_waits_holds_next_to_nothing() {
 }
 
 #[tokio::test]
-async fn keys_are_taken_after_a_write_in_tls_13_where_the_config_allows_it() {
+async fn own_record_layer_requires_tls_13_a_peer_certificate_and_key_extraction() {
     let (new, old) =
         (CipherSuite::TLS13_AES_128_GCM_SHA256, CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256);
-    for (suite, allows, is_taken) in [(new, true, true), (new, false, false), (old, true, false)] {
-        let (mut server, client) = configs_of(suite);
+    for (suite, is_mutual, allows, is_taken) in [
+        (new, true, true, true),
+        (new, false, true, false),
+        (new, true, false, false),
+        (old, true, true, false),
+    ] {
+        let (mut server, client) = build_configs(suite, is_mutual);
         Arc::make_mut(&mut server).enable_secret_extraction = allows;
         let (server, client) = pair(server, client).await;
         let (mut server, mut client) = (server.unwrap(), client.unwrap());
-        server.avoid_copies();
+        server.use_own_record_layer();
         for _ in 0..2 {
             let mut pieces = Vec::new();
             client.write_all(b"ping").await.unwrap();
@@ -229,7 +248,7 @@ async fn small_pieces_that_wait_keep_only_so_many_buffers() {
     let (server, client) = configs();
     let (server, client) = pair(server, client).await;
     let (mut server, mut client) = (server.unwrap(), client.unwrap());
-    server.avoid_copies();
+    server.use_own_record_layer();
     server.write_all(b"hello").await.unwrap();
     let sent = pattern(16_000);
     let mut carry = async |server: &mut TlsStream| {

@@ -21,7 +21,6 @@ use tokio::{
     runtime::Handle,
     time::{sleep, timeout},
 };
-use tokio_util::sync::CancellationToken;
 use warren_tunnel::{
     SessionStream,
     tls::{TlsStream, has_ended},
@@ -33,16 +32,10 @@ const TAKES_WITHIN: Duration = Duration::from_secs(120);
 /// How long a caller may take to read an answer that ends its connection.
 const READS_WITHIN: Duration = Duration::from_secs(5);
 
-/// From this many bytes in one piece, an answer is worth taking the keys from rustls.
-const BULK: usize = 16 * 1024;
-
 /// A stream that can be left without losing what was written last.
 pub(super) trait Leaves: AsyncRead + AsyncWrite + Unpin + Send + Sized + 'static {
     /// Whether the caller has closed its side.
     fn has_left(&self) -> bool;
-
-    /// See [`TlsStream::avoid_copies`].
-    fn avoid_copies(&mut self) {}
 
     /// Ends the stream once the caller has read all.
     fn leave(mut self) -> impl Future<Output = ()> + Send {
@@ -64,10 +57,6 @@ impl Leaves for TlsStream {
     fn has_left(&self) -> bool {
         self.has_ended()
     }
-
-    fn avoid_copies(&mut self) {
-        Self::avoid_copies(self);
-    }
 }
 
 impl Leaves for SessionStream {
@@ -83,8 +72,6 @@ impl Leaves for SessionStream {
 pub(super) struct Door<S: Leaves> {
     /// What was read already.
     first: Bytes,
-    /// Cancelled once a request of the caller was let in.
-    pub(super) welcome: Option<CancellationToken>,
     shared: Arc<Shared<S>>,
 }
 
@@ -103,7 +90,7 @@ impl<S: Leaves> Door<S> {
     pub(super) fn new(stream: S, first: Bytes) -> Self {
         let (stream, is_done) = (Mutex::new(Some(stream)), AtomicBool::new(false));
         let shared = Shared { stream, is_done, stuck: Mutex::default() };
-        Self { first, welcome: None, shared: Arc::new(shared) }
+        Self { first, shared: Arc::new(shared) }
     }
 
     pub(super) fn watch(&self) -> Watch<S> {
@@ -189,14 +176,7 @@ impl<S: Leaves> AsyncWrite for Door<S> {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.give(|mut stream| {
-            if slices.iter().any(|slice| slice.len() >= BULK)
-                && self.welcome.as_ref().is_some_and(CancellationToken::is_cancelled)
-            {
-                stream.avoid_copies();
-            }
-            stream.poll_write_vectored(cx, slices)
-        })
+        self.give(|stream| stream.poll_write_vectored(cx, slices))
     }
 
     fn is_write_vectored(&self) -> bool {
