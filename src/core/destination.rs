@@ -118,6 +118,11 @@ impl Pattern {
         }
     }
 
+    /// Whether the pattern names a port or a port range, rather than matching every port.
+    pub fn restricts_port(&self) -> bool {
+        self.ports != ALL_PORTS
+    }
+
     fn allows(&self, target: &Target, ip: IpAddr) -> bool {
         self.matches(&target.host, Some(ip), target.port)
     }
@@ -329,6 +334,7 @@ macro_rules! serde_as_text {
         }
     )*};
 }
+pub(crate) use serde_as_text;
 serde_as_text!(Target, Pattern);
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ pub mod fields;
 pub mod id;
 pub mod judge;
 pub mod log_format;
+pub mod secret_policy;
 pub mod state;
 pub mod status;
 pub mod text;

@@ -130,7 +130,7 @@ pub(super) fn host_name(text: &str) -> Result<String, String> {
 }
 
 /// Validates and lowercases the name of a custom authentication header.
-pub(super) fn header_name(name: &str) -> Result<String, String> {
+pub(crate) fn header_name(name: &str) -> Result<String, String> {
     let lower = name.to_ascii_lowercase();
     let is_good = (1..=64).contains(&name.len())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))

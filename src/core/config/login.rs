@@ -95,7 +95,7 @@ impl From<Text> for String {
 }
 
 /// 64 hexadecimal digits, with colons or without, as certificate tools print them.
-pub(super) fn read_digest(text: &str) -> Option<[u8; 32]> {
+pub(crate) fn read_digest(text: &str) -> Option<[u8; 32]> {
     let digits: Vec<u8> = text
         .chars()
         .filter(|c| *c != ':')

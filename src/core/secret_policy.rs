@@ -1,0 +1,233 @@
+//! The usage policy of a secret: which servers may receive it, for what, and over which transport.
+//!
+//! The gateway controls resource configuration, so it could point a resource at a server of its own. Only the
+//! site writes a secret's policy: it is either authenticated together with the sealed value, or stands beside the
+//! secret's source in the agent's config file. [`SecretPolicy::check`] makes the decision.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+
+use crate::{
+    config::TokenUrl,
+    destination::{Pattern, Target},
+};
+
+mod decision;
+mod terms;
+
+pub use decision::{AuthMethod, IntendedUse, PolicyRefusal, Recipient, Transport};
+pub use terms::{MinTls, SecretUse, ServerPin, ValueKind, VirtualHost};
+
+/// Maximum number of entries in each list of a policy.
+pub const POLICY_LIST_MAX: usize = 32;
+/// Maximum size of a policy's JSON form, in bytes.
+pub const POLICY_JSON_MAX: usize = 16 * 1024;
+/// Maximum size of `server_ca`, in bytes. A sealed policy is further limited by [`POLICY_JSON_MAX`].
+pub const SERVER_CA_MAX: usize = 512 * 1024;
+
+/// Where and how a secret may be used. The default value allows nothing and is not valid.
+///
+/// Call [`Self::validate`] on a policy that was not read with [`Self::from_json`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SecretPolicy {
+    /// Servers that may receive the secret or anything derived from it. Each pattern has a port.
+    #[serde(rename = "for")]
+    pub servers: Vec<Pattern>,
+    /// Allowed uses. [`ValueKind::default_uses`] supplies them if the site names none.
+    #[serde(rename = "use")]
+    pub uses: Vec<SecretUse>,
+    /// Allowed `Host` and TLS server names. If empty, only the target's own host is allowed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub virtual_hosts: Vec<VirtualHost>,
+    /// The one OAuth token endpoint that may receive the secret as a client secret.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token_url: Option<TokenUrl>,
+    /// Minimum transport security for every method. If unset, see [`Self::required_tls`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub min_tls: Option<MinTls>,
+    /// CA certificates (PEM text) against which servers are verified, instead of the system's roots.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub server_ca: Option<String>,
+    /// Server certificates that count as verified, instead of those that chain to the system's roots.
+    #[serde(default, rename = "server_pin", skip_serializing_if = "Vec::is_empty")]
+    pub server_pins: Vec<ServerPin>,
+    /// Allows [`AuthMethod::Weak`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_weak_auth: bool,
+}
+
+/// Why a policy, or a part of one, is invalid. No message quotes the input.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+pub enum PolicyError {
+    #[error("the policy is not a JSON object of the expected form")]
+    Malformed,
+    #[error("the policy exceeds {POLICY_JSON_MAX} bytes; use fewer CA certificates")]
+    TooLarge,
+    #[error("the policy must name at least one server that may receive the secret")]
+    NoServers,
+    #[error("each server in the policy needs a port, as in db.corp:5432")]
+    ServerWithoutPort,
+    #[error("the policy must name at least one use")]
+    NoUses,
+    #[error("a list in the policy has more than {POLICY_LIST_MAX} entries")]
+    TooManyEntries,
+    #[error("the use `oauth-client` requires a token URL")]
+    MissingTokenUrl,
+    #[error("a token URL requires the use `oauth-client`")]
+    UnusedTokenUrl,
+    #[error(
+        "the server CA must consist of PEM certificates, without a private key, in at most {SERVER_CA_MAX} bytes"
+    )]
+    ServerCa,
+    #[error(
+        "invalid use: expected database, authorization, header:NAME, oauth-client, client-certificate or \
+         ca-bundle"
+    )]
+    Use,
+    #[error("the header name is invalid or reserved")]
+    HeaderName,
+    #[error("invalid virtual host: expected a host name or IP address without a port")]
+    VirtualHost,
+    #[error("invalid minimum TLS mode: expected none, require or verify")]
+    MinTls,
+    #[error("invalid server pin: expected sha256: followed by 64 hexadecimal digits")]
+    ServerPin,
+}
+
+impl SecretPolicy {
+    /// Parses and validates the JSON form.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `json` is too large, has an unknown, repeated or invalid field, or fails [`Self::validate`].
+    pub fn from_json(json: &[u8]) -> Result<Self, PolicyError> {
+        if json.len() > POLICY_JSON_MAX {
+            return Err(PolicyError::TooLarge);
+        }
+        // Serde would also read a struct from an array.
+        if !json.starts_with(b"{") {
+            return Err(PolicyError::Malformed);
+        }
+        let policy: Self = serde_json::from_slice(json).map_err(|_| PolicyError::Malformed)?;
+        policy.validate()?;
+        Ok(policy)
+    }
+
+    /// Returns the JSON form, which [`Self::from_json`] accepts.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the policy is invalid or its JSON form exceeds [`POLICY_JSON_MAX`].
+    pub fn to_json(&self) -> Result<String, PolicyError> {
+        self.validate()?;
+        let json = serde_json::to_string(self).map_err(|_| PolicyError::Malformed)?;
+        if json.len() > POLICY_JSON_MAX { Err(PolicyError::TooLarge) } else { Ok(json) }
+    }
+
+    /// Checks that the policy is complete, consistent and within its bounds.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first rule that the policy breaks.
+    pub fn validate(&self) -> Result<(), PolicyError> {
+        let lengths = [self.servers.len(), self.uses.len(), self.virtual_hosts.len(), self.server_pins.len()];
+        let is_oauth = self.uses.contains(&SecretUse::OAuthClient);
+        // A sealed policy is readable by the gateway, so a key in the CA file must never get into one.
+        let is_bad_ca =
+            |pem: &str| pem.len() > SERVER_CA_MAX || ValueKind::of(pem.as_bytes()) != ValueKind::Certificates;
+        let rules = [
+            (self.servers.is_empty(), PolicyError::NoServers),
+            (!self.servers.iter().all(Pattern::restricts_port), PolicyError::ServerWithoutPort),
+            (self.uses.is_empty(), PolicyError::NoUses),
+            (lengths.iter().any(|length| *length > POLICY_LIST_MAX), PolicyError::TooManyEntries),
+            (is_oauth && self.token_url.is_none(), PolicyError::MissingTokenUrl),
+            (!is_oauth && self.token_url.is_some(), PolicyError::UnusedTokenUrl),
+            (self.server_ca.as_deref().is_some_and(is_bad_ca), PolicyError::ServerCa),
+        ];
+        rules.into_iter().find(|(is_broken, _)| *is_broken).map_or(Ok(()), |(_, error)| Err(error))
+    }
+
+    /// Whether `target` is one of the policy's servers.
+    ///
+    /// The target is matched as written, never by the address it resolves to. Otherwise the gateway could point
+    /// a name of its own at an allowed address, and so choose the virtual host and the name that TLS verifies.
+    pub fn allows_server(&self, target: &Target) -> bool {
+        self.servers.iter().any(|server| server.matches(target.host(), None, target.port()))
+    }
+}
+
+/// One line in the terms of the agent's config file. CA certificates are counted, not shown.
+impl fmt::Display for SecretPolicy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fn join<T: ToString>(items: &[T]) -> String {
+            items.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+        }
+        write!(f, "for={} use={}", join(&self.servers), join(&self.uses))?;
+        if !self.virtual_hosts.is_empty() {
+            write!(f, " virtual_hosts={}", join(&self.virtual_hosts))?;
+        }
+        if let Some(url) = &self.token_url {
+            write!(f, " token_url={url}")?;
+        }
+        if let Some(min_tls) = self.min_tls {
+            write!(f, " min_tls={min_tls}")?;
+        }
+        if let Some(pem) = &self.server_ca {
+            write!(f, " server_ca=({} in PEM)", pem.matches("-----BEGIN ").count())?;
+        }
+        if !self.server_pins.is_empty() {
+            write!(f, " server_pin={}", join(&self.server_pins))?;
+        }
+        if self.allow_weak_auth {
+            f.write_str(" allow_weak_auth")?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(fields: &str) -> Result<SecretPolicy, PolicyError> {
+        SecretPolicy::from_json(format!("{{{fields}}}").as_bytes())
+    }
+
+    #[test]
+    fn json_round_trips() {
+        let full = format!(
+            r#"{{"for":["*.corp:443"],"use":["header:x-key","oauth-client"],"virtual_hosts":["erp.corp"],"token_url":"https://login.corp/token","min_tls":"verify","server_ca":"-----BEGIN CERTIFICATE-----\nAA==\n-----END CERTIFICATE-----\n","server_pin":["sha256:{}"],"allow_weak_auth":true}}"#,
+            "ab".repeat(32)
+        );
+        for json in [r#"{"for":["db.corp:5432"],"use":["database"]}"#, full.as_str()] {
+            assert_eq!(SecretPolicy::from_json(json.as_bytes()).unwrap().to_json().unwrap(), json);
+        }
+    }
+
+    #[test]
+    fn invalid_policies_are_rejected() {
+        let base = r#""for":["db:1"],"use":["database"]"#;
+        let many = vec![r#""db:1""#; POLICY_LIST_MAX + 1].join(",");
+        for (fields, error) in [
+            (String::new(), PolicyError::Malformed),
+            (format!(r#"{base},"other":1"#), PolicyError::Malformed),
+            (format!(r#"{base},"for":["evil:1"]"#), PolicyError::Malformed),
+            (format!(r#"{base},"min_tls":"maybe""#), PolicyError::Malformed),
+            (r#""for":[],"use":["database"]"#.to_owned(), PolicyError::NoServers),
+            (r#""for":["db"],"use":["database"]"#.to_owned(), PolicyError::ServerWithoutPort),
+            (r#""for":["db:1"],"use":[]"#.to_owned(), PolicyError::NoUses),
+            (format!(r#""for":[{many}],"use":["database"]"#), PolicyError::TooManyEntries),
+            (r#""for":["db:1"],"use":["oauth-client"]"#.to_owned(), PolicyError::MissingTokenUrl),
+            (format!(r#"{base},"token_url":"https://a/b""#), PolicyError::UnusedTokenUrl),
+            (format!(r#"{base},"server_ca":"-----BEGIN PRIVATE KEY-----""#), PolicyError::ServerCa),
+            (format!("{base}{}", " ".repeat(POLICY_JSON_MAX)), PolicyError::TooLarge),
+        ] {
+            assert_eq!(parse(&fields), Err(error), "{fields}");
+        }
+        assert_eq!(SecretPolicy::from_json(br#"[["db:1"],["database"]]"#), Err(PolicyError::Malformed));
+        assert_eq!(SecretPolicy::default().to_json(), Err(PolicyError::NoServers));
+    }
+}
