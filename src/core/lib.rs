@@ -3,6 +3,7 @@
 //! Each function takes what it needs as arguments (`now`, random bits) and returns what should be done; the
 //! other crates do it. So every rule of the product can be tested in microseconds.
 
+pub mod admission;
 pub mod backoff;
 pub mod balance;
 pub mod belief;
@@ -15,6 +16,7 @@ pub mod fields;
 pub mod id;
 pub mod judge;
 pub mod log_format;
+pub mod rate_limit;
 pub mod secret_policy;
 pub mod state;
 pub mod status;

@@ -11,12 +11,14 @@
 //! Architecture invariant: no module of the pure half names tokio, and only [`frame`] and [`websocket`] parse
 //! bytes.
 
+pub mod admission;
 pub mod budget;
 pub mod connection;
 pub mod dial;
 pub mod echo;
 pub mod frame;
 pub mod idle;
+pub mod log_sampling;
 pub mod machine;
 pub mod metrics;
 pub mod relay;

@@ -1,0 +1,121 @@
+//! Pools of unauthenticated connections or requests, shared by the listeners of gateways and agents.
+//!
+//! [`warren_core::admission`] decides whom to evict. This module notifies the evicted task.
+
+use std::{
+    convert::Infallible,
+    future::pending,
+    net::IpAddr,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use tokio::sync::oneshot;
+use warren_core::admission::{Admission, EntryId};
+
+/// A bounded pool that admits every newcomer. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct Pool(Arc<Mutex<Admission<oneshot::Sender<Infallible>>>>);
+
+/// A slot in a [`Pool`]. Drop it when the client has authenticated.
+#[derive(Debug)]
+pub struct Ticket {
+    pool: Pool,
+    id: EntryId,
+    eviction: oneshot::Receiver<Infallible>,
+}
+
+impl Pool {
+    /// Creates a pool with `capacity` slots.
+    pub fn new(capacity: usize) -> Self {
+        Self(Arc::new(Mutex::new(Admission::new(capacity))))
+    }
+
+    /// Creates a pool whose entries each hold a socket. On Linux, it takes at most a quarter of the open file limit,
+    /// so that it evicts before `accept` fails.
+    pub fn for_sockets(capacity: usize) -> Self {
+        Self::new(open_file_limit().map_or(capacity, |limit| capacity.min(limit / 4)))
+    }
+
+    /// The number of slots.
+    pub fn capacity(&self) -> usize {
+        self.lock().capacity()
+    }
+
+    /// Takes a slot without waiting. If the pool is full, evicts the oldest ticket of the heaviest source.
+    pub fn admit(&self, source: IpAddr) -> Ticket {
+        let (sender, eviction) = oneshot::channel();
+        let (id, evicted) = self.lock().admit(source, sender);
+        // Nothing is ever sent: the dropped sender is the signal.
+        drop(evicted);
+        Ticket { pool: self.clone(), id, eviction }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Admission<oneshot::Sender<Infallible>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Ticket {
+    /// Resolves once the ticket is evicted. The holder must then close its connection. Cancel safe.
+    pub async fn evicted(&mut self) {
+        if !self.eviction.is_terminated() {
+            let Err(_closed) = (&mut self.eviction).await;
+        }
+    }
+
+    /// Resolves if the ticket is evicted before `authenticated` resolves. Otherwise frees the slot and never resolves.
+    pub async fn evicted_before(mut self, authenticated: impl Future<Output = ()>) {
+        tokio::select! {
+            biased;
+            () = authenticated => {}
+            () = self.evicted() => return,
+        }
+        drop(self);
+        pending::<()>().await;
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        self.pool.lock().remove(self.id);
+    }
+}
+
+#[cfg(target_os = "linux")]
+fn open_file_limit() -> Option<usize> {
+    rustix::process::getrlimit(rustix::process::Resource::Nofile).current?.try_into().ok()
+}
+
+#[cfg(not(target_os = "linux"))]
+fn open_file_limit() -> Option<usize> {
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    fn is_evicted(ticket: &mut Ticket) -> bool {
+        ticket.evicted().now_or_never().is_some()
+    }
+
+    #[test]
+    fn eviction_notifies_the_holder_and_drop_frees_the_slot() {
+        let (pool, source) = (Pool::new(2), IpAddr::from([192, 0, 2, 1]));
+        let (mut first, mut second) = (pool.admit(source), pool.admit(source));
+        assert!(!is_evicted(&mut first));
+        drop(pool.admit(source));
+        assert!(is_evicted(&mut first));
+        assert!(is_evicted(&mut first), "the result is repeatable");
+        let _fourth = pool.admit(source);
+        assert!(!is_evicted(&mut second));
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn sockets_leave_most_file_descriptors_free() {
+        assert_eq!(Pool::for_sockets(usize::MAX).capacity(), open_file_limit().unwrap() / 4);
+    }
+}

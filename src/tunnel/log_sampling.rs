@@ -1,0 +1,49 @@
+//! Sampling for log lines that an unauthenticated client can trigger.
+
+use std::{
+    sync::{Mutex, PoisonError},
+    time::{Duration, Instant},
+};
+
+use warren_core::rate_limit::RateLimit;
+
+const BURST: u32 = 20;
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Logs like `tracing::info!` or `tracing::warn!`, but at most 20 lines at once and then one per second for each
+/// call site. The field `suppressed` counts the lines that were dropped since the previous one.
+///
+/// ```text
+/// sampled!(info, remote_addr = %from, "caller rejected");
+/// ```
+#[macro_export]
+macro_rules! sampled {
+    ($level:ident, $($fields:tt)+) => {{
+        static SAMPLER: $crate::log_sampling::LogSampler = $crate::log_sampling::LogSampler::new();
+        if let Some(count) = SAMPLER.sample() {
+            ::tracing::$level!(suppressed = (count > 0).then_some(count), $($fields)+);
+        }
+    }};
+}
+
+/// The state of one call site of [`sampled!`](crate::sampled).
+#[derive(Debug)]
+pub struct LogSampler(Mutex<RateLimit<()>>);
+
+impl LogSampler {
+    /// Creates a sampler with its whole burst available.
+    pub const fn new() -> Self {
+        Self(Mutex::new(RateLimit::new(INTERVAL, BURST)))
+    }
+
+    /// Returns the number of lines suppressed since the previous one, or `None` if this line is suppressed.
+    pub fn sample(&self) -> Option<u64> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).sample((), Instant::now())
+    }
+}
+
+impl Default for LogSampler {
+    fn default() -> Self {
+        Self::new()
+    }
+}
