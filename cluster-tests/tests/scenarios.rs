@@ -46,6 +46,7 @@ mod scenarios {
     mod names;
     mod notifications;
     mod other_group;
+    mod port_limits;
     mod ports;
     mod preconnect;
     mod probes;

@@ -5,7 +5,7 @@ use warren_wire::v1::{
     RollbackConfigRequest, SetConfigRequest, config_change::Change, config_server::Config,
 };
 
-use super::{Api, Services, error::Problem};
+use super::{Api, Services, error::Problem, ports::without_listen};
 
 const HISTORY_DEFAULT: u32 = 20;
 
@@ -25,7 +25,7 @@ impl Config for Services {
                 let history = api.context.registry.history(group.id, 0).await.map_err(Problem::from)?;
                 let entry = history.into_iter().find(|entry| entry.revision == revision);
                 let entry = entry.ok_or_else(|| Problem::unknown("revision", &revision.to_string()))?;
-                ConfigDocument { revision, document: entry.document }
+                ConfigDocument { revision, document: without_listen(entry.document) }
             }
         };
         Ok(Response::new(document))
@@ -63,10 +63,13 @@ impl Config for Services {
         let group = api.find_group(&asked.group).await?;
         let limit = if asked.limit == 0 { HISTORY_DEFAULT } else { asked.limit };
         let entries = api.context.registry.history(group.id, limit).await;
-        let entries = match entries {
+        let mut entries = match entries {
             Ok(entries) => entries,
             Err(error) => return Err(api.explained(&group, error.into()).await.into()),
         };
+        for entry in &mut entries {
+            entry.document = without_listen(std::mem::take(&mut entry.document));
+        }
         Ok(Response::new(ConfigHistory { entries }))
     }
 

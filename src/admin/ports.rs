@@ -5,12 +5,13 @@
 
 use std::net::SocketAddr;
 
+use tonic::Code;
 use warren_core::{
-    config::{Document, GroupConfig, Listen},
+    config::{Document, Listen},
     id::Name,
 };
-use warren_store::{GroupRecord, Scope};
-use warren_traffic::ingress::{Move, Reservation};
+use warren_store::{GroupRecord, Scope, UserRole};
+use warren_traffic::ingress::{Move, Reservation, bind};
 use warren_wire::convert::Snapshot;
 
 use super::{Api, auth::Actor, error::Problem};
@@ -49,7 +50,10 @@ impl Api {
             let from = self.context.ingress.holder(address).filter(|(of, _)| *of == group.id);
             let from = from.filter(|(_, holder)| !document.config.resources.contains_key(holder));
             ports.extend(match from {
-                Some((_, from)) => Some(Port::Inherited { by: name.clone(), from, address }),
+                Some((_, from)) => {
+                    self.check_listen(actor, &address.to_string())?;
+                    Some(Port::Inherited { by: name.clone(), from, address })
+                }
                 None => self.prepare_port(group, actor, name, &address.to_string())?,
             });
         }
@@ -66,7 +70,7 @@ impl Api {
     ) -> Result<Option<Port>, Problem> {
         let ingress = &self.context.ingress;
         let known = ingress.address(group.id, name);
-        if let (Some(known), Ok(wish)) = (known, listen.parse::<SocketAddr>())
+        if let (Some(known), Ok(wish)) = (known, bind::parse(listen))
             && known.ip() == wish.ip()
             && [0, known.port()].contains(&wish.port())
         {
@@ -115,6 +119,7 @@ impl Api {
         name: &Name,
         listen: Option<&str>,
     ) -> Result<Reservation, Problem> {
+        self.check_listen(actor, listen.unwrap_or_default())?;
         let ingress = &self.context.ingress;
         Ok(match actor.0.scope {
             Scope::All => ingress.reserve(group.id, name, listen),
@@ -122,9 +127,34 @@ impl Api {
         }?)
     }
 
+    /// Limits everyone except global admins to the addresses and ports that the gateway's config allows.
+    fn check_listen(&self, Actor(user): &Actor, listen: &str) -> Result<(), Problem> {
+        let config = &self.context.config.ingress;
+        // An invalid address is reported when it is bound.
+        let Ok(address) = bind::parse(listen) else { return Ok(()) };
+        if user.role == UserRole::Admin && user.scope == Scope::All {
+            return Ok(());
+        }
+        let (refused, kind, allowed): (_, _, Vec<_>) = if !config.permits(address.ip()) {
+            let allowed = config.allowed_addresses.iter().chain([&config.host]);
+            (format!("address {}", address.ip()), "addresses", allowed.map(ToString::to_string).collect())
+        } else if !config.permits_port(address.port()) {
+            let allowed = config.allowed_ports.iter().chain([&config.ports]);
+            (format!("port {}", address.port()), "ports", allowed.map(ToString::to_string).collect())
+        } else {
+            return Ok(());
+        };
+        let message = format!(
+            "listen: {refused} is not allowed on this gateway (allowed: {}); only an admin with access to all groups can use other {kind}",
+            allowed.join(", ")
+        );
+        Err(Problem::new(Code::PermissionDenied, "listen_denied", message))
+    }
+
     /// The group's config with the ports that its resources have here.
     pub(super) fn document(&self, group: &GroupRecord, view: &Snapshot) -> String {
-        let Ok(config) = GroupConfig::parse("config", &view.document) else {
+        // Listen addresses that the agents report are discarded; see `without_listen`.
+        let Ok(Document { config, .. }) = Document::parse("config", &view.document) else {
             // A document of a newer release is returned unchanged.
             return view.document.to_string();
         };
@@ -136,5 +166,33 @@ impl Api {
         });
         let listen = listen.collect();
         Document { config, listen }.to_yaml()
+    }
+}
+
+/// Removes listen addresses from a config document that an agent reported.
+///
+/// Agents do not store listen addresses, so only a malicious agent reports one. An admin who applied the
+/// document would otherwise bind that address with the admin's own permissions.
+pub(super) fn without_listen(document: String) -> String {
+    match Document::parse("config", &document) {
+        Ok(parsed) if !parsed.listen.is_empty() => parsed.config.to_yaml(),
+        _ => document,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn listen_addresses_reported_by_agents_are_removed() {
+        let honest = "resources: {db: {target: 'db:1', description: listens}}";
+        assert_eq!(without_listen(honest.to_owned()), honest);
+        for key in ["listen", r#""\x6cisten""#] {
+            let forged = format!("resources: {{db: {{target: 'db:1', {key}: '0.0.0.0:80'}}}}");
+            assert!(!Document::parse("config", &forged).unwrap().listen.is_empty());
+            let cleaned = Document::parse("config", &without_listen(forged)).unwrap();
+            assert!(cleaned.listen.is_empty() && cleaned.config.resources.len() == 1);
+        }
     }
 }

@@ -11,8 +11,7 @@ use warren_core::{
     state::Verdict,
     text::redact,
 };
-use warren_store::{GroupRecord, Scope, UserRole};
-use warren_traffic::ingress::bind;
+use warren_store::GroupRecord;
 use warren_wire::{
     convert::{self, ResourceMessage, SnapshotResource},
     v1::{
@@ -165,7 +164,6 @@ impl Api {
         }
         let listen =
             Some(&*asked.listen).filter(|listen| !listen.is_empty()).map(|listen| self.whole_address(listen));
-        self.check_listen(actor, listen.as_deref().unwrap_or_default())?;
         let mut reservation = self.reserve(&group, actor, &name, listen.as_deref())?;
         reservation.keep().await?;
         let change = Change::Create(convert::resource(&name, &settings, 0));
@@ -206,23 +204,6 @@ impl Api {
             sleep(LOOKED_POLL).await;
             gathered = self.gather_with(gathered.group, gathered.agents);
         }
-    }
-
-    /// The gateway's operator sets the addresses to listen on; other users choose among these.
-    pub(super) fn check_listen(&self, Actor(user): &Actor, listen: &str) -> Result<(), Problem> {
-        let config = &self.context.config.ingress;
-        // An invalid address is reported when it is bound.
-        let Ok(address) = bind::parse(listen) else { return Ok(()) };
-        if user.role == UserRole::Admin && user.scope == Scope::All || config.permits(address.ip()) {
-            return Ok(());
-        }
-        let named = config.allowed_addresses.iter().chain([&config.host]).map(ToString::to_string);
-        let message = format!(
-            "listen: address {} is not allowed on this gateway (allowed: {}); only an admin with access to all groups can use other addresses",
-            address.ip(),
-            named.collect::<Vec<_>>().join(", ")
-        );
-        Err(Problem::new(Code::PermissionDenied, "listen_denied", message))
     }
 
     /// Changes the requested fields of a resource. When the config has changed meanwhile and the request

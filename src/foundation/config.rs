@@ -70,6 +70,8 @@ pub struct IngressConfig {
     pub host: IpAddr,
     pub ports: PortRange,
     pub allowed_addresses: Vec<IpAddr>,
+    /// Ports outside `ports` that any operator may choose. The gateway never assigns them automatically.
+    pub allowed_ports: Vec<PortRange>,
     pub dead_peer_timeout: Duration,
 }
 
@@ -82,6 +84,13 @@ impl IngressConfig {
         named.any(|named| {
             *named == address || named.is_unspecified() && (named.is_ipv6() || address.is_ipv4())
         })
+    }
+
+    /// Whether users other than global admins may have a resource listen on `port`. Port 0 is permitted,
+    /// because it selects a free port from `ports`.
+    pub fn permits_port(&self, port: u16) -> bool {
+        let mut ranges = self.allowed_ports.iter().chain([&self.ports]);
+        port == 0 || ranges.any(|range| (range.low..=range.high).contains(&port))
     }
 }
 
@@ -234,6 +243,7 @@ impl Default for GatewayConfig {
                 host: Ipv4Addr::LOCALHOST.into(),
                 ports: PortRange { low: 20_000, high: 29_999 },
                 allowed_addresses: Vec::new(),
+                allowed_ports: Vec::new(),
                 dead_peer_timeout: warren_tunnel::idle::GONE_AFTER,
             },
             certificate_lifetime: Duration::from_secs(7 * 86_400),

@@ -65,6 +65,7 @@ pub(super) fn read(
     set(&mut config.ingress.host, ingress.pick("host", overrides.ingress_host.as_deref()));
     set(&mut config.ingress.ports, ingress.pick("ports", overrides.ingress_ports.as_deref()));
     set(&mut config.ingress.allowed_addresses, ingress.list("allowed_addresses"));
+    set(&mut config.ingress.allowed_ports, ingress.list("allowed_ports"));
     lasting(&mut ingress, "dead_peer_timeout", &mut config.ingress.dead_peer_timeout, GONE_AFTER_BOUNDS);
     ingress.finish();
 

@@ -51,6 +51,7 @@ fn tree(config: &GatewayConfig) -> Value {
             "dead_peer_timeout": time(ingress.dead_peer_timeout),
             "host": ingress.host,
             "allowed_addresses": ingress.allowed_addresses,
+            "allowed_ports": ingress.allowed_ports.iter().map(ToString::to_string).collect::<Vec<_>>(),
             "ports": ingress.ports.to_string(),
         })),
     );

@@ -97,6 +97,18 @@ fn resources_listen_on_the_gateways_host_and_on_what_is_listed() {
 }
 
 #[test]
+fn permitted_ports_are_the_range_and_the_allowed_ports() {
+    let config = parse("ingress: {ports: 20000-20010, allowed_ports: [5432, 8000-8001]}").unwrap();
+    for port in [0, 5432, 8000, 8001, 20_000, 20_010] {
+        assert!(config.ingress.permits_port(port), "{port}");
+    }
+    for port in [80, 5433, 8002, 19_999, 20_011] {
+        assert!(!config.ingress.permits_port(port), "{port}");
+    }
+    assert_eq!(parse(&config.dump()).unwrap(), config);
+}
+
+#[test]
 fn sessions_are_written_down_when_somebody_says_where() {
     for (text, expected) in [
         ("off", SessionLines::Off),

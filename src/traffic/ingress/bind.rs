@@ -19,9 +19,17 @@ const PEER_GONE_AFTER: Duration = Duration::from_secs(120);
 const RETRY_FIRST: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(2);
 
+/// Parses `IP:PORT` or `localhost:PORT`. An IPv4-mapped address becomes the IPv4 address, so that port
+/// quarantine and the store see one spelling of it.
+///
+/// # Errors
+/// Fails if the text has another form.
 pub fn parse(text: &str) -> Result<SocketAddr, IngressError> {
     let named = text.strip_prefix("localhost:").map(|port| format!("127.0.0.1:{port}"));
-    named.as_deref().unwrap_or(text).parse().map_err(|_| IngressError::Address { text: text.to_owned() })
+    let parsed = named.as_deref().unwrap_or(text).parse::<SocketAddr>();
+    let mut address = parsed.map_err(|_| IngressError::Address { text: text.to_owned() })?;
+    address.set_ip(address.ip().to_canonical());
+    Ok(address)
 }
 
 /// Binds exactly `address`, even while connections of an earlier listener linger.
@@ -97,6 +105,11 @@ mod tests {
     use warren_tunnel::idle::GONE_AFTER;
 
     use super::*;
+
+    #[test]
+    fn ipv4_mapped_addresses_are_parsed_as_ipv4() {
+        assert_eq!(parse("[::ffff:127.0.0.1]:80").unwrap(), parse("localhost:80").unwrap());
+    }
 
     #[tokio::test]
     async fn whoever_is_accepted_has_the_options_of_the_listener() {
