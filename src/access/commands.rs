@@ -83,6 +83,11 @@ pub enum CommandError {
     Unused(String),
     #[error("parameter `{0}` cannot be used in an argument: persistent commands receive parameters on stdin")]
     Fixed(String),
+    #[error(
+        "option `{0}` would consume the next argument if its parameter were empty; pass the value as a separate \
+         argument, use the form --name={{value}}, or make the parameter required"
+    )]
+    OptionalOptionValue(String),
     #[error("invalid pattern for parameter `{name}`: {why}")]
     Pattern { name: String, why: String },
 }
@@ -127,6 +132,15 @@ impl Command {
                 return Err(CommandError::Unknown(name.to_owned()));
             }
         }
+        let is_optional = |name: &str| parameters.get(name).is_some_and(|pattern| matches(pattern, ""));
+        // An empty value turns `-o{file}` into `-o`, which takes the next argument as its value.
+        let can_lose_value = |argument: &&String| {
+            let is_attached = argument.starts_with('-') && !argument.contains('=');
+            is_attached && named(argument).next().is_some() && named(argument).all(is_optional)
+        };
+        if let Some(option) = run[1..].iter().rev().skip(1).find(can_lose_value) {
+            return Err(CommandError::OptionalOptionValue(option.clone()));
+        }
         Ok(Self { run, about, parameters, stays, limits: Limits::default() })
     }
 
@@ -149,11 +163,16 @@ impl Command {
         &self.run[0]
     }
 
-    /// The program's arguments with the caller's values. A parameter that may be empty can be left out; an argument that has
-    /// nothing else is left out with it.
+    /// Substitutes the caller's values into the program's arguments.
+    ///
+    /// Every argument keeps its position. An argument that becomes empty is passed as an empty string, or omitted if no
+    /// other argument follows it.
+    ///
+    /// # Errors
+    /// Fails if a value is missing, unknown, does not match its pattern or would be parsed as an option.
     pub fn arguments(&self, values: &Value) -> Result<Vec<String>, ValueError> {
         let checked = self.check(values)?;
-        let mut arguments = Vec::new();
+        let (mut arguments, mut length) = (Vec::new(), 0);
         for argument in &self.run[1..] {
             let filled = fill(argument, &checked);
             if filled.starts_with('-') && !argument.starts_with('-') {
@@ -161,9 +180,11 @@ impl Command {
                 return Err(ValueError::Option(name.to_owned()));
             }
             if !filled.is_empty() || argument.is_empty() {
-                arguments.push(filled);
+                length = arguments.len() + 1;
             }
+            arguments.push(filled);
         }
+        arguments.truncate(length);
         Ok(arguments)
     }
 
@@ -274,7 +295,7 @@ mod tests {
         )
         .unwrap();
         let arguments = |values: Value| reindex.arguments(&values).map_err(|error| error.to_string());
-        assert_eq!(arguments(json!({ "table": "x" })).unwrap(), ["--table=x", "axb"]);
+        assert_eq!(arguments(json!({ "table": "x" })).unwrap(), ["--table=x", "", "axb"]);
         let hostile = json!({ "table": "{mode}; $x", "mode": "fast" });
         assert_eq!(arguments(hostile).unwrap(), ["--table={mode}; $x", "fast", "a{mode}; $xbfast"]);
         for (values, told) in [
@@ -287,6 +308,20 @@ mod tests {
         ] {
             assert!(arguments(values.clone()).unwrap_err().contains(told), "{values}");
         }
+    }
+
+    #[test]
+    fn empty_parameters_do_not_shift_later_arguments() {
+        let optional = [("a", ".*"), ("b", ".*")];
+        let copy = command(&["/bin/copy", "--mode", "{a}", "{b}"], &optional).unwrap();
+        assert_eq!(copy.arguments(&json!({ "b": "x" })).unwrap(), ["--mode", "", "x"]);
+        assert_eq!(copy.arguments(&json!({ "a": "x" })).unwrap(), ["--mode", "x"]);
+        assert_eq!(copy.arguments(&json!({})).unwrap(), ["--mode"]);
+
+        let attached = command(&["/bin/copy", "-o{a}", "{b}"], &optional);
+        assert_eq!(attached, Err(CommandError::OptionalOptionValue("-o{a}".into())));
+        assert!(command(&["/bin/copy", "{b}", "-o{a}"], &optional).is_ok());
+        assert!(command(&["/bin/copy", "-o{a}", "x"], &[("a", ".+")]).is_ok());
     }
 
     #[test]

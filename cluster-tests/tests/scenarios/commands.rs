@@ -68,6 +68,7 @@ fn a_caller_runs_what_the_agents_file_offers_and_nothing_else() {
 commands:
   tools:
     greet: {run: [/bin/echo, "to={whom}"], description: Greets somebody, parameters: {whom: "[a-z$( )]+"}}
+    pair: {run: [/usr/bin/printf, "1=%s 2=%s", "{a}", "{b}"], parameters: {a: "[a-z]*", b: "[a-z]*"}}
     leaves: {run: [/bin/sh, -c, "sleep 60 & echo $!"]}
     hangs: {run: [/bin/sh, -c, "sleep 61 & echo $! ; wait"], timeout: 1s, max_concurrency: 1}
   other:
@@ -86,6 +87,8 @@ commands:
     ] {
         assert_eq!(world.post(path, &body).0, expected, "{path} {body}");
     }
+
+    assert_eq!(world.post("pair", &json!({ "b": "x" })).1["stdout"], "1= 2=x");
 
     // A program that leaves a server behind has ended all the same.
     let begun = Instant::now();
