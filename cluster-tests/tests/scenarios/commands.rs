@@ -292,6 +292,11 @@ fn a_folder_is_read_and_written_and_nothing_beside_it() {
     let told = curl(&["-X", "PROPFIND", "-H", "Depth: 0", "-d", ask, &format!("{shown}/moved.txt")]);
     assert!(told.contains(">red<"), "{told}");
 
+    // The destination contains the source, so replacing it would delete both.
+    let root = format!("Destination: {drop}/");
+    assert!(curl(&["-X", "MOVE", "-H", &root, &format!("{drop}/moved.txt")]).ends_with(" 403"));
+    assert_eq!(curl(&[&format!("{drop}/moved.txt")]), "new 200");
+
     // Half a file never takes the place of a whole one.
     fs::write(&new, vec![b'x'; 4_000_000]).unwrap();
     curl(&["--max-time", "1", "--limit-rate", "1M", "-T", &new, &format!("{drop}/old.txt")]);

@@ -42,6 +42,7 @@ mod s3;
 mod spelling;
 #[cfg(test)]
 mod tests;
+mod transfer;
 mod webdav;
 
 pub(crate) use bounds::Bounds;
@@ -299,30 +300,6 @@ impl DavFileSystem for Below {
 
     fn remove_file<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, ()> {
         Box::pin(self.change(path, |dir, path| dir.remove_file(path)))
-    }
-
-    fn rename<'a>(&'a self, from: &'a DavPath, to: &'a DavPath) -> FsFuture<'a, ()> {
-        Box::pin(async move {
-            let to = inside(to)?;
-            self.change(from, move |dir, from| dir.rename(from, dir, spelling::on_disk(dir, &to))).await
-        })
-    }
-
-    fn copy<'a>(&'a self, from: &'a DavPath, to: &'a DavPath) -> FsFuture<'a, ()> {
-        Box::pin(async move {
-            let (to, bounds, dir) = (inside(to)?, self.bounds, self.dir.clone());
-            self.change(from, move |_, from| {
-                let found = look(&dir, from)?;
-                bounds.admit(&dir, found.len())?;
-                let (mut file, part) = Part::begin(dir.clone(), &spelling::on_disk(&dir, &to))?;
-                dir.set_permissions(&part.name, rights(&found))?;
-                io::copy(&mut dir.open(from)?.into_std(), &mut file)?;
-                properties::copy(&dir, from, &part.name);
-                file.sync_all()?;
-                part.finish()
-            })
-            .await
-        })
     }
 
     fn have_props<'a>(&'a self, _: &'a DavPath) -> Pin<Box<dyn Future<Output = bool> + Send + 'a>> {

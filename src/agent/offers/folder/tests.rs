@@ -207,3 +207,104 @@ async fn what_a_caller_writes_never_runs_as_the_agents_user() {
     assert_eq!(status(&folder, "PUT", "/a", &[], "").await, 204);
     assert_eq!(files.map(|file| file.metadata().unwrap().permissions().mode() & 0o7777), [0o750; 2]);
 }
+
+/// Every entry below `root` as `PATH=CONTENT`, sorted. Directories and symbolic links have no content.
+fn tree(root: &Path) -> Vec<String> {
+    let (mut entries, mut pending) = (Vec::new(), vec![root.to_owned()]);
+    while let Some(directory) = pending.pop() {
+        for entry in fs::read_dir(directory).unwrap().map(Result::unwrap) {
+            let (path, kind) = (entry.path(), entry.file_type().unwrap());
+            let content = if kind.is_file() { fs::read_to_string(&path).unwrap() } else { String::new() };
+            entries.push(format!("{}={content}", path.strip_prefix(root).unwrap().display()));
+            if kind.is_dir() {
+                pending.push(path);
+            }
+        }
+    }
+    entries.sort();
+    entries
+}
+
+fn write_files(root: &Path, files: &[(&str, &str)]) {
+    for (name, content) in files {
+        let path = root.join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, content).unwrap();
+    }
+}
+
+#[cfg(unix)]
+#[tokio::test]
+async fn copy_and_move_refuse_overlapping_paths() {
+    let root = tempfile::tempdir().unwrap();
+    write_files(root.path(), &[("k/f", "1"), ("k/d/g", "2"), ("\u{dc}/f", "3"), ("other", "4")]);
+    for (link, target) in [("to-k", "k"), ("to-d", "k/d"), ("to-f", "k/f"), ("k/out", "../other")] {
+        std::os::unix::fs::symlink(target, root.path().join(link)).unwrap();
+    }
+    let (folder, before) = (offered(root.path(), true), tree(root.path()));
+    for (source, destination) in [
+        ("/k/f", "/k"),
+        ("/k/f", "/"),
+        ("/k/d/g", "http://host//%6b/./"),
+        ("/k/f", "/k/d/.."),
+        ("/k/f", "/k/f"),
+        ("/k", "/k/d"),
+        ("/k", "/k/new"),
+        ("/", "/k"),
+        ("/%C3%9C/f", "/U%CC%88"),
+        ("/%C3%9C/f", "/U%CC%88/f"),
+        ("/k/f", "/to-k"),
+        ("/k/f", "/to-k/f"),
+        ("/to-d/g", "/k"),
+        ("/to-f", "/k/f"),
+        ("/k", "/to-d/new"),
+        ("/to-k/out", "/k"),
+    ] {
+        for method in ["MOVE", "COPY"] {
+            let status = status(&folder, method, source, &[("destination", destination)], "").await;
+            assert_eq!((status, &tree(root.path())), (403, &before), "{method} {source} {destination}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn failed_copy_or_move_keeps_the_destination() {
+    let root = tempfile::tempdir().unwrap();
+    write_files(root.path(), &[("new/small", "1"), ("new/large", "123456"), ("old/f", "2"), ("locked", "3")]);
+    let bounds = Bounds { max_file_size: Some(5), min_free_space: None };
+    let folder = Folder { bounds, ..offered(root.path(), true) };
+    assert_eq!(status(&folder, "LOCK", "/locked", &[], LOCK).await, 200);
+    let before = tree(root.path());
+    for (method, source, destination, header, expected) in [
+        ("COPY", "/new/large", "/old/f", ("overwrite", "T"), 413),
+        ("COPY", "/new/large", "/old", ("overwrite", "T"), 413),
+        ("COPY", "/new", "/old", ("overwrite", "T"), 413),
+        ("COPY", "/new", "/absent", ("overwrite", "T"), 413),
+        ("COPY", "/new/small", "/old", ("depth", "0"), 403),
+        ("MOVE", "/missing", "/old", ("overwrite", "T"), 404),
+        ("MOVE", "/new", "/old", ("overwrite", "F"), 412),
+        ("MOVE", "/new", "/old", ("if-match", "\"stale\""), 412),
+        ("MOVE", "/locked", "/old", ("overwrite", "T"), 423),
+        ("MOVE", "/new", "/locked", ("overwrite", "T"), 423),
+    ] {
+        let status = status(&folder, method, source, &[("destination", destination), header], "").await;
+        assert_eq!((status, &tree(root.path())), (expected, &before), "{method} {source} {destination}");
+    }
+    let key = format!("{PLACE}/drop/old/f");
+    assert_eq!(status(&folder, "PUT", &key, &[("x-amz-copy-source", "/drop/old/f")], "").await, 200);
+    assert_eq!(tree(root.path()), before, "an S3 copy onto itself keeps the content");
+}
+
+#[cfg(unix)]
+#[tokio::test]
+async fn copy_and_move_replace_files_and_directories() {
+    let root = tempfile::tempdir().unwrap();
+    write_files(root.path(), &[("a/d/f", "1"), ("b/old", "2"), ("c", "3"), ("e/old", "4"), ("g", "5")]);
+    let folder = offered(root.path(), true);
+    for (method, source, destination) in
+        [("COPY", "/a", "/b"), ("MOVE", "/a", "/c"), ("COPY", "/g", "/e"), ("MOVE", "/g", "/c/d/f")]
+    {
+        assert_eq!(status(&folder, method, source, &[("destination", destination)], "").await, 204);
+    }
+    assert_eq!(tree(root.path()), ["b/d/f=1", "b/d=", "b=", "c/d/f=5", "c/d=", "c=", "e=5"]);
+}

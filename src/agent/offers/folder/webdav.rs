@@ -1,12 +1,15 @@
 //! A request of WebDAV, before and after the library that answers it.
 
-use dav_server::{DavConfig, body::Body as DavBody};
+use dav_server::{DavConfig, body::Body as DavBody, davpath::DavPath};
 use http_body_util::{BodyExt, Collected, Full, Limited};
 use hyper::{Method, Request, Response, StatusCode, body::Incoming, header};
 use warren_access::http::CALLER;
 use xml::reader::{EventReader, XmlEvent};
 
-use super::{Answer, Below, Handler, Locks};
+use super::{
+    Answer, Below, Handler, Locks,
+    transfer::{Operation, Transfer},
+};
 
 /// Longest document, in bytes.
 const DOCUMENT_MAX: usize = 64 << 10;
@@ -17,7 +20,16 @@ pub(super) async fn answer(Handler { dav, below }: &Handler, request: Request<In
     let caller = request.headers().get(CALLER).and_then(|name| name.to_str().ok()).unwrap_or_default();
     let locks = Locks::new(below.dir.clone(), below.common.clone(), caller);
     let files = Below { locks: locks.clone(), ..below.clone() };
-    let own = DavConfig::new().filesystem(Box::new(files)).locksystem(Box::new(locks.clone()));
+    let transfer = match (operation(&request), DavPath::new(request.uri().path())) {
+        (Some(operation), Ok(source)) => Some(Transfer::new(files.clone(), source, operation)),
+        (Some(_), Err(_)) => return refuse(StatusCode::BAD_REQUEST, "invalid path"),
+        (None, _) => None,
+    };
+    let own = DavConfig::new().locksystem(Box::new(locks.clone()));
+    let own = match &transfer {
+        Some(transfer) => own.filesystem(Box::new(transfer.clone())),
+        None => own.filesystem(Box::new(files)),
+    };
     let answer = match *request.method() {
         Method::PUT if !request.headers().contains_key(header::CONTENT_RANGE) => {
             dav.handle_with(own, request).await
@@ -44,9 +56,23 @@ pub(super) async fn answer(Handler { dav, below }: &Handler, request: Request<In
             dav.handle_with(own, Request::from_parts(head, Full::new(text))).await
         }
     };
+    if let Some(error) = transfer.and_then(|transfer| transfer.error()) {
+        return refuse(error.status(), &error.to_string());
+    }
     match locks.refusal().filter(|_| !answer.status().is_success()) {
         Some(refusal) => refuse(refusal.status().unwrap_or(answer.status()), &refusal.to_string()),
         None => answer.map(BodyExt::boxed_unsync),
+    }
+}
+
+/// The operation of a `COPY` or `MOVE` request. `None` for other methods.
+fn operation(request: &Request<Incoming>) -> Option<Operation> {
+    let is_shallow = request.headers().get("depth").is_some_and(|depth| depth == "0");
+    match request.method().as_str() {
+        "MOVE" => Some(Operation::Move),
+        "COPY" if is_shallow => Some(Operation::ShallowCopy),
+        "COPY" => Some(Operation::Copy),
+        _ => None,
     }
 }
 
