@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a scenario that cannot go on has failed")]
 
 mod scenarios {
+    mod agent_ports;
     mod applications;
     mod applications_tls;
     mod bad_input;

@@ -84,6 +84,8 @@ pub struct AgentConfig {
     pub peer_advertise: Option<Target>,
     /// Where the binary serves metrics. Default: nowhere.
     pub metrics: Option<SocketAddr>,
+    /// The address that the binary bound for `metrics`, with the actual port. The agent refuses it as a target.
+    pub metrics_bound: Option<SocketAddr>,
     /// Parallel tunnels, 1 to [`TUNNELS_MAX`]. Default 2.
     pub tunnels: usize,
     /// Worker threads of the process. Default: as suits the machine.

@@ -56,6 +56,7 @@ async fn walk(config: &AgentConfig, within: Duration, tell: &mut dyn FnMut(&Chec
     }
     secret::look(config, &mut sheet).await;
     offer::look(config, &mut sheet).await;
+    sheet.note(verdict::egress(&config.live.egress));
     running::look(config, own.agent(), &mut sheet).await;
     target::look(config, &mut sheet).await;
     Report::new(sheet.checks)

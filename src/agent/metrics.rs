@@ -69,7 +69,7 @@ pub const CATALOGUE: &[Metric] = &[
         name: EGRESS_DENIED_TOTAL,
         kind: Kind::Counter,
         labels: &["policy"],
-        help: "Number of outbound connections denied by a policy, including health checks and peer connections. The `policy` label is `group` (the group's destination rules) or `site` (the agent's egress policy).",
+        help: "Number of outbound connections denied by a policy, including health checks and peer connections. The `policy` label is `group` (the group's destination rules), `site` (the agent's egress policy) or `listener` (the target is an agent's own port).",
     },
     Metric {
         name: PEER_CONNECTIONS_REJECTED_TOTAL,

@@ -29,6 +29,7 @@ use warren_tunnel::{dial::connect_first_by, idle::keepalive};
 use crate::{metrics, probes::Heard};
 
 mod failure;
+mod listeners;
 mod look;
 mod proxy_protocol;
 mod resolve;
@@ -52,13 +53,20 @@ pub(crate) struct Targets {
     view: watch::Receiver<Arc<GroupView>>,
     veto: Veto,
     resolver: Resolver,
+    /// The addresses on which this agent listens. They are never dialed.
+    listeners: Arc<[SocketAddr]>,
     /// Gets the outcome of dials to resources that are not probed.
     hears: Option<mpsc::Sender<Heard>>,
 }
 
 impl Targets {
     pub(crate) fn new(view: watch::Receiver<Arc<GroupView>>, veto: Veto) -> Self {
-        Self { view, veto, resolver: Resolver::new(RESOLVING_MAX), hears: None }
+        Self { view, veto, resolver: Resolver::new(RESOLVING_MAX), listeners: Arc::default(), hears: None }
+    }
+
+    /// Sets the addresses on which this agent listens, so that connections to them are refused.
+    pub(crate) fn with_listeners(self, listeners: impl IntoIterator<Item = SocketAddr>) -> Self {
+        Self { listeners: listeners.into_iter().collect(), ..self }
     }
 
     /// Reports the outcome of dials to `hears`, for resources that are not probed.
@@ -135,8 +143,13 @@ impl Targets {
             DialFailure::Dns { host: target.host().to_owned(), source }
         };
         let places = timeout_at(until, self.places(target)).await.map_err(silent).flatten();
-        if let Err(DialFailure::Denied { list, .. }) = &places {
-            ::metrics::counter!(metrics::EGRESS_DENIED_TOTAL, "policy" => list.as_str()).increment(1);
+        let denied_by = match &places {
+            Err(DialFailure::Denied { list, .. }) => Some(list.as_str()),
+            Err(DialFailure::AgentListener { .. }) => Some("listener"),
+            _ => None,
+        };
+        if let Some(policy) = denied_by {
+            ::metrics::counter!(metrics::EGRESS_DENIED_TOTAL, "policy" => policy).increment(1);
         }
         let connecting = connect_first_by(places?, connect);
         let connected = timeout_at(until.min(Instant::now() + within), connecting).await;
@@ -149,6 +162,7 @@ impl Targets {
         let failed = |source| DialFailure::Dns { host: target.host().to_owned(), source };
         let mut addresses = self.resolver.addresses(target.host()).await.map_err(failed)?;
         addresses.truncate(ADDRESSES_MAX);
+        self.check_listeners(target, &addresses).await?;
         let (live, names) = self.veto.now().await;
         let view = self.view.borrow();
         let addresses =

@@ -12,8 +12,10 @@ use thiserror::Error;
 
 mod address;
 mod clouds;
+mod listeners;
 mod names;
 
+pub use listeners::reaches_listener;
 pub use names::{NAMES_MAX, NameBook, Names};
 
 /// The address of a resource: a host name or IP address, and a port.

@@ -3,6 +3,7 @@
 //! | module | what it is |
 //! |---|---|
 //! | `flags` | the command line's flags |
+//! | `egress` | the prompt for an egress allow list |
 //! | `place` | paths and names of all that belongs to one agent |
 //! | `gateway` | the same for a gateway |
 //! | `settings` | the new settings over the existing ones, checked by the agent's own reader |
@@ -25,6 +26,7 @@ use crate::{
 };
 
 mod act;
+mod egress;
 mod flags;
 mod found;
 mod gateway;
@@ -77,9 +79,10 @@ pub(crate) async fn run(verb: ServiceVerb, format: Format) -> anyhow::Result<()>
     }
 }
 
-async fn install(args: InstallArgs, format: Format) -> anyhow::Result<()> {
+async fn install(mut args: InstallArgs, format: Format) -> anyhow::Result<()> {
     let (machine, place) = where_it_is(&args.which)?;
     let there = text_of(&machine, &place.config())?;
+    egress::prompt(&mut args, there.is_some())?;
     let settings = settings::settle(&place, &args, there.as_deref())?;
     if args.manager == Some(Manager::Launchd) {
         return output::print(&launchd::sheet(&place, &settings.text));

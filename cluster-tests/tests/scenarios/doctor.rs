@@ -51,6 +51,7 @@ fn all_is_well_beside_a_running_agent_which_feels_nothing() {
     for name in ["config", "data-dir", "identity", "ca", "proxy", "tcp", "tls", "auth", "agent", "peers"] {
         assert_eq!(check(&report, name)["status"], "ok", "{report}");
     }
+    assert_eq!(check(&report, "egress")["status"], "warn", "{report}");
     let of = check(&report, "target");
     assert_eq!((&of["subject"], &of["status"]), (&"echo".into(), &"ok".into()), "{report}");
     assert!(check(&report, "identity")["message"].as_str().unwrap().contains(&site.agents[0].id), "{report}");

@@ -108,7 +108,10 @@ pub(super) async fn build(
     let (live, _) = watch::channel(Arc::new(config.live.clone()));
     let veto = Veto::new(live.subscribe());
     let group = open_group(&config, &facts, &identity, veto.clone()).await?;
-    let targets = Targets::new(group.watch(), veto);
+    let peer_bound =
+        socket.local_addr().map_err(|source| StartError::Listen { address: config.peer_listen, source })?;
+    let listeners = config.metrics_bound.into_iter().chain([peer_bound]);
+    let targets = Targets::new(group.watch(), veto).with_listeners(listeners);
     let limits = Limits { sessions: config.sessions_max, pending_dials: config.pending_dials_max };
     let site_key = config.site_key.as_deref().map(secrets::site_key).transpose();
     let site_key = site_key.map_err(StartError::SiteKey)?.map(Arc::new);

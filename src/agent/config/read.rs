@@ -63,6 +63,7 @@ fn read(mut root: Fields<'_>, source: Source) -> AgentConfig {
         peer_listen: root.parse("peer_listen").unwrap_or_else(peer_listen_default),
         peer_advertise: root.parse::<Target>("peer_advertise"),
         metrics: root.parse("metrics"),
+        metrics_bound: None,
         tunnels: number(&mut root, "tunnels", 1..=TUNNELS_MAX, 2),
         threads: root.parse("threads"),
         resume_timeout: root.duration("resume_timeout").unwrap_or(Duration::from_secs(30)),

@@ -40,6 +40,8 @@ pub enum Hop {
     Folder,
     /// A command set defined in the agent's config file.
     Commands,
+    /// The agent's config file has an egress allow list.
+    Egress,
     /// The running agent.
     Agent,
     /// The group's other members, as that agent sees them.
@@ -198,6 +200,7 @@ impl Hop {
             Self::Tls => "tls",
             Self::Auth => "auth",
             Self::Clock => "clock",
+            Self::Egress => "egress",
             Self::Secret => "secret",
             Self::Folder => "folder",
             Self::Commands => "commands",

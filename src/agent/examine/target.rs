@@ -20,7 +20,9 @@ pub(super) async fn look(config: &AgentConfig, sheet: &mut Sheet<'_>) {
     let nobody = GroupView::new(AgentId::from_random(0), Arc::default());
     let (_view, view) = watch::channel(Arc::new(nobody));
     let (_live, live) = watch::channel(Arc::new(config.live.clone()));
-    let (targets, within) = (Targets::new(view, Veto::new(live)), config.live.dial_timeout);
+    let listeners = config.metrics.into_iter().chain([config.peer_listen]);
+    let targets = Targets::new(view, Veto::new(live)).with_listeners(listeners);
+    let within = config.live.dial_timeout;
     match sheet.step(within + MARGIN, targets.look(&app.target, within)).await {
         Ok(timed) => {
             sheet.note(verdict::target(&app.target, timed.came.as_ref().copied()).took(timed.took));

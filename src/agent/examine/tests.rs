@@ -227,6 +227,15 @@ async fn the_quick_starts_target_is_dialled_under_the_sites_veto() {
 }
 
 #[test]
+fn missing_egress_allow_list_is_a_warning() {
+    let mut rules = warren_core::destination::Rules::default();
+    rules.deny.push("10.0.0.0/8".parse().unwrap());
+    assert_eq!(verdict::egress(&rules).status, Status::Warn);
+    rules.allow.push("db.corp:5432".parse().unwrap());
+    assert_eq!(verdict::egress(&rules).status, Status::Ok);
+}
+
+#[test]
 fn wrong_settings_are_told_all_at_once() {
     let gateways = vec!["http://x".to_owned()];
     let overrides = Overrides { gateways, peer_listen: Some("nope".into()), ..Overrides::default() };

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use warren_core::{destination::Target, text};
+use warren_core::{
+    destination::{Rules, Target},
+    text,
+};
 
 use super::{
     Late,
@@ -17,6 +20,16 @@ mod machine;
 pub(super) use gateway::{TlsSeen, answer, clock, name, proxy, tcp, tls, way};
 pub(super) use identity::identity;
 pub(super) use machine::{folder, settings, space, sync, wrong_settings};
+
+/// Warns if the site does not limit what the gateway can reach.
+pub(super) fn egress(rules: &Rules) -> Check {
+    if rules.allow.is_empty() {
+        let message = "no allow list: the gateway can reach any service that this host can reach, including on loopback";
+        return Check::warn(Hop::Egress, message)
+            .advise("list the targets under `egress.allow` in the agent's config file");
+    }
+    Check::ok(Hop::Egress, "an allow list is configured")
+}
 
 /// The check for a step that did not finish.
 pub(super) fn late(hop: Hop, late: Late) -> Check {
@@ -50,6 +63,7 @@ pub(super) fn target(target: &Target, dialled: Result<(), &DialFailure>) -> Chec
         DialFailure::Denied { .. } => {
             "allow the target under `egress` in the agent's config file, or use a different target"
         }
+        DialFailure::AgentListener { .. } => "check the target's port",
         DialFailure::Refused { .. } => "check that the application is running and listening on this port",
         DialFailure::Timeout { .. } | DialFailure::Silent { .. } => {
             "check that the target is up and that no firewall blocks connections from this host"

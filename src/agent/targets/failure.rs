@@ -44,6 +44,10 @@ pub(crate) enum DialFailure {
     Dns { host: String, source: io::Error },
     #[error("{target} ({address}) is {}", denied(*list, denial))]
     Denied { target: Target, address: IpAddr, list: List, denial: Denial },
+    #[error(
+        "{target} ({address}) is denied because it is an agent's own peer or metrics port; use a different target"
+    )]
+    AgentListener { target: Target, address: IpAddr },
     #[error("{target} refused the connection")]
     Refused { target: Target, source: io::Error },
     #[error("connection to {target} timed out after {}", text::duration(*after))]
@@ -62,7 +66,7 @@ impl DialFailure {
         match self {
             Self::Unknown(_) => OpenResult::Unknown,
             Self::Dns { .. } => OpenResult::Dns,
-            Self::Denied { .. } => OpenResult::Denied,
+            Self::Denied { .. } | Self::AgentListener { .. } => OpenResult::Denied,
             Self::Refused { .. } => OpenResult::Refused,
             Self::Timeout { .. } | Self::Silent { .. } => OpenResult::Timeout,
             Self::Unreachable { .. } => OpenResult::Unreachable,
@@ -73,7 +77,7 @@ impl DialFailure {
     /// How a probe counts the failure: a denial by a rule is certain, anything else may pass.
     pub(crate) const fn evidence(&self) -> Evidence {
         match self {
-            Self::Denied { .. } => Evidence::Certain,
+            Self::Denied { .. } | Self::AgentListener { .. } => Evidence::Certain,
             _ => Evidence::Bad,
         }
     }

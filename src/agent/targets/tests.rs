@@ -62,6 +62,20 @@ async fn a_target_is_reached_by_address_and_by_name() {
 }
 
 #[tokio::test]
+async fn own_listeners_are_denied_even_if_the_egress_policy_allows_them() {
+    let (_listener, address) = listener().await;
+    let wildcard = SocketAddr::from(([0, 0, 0, 0], address.port()));
+    for host in ["127.0.0.1", "127.3.2.1", "0.0.0.0", "[::]", "[::ffff:127.0.0.1]", "localhost"] {
+        let allowed = rules(&[&address.to_string(), "*"], &[]);
+        let mut site = site(&format!("{host}:{}", address.port()), Rules::default(), allowed);
+        site.targets = site.targets.with_listeners([wildcard]);
+        let failure = connect(&site).await.unwrap_err();
+        assert!(matches!(failure, DialFailure::AgentListener { .. }), "{host}: {failure}");
+        assert_eq!(failure.result(), OpenResult::Denied);
+    }
+}
+
+#[tokio::test]
 async fn each_failure_has_its_type() {
     let (listener, address) = listener().await;
     drop(listener);

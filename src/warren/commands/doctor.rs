@@ -172,7 +172,7 @@ fn section(check: &Check) -> String {
     match (check.name, &check.subject) {
         (name, Some(gateway)) if is_gateway_check(name) => format!("Gateway {gateway}"),
         (Hop::Secret | Hop::Folder | Hop::Commands, _) => "Secrets, folders and commands".to_owned(),
-        (Hop::Agent | Hop::Peers | Hop::Target, _) => "Agent and targets".to_owned(),
+        (Hop::Egress | Hop::Agent | Hop::Peers | Hop::Target, _) => "Agent and targets".to_owned(),
         _ => "Host".to_owned(),
     }
 }

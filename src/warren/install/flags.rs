@@ -4,7 +4,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand, ValueEnum};
-use warren_core::{fields::parse_duration, id::Name};
+use warren_core::{destination::Pattern, fields::parse_duration, id::Name};
 
 use crate::serve::SiteArgs;
 
@@ -44,6 +44,9 @@ pub(crate) struct InstallArgs {
     /// YAML file with additional settings, such as an egress policy; flags take precedence
     #[arg(long, env = "WARREN_CONFIG", value_name = "FILE")]
     pub(super) config: Option<PathBuf>,
+    /// Allow the agent to connect only to this destination, such as db.corp:5432 or 10.20.0.0/16 (repeatable) [default: prompt on a terminal, otherwise allow all]
+    #[arg(long, value_name = "PATTERN", value_delimiter = ',')]
+    pub(super) egress_allow: Vec<Pattern>,
     /// Install the service without starting it
     #[arg(long)]
     pub(super) no_start: bool,

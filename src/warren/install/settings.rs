@@ -140,6 +140,12 @@ fn overlay(given: &mut Map<String, Value>, args: &InstallArgs, old: &Map<String,
     if !args.site.gateways.is_empty() {
         given.insert("gateways".to_owned(), args.site.gateways.clone().into());
     }
+    if !args.egress_allow.is_empty() {
+        let known = given.get("egress").or_else(|| old.get("egress"));
+        let mut egress = known.and_then(Value::as_object).cloned().unwrap_or_default();
+        egress.insert("allow".to_owned(), args.egress_allow.iter().map(ToString::to_string).collect());
+        given.insert("egress".to_owned(), egress.into());
+    }
     let port = args.site.app_port.as_ref();
     let port = port.map(|port| port.parse::<u64>().map_or_else(|_| port.clone().into(), Value::from));
     let app = [("host", args.site.app_host.clone().map(Value::from)), ("port", port)];

@@ -557,3 +557,13 @@ fn a_gateway_is_installed_without_a_token() {
     let shown = show::whole(&plan);
     assert!(shown.contains("ExecStart=/usr/local/bin/warren gateway --config"), "{shown}");
 }
+
+#[test]
+fn egress_allow_flag_replaces_the_allow_list_and_keeps_other_rules() {
+    let args = args(&format!("{FLAGS} --egress-allow db.corp:5432,10.0.0.0/8 --egress-allow *.corp"));
+    let installed = "egress: {allow: [old.corp], deny: [10.9.0.0/16]}";
+    let text = settings::settle(&place(), &args, Some(installed)).unwrap().text;
+    let expected =
+        serde_json::json!({ "allow": ["db.corp:5432", "10.0.0.0/8", "*.corp"], "deny": ["10.9.0.0/16"] });
+    assert_eq!(settings::object("test", &text).unwrap()["egress"], expected);
+}

@@ -18,6 +18,7 @@ use crate::{
     output::{self, Format, talk},
 };
 
+mod egress;
 mod flags;
 #[path = "windows/manager.rs"]
 mod manager;
@@ -61,12 +62,13 @@ pub(crate) async fn run(verb: ServiceVerb, format: Format) -> anyhow::Result<()>
     }
 }
 
-async fn install(args: InstallArgs, format: Format) -> anyhow::Result<()> {
+async fn install(mut args: InstallArgs, format: Format) -> anyhow::Result<()> {
     let place = place_of(&args.which)?;
     if args.manager.is_some() {
         return Err(Failure::usage("--service-manager is not supported on Windows").into());
     }
     let there = text_of(&place.config())?;
+    egress::prompt(&mut args, there.is_some())?;
     let settings = settings::settle(&place, &args, there.as_deref())?;
     if args.re_enroll {
         let told = "--re-enroll is not supported on Windows; run `warren agent uninstall --purge`, then install again";

@@ -71,7 +71,7 @@ pub(crate) fn run_here(args: &AgentArgs) -> anyhow::Result<()> {
     runtime::serve(config.threads, serve(args, config))
 }
 
-async fn serve(args: &AgentArgs, config: AgentConfig) -> anyhow::Result<()> {
+async fn serve(args: &AgentArgs, mut config: AgentConfig) -> anyhow::Result<()> {
     let filter = config.live.log.as_deref().unwrap_or(FILTER_DEFAULT);
     let gauges = config.metrics.map(|_| Gauges::Lasting);
     let journal = Journal::default();
@@ -87,6 +87,7 @@ async fn serve(args: &AgentArgs, config: AgentConfig) -> anyhow::Result<()> {
     let (readiness, watched) = watch::channel(not_ready_yet("the agent is starting"));
     let site = Site::default();
     let (metrics, _serving) = observer(config.metrics, &telemetry, watched, Some(site.clone())).await?;
+    config.metrics_bound = metrics;
 
     let (tracer, exporter) = otlp::set_up(&config.otlp)?;
     let (member, stop) = (config.name.clone(), signals.stop.clone());
