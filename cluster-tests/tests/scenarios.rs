@@ -34,6 +34,7 @@ mod scenarios {
     mod history;
     mod install;
     mod intents;
+    mod issued_tokens;
     mod killed;
     mod log;
     mod logins;

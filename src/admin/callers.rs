@@ -6,10 +6,11 @@ use tonic::{Code, Request, Response, Status};
 use warren_access::postgres::{SCRAM_USER, Verifier};
 use warren_core::{
     config::{Admits, Resource, Speaks},
+    fields::format_duration,
     id::{CallerId, Name},
 };
 use warren_identity::secret;
-use warren_store::{CallerRecord, CustomerRef, GroupRecord, Right, Scope};
+use warren_store::{CallerRecord, Creator, CustomerRef, GroupRecord, Right, Scope};
 use warren_wire::time;
 use warren_wire::v1::{
     Auth, Caller, CallerToken, CreateCallerRequest, DeleteCallerRequest, DeleteCallerResponse, Endpoint,
@@ -19,8 +20,10 @@ use warren_wire::v1::{
 
 use super::{
     Api, Services,
+    auth::Actor,
     clock::{moment, now_s},
     error::Problem,
+    issued::creator_name,
     page, validate,
 };
 
@@ -30,7 +33,7 @@ pub(super) const RIGHTS_MAX: usize = 100;
 #[tonic::async_trait]
 impl Callers for Services {
     async fn create(&self, request: Request<CreateCallerRequest>) -> Result<Response<CallerToken>, Status> {
-        let work = |api: Api, _, asked: CreateCallerRequest| async move {
+        let work = |api: Api, actor: Actor, asked: CreateCallerRequest| async move {
             if asked.name.starts_with(SCRAM_USER) {
                 let message =
                     format!("must not start with `{SCRAM_USER}`, which is reserved for SCRAM logins");
@@ -53,7 +56,8 @@ impl Callers for Services {
                 created_s,
                 token_hash: secret::hash_secret(&token),
                 verifier: Some(Verifier::of(&token).to_text()),
-                expires_s: end(validate::seconds("ttl", asked.ttl, LIFETIME_MAX)?, created_s),
+                expires_s: api.caller_expiry(asked.ttl, None, created_s)?,
+                creator: Some(Creator::from(&actor.0)),
             };
             let created = api.records.within(&caller.scope)?.create_caller(&caller).await;
             created.map_err(|error| {
@@ -81,6 +85,13 @@ impl Callers for Services {
                 .iter()
                 .for_each(|right| api.notes.was(format_args!("allow {right}")));
             caller.allow = api.rights(&asked.allow, &caller.scope).await?;
+            // A token that predates the maximum lifetime must not gain access that lasts longer.
+            let expires_s = cap_expiry(caller.expires_s, api.context.config.max_caller_lifetime, now_s());
+            if expires_s != caller.expires_s {
+                api.notes.was(told_end(&caller));
+                caller.expires_s = expires_s;
+                api.notes.is(told_end(&caller));
+            }
             api.records.within(&caller.scope)?.update_caller(&caller).await?;
             let caller = shown(&caller, &groups);
             caller.allow.iter().for_each(|right| api.notes.is(format_args!("allow {right}")));
@@ -90,12 +101,13 @@ impl Callers for Services {
     }
 
     async fn rotate(&self, request: Request<RotateCallerRequest>) -> Result<Response<CallerToken>, Status> {
-        let work = |api: Api, _, asked: RotateCallerRequest| async move {
+        let work = |api: Api, actor: Actor, asked: RotateCallerRequest| async move {
             let mut caller = api.find_caller(&asked.caller).await?;
             api.notes.was(told_end(&caller));
             let (token, now_s) = (secret::new_secret(), now_s());
             let before = caller.expires_s.map(|ends_s| ends_s.saturating_sub(caller.created_s));
-            caller.expires_s = end(validate::seconds("ttl", asked.ttl, LIFETIME_MAX)?.or(before), now_s);
+            caller.expires_s = api.caller_expiry(asked.ttl, before, now_s)?;
+            caller.creator = Some(Creator::from(&actor.0));
             (caller.token_hash, caller.created_s) = (secret::hash_secret(&token), now_s);
             caller.verifier = Some(Verifier::of(&token).to_text());
             api.records.within(&caller.scope)?.rotate_caller(&caller).await?;
@@ -143,6 +155,26 @@ impl Callers for Services {
 }
 
 impl Api {
+    /// When a token that is issued at `now_s` expires. `default_s` is its lifetime if `ttl` is absent.
+    ///
+    /// # Errors
+    /// Fails if `ttl` exceeds the gateway's maximum.
+    fn caller_expiry(
+        &self,
+        ttl: Option<time::Duration>,
+        default_s: Option<u64>,
+        now_s: u64,
+    ) -> Result<Option<u64>, Problem> {
+        let (ttl_s, max) =
+            (validate::seconds("ttl", ttl, LIFETIME_MAX)?, self.context.config.max_caller_lifetime);
+        if let Some(max) = max.filter(|max| ttl_s > Some(max.as_secs())) {
+            let message =
+                format!("must be at most {}, this gateway's maximum caller lifetime", format_duration(max));
+            return Err(Problem::field("ttl", message));
+        }
+        Ok(cap_expiry(end(ttl_s.or(default_s), now_s), max, now_s))
+    }
+
     /// Reads the rights that a new caller asks for. Fails when a group is outside of `scope`, or a resource does not exist.
     async fn rights(&self, asked: &[String], scope: &Scope) -> Result<Vec<Right>, Problem> {
         if asked.is_empty() || asked.len() > RIGHTS_MAX {
@@ -262,6 +294,11 @@ fn end(ttl: Option<u64>, now_s: u64) -> Option<u64> {
     ttl.filter(|ttl| *ttl > 0).map(|ttl| now_s + ttl)
 }
 
+/// Limits an expiration time to `max` from now. `None` means never and unlimited, respectively.
+fn cap_expiry(expires_s: Option<u64>, max: Option<Duration>, now_s: u64) -> Option<u64> {
+    expires_s.into_iter().chain(max.map(|max| now_s + max.as_secs())).min()
+}
+
 /// The URL that a client library needs to connect to an endpoint.
 fn url(endpoint: &Endpoint, token: &str) -> String {
     let Endpoint { host, port, user, database, .. } = endpoint;
@@ -300,5 +337,21 @@ fn shown(caller: &CallerRecord, groups: &[GroupRecord]) -> Caller {
         allow: caller.allow.iter().map(right).collect(),
         create_time: time::from_seconds(caller.created_s),
         expire_time: caller.expires_s.and_then(time::from_seconds),
+        created_by: creator_name(caller.creator.as_ref()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn expiry_is_capped_at_the_maximum_lifetime() {
+        let max = Some(Duration::from_secs(60));
+        assert_eq!(
+            [None, Some(110), Some(900)].map(|at| cap_expiry(at, max, 100)),
+            [160, 110, 160].map(Some)
+        );
+        assert_eq!([None, Some(900)].map(|at| cap_expiry(at, None, 100)), [None, Some(900)]);
     }
 }

@@ -40,6 +40,7 @@ mod everywhere;
 mod find;
 mod groups;
 pub mod heirs;
+mod issued;
 mod log;
 mod login;
 mod notifications;

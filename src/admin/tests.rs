@@ -78,10 +78,14 @@ async fn nobody_gets_in_without_a_token_and_a_role() {
         denied.message(),
         "permission denied: `groups.create` requires the admin role, but user `vera` has the viewer role"
     );
-    admin.users().delete(DeleteUserRequest { user: "vera".into() }).await.unwrap();
+    admin.users().delete(DeleteUserRequest { user: "vera".into(), revoke_tokens: false }).await.unwrap();
     let gone = viewer.groups().list(asked()).await.unwrap_err();
     assert_eq!(reason(&gone), (Code::Unauthenticated, "invalid_token"));
-    let last = admin.users().delete(DeleteUserRequest { user: "admin".into() }).await.unwrap_err();
+    let last = admin
+        .users()
+        .delete(DeleteUserRequest { user: "admin".into(), revoke_tokens: false })
+        .await
+        .unwrap_err();
     assert_eq!(reason(&last), (Code::FailedPrecondition, "last_admin"));
     assert_eq!(admin.users().list(ListUsersRequest::default()).await.unwrap().into_inner().users.len(), 1);
 }

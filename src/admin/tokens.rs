@@ -6,7 +6,7 @@ use tracing::error;
 use warren_core::id::TokenId;
 use warren_core::text::causes;
 use warren_identity::TokenClaims;
-use warren_store::{GroupRecord, Scope, TokenRecord};
+use warren_store::{Creator, GroupRecord, Scope, TokenRecord};
 use warren_wire::time;
 use warren_wire::v1::{
     CreateTokenRequest, CreateTokenResponse, ListTokensRequest, ListTokensResponse, RevokeTokenRequest,
@@ -15,8 +15,10 @@ use warren_wire::v1::{
 
 use super::{
     Api, Services,
+    auth::Actor,
     clock::{moment, now_s},
     error::Problem,
+    issued::creator_name,
     page, validate,
 };
 
@@ -28,7 +30,7 @@ impl Tokens for Services {
         &self,
         request: Request<CreateTokenRequest>,
     ) -> Result<Response<CreateTokenResponse>, Status> {
-        let work = |api: Api, _, asked| async move { api.create_token(asked).await };
+        let work = |api: Api, actor, asked| async move { api.create_token(&actor, asked).await };
         self.change(request, "tokens.create", work, |asked| asked.group.clone()).await
     }
 
@@ -84,7 +86,11 @@ impl Tokens for Services {
 }
 
 impl Api {
-    async fn create_token(&self, asked: CreateTokenRequest) -> Result<CreateTokenResponse, Problem> {
+    async fn create_token(
+        &self,
+        actor: &Actor,
+        asked: CreateTokenRequest,
+    ) -> Result<CreateTokenResponse, Problem> {
         let group = self.find_group(&asked.group).await?;
         check_owner(&asked, &group)?;
         let lifetime = match validate::seconds("ttl", asked.ttl, LIFETIME_MAX)? {
@@ -103,6 +109,7 @@ impl Api {
             generation: group.generation,
             revoked_s: None,
             approve: asked.require_approval,
+            creator: Some(Creator::from(&actor.0)),
         };
         let claims = TokenClaims {
             id: record.id,
@@ -177,5 +184,6 @@ fn shown(token: &TokenRecord, group: &GroupRecord, now_s: u64) -> Token {
         }
         .into(),
         require_approval: token.approve,
+        created_by: creator_name(token.creator.as_ref()),
     }
 }

@@ -4,7 +4,7 @@ use rand::Rng;
 use tonic::{Code, Request, Response, Status};
 use warren_core::id::UserId;
 use warren_identity::secret;
-use warren_store::{CustomerRef, Scope, UserRecord, UserRole, UserToken};
+use warren_store::{Creator, CustomerRef, Scope, UserRecord, UserRole, UserToken};
 use warren_wire::time;
 use warren_wire::v1::{
     CreateUserRequest, CreateUserResponse, DeleteUserRequest, DeleteUserResponse, GetUserRequest,
@@ -18,6 +18,7 @@ use super::{
     auth::{self, Actor},
     clock::{moment, now_s},
     error::Problem,
+    issued::creator_name,
     page, validate,
 };
 
@@ -31,7 +32,7 @@ impl Users for Services {
         &self,
         request: Request<CreateUserRequest>,
     ) -> Result<Response<CreateUserResponse>, Status> {
-        let work = |api: Api, _, asked: CreateUserRequest| async move {
+        let work = |api: Api, actor: Actor, asked: CreateUserRequest| async move {
             let scope = api.scope_of(&asked).await?;
             let ttl = validate::seconds("ttl", asked.ttl, LIFETIME_MAX)?;
             let (secret, token) = new_token(ttl.unwrap_or_default(), now_s());
@@ -51,6 +52,7 @@ impl Users for Services {
                 created_s: token.created_s,
                 token,
                 former: None,
+                creator: Some(Creator::from(&actor.0)),
             };
             api.records.within(&user.scope)?.create_user(&user).await?;
             api.notes.about(user.scope.clone());
@@ -81,7 +83,7 @@ impl Users for Services {
     }
 
     async fn renew(&self, request: Request<RenewUserRequest>) -> Result<Response<RenewUserResponse>, Status> {
-        let work = |api: Api, _, asked: RenewUserRequest| async move {
+        let work = |api: Api, actor: Actor, asked: RenewUserRequest| async move {
             let ttl = validate::seconds("ttl", asked.ttl, LIFETIME_MAX)?;
             let overlap = validate::seconds("overlap", asked.overlap, OVERLAP_MAX)?;
             let mut user = api.find_user(&asked.user).await?;
@@ -95,6 +97,10 @@ impl Users for Services {
             let lifetime_s = ttl.or(before).unwrap_or_default();
             let (secret, token) = new_token(lifetime_s, now_s());
             user.renew(token, overlap.unwrap_or_default());
+            // Whoever holds the token could otherwise hide its origin by renewing it.
+            if actor.0.id != user.id {
+                user.creator = Some(Creator::from(&actor.0));
+            }
             api.records.within(&user.scope)?.renew_user(&user).await?;
             api.notes.is(format_args!("token {}", end(&user)));
             Ok(RenewUserResponse { user: Some(shown(&user, now_s())), token: secret })
@@ -107,10 +113,18 @@ impl Users for Services {
         request: Request<DeleteUserRequest>,
     ) -> Result<Response<DeleteUserResponse>, Status> {
         let work = |api: Api, _, asked: DeleteUserRequest| async move {
-            let user = api.find_user(&asked.user).await?;
-            api.records.within(&user.scope)?.delete_user(user.id, now_s()).await?;
-            api.notes.was(format_args!("user {}, {}", user.id, user.role));
-            Ok(DeleteUserResponse {})
+            let id = match api.find_user(&asked.user).await {
+                Ok(user) => {
+                    api.records.within(&user.scope)?.delete_user(user.id, now_s()).await?;
+                    api.notes.was(format_args!("user {}, {}", user.id, user.role));
+                    user.id
+                }
+                Err(problem) if asked.revoke_tokens && problem.code == Code::NotFound => {
+                    api.find_creator(&asked.user).await?.ok_or(problem)?
+                }
+                Err(problem) => return Err(problem),
+            };
+            api.review_issued(id, asked.revoke_tokens).await
         };
         self.change(request, "users.delete", work, |asked| asked.user.clone()).await
     }
@@ -198,5 +212,6 @@ fn shown(user: &UserRecord, now_s: u64) -> User {
         group,
         expire_time: user.token.expires_s.and_then(time::from_seconds),
         previous_token_expire_time: former.and_then(|former| time::from_seconds(former.expires_s)),
+        created_by: creator_name(user.creator.as_ref()),
     }
 }

@@ -49,6 +49,8 @@ pub struct GatewayConfig {
     pub ingress: IngressConfig,
     pub certificate_lifetime: Duration,
     pub token_lifetime: Duration,
+    /// Upper limit on the lifetime of caller tokens. `None` allows tokens that never expire.
+    pub max_caller_lifetime: Option<Duration>,
     pub audit_retention: Duration,
     pub drain_timeout: Duration,
     /// `None` for half of the CPUs.
@@ -248,6 +250,7 @@ impl Default for GatewayConfig {
             },
             certificate_lifetime: Duration::from_secs(7 * 86_400),
             token_lifetime: Duration::from_secs(3_600),
+            max_caller_lifetime: None,
             audit_retention: Duration::from_secs(400 * 86_400),
             drain_timeout: Duration::from_secs(30),
             threads: None,

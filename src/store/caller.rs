@@ -4,7 +4,7 @@ use std::{fmt, str::FromStr};
 
 use warren_core::id::{CallerId, GroupId, Name};
 
-use super::Scope;
+use super::{Creator, Scope};
 
 /// A program or person that may use resources, with a token of its own. Its rights never change.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,6 +24,8 @@ pub struct CallerRecord {
     pub verifier: Option<String>,
     /// `None` if it does not expire.
     pub expires_s: Option<u64>,
+    /// Who created the caller or last rotated its token.
+    pub creator: Option<Creator>,
 }
 
 /// The right to use one resource, or all present and future resources of a group. Written

@@ -17,6 +17,7 @@ use warren_core::id::{AgentId, CallerId, CustomerId, GatewayId, GroupId, Name, T
 pub mod audit;
 mod caller;
 pub mod clock;
+mod creator;
 mod entry;
 mod location;
 mod model;
@@ -29,6 +30,7 @@ pub mod testing;
 mod user;
 
 pub use caller::{CallerRecord, Right};
+pub use creator::Creator;
 pub use entry::{AuditFilter, AuditRecord};
 pub use location::{LocationError, StoreLocation};
 pub use model::{
@@ -250,7 +252,7 @@ pub trait Store: fmt::Debug + Send + Sync {
     async fn caller_by_token(&self, token_hash: &[u8; 32]) -> Result<Option<CallerRecord>>;
     /// Callers with this name, of all scopes.
     async fn callers_by_name(&self, name: &Name) -> Result<Vec<CallerRecord>>;
-    /// Stores what the caller may use.
+    /// Stores what the caller may use and, unless its token has been replaced, when the token expires.
     async fn update_caller(&self, caller: &CallerRecord) -> Result<()>;
     /// Stores the caller's new token and expiry. The old token is invalid at once.
     async fn rotate_caller(&self, caller: &CallerRecord) -> Result<()>;

@@ -189,6 +189,7 @@ pub struct TokenRecord {
     pub revoked_s: Option<u64>,
     /// Agents that enrol with it must wait for approval.
     pub approve: bool,
+    pub creator: Option<crate::Creator>,
 }
 
 /// Whether a token can enrol agents.
@@ -325,11 +326,12 @@ mod tests {
             generation: 3,
             revoked_s: None,
             approve: false,
+            creator: None,
         };
         assert_eq!(token.state(3, 99), TokenState::Active);
         assert_eq!(token.state(3, 100), TokenState::Expired);
         assert_eq!(token.state(4, 100), TokenState::Rotated);
-        let revoked = TokenRecord { revoked_s: Some(1), ..token };
+        let revoked = TokenRecord { revoked_s: Some(1), ..token.clone() };
         assert_eq!(revoked.state(4, 100), TokenState::Revoked);
         assert_eq!(TokenRecord { uses: 2, ..token }.state(3, 99), TokenState::UsedUp);
     }

@@ -47,6 +47,7 @@ pub async fn enrol(store: &dyn Store, agents: &[AgentId]) -> TokenId {
         generation: 1,
         revoked_s: None,
         approve: false,
+        creator: None,
     };
     store.create_token(&token).await.unwrap();
     for (number, id) in (1..).zip(agents) {

@@ -150,6 +150,7 @@ async fn token(store: &dyn Store, number: u64, group: &GroupRecord, max_uses: Op
         generation: group.generation,
         revoked_s: None,
         approve: false,
+        creator: None,
     };
     store.create_token(&token).await.unwrap();
     token.id
@@ -175,6 +176,7 @@ fn user(number: u8, role: UserRole) -> UserRecord {
         created_s: NOW,
         token: UserToken { hash: [number; 32], created_s: NOW, expires_s: None },
         former: None,
+        creator: None,
     }
 }
 
@@ -278,6 +280,7 @@ async fn an_agent_waits_until_people_approve_it(opened: Opened) {
             generation: 1,
             revoked_s: None,
             approve: true,
+            creator: None,
         };
         store.create_token(&record).await.unwrap();
         assert_eq!(store.token(id).await.unwrap(), Some(record));
@@ -487,6 +490,7 @@ async fn callers_go_by_their_token_until_they_end(opened: Opened) {
         token_hash: [number; 32],
         verifier: Some(format!("of {number}")),
         expires_s,
+        creator: Some(Creator { id: UserId::from_random(7), name: "ann".to_owned() }),
     };
     let (lease, lasting) = (caller(1, "run", Some(NOW + 60)), caller(2, "etl", None));
     for caller in [&lease, &lasting] {

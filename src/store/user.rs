@@ -22,6 +22,8 @@ pub struct UserRecord {
     pub token: UserToken,
     /// The previous token, which may still be valid for a while.
     pub former: Option<FormerToken>,
+    /// The other user who created this one or last renewed its token. `None` for SSO users and the first admin.
+    pub creator: Option<crate::Creator>,
 }
 
 /// A bearer token. The token text itself is not stored.
@@ -135,6 +137,7 @@ mod tests {
             created_s: 0,
             token: token(1, 0, None),
             former: None,
+            creator: None,
         };
         let ends = |user: &UserRecord| [1, 2, 3].map(|byte| user.end_of(|hash| *hash == [byte; 32]));
         assert_eq!(ends(&user), [Some(u64::MAX), None, None]);

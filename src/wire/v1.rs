@@ -3990,6 +3990,9 @@ pub struct Token {
     /// Whether an admin must approve each agent that enrolls with the token.
     #[prost(bool, tag = "10")]
     pub require_approval: bool,
+    /// Name of the user who created the token.
+    #[prost(string, tag = "11")]
+    pub created_by: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateTokenRequest {
@@ -4317,6 +4320,9 @@ pub struct User {
     /// When the user's previous token expires. Absent if no previous token is still valid.
     #[prost(message, optional, tag = "8")]
     pub previous_token_expire_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// Name of the other user who created this user or last renewed its token. Empty for SSO users and the first admin.
+    #[prost(string, tag = "9")]
+    pub created_by: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateUserRequest {
@@ -4400,9 +4406,28 @@ pub struct DeleteUserRequest {
     /// User name or ID. For a user in a narrower scope than yours, use the full name, such as `acme/ann`.
     #[prost(string, tag = "1")]
     pub user: ::prost::alloc::string::String,
+    /// Also delete the callers and revoke the registration tokens that the user created. With this option, `user` can
+    /// name a user that no longer exists, such as one whose SSO session has ended.
+    #[prost(bool, tag = "2")]
+    pub revoke_tokens: bool,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DeleteUserResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteUserResponse {
+    /// ID of the deleted user.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// Names of the unexpired callers that the user created or last rotated. If `revoke_tokens` was set, they have been
+    /// deleted.
+    #[prost(string, repeated, tag = "2")]
+    pub callers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// IDs of the active registration tokens that the user created. If `revoke_tokens` was set, they have been revoked.
+    #[prost(string, repeated, tag = "3")]
+    pub registration_tokens: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Names of the users whose API token the user issued. They are never deleted automatically, because they usually
+    /// belong to other people.
+    #[prost(string, repeated, tag = "4")]
+    pub users: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WhoamiRequest {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4445,6 +4470,9 @@ pub struct Caller {
     /// When the token expires. Absent if it never expires.
     #[prost(message, optional, tag = "5")]
     pub expire_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// Name of the user who created the caller or last rotated its token.
+    #[prost(string, tag = "6")]
+    pub created_by: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CallerToken {
@@ -4497,7 +4525,8 @@ pub struct CreateCallerRequest {
     /// Resources that the caller can access: 1 to 100 entries, each `GROUP/RESOURCE` or `GROUP/*`.
     #[prost(string, repeated, tag = "2")]
     pub allow: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// How long the token is valid, up to 3650 days. If omitted or `0s`, the token never expires.
+    /// How long the token is valid, up to 3650 days. If omitted or `0s`, the token never expires. If the gateway has
+    /// a maximum caller lifetime, that maximum is both the limit and the default.
     #[prost(message, optional, tag = "3")]
     pub ttl: ::core::option::Option<::prost_types::Duration>,
     /// Name or ID of the customer that owns the caller. Defaults to your own scope.
@@ -4520,7 +4549,7 @@ pub struct RotateCallerRequest {
     #[prost(string, tag = "1")]
     pub caller: ::prost::alloc::string::String,
     /// How long the new token is valid, up to 3650 days. Defaults to the previous token's lifetime. If `0s`, the token
-    /// never expires.
+    /// never expires. The gateway's maximum caller lifetime applies in every case.
     #[prost(message, optional, tag = "2")]
     pub ttl: ::core::option::Option<::prost_types::Duration>,
 }
@@ -9519,7 +9548,8 @@ pub mod users_client {
         }
         /// Delete a user
         ///
-        /// Deletes a user and immediately invalidates the user's API token.
+        /// Deletes a user and immediately invalidates the user's API token. The response lists the callers, registration
+        /// tokens and users that the user created and that are still valid. They keep working unless you set `revoke_tokens`.
         pub async fn delete(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteUserRequest>,
@@ -9642,7 +9672,8 @@ pub mod users_server {
         >;
         /// Delete a user
         ///
-        /// Deletes a user and immediately invalidates the user's API token.
+        /// Deletes a user and immediately invalidates the user's API token. The response lists the callers, registration
+        /// tokens and users that the user created and that are still valid. They keep working unless you set `revoke_tokens`.
         async fn delete(
             &self,
             request: tonic::Request<super::DeleteUserRequest>,

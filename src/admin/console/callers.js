@@ -17,6 +17,7 @@ export function show() {
     [t`Name`, (caller) => caller.name],
     [t`Allowed resources`, (caller) => caller.allow.join(', ')],
     [t`Created`, (caller) => ago(caller.create_time)],
+    [t`Created by`, (caller) => caller.created_by],
     [t`Expires`, (caller) => (caller.expire_time ? new Date(caller.expire_time).toLocaleString() : t`Never`)],
     [t`Actions`, (caller) => action(t`Delete`, async () => ask(t`Delete caller ${caller.name}?`, [], t`Delete`, async () => {
       await remove(path('callers', caller.id));
@@ -27,7 +28,7 @@ export function show() {
   const add = () => ask(t`Create caller`, [
     ['name', t`Name`, t`For example, etl`, { required: true }],
     ['allow', t`Allowed resources`, t`A comma-separated list of GROUP/RESOURCE. Use GROUP/* for all resources in a group.`, { required: true }],
-    ['hours', t`Expires in (hours)`, t`Leave blank for no expiration.`, { type: 'number', min: 1 }],
+    ['hours', t`Expires in (hours)`, t`Leave blank for the longest lifetime that the gateway allows.`, { type: 'number', min: 1 }],
   ], t`Create`, async ({ name, allow, hours }) => {
     const wanted = { name, allow: allow.split(',').map((one) => one.trim()), ttl: `${Math.ceil(Number(hours) * 3600)}s` };
     const { token } = await post('callers', wanted);

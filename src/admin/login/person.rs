@@ -40,6 +40,7 @@ impl Person {
             created_s: token.created_s,
             token,
             former: None,
+            creator: None,
         }
     }
 }

@@ -46,7 +46,8 @@ async fn to_ensure_that_a_name_is_absent_spares_the_namesake_of_a_customer() {
         assert_eq!(call(&format!("POST /v1/{kind}"), fields.clone()).await.0, 201, "{kind}");
         fields["customer"] = json!("");
         assert_eq!(call(&format!("POST /v1/{kind}"), fields).await.0, 201, "{kind}");
-        assert_eq!(call(&format!("DELETE /v1/{kind}/it"), Value::Null).await.0, 204, "{kind}");
+        let deleted = if kind == "users" { 200 } else { 204 };
+        assert_eq!(call(&format!("DELETE /v1/{kind}/it"), Value::Null).await.0, deleted, "{kind}");
         let (status, _, problem) = call(&format!("DELETE /v1/{kind}/it"), Value::Null).await;
         assert_eq!(status, 404, "{kind}");
         assert!(problem.to_string().contains("did you mean `acme/it`?"), "{problem}");

@@ -209,7 +209,7 @@ fn request(method: &str, names: &Names) -> Vec<u8> {
         "Users/List" => ListUsersRequest::default().encode_to_vec(),
         "Users/Get" => GetUserRequest { user }.encode_to_vec(),
         "Users/Renew" => RenewUserRequest { user, ..Default::default() }.encode_to_vec(),
-        "Users/Delete" => DeleteUserRequest { user }.encode_to_vec(),
+        "Users/Delete" => DeleteUserRequest { user, revoke_tokens: true }.encode_to_vec(),
         "Users/Whoami" => WhoamiRequest {}.encode_to_vec(),
         "Users/SignOut" => SignOutRequest {}.encode_to_vec(),
         "Callers/Create" => {

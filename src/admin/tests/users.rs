@@ -62,18 +62,30 @@ async fn an_admin_makes_and_ends_users_of_its_own_scope_only() {
     let unknown = create(&ann, asked("eve", "zulu", "")).await;
     assert_eq!(unknown, Err((Code::NotFound, "unknown_customer".into())));
     for user in ["admin", "zulu/zoe"] {
-        let unknown = ann.users().delete(DeleteUserRequest { user: user.into() }).await.unwrap_err();
+        let unknown = ann
+            .users()
+            .delete(DeleteUserRequest { user: user.into(), revoke_tokens: false })
+            .await
+            .unwrap_err();
         assert_eq!(reason(&unknown), (Code::NotFound, "unknown_user"));
     }
-    ann.users().delete(DeleteUserRequest { user: "bob".into() }).await.unwrap();
-    let again = ann.users().delete(DeleteUserRequest { user: "bob".into() }).await.unwrap_err();
+    ann.users().delete(DeleteUserRequest { user: "bob".into(), revoke_tokens: false }).await.unwrap();
+    let again =
+        ann.users().delete(DeleteUserRequest { user: "bob".into(), revoke_tokens: false }).await.unwrap_err();
     assert_eq!(reason(&again), (Code::NotFound, "unknown_user"));
-    ann.users().delete(DeleteUserRequest { user: "acme/site/bob".into() }).await.unwrap();
+    ann.users()
+        .delete(DeleteUserRequest { user: "acme/site/bob".into(), revoke_tokens: false })
+        .await
+        .unwrap();
 
     // A group without a customer may have a customer's name.
     add_group(&chief, "zulu", "").await;
     create(&chief, asked("zoe", "", "zulu")).await.unwrap();
-    let two = chief.users().delete(DeleteUserRequest { user: "zulu/zoe".into() }).await.unwrap_err();
+    let two = chief
+        .users()
+        .delete(DeleteUserRequest { user: "zulu/zoe".into(), revoke_tokens: false })
+        .await
+        .unwrap_err();
     assert_eq!(reason(&two), (Code::InvalidArgument, "ambiguous_user"));
 }
 
@@ -130,6 +142,7 @@ async fn a_person_who_signed_in_has_a_session_that_ends_and_no_other_token() {
             created_s: now_s,
             token: UserToken { hash: secret::hash_secret(&token), created_s: now_s, expires_s: Some(ends_s) },
             former: None,
+            creator: None,
         };
         world.context.store.sign_in(&person, now_s).await.unwrap();
         world.client(&token)

@@ -59,6 +59,9 @@ pub(super) fn read(
     lasting(&mut root, "agent_wait_timeout", &mut config.agent_wait_timeout, Duration::ZERO..=MINUTE);
     lasting(&mut root, "certificate_lifetime", &mut config.certificate_lifetime, MINUTE..=90 * DAY);
     lasting(&mut root, "token_lifetime", &mut config.token_lifetime, MINUTE..=365 * DAY);
+    let mut max_caller_lifetime = Duration::ZERO;
+    lasting(&mut root, "max_caller_lifetime", &mut max_caller_lifetime, MINUTE..=3_650 * DAY);
+    config.max_caller_lifetime = Some(max_caller_lifetime).filter(|lifetime| !lifetime.is_zero());
     lasting(&mut root, "audit_retention", &mut config.audit_retention, DAY..=3_650 * DAY);
 
     let mut ingress = root.section("ingress");

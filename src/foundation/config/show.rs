@@ -57,6 +57,7 @@ fn tree(config: &GatewayConfig) -> Value {
     );
     put("certificate_lifetime", Some(time(config.certificate_lifetime)));
     put("token_lifetime", Some(time(config.token_lifetime)));
+    put("max_caller_lifetime", config.max_caller_lifetime.map(time));
     put("audit_retention", Some(time(config.audit_retention)));
     put("drain_timeout", Some(time(config.drain_timeout)));
     put("threads", config.threads.map(|threads| json!(threads.count())));

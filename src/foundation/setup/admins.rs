@@ -82,5 +82,6 @@ fn admin(hash: [u8; 32]) -> UserRecord {
         created_s,
         token: UserToken { hash, created_s, expires_s: None },
         former: None,
+        creator: None,
     }
 }

@@ -32,8 +32,8 @@ pub(super) async fn create(on: &Database, caller: &CallerRecord) -> Result<()> {
     .bind(caller.created_s)
     .execute(&mut work)
     .await?;
-    let insert = "INSERT INTO callers (id, name, customer, group_id, allowed_resources, created_s, token_hash, expires_s, scram_verifier) \
-                  SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9 \
+    let insert = "INSERT INTO callers (id, name, customer, group_id, allowed_resources, created_s, token_hash, expires_s, scram_verifier, \
+                  creator_id, creator_name) SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11 \
                   WHERE ($3 IS NULL OR EXISTS (SELECT 1 FROM customers WHERE id = $3 AND deleted_s IS NULL)) \
                   AND ($4 IS NULL OR EXISTS (SELECT 1 FROM groups WHERE id = $4 AND deleted_s IS NULL))";
     let created = sql(act, insert)
@@ -46,6 +46,7 @@ pub(super) async fn create(on: &Database, caller: &CallerRecord) -> Result<()> {
         .bind(&caller.token_hash)
         .bind(caller.expires_s)
         .bind(caller.verifier.clone())
+        .bind_creator(caller.creator.as_ref())
         .execute(&mut work)
         .await;
     if created.map_err(|error| taken(error, "caller", &caller.name))? == 0 {
@@ -70,23 +71,29 @@ pub(super) async fn by_name(on: &Database, name: &Name) -> Result<Vec<CallerReco
 }
 
 pub(super) async fn update(on: &Database, caller: &CallerRecord) -> Result<()> {
-    let updated =
-        sql("update a caller's allowed resources", "UPDATE callers SET allowed_resources = $1 WHERE id = $2")
-            .bind(written(&caller.allow))
-            .bind(caller.id.to_string())
-            .execute(on)
-            .await?;
+    // If the token was rotated meanwhile, the new token keeps its own expiration time.
+    let put = "UPDATE callers SET allowed_resources = $1, \
+               expires_s = CASE WHEN token_hash = $3 THEN $4 ELSE expires_s END WHERE id = $2";
+    let updated = sql("update a caller's allowed resources", put)
+        .bind(written(&caller.allow))
+        .bind(caller.id.to_string())
+        .bind(&caller.token_hash)
+        .bind(caller.expires_s)
+        .execute(on)
+        .await?;
     if updated == 0 { Err(unknown("caller", caller.id)) } else { Ok(()) }
 }
 
 pub(super) async fn rotate(on: &Database, caller: &CallerRecord) -> Result<()> {
-    let put = "UPDATE callers SET token_hash = $1, expires_s = $2, created_s = $3, scram_verifier = $4 WHERE id = $5";
+    let put = "UPDATE callers SET token_hash = $1, expires_s = $2, created_s = $3, scram_verifier = $4, \
+               creator_id = $6, creator_name = $7 WHERE id = $5";
     let rotated = sql("rotate a caller's token", put)
         .bind(&caller.token_hash)
         .bind(caller.expires_s)
         .bind(caller.created_s)
         .bind(caller.verifier.clone())
         .bind(caller.id.to_string())
+        .bind_creator(caller.creator.as_ref())
         .execute(on)
         .await?;
     if rotated == 0 { Err(unknown("caller", caller.id)) } else { Ok(()) }
@@ -144,5 +151,6 @@ fn read(row: &Row) -> Result<CallerRecord> {
         token_hash: row.hash("token_hash")?,
         verifier: row.get("scram_verifier")?,
         expires_s: row.number_optional("expires_s")?,
+        creator: users::creator(row)?,
     })
 }

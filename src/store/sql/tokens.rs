@@ -4,6 +4,7 @@ use super::{
     database::Database,
     row::{Row, unknown},
     statement::{On, sql},
+    users,
 };
 use crate::{Result, TokenRecord};
 
@@ -13,8 +14,8 @@ pub(super) async fn create(on: &Database, token: &TokenRecord) -> Result<()> {
     // The group may have been deleted or rotated a moment ago.
     let created = sql(
         act,
-        "INSERT INTO tokens (id, group_id, customer, created_s, expires_s, max_uses, generation, require_approval) \
-         SELECT $1, $2, $3, $4, $5, $6, $7, $8 \
+        "INSERT INTO tokens (id, group_id, customer, created_s, expires_s, max_uses, generation, require_approval, \
+         creator_id, creator_name) SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10 \
          WHERE EXISTS (SELECT 1 FROM groups WHERE id = $2 AND deleted_s IS NULL AND generation = $7)",
     )
     .bind(token.id.to_string())
@@ -25,6 +26,7 @@ pub(super) async fn create(on: &Database, token: &TokenRecord) -> Result<()> {
     .bind(token.max_uses)
     .bind(token.generation)
     .bind(u32::from(token.approve))
+    .bind_creator(token.creator.as_ref())
     .execute(&mut work)
     .await?;
     work.commit().await?;
@@ -96,5 +98,6 @@ fn read(row: &Row) -> Result<TokenRecord> {
         generation: row.number("generation")?,
         revoked_s: row.number_optional("revoked_s")?,
         approve: row.number::<u32>("require_approval")? > 0,
+        creator: users::creator(row)?,
     })
 }

@@ -5,7 +5,7 @@ use super::{
     row::{Row, taken, unknown},
     statement::{On, Statement, sql},
 };
-use crate::{CustomerRef, FormerToken, GroupRef, Result, Scope, StoreError, UserRecord, UserToken};
+use crate::{Creator, CustomerRef, FormerToken, GroupRef, Result, Scope, StoreError, UserRecord, UserToken};
 
 /// Users that can create any other user at the time `$2`. The last one cannot be deleted. People who sign in do not
 /// count: the company's login may be down.
@@ -43,9 +43,9 @@ pub(super) async fn replace(on: &Database, user: &UserRecord) -> Result<()> {
 
 pub(super) async fn renew(on: &Database, user: &UserRecord) -> Result<()> {
     let put = "UPDATE users SET token_hash = $1, token_created_s = $2, expires_s = $3, previous_token_hash = $4, \
-               previous_expires_s = $5 WHERE id = $6";
-    let renewed =
-        bind_token(sql("renew a user's token", put), user).bind(user.id.to_string()).execute(on).await?;
+               previous_expires_s = $5, creator_id = $7, creator_name = $8 WHERE id = $6";
+    let statement = bind_token(sql("renew a user's token", put), user).bind(user.id.to_string());
+    let renewed = statement.bind_creator(user.creator.as_ref()).execute(on).await?;
     if renewed == 0 { Err(unknown("user", user.id)) } else { Ok(()) }
 }
 
@@ -114,7 +114,8 @@ pub(super) async fn delete(on: &Database, id: UserId, now_s: u64) -> Result<()> 
 /// The user's customer or group may have been deleted a moment ago, which a foreign key alone would not see.
 async fn insert(work: &mut Work, act: &'static str, user: &UserRecord) -> Result<()> {
     let insert = "INSERT INTO users (id, name, role, customer, group_id, created_s, token_hash, token_created_s, expires_s, \
-                  previous_token_hash, previous_expires_s, sso_subject) SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12 \
+                  previous_token_hash, previous_expires_s, sso_subject, creator_id, creator_name) \
+                  SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14 \
                   WHERE ($4 IS NULL OR EXISTS (SELECT 1 FROM customers WHERE id = $4 AND deleted_s IS NULL)) \
                   AND ($5 IS NULL OR EXISTS (SELECT 1 FROM groups WHERE id = $5 AND deleted_s IS NULL))";
     let (customer, group) = ids(&user.scope);
@@ -125,7 +126,11 @@ async fn insert(work: &mut Work, act: &'static str, user: &UserRecord) -> Result
         .bind(customer)
         .bind(group)
         .bind(user.created_s);
-    let created = bind_token(statement, user).bind(user.person.clone()).execute(work).await;
+    let created = bind_token(statement, user)
+        .bind(user.person.clone())
+        .bind_creator(user.creator.as_ref())
+        .execute(work)
+        .await;
     match created.map_err(|error| taken(error, "user", &user.name))? {
         0 if matches!(user.scope, Scope::Group(_)) => {
             Err(unknown("group", user.scope.label().unwrap_or_default()))
@@ -153,6 +158,20 @@ fn bind_token(statement: Statement, user: &UserRecord) -> Statement {
         .bind(user.token.expires_s)
         .bind(former.map_or(&[][..], |former| &former.hash[..]))
         .bind(former.map_or(0, |former| former.expires_s))
+}
+
+impl Statement {
+    /// Binds two values: `creator_id` and `creator_name`.
+    pub(super) fn bind_creator(self, creator: Option<&Creator>) -> Self {
+        self.bind(creator.map(|creator| creator.id.to_string()))
+            .bind(creator.map(|creator| creator.name.clone()))
+    }
+}
+
+/// Reads the columns `creator_id` and `creator_name`.
+pub(super) fn creator(row: &Row) -> Result<Option<Creator>> {
+    let Some(id) = row.parse_optional("creator_id")? else { return Ok(None) };
+    Ok(Some(Creator { id, name: row.text("creator_name")? }))
 }
 
 /// The scope in a row that also has the names of customer and group.
@@ -192,5 +211,6 @@ fn read(row: &Row) -> Result<UserRecord> {
             expires_s: row.number_optional("expires_s")?,
         },
         former,
+        creator: creator(row)?,
     })
 }

@@ -108,6 +108,8 @@ static TABLES: [Table; 12] = [
             ("generation", Number),
             ("revoked_s", Number),
             ("require_approval", Number),
+            ("creator_id", Text),
+            ("creator_name", Text),
         ],
     ),
     table(
@@ -162,6 +164,8 @@ static TABLES: [Table; 12] = [
             ("previous_token_hash", Bytes),
             ("previous_expires_s", Number),
             ("sso_subject", Text),
+            ("creator_id", Text),
+            ("creator_name", Text),
         ],
     ),
     table(
@@ -177,6 +181,8 @@ static TABLES: [Table; 12] = [
             ("token_hash", Bytes),
             ("expires_s", Number),
             ("scram_verifier", Text),
+            ("creator_id", Text),
+            ("creator_name", Text),
         ],
     ),
     table("notifier_state", "key", &[("key", Text), ("value", Text)]),

@@ -29,6 +29,7 @@ async fn fill(store: &dyn Store) {
         token_hash: [7; 32],
         verifier: Some("of 7".to_owned()),
         expires_s: None,
+        creator: None,
     };
     store.create_caller(&caller).await.unwrap();
     store.add_audit(&entry(7)).await.unwrap();

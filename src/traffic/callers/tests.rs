@@ -46,6 +46,7 @@ async fn enter(callers: &Callers, number: u64, allow: Vec<Right>, expires_s: Opt
         token_hash: secret::hash_secret(&token),
         verifier: None,
         expires_s,
+        creator: None,
     };
     callers.shared.store.create_caller(&caller).await.unwrap();
     bearer(&token)

@@ -60,7 +60,7 @@ pub(crate) struct CreateArgs {
     /// Resource to allow (repeatable); GROUP/* allows all current and future resources in a group
     #[arg(long, required = true, value_name = "GROUP/RESOURCE")]
     allow: Vec<String>,
-    /// Token lifetime, such as 15m, 1h or 90d [default: no expiry]
+    /// Token lifetime, such as 15m, 1h or 90d [default: the gateway's maximum, or no expiry]
     #[arg(long, value_name = "DURATION", value_parser = lifetime)]
     expires: Option<Duration>,
     /// Customer that owns the caller (name or ID)

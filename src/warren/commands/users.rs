@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::{Subcommand, ValueEnum};
+use serde::Serialize;
 use warren_wire::v1;
 
 use super::tokens::{lifetime, whole_seconds};
@@ -10,7 +11,7 @@ use crate::{
     cli::Noun,
     client::answer,
     output::{Format, List, print, talk},
-    views::{Gone, NewUser, User},
+    views::{NewUser, User},
 };
 
 #[derive(Debug, Subcommand)]
@@ -49,6 +50,9 @@ pub(crate) enum Verb {
     Delete {
         /// User name or ID; use CUSTOMER/USER for a customer's user
         user: String,
+        /// Also delete the callers and revoke the registration tokens that the user created; works even if the user no longer exists
+        #[arg(long)]
+        revoke_tokens: bool,
     },
 }
 
@@ -99,10 +103,55 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
             let renewed = answer(users.renew(request)).await?;
             hand_over(renewed.user, renewed.token, format)
         }
-        Verb::Delete { user } => {
-            answer(users.delete(v1::DeleteUserRequest { user: user.clone() })).await?;
-            format.done(&Gone { deleted: &user }, format_args!("Deleted user {user}."))
+        Verb::Delete { user, revoke_tokens } => {
+            let request = v1::DeleteUserRequest { user: user.clone(), revoke_tokens };
+            let v1::DeleteUserResponse { id, callers, registration_tokens, users } =
+                answer(users.delete(request)).await?;
+            let deleted = DeletedUser {
+                deleted: user,
+                id,
+                callers,
+                registration_tokens,
+                users,
+                revoked: revoke_tokens,
+            };
+            format.done(&deleted, deleted.summary())
         }
+    }
+}
+
+/// The result of `users delete`, with the credentials that the user had issued.
+#[derive(Debug, Serialize)]
+struct DeletedUser {
+    deleted: String,
+    id: String,
+    callers: Vec<String>,
+    registration_tokens: Vec<String>,
+    users: Vec<String>,
+    /// Whether `callers` and `registration_tokens` were revoked.
+    revoked: bool,
+}
+
+impl DeletedUser {
+    fn summary(&self) -> String {
+        let mut lines = vec![format!("Deleted user {}.", self.deleted)];
+        let state = if self.revoked { "Revoked" } else { "Still valid" };
+        for (kind, names) in [("callers", &self.callers), ("registration tokens", &self.registration_tokens)]
+        {
+            if !names.is_empty() {
+                lines.push(format!("{state}: {kind} created by this user: {}", names.join(", ")));
+            }
+        }
+        if !self.revoked && lines.len() > 1 {
+            lines.push(format!("To revoke them, run: warren users delete {} --revoke-tokens", self.id));
+        }
+        if !self.users.is_empty() {
+            lines.push(format!(
+                "This user issued the API tokens of these users, so consider renewing or deleting them: {}",
+                self.users.join(", ")
+            ));
+        }
+        lines.join("\n")
     }
 }
 

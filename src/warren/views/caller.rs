@@ -15,6 +15,7 @@ pub(crate) struct Caller {
     pub(crate) name: String,
     allow: Vec<String>,
     created: Moment,
+    created_by: String,
     pub(crate) expires: Moment,
 }
 
@@ -49,6 +50,7 @@ impl From<v1::Caller> for Caller {
             name: caller.name,
             allow: caller.allow,
             created: Moment::from(caller.create_time),
+            created_by: caller.created_by,
             expires: Moment::from(caller.expire_time),
         }
     }
@@ -93,10 +95,16 @@ impl Endpoint {
 }
 
 impl Row for Caller {
-    const COLUMNS: &'static [&'static str] = &["ID", "NAME", "ALLOWED RESOURCES", "EXPIRES"];
+    const COLUMNS: &'static [&'static str] = &["ID", "NAME", "ALLOWED RESOURCES", "CREATED BY", "EXPIRES"];
 
     fn cells(&self) -> Vec<String> {
-        vec![self.id.clone(), self.name.clone(), self.allow.join(", "), self.expires.ago()]
+        vec![
+            self.id.clone(),
+            self.name.clone(),
+            self.allow.join(", "),
+            self.created_by.clone(),
+            self.expires.ago(),
+        ]
     }
 }
 
@@ -105,6 +113,7 @@ impl View for Caller {
         page.field("caller", format!("{} ({})", self.name, self.id));
         page.field("allowed resources", self.allow.join(", "));
         page.field("created", self.created.full());
+        page.field("created by", &self.created_by);
         page.field("expires", self.expires.full());
     }
 }

@@ -24,6 +24,7 @@ pub(crate) struct User {
     customer: Option<String>,
     group: Option<String>,
     created: Moment,
+    created_by: Option<String>,
     /// When its token ends.
     expires: Moment,
     /// When the token before the current one ends.
@@ -63,12 +64,30 @@ impl From<v1::User> for User {
     fn from(user: v1::User) -> Self {
         let role = user.role().json_name();
         let v1::User {
-            id, name, create_time, customer, group, expire_time, previous_token_expire_time, ..
+            id,
+            name,
+            create_time,
+            customer,
+            group,
+            expire_time,
+            previous_token_expire_time,
+            created_by,
+            ..
         } = user;
         let [created, expires, previous_token_expires] =
             [create_time, expire_time, previous_token_expire_time].map(Moment::from);
         let (customer, group) = (some(customer), some(group));
-        Self { id, name, role, customer, group, created, expires, previous_token_expires }
+        Self {
+            id,
+            name,
+            role,
+            customer,
+            group,
+            created,
+            created_by: some(created_by),
+            expires,
+            previous_token_expires,
+        }
     }
 }
 

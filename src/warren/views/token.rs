@@ -19,6 +19,7 @@ pub(crate) struct Token {
     /// Whether an agent that enrols with this token waits until a person approves it.
     require_approval: bool,
     created: Moment,
+    created_by: String,
     pub(crate) expires: Moment,
 }
 
@@ -57,6 +58,7 @@ impl From<v1::Token> for Token {
             generation: token.generation,
             require_approval: token.require_approval,
             created: Moment::from(token.create_time),
+            created_by: token.created_by,
             expires: Moment::from(token.expire_time),
         }
     }

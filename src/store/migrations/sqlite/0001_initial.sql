@@ -42,7 +42,10 @@ CREATE TABLE tokens (
     generation INTEGER NOT NULL,
     revoked_s INTEGER,
     -- 1 if an admin must approve each agent that enrolls with this token.
-    require_approval INTEGER NOT NULL DEFAULT 0
+    require_approval INTEGER NOT NULL DEFAULT 0,
+    -- The user who issued the current token. Not a foreign key, because it outlives that user.
+    creator_id TEXT,
+    creator_name TEXT
 ) STRICT;
 CREATE INDEX tokens_by_group ON tokens (group_id);
 
@@ -114,7 +117,10 @@ CREATE TABLE users (
     previous_token_hash BLOB NOT NULL DEFAULT x'',
     previous_expires_s INTEGER NOT NULL DEFAULT 0,
     -- HOST:NAME at the identity provider. NULL unless the user signs in with SSO.
-    sso_subject TEXT
+    sso_subject TEXT,
+    -- The user who issued the current token. Not a foreign key, because it outlives that user.
+    creator_id TEXT,
+    creator_name TEXT
 ) STRICT;
 CREATE UNIQUE INDEX users_by_name ON users (coalesce(group_id, customer, ''), name);
 CREATE INDEX users_by_previous_token ON users (previous_token_hash);
@@ -132,7 +138,10 @@ CREATE TABLE callers (
     -- NULL if the token does not expire.
     expires_s INTEGER,
     -- SCRAM verifier of the token (RFC 5802, section 3).
-    scram_verifier TEXT
+    scram_verifier TEXT,
+    -- The user who issued the current token. Not a foreign key, because it outlives that user.
+    creator_id TEXT,
+    creator_name TEXT
 ) STRICT;
 CREATE UNIQUE INDEX callers_by_scoped_name ON callers (coalesce(group_id, customer, ''), name);
 CREATE INDEX callers_by_name ON callers (name);
