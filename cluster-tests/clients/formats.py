@@ -57,6 +57,8 @@ def reconcile(body):
         body["health_check"] = {"interval": "30s"}
     if body.get("callers") in ("open", "token") and isinstance(body.get("allowed_networks"), list):
         del body["allowed_networks"]
+    if "callers" not in body and body.get("allowed_networks") == []:
+        del body["allowed_networks"]
     if body.get("callers") == "networks" and body.get("allowed_networks", []) == []:
         body["allowed_networks"] = ["10.0.0.0/8"]
 

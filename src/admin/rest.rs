@@ -201,7 +201,16 @@ impl Asked {
                 return Err(Problem::new(Code::Aborted, "revision_conflict", message));
             }
         }
+        // Protobuf cannot tell an empty list from an absent one, so "no network" would leave the port open.
+        let has_no_networks =
+            fields.get("allowed_networks").and_then(Value::as_array).is_some_and(Vec::is_empty);
+        let is_ambiguous = has_no_networks && !fields.contains_key("callers");
         let message = json::read(&call.input, fields)?.encode_to_vec();
+        if is_ambiguous {
+            let message =
+                "must not be empty unless `callers` is set; list at least one network or omit the field";
+            return Err(Problem::field("allowed_networks", message));
+        }
         // Checked last, because a missing field is often a misspelled one, for which there is a better error.
         if let Some(missing) = missing {
             return Err(Problem::field(missing, "required"));

@@ -3770,7 +3770,8 @@ pub struct CreateResourceRequest {
     /// For a TCP resource, `token` closes the port, and callers connect through the gateway's main port instead.
     #[prost(enumeration = "CallerAccess", tag = "12")]
     pub callers: i32,
-    /// The IP addresses or CIDR ranges that can connect to the resource's port.
+    /// The IP addresses or CIDR ranges that can connect to the resource's port. Over REST, an empty list is an error unless
+    /// `callers` is set. Over gRPC, an empty list is the same as none, so set `callers` to `networks` to rule out an open port.
     #[prost(string, repeated, tag = "13")]
     pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(
@@ -3878,7 +3879,8 @@ pub struct UpdateResourceRequest {
     /// Who can connect to the resource's port. Setting `open` or `token` clears `allowed_networks`.
     #[prost(enumeration = "CallerAccess", tag = "12")]
     pub callers: i32,
-    /// Replaces the allowed networks and sets `callers` to `networks`. An empty list changes nothing.
+    /// Replaces the allowed networks and sets `callers` to `networks`. Over REST, an empty list is an error unless
+    /// `callers` is set. Over gRPC, it changes nothing.
     #[prost(string, repeated, tag = "13")]
     pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(

@@ -44,9 +44,12 @@ fn as_rest(call: &Call, message: &[u8]) -> (String, Value) {
     let message = DynamicMessage::decode(call.input.clone(), message).unwrap();
     let options = SerializeOptions::new().use_proto_field_name(true).skip_default_fields(false);
     let mut fields = message.serialize_with_options(serde_json::value::Serializer, &options).unwrap();
-    // In REST, an unspecified enum is omitted.
+    // In REST, an unspecified enum and an empty list are omitted.
     let is_unspecified = |value: &Value| value.as_str().is_some_and(|text| text.ends_with("_UNSPECIFIED"));
-    fields.as_object_mut().unwrap().retain(|_, value| !is_unspecified(value));
+    fields
+        .as_object_mut()
+        .unwrap()
+        .retain(|_, value| !is_unspecified(value) && !value.as_array().is_some_and(Vec::is_empty));
     let mut path = format!("{}?", call.path);
     for (name, value) in fields.as_object().unwrap() {
         let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);

@@ -216,6 +216,10 @@ async fn resource_settings_are_typed_and_can_change_type() {
             "postgres.user: ",
         ),
         (json!({ "name": "a", "target": "a:1", "type": "mysql", "http": {} }), "http: not allowed"),
+        (
+            json!({ "name": "a", "target": "a:1", "allowed_networks": [] }),
+            "allowed_networks: must not be empty",
+        ),
         (json!({ "name": "a", "type": "folder" }), "folder.name: required"),
     ] {
         let (status, _, problem) = ask(create, body).await;
