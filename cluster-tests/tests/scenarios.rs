@@ -42,6 +42,7 @@ mod scenarios {
     mod logins_mysql;
     mod logins_scram;
     mod logins_sqlserver;
+    mod logins_unauthenticated;
     mod main_job;
     mod mixed_versions;
     mod moved;

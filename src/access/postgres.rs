@@ -22,7 +22,7 @@ mod startup;
 #[cfg(test)]
 mod tests;
 
-pub use answer::{Answer, TOO_MANY};
+pub use answer::{Answer, TOO_MANY, cancel_key};
 pub use end::{cancel, log_in, secure};
 pub use front::{FrontError, ask_token, read_first, refuse};
 pub use refusal::Refusal;

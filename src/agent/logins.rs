@@ -30,10 +30,12 @@ use crate::{
 };
 
 mod greeted;
+mod greeting_cache;
 mod refusals;
 mod sqlserver;
 
 pub(crate) use greeted::Greeted;
+use greeting_cache::GreetingCache;
 use refusals::Refusals;
 
 /// Opens connections to targets that want a login. Cheap to clone.
@@ -42,6 +44,7 @@ pub(crate) struct Logins {
     targets: Targets,
     secrets: Secrets,
     refusals: Refusals,
+    pub(crate) greetings: GreetingCache,
     pub(crate) applications: Applications,
 }
 
@@ -122,7 +125,13 @@ impl LoginFailure {
 impl Logins {
     pub(crate) fn new(targets: Targets, secrets: Secrets) -> Self {
         let applications = Applications::new(targets.clone(), secrets.clone());
-        Self { targets, secrets, refusals: Refusals::default(), applications }
+        Self {
+            targets,
+            secrets,
+            refusals: Refusals::default(),
+            greetings: GreetingCache::default(),
+            applications,
+        }
     }
 
     /// Logs in on `socket`, as the caller's first packet asks. `caller` is the caller's name.

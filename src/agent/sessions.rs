@@ -10,6 +10,7 @@ use std::{
 };
 
 use ::metrics::{Counter, Gauge, Histogram};
+use bytes::Bytes;
 use futures_util::FutureExt;
 use tokio::{
     net::TcpStream,
@@ -18,7 +19,7 @@ use tokio::{
 };
 use warren_access::{account::ServerError, http::Preface, mysql, sqlserver::Wish, target::TargetStream};
 use warren_core::{
-    config::{Engine, Resource, ResourceKind},
+    config::{Database, Engine, Resource, ResourceKind},
     id::Name,
     state::Revision,
     trace::{TraceId, Tracer},
@@ -226,6 +227,11 @@ impl Sessions {
         let within = request.deadline.min(self.0.live.borrow().dial_timeout);
         let name: Name = request.name.parse().map_err(|_| DialFailure::Unknown(request.name.clone()))?;
         let resource = self.0.view.borrow().state.config.resources.get(&name).cloned();
+        if let Some(database) = resource.as_ref().and_then(Resource::database)
+            && request.caller_name.is_empty()
+        {
+            return self.answer_unauthenticated(incoming, database).await.map(|answer| (seat, answer));
+        }
         if let Some(resource) = resource.filter(|resource| match resource.kind {
             // There is nothing to dial for what this agent serves itself.
             ResourceKind::Folder(_) | ResourceKind::Commands(_) => true,
@@ -272,6 +278,21 @@ impl Sessions {
             _ => return Err(differs()),
         };
         reached.map(|reached| (seat, reached)).map_err(|failure| No::of(&name, &failure))
+    }
+
+    /// Handles a request for a database that names no authenticated caller. Never connects to the database.
+    async fn answer_unauthenticated(&self, incoming: &Incoming, database: &Database) -> Result<Target, No> {
+        if incoming.request().preface == 0 {
+            return Err(differs());
+        }
+        let preface = incoming.preface().await;
+        if !preface.is_ok_and(|preface| *preface == *mysql::CACHED_GREETING) {
+            let detail = "database sessions require an authenticated caller".to_owned();
+            return Err(No { result: OpenResult::Denied, detail });
+        }
+        let greeting = self.0.logins.greetings.get(&database.target).await;
+        let payload = greeting.map(|greeting| greeting.to_payload()).unwrap_or_default();
+        Ok(Target::Reply(mysql::write(0, &payload)))
     }
 
     /// For a request to an HTTP application.
@@ -345,6 +366,8 @@ enum Target {
     /// The caller's login is still to come.
     Greeted(Box<Greeted>),
     Application(Box<Exchange>),
+    /// The agent answers by itself and ends the session.
+    Reply(Bytes),
 }
 
 impl Target {
@@ -366,6 +389,10 @@ impl Target {
                 Ok(None) => end(session).await,
                 Err(why) => end_refused(session, why).await,
             },
+            Self::Reply(reply) => {
+                let _ = session.send_bytes(reply).await;
+                end(session).await
+            }
             Self::Application(exchange) => Box::pin(exchange.serve(session)).await,
         }
     }

@@ -94,7 +94,6 @@ struct Shared {
     /// Logins in progress. One address gets half of the places.
     logins: Places,
     login_shares: Shares<IpAddr>,
-    /// Callers that have a server's greeting and are not known yet.
     greetings: logins::Greetings,
     ahead: logins::Ahead,
     answers: logins::Answers,

@@ -43,12 +43,13 @@ use crate::{
     metrics::{self, SessionMeters},
     neighbours::Neighbours,
     registry::{Asked, Chosen, Lease, Registry},
-    sessions::{Attempt, CalledBy, Entry, Failure, Outcome, SessionFilter, SessionLog, Wanted},
+    sessions::{Attempt, Entry, Failure, Outcome, SessionLog, Wanted},
     shares::Share,
 };
 
 mod attempt;
 mod call;
+mod cancel_keys;
 mod carriage;
 mod choose;
 mod early;
@@ -61,6 +62,8 @@ mod tests;
 
 use attempt::{Failed, attempt};
 pub(crate) use call::{Call, Calling, GONE, Kind, Lent, NotOpened};
+use cancel_keys::CancelKeys;
+pub(crate) use cancel_keys::{CANCEL_LOOKUP, CancelTarget};
 pub(crate) use carriage::Carriage;
 use choose::Choice;
 use early::{Caller, Early};
@@ -69,8 +72,6 @@ use pass_on::{Asked as Elsewhere, Taken};
 use room::Room;
 
 const DENIED: &str = "the source address is not in this resource's allowed networks";
-/// Open sessions of one address that are searched for the one that a cancel means.
-const SESSIONS_LOOKED_AT: usize = 1_000;
 static NO_PREFACE: Bytes = Bytes::new();
 /// Tries after the first one.
 const RETRIES_MAX: usize = 2;
@@ -116,6 +117,7 @@ struct Shared {
     sessions: SessionLog,
     limits: DispatchLimits,
     room: Room,
+    cancel_keys: Arc<CancelKeys>,
     tasks: TaskTracker,
     /// Callers that are on their way to a target.
     opening: TaskTracker,
@@ -190,8 +192,19 @@ impl Dispatcher {
     ) -> Self {
         let room = Room::new(limits.sessions_max);
         let (tasks, opening) = (TaskTracker::new(), TaskTracker::new());
-        let meters = Mutex::default();
-        let shared = Shared { registry, neighbours, sessions, limits, room, tasks, opening, stages, meters };
+        let (meters, cancel_keys) = (Mutex::default(), CancelKeys::new());
+        let shared = Shared {
+            registry,
+            neighbours,
+            sessions,
+            limits,
+            room,
+            cancel_keys,
+            tasks,
+            opening,
+            stages,
+            meters,
+        };
         Self { shared: Arc::new(shared) }
     }
 
@@ -226,24 +239,6 @@ impl Dispatcher {
     /// Whether there is no other gateway that could take callers.
     pub(crate) fn is_alone(&self) -> bool {
         self.shared.neighbours.is_alone()
-    }
-
-    /// Resources of PostgreSQL with a login that have an open session from this address, `max` at most.
-    pub(crate) fn logged_in_from(&self, from: IpAddr, max: usize) -> Vec<Wanted> {
-        let filter = SessionFilter {
-            caller: Some(CalledBy::new(&from.to_string())),
-            limit: SESSIONS_LOOKED_AT,
-            ..Default::default()
-        };
-        let (records, _) = self.shared.sessions.list(&filter);
-        let mut all: Vec<Wanted> = Vec::new();
-        for record in records {
-            let wanted = Wanted { group: record.group, resource: record.resource };
-            if all.len() < max && !all.contains(&wanted) && self.speaks(&wanted) == Some(Speaks::Postgres) {
-                all.push(wanted);
-            }
-        }
-        all
     }
 
     /// The protocol that the gateway speaks with callers of the resource.

@@ -239,7 +239,7 @@ pub(crate) fn place(group: GroupId, resource: &Name) -> String {
     format!("{group}/{resource}")
 }
 
-fn of_place(text: &str) -> Option<(GroupId, Name)> {
+pub(crate) fn of_place(text: &str) -> Option<(GroupId, Name)> {
     let (group, resource) = text.split_once('/')?;
     Some((group.parse().ok()?, resource.parse().ok()?))
 }

@@ -114,12 +114,10 @@ fn a_thousand_silent_callers_keep_nobody_out_of_mariadb() {
     assert!(ask().is_some());
     let aborted = status("Aborted_connects");
     let crowd = crowd(world.at, &[&[], &[32, 0, 0]]);
-    eventually("a caller gets in", SOON, ask);
+    assert!(ask().is_some());
     let told = ends(crowd);
-    let full = told.iter().filter(|told| holds(told, "too many concurrent logins")).count();
     let late = told.iter().filter(|told| holds(told, "timed out waiting for a token")).count();
-    println!("{late} told that they were late, {full} that there are too many");
-    assert!(late + full > CROWD * 9 / 10 && late > 0 && full > 0);
+    assert!(late > CROWD * 9 / 10, "{late}");
     eventually("the server is rid of them", SOON, || (status("Threads_connected") < 10).then_some(()));
     assert_eq!(status("Aborted_connects"), aborted, "it does not hold them against the agent");
     let counted = http::sum(&http::metrics(metrics), "warren_gateway_rejected_total", "reason=\"login");

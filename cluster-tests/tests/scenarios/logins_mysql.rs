@@ -10,7 +10,7 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 use warren_cluster_tests::{MariaDb, Site, eventually, is_mysql};
 
-const PASSWORD: &str = "only-the-site-knows-this";
+pub(super) const PASSWORD: &str = "only-the-site-knows-this";
 const SOON: Duration = Duration::from_secs(20);
 
 pub(super) struct World {
@@ -23,19 +23,19 @@ pub(super) struct World {
 impl World {
     /// `None` where MariaDB is not installed. Each agent has its own file with one of the passwords.
     pub(super) fn new(passwords: &[&str]) -> Option<Self> {
-        MariaDb::start().map(|database| Self::around(database, passwords))
+        MariaDb::start().map(|database| Self::on_site(Site::builder().start(), database, passwords, "1s"))
     }
 
-    fn around(database: MariaDb, passwords: &[&str]) -> Self {
+    /// Adds the agents to `site`. `interval` is the time between their health checks.
+    pub(super) fn on_site(mut site: Site, database: MariaDb, passwords: &[&str], interval: &str) -> Self {
         database.sql(&format!(
             "CREATE DATABASE shop; CREATE USER app@'%' IDENTIFIED BY '{PASSWORD}'; GRANT ALL ON shop.* TO app@'%'"
         ));
-        let mut site = Site::builder().start();
         for (number, password) in passwords.iter().enumerate() {
             let secret = site.path(&format!("secret-{number}"));
             fs::write(&secret, format!("{password}\n")).unwrap();
             let file = site.path(&format!("agent-{number}.yaml"));
-            let rest = "health_check: {interval: 1s, timeout: 1s}\nstatus_page: local";
+            let rest = format!("health_check: {{interval: {interval}, timeout: 1s}}\nstatus_page: local");
             let mut text = format!("secrets: {{shop: 'file:{}'}}\n{rest}\n", secret.display());
             if is_mysql() {
                 // It asks for the password itself when it has not seen the account for a while.
@@ -54,7 +54,7 @@ impl World {
         Self { site, database, at, token }
     }
 
-    fn client(&self, password: &str, more: &[&str], sql: &str) -> Command {
+    pub(super) fn client(&self, password: &str, more: &[&str], sql: &str) -> Command {
         let mut mariadb = Command::new("mariadb");
         mariadb.args(["--no-defaults", "-N", "-B", "--ssl-verify-server-cert", "-u", "etl", "-e", sql]);
         mariadb.args([format!("--ssl-ca={}", self.site.ca()), format!("--password={password}")]);

@@ -239,6 +239,12 @@ fn a_late_cancel_hits_no_later_statement() {
         client.say("SELECT 1");
         assert_eq!(client.until_ready(), None);
     }
+    // A request with a wrong key opens no session, although this address has one.
+    let sessions = world.site.sessions("shop").len();
+    let mut forged = TcpStream::connect(world.at).unwrap();
+    forged.write_all(&[&packet[..15], &[!packet[15]]].concat()).unwrap();
+    assert_eq!(forged.read(&mut [0]).unwrap(), 0);
+    assert_eq!(world.site.sessions("shop").len(), sessions);
     // A cancel in time does what it should.
     client.say("SELECT pg_sleep(60)");
     world.wait_for_sleeper();

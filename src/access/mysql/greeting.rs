@@ -5,6 +5,11 @@ use aws_lc_rs::rand::fill;
 use super::{SHA2, flag};
 use crate::parts::Parts;
 
+/// The smallest alias of a connection ID. Every alias has ten digits.
+pub(super) const ALIAS_MIN: u32 = 1_000_000_000;
+/// Size of a range of aliases.
+const ALIASES: u32 = 1_000_000_000;
+
 /// What a server says first, in version 10 of the protocol.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Greeting {
@@ -49,6 +54,42 @@ impl Greeting {
         nonce[8..].copy_from_slice(second.get(..12)?);
         let plugin = String::from_utf8_lossy(parts.text()).into_owned();
         Some(Self { version, connection, flags, settings, reserved, nonce, plugin })
+    }
+
+    /// The greeting to show while the server's own is unknown. It offers only capabilities that every supported server has.
+    pub fn fallback() -> Self {
+        Self {
+            version: b"8.0.11-Warren".to_vec(),
+            connection: [0; 4],
+            flags: 0x003f_a78f,
+            // utf8mb4, and autocommit.
+            settings: [45, 2, 0],
+            reserved: [0; 10],
+            nonce: [1; 20],
+            plugin: SHA2.to_owned(),
+        }
+    }
+
+    /// The ID that `KILL` takes.
+    pub const fn connection_id(&self) -> u32 {
+        u32::from_le_bytes(self.connection)
+    }
+
+    /// The same greeting with an alias, chosen by `random`, in place of the connection ID.
+    ///
+    /// Servers count their IDs upward. An alias is at least 100 million away from this greeting's ID, so a `KILL` with an
+    /// untranslated alias matches no connection. Aliases below 2^31 are preferred, because some drivers read a signed number.
+    #[must_use]
+    pub fn with_alias(&self, random: u32) -> Self {
+        let is_near_low_range = (900_000_000..2_900_000_000).contains(&self.connection_id());
+        let first = if is_near_low_range { 3 * ALIAS_MIN } else { ALIAS_MIN };
+        Self { connection: (first + random % ALIASES).to_le_bytes(), ..self.clone() }
+    }
+
+    /// MariaDB's extended capabilities. MariaDB identifies itself by clearing the lowest flag.
+    pub(super) const fn mariadb_flags(&self) -> u32 {
+        let [.., a, b, c, d] = self.reserved;
+        if self.flags & flag::LONG_PASSWORD == 0 { u32::from_le_bytes([a, b, c, d]) } else { 0 }
     }
 
     /// The same server, with another nonce, and with TLS or without.

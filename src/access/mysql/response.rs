@@ -1,6 +1,6 @@
 //! A client's answer to the greeting.
 
-use super::{flag, packet::count};
+use super::{Greeting, flag, packet::count};
 use crate::parts::Parts;
 
 /// Who the client is, how it proves that, and what it wants.
@@ -59,6 +59,20 @@ impl Response {
     #[must_use]
     pub fn without_proof(self) -> Self {
         Self { user: Vec::new(), proof: Vec::new(), ..self }
+    }
+
+    /// Converts a response to the greeting `shown` into a response to the server's `actual` greeting, so that client and
+    /// server use the same capabilities. Returns `None` if the client relies on a capability that the server lacks.
+    pub fn adapt(mut self, shown: &Greeting, actual: &Greeting) -> Option<Self> {
+        // Clients also request capabilities that were not offered, and then do not use them.
+        let reconcile = |requested: u32, shown: u32, actual: u32| {
+            (requested & shown & !actual == 0).then_some(requested & (shown | !actual))
+        };
+        self.flags = reconcile(self.flags, shown.flags | flag::LOGIN_ONLY, actual.flags | flag::LOGIN_ONLY)?;
+        let extended = self.settings.last_chunk_mut()?;
+        let requested = u32::from_le_bytes(*extended);
+        *extended = reconcile(requested, shown.mariadb_flags(), actual.mariadb_flags())?.to_le_bytes();
+        Some(self)
     }
 
     /// All that the server's answer depends on, whoever asks.

@@ -41,6 +41,30 @@ fn a_greeting_keeps_all_but_nonce_and_way() {
 }
 
 #[test]
+fn alias_has_ten_digits_and_is_far_from_the_servers_connection_ids() {
+    for id in [0, 7, 899_999_999, 900_000_000, 1 << 31, 2_899_999_999, 2_900_000_000, u32::MAX] {
+        for random in [0, 999_999_999, u32::MAX] {
+            let alias =
+                Greeting { connection: id.to_le_bytes(), ..greeting() }.with_alias(random).connection_id();
+            assert!(alias >= 1_000_000_000 && alias.abs_diff(id) >= 100_000_000, "{alias} for {id}");
+        }
+    }
+}
+
+#[test]
+fn response_is_limited_to_the_capabilities_that_the_client_was_shown() {
+    const DEPRECATE_EOF: u32 = 1 << 24;
+    let (fallback, mut response) = (Greeting::fallback(), Response::of_probe());
+    assert_eq!(Greeting::parse(&fallback.to_payload()).as_ref(), Some(&fallback));
+    response.flags |= DEPRECATE_EOF | flag::TLS;
+    response.settings[24] = 0x1d;
+    assert_eq!(response.clone().adapt(&greeting(), &greeting()).as_ref(), Some(&response));
+    let adapted = response.clone().adapt(&fallback, &greeting()).unwrap();
+    assert_eq!((adapted.flags & DEPRECATE_EOF, adapted.settings[24]), (0, 0));
+    assert_eq!(response.adapt(&greeting(), &fallback), None, "the server was replaced by an older one");
+}
+
+#[test]
 fn a_response_reads_back_what_it_shows() {
     let flags = flag::PROTOCOL_41 | flag::SECURE | flag::PLUGINS | flag::ATTRIBUTES | flag::WITH_DATABASE;
     let long = [b'x'; 300];

@@ -15,6 +15,20 @@ pub enum Answer {
 /// The server lets nobody in since it is full.
 pub const TOO_MANY: &str = "53300";
 
+/// Returns the process ID and secret key from the `BackendKeyData` message among the server's first messages. A
+/// `CancelRequest` repeats these bytes after its length and request code.
+pub fn cancel_key(mut messages: &[u8]) -> Option<&[u8]> {
+    loop {
+        let ([letter, length @ ..], rest) = messages.split_first_chunk::<5>()?;
+        let length = usize::try_from(u32::from_be_bytes(*length)).ok()?;
+        let (body, rest) = rest.split_at_checked(length.checked_sub(4)?)?;
+        if *letter == b'K' {
+            return (8..=260).contains(&body.len()).then_some(body);
+        }
+        messages = rest;
+    }
+}
+
 impl Answer {
     /// `said` is all that the server has said since the login began.
     pub fn read(said: &[u8]) -> Self {

@@ -1,7 +1,7 @@
 //! Logins at MySQL and MariaDB, whose servers speak first.
 //!
-//! A caller must see the greeting of the very connection that it gets: by the number in it, it cancels its statements. So
-//! another connection cannot be tried once a caller has seen one.
+//! The agent connects only for a caller that the gateway has authenticated. It reports the greeting of that connection,
+//! because the gateway needs the connection ID to cancel the caller's queries.
 
 use std::time::{Duration, Instant};
 
@@ -67,6 +67,7 @@ impl Logins {
             Err(LoginError::Server(error)) if error.fault == Fault::Other => return Ok(Err(error)),
             Err(source) => return Err(failed(resource, source)),
         };
+        self.greetings.insert(&resource.target, &greeting);
         let (logins, resource, login) = (self.clone(), resource.clone(), login.clone());
         Ok(Ok(Greeted { logins, resource, login, password, socket, greeting }))
     }

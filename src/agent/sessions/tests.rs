@@ -86,6 +86,39 @@ async fn bytes_reach_the_target_and_come_back() {
 }
 
 #[tokio::test]
+async fn database_is_not_contacted_without_an_authenticated_caller() {
+    use warren_core::{
+        config::{Login, SecretRef, TargetTls},
+        state::Level,
+    };
+
+    let site = Site::new();
+    let agent = agent(&site, MANY).await;
+    let mut view = agent.member.group.watch();
+    timeout(PATIENCE, view.wait_for(|view| view.state.level == Level::NEWEST)).await.unwrap().unwrap();
+    let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = server.local_addr().unwrap().to_string();
+    let password = SecretRef { secret: "shop".parse().unwrap() };
+    let login = Login { user: "app".parse().unwrap(), password, database: None, tls: TargetTls::Off };
+    let database = Database { engine: Engine::Mysql, target: address.parse().unwrap(), login };
+    let kind = ResourceKind::Database(Box::new(database));
+    agent.member.put_resource("shop", Resource { kind, ..Resource::new(address.parse().unwrap()) }).await;
+    let open = async |preface: &'static [u8]| {
+        let request =
+            OpenRequest { preface: preface.len().try_into().unwrap(), ..OpenRequest::resource("shop") };
+        let (session, answer) = agent.gateway.open_early(request).await.unwrap();
+        session.send_bytes(Bytes::from_static(preface)).await.unwrap();
+        answer.await.map(|()| session)
+    };
+    assert_eq!(refused(&agent, OpenRequest::resource("shop")).await.0, OpenResult::Unknown);
+    assert!(matches!(open(mysql::GREET).await, Err(OpenError::Answered { result: OpenResult::Denied, .. })));
+    let mut session = open(mysql::CACHED_GREETING).await.unwrap();
+    assert!(mysql::read(&mut session, 100).await.unwrap().1.is_empty(), "no health check has run");
+    assert!(server.accept().now_or_never().is_none());
+    agent.member.shutdown().await;
+}
+
+#[tokio::test]
 async fn an_echo_proves_the_tunnel() {
     let site = Site::new();
     let agent = agent(&site, MANY).await;

@@ -35,6 +35,7 @@ mod ahead;
 mod answers;
 mod errors;
 mod greetings;
+mod kill_rewriter;
 mod mysql;
 mod postgres;
 mod shelves;
@@ -50,12 +51,10 @@ const LOGIN_WITHIN: Duration = Duration::from_secs(15);
 const SHOWS_WITHIN: Duration = Duration::from_secs(10);
 /// Logins at once; the oldest gives way.
 pub(super) const LOGINS_MAX: usize = 4_096;
-/// Cancels a second from one address, with bursts of twice that.
+/// Cancellation requests with a valid key per second from one address, with bursts of twice that.
 pub(super) const CANCELS_PER_SECOND: u32 = 5;
 /// How often a caller may ask for encryption before it says what it wants.
 const QUESTIONS_MAX: usize = 3;
-/// Resources to which one cancel goes at most.
-const CANCELS_MAX: usize = 4;
 /// How long a refused caller may take to read why.
 const READS_WITHIN: Duration = Duration::from_secs(2);
 /// What a TLS connection begins with.
@@ -365,25 +364,23 @@ impl Shared {
         }
     }
 
-    /// Passes a cancel to the server. A caller never learns what came of it. At the gateway's own port it says nothing of its
-    /// resource, so it goes to those that have a session from the same address. Servers ignore keys that are not theirs.
+    /// Forwards a PostgreSQL `CancelRequest` if its key belongs to an open session, of the resource `port` if given. The key
+    /// is the request's only credential. As with PostgreSQL itself, the client never learns the result.
     async fn pass_cancel(&self, packet: bytes::Bytes, from: SocketAddr, port: Option<&Wanted>) {
+        let target = self.dispatcher.find_cancel_target(&postgres::key_of_request(&packet)).await;
+        let Some(target) = target.filter(|target| port.is_none_or(|wanted| *wanted == target.wanted)) else {
+            refused_call("cancel_key_unknown");
+            return debug!(remote_addr = %from, "ignored a query cancellation request with an unknown key");
+        };
+        // Clients send the key without TLS, so it can be replayed.
         if !self.cancels.lock().unwrap_or_else(PoisonError::into_inner).admit(from.ip(), Instant::now()) {
             return refused_call("cancel_rate_limited");
         }
-        // Anybody can send one. Only who has a session here can mean it; or a session at another gateway, if there is one.
-        let mut all = self.dispatcher.logged_in_from(from.ip(), CANCELS_MAX);
-        if let Some(wanted) = port {
-            let may_mean_it = all.contains(wanted) || !self.dispatcher.is_alone();
-            all = if may_mean_it { vec![wanted.clone()] } else { Vec::new() };
-        }
-        for wanted in all {
-            let (resource, calling) = (wanted.resource.clone(), Calling { from, name: "".into() });
-            match self.dispatcher.call(wanted, calling, Kind::Cancel(packet.clone())).await {
-                Ok(call) => call.finish(),
-                Err(not_opened) => {
-                    debug!(remote_addr = %from, %resource, detail = not_opened.detail, "failed to forward a query cancellation request")
-                }
+        let (resource, calling) = (target.wanted.resource.clone(), Calling { from, name: target.caller });
+        match self.dispatcher.call(target.wanted, calling, Kind::Cancel(packet)).await {
+            Ok(call) => call.finish(),
+            Err(not_opened) => {
+                debug!(remote_addr = %from, %resource, detail = not_opened.detail, "failed to forward a query cancellation request")
             }
         }
     }

@@ -9,6 +9,7 @@ use std::{
 use bytes::Bytes;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tracing::debug;
+use warren_access::mysql;
 use warren_core::{id::AgentId, state::Revision, trace::TraceId};
 use warren_tunnel::{
     Incoming, ResetReason, SessionStream,
@@ -17,11 +18,13 @@ use warren_tunnel::{
 };
 
 use super::{
-    Caller, Carriage, Carried, Dispatcher, Held, Leg, Lost, NO_PREFACE, OpenOptions, Shared, room::Place,
+    Caller, Carriage, Carried, Dispatcher, Held, Leg, Lost, NO_PREFACE, OpenOptions, Shared,
+    cancel_keys::CancelKeyGuard, room::Place,
 };
 use crate::sessions::{Entry, Failure, Outcome, Wanted};
 
 const CANCEL_WITHIN: Duration = Duration::from_secs(1);
+static CACHED_GREETING: Bytes = Bytes::from_static(mysql::CACHED_GREETING);
 /// Why a session of a caller without a valid token is cut.
 pub(crate) const GONE: &str = "the caller's token is no longer valid";
 
@@ -44,6 +47,8 @@ pub(crate) enum Kind {
     Request { preface: Bytes, may_repeat: bool },
     /// A login whose caller has not come yet. Failures are held against nobody.
     Ahead(Bytes),
+    /// A request for the MySQL greeting in an agent's cache. It reaches no target and is not listed.
+    CachedGreeting,
 }
 
 /// Why a call has no session.
@@ -59,6 +64,7 @@ pub(crate) struct NotOpened {
 pub(crate) struct Call {
     carried: Carried,
     entry: Entry,
+    pub(super) cancel_key: Option<CancelKeyGuard>,
     _place: Place,
     /// The gateway's shutdown waits for this session.
     _task: TaskTrackerToken,
@@ -91,7 +97,7 @@ impl Dispatcher {
         let revision = self.follow(&wanted).map(|(revision, _)| revision);
         let call = self.call_of(Caller::Request(leg), wanted, calling, kind).await?;
         let member = call.member().zip(revision);
-        let Call { carried: Carried { session, held }, entry, _place, _task } = call;
+        let Call { carried: Carried { session, held }, entry, _place, _task, .. } = call;
         let carriage = Carriage { member, number: session.id(), meter: session.meter() };
         leg.open(session);
         Ok(Lent { held, entry, carriage, _place, _task })
@@ -112,7 +118,7 @@ impl Dispatcher {
         let (entry, opened) = shared.open_call(caller, &wanted, &calling, &kind).await;
         drop(opening);
         match opened {
-            Ok(carried) => Ok(Call { carried, entry, _place: place, _task: task }),
+            Ok(carried) => Ok(Call { carried, entry, cancel_key: None, _place: place, _task: task }),
             Err(Lost { failure, detail }) => {
                 let session = entry.id();
                 entry.end(Outcome::NotOpened(failure), detail.clone());
@@ -174,6 +180,7 @@ impl Kind {
         match self {
             Self::Plain => shared.options(&NO_PREFACE),
             Self::Login(preface) => shared.options(preface),
+            Self::CachedGreeting => shared.options(&CACHED_GREETING),
             Self::Request { preface, may_repeat } => {
                 OpenOptions { may_repeat: *may_repeat, ..shared.options(preface) }
             }
@@ -204,7 +211,7 @@ impl Shared {
     ) -> (Entry, Result<Carried, Lost>) {
         let begun = Instant::now();
         let meters = self.meters_of(wanted.group);
-        let is_ahead = matches!(kind, Kind::Ahead(_));
+        let is_ahead = matches!(kind, Kind::Ahead(_) | Kind::CachedGreeting);
         let entry = match is_ahead {
             true => self.sessions.begin_ahead(wanted, &meters, calling.from),
             false => self.sessions.begin(wanted, &meters, calling.from, rand::random()),
@@ -269,17 +276,6 @@ impl Call {
     /// The stream to the agent, for what comes before the caller's own bytes.
     pub(crate) fn agent(&mut self) -> &mut SessionStream {
         &mut self.carried.session
-    }
-
-    /// For a caller that was known only after the session was open.
-    pub(crate) fn is_of(&self, name: Arc<str>) {
-        self.entry.called_by(name);
-    }
-
-    /// For a caller that has no right to the session.
-    pub(crate) fn deny(self, detail: String) {
-        self.carried.session.finish();
-        self.entry.end(Outcome::NotOpened(Failure::CallerDenied), detail);
     }
 
     /// For a session whose answer says all.

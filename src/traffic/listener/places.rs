@@ -3,7 +3,6 @@
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::{Duration, Instant},
 };
 
 use tokio::sync::oneshot;
@@ -17,8 +16,8 @@ pub(crate) struct Places {
 #[derive(Debug, Default)]
 struct Taken {
     last: u64,
-    /// By age, with their beginnings. Dropping the sender tells the holder that its place is lost.
-    holders: BTreeMap<u64, (Instant, oneshot::Sender<Infallible>)>,
+    /// By age. Dropping the sender tells the holder that its place is lost.
+    holders: BTreeMap<u64, oneshot::Sender<Infallible>>,
 }
 
 type Infallible = std::convert::Infallible;
@@ -45,27 +44,10 @@ impl Places {
         self.enter(&mut taken)
     }
 
-    /// Like [`Self::take`], but everybody keeps a place for `patience`. `None` when all are taken, and nobody's time is over.
-    pub(crate) fn take_after(&self, patience: Duration) -> Option<Place> {
-        let mut taken = self.lock();
-        if taken.holders.len() >= self.max {
-            let oldest = taken.holders.first_entry()?;
-            if oldest.get().0.elapsed() < patience {
-                return None;
-            }
-            oldest.remove();
-        }
-        Some(self.enter(&mut taken))
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.lock().holders.is_empty()
-    }
-
     fn enter(&self, taken: &mut Taken) -> Place {
         let (sender, lost) = oneshot::channel();
         taken.last += 1;
-        taken.holders.insert(taken.last, (Instant::now(), sender));
+        taken.holders.insert(taken.last, sender);
         Place { places: self.clone(), number: taken.last, lost }
     }
 
@@ -105,15 +87,5 @@ mod tests {
         drop((first, third));
         let _fourth = places.take();
         assert!(second.lost().now_or_never().is_none(), "there was room again");
-    }
-
-    #[tokio::test]
-    async fn nobody_gives_way_before_its_time_is_over() {
-        let places = Places::new(1);
-        let mut first = places.take_after(Duration::MAX).unwrap();
-        assert!(places.take_after(Duration::MAX).is_none());
-        assert!(first.lost().now_or_never().is_none());
-        let _second = places.take_after(Duration::ZERO).unwrap();
-        first.lost().await;
     }
 }

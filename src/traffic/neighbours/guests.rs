@@ -31,7 +31,7 @@ use warren_tunnel::{
 
 use super::{calls, of_place};
 use crate::{
-    dispatch::Dispatcher,
+    dispatch::{CANCEL_LOOKUP, Dispatcher},
     ends,
     metrics::{Rejected, rejected},
     registry::Registry,
@@ -251,6 +251,9 @@ impl Shared {
     fn take(&self, incoming: Incoming, from: u64, api: &Router) {
         match incoming.request().kind {
             SessionKind::Echo => drop(self.tasks.spawn(async move { serve_echo(incoming.accept()).await })),
+            SessionKind::Control if incoming.request().name == CANCEL_LOOKUP => {
+                self.tasks.spawn(self.dispatcher.clone().answer_cancel_lookup(incoming));
+            }
             SessionKind::Control => drop(self.tasks.spawn(calls::serve(incoming, api.clone()))),
             SessionKind::Resource => {
                 let Some((group, resource)) = of_place(&incoming.request().name) else {

@@ -8,7 +8,8 @@ use super::SessionKind;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OpenRequest {
     pub kind: SessionKind,
-    /// Name of the resource, at most [`NAME_MAX`](super::NAME_MAX) bytes; empty for control and echo.
+    /// Name of the resource, at most [`NAME_MAX`](super::NAME_MAX) bytes. A control session between gateways can name
+    /// a service instead. Otherwise empty.
     pub name: String,
     /// How long the agent may try to reach the target.
     pub deadline: Duration,

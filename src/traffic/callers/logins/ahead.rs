@@ -6,7 +6,7 @@
 //! | server | the session waits | for |
 //! |---|---|---|
 //! | PostgreSQL | logged in | the same caller with the same wish: it gets what it would get anyway |
-//! | MySQL | greeted: these servers speak first | anybody from the same address, whom the server knows by its login only |
+//! | MySQL | greeted: these servers speak first | the same caller, once it has authenticated |
 //!
 //! There are as many as were lately missing (see [`Shelves`]). Each is given back after a few seconds, or when its member would
 //! no longer get a session.
@@ -45,7 +45,7 @@ const SPEAKS_WITHIN: Duration = Duration::from_secs(5);
 /// How long a server may take to close a session that is given back.
 const CLOSES_WITHIN: Duration = Duration::from_secs(2);
 /// Longest first words, bytes.
-const WORDS_MAX: usize = 32 << 10;
+pub(super) const WORDS_MAX: usize = 32 << 10;
 /// Longest wish for which a session waits, bytes.
 const WISH_MAX: usize = 2_000;
 
@@ -105,10 +105,9 @@ impl Protocol {
 }
 
 impl Next {
-    pub(super) fn mysql(wanted: &Wanted, from: SocketAddr) -> Self {
-        let who = from.ip().to_string().into_bytes();
-        let preface = Bytes::from_static(mysql::GREET);
-        Self::new(wanted, who, Protocol::Mysql, (Calling { from, name: "".into() }, preface))
+    pub(super) fn mysql(wanted: &Wanted, calling: Calling) -> Self {
+        let who = calling.name.as_bytes().to_vec();
+        Self::new(wanted, who, Protocol::Mysql, (calling, Bytes::from_static(mysql::GREET)))
     }
 
     /// `None` if no session shall wait for this.

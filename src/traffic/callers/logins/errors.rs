@@ -31,10 +31,6 @@ pub(super) fn no_token_received() -> Refusal {
     Refusal::new(WRONG_PASSWORD, "empty password; use a caller token as the password")
 }
 
-pub(super) fn full() -> Refusal {
-    Refusal::new(TOO_MANY, "too many concurrent logins; try again later")
-}
-
 pub(super) fn lost() -> Refusal {
     Refusal::new(NOT_NOW, "lost the connection to the site during login")
 }

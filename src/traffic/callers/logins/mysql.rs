@@ -1,4 +1,4 @@
-//! Callers of MySQL and MariaDB. A caller gets the greeting of a real server before anybody knows who it is.
+//! Callers of MySQL and MariaDB. A client receives a cached greeting, and a session is opened only after its token is verified.
 
 use std::{
     net::SocketAddr,
@@ -7,147 +7,162 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
     net::TcpStream,
     time::timeout,
 };
-use tokio_util::sync::CancellationToken;
 use tracing::debug;
 use warren_access::{
-    mysql::{self, Front, Greeting, PACKET_MAX, Response},
+    mysql::{self, Front, Greeting, KillScanner, PACKET_MAX, Response},
     postgres::{FrontError, Refusal, TOO_MANY},
 };
 use warren_tunnel::tls::TlsStream;
 
 use super::{
-    LOGIN_WITHIN, Places, Shared, Who,
+    LOGIN_WITHIN, Places, SHOWS_WITHIN, Shared, Who,
     ahead::{Next, Waiting},
     answers::{Asked, await_answer},
-    end, errors, late, told,
+    end, errors,
+    kill_rewriter::{KillRewriter, Resolver},
+    late, told,
 };
 use crate::{
-    callers::{Refused, passes::Pass},
-    dispatch::{Call, Calling, Kind},
+    callers::Refused,
+    dispatch::{Call, Calling, CancelTarget, Kind},
     metrics::refused_call,
     sessions::Wanted,
 };
 
-/// How long a caller may take to answer a greeting, and then to show its token. Each keeps a connection of the server busy, and
-/// servers wait for 10 s.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(2);
-const SHOWS_WITHIN: Duration = Duration::from_secs(4);
 /// How long an open session may take to show its greeting.
 const GREETING_WITHIN: Duration = Duration::from_secs(5);
 
-/// What a caller's login came to.
-enum Talked {
-    LoggedIn(Box<TlsStream>, Arc<Pass>),
-    /// It has the server's answer.
-    Answered,
-    Denied(String),
+/// A client with a valid token that waits for the result of its login.
+struct Authenticated {
+    stream: Box<TlsStream>,
+    front: Front,
+    /// The greeting that the client received. Its connection ID is an alias.
+    shown: Greeting,
+    response: Response,
+    who: Who,
 }
 
 impl Shared {
     /// Takes a caller at the port of a resource.
     pub(super) async fn serve_mysql(
         self: &Arc<Self>,
-        (mut socket, from): (TcpStream, SocketAddr),
+        (socket, from): (TcpStream, SocketAddr),
         wanted: &Wanted,
-        (mut place, share): Places,
+        places: Places,
     ) {
-        let Some(mut room) = self.greetings.take(from.ip()) else {
-            refused_call("login_limit");
-            return refuse_at_once(&mut socket, &errors::full()).await;
-        };
-        let calling = Calling { from, name: "".into() };
-        let (mut call, greeting, was_ready) = match Box::pin(self.greet_mysql(wanted, calling)).await {
-            Ok(greeted) => greeted,
-            Err(refusal) => return refuse_at_once(&mut socket, &refusal).await,
-        };
-        let is_known = CancellationToken::new();
-        let talk = Box::pin(self.talk((socket, from), &mut call, (&greeting, &is_known), wanted));
-        let crowded = async {
-            tokio::select! {
-                () = place.lost() => return,
-                () = room.lost() => return,
-                () = is_known.cancelled() => {}
-            }
-            // The database may take its time with the login. Others have the places meanwhile.
-            drop((place, room));
-            std::future::pending().await
-        };
-        let talked = tokio::select! {
-            talked = timeout(LOGIN_WITHIN, talk) => talked.unwrap_or_else(|_| {
-                refused_call("login_timeout");
-                Ok(Talked::Denied("timed out waiting for the caller to log in".to_owned()))
-            }),
-            () = crowded => {
-                refused_call("login_evicted");
-                Ok(Talked::Denied("login aborted because too many logins were pending".to_owned()))
-            }
-        };
-        drop(share);
-        match talked {
-            Ok(Talked::LoggedIn(stream, pass)) => {
-                self.prepare(Next::mysql(wanted, from), was_ready);
-                call.join(*stream, Bytes::new(), pass.ended()).await;
-            }
-            Ok(Talked::Answered) => call.finish(),
-            Ok(Talked::Denied(detail)) => call.deny(detail),
-            Err(error) => {
+        let authenticate = async {
+            self.authenticate_mysql((socket, from), wanted).await.unwrap_or_else(|error| {
                 refused_call("login_protocol_error");
                 debug!(remote_addr = %from, error = &error as &dyn std::error::Error, "database login failed");
-                call.deny(error.to_string());
-            }
+                None
+            })
+        };
+        let Some(client) = Self::wait_for(Box::pin(authenticate), places).await else { return };
+        let pass = self.passes.enter(&client.who);
+        if let Some((call, stream)) = Box::pin(self.open_mysql(client, from, wanted)).await {
+            call.join(stream, Bytes::new(), pass.ended()).await;
         }
     }
 
-    async fn talk(
-        &self,
+    /// Verifies the client's token without involving the server. Returns `None` if the client was rejected.
+    async fn authenticate_mysql(
+        self: &Arc<Self>,
         (mut socket, from): (TcpStream, SocketAddr),
-        call: &mut Call,
-        (greeting, is_known): (&Greeting, &CancellationToken),
         wanted: &Wanted,
-    ) -> Result<Talked, FrontError> {
+    ) -> Result<Option<Authenticated>, FrontError> {
         let Some(tls) = self.tls.as_ref().map(|tls| tls.login.clone()) else {
             return Err(FrontError::NoPassword);
         };
-        let mut front = Front::greet(&mut socket, greeting, true).await?;
-        let refusal = match timeout(ANSWERS_WITHIN, front.response(&mut socket)).await {
+        let cached = self.cached_greeting(wanted, Calling { from, name: "".into() }).await;
+        let shown = cached.with_alias(rand::random());
+        let mut front = Front::greet(&mut socket, &shown, true).await?;
+        let refusal = match timeout(SHOWS_WITHIN, front.response(&mut socket)).await {
             Ok(response) => response?.map(|_| errors::no_tls_asked()),
             Err(_) => Some(late()),
         };
         if let Some(refusal) = refusal {
-            front.refuse(&mut socket, &refusal).await?;
-            end(&mut socket).await;
-            return Ok(Talked::Denied(refusal.message));
+            reject(&mut front, &mut socket, &refusal).await;
+            return Ok(None);
         }
-        let shown = async {
-            let mut stream = Box::new(TlsStream::accept(tls, socket).await?);
-            let response = front.response(&mut *stream).await?.ok_or(FrontError::NoPassword)?;
-            let token = front.ask_token(&mut *stream, &response).await?;
-            Ok::<_, FrontError>((stream, response, token))
-        };
-        let Ok(shown) = timeout(SHOWS_WITHIN, shown).await else { return Ok(Talked::Denied(late().message)) };
-        let (mut stream, response, token) = shown?;
+        let mut stream = Box::new(TlsStream::accept(tls, socket).await?);
+        let response = front.response(&mut *stream).await?.ok_or(FrontError::NoPassword)?;
+        let token = front.ask_token(&mut *stream, &response).await?;
         let known = match token.as_str() {
             "" => Err(Refused::NoToken),
             token => self.identify_token(token, from.ip()).await,
         };
-        let who = match known {
-            Ok(who) if self.covers(&who, wanted) => who,
-            Ok(who) => return deny(front, stream, &told(&self.no_right(&who, wanted), from)).await,
-            Err(refused) => return deny(front, stream, &told(&refused, from)).await,
+        let refused = match known {
+            Ok(who) if self.covers(&who, wanted) => {
+                return Ok(Some(Authenticated { stream, front, shown, response, who }));
+            }
+            Ok(who) => self.no_right(&who, wanted),
+            Err(refused) => refused,
         };
-        is_known.cancel();
-        let pass = self.passes.enter(&who);
-        call.is_of(who.name.clone());
-        if self.pass_on(&mut *stream, &mut front, (call, wanted), &who, response).await? {
-            return Ok(Talked::LoggedIn(stream, pass));
+        reject(&mut front, &mut stream, &told(&refused, from)).await;
+        Ok(None)
+    }
+
+    /// Opens the client's session and completes its login. Returns `None` if the client has received an error instead.
+    async fn open_mysql(
+        self: &Arc<Self>,
+        Authenticated { mut stream, mut front, shown, response, who }: Authenticated,
+        from: SocketAddr,
+        wanted: &Wanted,
+    ) -> Option<(Call, KillRewriter<Box<TlsStream>>)> {
+        let calling = Calling { from, name: who.name.clone() };
+        let (mut call, actual, was_ready) = match Box::pin(self.greet_mysql(wanted, calling.clone())).await {
+            Ok(greeted) => greeted,
+            Err(refusal) => {
+                reject(&mut front, &mut stream, &refusal).await;
+                return None;
+            }
+        };
+        self.greetings.update(wanted, &actual);
+        let Some(response) = response.adapt(&shown, &actual) else {
+            call.finish();
+            refused_call("greeting_outdated");
+            debug!(resource = %wanted.resource, "the MySQL server no longer supports a capability in its cached greeting");
+            reject(&mut front, &mut stream, &errors::changed()).await;
+            return None;
+        };
+        let key = cancel_key(wanted, &who.name, shown.connection_id());
+        let target = CancelTarget {
+            wanted: wanted.clone(),
+            caller: who.name.clone(),
+            connection_id: actual.connection_id(),
+        };
+        self.dispatcher.register_cancel_key(&mut call, key, target);
+        let scanner = KillScanner::new(&shown, &response);
+        let mut stream = KillRewriter::new(stream, scanner, self.alias_resolver(wanted, &who));
+        let login = self.pass_on(&mut stream, &mut front, (&mut call, wanted), &who, response);
+        match timeout(LOGIN_WITHIN, login).await {
+            Ok(Ok(true)) => {
+                self.prepare(Next::mysql(wanted, calling), was_ready);
+                return Some((call, stream));
+            }
+            Ok(Ok(false)) => {}
+            Ok(Err(_)) => refused_call("login_protocol_error"),
+            Err(_) => refused_call("login_timeout"),
         }
-        end(&mut *stream).await;
-        Ok(Talked::Answered)
+        call.finish();
+        end(&mut stream).await;
+        None
+    }
+
+    /// Resolves the aliases of this caller's open sessions to this resource, and no others.
+    fn alias_resolver(&self, wanted: &Wanted, who: &Who) -> Resolver {
+        let (dispatcher, wanted, caller) = (self.dispatcher.clone(), wanted.clone(), who.name.clone());
+        Box::new(move |alias| {
+            let (dispatcher, key) = (dispatcher.clone(), cancel_key(&wanted, &caller, alias));
+            async move { dispatcher.find_cancel_target(&key).await.map(|target| target.connection_id) }
+                .boxed()
+        })
     }
 
     /// Speaks with a caller that is known already, and has no TLS of its own. `None` when it has got its answer.
@@ -158,7 +173,7 @@ impl Shared {
         wanted: Wanted,
     ) -> Option<Call> {
         let calling = Calling { from, name: who.name.clone() };
-        let (mut call, greeting, was_ready) = match self.greet_mysql(&wanted, calling).await {
+        let (mut call, greeting, was_ready) = match self.greet_mysql(&wanted, calling.clone()).await {
             Ok(greeted) => greeted,
             Err(refusal) => {
                 let _ = mysql::refuse_at_once(stream, &refusal).await;
@@ -173,7 +188,7 @@ impl Shared {
         };
         match timeout(LOGIN_WITHIN, talk).await {
             Ok(Ok(true)) => {
-                self.prepare(Next::mysql(&wanted, from), was_ready);
+                self.prepare(Next::mysql(&wanted, calling), was_ready);
                 return Some(call);
             }
             Ok(Ok(false)) => {}
@@ -190,11 +205,10 @@ impl Shared {
         wanted: &Wanted,
         calling: Calling,
     ) -> Result<(Call, Greeting, bool), Refusal> {
-        let waiting = self.take_ahead(&Next::mysql(wanted, calling.from));
+        let waiting = self.take_ahead(&Next::mysql(wanted, calling.clone()));
         if let Some(Waiting { call, said, .. }) = waiting
             && let Some(greeting) = Greeting::parse(&said)
         {
-            call.is_of(calling.name);
             return Ok((call, greeting, true));
         }
         // Waiting sessions may be gone when the refusal arrives.
@@ -281,14 +295,12 @@ impl Shared {
     }
 }
 
-async fn deny(mut front: Front, mut stream: Box<TlsStream>, refusal: &Refusal) -> Result<Talked, FrontError> {
-    front.refuse(&mut *stream, refusal).await?;
-    end(&mut *stream).await;
-    Ok(Talked::Denied(refusal.message.clone()))
+fn cancel_key(wanted: &Wanted, caller: &str, alias: u32) -> Bytes {
+    format!("mysql/{}/{}/{alias}/{caller}", wanted.group, wanted.resource).into()
 }
 
-async fn refuse_at_once(socket: &mut TcpStream, refusal: &Refusal) {
-    if mysql::refuse_at_once(socket, refusal).await.is_ok() {
-        end(socket).await;
+async fn reject(front: &mut Front, stream: &mut (impl AsyncRead + AsyncWrite + Unpin), refusal: &Refusal) {
+    if front.refuse(stream, refusal).await.is_ok() {
+        end(stream).await;
     }
 }

@@ -1,0 +1,192 @@
+//! The keys by which database clients cancel queries of open sessions.
+//!
+//! A cancellation arrives on a new connection, which a load balancer can send to any gateway. A gateway that does not
+//! know a key therefore asks its peers. An unknown key never reaches an agent.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use tokio::{io::AsyncReadExt, sync::Semaphore, time::timeout};
+use warren_tunnel::{Handle, Incoming, OpenRequest, SessionStream};
+
+use super::{Call, Dispatcher};
+use crate::{
+    neighbours::{of_place, place},
+    sessions::Wanted,
+};
+
+/// Name of the control session in which a peer gateway looks up a key.
+pub(crate) const CANCEL_LOOKUP: &str = "cancel-key";
+/// A late cancellation could hit a later query, so a lookup gives up early.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Concurrent lookups at peer gateways. Further ones wait in order of arrival.
+const LOOKUPS_MAX: usize = 64;
+/// Longest key or answer, in bytes.
+const MESSAGE_MAX: u64 = 1_024;
+
+/// The session that a key belongs to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct CancelTarget {
+    pub(crate) wanted: Wanted,
+    pub(crate) caller: Arc<str>,
+    /// The server's connection ID for MySQL, and 0 for PostgreSQL.
+    pub(crate) connection_id: u32,
+}
+
+/// Holds one entry per open database session.
+pub(super) struct CancelKeys {
+    /// By key and serial number, because two sessions can have the same key.
+    targets: Mutex<BTreeMap<(Bytes, u64), CancelTarget>>,
+    serial: AtomicU64,
+    lookups: Semaphore,
+}
+
+/// Removes its key when dropped.
+pub(super) struct CancelKeyGuard {
+    keys: Arc<CancelKeys>,
+    entry: (Bytes, u64),
+}
+
+impl Dispatcher {
+    /// Makes `key` resolve to `target` until `call` ends.
+    pub(crate) fn register_cancel_key(&self, call: &mut Call, key: Bytes, target: CancelTarget) {
+        call.cancel_key = Some(self.shared.cancel_keys.insert(key, target));
+    }
+
+    /// Finds the open session with this key, at this gateway or at a peer.
+    pub(crate) async fn find_cancel_target(&self, key: &Bytes) -> Option<CancelTarget> {
+        let keys = &self.shared.cancel_keys;
+        if let Some(target) = keys.get(key) {
+            return Some(target);
+        }
+        let ask_peers = async {
+            let _permit = keys.lookups.acquire().await.ok()?;
+            let mut answers = FuturesUnordered::new();
+            for peer in self.shared.neighbours.hearing() {
+                answers.push(ask_peer(peer.tunnel, key.clone()));
+            }
+            loop {
+                if let Some(target) = answers.next().await? {
+                    return Some(target);
+                }
+            }
+        };
+        timeout(LOOKUP_TIMEOUT, ask_peers).await.ok().flatten()
+    }
+
+    /// Answers a peer gateway's lookup from this gateway's own sessions.
+    pub(crate) async fn answer_cancel_lookup(self, incoming: Incoming) {
+        let mut session = incoming.accept();
+        let Ok(Some(key)) = timeout(LOOKUP_TIMEOUT, read_message(&mut session)).await else { return };
+        if let Some(target) = self.shared.cancel_keys.get(&key) {
+            // If this fails, the peer has stopped waiting.
+            let _ = session.send_bytes(target.encode().into()).await;
+        }
+        session.part().await;
+    }
+}
+
+async fn ask_peer(tunnel: Handle, key: Bytes) -> Option<CancelTarget> {
+    let request = OpenRequest { name: CANCEL_LOOKUP.to_owned(), ..OpenRequest::control() };
+    let mut session = tunnel.open(request).await.ok()?;
+    session.send_bytes(key).await.ok()?;
+    session.finish();
+    CancelTarget::decode(&read_message(&mut session).await?)
+}
+
+async fn read_message(session: &mut SessionStream) -> Option<Bytes> {
+    let mut message = Vec::new();
+    AsyncReadExt::take(session, MESSAGE_MAX).read_to_end(&mut message).await.ok()?;
+    Some(message.into())
+}
+
+impl CancelTarget {
+    fn encode(&self) -> String {
+        format!("{} {} {}", place(self.wanted.group, &self.wanted.resource), self.connection_id, self.caller)
+    }
+
+    fn decode(message: &[u8]) -> Option<Self> {
+        let mut fields = str::from_utf8(message).ok()?.splitn(3, ' ');
+        let (group, resource) = of_place(fields.next()?)?;
+        let connection_id = fields.next()?.parse().ok()?;
+        Some(Self { wanted: Wanted { group, resource }, caller: fields.next()?.into(), connection_id })
+    }
+}
+
+impl CancelKeys {
+    pub(super) fn new() -> Arc<Self> {
+        let lookups = Semaphore::new(LOOKUPS_MAX);
+        Arc::new(Self { targets: Mutex::default(), serial: AtomicU64::new(0), lookups })
+    }
+
+    fn insert(self: &Arc<Self>, key: Bytes, target: CancelTarget) -> CancelKeyGuard {
+        let entry = (key, self.serial.fetch_add(1, Relaxed));
+        self.lock().insert(entry.clone(), target);
+        CancelKeyGuard { keys: self.clone(), entry }
+    }
+
+    /// Returns `None` for a key that several sessions share, since a guess could cancel the wrong query.
+    fn get(&self, key: &Bytes) -> Option<CancelTarget> {
+        let targets = self.lock();
+        let mut matches = targets.range((key.clone(), 0)..=(key.clone(), u64::MAX));
+        let (_, target) = matches.next()?;
+        matches.next().is_none().then(|| target.clone())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<(Bytes, u64), CancelTarget>> {
+        self.targets.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for CancelKeyGuard {
+    fn drop(&mut self) {
+        self.keys.lock().remove(&self.entry);
+    }
+}
+
+/// Omits the keys, which are secret.
+impl std::fmt::Debug for CancelKeys {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("CancelKeys").finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_core::id::GroupId;
+
+    use super::*;
+
+    fn target(connection_id: u32) -> CancelTarget {
+        let wanted = Wanted { group: GroupId::from_random(1), resource: "shop".parse().unwrap() };
+        CancelTarget { wanted, caller: "acme/Jane Doe".into(), connection_id }
+    }
+
+    #[test]
+    fn key_resolves_only_while_exactly_one_session_has_it() {
+        let (keys, key) = (CancelKeys::new(), Bytes::from_static(b"key"));
+        let first = keys.insert(key.clone(), target(1));
+        assert_eq!(keys.get(&key), Some(target(1)));
+        assert_eq!(keys.get(&key.slice(..2)), None);
+        let second = keys.insert(key.clone(), target(2));
+        assert_eq!(keys.get(&key), None);
+        drop(first);
+        assert_eq!(keys.get(&key), Some(target(2)));
+        drop(second);
+        assert!(keys.lock().is_empty());
+    }
+
+    #[test]
+    fn target_survives_encoding_and_an_empty_answer_is_no_target() {
+        assert_eq!(CancelTarget::decode(target(7).encode().as_bytes()), Some(target(7)));
+        assert_eq!(CancelTarget::decode(b""), None);
+    }
+}
