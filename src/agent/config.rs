@@ -35,6 +35,7 @@ mod commands;
 mod dump;
 mod folders;
 mod kubernetes;
+mod protected;
 mod proxy;
 mod read;
 mod status_page;
@@ -238,12 +239,12 @@ pub struct Reload {
 impl AgentConfig {
     /// Reads `file`, if there is one, and applies `overrides`.
     pub fn load(file: Option<&Path>, overrides: Overrides) -> Result<Self, ConfigError> {
-        read::load(Source { file: file.map(Path::to_owned), overrides })
+        read::load(Source { file: file.map(Path::to_owned), overrides }, None)
     }
 
     /// Reads the same file with the same overrides again.
     pub fn reload(&self) -> Result<Reload, ConfigError> {
-        let newer = read::load(self.source.clone())?;
+        let newer = read::load(self.source.clone(), Some(self))?;
         let needs_restart = self.fixed_differences(&newer);
         Ok(Reload { live: newer.live, needs_restart })
     }

@@ -39,7 +39,7 @@ mod running;
 pub(crate) mod user;
 
 use folder::Common;
-pub(crate) use folder::{Bounds, Folder};
+pub(crate) use folder::{Bounds, Folder, ProtectedPath};
 use resident::Residents;
 
 /// Bytes between the exchange and the offer.

@@ -77,8 +77,7 @@ fn a_program_runs_as_its_user_or_not_at_all() {
 #[test]
 fn the_doctor_names_what_is_offered_and_is_not_there() {
     let home = tempfile::tempdir().unwrap();
-    let text =
-        "folders: {good: {path: /}, lost: {path: /no/folder}}\ncommands: {tools: {a: {run: [/no/program]}}}";
+    let text = "folders: {good: {path: /usr/share}, lost: {path: /no/folder}}\ncommands: {tools: {a: {run: [/no/program]}}}";
     fs::write(home.path().join("agent.yaml"), text).unwrap();
     let mut doctor = warren();
     doctor.args(["doctor", "--config", "agent.yaml", "--data-dir", "data", "--output", "json"]);
@@ -93,6 +92,11 @@ fn the_doctor_names_what_is_offered_and_is_not_there() {
         offers.map(|check| json!([check["name"], check["subject"], check["status"]])).collect();
     assert_eq!(
         found,
-        json!([["folder", "good", "ok"], ["folder", "lost", "failed"], ["commands", "tools", "failed"]])
+        json!([
+            ["folder", "good", "ok"],
+            ["folder", "lost", "failed"],
+            ["commands", "tools", "failed"],
+            ["commands", "tools", "warn"]
+        ])
     );
 }

@@ -152,3 +152,30 @@ fn an_upload_that_breaks_off_leaves_the_old_file_whoever_dies() {
         assert_eq!(listed.matches("<D:response>").count(), 2, "{who}: {listed}");
     }
 }
+
+#[test]
+fn folder_that_contains_the_data_directory_is_refused_on_reload_and_at_start() {
+    let Some(mut share) = Share::new(1) else { return };
+    fs::write(share.folder.join("a"), "shared").unwrap();
+    let link = share.site.path("link");
+    std::os::unix::fs::symlink(share.site.agents[0].data(), &link).unwrap();
+    let config = format!("folders: {{drop: {{path: '{}'}}}}", link.display());
+    fs::write(share.site.path("agent.yaml"), config).unwrap();
+    let refusal = "the folder overlaps the data directory";
+
+    share.site.agents[0].process.hang_up();
+    eventually("the reload is refused", SOON, || {
+        share.site.agents[0].process.log().contains(refusal).then_some(())
+    });
+    assert!(share.ask("GET", "a", &[]).contains("shared"));
+    assert!(share.ask("GET", "agent.json", &[]).starts_with("HTTP/2 404"));
+
+    share.site.agents[0].process.kill();
+    let mut agent = warren_cluster_tests::warren();
+    agent.args(["agent", "--gateway", &share.site.url(), "--config"]).arg(share.site.path("agent.yaml"));
+    let output = agent.arg("--data-dir").arg(share.site.agents[0].data()).output().unwrap();
+    assert!(
+        output.status.code() == Some(2) && String::from_utf8_lossy(&output.stderr).contains(refusal),
+        "{output:?}"
+    );
+}

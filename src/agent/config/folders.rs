@@ -31,7 +31,7 @@ pub(super) fn read(section: Fields<'_>) -> BTreeMap<Name, Folder> {
         }
         fields.finish();
         if let Some(name) = name {
-            folders.insert(name, Folder { path, write, bounds });
+            folders.insert(name, Folder { path, write, bounds, protected: Vec::new() });
         }
     }
     folders

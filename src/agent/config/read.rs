@@ -21,11 +21,12 @@ use warren_tunnel::idle::GONE_AFTER_BOUNDS;
 
 use super::{
     AgentConfig, App, DATA_DIR_DEFAULT, GatewayUrl, Live, Overrides, PEER_LISTEN_DEFAULT, Source,
-    TUNNELS_MAX, Token, commands, folders, kubernetes, proxy, vault,
+    TUNNELS_MAX, Token, commands, folders, kubernetes, protected, proxy, vault,
 };
 use crate::secrets::{Place, PlaceError};
 
-pub(super) fn load(source: Source) -> Result<AgentConfig, ConfigError> {
+/// `running` is the config that the agent started with, if this is a reload.
+pub(super) fn load(source: Source, running: Option<&AgentConfig>) -> Result<AgentConfig, ConfigError> {
     let origin = source
         .file
         .as_ref()
@@ -41,7 +42,8 @@ pub(super) fn load(source: Source) -> Result<AgentConfig, ConfigError> {
     if let Value::Object(map) = &mut root {
         overlay(map, &source.overrides, &problems);
     }
-    let config = read(Fields::root(root, &problems), source);
+    let mut config = read(Fields::root(root, &problems), source);
+    protected::protect(&mut config, running, &problems);
     problems.into_result(&origin, config).map_err(|error| error.locate(&text))
 }
 

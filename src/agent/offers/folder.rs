@@ -38,6 +38,7 @@ mod bounds;
 mod locks;
 mod part;
 mod properties;
+mod protected;
 mod s3;
 mod spelling;
 #[cfg(test)]
@@ -49,6 +50,7 @@ pub(crate) use bounds::Bounds;
 use bounds::Meter;
 use locks::{Change, LOCKS, Locks};
 use part::{Part, rights, settle};
+pub(crate) use protected::ProtectedPath;
 
 /// How names of files begin that are being written.
 const PART: &str = ".warren-part-";
@@ -67,6 +69,8 @@ pub struct Folder {
     /// Callers may write, too. Default: no.
     pub write: bool,
     pub bounds: Bounds,
+    /// The agent's own files, which the folder must not overlap.
+    pub protected: Vec<ProtectedPath>,
 }
 
 /// What all connections to one folder share.
@@ -112,6 +116,8 @@ impl Folder {
     }
 
     pub(super) fn open(&self) -> io::Result<Dir> {
+        // Links and mounts may have changed since the config file was read.
+        self.check_overlap().map_err(io::Error::other)?;
         Dir::open_ambient_dir(&self.path, ambient_authority())
     }
 }

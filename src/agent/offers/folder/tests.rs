@@ -42,7 +42,7 @@ pub(super) async fn ask_with(
 }
 
 pub(super) fn offered(path: &Path, write: bool) -> Folder {
-    Folder { path: path.to_owned(), write, bounds: Bounds::default() }
+    Folder { path: path.to_owned(), write, bounds: Bounds::default(), protected: Vec::new() }
 }
 
 async fn status(folder: &Folder, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> u16 {

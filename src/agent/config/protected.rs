@@ -1,0 +1,133 @@
+//! Lists the agent's own files, and rejects folders that would expose them.
+
+use std::{env, path::Path, sync::mpsc, thread, time::Duration};
+
+use warren_core::fields::Problems;
+
+use super::{AgentConfig, Token};
+use crate::{offers::ProtectedPath, secrets::Place};
+
+/// How long the check may take. A network file system can hang.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Gives each folder of `config` the paths that it must not overlap, and reports the folders that do.
+///
+/// On a reload, the paths of the `running` config stay protected, because some changes need a restart.
+pub(super) fn protect(config: &mut AgentConfig, running: Option<&AgentConfig>, problems: &Problems) {
+    if config.live.folders.is_empty() {
+        return;
+    }
+    let mut protected = paths(config);
+    for path in running.map(paths).unwrap_or_default() {
+        if !protected.contains(&path) {
+            protected.push(path);
+        }
+    }
+    for folder in config.live.folders.values_mut() {
+        folder.protected.clone_from(&protected);
+    }
+    let (folders, (sender, overlaps)) = (config.live.folders.clone(), mpsc::channel());
+    // A folder that is not checked in time is still checked whenever it is opened.
+    let _ = thread::Builder::new().spawn(move || {
+        // A relative path has been reported already.
+        for (name, folder) in folders.into_iter().filter(|(_, folder)| folder.path.is_absolute()) {
+            if let Err(error) = folder.check_overlap() {
+                let _ = sender.send((name, error));
+            }
+        }
+    });
+    while let Ok((name, error)) = overlaps.recv_timeout(CHECK_TIMEOUT) {
+        problems.note(format!("folders.{name}.path"), error);
+    }
+}
+
+/// The files that hold credentials, and the files whose replacement would give a caller control of the agent.
+fn paths(config: &AgentConfig) -> Vec<ProtectedPath> {
+    let (live, mut paths) = (&config.live, Vec::new());
+    let mut add = |description: &str, path: Option<&Path>, is_public| {
+        let description = description.to_owned();
+        paths.extend(path.map(|path| ProtectedPath { description, path: path.to_owned(), is_public }));
+    };
+    add("the site key", config.site_key.as_deref(), false);
+    add("the data directory", Some(config.data_dir.as_path()), false);
+    add("the config file", config.source.file.as_deref(), false);
+    add("the registration token", config.token.as_ref().and_then(Token::file), false);
+    add("the agent's environment", cfg!(target_os = "linux").then(|| Path::new("/proc")), false);
+    let proxy_password = config.way.proxy.as_ref().and_then(|proxy| proxy.password_file());
+    add("the proxy password", proxy_password.map(|path| path.as_path()), false);
+    let account = config.kubernetes.as_ref().map(|kubernetes| kubernetes.service_account_dir.as_path());
+    add("the Kubernetes service account", account, false);
+    for header in &config.otlp.headers {
+        add("an OTLP header", header.file(), false);
+    }
+    let vault = live.vault.as_deref();
+    let secrets = live.secrets.iter().map(|(name, place)| (format!("secret `{name}`"), place));
+    let credential = vault.and_then(|vault| vault.credential.as_ref());
+    for (name, place) in secrets.chain(credential.map(|place| ("the Vault credential".to_owned(), place))) {
+        match place {
+            Place::File(path) => add(&name, Some(path.as_path()), false),
+            Place::Exec(words) => {
+                let program = words.first().map(Path::new).filter(|program| program.is_absolute());
+                add(&format!("the executable for {name}"), program, true);
+            }
+            Place::Env(_) | Place::Vault(_) => {}
+        }
+    }
+    let vault_ca = vault.and_then(|vault| vault.ca.as_ref());
+    let server_cas = live.secrets.values().filter_map(|secret| secret.server_ca_path.as_ref());
+    for path in
+        config.ca.iter().chain(&config.extra_ca).chain(&config.otlp.ca).chain(vault_ca).chain(server_cas)
+    {
+        add("a CA certificate", Some(path.as_path()), true);
+    }
+    for (name, command) in live.commands.values().flatten() {
+        add(&format!("the executable of command `{name}`"), Some(Path::new(command.program())), true);
+    }
+    add("the agent's binary", env::current_exe().ok().as_deref(), true);
+    paths
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use std::fs;
+
+    use super::{super::Overrides, *};
+
+    #[test]
+    fn folders_that_expose_the_agents_files_are_rejected() {
+        let root = tempfile::tempdir().unwrap();
+        let (file, share) = (root.path().join("agent.yaml"), root.path().join("share"));
+        fs::create_dir(&share).unwrap();
+        let write = |folder: &Path, more: &str| {
+            let folders = format!("folders: {{f: {{path: '{}', writable: true}}}}", folder.display());
+            let more = more.replace("SHARE", share.to_str().unwrap());
+            fs::write(&file, format!("gateways: [https://gateway]\n{folders}\n{more}")).unwrap();
+        };
+        let load = || AgentConfig::load(Some(&file), Overrides::default());
+        for (folder, more, expected) in [
+            (root.path(), "", "the config file"),
+            (share.as_path(), "data_dir: SHARE/data", "the data directory"),
+            (share.join("raft").as_path(), "data_dir: SHARE", "the data directory"),
+            (share.as_path(), "site_key: SHARE/site.key", "the site key"),
+            (share.as_path(), "token: '@SHARE/token'", "the registration token"),
+            (share.as_path(), "secrets: {db: 'file:SHARE/db'}", "secret `db`"),
+            (share.as_path(), "commands: {tools: {a: {run: [SHARE/a]}}}", "the executable of command `a`"),
+        ] {
+            write(folder, more);
+            let error = load().unwrap_err().to_string();
+            assert!(error.contains(&format!("folders.f.path: the folder overlaps {expected}")), "{error}");
+        }
+
+        // The running agent keeps using its old data directory.
+        write(&root.path().join("other"), "data_dir: SHARE/data");
+        let running = load().unwrap();
+        write(&share, "");
+        assert!(load().is_ok() && running.reload().is_err());
+
+        // A link that appears later is found when the folder is opened.
+        let folder = running.live.folders.values().next().unwrap();
+        assert!(folder.check_overlap().is_ok());
+        std::os::unix::fs::symlink(&share, root.path().join("other")).unwrap();
+        assert!(folder.check_overlap().is_err());
+    }
+}
