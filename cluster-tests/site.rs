@@ -2,8 +2,9 @@ use std::{
     collections::BTreeMap,
     fs,
     net::SocketAddr,
+    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
-    process::Output,
+    process::{Command, Output},
     thread,
     time::Duration,
 };
@@ -337,16 +338,37 @@ impl Site {
     }
 
     fn run_with_output(&self, args: &[&str], env: &[(&str, &str)], format: &str) -> Answer {
+        let output = self.cli().envs(env.iter().copied()).args(args).args(["--output", format]).output();
+        Answer::from(output.expect("the binary runs"))
+    }
+
+    /// The CLI with an admin's environment and no arguments.
+    pub fn cli(&self) -> Command {
         let mut command = warren();
         command
             .env("WARREN_API", self.url())
             .env("WARREN_CA", self.ca())
             .env("WARREN_TOKEN", format!("@{}", field(&self.gateway_ready, "token")))
-            .env("HOME", self.dir.path())
-            .envs(env.iter().copied())
-            .args(args)
-            .args(["--output", format]);
-        Answer::from(command.output().expect("the binary runs"))
+            .env("HOME", self.dir.path());
+        command
+    }
+
+    /// The path of the site key file, for an agent's `--site-key`. The first call creates the key.
+    pub fn site_key(&self) -> String {
+        let path = self.path("site.key");
+        if !path.exists() {
+            fs::write(&path, warren_identity::SiteKey::generate().as_bytes()).expect("the key is written");
+            fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).expect("the key is restricted");
+        }
+        path.display().to_string()
+    }
+
+    /// Runs `secrets set` with [`Self::site_key`], which an agent must have loaded. `policy` holds flags such as `--for`.
+    pub fn set_secret(&self, name: &str, value: &str, policy: &[&str]) -> Answer {
+        let (file, key) = (self.path("secret-value").display().to_string(), self.site_key());
+        fs::write(&file, value).expect("the value is written");
+        let set = ["secrets", "set", name, "--group", GROUP, "--from-file", &file, "--site-key", &key];
+        self.run(&[&set[..], policy].concat())
     }
 
     /// Runs the CLI, which must succeed, and reads its JSON.

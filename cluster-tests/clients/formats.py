@@ -1,5 +1,6 @@
 """Texts with a grammar of their own, for schemathesis: what `format` stands for in /v1/openapi.json."""
 
+import base64
 import json
 import pathlib
 import uuid
@@ -12,11 +13,19 @@ ports = st.integers(1, 65_535)
 targets = st.builds("{}:{}".format, st.one_of(names, st.ip_addresses(v=4)), ports)
 networks = st.builds("{}/{}".format, st.ip_addresses(v=4), st.integers(0, 32))
 
+
+def sealed(body):
+    """A structurally valid sealed secret, which no key decrypts."""
+    fields = [b'{"for":["db.corp:5432"],"use":["database"]}', body]
+    encoded = [base64.urlsafe_b64encode(field).decode().rstrip("=") for field in fields]
+    return ".".join(["warren-secret-1", "-".join(["0000"] * 8), *encoded])
+
+
 FORMATS = {
     "target": targets,
     "listen": st.sampled_from(["", "0", "127.0.0.1:0"]),
     "network": networks,
-    "sealed": st.builds("warren-secret-1.{}.{}".format, names, names),
+    "sealed": st.binary(min_size=49, max_size=80).map(sealed),
     "right": st.builds("{}/{}".format, st.one_of(st.just("site-1"), names), st.one_of(st.just("*"), names)),
     "seconds": st.builds("{}s".format, st.integers(0, 300)),
     "date-time": st.builds("{}-01-31T08:00:00Z".format, st.integers(1970, 9999)),

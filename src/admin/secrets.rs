@@ -1,11 +1,11 @@
 use tonic::{Request, Response, Status};
-use warren_core::id::Name;
-use warren_identity::envelope;
+use warren_core::{id::Name, sealed_secret::SealedSecret};
+use warren_identity::SitePublicKey;
 use warren_store::GroupRecord;
 use warren_wire::time;
 use warren_wire::v1::{
-    DeleteSecretRequest, DeleteSecretResponse, ListSecretsRequest, ListSecretsResponse, Secret, SecretInfo,
-    SetSecret, SetSecretRequest, change_request::Command, secrets_server::Secrets,
+    AgentSiteKey, DeleteSecretRequest, DeleteSecretResponse, ListSecretsRequest, ListSecretsResponse, Secret,
+    SecretInfo, SetSecret, SetSecretRequest, change_request::Command, secrets_server::Secrets,
 };
 
 use super::{Api, Services, auth::Actor, error::Problem, validate};
@@ -15,10 +15,16 @@ impl Secrets for Services {
     async fn set(&self, request: Request<SetSecretRequest>) -> Result<Response<Secret>, Status> {
         let work = |api: Api, actor: Actor, asked: SetSecretRequest| async move {
             let group = api.find_group(&asked.group).await?;
+            let name: Name = validate::parse("name", &asked.name)?;
             if asked.sealed_value.is_empty() {
                 return Err(Problem::field("sealed_value", "required"));
             }
-            let name = api.set_secret(&group, &actor, &asked.name, asked.sealed_value).await?;
+            let sealed = SealedSecret::parse(&asked.sealed_value).map_err(|error| {
+                let message = format!("must be encrypted with the site's public key: {error}");
+                Problem::field("sealed_value", message)
+            })?;
+            check_site_key(sealed.fingerprint, &api.gather(group.clone()).await?.site_keys())?;
+            api.set_secret(&group, &actor, &name, asked.sealed_value).await?;
             let view = api.view(&group)?;
             let set = view.secrets.iter().find(|secret| secret.name == name.as_str());
             Ok(set.map(|set| shown(&group, set)).unwrap_or_default())
@@ -47,7 +53,8 @@ impl Secrets for Services {
     ) -> Result<Response<DeleteSecretResponse>, Status> {
         let work = |api: Api, actor: Actor, asked: DeleteSecretRequest| async move {
             let group = api.find_group(&asked.group).await?;
-            api.set_secret(&group, &actor, &asked.name, String::new()).await?;
+            let name: Name = validate::parse("name", &asked.name)?;
+            api.set_secret(&group, &actor, &name, String::new()).await?;
             Ok(DeleteSecretResponse {})
         };
         self.change(request, "secrets.delete", work, |asked| format!("{}/{}", asked.group, asked.name)).await
@@ -60,22 +67,34 @@ impl Api {
         &self,
         group: &GroupRecord,
         actor: &Actor,
-        name: &str,
+        name: &Name,
         sealed: String,
-    ) -> Result<Name, Problem> {
-        let name: Name = validate::parse("name", name)?;
-        if !sealed.is_empty() && envelope::sealed_for(&sealed).is_err() {
-            return Err(Problem::field(
-                "sealed_value",
-                "must be encrypted with the public half of the group's site key",
-            ));
-        }
-        let before = self.view(group).ok().and_then(|view| at(&view.secrets, &name));
+    ) -> Result<(), Problem> {
+        let before = self.view(group).ok().and_then(|view| at(&view.secrets, name));
         let set = SetSecret { name: name.to_string(), sealed };
         self.propose(group, actor, Command::Secret(set)).await?;
-        self.until_seen(group.id, |view| at(&view.secrets, &name) != before).await;
-        Ok(name)
+        self.until_seen(group.id, |view| at(&view.secrets, name) != before).await;
+        Ok(())
     }
+}
+
+/// Rejects a secret that no connected agent could decrypt, since it would replace one that works.
+///
+/// One agent with the key is enough: while a key is rotated, the agents have different keys.
+fn check_site_key(fingerprint: &str, reported: &[AgentSiteKey]) -> Result<(), Problem> {
+    let keys = reported.iter().filter_map(|agent| agent.public_key.parse::<SitePublicKey>().ok());
+    let fingerprints: Vec<_> = keys.map(|key| key.fingerprint()).collect();
+    // Without any connected agent, the proposal fails with a more useful error.
+    if reported.is_empty() || fingerprints.iter().any(|loaded| loaded == fingerprint) {
+        return Ok(());
+    }
+    let message = if fingerprints.is_empty() {
+        "no connected agent has loaded a site key; set `site_key` in each agent's config file and reload the agents"
+    } else {
+        "encrypted for a site key that no connected agent has loaded; use the site's current key, or load the new \
+         key on an agent first"
+    };
+    Err(Problem::field("sealed_value", message).with_reason("unknown_site_key"))
 }
 
 fn at(secrets: &[SecretInfo], name: &Name) -> Option<u64> {
@@ -89,5 +108,27 @@ fn shown(group: &GroupRecord, secret: &SecretInfo) -> Secret {
         author: secret.author.clone(),
         update_time: time::from_millis(secret.at_ms),
         site_key_fingerprint: secret.sealed_for.clone(),
+        policy: secret.policy.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_identity::SiteKey;
+
+    use super::*;
+
+    #[test]
+    fn one_connected_agent_must_have_the_key() {
+        let [old, new] = ["a", "b"].map(|letter| SiteKey::from_text(&letter.repeat(32)).unwrap());
+        let accepts = |keys: &[Option<&SiteKey>]| {
+            let report = |key: &Option<&SiteKey>| AgentSiteKey {
+                agent_name: "agent".to_owned(),
+                public_key: key.map(|key| key.public().to_string()).unwrap_or_default(),
+            };
+            check_site_key(&new.public().fingerprint(), &keys.iter().map(report).collect::<Vec<_>>()).is_ok()
+        };
+        assert!(accepts(&[Some(&new)]) && accepts(&[Some(&old), None, Some(&new)]));
+        assert!(!accepts(&[Some(&old)]) && !accepts(&[None]));
     }
 }

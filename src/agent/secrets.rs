@@ -18,7 +18,6 @@ use std::{
 use thiserror::Error;
 use tokio::{process::Command, sync::watch, time::timeout};
 use warren_core::{
-    bound::unbind,
     destination::{Pattern, Target},
     id::{GroupId, Name},
     state::Sealed,
@@ -156,9 +155,7 @@ impl Vault {
         let key = self.key.as_ref().ok_or_else(|| SecretError::NoSiteKey(name.clone()))?;
         let opened = key.open(&format!("{}/{name}", self.group), &sealed.text);
         let opened = opened.map_err(|source| SecretError::Sealed { name: name.clone(), source })?;
-        let (servers, value) = unbind(&opened);
-        let value = Secret::from(value.to_vec());
-        Ok(Opened { sealed, value, servers: servers.into() })
+        Ok(Opened { sealed, value: opened.value.into(), servers: opened.policy.servers.into() })
     }
 }
 
@@ -343,8 +340,8 @@ impl fmt::Display for Place {
 #[cfg(test)]
 mod tests {
     use warren_core::{
-        bound::bind,
         id::AgentId,
+        secret_policy::SecretPolicy,
         state::{Command, GroupState, Proposal, RequestId},
     };
 
@@ -354,9 +351,12 @@ mod tests {
         let group = GroupId::from_random(7);
         let mut state = GroupState::default();
         if let Some(key) = &key {
-            let bound = bind(&["erp.corp:443".parse().unwrap()], b"hunter3");
-            for (number, name, secret) in [(1, "sealed", &b"hunter2"[..]), (2, "bound", &bound)] {
-                let sealed = key.public().seal(&format!("{group}/{name}"), secret).unwrap();
+            for (number, name, secret, server) in
+                [(1, "sealed", b"hunter2", "db.corp:5432"), (2, "bound", b"hunter3", "erp.corp:443")]
+            {
+                let policy = format!(r#"{{"for":["{server}"],"use":["database"]}}"#);
+                let policy = SecretPolicy::from_json(policy.as_bytes()).unwrap();
+                let sealed = key.public().seal(&format!("{group}/{name}"), secret, &policy).unwrap();
                 let command = Command::Secret { name: name.parse().unwrap(), sealed: Some(sealed) };
                 let (request, author) = (RequestId(number), "ann".to_owned());
                 state.apply(&Proposal { request, author, through: None, at_ms: 1, command }).unwrap();

@@ -24,7 +24,7 @@ pub use level::{Level, LevelError};
 pub use proposal::{
     Accepted, Answer, Change, Command, Proposal, Refusal, RequestId, RequestIdError, VerdictChange,
 };
-pub use secret::{SEALED_MAX, SECRETS_MAX, Sealed};
+pub use secret::{SECRETS_MAX, Sealed};
 
 /// Number of the last committed config change; 0 before the first.
 pub type Revision = u64;

@@ -7,6 +7,7 @@
 use warren_core::{
     config::{RESOURCES_MAX, Resource, ResourceKind},
     id::{AgentId, Name},
+    sealed_secret::SealedSecret,
     state::{Change, Command, GroupState, Level, Proposal, Refusal, Revision},
 };
 
@@ -47,6 +48,10 @@ pub(crate) fn admit(ask: Ask, by: Asker, state: &GroupState) -> Result<Ask, Refu
         Ask::Propose(proposal)
             if for_gateway && is_gateways(&proposal.author) && gateways_ask(&proposal.command) =>
         {
+            // Checked before the entry is appended: a refusal at apply time would leave it in every agent's log.
+            if let Command::Secret { sealed: Some(text), .. } = &proposal.command {
+                SealedSecret::parse(text).map_err(|_| Refusal::SecretNotSealed)?;
+            }
             let through = (state.level >= Level::THROUGH).then_some(from);
             Ok(Ask::Propose(Proposal { through, ..proposal }))
         }
@@ -163,6 +168,20 @@ mod tests {
             state.apply(&proposal).unwrap();
         }
         state
+    }
+
+    #[test]
+    fn unsealed_secret_never_enters_the_log() {
+        let set = |text: Option<&str>| {
+            judge(ask("ann", json!({ "secret": { "name": "db", "sealed": text } })), &state())
+        };
+        let policy = serde_json::from_value(json!({ "for": ["db:1"], "use": ["database"] })).unwrap();
+        let header = warren_core::sealed_secret::format_header(&["0000"; 8].join("-"), &policy).unwrap();
+        for text in ["hunter2", "warren-secret-1.key.hunter2", format!("{header}.hunter22").as_str()] {
+            assert_eq!(set(Some(text)), Err("secret_not_sealed"), "{text}");
+        }
+        assert!(set(Some(&format!("{header}.{}", "A".repeat(80)))).is_ok());
+        assert!(set(None).is_ok());
     }
 
     #[test]

@@ -1,9 +1,8 @@
-//! Seals secrets for the agents of one site, so that nobody between them and the person who types a secret can
-//! read it.
+//! Encrypts secrets for the agents of one site, so that the gateway that relays them cannot read them.
 //!
-//! Each agent of a site has the same **site key**. Its public half is enough to seal, by HPKE (RFC 9180). Sealed
-//! text is `warren-secret-1.KEY.BODY`. KEY is the site key's fingerprint. BODY is url-safe base64 of the sender's
-//! fresh public key and the ciphertext. Where the secret belongs, such as its name, is authenticated with it.
+//! All agents of a site share one **site key**. Its public key is enough to seal a secret with HPKE (RFC 9180,
+//! base mode). The secret's policy and its place, `GROUP_ID/NAME`, are authenticated as associated data.
+//! `docs/reference/sealed-secrets.md` is the specification.
 
 use std::{fmt, str::FromStr};
 
@@ -14,6 +13,12 @@ use rustls::crypto::{
     hpke::{EncapsulatedSecret, Hpke, HpkePrivateKey, HpkePublicKey},
 };
 use thiserror::Error;
+use warren_core::{
+    sealed_secret::{
+        ENCAPSULATED_KEY_BYTES, SEALED_VALUE_MAX, SealedFormatError, SealedSecret, format_header,
+    },
+    secret_policy::{PolicyError, SecretPolicy},
+};
 use zeroize::Zeroizing;
 
 use crate::random::random;
@@ -24,7 +29,6 @@ pub const SITE_KEY_BYTES_MIN: usize = 32;
 /// Start of a new site key, so that people and scanners know it.
 const PREFIX: &str = "wsk_";
 const PUBLIC_PREFIX: &str = "wsp_";
-const FORMAT: &str = "warren-secret-1";
 const KEY_BYTES: usize = 32;
 const INFO: &[u8] = b"warren secret 1";
 
@@ -35,13 +39,21 @@ pub enum EnvelopeError {
         "the site key is too short ({length} characters); use at least {SITE_KEY_BYTES_MIN} random characters"
     )]
     ShortKey { length: usize },
+    #[error("expected a site key, but found a public key")]
+    NotPrivate,
     #[error("the site's public key is invalid: expected {PUBLIC_PREFIX}…")]
     PublicKey,
-    #[error("unrecognized encrypted secret format")]
-    NotSealed,
+    #[error("not a sealed secret: {0}")]
+    NotSealed(SealedFormatError),
+    #[error("invalid secret policy: {0}")]
+    Policy(PolicyError),
+    #[error("the secret must be 1 to {SEALED_VALUE_MAX} bytes long")]
+    ValueLength,
     #[error("the secret was encrypted for site key {sealed_for}, but the configured site key is {given}")]
     OtherKey { sealed_for: String, given: String },
-    #[error("the secret is corrupt, or was encrypted for a different group or under a different name")]
+    #[error(
+        "the secret or its policy was modified, or it was encrypted for a different group or under a different name"
+    )]
     Damaged,
     #[error("failed to encrypt the secret")]
     Refused,
@@ -57,7 +69,17 @@ pub struct SiteKey {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SitePublicKey([u8; KEY_BYTES]);
 
+/// A decrypted secret with its authenticated policy.
+#[derive(PartialEq, Eq)]
+pub struct OpenedSecret {
+    pub value: Zeroizing<Vec<u8>>,
+    pub policy: SecretPolicy,
+}
+
 impl SiteKey {
+    /// The start of a generated key's text form.
+    pub const PREFIX: &str = PREFIX;
+
     /// A new key as text, 47 characters.
     pub fn generate() -> Zeroizing<String> {
         Zeroizing::new(format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(random::<KEY_BYTES>())))
@@ -68,6 +90,10 @@ impl SiteKey {
         let text = text.trim();
         if text.len() < SITE_KEY_BYTES_MIN {
             return Err(EnvelopeError::ShortKey { length: text.len() });
+        }
+        // A key derived from the public key would be known to the gateway.
+        if text.starts_with(PUBLIC_PREFIX) {
+            return Err(EnvelopeError::NotPrivate);
         }
         let salt = hkdf::Salt::new(hkdf::HKDF_SHA256, b"warren site key 1");
         let mut bytes = Zeroizing::new([0; KEY_BYTES]);
@@ -86,34 +112,50 @@ impl SiteKey {
         &self.public
     }
 
-    /// Opens what [`SitePublicKey::seal`] has made for the same `place`.
-    pub fn open(&self, place: &str, sealed: &str) -> Result<Zeroizing<Vec<u8>>, EnvelopeError> {
-        let (sealed_for, body) = parts(sealed)?;
+    /// Decrypts what [`SitePublicKey::seal`] returned for the same `place`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `sealed` is malformed, was sealed for another key or place, or was modified.
+    pub fn open(&self, place: &str, sealed: &str) -> Result<OpenedSecret, EnvelopeError> {
+        let SealedSecret { fingerprint, policy, header, body } =
+            SealedSecret::parse(sealed).map_err(EnvelopeError::NotSealed)?;
         let given = self.public.fingerprint();
-        if sealed_for != given {
-            return Err(EnvelopeError::OtherKey { sealed_for: sealed_for.to_owned(), given });
+        if fingerprint != given {
+            return Err(EnvelopeError::OtherKey { sealed_for: fingerprint.to_owned(), given });
         }
-        let body = URL_SAFE_NO_PAD.decode(body).map_err(|_| EnvelopeError::NotSealed)?;
-        let (sender, ciphertext) = body.split_at_checked(KEY_BYTES).ok_or(EnvelopeError::NotSealed)?;
+        let (sender, ciphertext) =
+            body.split_at_checked(ENCAPSULATED_KEY_BYTES).ok_or(EnvelopeError::Damaged)?;
         let sender = EncapsulatedSecret(sender.to_vec());
-        let opened = suite().open(&sender, INFO, place.as_bytes(), ciphertext, &self.private);
-        opened.map(Zeroizing::new).map_err(|_| EnvelopeError::Damaged)
+        let value = suite().open(&sender, INFO, &associated_data(header, place), ciphertext, &self.private);
+        Ok(OpenedSecret { value: Zeroizing::new(value.map_err(|_| EnvelopeError::Damaged)?), policy })
     }
 }
 
 impl SitePublicKey {
-    /// Seals `secret` for `place`, such as `group/name`: it opens nowhere else.
-    pub fn seal(&self, place: &str, secret: &[u8]) -> Result<String, EnvelopeError> {
-        let sealed = suite().seal(INFO, place.as_bytes(), secret, &HpkePublicKey(self.0.to_vec()));
+    /// The start of a public key's text form.
+    pub const PREFIX: &str = PUBLIC_PREFIX;
+
+    /// Encrypts `value` for `place`, which is `GROUP_ID/NAME`. The policy stays readable but cannot be changed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the policy is invalid, or if the value is empty or exceeds [`SEALED_VALUE_MAX`] bytes.
+    pub fn seal(&self, place: &str, value: &[u8], policy: &SecretPolicy) -> Result<String, EnvelopeError> {
+        if !(1..=SEALED_VALUE_MAX).contains(&value.len()) {
+            return Err(EnvelopeError::ValueLength);
+        }
+        let header = format_header(&self.fingerprint(), policy).map_err(EnvelopeError::Policy)?;
+        let sealed =
+            suite().seal(INFO, &associated_data(&header, place), value, &HpkePublicKey(self.0.to_vec()));
         let (sender, ciphertext) = sealed.map_err(|_| EnvelopeError::Refused)?;
-        let body = URL_SAFE_NO_PAD.encode([sender.0, ciphertext].concat());
-        Ok(format!("{FORMAT}.{}.{body}", self.fingerprint()))
+        Ok(format!("{header}.{}", URL_SAFE_NO_PAD.encode([sender.0, ciphertext].concat())))
     }
 
-    /// Names the key for people to compare: 16 hexadecimal digits in groups of four.
+    /// The first 128 bits of the key's SHA-256 digest, as eight groups of four hexadecimal digits.
     pub fn fingerprint(&self) -> String {
         let digest = digest::digest(&digest::SHA256, &self.0);
-        let groups = digest.as_ref().chunks(2).take(4);
+        let groups = digest.as_ref().chunks(2).take(8);
         groups
             .map(|pair| pair.iter().map(|byte| format!("{byte:02x}")).collect())
             .collect::<Vec<String>>()
@@ -121,14 +163,8 @@ impl SitePublicKey {
     }
 }
 
-/// The fingerprint of the site key that a text was sealed for.
-pub fn sealed_for(sealed: &str) -> Result<&str, EnvelopeError> {
-    parts(sealed).map(|(key, _)| key)
-}
-
-fn parts(sealed: &str) -> Result<(&str, &str), EnvelopeError> {
-    let rest = sealed.strip_prefix(FORMAT).and_then(|rest| rest.strip_prefix('.'));
-    rest.and_then(|rest| rest.split_once('.')).ok_or(EnvelopeError::NotSealed)
+fn associated_data(header: &str, place: &str) -> Vec<u8> {
+    format!("{header}.{place}").into_bytes()
 }
 
 fn suite() -> &'static dyn Hpke {
@@ -138,6 +174,12 @@ fn suite() -> &'static dyn Hpke {
 impl fmt::Debug for SiteKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("SiteKey").field(&self.public.fingerprint()).finish()
+    }
+}
+
+impl fmt::Debug for OpenedSecret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("OpenedSecret").field("policy", &self.policy).finish_non_exhaustive()
     }
 }
 
@@ -161,28 +203,58 @@ impl FromStr for SitePublicKey {
 mod tests {
     use super::*;
 
+    fn policy(server: &str) -> SecretPolicy {
+        SecretPolicy::from_json(format!(r#"{{"for":["{server}"],"use":["database"]}}"#).as_bytes()).unwrap()
+    }
+
+    fn new_key() -> SiteKey {
+        SiteKey::from_text(&SiteKey::generate()).unwrap()
+    }
+
     #[test]
-    fn only_the_sites_key_opens_a_secret_and_only_in_its_place() {
-        let (site, other) = (SiteKey::generate(), SiteKey::generate());
-        let (site, other) = (SiteKey::from_text(&site).unwrap(), SiteKey::from_text(&other).unwrap());
+    fn secret_opens_only_with_its_key_and_in_its_place() {
+        let (site, policy) = (new_key(), policy("db.corp:5432"));
         let public: SitePublicKey = site.public().to_string().parse().unwrap();
-        let sealed = public.seal("site-1/db", b"hunter2").unwrap();
-        assert_ne!(
-            sealed,
-            public.seal("site-1/db", b"hunter2").unwrap(),
-            "the same secret looks different each time"
-        );
-        assert!(!sealed.contains("hunter2"));
-        assert_eq!(sealed_for(&sealed), Ok(&*public.fingerprint()));
-        assert_eq!(site.open("site-1/db", &sealed).unwrap().as_slice(), b"hunter2");
+        let sealed = public.seal("site-1/db", b"hunter2", &policy).unwrap();
+        assert_ne!(sealed, public.seal("site-1/db", b"hunter2", &policy).unwrap());
+        let opened = site.open("site-1/db", &sealed).unwrap();
+        assert_eq!((opened.value.as_slice(), &opened.policy), (&b"hunter2"[..], &policy));
+        assert!(!format!("{opened:?}").contains("value"));
         assert_eq!(site.open("site-1/other", &sealed), Err(EnvelopeError::Damaged));
-        assert!(matches!(other.open("site-1/db", &sealed), Err(EnvelopeError::OtherKey { .. })));
-        let mut changed = sealed.clone();
-        changed.replace_range(sealed.len() - 4.., "AAAA");
-        assert_eq!(site.open("site-1/db", &changed), Err(EnvelopeError::Damaged));
-        for broken in ["", "warren-secret-1", "warren-secret-1.x", "warren-secret-2.a.b"] {
-            assert_eq!(site.open("site-1/db", broken), Err(EnvelopeError::NotSealed), "{broken}");
+        assert!(matches!(new_key().open("site-1/db", &sealed), Err(EnvelopeError::OtherKey { .. })));
+    }
+
+    #[test]
+    fn policy_cannot_be_replaced() {
+        let site = new_key();
+        let sealed = site.public().seal("site-1/db", b"hunter2", &policy("db.corp:5432")).unwrap();
+        let header = format_header(&site.public().fingerprint(), &policy("evil.corp:5432")).unwrap();
+        let forged = format!("{header}.{}", sealed.rsplit_once('.').unwrap().1);
+        assert_eq!(site.open("site-1/db", &forged), Err(EnvelopeError::Damaged));
+    }
+
+    #[test]
+    fn every_character_is_authenticated() {
+        let site = new_key();
+        let sealed = site.public().seal("site-1/db", b"hunter2", &policy("db.corp:5432")).unwrap();
+        for at in 0..sealed.len() {
+            let mut changed = sealed.clone();
+            changed.replace_range(at..=at, if &sealed[at..=at] == "a" { "b" } else { "a" });
+            assert!(site.open("site-1/db", &changed).is_err(), "changed at {at}");
+            assert!(site.open("site-1/db", &sealed[..at]).is_err(), "cut at {at}");
         }
+    }
+
+    #[test]
+    fn sealing_needs_a_valid_policy_and_a_bounded_value() {
+        let site = new_key();
+        let seal =
+            |bytes: usize, policy: &SecretPolicy| site.public().seal("site-1/db", &vec![1; bytes], policy);
+        let valid = policy("db.corp:5432");
+        assert_eq!(seal(1, &SecretPolicy::default()), Err(EnvelopeError::Policy(PolicyError::NoServers)));
+        assert_eq!(seal(0, &valid), Err(EnvelopeError::ValueLength));
+        assert_eq!(seal(SEALED_VALUE_MAX + 1, &valid), Err(EnvelopeError::ValueLength));
+        assert!(site.open("site-1/db", &seal(SEALED_VALUE_MAX, &valid).unwrap()).is_ok());
     }
 
     #[test]
@@ -190,8 +262,9 @@ mod tests {
         let text = "0123456789abcdef0123456789abcdef";
         let key = SiteKey::from_text(text).unwrap();
         assert_eq!(key.public(), SiteKey::from_text(&format!(" {text}\n")).unwrap().public());
-        assert_eq!(key.public().fingerprint().len(), 19);
+        assert_eq!(key.public().fingerprint().len(), 39);
         assert_eq!(SiteKey::from_text("short").unwrap_err(), EnvelopeError::ShortKey { length: 5 });
+        assert_eq!(SiteKey::from_text(&key.public().to_string()).unwrap_err(), EnvelopeError::NotPrivate);
         assert!("wsk_AAAA".parse::<SitePublicKey>().is_err());
         assert!(!format!("{key:?}").contains(text));
     }

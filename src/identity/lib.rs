@@ -37,7 +37,7 @@ pub mod token;
 
 pub use access_key::AccessKeys;
 pub use authority::{AgentRequest, Authority, AuthorityError, IssuedCertificate, SealedAuthority};
-pub use envelope::{EnvelopeError, SiteKey, SitePublicKey};
+pub use envelope::{EnvelopeError, OpenedSecret, SiteKey, SitePublicKey};
 pub use id_token::{IdTokenError, LoginKeys};
 pub use key::{KeyError, PrivateKey};
 pub use leaf::{GatewayIdentity, IdentityError, PeerIdentity, Validity};

@@ -252,7 +252,7 @@ mod tests {
             "connect site-1/orders --listen 127.0.0.1:5432 --ready-file r",
             "connect --proxy 127.0.0.1:1080",
             "s3-keys --token @etl.token -o json",
-            "secrets set orders-db --group site-1 --from-file - -o json",
+            "secrets set orders-db --group site-1 --for db.corp:5432 --from-file - -o json",
             "secrets delete orders-db --group site-1",
             "site-key new",
             "agent --site-key site.key",

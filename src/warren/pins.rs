@@ -1,18 +1,45 @@
-//! The site keys that this user has sealed secrets for, in `site-keys.yaml` beside the contexts.
+//! The site keys that this user has confirmed, in `site-keys.yaml` beside the contexts file.
+//!
+//! The gateway supplies both the key and the group's ID, so the only input that it cannot choose is the group as
+//! the user typed it. A key is therefore trusted only for the exact text that it was confirmed for. Otherwise a
+//! gateway could answer with the ID and key of another site that this user also manages. The group's ID serves
+//! only to detect a changed key under another spelling. The gateway's address plays no part.
 
 use std::{collections::BTreeMap, fs, io, path::PathBuf};
 
 use anyhow::Context as _;
+use serde::{Deserialize, Serialize};
 use warren_identity::keyfile;
 
 use crate::{context, exit::Failure};
 
-/// The group's id and the public half of the site's key, by the gateway and the group's name as it was typed. A gateway could
-/// make up an id, but not what was typed.
+/// The pinned keys, by group as typed.
 #[derive(Debug)]
 pub(crate) struct Pins {
     path: PathBuf,
-    keys: BTreeMap<String, String>,
+    groups: BTreeMap<String, Pin>,
+}
+
+/// A group's ID and its site's public key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Pin {
+    pub(crate) group_id: String,
+    pub(crate) public_key: String,
+}
+
+/// How a group's ID and key compare with the pins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PinStatus {
+    Confirmed,
+    Unconfirmed,
+    Changed,
+}
+
+impl Pin {
+    fn conflicts_with(&self, other: &Self) -> bool {
+        self.group_id == other.group_id && self.public_key != other.public_key
+    }
 }
 
 impl Pins {
@@ -20,26 +47,76 @@ impl Pins {
         let path = context::path()?.with_file_name("site-keys.yaml");
         let unusable =
             || Failure::usage(format!("failed to read pinned site keys from `{}`", path.display()));
-        let keys = match fs::read_to_string(&path) {
+        let groups = match fs::read_to_string(&path) {
             Ok(text) => serde_saphyr::from_str(&text).map_err(|error| unusable().because(error))?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeMap::new(),
             Err(error) => return Err(unusable().because(error).into()),
         };
-        Ok(Self { path, keys })
+        Ok(Self { path, groups })
     }
 
-    /// Whether `key` is the known one; `None` for the first.
-    pub(crate) fn check(&self, place: &str, key: &str) -> Option<bool> {
-        self.keys.get(place).map(|known| known == key)
+    pub(crate) fn status(&self, group: &str, pin: &Pin) -> PinStatus {
+        match self.groups.get(group) {
+            Some(known) if known == pin => PinStatus::Confirmed,
+            Some(_) => PinStatus::Changed,
+            None if self.groups.values().any(|known| known.conflicts_with(pin)) => PinStatus::Changed,
+            None => PinStatus::Unconfirmed,
+        }
     }
 
-    pub(crate) fn keep(&mut self, place: &str, key: &str) -> anyhow::Result<()> {
-        self.keys.insert(place.to_owned(), key.to_owned());
+    /// Pins a key for `group`, and drops the group's previous key under every spelling.
+    pub(crate) fn insert(&mut self, group: &str, pin: Pin) {
+        self.groups.retain(|_, known| !known.conflicts_with(&pin));
+        self.groups.insert(group.to_owned(), pin);
+    }
+
+    pub(crate) fn save(&self) -> anyhow::Result<()> {
         if let Some(folder) = self.path.parent() {
             fs::create_dir_all(folder)
                 .with_context(|| format!("failed to create directory `{}`", folder.display()))?;
         }
-        keyfile::write_private(&self.path, serde_saphyr::to_string(&self.keys)?.as_bytes())?;
+        keyfile::write_private(&self.path, serde_saphyr::to_string(&self.groups)?.as_bytes())?;
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pin(group_id: &str, public_key: &str) -> Pin {
+        Pin { group_id: group_id.to_owned(), public_key: public_key.to_owned() }
+    }
+
+    fn two_sites() -> Pins {
+        let mut pins = Pins { path: PathBuf::new(), groups: BTreeMap::new() };
+        pins.insert("acme", pin("grp-a", "key-a"));
+        pins.insert("other", pin("grp-b", "key-b"));
+        pins
+    }
+
+    #[test]
+    fn changed_key_is_detected_under_any_spelling() {
+        let pins = two_sites();
+        assert_eq!(pins.status("acme", &pin("grp-a", "key-a")), PinStatus::Confirmed);
+        for spelling in ["acme", "grp-a", "customer/acme"] {
+            assert_eq!(pins.status(spelling, &pin("grp-a", "key-x")), PinStatus::Changed, "{spelling}");
+        }
+    }
+
+    #[test]
+    fn group_id_from_the_gateway_earns_no_trust() {
+        let pins = two_sites();
+        assert_eq!(pins.status("acme", &pin("grp-x", "key-x")), PinStatus::Changed);
+        assert_eq!(pins.status("acme", &pin("grp-b", "key-b")), PinStatus::Changed);
+        assert_eq!(pins.status("customer/acme", &pin("grp-b", "key-b")), PinStatus::Unconfirmed);
+    }
+
+    #[test]
+    fn new_key_replaces_the_old_one_under_every_spelling() {
+        let mut pins = two_sites();
+        pins.insert("grp-a", pin("grp-a", "key-new"));
+        assert_eq!(pins.status("acme", &pin("grp-a", "key-a")), PinStatus::Changed);
+        assert_eq!(pins.status("other", &pin("grp-b", "key-b")), PinStatus::Confirmed);
     }
 }

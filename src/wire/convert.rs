@@ -17,6 +17,7 @@ use crate::{time, v1};
 mod command;
 mod difference;
 mod resources;
+mod secret;
 mod snapshot;
 mod vitals;
 
@@ -25,6 +26,7 @@ pub use difference::{ReportedConfig, SentConfig};
 pub use resources::{
     ResourceMessage, auth, callers, policy, read_resource, resource, resource_type, tls_mode, when_down,
 };
+pub use secret::secret_policy;
 pub use snapshot::{
     MEMBERS_MAX, Snapshot, SnapshotMember, SnapshotResource, lasting, read_snapshot, snapshot,
 };

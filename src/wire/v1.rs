@@ -19,6 +19,36 @@ pub struct SecretRef {
     #[prost(string, tag = "1")]
     pub secret: ::prost::alloc::string::String,
 }
+/// The usage policy that a secret is sealed with. Agents enforce it, and it cannot be changed without the secret's value.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SecretPolicy {
+    /// Servers that may receive the secret or anything derived from it, such as `db.corp:5432`.
+    #[prost(string, repeated, tag = "1")]
+    pub servers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Allowed uses: `database`, `authorization`, `header:NAME`, `oauth-client`, `client-certificate` or `ca-bundle`.
+    #[prost(string, repeated, tag = "2")]
+    pub uses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Allowed `Host` headers and TLS server names. If empty, only the target's own host is allowed.
+    #[prost(string, repeated, tag = "3")]
+    pub virtual_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The OAuth token endpoint that may receive the secret as a client secret. Empty if there is none.
+    #[prost(string, tag = "4")]
+    pub token_url: ::prost::alloc::string::String,
+    /// Minimum TLS for every authentication method: `none`, `require` or `verify`. If empty, methods that send the value
+    /// need `verify`, and challenge-response methods need no TLS.
+    #[prost(string, tag = "5")]
+    pub min_tls: ::prost::alloc::string::String,
+    /// Number of CA certificates in the policy. Without CA certificates or pins, agents verify servers against their system
+    /// CA certificates.
+    #[prost(uint32, tag = "6")]
+    pub server_ca_count: u32,
+    /// Fingerprints of the server certificates that count as verified, as `sha256:HEX`.
+    #[prost(string, repeated, tag = "7")]
+    pub server_pins: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether weak challenge-response methods, such as PostgreSQL's MD5, are allowed.
+    #[prost(bool, tag = "8")]
+    pub allow_weak_auth: bool,
+}
 /// TLS between agents and the target.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TlsSettings {
@@ -701,6 +731,8 @@ pub struct SecretInfo {
     /// Fingerprint of the site key that the secret is sealed with.
     #[prost(string, tag = "4")]
     pub sealed_for: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "5")]
+    pub policy: ::core::option::Option<SecretPolicy>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Reachability {
@@ -4611,6 +4643,9 @@ pub struct Secret {
     /// Fingerprint of the site key that the secret is sealed with.
     #[prost(string, tag = "5")]
     pub site_key_fingerprint: ::prost::alloc::string::String,
+    /// Where and how agents may use the secret.
+    #[prost(message, optional, tag = "6")]
+    pub policy: ::core::option::Option<SecretPolicy>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetSecretRequest {
@@ -4620,7 +4655,8 @@ pub struct SetSecretRequest {
     /// Secret name.
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
-    /// The value, sealed with the site's public key and bound to `GROUP_ID/NAME`.
+    /// The value and its policy, sealed with the site's public key for `GROUP_ID/NAME`. The format is
+    /// `warren-secret-1.KEY.POLICY.BODY`, as specified on the "Sealed secret format" page of the documentation.
     #[prost(string, tag = "3")]
     pub sealed_value: ::prost::alloc::string::String,
 }
@@ -10890,7 +10926,8 @@ pub mod secrets_client {
         /// Set a secret
         ///
         /// Creates or replaces a secret. The value must already be sealed (encrypted) with the site's public key. Never send a
-        /// plaintext value.
+        /// plaintext value. A value that is not sealed, has no valid policy, or is sealed for a key that no connected agent has
+        /// loaded is rejected, and the stored secret stays unchanged.
         pub async fn set(
             &mut self,
             request: impl tonic::IntoRequest<super::SetSecretRequest>,
@@ -10911,8 +10948,8 @@ pub mod secrets_client {
         }
         /// List secrets
         ///
-        /// Returns the names of a group's secrets and the public site key of each connected agent. Secret values are never
-        /// included.
+        /// Returns the names and policies of a group's secrets, and the public site key of each connected agent. Secret values
+        /// are never included.
         pub async fn list(
             &mut self,
             request: impl tonic::IntoRequest<super::ListSecretsRequest>,
@@ -10976,15 +11013,16 @@ pub mod secrets_server {
         /// Set a secret
         ///
         /// Creates or replaces a secret. The value must already be sealed (encrypted) with the site's public key. Never send a
-        /// plaintext value.
+        /// plaintext value. A value that is not sealed, has no valid policy, or is sealed for a key that no connected agent has
+        /// loaded is rejected, and the stored secret stays unchanged.
         async fn set(
             &self,
             request: tonic::Request<super::SetSecretRequest>,
         ) -> std::result::Result<tonic::Response<super::Secret>, tonic::Status>;
         /// List secrets
         ///
-        /// Returns the names of a group's secrets and the public site key of each connected agent. Secret values are never
-        /// included.
+        /// Returns the names and policies of a group's secrets, and the public site key of each connected agent. Secret values
+        /// are never included.
         async fn list(
             &self,
             request: tonic::Request<super::ListSecretsRequest>,

@@ -91,8 +91,9 @@ fn an_application_gets_the_sites_secret_and_no_token() {
     site.add_agent("agent-1", &["--site-key", key.to_str().unwrap()]);
     site.wait_for_members(1);
     let target = application::mirror();
-    let set = ["secrets", "set", "shop", "--group", "site", "--from-file", secret.to_str().unwrap()];
-    site.run(&set).ok();
+    let (file, key) = (secret.to_str().unwrap(), key.to_str().unwrap());
+    let set = ["secrets", "set", "shop", "--group", "site", "--from-file", file, "--site-key", key];
+    site.run(&[&set[..], &["--for", "other.corp:443"]].concat()).ok();
     let at = site.resource_with("shop", target, &["--http", "user=app,password=secret:shop"]);
     let url = format!("https://{at}/");
     let (token, other) = (new_token(&site, "etl", "site/shop"), new_token(&site, "other", "site/*"));

@@ -1,7 +1,6 @@
 //! An application with a private authority, which wants a certificate of the site.
 
 use std::{
-    fs,
     io::{self, BufRead, BufReader, Write},
     net::{SocketAddr, TcpListener, TcpStream},
     sync::Arc,
@@ -27,17 +26,13 @@ fn the_sites_certificate_is_shown_where_its_secret_says_and_for_its_resource_onl
         return;
     }
     let mut site = Site::builder().start();
-    let key = site.path("site.key");
-    fs::write(&key, site.json(&["site-key", "new"])["key"].as_str().unwrap()).unwrap();
-    fs::set_permissions(&key, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
-    site.add_agent("agent-1", &["--site-key", key.to_str().unwrap()]);
+    let key = site.site_key();
+    site.add_agent("agent-1", &["--site-key", &key]);
     site.wait_for_members(1);
     let [server, own] = ["erp.corp", "site"].map(|name| generate_simple_self_signed([name.into()]).unwrap());
     let target = application(&server, &own).to_string();
     let set = |name: &str, text: &str, server: &str| {
-        let file = site.path("secret").display().to_string();
-        fs::write(&file, text).unwrap();
-        site.run(&["secrets", "set", name, "--group", "site", "--from-file", &file, "--for", server]).ok();
+        site.set_secret(name, text, &["--for", server]).ok();
     };
     let whole = own.cert.pem() + &own.signing_key.serialize_pem();
     set("ca", &server.cert.pem(), &target);

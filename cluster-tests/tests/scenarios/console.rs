@@ -1,9 +1,7 @@
 //! The console in a real browser.
 
 use std::{
-    fs,
     io::{BufRead, BufReader},
-    os::unix::fs::PermissionsExt,
     path::Path,
     process::{Command, Stdio},
 };
@@ -17,17 +15,12 @@ use warren_cluster_tests::{
 fn people_use_the_console_while_a_member_dies_and_returns() {
     let Some(mut browser) = browser("use.mjs") else { return };
     let mut site = Site::builder().start();
-    let key = site.path("site.key");
-    fs::write(&key, site.run(&["site-key", "new"]).ok().stdout).unwrap();
-    fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
+    let key = site.site_key();
     for name in ["agent-1", "agent-2"] {
-        site.add_agent(name, &["--site-key", key.to_str().unwrap()]);
+        site.add_agent(name, &["--site-key", &key]);
     }
     site.wait_for_members(2);
-    let secret = site.path("secret");
-    fs::write(&secret, "hush").unwrap();
-    site.run(&["secrets", "set", "orders-db", "--group", "site", "--from-file", secret.to_str().unwrap()])
-        .ok();
+    site.set_secret("orders-db", "hush", &["--for", "db.corp:5432"]).ok();
     let gone = site.resource_with("gone", target::refusing(), &["--when-down", "accept"]);
     let token = site.path("gateway/data/admin.token");
     let mut person = browser

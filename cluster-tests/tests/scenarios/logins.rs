@@ -300,9 +300,8 @@ fn a_secret_that_the_group_keeps_is_for_agents_with_the_sites_key() {
     let plain = world.site.path("plain");
     fs::write(&plain, format!("{PASSWORD}\n")).unwrap();
     let file = plain.to_str().unwrap();
-    let set = ["secrets", "set", "vaulted", "--group", "site", "--from-file", file];
-    let refused = world.site.run(&set);
-    assert!(refused.code == 3 && refused.stderr.contains("different site keys"), "{refused:?}");
+    let server = world.site.json(&["resources", "show", "shop"])["target"].as_str().unwrap().to_owned();
+    let set = ["secrets", "set", "vaulted", "--group", "site", "--from-file", file, "--for", &server];
     let fingerprint = made["fingerprint"].as_str().unwrap();
     let set = world.site.json(&[&set[..], &["--site-key", made["public_key"].as_str().unwrap()]].concat());
     assert_eq!(set["site_key_fingerprint"], fingerprint);
@@ -319,7 +318,7 @@ fn a_secret_that_the_group_keeps_is_for_agents_with_the_sites_key() {
     world.database.sql("ALTER ROLE app PASSWORD 'the-next-one'");
     fs::write(&plain, "the-next-one").unwrap();
     let public = ["--site-key", made["public_key"].as_str().unwrap()];
-    let set = ["secrets", "set", "vaulted", "--group", "site", "--from-file", file];
+    let set = ["secrets", "set", "vaulted", "--group", "site", "--from-file", file, "--for", &server];
     world.site.run(&[&set[..], &public].concat()).ok();
     assert_eq!(world.ask("SELECT 1"), "1");
 

@@ -9,10 +9,12 @@ export async function secrets(group) {
   const { secrets: all, group_id: id } = await get(path('groups', group, 'secrets'));
   open(t`Secrets`, table(t`Secrets`, [
     [t`Name`, (secret) => secret.name],
+    [t`Servers`, (secret) => secret.policy?.servers.join(', ') ?? ''],
+    [t`Uses`, (secret) => secret.policy?.uses.join(', ') ?? ''],
     [t`Updated by`, (secret) => secret.author],
     [t`Last updated`, (secret) => ago(secret.update_time)],
     [t`Site key`, (secret) => make('code', {}, secret.site_key_fingerprint)],
   ], all, t`No secrets yet.`),
   make('p', {}, t`To add or update a secret, run this command. It encrypts the value with the site’s public key before sending it.`),
-  lines(`warren secrets set NAME --group ${id}`), close(t`Done`));
+  lines(`warren secrets set NAME --group ${id} --for HOST:PORT`), close(t`Done`));
 }

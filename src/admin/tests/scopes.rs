@@ -2,7 +2,10 @@
 //! they might know.
 
 use prost::Message;
-use warren_core::id::{AgentId, CallerId, CustomerId, GroupId, TokenId, UserId};
+use warren_core::{
+    id::{AgentId, CallerId, CustomerId, GroupId, TokenId, UserId},
+    secret_policy::SecretPolicy,
+};
 use warren_store::{Store, UserRole};
 use warren_traffic::{
     metrics::SessionMeters,
@@ -12,7 +15,7 @@ use warren_wire::v1::{self, *};
 
 use super::{
     doors::By,
-    site::Site,
+    site::{Site, site_public_key},
     world::{Answer, World},
 };
 use crate::verbs::VERBS;
@@ -224,8 +227,10 @@ fn request(method: &str, names: &Names) -> Vec<u8> {
         "Callers/Rotate" => RotateCallerRequest { caller, ttl: None }.encode_to_vec(),
         "Callers/Delete" => DeleteCallerRequest { caller }.encode_to_vec(),
         "Secrets/Set" => {
-            SetSecretRequest { group, name: "password".into(), sealed_value: "warren-secret-1.k.b".into() }
-                .encode_to_vec()
+            let policy = SecretPolicy::from_json(br#"{"for":["db:5432"],"use":["database"]}"#).unwrap();
+            // Only an agent can tell that the place is wrong.
+            let sealed_value = site_public_key().seal("any/password", b"value", &policy).unwrap();
+            SetSecretRequest { group, name: "password".into(), sealed_value }.encode_to_vec()
         }
         "Secrets/List" => ListSecretsRequest { group }.encode_to_vec(),
         "Secrets/Delete" => DeleteSecretRequest { group, name: "password".into() }.encode_to_vec(),

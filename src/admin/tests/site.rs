@@ -203,7 +203,8 @@ impl Control for Member {
 
     async fn watch(&self, _request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let views = WatchStream::new(self.view.subscribe());
-        let snapshots = views.map(|view| Ok(convert::snapshot(&view, SelfReport::default())));
+        let report = SelfReport { site_key: site_public_key().to_string(), ..Default::default() };
+        let snapshots = views.map(move |view| Ok(convert::snapshot(&view, report.clone())));
         Ok(Response::new(Box::pin(snapshots)))
     }
 
@@ -253,4 +254,9 @@ async fn serve(handle: Handle, member: Member) {
             SessionKind::Resource => incoming.refuse(OpenResult::Refused, "nothing is behind this site"),
         }
     }
+}
+
+/// The public key that every test agent reports.
+pub(super) fn site_public_key() -> warren_identity::SitePublicKey {
+    warren_identity::SiteKey::from_text(&"k".repeat(32)).unwrap().public().clone()
 }

@@ -139,8 +139,9 @@ pub enum Refusal {
     UnknownSecret(Name),
     #[error("a group can have at most {0} secrets")]
     TooManySecrets(usize),
-    #[error("the encrypted secret exceeds the limit of {0} bytes")]
-    SecretTooLong(usize),
+    /// Never enters the log.
+    #[error("the value is not a sealed secret; encrypt it with the site's public key")]
+    SecretNotSealed,
     /// Never enters the log.
     #[error("agent {0} is not allowed to make this change; make the change through a gateway")]
     NotPermitted(AgentId),
@@ -183,7 +184,7 @@ impl Refusal {
             Self::TooManyResources(_) => "too_many_resources",
             Self::UnknownSecret(_) => "unknown_secret",
             Self::TooManySecrets(_) => "too_many_secrets",
-            Self::SecretTooLong(_) => "secret_too_long",
+            Self::SecretNotSealed => "secret_not_sealed",
             Self::NotPermitted(_) => "not_permitted",
             Self::TooManyMembers(_) => "too_many_agents",
             Self::NotAsked => "bad_gateway_signature",

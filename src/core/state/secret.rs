@@ -9,8 +9,6 @@ use crate::id::Name;
 
 /// The most secrets of one group.
 pub const SECRETS_MAX: usize = 200;
-/// Longest sealed secret, in bytes.
-pub const SEALED_MAX: usize = 24 * 1024;
 
 /// A secret as the group keeps it. It is in no snapshot for gateways, in no history and in no diff.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,9 +32,6 @@ impl GroupState {
             self.secrets.remove(name).ok_or_else(|| Refusal::UnknownSecret(name.clone()))?;
             return Ok(());
         };
-        if text.len() > SEALED_MAX {
-            return Err(Refusal::SecretTooLong(SEALED_MAX));
-        }
         if self.secrets.len() >= SECRETS_MAX && !self.secrets.contains_key(name) {
             return Err(Refusal::TooManySecrets(SECRETS_MAX));
         }

@@ -1,13 +1,19 @@
 //! `warren site-key`
 
-use std::path::PathBuf;
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use warren_identity::SiteKey;
+use zeroize::Zeroizing;
 
-use super::secrets::site_key;
-use crate::output::{Format, print, talk};
+use crate::{
+    exit::Failure,
+    output::{Format, print, talk},
+};
 
 #[derive(Debug, Args)]
 pub(crate) struct SiteKeyArgs {
@@ -42,7 +48,7 @@ pub(crate) fn run(args: &SiteKeyArgs, format: Format) -> anyhow::Result<()> {
             text = SiteKey::generate();
             (SiteKey::from_text(&text)?, Some(text.as_str()))
         }
-        Verb::Show { file } => (site_key(file)?, None),
+        Verb::Show { file } => (parse_site_key(file, &read_key_file(file)?)?, None),
     };
     let (public, fingerprint) = (key.public().to_string(), key.public().fingerprint());
     if !format.is_for_people() {
@@ -51,4 +57,21 @@ pub(crate) fn run(args: &SiteKeyArgs, format: Format) -> anyhow::Result<()> {
     talk(format_args!("Fingerprint: {fingerprint}"));
     // The output ends up in a file, or in the command that needs the public half.
     print(&format!("{}\n", text.unwrap_or(&public)))
+}
+
+pub(super) fn read_key_file(path: &Path) -> Result<Zeroizing<String>, Failure> {
+    // The messages below quote the path, so a key that was pasted in its place must not get there.
+    if path.to_str().is_some_and(|text| text.starts_with(SiteKey::PREFIX)) && !path.exists() {
+        return Err(Failure::usage("expected the path of a site key file, but got the private key itself"));
+    }
+    fs::read_to_string(path).map(Zeroizing::new).map_err(|error| unreadable(path).because(error))
+}
+
+/// Parses the `text` of the key file at `path`.
+pub(super) fn parse_site_key(path: &Path, text: &str) -> Result<SiteKey, Failure> {
+    SiteKey::from_text(text).map_err(|error| unreadable(path).because(error))
+}
+
+fn unreadable(path: &Path) -> Failure {
+    Failure::usage(format!("failed to read site key file `{}`", path.display()))
 }

@@ -8,28 +8,91 @@ use crate::output::{Page, Row, View};
 
 #[derive(Debug, Serialize)]
 pub(crate) struct Secret {
-    pub(crate) name: String,
+    name: String,
     group: String,
     author: String,
     updated: Moment,
     /// Fingerprint of the site key that opens it.
     site_key_fingerprint: String,
+    policy: Policy,
+}
+
+#[derive(Debug, Serialize)]
+struct Policy {
+    servers: Vec<String>,
+    uses: Vec<String>,
+    virtual_hosts: Vec<String>,
+    token_url: Option<String>,
+    min_tls: Option<String>,
+    server_ca_count: u32,
+    server_pins: Vec<String>,
+    allow_weak_auth: bool,
 }
 
 impl From<v1::Secret> for Secret {
     fn from(secret: v1::Secret) -> Self {
-        let v1::Secret { name, group, author, update_time, site_key_fingerprint } = secret;
-        Self { name, group, author, updated: Moment::from(update_time), site_key_fingerprint }
+        let v1::Secret { name, group, author, update_time, site_key_fingerprint, policy } = secret;
+        let policy = Policy::from(policy.unwrap_or_default());
+        Self { name, group, author, updated: Moment::from(update_time), site_key_fingerprint, policy }
     }
 }
 
+impl From<v1::SecretPolicy> for Policy {
+    fn from(policy: v1::SecretPolicy) -> Self {
+        Self {
+            servers: policy.servers,
+            uses: policy.uses,
+            virtual_hosts: policy.virtual_hosts,
+            token_url: Some(policy.token_url).filter(|url| !url.is_empty()),
+            min_tls: Some(policy.min_tls).filter(|mode| !mode.is_empty()),
+            server_ca_count: policy.server_ca_count,
+            server_pins: policy.server_pins,
+            allow_weak_auth: policy.allow_weak_auth,
+        }
+    }
+}
+
+impl Policy {
+    fn trust_anchors(&self) -> String {
+        let mut anchors = self.server_pins.clone();
+        match self.server_ca_count {
+            0 => {}
+            1 => anchors.push("1 CA certificate".to_owned()),
+            count => anchors.push(format!("{count} CA certificates")),
+        }
+        list_or(&anchors, "system CA certificates")
+    }
+
+    /// The settings that differ from their defaults, named as their flags.
+    fn options(&self) -> String {
+        let mut options: Vec<_> =
+            self.virtual_hosts.iter().map(|host| format!("virtual-host={host}")).collect();
+        options.extend(self.token_url.iter().map(|url| format!("token-url={url}")));
+        options.extend(self.min_tls.iter().map(|mode| format!("min-tls={mode}")));
+        let flags = [
+            ("server-ca", self.server_ca_count > 0),
+            ("server-pin", !self.server_pins.is_empty()),
+            ("allow-weak-auth", self.allow_weak_auth),
+        ];
+        options.extend(flags.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag.to_owned()));
+        list_or(&options, "-")
+    }
+}
+
+fn list_or(items: &[String], default: &str) -> String {
+    if items.is_empty() { default.to_owned() } else { items.join(", ") }
+}
+
 impl Row for Secret {
-    const COLUMNS: &'static [&'static str] = &["SECRET", "GROUP", "UPDATED", "AUTHOR", "SITE KEY"];
+    const COLUMNS: &'static [&'static str] =
+        &["SECRET", "FOR", "USE", "OPTIONS", "UPDATED", "AUTHOR", "SITE KEY"];
 
     fn cells(&self) -> Vec<String> {
         vec![
             self.name.clone(),
-            self.group.clone(),
+            self.policy.servers.join(", "),
+            self.policy.uses.join(", "),
+            self.policy.options(),
             self.updated.ago(),
             self.author.clone(),
             self.site_key_fingerprint.clone(),
@@ -39,10 +102,19 @@ impl Row for Secret {
 
 impl View for Secret {
     fn page(&self, page: &mut Page) {
+        const DEFAULT_TLS: &str = "verify for methods that send the value, none for challenge-response";
+        let policy = &self.policy;
         page.field("secret", &self.name);
         page.field("group", &self.group);
-        page.field("updated", self.updated.full());
-        page.field("author", &self.author);
         page.field("site key", &self.site_key_fingerprint);
+        page.field("for", policy.servers.join(", "));
+        page.field("use", policy.uses.join(", "));
+        page.field("virtual hosts", list_or(&policy.virtual_hosts, "the target's own host"));
+        if let Some(url) = &policy.token_url {
+            page.field("token URL", url);
+        }
+        page.field("minimum TLS", policy.min_tls.as_deref().unwrap_or(DEFAULT_TLS));
+        page.field("trust anchors", policy.trust_anchors());
+        page.field("weak auth", if policy.allow_weak_auth { "allowed" } else { "refused" });
     }
 }

@@ -8,7 +8,7 @@ use std::{
 use warren_core::{
     config::{RESOURCES_MAX, Resource},
     id::{AgentId, Name},
-    state::{Intent, Judged, Revision, SECRETS_MAX, Sealed, Verdict},
+    state::{Intent, Judged, Revision, SECRETS_MAX, Verdict},
     view::{GroupView, Role},
     vitals::Vitals,
 };
@@ -16,6 +16,7 @@ use warren_core::{
 use super::{
     self as convert, ConvertError, ReportedConfig, intent, judged, read_agent, read_intent, read_judged,
     read_role, read_vitals, role,
+    secret::{is_bounded, secret_info},
 };
 use crate::v1;
 
@@ -138,20 +139,8 @@ pub fn snapshot(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnapshot {
             reachable_peers: view.hears.iter().map(ToString::to_string).collect(),
             exited_peers: view.ended.iter().map(ToString::to_string).collect(),
         }),
-        secrets: state.secrets.iter().map(|(name, sealed)| secret(name, sealed)).collect(),
+        secrets: state.secrets.iter().map(|(name, sealed)| secret_info(name, sealed)).collect(),
         delta: None,
-    }
-}
-
-/// What gateways learn of a secret.
-fn secret(name: &Name, sealed: &Sealed) -> v1::SecretInfo {
-    // `warren-secret-1.KEY.BODY`
-    let sealed_for = sealed.text.split('.').nth(1).unwrap_or_default();
-    v1::SecretInfo {
-        name: name.to_string(),
-        author: sealed.author.clone(),
-        at_ms: sealed.at_ms,
-        sealed_for: sealed_for.chars().take(TEXT_MAX).collect(),
     }
 }
 
@@ -271,6 +260,7 @@ pub(super) fn read_rest(
 
 fn is_short(secret: &v1::SecretInfo) -> bool {
     [&secret.name, &secret.author, &secret.sealed_for].into_iter().all(|text| text.len() <= TEXT_MAX)
+        && secret.policy.as_ref().is_none_or(is_bounded)
 }
 
 fn read_short(judged: Option<&v1::Health>) -> Result<Judged, ConvertError> {

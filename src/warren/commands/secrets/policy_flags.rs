@@ -1,0 +1,90 @@
+//! The flags of `warren secrets set` that make up a secret's policy.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use clap::Args;
+use warren_core::{
+    config::TokenUrl,
+    destination::Pattern,
+    secret_policy::{MinTls, PolicyError, SecretPolicy, SecretUse, ServerPin, ValueKind, VirtualHost},
+};
+
+use crate::exit::Failure;
+
+#[derive(Debug, Args)]
+pub(super) struct PolicyFlags {
+    /// Server that may receive the secret or anything derived from it, written as in the resource's target, such as db.corp:5432 or *.corp:443 (repeatable)
+    #[arg(long = "for", value_name = "HOST:PORT", required = true)]
+    servers: Vec<Pattern>,
+    /// Allowed use: database, authorization, header:NAME, oauth-client, client-certificate or ca-bundle (repeatable) [default: database and authorization, unless the value is PEM or --token-url is set]
+    #[arg(long = "use", value_name = "USE")]
+    uses: Vec<SecretUse>,
+    /// Allowed Host header and TLS server name (repeatable) [default: the target's own host]
+    #[arg(long = "virtual-host", value_name = "NAME")]
+    virtual_hosts: Vec<VirtualHost>,
+    /// OAuth token endpoint that may receive the secret as a client secret
+    #[arg(long, value_name = "URL")]
+    token_url: Option<TokenUrl>,
+    /// Minimum TLS for every authentication method: none, require or verify [default: verify for methods that send the value, none for challenge-response]
+    #[arg(long, value_name = "MODE")]
+    min_tls: Option<MinTls>,
+    /// PEM file with the CA certificates that verify the server [default: the system CA certificates of each agent's host]
+    #[arg(long, value_name = "FILE")]
+    server_ca: Option<PathBuf>,
+    /// SHA-256 fingerprint of a server certificate that counts as verified (repeatable)
+    #[arg(long = "server-pin", value_name = "sha256:HEX")]
+    server_pins: Vec<ServerPin>,
+    /// Allow PostgreSQL MD5 authentication, and SCRAM with fewer than 4,096 iterations
+    #[arg(long)]
+    allow_weak_auth: bool,
+}
+
+impl PolicyFlags {
+    /// Returns the policy for a password or token, with defaults applied.
+    pub(super) fn policy(&self) -> Result<SecretPolicy, Failure> {
+        let policy = SecretPolicy {
+            servers: self.servers.clone(),
+            uses: self.uses_for(ValueKind::Opaque),
+            virtual_hosts: self.virtual_hosts.clone(),
+            token_url: self.token_url.clone(),
+            min_tls: self.min_tls,
+            server_ca: self.server_ca.as_deref().map(read_server_ca).transpose()?,
+            server_pins: self.server_pins.clone(),
+            allow_weak_auth: self.allow_weak_auth,
+        };
+        validated(policy)
+    }
+
+    /// Adapts the default uses in `policy` to the value, once it has been read.
+    pub(super) fn fit(&self, policy: SecretPolicy, value: ValueKind) -> Result<SecretPolicy, Failure> {
+        let uses = self.uses_for(value);
+        if value == ValueKind::PrivateKey && !uses.contains(&SecretUse::ClientCertificate) {
+            return Err(Failure::usage(
+                "the value contains a private key, so its use must be client-certificate",
+            ));
+        }
+        validated(SecretPolicy { uses, ..policy })
+    }
+
+    fn uses_for(&self, value: ValueKind) -> Vec<SecretUse> {
+        if self.uses.is_empty() { value.default_uses(self.token_url.is_some()) } else { self.uses.clone() }
+    }
+}
+
+fn validated(policy: SecretPolicy) -> Result<SecretPolicy, Failure> {
+    policy.to_json().map_err(|error| Failure::usage(format!("invalid secret policy: {error}")))?;
+    Ok(policy)
+}
+
+fn read_server_ca(path: &Path) -> Result<String, Failure> {
+    let unusable = || Failure::usage(format!("failed to read CA certificates from `{}`", path.display()));
+    let pem = fs::read_to_string(path).map_err(|error| unusable().because(error))?;
+    if ValueKind::of(pem.as_bytes()) != ValueKind::Certificates {
+        return Err(unusable().because(PolicyError::ServerCa));
+    }
+    warren_identity::tls::roots_from_pem(&pem).map_err(|error| unusable().because(error))?;
+    Ok(pem)
+}
