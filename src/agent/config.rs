@@ -24,6 +24,7 @@ use warren_core::{
     trace::{Otlp, OtlpOverrides},
 };
 use warren_group::Profile;
+use warren_identity::SiteKey;
 
 use crate::{
     offers::{Folder, Set},
@@ -71,7 +72,7 @@ pub struct AgentConfig {
     pub extra_ca: Vec<PathBuf>,
     /// How the agent reaches gateways, and nothing else. Default: as the environment says, else directly.
     pub way: Way,
-    /// File with the site's key, which opens the secrets that the group keeps. Default: none.
+    /// The file from which [`Live::site_key`] was loaded at startup. Default: none.
     pub site_key: Option<PathBuf>,
     /// Needed by the first start only.
     pub token: Option<Token>,
@@ -135,6 +136,8 @@ pub struct Live {
     pub dead_peer_timeout: Duration,
     /// Where the secrets are that logins at targets need.
     pub secrets: BTreeMap<Name, Place>,
+    /// The key that decrypts the secrets stored in the group. Default: none.
+    pub site_key: Option<Arc<SiteKey>>,
     /// The server of Vault or OpenBao that `secrets` may name. Default: none.
     pub vault: Option<Arc<VaultAccess>>,
     /// Servers that may have a password in clear text. Default: none.
@@ -162,6 +165,7 @@ impl Default for Live {
             probe_timeout: Duration::from_secs(3),
             dead_peer_timeout: warren_tunnel::idle::GONE_AFTER,
             secrets: BTreeMap::new(),
+            site_key: None,
             vault: None,
             allow_cleartext_passwords: Vec::new(),
             commands: BTreeMap::new(),
@@ -261,7 +265,6 @@ impl AgentConfig {
             ("gateways", self.gateways != newer.gateways),
             ("ca", self.ca != newer.ca),
             ("extra_ca", self.extra_ca != newer.extra_ca),
-            ("site_key", self.site_key != newer.site_key),
             ("proxy", self.way != newer.way),
             ("name", self.name != newer.name),
             ("peer_listen", self.peer_listen != newer.peer_listen),

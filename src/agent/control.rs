@@ -23,7 +23,6 @@ use warren_core::{
     vitals::Vitals,
 };
 use warren_group::{Group, Notice, ProposeError, Warrant};
-use warren_identity::SiteKey;
 use warren_tunnel::OpenResult;
 use warren_wire::{
     convert,
@@ -67,8 +66,8 @@ pub(crate) struct Desk {
     vitals: watch::Receiver<Vitals>,
     looked: watch::Receiver<Looked>,
     begun: Instant,
-    /// Public half of the site's key, empty without one.
-    site_key: Arc<str>,
+    /// The settings that hold the site key, whose public key is reported to gateways.
+    live: watch::Receiver<Arc<Live>>,
     looker: Option<Looker>,
     looks: Arc<Semaphore>,
     journal: Option<(Journal, watch::Receiver<Arc<Live>>)>,
@@ -89,16 +88,16 @@ impl Desk {
             vitals,
             looked,
             begun: Instant::now(),
-            site_key: "".into(),
+            live: watch::channel(Arc::default()).1,
             looker: None,
             looks: Arc::new(Semaphore::new(LOOKS_MAX)),
             journal: None,
         }
     }
 
-    /// Has gateways know for which key this member opens secrets.
-    pub(crate) fn with_site_key(self, key: Option<&SiteKey>) -> Self {
-        Self { site_key: key.map(|key| key.public().to_string()).unwrap_or_default().into(), ..self }
+    /// Reports the site key in `live` to gateways, also after a reload.
+    pub(crate) fn with_site_key(self, live: watch::Receiver<Arc<Live>>) -> Self {
+        Self { live, ..self }
     }
 
     /// Lets gateways ask for a look at a resource.
@@ -136,7 +135,8 @@ impl Desk {
             ..Default::default()
         };
         let looked = self.looked.borrow().clone();
-        report.site_key = self.site_key.to_string();
+        report.site_key =
+            self.live.borrow().site_key.as_ref().map(|key| key.public().to_string()).unwrap_or_default();
         report.probed_revision = Some(looked.revision);
         report.recovering_resources = looked.answering.iter().map(ToString::to_string).collect();
         convert::tell_vitals(&mut report, &self.vitals.borrow());
@@ -156,6 +156,7 @@ impl Desk {
             let Ok(room) = snapshots.reserve().await else { return };
             let view: Arc<GroupView> = views.borrow_and_update().clone();
             self.looked.mark_unchanged();
+            self.live.mark_unchanged();
             let whole = convert::snapshot(&view, self.report());
             room.send(Ok(if asked.accept_deltas { sent.shorten(whole) } else { whole }));
             drop(view);
@@ -167,6 +168,7 @@ impl Desk {
                     Err(_) => return,
                 },
                 Ok(()) = self.looked.changed() => sleep_until(next).await,
+                Ok(()) = self.live.changed() => sleep_until(next).await,
                 _ = repeat.tick() => {}
                 () = snapshots.closed() => return,
             }

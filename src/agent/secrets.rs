@@ -23,7 +23,7 @@ use warren_core::{
     state::Sealed,
     view::GroupView,
 };
-use warren_identity::{EnvelopeError, SiteKey, owner};
+use warren_identity::{EnvelopeError, SiteKey, SitePublicKey, owner};
 use zeroize::Zeroizing;
 
 use crate::{
@@ -64,7 +64,7 @@ pub(crate) enum SecretError {
     )]
     Unknown(Name),
     #[error(
-        "cannot decrypt secret `{0}`: this agent has no site key; set `site_key` in the agent's config file"
+        "cannot decrypt secret `{0}`: this agent has no site key; set `site_key` in the agent's config file and reload the agent"
     )]
     NoSiteKey(Name),
     #[error("failed to decrypt secret `{name}`: {source}")]
@@ -128,18 +128,19 @@ pub(crate) struct Secrets {
     pub(crate) vault_server: VaultServer,
 }
 
-/// The secrets that the group keeps, and the key to them. Has nothing to do with HashiCorp's Vault.
+/// The secrets that the group keeps. Has nothing to do with HashiCorp's Vault.
 #[derive(Clone)]
 pub(crate) struct Vault {
     pub(crate) group: GroupId,
     pub(crate) view: watch::Receiver<Arc<GroupView>>,
-    pub(crate) key: Option<Arc<SiteKey>>,
 }
 
 /// A secret of the group that this agent has opened.
 #[derive(Clone)]
 struct Opened {
     sealed: Arc<Sealed>,
+    /// The site key that decrypted it.
+    key: SitePublicKey,
     value: Secret,
     /// The servers that may have it in clear text.
     servers: Arc<[Pattern]>,
@@ -151,11 +152,15 @@ impl Vault {
         sealed.ok_or_else(|| SecretError::Unknown(name.clone()))
     }
 
-    fn open(&self, name: &Name, sealed: Arc<Sealed>) -> Result<Opened, SecretError> {
-        let key = self.key.as_ref().ok_or_else(|| SecretError::NoSiteKey(name.clone()))?;
+    fn open(&self, name: &Name, sealed: Arc<Sealed>, key: &SiteKey) -> Result<Opened, SecretError> {
         let opened = key.open(&format!("{}/{name}", self.group), &sealed.text);
         let opened = opened.map_err(|source| SecretError::Sealed { name: name.clone(), source })?;
-        Ok(Opened { sealed, value: opened.value.into(), servers: opened.policy.servers.into() })
+        Ok(Opened {
+            sealed,
+            key: key.public().clone(),
+            value: opened.value.into(),
+            servers: opened.policy.servers.into(),
+        })
     }
 }
 
@@ -229,11 +234,14 @@ impl Secrets {
 
     fn open(&self, name: &Name) -> Result<Opened, SecretError> {
         let sealed = self.sealed.sealed(name)?;
+        let key = self.live.borrow().site_key.clone().ok_or_else(|| SecretError::NoSiteKey(name.clone()))?;
         let mut all = self.opened.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(opened) = all.get(name).filter(|opened| opened.sealed == sealed) {
+        if let Some(opened) =
+            all.get(name).filter(|opened| opened.sealed == sealed && opened.key == *key.public())
+        {
             return Ok(opened.clone());
         }
-        let opened = self.sealed.open(name, sealed)?;
+        let opened = self.sealed.open(name, sealed, &key)?;
         all.insert(name.clone(), opened.clone());
         Ok(opened)
     }
@@ -347,10 +355,10 @@ mod tests {
 
     use super::*;
 
-    fn vault(key: Option<Arc<SiteKey>>) -> Vault {
+    fn vault(key: Option<&SiteKey>) -> Vault {
         let group = GroupId::from_random(7);
         let mut state = GroupState::default();
-        if let Some(key) = &key {
+        if let Some(key) = key {
             for (number, name, secret, server) in
                 [(1, "sealed", b"hunter2", "db.corp:5432"), (2, "bound", b"hunter3", "erp.corp:443")]
             {
@@ -363,27 +371,33 @@ mod tests {
             }
         }
         let view = GroupView::new(AgentId::from_random(1), Arc::new(state));
-        Vault { group, view: watch::channel(Arc::new(view)).1, key }
+        Vault { group, view: watch::channel(Arc::new(view)).1 }
     }
 
     #[tokio::test]
     async fn what_the_group_keeps_is_opened_by_the_sites_key() {
         let key = Arc::new(SiteKey::from_text(&SiteKey::generate()).unwrap());
-        let full = vault(Some(key));
-        let live = || watch::channel(Arc::new(Live::default())).1;
+        let full = vault(Some(&key));
+        let settings = watch::channel(Arc::new(Live { site_key: Some(key), ..Live::default() })).0;
+        let live = || settings.subscribe();
         let name = "sealed".parse().unwrap();
         assert_eq!(
             Secrets::new(live(), full.clone()).get(&name, false).await.unwrap().as_slice(),
             b"hunter2"
         );
-        let bound = Secrets::new(live(), full.clone());
+        let bound = Secrets::new(live(), full);
         let may_go_to =
             |name: &str, target: &str| bound.may_go_to(&name.parse().unwrap(), &target.parse().unwrap());
         assert!(may_go_to("bound", "erp.corp:443") && !may_go_to("bound", "erp.corp:444"));
         assert!(!may_go_to("sealed", "erp.corp:443") && !may_go_to("none", "erp.corp:443"));
         assert_eq!(bound.get(&"bound".parse().unwrap(), false).await.unwrap().as_slice(), b"hunter3");
-        let keyless = Secrets::new(live(), Vault { key: None, ..full });
-        assert!(matches!(keyless.get(&name, false).await, Err(SecretError::NoSiteKey(_))));
+        // A reload replaces or removes the key, also for a secret that is already decrypted.
+        let name = "bound".parse().unwrap();
+        let other = Arc::new(SiteKey::from_text(&SiteKey::generate()).unwrap());
+        settings.send_replace(Arc::new(Live { site_key: Some(other), ..Live::default() }));
+        assert!(matches!(bound.get(&name, false).await, Err(SecretError::Sealed { .. })));
+        settings.send_replace(Arc::default());
+        assert!(matches!(bound.get(&name, false).await, Err(SecretError::NoSiteKey(_))));
     }
 
     fn secrets(place: &str) -> (Secrets, Name, watch::Sender<Arc<Live>>) {

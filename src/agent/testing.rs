@@ -103,7 +103,7 @@ pub(crate) struct Member {
 impl Member {
     /// The group's secrets, without a key to them.
     pub(crate) fn vault(&self) -> Vault {
-        Vault { group: self.identity.facts.group, view: self.group.watch(), key: None }
+        Vault { group: self.identity.facts.group, view: self.group.watch() }
     }
 
     pub(crate) async fn put(&self, name: &str, target: &str) -> u64 {

@@ -171,6 +171,15 @@ fn suite() -> &'static dyn Hpke {
     DH_KEM_X25519_HKDF_SHA256_AES_256
 }
 
+/// The public key identifies the private one.
+impl PartialEq for SiteKey {
+    fn eq(&self, other: &Self) -> bool {
+        self.public == other.public
+    }
+}
+
+impl Eq for SiteKey {}
+
 impl fmt::Debug for SiteKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("SiteKey").field(&self.public.fingerprint()).finish()

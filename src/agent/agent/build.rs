@@ -34,7 +34,7 @@ use crate::{
     peers::{Dialer, Listener},
     probes::Probes,
     renewal::{Again, Renewal},
-    secrets::{self, Secrets, Vault},
+    secrets::{Secrets, Vault},
     sessions::{Limits, Sessions},
     sight::Sight,
     targets::{Targets, Veto},
@@ -50,8 +50,6 @@ pub enum StartError {
     Identity(#[from] StoredIdentityError),
     #[error("failed to read CA certificate file `{}`", path.display())]
     Ca { path: PathBuf, source: io::Error },
-    #[error("failed to load site key {0}")]
-    SiteKey(String),
     #[error("failed to initialize TLS")]
     Tls(#[from] TlsError),
     #[error("failed to listen for peer connections on {address}")]
@@ -67,9 +65,7 @@ impl StartError {
     /// group that was recovered without this agent, otherwise 1.
     pub const fn exit_code(&self) -> u8 {
         match self {
-            Self::Ca { .. }
-            | Self::SiteKey(_)
-            | Self::Enrol(EnrolError::NoToken | EnrolError::TokenFile { .. }) => 2,
+            Self::Ca { .. } | Self::Enrol(EnrolError::NoToken | EnrolError::TokenFile { .. }) => 2,
             Self::Enrol(EnrolError::Refused(_) | EnrolError::WrongTokenType)
             | Self::Group(OpenError::Superseded { .. }) => 3,
             Self::Identity(_) | Self::Tls(_) | Self::Listen { .. } | Self::Enrol(_) | Self::Group(_) => 1,
@@ -113,9 +109,7 @@ pub(super) async fn build(
     let listeners = config.metrics_bound.into_iter().chain([peer_bound]);
     let targets = Targets::new(group.watch(), veto).with_listeners(listeners);
     let limits = Limits { sessions: config.sessions_max, pending_dials: config.pending_dials_max };
-    let site_key = config.site_key.as_deref().map(secrets::site_key).transpose();
-    let site_key = site_key.map_err(StartError::SiteKey)?.map(Arc::new);
-    let vault = Vault { group: facts.group, view: group.watch(), key: site_key.clone() };
+    let vault = Vault { group: facts.group, view: group.watch() };
     let secrets = Secrets::new(live.subscribe(), vault);
     let vault_server = secrets.vault_server.clone();
     let logins = Logins::new(targets.clone(), secrets);
@@ -146,7 +140,7 @@ pub(super) async fn build(
         tls: tls(shown(), uplink::ALPN)?,
         sessions: sessions.clone(),
         desk: Desk::new(group.clone(), identity.clone(), sessions.carried(), vitals_seen, ears.looked)
-            .with_site_key(site_key.as_deref())
+            .with_site_key(live.subscribe())
             .with_looker(probes.looker())
             .with_journal(journal, live.subscribe()),
         bundles: Bundles::new(Role::Agent, machine, Budget::default()),

@@ -5,6 +5,7 @@ use std::{
     fs,
     net::SocketAddr,
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
@@ -16,7 +17,7 @@ use warren_core::{
     trace::Otlp,
 };
 use warren_group::Profile;
-use warren_identity::tls::roots_from_pem;
+use warren_identity::{SiteKey, tls::roots_from_pem};
 use warren_tunnel::idle::GONE_AFTER_BOUNDS;
 
 use super::{
@@ -54,12 +55,14 @@ fn read(mut root: Fields<'_>, source: Source) -> AgentConfig {
     let log_filter = log.pick("filter", source.overrides.log.as_deref());
     let log_format = log.pick("format", source.overrides.log_format.as_deref()).unwrap_or_default();
     log.finish();
+    let site_key_file = root.text("site_key").map(PathBuf::from);
+    let site_key = site_key_file.as_deref().and_then(|path| read_site_key(&mut root, path));
     let config = AgentConfig {
         data_dir: root.text("data_dir").map_or_else(|| PathBuf::from(DATA_DIR_DEFAULT), PathBuf::from),
         gateways,
         ca: read_ca(&mut root),
         extra_ca: read_extra_ca(&mut root),
-        site_key: read_site_key(&mut root),
+        site_key: site_key_file,
         way: proxy::read(&mut root, &source.overrides),
         token: root.text("token").map(Token::from),
         peer_listen: root.parse("peer_listen").unwrap_or_else(peer_listen_default),
@@ -76,7 +79,7 @@ fn read(mut root: Fields<'_>, source: Source) -> AgentConfig {
         kubernetes: root.optional("kubernetes", |section| kubernetes::read(section, &source.overrides)),
         name,
         log_format,
-        live: read_live(&mut root, log_filter),
+        live: read_live(&mut root, log_filter, site_key),
         sessions_max: 0,
         pending_dials_max: 0,
         source,
@@ -89,7 +92,7 @@ fn read(mut root: Fields<'_>, source: Source) -> AgentConfig {
     AgentConfig { sessions_max, pending_dials_max, ..config }
 }
 
-fn read_live(root: &mut Fields<'_>, log: Option<String>) -> Live {
+fn read_live(root: &mut Fields<'_>, log: Option<String>, site_key: Option<Arc<SiteKey>>) -> Live {
     let default = Live::default();
     let mut section = root.section("egress");
     let egress = Rules {
@@ -129,6 +132,7 @@ fn read_live(root: &mut Fields<'_>, log: Option<String>) -> Live {
         probe_interval,
         probe_timeout,
         dead_peer_timeout,
+        site_key,
         vault,
         secrets,
         allow_cleartext_passwords: root.list("allow_cleartext_passwords").unwrap_or_default(),
@@ -222,12 +226,14 @@ fn read_extra_ca(root: &mut Fields<'_>) -> Vec<PathBuf> {
     files
 }
 
-fn read_site_key(root: &mut Fields<'_>) -> Option<PathBuf> {
-    let path = PathBuf::from(root.text("site_key")?);
-    if let Err(problem) = crate::secrets::site_key(&path) {
-        root.note("site_key", problem);
+fn read_site_key(root: &mut Fields<'_>, path: &Path) -> Option<Arc<SiteKey>> {
+    match crate::secrets::site_key(path) {
+        Ok(key) => Some(Arc::new(key)),
+        Err(problem) => {
+            root.note("site_key", problem);
+            None
+        }
     }
-    Some(path)
 }
 
 pub(super) fn check_roots(path: &Path) -> Result<(), String> {
