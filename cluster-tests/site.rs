@@ -262,12 +262,14 @@ impl Site {
         self.member(id)["status"].as_str().unwrap_or_default().to_owned()
     }
 
-    /// The gateway's records of a resource's sessions, open and ended, newest first.
+    /// The gateway's records of a resource's sessions, open and ended, newest first. Omits `port_closed` records, which
+    /// are not sessions and can appear whenever a resource is briefly unreachable.
     pub fn sessions(&self, resource: &str) -> Vec<Value> {
         let list =
             ["sessions", "list", "--group", GROUP, "--resource", resource, "--all", "--limit", "10000"];
         let listed = self.json(&list);
-        listed.as_array().unwrap_or_else(|| panic!("no list: {listed}")).clone()
+        let records = listed.as_array().unwrap_or_else(|| panic!("no list: {listed}"));
+        records.iter().filter(|record| record["outcome"] != "port_closed").cloned().collect()
     }
 
     /// How many of the resource's sessions each member has carried, by the member's id.

@@ -25,6 +25,7 @@ mod scenarios {
     mod echo_recycle;
     mod enrolment;
     mod faults;
+    mod flood;
     mod folders;
     mod frames;
     mod frozen;

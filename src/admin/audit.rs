@@ -17,6 +17,9 @@ pub(super) use notes::{Noted, Notes};
 
 const LIMIT_DEFAULT: u32 = 100;
 const LIMIT_MAX: u32 = 10_000;
+/// The actor of a failed sign-in. No user can have this name.
+const ANONYMOUS: &str = "(anonymous)";
+
 impl Door {
     /// Records what a user did or tried to do. The rate of failures is limited: repeated ones would push all
     /// other entries out of the audit.
@@ -40,6 +43,23 @@ impl Door {
             group,
             source: user.id.to_string(),
             ..audit::entry(&user.label(), action, subject, outcome.err().unwrap_or("ok"))
+        };
+        audit::add(&*self.context.store, entry).await;
+    }
+
+    /// Records a sign-in that identified no user, within a rate limit. Only users without a scope see the entry.
+    pub(super) async fn record_failed_sign_in(&self, method: &str, reason: &str) {
+        let Some(suppressed) = audit::caller().and_then(|from| self.sample_sign_in_failure(from.ip())) else {
+            return;
+        };
+        let outcome = match suppressed {
+            0 => reason.to_owned(),
+            _ => format!("{reason} (earlier failures not listed: {suppressed})"),
+        };
+        // One source for all of them, so that a full audit log evicts these entries first.
+        let entry = AuditRecord {
+            source: ANONYMOUS.to_owned(),
+            ..audit::entry(ANONYMOUS, "users.sign-in", method, &outcome)
         };
         audit::add(&*self.context.store, entry).await;
     }

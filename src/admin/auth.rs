@@ -10,11 +10,12 @@ use axum::{
 };
 use hyper::header::AUTHORIZATION;
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, body::Body};
 use tracing::debug;
 use warren_identity::secret;
 use warren_store::UserRecord;
-use warren_traffic::metrics::refused_call;
+use warren_traffic::{metrics::refused_call, tokens::TokenOwner};
 
 use super::{Door, Requester, audit, clock::now_s, error::Problem, standard, verbs};
 
@@ -40,6 +41,11 @@ impl Actor {
     }
 }
 
+/// In the extensions of a call without an API token. Its handler cancels this once the whole request has arrived,
+/// which exempts the call from eviction.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Received(pub(super) CancellationToken);
+
 /// Lets a request through to the services, or answers it.
 pub(super) async fn guard(State(door): State<Door>, request: Request, next: Next) -> Response {
     let Some(caller) = request.extensions().get::<Requester>().cloned() else {
@@ -49,21 +55,13 @@ pub(super) async fn guard(State(door): State<Door>, request: Request, next: Next
 }
 
 async fn judge(door: Door, caller: Requester, mut request: Request, next: Next) -> Response {
-    if standard::has(request.uri().path()) {
-        return within(STRANGER_MAX, next.run(request)).await;
-    }
     let method = method_of(request.uri()).to_owned();
-    let from = caller.address.ip();
-    if method.starts_with("Enrollment/") {
-        // Before anything of the request's body is read.
-        return match door.enrols(from) {
-            Ok(()) => within(STRANGER_MAX, next.run(request)).await,
-            Err(problem) => refuse(problem),
-        };
+    if standard::has(request.uri().path()) || method.starts_with("Enrollment/") {
+        return serve_anonymous(&door, caller.address.ip(), request, next).await;
     }
     let header = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
     let bearer = bearer(header).map(str::to_owned);
-    let admitted = within_problem(STRANGER_MAX, admit(&door, from, &method, bearer.as_deref())).await;
+    let admitted = within_problem(STRANGER_MAX, admit(&door, &method, bearer.as_deref())).await;
     match admitted {
         Ok(user) => {
             caller.standing.prove();
@@ -71,6 +69,18 @@ async fn judge(door: Door, caller: Requester, mut request: Request, next: Next) 
             within(CALL_MAX, next.run(request)).await
         }
         Err(problem) => refuse(problem),
+    }
+}
+
+/// Serves a call that needs no API token. A registration token is in the body, so the body must be read first.
+async fn serve_anonymous(door: &Door, from: IpAddr, mut request: Request, next: Next) -> Response {
+    let (ticket, received) = (door.anonymous_calls.admit(from), Received::default());
+    request.extensions_mut().insert(received.clone());
+    tokio::select! {
+        response = within(STRANGER_MAX, next.run(request)) => response,
+        () = ticket.evicted_before(received.0.cancelled()) => {
+            refuse(Problem::new(Code::Unavailable, "request_evicted", "too many unauthenticated requests; try again"))
+        }
     }
 }
 
@@ -83,7 +93,7 @@ pub(super) async fn identify(
 ) -> Result<(UserRecord, String), Problem> {
     let caller = head.extensions.get::<Requester>().ok_or_else(no_caller)?;
     let token = bearer(head.headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()));
-    let admitted = within_problem(STRANGER_MAX, admit(door, caller.address.ip(), method, token));
+    let admitted = within_problem(STRANGER_MAX, admit(door, method, token));
     let user = warren_store::audit::called_from(caller.address, admitted).await;
     let user = user.inspect_err(|problem| refused_call(&problem.reason))?;
     caller.standing.prove();
@@ -95,49 +105,40 @@ pub(super) fn method_of(uri: &Uri) -> &str {
     uri.path().strip_prefix(PACKAGE).unwrap_or_default()
 }
 
-async fn admit(door: &Door, from: IpAddr, method: &str, bearer: Option<&str>) -> Result<UserRecord, Problem> {
+async fn admit(door: &Door, method: &str, bearer: Option<&str>) -> Result<UserRecord, Problem> {
     let Some(bearer) = bearer else {
         let message = "authentication required; send the header `Authorization: Bearer TOKEN`";
         return Err(Problem::new(Code::Unauthenticated, "missing_token", message));
     };
-    let unknown = || Problem::new(Code::Unauthenticated, "invalid_token", "invalid token");
-    if bearer.len() > BEARER_BYTES_MAX || !bearer.starts_with(secret::PREFIX) {
-        return Err(unknown());
-    }
-    let hash = secret::hash_secret(bearer);
-    door.hears(from, &hash)?;
-    let store = &*door.context.store;
-    let user = store.user_by_token(&hash).await?;
-    // The look-up by hash tells a guesser nothing about the token, and this last comparison takes constant
-    // time.
-    let found = user.and_then(|user| Some((user.end_of(|hash| secret::matches(bearer, hash))?, user)));
-    let Some((ends_s, user)) = found else {
-        if store.caller_by_token(&hash).await?.is_some() {
-            door.failed(from);
+    let is_well_formed = bearer.len() <= BEARER_BYTES_MAX && bearer.starts_with(secret::PREFIX);
+    let owner = if is_well_formed { door.tokens.find(&secret::hash_secret(bearer)).await? } else { None };
+    let found = match owner {
+        // The look-up by hash tells a guesser nothing about the token, and this last comparison takes constant time.
+        Some(TokenOwner::User(user)) => user.end_of(|hash| secret::matches(bearer, hash)).zip(Some(user)),
+        Some(TokenOwner::Caller(_)) => {
+            door.record_failed_sign_in("token", "caller token used with the admin API").await;
             let message =
                 "caller tokens cannot be used with the admin API; use an API token issued to a user";
             return Err(Problem::new(Code::PermissionDenied, "caller_token_not_allowed", message));
         }
-        door.forgets(&hash);
-        door.failed(from);
-        return Err(unknown());
+        None => None,
+    };
+    let Some((ends_s, user)) = found else {
+        door.record_failed_sign_in("token", "invalid token").await;
+        return Err(Problem::new(Code::Unauthenticated, "invalid_token", "invalid token"));
     };
     if now_s() >= ends_s {
-        door.forgets(&hash);
-        door.failed(from);
         let action = verbs::find(method).map_or_else(|| "unknown".to_owned(), verbs::Verb::action);
         door.write_down(&user, audit::Noted::default(), (&action, ""), Err("token expired")).await;
         let message = format!("the token for user `{}` has expired", user.label());
         return Err(Problem::new(Code::Unauthenticated, "token_expired", message));
     }
-    door.knows(hash);
     let Some(verb) = verbs::find(method) else {
         let message = format!("unknown API method `{method}`");
         return Err(Problem::new(Code::Unimplemented, "unknown_method", message));
     };
     let Some(refusal) = verb.refusal(&user) else { return Ok(user) };
     debug!(user = user.label(), method, "permission denied");
-    door.failed(from);
     door.write_down(&user, audit::Noted::default(), (&verb.action(), ""), Err("permission denied")).await;
     Err(Problem::new(Code::PermissionDenied, "permission_denied", refusal))
 }

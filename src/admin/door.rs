@@ -1,111 +1,80 @@
-//! Limits how often unknown clients may call.
+//! State that protects the API from unauthenticated clients.
 //!
-//! A failed call costs a read from the store, and an entry in the audit if the caller is a user. So failures
-//! are counted for each address. Beyond the limit, calls from the address are refused without a look-up, and
-//! users' failures get no entry. Users often share an address with others, behind a proxy or a load balancer.
-//! So a token that was valid before is always looked up, and no user can lock out another one.
+//! No request is refused because of other requests from its address, since users and agents often share an address
+//! with an attacker behind NAT or a load balancer. The exception is redeeming an SSO authorization code, which only the
+//! identity provider can check.
 
 use std::{
-    collections::BTreeSet,
     net::IpAddr,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
-use tonic::Code;
-use warren_traffic::limit::RateLimit;
+use warren_core::{admission::source_of, rate_limit::RateLimit};
+use warren_traffic::tokens::TokenLookup;
+use warren_tunnel::admission::Pool;
 
-use super::{Context, error::Problem};
+use super::Context;
 
-/// Failed calls a second of one address, with bursts of twice that.
+/// Audit entries per second for the failed requests of users at one address, in bursts of twice that.
 const FAILURES_PER_SECOND: u32 = 5;
-/// Steps of logins a second of one address, with bursts of twice that. A login has two.
-const LOGIN_STEPS_PER_SECOND: u32 = 10;
-/// Tokens that are remembered as valid; when there are more, all are forgotten and learned again.
-const KNOWN_MAX: usize = 1_024;
+/// Authorization codes per second from one address that are sent to the identity provider, in bursts of twice that.
+const REDEMPTIONS_PER_SECOND: u32 = 10;
+/// Concurrent calls without an API token whose bodies are still being read.
+const ANONYMOUS_CALLS_MAX: usize = 4_096;
 
-/// Guards the services against too many failed calls. Cheap to clone.
+/// Shared by the guard and the services. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(super) struct Door {
     pub(super) context: Context,
-    shared: Arc<Shared>,
+    pub(super) tokens: TokenLookup,
+    pub(super) anonymous_calls: Pool,
+    limits: Arc<Mutex<Limits>>,
 }
 
 #[derive(Debug)]
-struct Shared {
-    enrolments: Mutex<RateLimit>,
-    failures: Mutex<RateLimit>,
-    logins: Mutex<RateLimit>,
-    /// Users' failures that got an entry in the audit.
-    written: Mutex<RateLimit>,
-    /// Hashes of valid tokens.
-    known: Mutex<BTreeSet<[u8; 32]>>,
+struct Limits {
+    redemptions: RateLimit<IpAddr>,
+    user_failures: RateLimit<IpAddr>,
+    /// Audit entries for failed sign-ins, per source and in total.
+    sign_in_failures: RateLimit<IpAddr>,
+    all_sign_in_failures: RateLimit<()>,
 }
 
 impl Door {
     pub(super) fn new(context: Context) -> Self {
-        let shared = Shared {
-            enrolments: Mutex::new(RateLimit::new(context.config.limits.enrollments_per_second)),
-            failures: Mutex::new(RateLimit::new(FAILURES_PER_SECOND)),
-            logins: Mutex::new(RateLimit::new(LOGIN_STEPS_PER_SECOND)),
-            written: Mutex::new(RateLimit::new(FAILURES_PER_SECOND)),
-            known: Mutex::default(),
+        let limits = Limits {
+            redemptions: RateLimit::per_second(REDEMPTIONS_PER_SECOND),
+            user_failures: RateLimit::per_second(FAILURES_PER_SECOND),
+            sign_in_failures: RateLimit::new(Duration::from_secs(60), 5),
+            all_sign_in_failures: RateLimit::new(Duration::from_secs(10), 50),
         };
-        Self { context, shared: Arc::new(shared) }
-    }
-
-    /// Counts an enrolment call.
-    pub(super) fn enrols(&self, from: IpAddr) -> Result<(), Problem> {
-        if lock(&self.shared.enrolments).admit(from, Instant::now()) {
-            return Ok(());
+        Self {
+            tokens: TokenLookup::new(context.store.clone()),
+            anonymous_calls: Pool::new(ANONYMOUS_CALLS_MAX),
+            limits: Arc::new(Mutex::new(limits)),
+            context,
         }
-        Err(limited("too many enrollment requests from this address; retry in a few seconds"))
     }
 
-    /// Counts a step of a person's login; false when there were too many.
-    pub(super) fn signs_in(&self, from: IpAddr) -> bool {
-        lock(&self.shared.logins).admit(from, Instant::now())
-    }
-
-    /// Whether a token may be looked up.
-    pub(super) fn hears(&self, from: IpAddr, token_hash: &[u8; 32]) -> Result<(), Problem> {
-        if lock(&self.shared.failures).has_room(from, Instant::now())
-            || lock(&self.shared.known).contains(token_hash)
-        {
-            return Ok(());
-        }
-        Err(limited("too many failed requests from this address; retry in a few seconds"))
-    }
-
-    /// Counts a failure; false when there were too many already.
-    pub(super) fn failed(&self, from: IpAddr) -> bool {
-        lock(&self.shared.failures).admit(from, Instant::now())
+    /// Counts an SSO authorization code, and returns whether it may be sent to the identity provider.
+    pub(super) fn may_redeem_code(&self, from: IpAddr) -> bool {
+        self.lock().redemptions.admit(source_of(from), Instant::now())
     }
 
     /// Counts a failure for the audit; false when there were too many already.
     pub(super) fn writes_failure(&self, from: IpAddr) -> bool {
-        lock(&self.shared.written).admit(from, Instant::now())
+        self.lock().user_failures.admit(source_of(from), Instant::now())
     }
 
-    /// A token is no longer valid.
-    pub(super) fn forgets(&self, token_hash: &[u8; 32]) {
-        lock(&self.shared.known).remove(token_hash);
+    /// Counts a failed sign-in. If it gets an audit entry, returns how many earlier ones got none.
+    pub(super) fn sample_sign_in_failure(&self, from: IpAddr) -> Option<u64> {
+        let (mut limits, now) = (self.lock(), Instant::now());
+        let similar = limits.sign_in_failures.sample(source_of(from), now)?;
+        Some(similar + limits.all_sign_in_failures.sample((), now)?)
     }
 
-    /// A token turned out to be valid.
-    pub(super) fn knows(&self, token_hash: [u8; 32]) {
-        let mut known = lock(&self.shared.known);
-        if known.len() >= KNOWN_MAX && !known.contains(&token_hash) {
-            known.clear();
-        }
-        known.insert(token_hash);
+    fn lock(&self) -> MutexGuard<'_, Limits> {
+        self.limits.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-fn limited(message: &str) -> Problem {
-    Problem::new(Code::ResourceExhausted, "rate_limited", message)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,10 +1,11 @@
 //! Enrollment: how a new machine with a token becomes an agent, renews its certificate and finds its group.
 //!
-//! Anyone on the network can call this service. So each call is limited in rate and time before it gets here,
-//! and in size before any work is done for it. Every refusal has an identifier in `warren-reason`.
+//! Anyone on the network can call this service. So each call is limited in time and size, and reaches the store only
+//! with a token or certificate that a gateway signed. The rate limit applies to each credential separately.
+//! Every refusal has an identifier in `warren-reason`.
 
 use std::{
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
@@ -12,8 +13,12 @@ use std::{
 use rand::Rng;
 use tonic::{Code, Request, Response, Status};
 use tracing::{debug, info};
-use warren_core::id::{AgentId, Name};
-use warren_core::text::causes;
+use warren_core::{
+    admission::source_of,
+    id::{AgentId, Name},
+    rate_limit::RateLimit,
+    text::causes,
+};
 use warren_foundation::setup::Ca;
 use warren_identity::{
     AgentRequest, AuthorityError, IdentityError, IssuedCertificate, PeerIdentity, TokenClaims, TokenError,
@@ -35,7 +40,7 @@ use warren_wire::v1::{
     enrollment_server::{Enrollment, EnrollmentServer},
 };
 
-use crate::{Context, error::Problem, heirs};
+use crate::{Context, auth::Received, error::Problem, heirs};
 
 mod repeats;
 
@@ -59,6 +64,8 @@ pub(crate) struct EnrollmentService {
     tokens: Arc<TokenKey>,
     certificate_lifetime: Duration,
     repeats: Mutex<Repeats>,
+    /// By the ID of the token or agent, and by source.
+    calls: Mutex<RateLimit<(String, IpAddr)>>,
 }
 
 impl EnrollmentService {
@@ -70,6 +77,7 @@ impl EnrollmentService {
             tokens: context.tokens.clone(),
             certificate_lifetime: context.config.certificate_lifetime,
             repeats: Mutex::default(),
+            calls: Mutex::new(RateLimit::per_second(context.config.limits.enrollments_per_second)),
         }
     }
 
@@ -80,6 +88,7 @@ impl EnrollmentService {
     async fn enrol(&self, asked: EnrollRequest, from: SocketAddr) -> Result<EnrollResponse, Problem> {
         let now = SystemTime::now();
         let (claims, expired) = self.read_token(&asked.token, now)?;
+        self.count_call(claims.id.to_string(), from)?;
         let request = AgentRequest::parse(&asked.csr).map_err(request_problem)?;
         let newcomer = NewAgent {
             id: AgentId::from_random(rand::rng().random()),
@@ -120,6 +129,16 @@ impl EnrollmentService {
             certificate: issued.pem,
             bundle,
         })
+    }
+
+    /// Counts a call against the limit of its verified credential, which nobody else can use up.
+    fn count_call(&self, credential: String, from: SocketAddr) -> Result<(), Problem> {
+        let mut calls = self.calls.lock().unwrap_or_else(PoisonError::into_inner);
+        if calls.admit((credential, source_of(from.ip())), Instant::now()) {
+            return Ok(());
+        }
+        let message = "too many enrollment requests with this token or certificate; retry in a few seconds";
+        Err(Problem::new(Code::ResourceExhausted, "rate_limited", message))
     }
 
     /// The token's claims, and the refusal to use if the token has expired. An agent that enrolled in time
@@ -203,6 +222,7 @@ impl EnrollmentService {
     async fn known<'c>(&self, caller: &'c Requester) -> Result<(AgentRecord, &'c PeerIdentity), Problem> {
         let identity = caller.identity.as_ref().map_err(|error| unidentified(error.clone()))?;
         identity.check(SystemTime::now()).map_err(unidentified)?;
+        self.count_call(identity.agent.to_string(), caller.address)?;
         let agent = self.store.agent(identity.agent).await?.filter(|agent| agent.group == identity.group);
         let Some(agent) = agent else {
             let message = format!(
@@ -305,6 +325,9 @@ impl Enrollment for EnrollmentService {
 }
 
 fn caller<T>(request: &Request<T>) -> Result<Requester, Problem> {
+    if let Some(Received(received)) = request.extensions().get::<Received>() {
+        received.cancel();
+    }
     let missing = || {
         Problem::new(
             Code::Internal,

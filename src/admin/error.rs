@@ -12,6 +12,7 @@ use warren_core::{
 };
 use warren_store::StoreError;
 use warren_traffic::{ingress::IngressError, requester::REASON};
+use warren_tunnel::sampled;
 use warren_wire::{convert::ConvertError, v1};
 
 /// The message travels as a header, where a letter may take three bytes and clients accept 16 KiB in all.
@@ -128,7 +129,7 @@ impl From<StoreError> for Problem {
             }
             StoreError::LastAdmin { .. } => Self::new(Code::FailedPrecondition, "last_admin", message),
             failed @ StoreError::Away { .. } => {
-                error!(error = causes(&failed), "store unavailable");
+                sampled!(error, error = causes(&failed), "store unavailable");
                 Self::new(
                     Code::Unavailable,
                     "store_unavailable",
@@ -142,7 +143,7 @@ impl From<StoreError> for Problem {
             | StoreError::OtherTables { .. }
             | StoreError::OpenAway { .. }
             | StoreError::Open { .. }) => {
-                error!(error = causes(&failed), "database operation failed");
+                sampled!(error, error = causes(&failed), "database operation failed");
                 Self::new(
                     Code::Unavailable,
                     "store_failed",

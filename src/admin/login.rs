@@ -26,6 +26,7 @@ use tracing::{debug, info, warn};
 use warren_foundation::config::{OidcConfig, PublicUrl, RoleRule};
 use warren_identity::secret;
 use warren_store::{CustomerRef, Scope, UserRecord, UserToken, audit::called_from};
+use warren_tunnel::sampled;
 
 use super::{Requester, audit::Noted, clock::now_s, console, door::Door};
 
@@ -88,11 +89,7 @@ async fn try_out(login: Login) {
 
 async fn begin(State(login): State<Login>, Extension(caller): Extension<Requester>) -> Response {
     let attempt = Attempt::new();
-    let address = match login.door.signs_in(caller.address.ip()) {
-        true => login.provider.address(&attempt, &login.return_to).await,
-        false => Err(LoginError::TooOften),
-    };
-    match address {
+    match login.provider.address(&attempt, &login.return_to).await {
         Ok(address) => {
             let headers = [
                 (LOCATION, address),
@@ -119,7 +116,12 @@ async fn end(
             caller.standing.prove();
             finished(StatusCode::OK, "session", &token)
         }
-        Err(error) => refuse(&caller, &error),
+        // Already audited under the user's name.
+        Err(error @ LoginError::NoRole(_)) => refuse(&caller, &error),
+        Err(error) => {
+            called_from(caller.address, login.door.record_failed_sign_in("sso", &error.to_string())).await;
+            refuse(&caller, &error)
+        }
     }
 }
 
@@ -127,7 +129,7 @@ fn refuse(caller: &Requester, error: &LoginError) -> Response {
     let (from, status) = (caller.address, error.status());
     // Strangers must not fill the log.
     match status.is_server_error() {
-        true => warn!(remote_addr = %from, %error, "SSO sign-in failed"),
+        true => sampled!(warn, remote_addr = %from, %error, "SSO sign-in failed"),
         false => debug!(remote_addr = %from, %error, "SSO sign-in rejected"),
     }
     finished(status, "problem", &error.to_string())
@@ -147,16 +149,17 @@ impl Login {
         headers: &HeaderMap,
         said: Said,
     ) -> Result<String, LoginError> {
-        if !self.door.signs_in(caller.address.ip()) {
-            return Err(LoginError::TooOften);
-        }
         // Before anything that the address says is believed, or shown.
         let attempt = Attempt::of(headers).filter(|attempt| attempt.has_state(&said.state));
         let attempt = attempt.ok_or(LoginError::NotBegun)?;
         if !said.error.is_empty() {
             return Err(LoginError::refused(&said.error, &said.error_description));
         }
-        let claims = self.provider.claims(&said.code, &attempt, &self.return_to).await?;
+        let from = caller.address.ip();
+        if !self.door.may_redeem_code(from) {
+            return Err(LoginError::TooOften);
+        }
+        let claims = self.provider.claims(&said.code, &attempt, &self.return_to, from).await?;
         let config = &self.provider.config;
         let person = Person::of(&claims, config).ok_or(LoginError::Nameless)?;
         let Some(rule) = person::rule(&claims, &config.roles) else {

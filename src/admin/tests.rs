@@ -91,7 +91,7 @@ async fn nobody_gets_in_without_a_token_and_a_role() {
 }
 
 #[tokio::test]
-async fn failures_are_limited_and_lock_nobody_out_who_is_known() {
+async fn failures_are_audited_within_a_limit_and_lock_out_no_valid_token() {
     let world = World::new().await;
     let asked = ListGroupsRequest::default;
     let admin = world.admin();
@@ -104,19 +104,27 @@ async fn failures_are_limited_and_lock_nobody_out_who_is_known() {
     let viewer = admin.users().create(made("vera")).await.unwrap().into_inner().token;
     let newcomer = admin.users().create(made("nora")).await.unwrap().into_inner().token;
     let viewer = world.client(&viewer);
+    let started = std::time::Instant::now();
     for _ in 0..40 {
         let denied = viewer.groups().create(CreateGroupRequest::default()).await.unwrap_err();
         assert_eq!(reason(&denied).1, "permission_denied");
     }
     let audit = admin.audit().list(newest(100)).await.unwrap().into_inner().entries;
     let denied = audit.iter().filter(|entry| entry.outcome == "permission denied").count();
-    assert!((10..20).contains(&denied), "{denied} entries");
-    // All calls are from one address: its guesses are not looked up any more, nor is a token not seen before.
-    for token in ["wrn_guess", &newcomer] {
-        let held = world.client(token).groups().list(asked()).await.unwrap_err();
-        assert_eq!(reason(&held), (Code::ResourceExhausted, "rate_limited"));
+    // A burst of 10, and then one entry every 200 ms.
+    let allowed = 11 + started.elapsed().as_millis() as usize / 200;
+    assert!((10..=allowed).contains(&denied), "{denied} entries");
+    // All calls come from one address.
+    let guesser = world.client("wrn_guess");
+    for _ in 0..50 {
+        let rejected = guesser.groups().list(asked()).await.unwrap_err();
+        assert_eq!(reason(&rejected), (Code::Unauthenticated, "invalid_token"));
     }
-    for known in [&admin, &viewer] {
+    let audit = admin.audit().list(newest(100)).await.unwrap().into_inner().entries;
+    let sign_ins: Vec<_> = audit.iter().filter(|entry| entry.actor == "(anonymous)").collect();
+    assert!((5..10).contains(&sign_ins.len()), "{sign_ins:?}");
+    assert!(sign_ins.iter().all(|entry| entry.action == "users.sign-in" && !entry.actor_address.is_empty()));
+    for known in [&admin, &viewer, &world.client(&newcomer)] {
         known.groups().list(asked()).await.unwrap();
     }
 }

@@ -116,13 +116,14 @@ pub struct TunnelTimes {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
-    pub handshakes: usize,
+    /// Connections that have not authenticated yet, on all ports together.
+    pub unauthenticated_connections: usize,
     pub connections: usize,
     pub tunnels: usize,
     pub sessions: usize,
     /// Sessions that wait for one program that logs in again and again.
     pub preconnect: usize,
-    /// Per second and address.
+    /// For one registration token or agent, from one address.
     pub enrollments_per_second: u32,
 }
 
@@ -264,7 +265,7 @@ impl Default for GatewayConfig {
                 resume_timeout: Duration::from_secs(30),
             },
             limits: Limits {
-                handshakes: 4_096,
+                unauthenticated_connections: 8_192,
                 connections: 20_000,
                 tunnels: 10_000,
                 sessions: 100_000,

@@ -52,7 +52,7 @@ use warren_traffic::{
     tunnels::{TunnelLimits, Tunnels},
     views,
 };
-use warren_tunnel::Budget;
+use warren_tunnel::{Budget, admission::Pool};
 
 #[cfg(test)]
 mod tests;
@@ -358,6 +358,7 @@ impl Parts {
             dispatcher.clone(),
             (machine.clone(), Budget::new(CALLERS_BUDGET)),
             (Some(login_tls), config.domain.clone().map(|domain| (domain, config.trust_source_networks))),
+            unauthenticated_pool(config.limits.unauthenticated_connections),
             tokens.drain.clone(),
         );
         callers.keep_ahead(config.limits.preconnect);
@@ -438,7 +439,6 @@ impl Parts {
         let faces = faces(&self.certificate, self.caller_certificate.as_ref());
         let tls = tls::gateway_server(faces, self.foundation.trust.clone(), ALPN)?;
         let limits = ListenerLimits {
-            handshakes_max: config.limits.handshakes,
             connections_max: config.limits.connections,
             handshake_within: Duration::from_secs(5),
         };
@@ -490,6 +490,18 @@ impl Parts {
         drop(timeout(CUT_WITHIN, self.dispatcher.finished()).await);
         cut
     }
+}
+
+fn unauthenticated_pool(configured: usize) -> Pool {
+    let pool = Pool::for_sockets(configured);
+    if pool.capacity() < configured {
+        let limit = pool.capacity();
+        info!(
+            configured,
+            limit, "reduced limits.unauthenticated_connections to a quarter of the open file limit"
+        );
+    }
+    pool
 }
 
 fn machine(config: &GatewayConfig) -> warren_tunnel::Config {

@@ -11,9 +11,8 @@
 
 use std::{
     collections::BTreeMap,
-    error::Error,
     hash::RandomState,
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -29,15 +28,17 @@ use hyper::body::Incoming;
 use rustls::ServerConfig;
 use tokio::{sync::Semaphore, time::timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use tracing::info;
-use warren_core::domain::Domain;
+use warren_core::{domain::Domain, rate_limit::RateLimit};
 use warren_identity::{AccessKeys, access_key::access_key_of};
 use warren_store::{Store, clock::now_ms};
-use warren_tunnel::{Budget, Bundles, Config, Handle, Role, websocket::Side};
+use warren_tunnel::{
+    Budget, Bundles, Config, Handle, Role,
+    admission::{Pool, Ticket},
+    websocket::Side,
+};
 
 use crate::{
-    dispatch::Dispatcher, ends, limit::RateLimit, listener::Places, metrics::refused_call,
-    registry::Registry, requester::Requester, shares::Shares,
+    dispatch::Dispatcher, ends, registry::Registry, requester::Requester, shares::Shares, tokens::TokenLookup,
 };
 
 mod connect;
@@ -46,6 +47,7 @@ mod names;
 mod passes;
 mod places;
 mod refused;
+mod rejections;
 #[cfg(test)]
 mod tests;
 mod tunnel;
@@ -64,8 +66,6 @@ pub(crate) const ENDPOINTS_PATH: &str = "/endpoints";
 const TUNNELS_MAX: usize = 10_000;
 /// Tunnels of one caller at once. A process has one.
 const TUNNELS_EACH_MAX: usize = 100;
-/// Wrong tokens allowed per second from one address, with bursts of twice that.
-const FAILURES_PER_SECOND: u32 = 5;
 const CLOSE_WITHIN: Duration = Duration::from_secs(2);
 
 /// Lets callers in by their tokens. Cheap to clone.
@@ -82,7 +82,7 @@ struct Shared {
     passes: Passes,
     /// For programs that sign, and send no token.
     access_keys: AccessKeys,
-    failures: Mutex<RateLimit>,
+    tokens: TokenLookup,
     bundles: Bundles,
     /// Random for each process, so that no caller can ask for another one's sessions.
     keys: RandomState,
@@ -91,13 +91,12 @@ struct Shared {
     connections: AtomicU64,
     /// By connection, with the hash of the caller's token.
     tunnels: Mutex<BTreeMap<u64, ([u8; 32], Handle)>>,
-    /// Logins in progress. One address gets half of the places.
-    logins: Places,
-    login_shares: Shares<IpAddr>,
+    /// Connections that have not authenticated yet, on all of the gateway's ports.
+    unauthenticated: Pool,
     greetings: logins::Greetings,
     ahead: logins::Ahead,
     answers: logins::Answers,
-    cancels: Mutex<RateLimit>,
+    cancels: Mutex<RateLimit<IpAddr>>,
     /// Connections to HTTP applications. One address gets four fifths of the places.
     visitors: Shares<IpAddr>,
     kept: web::Kept,
@@ -120,29 +119,30 @@ impl Callers {
         dispatcher: Dispatcher,
         (machine, budget): (Config, Budget),
         (tls, domain): (Option<Arc<ServerConfig>>, Option<(Domain, bool)>),
+        unauthenticated: Pool,
         draining: CancellationToken,
     ) -> Self {
         let (domain, admits_networks) =
             domain.map_or((None, false), |(domain, admits)| (Some(domain), admits));
         let shared = Shared {
+            tokens: TokenLookup::new(store.clone()),
             store,
             registry,
             dispatcher,
             passes: Passes::default(),
             access_keys,
-            failures: Mutex::new(RateLimit::new(FAILURES_PER_SECOND)),
             bundles: Bundles::on(Side::Server, Role::Agent, machine, budget),
             keys: RandomState::new(),
             boot: now_ms(),
             connections: AtomicU64::new(0),
             tunnels: Mutex::default(),
-            logins: Places::new(logins::LOGINS_MAX),
-            login_shares: Shares::new(logins::LOGINS_MAX, 1),
             greetings: logins::Greetings::default(),
             ahead: logins::Ahead::default(),
             answers: logins::Answers::default(),
-            cancels: Mutex::new(RateLimit::new(logins::CANCELS_PER_SECOND)),
-            visitors: Shares::new(web::VISITORS_MAX, 4),
+            cancels: Mutex::new(RateLimit::per_second(logins::CANCELS_PER_SECOND)),
+            // Unauthenticated connections hold these slots too, and must not use up those of valid callers.
+            visitors: Shares::new(web::VISITORS_MAX + unauthenticated.capacity(), 4),
+            unauthenticated,
             kept: web::Kept::default(),
             tls: tls.map(CallerTls::new),
             domain,
@@ -152,6 +152,16 @@ impl Callers {
             draining,
         };
         Self { shared: Arc::new(shared) }
+    }
+
+    /// The pool of connections that have not authenticated yet.
+    pub(crate) fn unauthenticated(&self) -> &Pool {
+        &self.shared.unauthenticated
+    }
+
+    /// Admits a connection that was just accepted. It holds the ticket until it authenticates or closes.
+    pub(crate) fn admit(&self, from: SocketAddr) -> Ticket {
+        self.shared.unauthenticated.admit(from.ip())
     }
 
     /// Keeps up to `each_max` sessions ready for a program that logs in again and again.
@@ -197,8 +207,9 @@ impl Callers {
             Err(refused) => Err(refused),
         };
         answered.unwrap_or_else(|refused| {
-            refused_call(refused.reason());
-            info!(remote_addr = %from.address, reason = refused.reason(), error = &refused as &dyn Error, "caller rejected");
+            let host = request.uri().host().filter(|_| asks == Asks::Session);
+            let wanted = host.and_then(|host| self.shared.resource_named(host));
+            self.shared.report_http(&refused, from.address, wanted.as_ref());
             refused.into_response(matches!(asks, Asks::Session))
         })
     }
@@ -207,7 +218,7 @@ impl Callers {
         if self.shared.draining.is_cancelled() {
             return Err(Refused::Stopping);
         }
-        let who = self.shared.identify(headers, from.address.ip()).await?;
+        let who = self.shared.identify(headers).await?;
         from.standing.prove();
         Ok(who)
     }
@@ -228,10 +239,6 @@ impl Shared {
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, ([u8; 32], Handle)>> {
         self.tunnels.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn failures(&self) -> MutexGuard<'_, RateLimit> {
-        self.failures.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn next_connection(&self) -> u64 {

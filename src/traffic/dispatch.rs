@@ -26,7 +26,7 @@ use tokio_util::{
     sync::CancellationToken,
     task::{TaskTracker, task_tracker::TaskTrackerToken},
 };
-use tracing::{debug, info};
+use tracing::debug;
 use warren_core::{
     balance::{Opened, caller_key},
     config::{Resource, Speaks},
@@ -35,7 +35,7 @@ use warren_core::{
     trace::TraceId,
 };
 use warren_tunnel::{
-    OpenRequest, OpenResult, ResetReason, SessionStream,
+    OpenRequest, OpenResult, ResetReason, SessionStream, sampled,
     splice::{SpliceEnd, splice},
 };
 
@@ -71,7 +71,7 @@ pub(crate) use leg::Leg;
 use pass_on::{Asked as Elsewhere, Taken};
 use room::Room;
 
-const DENIED: &str = "the source address is not in this resource's allowed networks";
+pub(crate) const DENIED: &str = "the source address is not in this resource's allowed networks";
 static NO_PREFACE: Bytes = Bytes::new();
 /// Tries after the first one.
 const RETRIES_MAX: usize = 2;
@@ -234,6 +234,11 @@ impl Dispatcher {
             shared.carry((caller, from), entry, (wanted, meters), opening).await;
             drop(place);
         });
+    }
+
+    /// The session history.
+    pub(crate) fn sessions(&self) -> &SessionLog {
+        &self.shared.sessions
     }
 
     /// Whether there is no other gateway that could take callers.
@@ -480,7 +485,8 @@ impl Shared {
     /// Resets the caller, so that it does not take the end of its connection for an empty answer.
     fn lose(caller: TcpStream, entry: Entry, (wanted, meters): (&Wanted, &SessionMeters), lost: Lost) {
         let Lost { failure, detail } = lost;
-        info!(
+        sampled!(
+            info,
             session = entry.id(),
             group = &*meters.label,
             resource = %wanted.resource,

@@ -296,11 +296,12 @@ impl Shared {
                     && shared.dispatcher.speaks(&wanted).is_some()
                     && shared.dispatcher.lets_in(&wanted, from.ip())
                 {
-                    return callers.log_in(socket, from, Some(wanted));
+                    return callers.log_in(socket, from, Some(wanted), callers.admit(from));
                 }
                 shared.dispatcher.take(socket, from, wanted, meters.clone());
             };
-            accept::run_while(listener, take, &stop, open).await;
+            let pool = shared.logins.get().map(Callers::unauthenticated);
+            accept::run_while(listener, take, pool, &stop, open).await;
         });
     }
 

@@ -17,7 +17,6 @@ mod ends;
 pub mod follow;
 pub mod holders;
 pub mod ingress;
-pub mod limit;
 pub mod listener;
 pub mod metrics;
 pub mod neighbours;
@@ -28,5 +27,6 @@ mod shares;
 pub mod spans;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+pub mod tokens;
 pub mod tunnels;
 pub mod views;

@@ -1,10 +1,9 @@
 //! The gateway's one port: TLS 1.3 with or without a client certificate, then tunnels, enrolment and the admin API.
 //!
 //! Anyone on the network can reach this port, so no client may hold up another. The accept loop only accepts.
-//! Each handshake has a deadline and a place. When all places are taken, the oldest handshake loses its
-//! place, so that many silent clients cannot keep out an active one. A connection without a request is
-//! closed. A client that sends requests but does not prove its identity is a stranger: it is closed after a
-//! while. Until then it has a place among the strangers, which newer strangers can take in the same way.
+//! Every connection holds a ticket in the gateway's pool of unauthenticated connections until its client presents a
+//! valid token or its connection becomes a tunnel. A full pool evicts from the heaviest source and never refuses a
+//! newcomer. Each step before authentication also has a deadline.
 
 use std::{
     convert::Infallible,
@@ -42,7 +41,7 @@ use tower::ServiceExt;
 use tracing::{debug, trace};
 use warren_access::sqlserver;
 use warren_identity::{GatewayIdentity, IdentityError, PeerIdentity, tls::failure_reason};
-use warren_tunnel::{tls::TlsStream, upgrade};
+use warren_tunnel::{admission::Ticket, tls::TlsStream, upgrade};
 
 use crate::{
     callers::{Asks, Callers, ENDPOINTS_PATH, Named},
@@ -52,11 +51,6 @@ use crate::{
     requester::{REASON, Requester},
     tunnels::Tunnels,
 };
-
-mod places;
-
-pub(crate) use places::Place;
-pub(crate) use places::Places;
 
 /// Protocols of the port.
 pub const ALPN: &[&str] = &["h2", "http/1.1"];
@@ -82,10 +76,7 @@ const OURS: [&str; 2] = ["/v1/", "/console/"];
 /// Limits of the port.
 #[derive(Debug, Clone)]
 pub struct ListenerLimits {
-    /// TLS handshakes at once; a further one takes the place of the oldest.
-    pub handshakes_max: usize,
-    /// Connections at once, without tunnels; further ones are closed. Half of them may be of clients not
-    /// identified yet.
+    /// Authenticated connections at once, not counting tunnels. Further ones are closed after their first request.
     pub connections_max: usize,
     /// A handshake must be done within this time. Default 5 s.
     pub handshake_within: Duration,
@@ -99,9 +90,7 @@ pub struct Front {
     guests: Guests,
     callers: Callers,
     limits: ListenerLimits,
-    places: Places,
-    strangers: Places,
-    room: Arc<Semaphore>,
+    room: Semaphore,
     stop: CancellationToken,
 }
 
@@ -128,10 +117,8 @@ impl Front {
         limits: ListenerLimits,
         stop: CancellationToken,
     ) -> Arc<Self> {
-        let places = Places::new(limits.handshakes_max);
-        let strangers = Places::new(limits.connections_max / 2);
-        let room = Arc::new(Semaphore::new(limits.connections_max));
-        Arc::new(Self { tls, router, tunnels, guests, callers, limits, places, strangers, room, stop })
+        let room = Semaphore::new(limits.connections_max);
+        Arc::new(Self { tls, router, tunnels, guests, callers, limits, room, stop })
     }
 
     /// Accepts until `stop`, then waits until running requests are answered.
@@ -139,32 +126,26 @@ impl Front {
         let tasks = TaskTracker::new();
         let stop = self.stop.clone();
         let take = |socket: TcpStream, from| {
-            let Ok(permit) = self.room.clone().try_acquire_owned() else {
-                return rejected(Rejected::ConnectionsFull);
-            };
-            let (front, place) = (self.clone(), self.places.take());
-            tasks.spawn(async move {
-                front.serve(socket, from, place).await;
-                drop(permit);
-            });
+            tasks.spawn(self.clone().serve(socket, from, self.callers.admit(from)));
         };
-        accept::run(&listener, take, &stop).await;
+        accept::run(&listener, take, Some(self.callers.unauthenticated()), &stop).await;
         drop(listener);
         tasks.close();
         tasks.wait().await;
     }
 
-    async fn serve(self: Arc<Self>, socket: TcpStream, from: SocketAddr, mut place: Place) {
+    async fn serve(self: Arc<Self>, socket: TcpStream, from: SocketAddr, mut ticket: Ticket) {
         let handshake = tokio::select! {
             done = timeout(self.limits.handshake_within, self.greet(socket, from)) => done,
-            () = place.lost() => return rejected(Rejected::HandshakeEvicted),
+            () = ticket.evicted() => return rejected(Rejected::HandshakeEvicted),
             () = self.stop.cancelled() => return,
         };
-        drop(place);
         let stream = match handshake {
             Ok(Ok(Greeted::Tls(stream))) => *stream,
-            Ok(Ok(Greeted::Login(socket))) => return self.callers.log_in(socket, from, None),
-            Ok(Ok(Greeted::Named(stream, named))) => return self.callers.take_named(*stream, from, named),
+            Ok(Ok(Greeted::Login(socket))) => return self.callers.log_in(socket, from, None, ticket),
+            Ok(Ok(Greeted::Named(stream, named))) => {
+                return self.callers.take_named(*stream, from, named, ticket);
+            }
             Ok(Err(error)) => {
                 rejected(Rejected::HandshakeFailed(failure_reason(&error)));
                 return debug!(remote_addr = %from, error = &error as &dyn Error, "TLS handshake failed");
@@ -175,7 +156,7 @@ impl Front {
         let identity = PeerIdentity::from_chain(certificates, SystemTime::now());
         let caller = Requester { address: from, standing: Default::default(), identity };
         let gateway = GatewayIdentity::from_chain(certificates);
-        self.speak(stream, Peer { caller, gateway, asked: AtomicBool::new(false) }).await;
+        self.speak(stream, Peer { caller, gateway, asked: AtomicBool::new(false) }, ticket).await;
     }
 
     async fn greet(&self, socket: TcpStream, from: SocketAddr) -> io::Result<Greeted> {
@@ -201,7 +182,7 @@ impl Front {
         })
     }
 
-    async fn speak(self: Arc<Self>, stream: TlsStream, peer: Peer) {
+    async fn speak(self: Arc<Self>, stream: TlsStream, peer: Peer, ticket: Ticket) {
         let is_h2 = stream.alpn_protocol() == Some(b"h2");
         let mut builder = auto::Builder::new(TokioExecutor::new());
         builder.http1().timer(TokioTimer::new()).header_read_timeout(ASK_WITHIN).max_buf_size(HEAD_BYTES_MAX);
@@ -221,11 +202,12 @@ impl Front {
             async move { Ok::<_, Infallible>(front.answer(request, &peer).await) }
         });
         let mut connection = pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
+        let mut ticket = Some(ticket);
         let ended = tokio::select! {
             ended = connection.as_mut() => Some(ended),
-            patience = patience(&self.strangers, &peer) => {
-                rejected(patience.rejected());
-                if patience != Patience::Late {
+            expulsion = supervise(&mut ticket, &self.room, &peer) => {
+                rejected(expulsion.rejected());
+                if matches!(expulsion, Expulsion::Silent | Expulsion::Evicted) {
                     return;
                 }
                 None
@@ -236,8 +218,11 @@ impl Front {
             Some(ended) => ended,
             None => {
                 connection.as_mut().graceful_shutdown();
-                let Ok(ended) = timeout(ASK_WITHIN, connection).await else { return };
-                ended
+                tokio::select! {
+                    ended = connection => ended,
+                    () = sleep(ASK_WITHIN) => return,
+                    () = evicted(&mut ticket) => return,
+                }
             }
         };
         if let Err(error) = ended {
@@ -342,46 +327,61 @@ fn is_too_large(response: &Response<Body>) -> bool {
     status == Some(Code::OutOfRange) && !response.headers().contains_key(REASON)
 }
 
-/// Resolves when a stranger's time is over; never once the client is identified.
-async fn patience(strangers: &Places, peer: &Peer) -> Patience {
-    let mut place = strangers.take();
+/// Resolves when the gateway must close the connection. Once the client authenticates, exchanges its ticket for a
+/// permit of `room`.
+async fn supervise(ticket: &mut Option<Ticket>, room: &Semaphore, peer: &Peer) -> Expulsion {
     let too_long = async {
         sleep(ASK_WITHIN).await;
         if !peer.asked.load(Relaxed) {
-            return Patience::Silent;
+            return Expulsion::Silent;
         }
         sleep(STRANGER_WITHIN - ASK_WITHIN).await;
-        Patience::Late
+        Expulsion::Late
     };
     tokio::select! {
+        biased;
         () = peer.caller.standing.known() => {}
-        () = place.lost() => return Patience::Crowded,
-        patience = too_long => return patience,
+        () = evicted(ticket) => return Expulsion::Evicted,
+        expulsion = too_long => return expulsion,
     }
-    drop(place);
+    let Ok(_permit) = room.try_acquire() else { return Expulsion::Full };
+    *ticket = None;
     std::future::pending().await
 }
 
-/// Why a stranger's connection ends.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Patience {
-    Silent,
-    /// A newer stranger took its place.
-    Crowded,
-    Late,
+async fn evicted(ticket: &mut Option<Ticket>) {
+    match ticket {
+        Some(ticket) => ticket.evicted().await,
+        None => std::future::pending().await,
+    }
 }
 
-impl Patience {
+/// Why the gateway closes a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Expulsion {
+    /// The client sent no request in time.
+    Silent,
+    Evicted,
+    /// The client did not authenticate in time.
+    Late,
+    /// There are too many authenticated connections.
+    Full,
+}
+
+impl Expulsion {
     fn rejected(self) -> Rejected {
         match self {
             Self::Silent => Rejected::Silent,
-            Self::Crowded | Self::Late => Rejected::Stranger,
+            Self::Evicted | Self::Late => Rejected::Stranger,
+            Self::Full => Rejected::ConnectionsFull,
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use warren_tunnel::admission::Pool;
+
     use super::*;
 
     fn peer(asked: bool) -> Peer {
@@ -393,30 +393,38 @@ mod tests {
         Peer { caller, gateway: None, asked: asked.into() }
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn strangers_are_borne_for_a_while_and_those_who_are_known_for_ever() {
-        let strangers = Places::new(9);
-        let begun = tokio::time::Instant::now();
-        assert_eq!(patience(&strangers, &peer(false)).await, Patience::Silent);
-        assert_eq!(begun.elapsed().as_secs(), 5);
-        assert_eq!(patience(&strangers, &peer(true)).await, Patience::Late);
-        assert_eq!(begun.elapsed().as_secs(), 20);
-        let known = peer(true);
-        known.caller.standing.prove();
-        assert!(timeout(Duration::from_secs(600), patience(&strangers, &known)).await.is_err());
+    fn authenticated() -> Peer {
+        let peer = peer(true);
+        peer.caller.standing.prove();
+        peer
+    }
+
+    /// `None` if the connection is still open after ten minutes.
+    async fn expulsion(pool: &Pool, room: &Semaphore, peer: Peer) -> Option<Expulsion> {
+        let mut ticket = Some(pool.admit(peer.caller.address.ip()));
+        timeout(Duration::from_secs(600), supervise(&mut ticket, room, &peer)).await.ok()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stranger_gives_way_to_newer_ones_and_who_is_known_does_not() {
-        let strangers = Places::new(1);
-        let (known, first, second) = (peer(true), peer(true), peer(true));
-        known.caller.standing.prove();
-        let outcome = tokio::join!(
-            timeout(Duration::from_secs(60), patience(&strangers, &known)),
-            patience(&strangers, &first),
-            patience(&strangers, &second)
+    async fn only_unauthenticated_connections_time_out() {
+        let (pool, room) = (Pool::new(9), Semaphore::new(9));
+        let begun = tokio::time::Instant::now();
+        assert_eq!(expulsion(&pool, &room, peer(false)).await, Some(Expulsion::Silent));
+        assert_eq!(begun.elapsed().as_secs(), 5);
+        assert_eq!(expulsion(&pool, &room, peer(true)).await, Some(Expulsion::Late));
+        assert_eq!(begun.elapsed().as_secs(), 20);
+        assert_eq!(expulsion(&pool, &room, authenticated()).await, None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn authenticated_and_unauthenticated_connections_have_separate_limits() {
+        let (pool, room) = (Pool::new(1), Semaphore::new(1));
+        let outcomes = tokio::join!(
+            expulsion(&pool, &room, peer(true)),
+            expulsion(&pool, &room, authenticated()),
+            expulsion(&pool, &room, authenticated()),
+            expulsion(&pool, &room, peer(true)),
         );
-        assert!(outcome.0.is_err());
-        assert_eq!((outcome.1, outcome.2), (Patience::Crowded, Patience::Late));
+        assert_eq!(outcomes, (Some(Expulsion::Evicted), None, Some(Expulsion::Full), Some(Expulsion::Late)));
     }
 }

@@ -198,7 +198,7 @@ pub const CATALOGUE: &[Metric] = &[
 /// Why a connection or a tunnel was turned away.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Rejected {
-    /// A newer handshake took its place.
+    /// Evicted from the pool of unauthenticated connections before the handshake completed.
     HandshakeEvicted,
     HandshakeTimeout,
     HandshakeFailed(&'static str),

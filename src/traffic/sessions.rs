@@ -2,7 +2,7 @@
 //!
 //! Open sessions are all kept; of those that closed normally the latest [`CLOSED_MAX`], and of those that
 //! failed the latest [`FAILED_MAX`], also over a restart. So a busy resource does not make people forget what
-//! went wrong with another.
+//! went wrong with another. Rejected connections have a history of their own, in memory only.
 
 use std::{
     collections::BTreeMap,
@@ -31,6 +31,7 @@ mod lines;
 mod live;
 mod outcome;
 mod record;
+mod rejected;
 mod search;
 
 use appender::Appender;
@@ -41,12 +42,16 @@ pub use lines::Lines;
 use live::Live;
 pub use outcome::{Failure, Outcome};
 pub use record::{Attempt, SessionRecord};
+pub use rejected::NO_GROUP;
+use rejected::RejectionLimits;
 pub use search::Search;
 
 /// How many sessions are remembered that closed normally.
 pub const CLOSED_MAX: usize = 10_000;
 /// How many failed sessions are remembered.
 pub const FAILED_MAX: usize = 10_000;
+/// How many rejected connections are remembered.
+const REJECTED_MAX: usize = 10_000;
 
 /// The sessions of this gateway process.
 #[derive(Debug, Clone, Default)]
@@ -67,6 +72,7 @@ struct Log {
     /// Of the open ones. A group without any is left out.
     counts: BTreeMap<GroupId, OpenSessions>,
     ended: Ended,
+    rejections: RejectionLimits,
 }
 
 impl Log {

@@ -9,12 +9,22 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use warren_core::admission::{Admission, EntryId};
+
+/// Evicted tickets that may still be held before [`Pool::ready`] waits.
+const CLOSING_MAX: isize = 64;
 
 /// A bounded pool that admits every newcomer. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Pool(Arc<Mutex<Admission<oneshot::Sender<Infallible>>>>);
+pub struct Pool(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    admission: Mutex<Admission<oneshot::Sender<Infallible>>>,
+    /// Tickets that were evicted and not dropped yet. Briefly negative if a drop is counted before its eviction.
+    closing: watch::Sender<isize>,
+}
 
 /// A slot in a [`Pool`]. Drop it when the client has authenticated.
 #[derive(Debug)]
@@ -27,7 +37,10 @@ pub struct Ticket {
 impl Pool {
     /// Creates a pool with `capacity` slots.
     pub fn new(capacity: usize) -> Self {
-        Self(Arc::new(Mutex::new(Admission::new(capacity))))
+        Self(Arc::new(Shared {
+            admission: Mutex::new(Admission::new(capacity)),
+            closing: watch::Sender::new(0),
+        }))
     }
 
     /// Creates a pool whose entries each hold a socket. On Linux, it takes at most a quarter of the open file limit,
@@ -41,17 +54,29 @@ impl Pool {
         self.lock().capacity()
     }
 
+    /// Waits while many evicted holders have yet to close their connections. An accept loop calls this before
+    /// [`Self::admit`], because it could otherwise open sockets faster than their tasks get to close them.
+    pub async fn ready(&self) {
+        if *self.0.closing.borrow() >= CLOSING_MAX {
+            // Cannot fail, since `self` owns the sender.
+            drop(self.0.closing.subscribe().wait_for(|closing| *closing < CLOSING_MAX).await);
+        }
+    }
+
     /// Takes a slot without waiting. If the pool is full, evicts the oldest ticket of the heaviest source.
     pub fn admit(&self, source: IpAddr) -> Ticket {
         let (sender, eviction) = oneshot::channel();
         let (id, evicted) = self.lock().admit(source, sender);
+        if evicted.is_some() {
+            self.0.closing.send_modify(|closing| *closing += 1);
+        }
         // Nothing is ever sent: the dropped sender is the signal.
         drop(evicted);
         Ticket { pool: self.clone(), id, eviction }
     }
 
     fn lock(&self) -> MutexGuard<'_, Admission<oneshot::Sender<Infallible>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.admission.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -77,7 +102,10 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        self.pool.lock().remove(self.id);
+        let was_evicted = self.pool.lock().remove(self.id).is_none();
+        if was_evicted {
+            self.pool.0.closing.send_modify(|closing| *closing -= 1);
+        }
     }
 }
 
@@ -111,6 +139,16 @@ mod tests {
         assert!(is_evicted(&mut first), "the result is repeatable");
         let _fourth = pool.admit(source);
         assert!(!is_evicted(&mut second));
+    }
+
+    #[test]
+    fn accepting_waits_until_evicted_connections_are_closed() {
+        let pool = Pool::new(1);
+        let mut tickets: Vec<_> = (0..=CLOSING_MAX).map(|_| pool.admit([192, 0, 2, 1].into())).collect();
+        let mut ready = Box::pin(pool.ready());
+        assert!(ready.as_mut().now_or_never().is_none());
+        tickets.remove(0);
+        assert!(ready.now_or_never().is_some());
     }
 
     #[cfg(target_os = "linux")]

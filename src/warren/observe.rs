@@ -1,6 +1,6 @@
 //! Serves `/metrics`, `/livez` and `/readyz` on a separate address.
 
-use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
+use std::{fmt, net::SocketAddr, time::Duration};
 
 use axum::{
     Extension, Router,
@@ -16,10 +16,11 @@ use hyper_util::{
 };
 use tokio::{
     net::{TcpListener, TcpStream},
-    sync::{Semaphore, watch},
+    sync::watch,
     task::JoinHandle,
     time::{sleep, timeout},
 };
+use warren_tunnel::{admission::Pool, sampled};
 
 use crate::{
     exit::{Exit, Failure},
@@ -27,8 +28,8 @@ use crate::{
     telemetry::Telemetry,
 };
 
-/// Connections at once. Further scrapers wait in the kernel's queue.
-const CONNECTIONS_MAX: usize = 64;
+/// Connections at once. One more evicts the oldest connection of the heaviest source.
+const CONNECTIONS_MAX: usize = 128;
 const HEADER: Duration = Duration::from_secs(5);
 /// A connection is closed after this time. Its scraper connects again.
 const CONNECTION: Duration = Duration::from_secs(300);
@@ -107,20 +108,24 @@ async fn metrics(State(telemetry): State<Telemetry>) -> impl IntoResponse {
 }
 
 async fn accept(listener: TcpListener, router: Router) {
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    while let Ok(place) = places.clone().acquire_owned().await {
+    let connections = Pool::for_sockets(CONNECTIONS_MAX);
+    loop {
         let (stream, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, "failed to accept metrics connection");
+                sampled!(warn, %error, "failed to accept metrics connection");
                 sleep(ACCEPT_PAUSE).await;
                 continue;
             }
         };
         let router = router.clone().layer(Extension(Peer(peer)));
+        connections.ready().await;
+        let mut ticket = connections.admit(peer.ip());
         tokio::spawn(async move {
-            serve_one(stream, router).await;
-            drop(place);
+            tokio::select! {
+                () = serve_one(stream, router) => {}
+                () = ticket.evicted() => tracing::debug!(remote_addr = %peer, "metrics connection evicted"),
+            }
         });
     }
 }
@@ -156,6 +161,20 @@ mod tests {
         let mut answer = String::new();
         stream.read_to_string(&mut answer).await.unwrap();
         answer
+    }
+
+    #[tokio::test]
+    async fn idle_connections_do_not_block_a_probe() {
+        let observer = Observer::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
+        let address = observer.address;
+        let (_sender, readiness) = watch::channel(Readiness::default());
+        let _serving = observer.serve(Telemetry::detached(), readiness, None);
+        let mut idle = Vec::new();
+        for _ in 0..CONNECTIONS_MAX + 10 {
+            idle.push(TcpStream::connect(address).await.unwrap());
+        }
+        let answer = timeout(CONNECTION / 5, ask(address, "/livez")).await.unwrap();
+        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
     }
 
     #[tokio::test]

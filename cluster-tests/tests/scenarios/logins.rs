@@ -256,7 +256,9 @@ fn a_database_has_a_host_name_of_its_own() {
         read(&world.psql_at(world.site.listen(), token, "dbname=site.plain", "SELECT 1").output().unwrap());
     assert!(said.unwrap_err().contains("`site/plain` does not accept database logins"));
     let failed = world.site.json(&["sessions", "list", "--failed"]);
-    assert_eq!(failed.as_array().map(Vec::len), Some(0), "{failed}");
+    let is_rejection = |record: &serde_json::Value| record["agent_id"].is_null();
+    assert!(failed.as_array().unwrap().iter().all(is_rejection), "no session reached an agent: {failed}");
+    assert_eq!((&failed[0]["resource"], &failed[0]["outcome"]), (&"plain".into(), &"not_a_database".into()));
 }
 
 /// What the gateway has in memory, on disk and in its log while the password is in use.

@@ -37,12 +37,13 @@ fn a_caller_proves_that_it_has_its_token() {
 }
 
 #[test]
-fn guessers_of_proofs_have_to_wait() {
+fn wrong_proofs_do_not_lock_out_a_valid_one() {
     let Some(world) = World::new(&[PASSWORD]) else { return };
     let ask = |token: &str| {
         read(&world.psql(token, "user=scram.etl channel_binding=require", WHO).output().unwrap())
     };
-    let waits =
-        (0..60).any(|_| ask("wrn_unknown").unwrap_err().contains("too many failed authentication attempts"));
-    assert!(waits, "wrong proofs count as wrong tokens do");
+    for _ in 0..20 {
+        assert!(ask("wrn_unknown").unwrap_err().contains("invalid caller name or token"));
+    }
+    assert_eq!(ask(&world.token).unwrap(), "app|psql (etl)");
 }

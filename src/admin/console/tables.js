@@ -24,6 +24,8 @@ const OUTCOMES = {
   agent_timeout: 'Agent not responding',
   no_tunnel: 'Agent not connected',
   caller_denied: 'Source address not allowed',
+  resource_not_allowed: 'Resource not allowed for token',
+  port_closed: 'Port closed (target down)',
   session_limit: 'Session limit reached',
   stopping: 'Gateway shutting down',
   unknown: 'Failed to resume session',

@@ -271,13 +271,21 @@ async fn one_agent_founds_and_the_others_learn_whom_to_join() {
 }
 
 #[tokio::test]
-async fn a_flood_from_one_address_is_held_back() {
-    let world = World::new().await;
-    let mut refused = Vec::new();
-    for _ in 0..60 {
-        let status = world.enrol_with("rubbish", "a", &key()).await.unwrap_err();
-        refused.push(reason(&status).1.to_owned());
+async fn invalid_tokens_do_not_block_enrollment_from_the_same_address() {
+    let world = world().await;
+    let (token, key) = (world.token("site", 1).await, key());
+    for _ in 0..200 {
+        let status = world.enrol_with("rubbish", "a", &key).await.unwrap_err();
+        assert_eq!(reason(&status).1, "token_malformed");
     }
-    assert_eq!(refused[0], "token_malformed");
-    assert!(refused.iter().any(|why| why == "rate_limited"));
+    world.enrol_with(&token, "a", &key).await.unwrap();
+}
+
+#[tokio::test]
+async fn each_credential_has_its_own_rate_limit() {
+    let service = EnrollmentService::new(&world().await.context);
+    let call = |credential: &str| service.count_call(credential.to_owned(), ([192, 0, 2, 1], 9).into());
+    let refused = (0..10_000).find_map(|_| call("first").err()).unwrap();
+    assert_eq!(refused.reason, "rate_limited");
+    assert!(call("second").is_ok());
 }

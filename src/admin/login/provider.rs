@@ -1,6 +1,7 @@
 //! Asks the company's login who somebody is.
 
 use std::{
+    net::IpAddr,
     sync::Arc,
     time::{Duration, Instant, SystemTime},
 };
@@ -10,16 +11,14 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use form_urlencoded::{Serializer, byte_serialize};
 use serde::Deserialize;
 use serde_json::Value;
-use tokio::{
-    sync::{Mutex, Semaphore},
-    time::timeout,
-};
+use tokio::{sync::Mutex, time::timeout};
 use tracing::warn;
 use warren_foundation::config::OidcConfig;
 use warren_identity::{
     IdTokenError, LoginKeys,
     id_token::{Claims, Expected},
 };
+use warren_tunnel::admission::Pool;
 
 use super::{
     ask::{Question, ask, fetch},
@@ -41,7 +40,7 @@ const AT_ONCE: usize = 32;
 pub(super) struct Provider {
     pub(super) config: OidcConfig,
     known: Mutex<Option<Arc<Known>>>,
-    places: Semaphore,
+    redemptions: Pool,
 }
 
 #[derive(Debug)]
@@ -65,7 +64,7 @@ struct Endpoints {
 
 impl Provider {
     pub(super) fn new(config: OidcConfig) -> Self {
-        Self { config, known: Mutex::default(), places: Semaphore::new(AT_ONCE) }
+        Self { config, known: Mutex::default(), redemptions: Pool::new(AT_ONCE) }
     }
 
     /// Whether the login answers, and the gateway can read its own secret.
@@ -97,8 +96,10 @@ impl Provider {
         code: &str,
         attempt: &Attempt,
         return_to: &str,
+        from: IpAddr,
     ) -> Result<Claims, LoginError> {
-        self.within(async {
+        let mut ticket = self.redemptions.admit(from);
+        let claims = self.within(async {
             let known = self.known(KNOWN_FOR).await?;
             let tokens = self.redeem(&known.endpoints, code, attempt, return_to).await?;
             let id_token = tokens["id_token"].as_str().ok_or(IdTokenError::Malformed)?;
@@ -111,12 +112,14 @@ impl Provider {
                 checked = known.keys.check(id_token, expected, SystemTime::now());
             }
             Ok(self.complete(&known.endpoints, checked?, &tokens).await)
-        })
-        .await
+        });
+        tokio::select! {
+            claims = claims => claims,
+            () = ticket.evicted() => Err(LoginError::Crowded),
+        }
     }
 
     async fn within<T>(&self, work: impl Future<Output = Result<T, LoginError>>) -> Result<T, LoginError> {
-        let _place = self.places.try_acquire().map_err(|_| LoginError::Crowded)?;
         timeout(ANSWERS_WITHIN, work).await.unwrap_or(Err(LoginError::Late))
     }
 

@@ -7,7 +7,7 @@ use warren_core::{
     id::{AgentId, GatewayId, GroupId},
     trace::TraceId,
 };
-use warren_traffic::sessions::{self, SessionRecord};
+use warren_traffic::sessions::{self, NO_GROUP, SessionRecord};
 use warren_wire::time;
 use warren_wire::v1::{Attempt, Candidate, Session};
 
@@ -18,7 +18,7 @@ impl Live {
         let group = groups.get(&record.group);
         // Sessions without attempts are common in long lists, and need no agent names.
         let names = if record.attempts.is_empty() { BTreeMap::new() } else { self.agent_names(record.group) };
-        let session = Session {
+        let mut session = Session {
             group: group.map_or_else(|| record.group.to_string(), ToString::to_string),
             resource: record.resource.to_string(),
             caller_address: record.caller.to_string(),
@@ -36,6 +36,12 @@ impl Live {
             gateway: self.gateway.to_string(),
             id: record.id.to_string(),
         };
+        if record.group == NO_GROUP {
+            (session.group, session.resource) = Default::default();
+        }
+        if record.caller.ip().is_unspecified() {
+            session.caller_address.clear();
+        }
         if self.neighbours.is_alone() { session } else { named(session, self.gateway) }
     }
 

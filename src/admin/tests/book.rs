@@ -93,11 +93,14 @@ async fn nobody_pushes_others_out_of_the_audit_by_failing() {
     let admin = world.admin();
     add_group(&admin, "site", "").await;
     let again = || CreateGroupRequest { name: "site".into(), ..Default::default() };
+    let started = std::time::Instant::now();
     for _ in 0..40 {
         admin.groups().create(again()).await.unwrap_err();
     }
     let failed = entries(&admin, ListAuditRequest { failed: true, ..newest(100) }).await.len();
-    assert!((10..20).contains(&failed), "{failed} entries");
+    // A burst of 10, and then one entry every 200 ms.
+    let allowed = 11 + started.elapsed().as_millis() as usize / 200;
+    assert!((10..=allowed).contains(&failed), "{failed} entries");
     add_group(&admin, "other", "").await;
     assert_eq!(entries(&admin, newest(1)).await[0].subject, "other", "what is done is always told");
 }

@@ -122,7 +122,10 @@ async fn a_token_ends_when_it_was_said_and_a_renewed_one_at_once_or_later() {
     let failed = ListAuditRequest { failed: true, ..newest(9) };
     let failed = admin.audit().list(failed).await.unwrap().into_inner().entries;
     let told: Vec<_> = failed.iter().map(|entry| [&*entry.actor, &entry.action, &entry.outcome]).collect();
-    assert_eq!(told, [["ann", "groups.list", "token expired"]], "whose the other token was is not known");
+    assert_eq!(
+        told,
+        [["(anonymous)", "users.sign-in", "invalid token"], ["ann", "groups.list", "token expired"]]
+    );
     let long = RenewUserRequest { user: "ann".into(), ttl: None, overlap: Some(time::seconds(31 * 86_400)) };
     assert_eq!(reason(&admin.users().renew(long).await.unwrap_err()), (Code::InvalidArgument, "invalid"));
 }

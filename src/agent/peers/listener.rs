@@ -1,7 +1,6 @@
 //! The port that other members call.
 
 use std::{
-    collections::VecDeque,
     io,
     net::SocketAddr,
     pin::Pin,
@@ -15,7 +14,6 @@ use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::{TcpListener, TcpStream},
     sync::mpsc,
-    task::AbortHandle,
     time::{sleep, timeout},
 };
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
@@ -25,6 +23,7 @@ use tonic::transport::{Server, server::Connected};
 use warren_core::id::GroupId;
 use warren_group::{Caller, Group};
 use warren_identity::{PeerIdentity, TlsError, tls};
+use warren_tunnel::{admission::Pool, sampled};
 
 use super::{
     ALPN,
@@ -34,8 +33,7 @@ use crate::{cloud::causes, identity::Identity, metrics};
 
 /// How long a caller may take to prove that it is a member.
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
-/// Most handshakes at once; one more cuts the oldest. A member needs only milliseconds, so it succeeds among
-/// many silent strangers. If the newest were cut, strangers could keep members out for long.
+/// Concurrent handshakes. One more evicts the oldest handshake of the heaviest source.
 const HANDSHAKES_MAX: usize = 256;
 /// How often a quiet connection is checked.
 const KEEPALIVE: Duration = Duration::from_secs(10);
@@ -102,35 +100,34 @@ impl Listener {
     }
 
     async fn accept(&self, ready: mpsc::Sender<io::Result<PeerStream>>, stop: CancellationToken) {
-        let mut handshakes: VecDeque<AbortHandle> = VecDeque::new();
+        let handshakes = Pool::for_sockets(HANDSHAKES_MAX);
         loop {
             let (socket, from) = match self.socket.accept().await {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     // Probably out of file descriptors: accepting again at once would only spin.
-                    tracing::warn!(%error, "failed to accept peer connection, retrying");
+                    sampled!(warn, %error, "failed to accept peer connection, retrying");
                     sleep(Duration::from_millis(100)).await;
                     continue;
                 }
             };
-            handshakes.retain(|handshake| !handshake.is_finished());
-            if handshakes.len() == HANDSHAKES_MAX
-                && let Some(oldest) = handshakes.pop_front()
-            {
-                oldest.abort();
-                refused("handshake_evicted", from, "too many concurrent handshakes, dropping the oldest");
-            }
+            handshakes.ready().await;
+            let mut ticket = handshakes.admit(from.ip());
             let (acceptor, ready) = (TlsAcceptor::from(self.tls.clone()), ready.clone());
             let (group, places, stop) = (self.group_id, self.places.clone(), stop.clone());
-            let handshake = tokio::spawn(async move {
-                match timeout(HANDSHAKE_WITHIN, shake(acceptor, socket, (group, places), stop)).await {
+            tokio::spawn(async move {
+                let handshake = tokio::select! {
+                    done = timeout(HANDSHAKE_WITHIN, shake(acceptor, socket, (group, places), stop)) => done,
+                    () = ticket.evicted() => return refused("handshake_evicted", from, "too many concurrent handshakes"),
+                };
+                drop(ticket);
+                match handshake {
                     // If the server has stopped, the stream is not needed.
                     Ok(Ok(stream)) => _ = ready.send(Ok(stream)).await,
                     Ok(Err(error)) => refused(tls::failure_reason(&error), from, &causes(&error)),
                     Err(_) => refused("timeout", from, "TLS handshake timed out"),
                 }
             });
-            handshakes.push_back(handshake.abort_handle());
         }
     }
 }

@@ -202,7 +202,7 @@ fn limits(mut section: Fields<'_>, config: &mut GatewayConfig) {
     let count = |section: &mut Fields<'_>, key, field: &mut usize| {
         set(field, section.number(key, 1..=1_000_000).and_then(|number| usize::try_from(number).ok()));
     };
-    count(&mut section, "handshakes", &mut limits.handshakes);
+    count(&mut section, "unauthenticated_connections", &mut limits.unauthenticated_connections);
     count(&mut section, "connections", &mut limits.connections);
     count(&mut section, "tunnels", &mut limits.tunnels);
     count(&mut section, "sessions", &mut limits.sessions);

@@ -78,7 +78,7 @@ fn tree(config: &GatewayConfig) -> Value {
     put(
         "limits",
         Some(json!({
-            "handshakes": limits.handshakes,
+            "unauthenticated_connections": limits.unauthenticated_connections,
             "connections": limits.connections,
             "tunnels": limits.tunnels,
             "sessions": limits.sessions,

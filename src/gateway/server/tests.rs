@@ -228,7 +228,7 @@ async fn what_nobody_here_would_ask_is_refused_and_counted() {
 #[tokio::test]
 async fn clients_that_say_nothing_keep_nobody_out() {
     let folder = tempfile::tempdir().unwrap();
-    let gateway = Running::start(&folder, "limits:\n  handshakes: 100\n").await;
+    let gateway = Running::start(&folder, "limits:\n  unauthenticated_connections: 100\n").await;
     let enrolled = gateway.enrol("site").await;
     let mut silent = Vec::new();
     // More than there are places, fewer than a process may commonly have open.
@@ -250,7 +250,8 @@ async fn clients_that_say_nothing_keep_nobody_out() {
 #[tokio::test]
 async fn strangers_who_ask_and_stay_keep_nobody_out() {
     let folder = tempfile::tempdir().unwrap();
-    let gateway = Running::start(&folder, "limits:\n  connections: 40\n").await;
+    let gateway =
+        Running::start(&folder, "limits:\n  connections: 40\n  unauthenticated_connections: 20\n").await;
     let enrolled = gateway.enrol("site").await;
     let mut strangers = Vec::new();
     for _ in 0..60 {

@@ -2,7 +2,7 @@
 
 use std::{
     io,
-    net::{IpAddr, SocketAddr},
+    net::SocketAddr,
     sync::{Arc, PoisonError},
     time::{Duration, Instant},
 };
@@ -13,22 +13,20 @@ use tokio::{
     net::TcpStream,
     time::timeout,
 };
-use tracing::{debug, info};
+use tracing::debug;
 use warren_access::{
     postgres::{First, FrontError, Refusal, SCRAM_USER, Startup, ask_proof, ask_token, read_first, refuse},
     sqlserver as sqlserver_protocol,
     target::end_point,
 };
-use warren_core::config::Speaks;
-use warren_tunnel::{Incoming, tls::TlsStream};
+use warren_core::{admission::source_of, config::Speaks};
+use warren_tunnel::{Incoming, admission::Ticket, tls::TlsStream};
 
 use super::{Callers, Refused, Shared, Who, passes::Pass};
 use crate::{
     dispatch::{Call, Calling, Kind},
-    listener::Place,
     metrics::refused_call,
     sessions::Wanted,
-    shares::Share,
 };
 
 mod ahead;
@@ -49,8 +47,6 @@ pub(super) use greetings::Greetings;
 const LOGIN_WITHIN: Duration = Duration::from_secs(15);
 /// Of that, once its connection is encrypted. Then it can be told that it was too late.
 const SHOWS_WITHIN: Duration = Duration::from_secs(10);
-/// Logins at once; the oldest gives way.
-pub(super) const LOGINS_MAX: usize = 4_096;
 /// Cancellation requests with a valid key per second from one address, with bursts of twice that.
 pub(super) const CANCELS_PER_SECOND: u32 = 5;
 /// How often a caller may ask for encryption before it says what it wants.
@@ -63,12 +59,10 @@ pub(super) const TLS_RECORD: u8 = 0x16;
 /// A caller that is known, and what it wants.
 struct Greeted {
     stream: TlsStream,
-    wish: Wish,
-    at: At,
+    who: Who,
+    startup: Startup,
+    wanted: Wanted,
 }
-
-/// What a caller takes up while nobody knows who it is.
-type Places = (Place, Share<IpAddr>);
 
 /// Where a caller that logs in has come to.
 enum At {
@@ -97,28 +91,26 @@ enum Wish {
 
 impl Callers {
     /// Takes a caller that logs in, at the port of a resource or, without `wanted`, at the gateway's own. Returns at once.
-    pub(crate) fn log_in(&self, socket: TcpStream, from: SocketAddr, wanted: Option<Wanted>) {
+    pub(crate) fn log_in(&self, socket: TcpStream, from: SocketAddr, wanted: Option<Wanted>, ticket: Ticket) {
         let shared = self.shared.clone();
-        let Ok(share) = shared.login_shares.take(from.ip()) else { return refused_call("login_limit") };
-        let place = shared.logins.take();
         self.shared.tasks.spawn(async move {
             // Futures that greet are large. Their boxes are dropped once the session is open.
             if wanted.is_none() && begins_as_sqlserver(&socket).await {
-                return Box::pin(shared.serve_sqlserver((socket, from), None, (place, share))).await;
+                return Box::pin(shared.serve_sqlserver((socket, from), None, ticket)).await;
             }
             match wanted.as_ref().and_then(|wanted| Some((wanted, shared.dispatcher.speaks(wanted)?))) {
                 Some((wanted, Speaks::Mysql)) => {
-                    return Box::pin(shared.serve_mysql((socket, from), wanted, (place, share))).await;
+                    return Box::pin(shared.serve_mysql((socket, from), wanted, ticket)).await;
                 }
                 Some((wanted, Speaks::Http)) => {
-                    return Box::pin(shared.serve_web((socket, from), wanted.clone(), (place, share))).await;
+                    return Box::pin(shared.serve_web((socket, from), wanted.clone(), ticket)).await;
                 }
                 Some((_, Speaks::Sqlserver)) => {
-                    return Box::pin(shared.serve_sqlserver((socket, from), wanted, (place, share))).await;
+                    return Box::pin(shared.serve_sqlserver((socket, from), wanted, ticket)).await;
                 }
                 Some((_, Speaks::Postgres)) | None => {}
             }
-            shared.serve_greeted(Box::pin(shared.greet(socket, from, wanted)), from, (place, share)).await;
+            shared.serve_greeted(Box::pin(shared.greet(socket, from, wanted)), from, ticket).await;
         });
     }
 }
@@ -129,35 +121,35 @@ impl Shared {
         self: &Arc<Self>,
         (stream, from): (TlsStream, SocketAddr),
         wanted: Wanted,
-        places: Places,
+        ticket: Ticket,
     ) {
         if self.dispatcher.speaks(&wanted) == Some(Speaks::Sqlserver) {
-            return Box::pin(self.serve_sqlserver_by_name((stream, from), wanted, places)).await;
+            return Box::pin(self.serve_sqlserver_by_name((stream, from), wanted, ticket)).await;
         }
-        self.serve_greeted(Box::pin(self.hear(stream, from, At::Resource(wanted))), from, places).await;
+        self.serve_greeted(Box::pin(self.hear(stream, from, At::Resource(wanted))), from, ticket).await;
     }
 
     async fn serve_greeted(
         self: &Arc<Self>,
         greeting: impl Future<Output = Option<Greeted>>,
         from: SocketAddr,
-        places: Places,
+        ticket: Ticket,
     ) {
-        if let Some(greeted) = Self::wait_for(greeting, places).await {
+        if let Some(greeted) = Self::wait_for(greeting, ticket).await {
             self.serve_login(greeted, from).await;
         }
     }
 
     /// Waits until a caller is known, as long as there is room for it.
-    async fn wait_for<T>(greeting: impl Future<Output = Option<T>>, (mut place, share): Places) -> Option<T> {
+    async fn wait_for<T>(greeting: impl Future<Output = Option<T>>, mut ticket: Ticket) -> Option<T> {
         let greeted = tokio::select! {
             greeted = timeout(LOGIN_WITHIN, greeting) => greeted,
-            () = place.lost() => {
+            () = ticket.evicted() => {
                 refused_call("login_evicted");
                 return None;
             }
         };
-        drop((place, share));
+        drop(ticket);
         greeted.unwrap_or_else(|_| {
             refused_call("login_timeout");
             None
@@ -194,7 +186,16 @@ impl Shared {
     async fn hear(&self, mut stream: TlsStream, from: SocketAddr, at: At) -> Option<Greeted> {
         let asked = timeout(SHOWS_WITHIN, self.ask(&mut stream, from, &at)).await;
         match asked.unwrap_or_else(|_| Err(late())) {
-            Ok(wish) => wish.map(|wish| Greeted { stream, wish, at }),
+            Ok(Some(Wish::Session { who, startup, wanted })) => {
+                Some(Greeted { stream, who, startup, wanted })
+            }
+            // A cancel request is unauthenticated, so it is served while the connection still holds its ticket.
+            Ok(Some(Wish::Cancel(packet))) => {
+                self.pass_cancel(packet, from, at.resource()).await;
+                end(&mut stream).await;
+                None
+            }
+            Ok(None) => None,
             Err(refusal) => {
                 tell(&mut stream, &refusal).await;
                 None
@@ -209,7 +210,7 @@ impl Shared {
             Ok(First::Tls | First::Gss) => return Ok(None),
             Err(error) => return Err(malformed(&error)),
         };
-        let identified = match self.recognise(stream, startup.get("user"), from.ip()).await {
+        let identified = match self.recognise(stream, startup.get("user")).await {
             Ok(Some(identified)) => identified,
             // Its user is asked for the token now, and it comes back.
             Ok(None) => return Ok(None),
@@ -237,7 +238,10 @@ impl Shared {
         };
         match known {
             Ok((who, wanted)) => Ok(Some(Wish::Session { who, startup, wanted })),
-            Err(refused) => Err(told(&refused, from)),
+            Err(refused) => {
+                let wanted = at.resource().cloned().or_else(|| self.resource_named(startup.get("database")?));
+                Err(self.reject_login(&refused, from, wanted.as_ref()))
+            }
         }
     }
 
@@ -246,15 +250,14 @@ impl Shared {
         &self,
         stream: &mut TlsStream,
         user: Option<&str>,
-        from: IpAddr,
     ) -> Result<Option<Result<Who, Refused>>, FrontError> {
         let Some(name) = user.and_then(|user| user.strip_prefix(SCRAM_USER)) else {
             let Some(token) = ask_token(stream).await? else { return Ok(None) };
-            return Ok(Some(self.identify_token(&token, from).await));
+            return Ok(Some(self.identify_token(&token).await));
         };
         let end_point = stream.shown().and_then(|leaf| end_point(leaf));
         let Some(proof) = ask_proof(stream, end_point.as_deref()).await? else { return Ok(None) };
-        match self.identify_proof(name, &proof, from).await {
+        match self.identify_proof(name, &proof).await {
             Ok((who, answer)) => {
                 stream.write_all(&answer).await?;
                 Ok(Some(Ok(who)))
@@ -284,28 +287,26 @@ impl Shared {
         }
     }
 
+    /// Reports a rejected login, and returns the error for the client.
+    fn reject_login(&self, refused: &Refused, from: SocketAddr, wanted: Option<&Wanted>) -> Refusal {
+        self.report(refused, from, wanted);
+        errors::of(refused)
+    }
+
     fn no_login(&self, wanted: &Wanted) -> Refused {
         Refused::NoLogin { resource: format!("{}/{}", self.registry.label(wanted.group), wanted.resource) }
     }
 
     async fn serve_login(self: &Arc<Self>, greeted: Greeted, from: SocketAddr) {
-        let Greeted { mut stream, wish, at } = greeted;
-        match wish {
-            Wish::Cancel(packet) => {
-                self.pass_cancel(packet, from, at.resource()).await;
-                end(&mut stream).await;
+        let Greeted { mut stream, who, startup, wanted } = greeted;
+        let pass = self.passes.enter(&who);
+        match Box::pin(self.open_login(&who, &startup, from, wanted)).await {
+            Ok((call, said)) => {
+                // If this fails, so does what follows.
+                let _ = stream.write_all(&said).await;
+                call.join(stream, bytes::Bytes::new(), pass.ended()).await;
             }
-            Wish::Session { who, startup, wanted } => {
-                let pass = self.passes.enter(&who);
-                match Box::pin(self.open_login(&who, &startup, from, wanted)).await {
-                    Ok((call, said)) => {
-                        // If this fails, so does what follows.
-                        let _ = stream.write_all(&said).await;
-                        call.join(stream, bytes::Bytes::new(), pass.ended()).await;
-                    }
-                    Err(refusal) => tell(&mut stream, &refusal).await,
-                }
-            }
+            Err(refusal) => tell(&mut stream, &refusal).await,
         }
     }
 
@@ -373,7 +374,12 @@ impl Shared {
             return debug!(remote_addr = %from, "ignored a query cancellation request with an unknown key");
         };
         // Clients send the key without TLS, so it can be replayed.
-        if !self.cancels.lock().unwrap_or_else(PoisonError::into_inner).admit(from.ip(), Instant::now()) {
+        if !self
+            .cancels
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .admit(source_of(from.ip()), Instant::now())
+        {
             return refused_call("cancel_rate_limited");
         }
         let (resource, calling) = (target.wanted.resource.clone(), Calling { from, name: target.caller });
@@ -396,13 +402,6 @@ fn malformed(error: &FrontError) -> Refusal {
 fn late() -> Refusal {
     refused_call("login_timeout");
     errors::late()
-}
-
-/// Counts a refused caller. Gives what it is told.
-fn told(refused: &Refused, from: SocketAddr) -> Refusal {
-    refused_call(refused.reason());
-    info!(remote_addr = %from, reason = refused.reason(), error = refused as &dyn std::error::Error, "caller rejected");
-    errors::of(refused)
 }
 
 async fn tell(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), refusal: &Refusal) {

@@ -21,13 +21,12 @@ use warren_core::{
     domain::{Fit, resource_in},
 };
 use warren_identity::tls;
-use warren_tunnel::tls::TlsStream;
+use warren_tunnel::{admission::Ticket, tls::TlsStream};
 
 use super::{Callers, Shared};
 use crate::{
     dispatch::{Calling, Kind},
     ends,
-    metrics::refused_call,
     sessions::Wanted,
 };
 
@@ -122,18 +121,20 @@ impl Callers {
     }
 
     /// Takes a caller that came by a name. Returns at once.
-    pub(crate) fn take_named(&self, stream: TlsStream, from: std::net::SocketAddr, named: Named) {
+    pub(crate) fn take_named(
+        &self,
+        stream: TlsStream,
+        from: std::net::SocketAddr,
+        named: Named,
+        ticket: Ticket,
+    ) {
         let shared = self.shared.clone();
-        let Ok(share) = shared.login_shares.take(from.ip()) else { return refused_call("login_limit") };
-        let place = shared.logins.take();
         self.shared.tasks.spawn(async move {
             match named.speaks {
-                Some(Speaks::Http) => shared.serve_web_by_name((stream, from), named, (place, share)).await,
-                Some(_) => {
-                    Box::pin(shared.serve_login_by_name((stream, from), named.wanted, (place, share))).await
-                }
+                Some(Speaks::Http) => shared.serve_web_by_name((stream, from), named, ticket).await,
+                Some(_) => Box::pin(shared.serve_login_by_name((stream, from), named.wanted, ticket)).await,
                 None => {
-                    drop((place, share));
+                    drop(ticket);
                     let calling = Calling { from, name: "".into() };
                     if let Ok(call) = shared.dispatcher.call(named.wanted, calling, Kind::Plain).await {
                         call.join(stream, Bytes::new(), std::future::pending()).await;

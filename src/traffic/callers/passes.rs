@@ -10,7 +10,6 @@ use std::{
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
-use warren_core::id::Name;
 use warren_store::{Right, Store, clock::now_s};
 
 use super::{Who, who::Rights};
@@ -55,16 +54,6 @@ impl Passes {
         let pass = Arc::new(Pass(CancellationToken::new()));
         inside.insert(who.token_hash, Inside { who: who.clone(), pass: Arc::downgrade(&pass) });
         pass
-    }
-
-    pub(super) fn has(&self, token_hash: &[u8; 32]) -> bool {
-        self.who(token_hash).is_some()
-    }
-
-    /// Whether a caller of this name is connected.
-    pub(super) fn has_name(&self, name: &Name) -> bool {
-        let is_named = |who: &Who| who.name.rsplit('/').next() == Some(name.as_str());
-        self.lock().values().any(|inside| inside.pass.strong_count() > 0 && is_named(&inside.who))
     }
 
     pub(super) fn who(&self, token_hash: &[u8; 32]) -> Option<Who> {

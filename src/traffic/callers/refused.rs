@@ -27,8 +27,6 @@ pub(super) enum Refused {
     Ended { who: String },
     #[error("`{who}` has the viewer role; connecting to resources requires the operator role")]
     Viewer { who: String },
-    #[error("too many failed authentication attempts from this address; try again in a few seconds")]
-    TooMany,
     #[error(
         "resource `{wanted}` does not exist or `{who}` is not allowed to use it; allowed resources include {example}"
     )]
@@ -80,7 +78,6 @@ impl Refused {
             Self::Version => "unsupported_http_version",
             Self::Ended { .. } => "token_expired",
             Self::Viewer { .. } => "permission_denied",
-            Self::TooMany => "rate_limited",
             Self::NoRight { .. } | Self::NoRights { .. } => "resource_not_allowed",
             Self::Ambiguous { .. } | Self::Database { .. } => "ambiguous_resource",
             Self::NotOpened { failure, .. } => failure.as_str(),
@@ -106,7 +103,6 @@ impl Refused {
             | Self::NoRights { .. }
             | Self::AccessKey
             | Self::Signature(_) => StatusCode::FORBIDDEN,
-            Self::TooMany => StatusCode::TOO_MANY_REQUESTS,
             Self::Ambiguous { .. } | Self::Database { .. } | Self::NoLogin { .. } | Self::Upgrade(_) => {
                 StatusCode::BAD_REQUEST
             }

@@ -1,4 +1,4 @@
-use std::{collections::BTreeSet, net::IpAddr};
+use std::collections::BTreeSet;
 
 use axum::http::{HeaderMap, HeaderValue, header};
 use rand::{Rng, SeedableRng, rngs::StdRng};
@@ -32,7 +32,15 @@ async fn callers(folder: &tempfile::TempDir) -> Callers {
     );
     let tunnels = (Config::default(), Budget::new(1 << 20));
     let keys = TokenKey::generate().unwrap().access_keys();
-    Callers::new((store, keys), registry, dispatcher, tunnels, (None, None), CancellationToken::new())
+    Callers::new(
+        (store, keys),
+        registry,
+        dispatcher,
+        tunnels,
+        (None, None),
+        Pool::new(9),
+        CancellationToken::new(),
+    )
 }
 
 async fn enter(callers: &Callers, number: u64, allow: Vec<Right>, expires_s: Option<u64>) -> HeaderMap {
@@ -71,7 +79,7 @@ async fn each_caller_finds_what_it_may_use_and_nothing_else() {
         // A right for another group is worth nothing here.
         allow.push(Right { group: GroupId::from_random(99), resource: None });
         let headers = enter(&callers, number, allow, None).await;
-        let who = callers.shared.identify(&headers, [10, 0, 0, 1].into()).await.unwrap();
+        let who = callers.shared.identify(&headers).await.unwrap();
         assert_eq!(callers.shared.ways_of(&who).len(), own.len());
         for resource in 0..RESOURCES {
             for text in
@@ -89,24 +97,18 @@ async fn each_caller_finds_what_it_may_use_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn guessers_wait_and_those_who_are_inside_do_not() {
+async fn wrong_and_expired_tokens_never_lock_out_a_valid_one() {
     let folder = tempfile::tempdir().unwrap();
     let callers = callers(&folder).await;
-    let from = IpAddr::from([10, 0, 0, 1]);
     let all = || vec![Right { group: group(), resource: None }];
-    let (good, over) =
-        (enter(&callers, 1, all(), None).await, enter(&callers, 2, all(), Some(now_s() - 1)).await);
-    let who = callers.shared.identify(&good, from).await.unwrap();
-    let pass = callers.shared.passes.enter(&who);
-    assert!(matches!(callers.shared.identify(&over, from).await, Err(Refused::Ended { .. })));
-    assert!(matches!(callers.shared.identify(&HeaderMap::new(), from).await, Err(Refused::NoToken)));
-    let mut refused = Refused::NoToken;
-    for _ in 0..=2 * FAILURES_PER_SECOND {
-        refused = callers.shared.identify(&bearer(&secret::new_secret()), from).await.unwrap_err();
-    }
-    assert!(matches!(refused, Refused::TooMany), "{refused}");
-    assert!(callers.shared.identify(&good, from).await.is_ok(), "it is inside");
-    drop(pass);
-    assert!(matches!(callers.shared.identify(&good, from).await, Err(Refused::TooMany)));
-    assert!(callers.shared.identify(&good, [10, 0, 0, 2].into()).await.is_ok(), "others are not to blame");
+    let expired = enter(&callers, 1, all(), Some(now_s() - 1)).await;
+    assert!(matches!(callers.shared.identify(&HeaderMap::new()).await, Err(Refused::NoToken)));
+    let attempts = (0..200).map(|_| async {
+        let wrong = bearer(&secret::new_secret());
+        assert!(matches!(callers.shared.identify(&wrong).await, Err(Refused::UnknownToken)));
+        assert!(matches!(callers.shared.identify(&expired).await, Err(Refused::Ended { .. })));
+    });
+    futures_util::future::join_all(attempts).await;
+    let valid = enter(&callers, 2, all(), None).await;
+    assert!(callers.shared.identify(&valid).await.is_ok());
 }

@@ -150,7 +150,10 @@ impl Shared {
                 let pass = pass.clone();
                 self.dispatcher.take_call(incoming, wanted, calling, async move { pass.ended().await });
             }
-            Err(refused) => incoming.refuse(OpenResult::Denied, &refused.to_string()),
+            Err(refused) => {
+                self.report(&refused, from, self.resource_named(host).as_ref());
+                incoming.refuse(OpenResult::Denied, &refused.to_string());
+            }
         }
     }
 }

@@ -11,7 +11,7 @@
 use std::{
     convert::Infallible,
     error::Error,
-    net::{IpAddr, SocketAddr},
+    net::SocketAddr,
     pin::pin,
     sync::{
         Arc, Mutex, PoisonError,
@@ -35,17 +35,20 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info, trace};
+use tracing::{debug, trace};
 use warren_access::{
     http::{Faces, Origin},
     s3::is_signed,
 };
-use warren_core::config::{Resource, ResourceKind};
+use warren_core::{
+    admission::source_of,
+    config::{Resource, ResourceKind},
+};
 use warren_identity::secret;
-use warren_tunnel::tls::TlsStream;
+use warren_tunnel::{admission::Ticket, tls::TlsStream};
 
 use super::{Named, Refused, Shared, Who, logins::TLS_RECORD, passes::Pass};
-use crate::{ends, limit::network, listener::Place, metrics::refused_call, sessions::Wanted, shares::Share};
+use crate::{dispatch::DENIED, ends, metrics::refused_call, sessions::Wanted};
 
 mod commands;
 mod door;
@@ -125,24 +128,24 @@ impl Shared {
         self: Arc<Self>,
         (socket, from): (TcpStream, SocketAddr),
         wanted: Wanted,
-        (mut place, share): (Place, Share<IpAddr>),
+        mut ticket: Ticket,
     ) {
-        let Ok(stays) = self.visitors.take(network(from.ip())) else {
+        let Ok(stays) = self.visitors.take(source_of(from.ip())) else {
             return refused_call("http_connection_limit");
         };
         let greeted = tokio::select! {
             greeted = timeout(HANDSHAKE_WITHIN, self.greet_web(socket)) => greeted,
-            () = place.lost() => return refused_call("login_evicted"),
+            () = ticket.evicted() => return refused_call("login_evicted"),
         };
         let visit = |is_tls| Visit::new(&self, wanted, from, is_tls, None);
         match greeted {
             Ok(Ok(Greeted::Tls(stream))) => {
                 let door = Door::new(*stream, Bytes::new());
-                Arc::new(visit(true)).serve(door, Some((place, share))).await;
+                Arc::new(visit(true)).serve(door, Some(ticket)).await;
             }
             Ok(Ok(Greeted::Plain(socket))) => {
                 let door = Door::new(socket, Bytes::new());
-                Arc::new(visit(false)).serve(door, Some((place, share))).await;
+                Arc::new(visit(false)).serve(door, Some(ticket)).await;
             }
             Ok(Err(error)) => {
                 refused_call("handshake_failed");
@@ -158,15 +161,15 @@ impl Shared {
         self: Arc<Self>,
         (stream, from): (TlsStream, SocketAddr),
         named: Named,
-        places: (Place, Share<IpAddr>),
+        ticket: Ticket,
     ) {
-        let Ok(stays) = self.visitors.take(network(from.ip())) else {
+        let Ok(stays) = self.visitors.take(source_of(from.ip())) else {
             return refused_call("http_connection_limit");
         };
         limit_unsent(stream.socket());
         let mut visit = Visit::new(&self, named.wanted, from, true, None);
         visit.name = Some(named.host);
-        Arc::new(visit).serve(Door::new(stream, Bytes::new()), Some(places)).await;
+        Arc::new(visit).serve(Door::new(stream, Bytes::new()), Some(ticket)).await;
         drop(stays);
     }
 
@@ -223,8 +226,8 @@ impl Visit {
         }
     }
 
-    /// Answers requests until the caller leaves. `place` is held until the first request is let in. Newer callers can take it.
-    async fn serve<S: Leaves>(self: Arc<Self>, door: Door<S>, place: Option<(Place, Share<IpAddr>)>) {
+    /// Answers requests until the caller leaves. `ticket` is held until the first request is accepted.
+    async fn serve<S: Leaves>(self: Arc<Self>, door: Door<S>, ticket: Option<Ticket>) {
         let mut builder = auto::Builder::new(TokioExecutor::new());
         builder
             .http1()
@@ -246,10 +249,11 @@ impl Visit {
             async move { Ok::<_, Infallible>(visit.answer(request.map(Upload::new)).await) }
         });
         let mut connection = pin!(builder.serve_connection_with_upgrades(TokioIo::new(door), service));
+        let mut unwelcome = pin!(self.unwelcome(ticket));
         let ended = tokio::select! {
             ended = connection.as_mut() => ended,
             () = watch.hung_up() => return,
-            reason = self.unwelcome(place) => return refused_call(reason),
+            reason = &mut unwelcome => return refused_call(reason),
             () = self.rests() => {
                 connection.as_mut().graceful_shutdown();
                 tokio::select! {
@@ -259,7 +263,12 @@ impl Visit {
             }
         };
         match ended {
-            Ok(()) => watch.part(),
+            Ok(()) if self.is_known || self.welcome.is_cancelled() => watch.part(),
+            // An unauthenticated connection stays evictable until its socket is closed.
+            Ok(()) => tokio::select! {
+                () = watch.leave() => {}
+                reason = unwelcome => refused_call(reason),
+            },
             Err(error) => {
                 trace!(remote_addr = %self.from, error = &*error, "connection closed with an error")
             }
@@ -285,14 +294,15 @@ impl Visit {
     }
 
     /// Resolves when a caller without any right has stayed too long, or newer ones need its place.
-    async fn unwelcome(&self, place: Option<(Place, Share<IpAddr>)>) -> &'static str {
-        let Some((mut place, share)) = place else { return std::future::pending().await };
+    async fn unwelcome(&self, ticket: Option<Ticket>) -> &'static str {
+        let Some(mut ticket) = ticket else { return std::future::pending().await };
         tokio::select! {
+            biased;
             () = self.welcome.cancelled() => {}
-            () = place.lost() => return "login_evicted",
+            () = ticket.evicted() => return "login_evicted",
             () = sleep(WELCOME_WITHIN) => return "login_timeout",
         }
-        drop((place, share));
+        drop(ticket);
         std::future::pending().await
     }
 
@@ -328,8 +338,8 @@ impl Visit {
         // The resource may have been changed since the caller connected.
         let is_at_port = !self.is_known && self.name.is_none();
         if is_at_port && !self.shared.dispatcher.lets_in(&self.wanted, self.from.ip()) {
-            let text = "the source address is not in this resource's allowed networks";
-            return ends::refused(StatusCode::FORBIDDEN, "caller_denied", text);
+            self.shared.dispatcher.sessions().reject(Some(&self.wanted), self.from, "caller_denied", DENIED);
+            return ends::refused(StatusCode::FORBIDDEN, "caller_denied", DENIED);
         }
         if self.is_known && !aim.is_own_host {
             refused_call("host_not_allowed");
@@ -357,8 +367,7 @@ impl Visit {
         let known = match known {
             Ok(known) => known,
             Err(refused) => {
-                refused_call(refused.reason());
-                info!(remote_addr = %self.from, reason = refused.reason(), error = &refused as &dyn Error, "caller rejected");
+                self.shared.report_http(&refused, self.from, Some(&self.wanted));
                 return refused.into_response(false);
             }
         };
@@ -429,7 +438,7 @@ impl Visit {
             return Ok(Some(known));
         }
         let who = match proof {
-            Some(Proof::Token(token)) => self.shared.identify_token(token, self.from.ip()).await?,
+            Some(Proof::Token(token)) => self.shared.identify_token(token).await?,
             _ => self.shared.identify_signer(hash).await?,
         };
         if !self.shared.covers(&who, &self.wanted) {

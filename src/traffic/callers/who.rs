@@ -1,6 +1,6 @@
 //! Identifies a caller by a request's headers.
 
-use std::{net::IpAddr, sync::Arc, time::Instant};
+use std::sync::Arc;
 
 use axum::http::{HeaderMap, HeaderValue, header};
 use base64::{Engine, prelude::BASE64_STANDARD};
@@ -11,6 +11,7 @@ use warren_identity::secret;
 use warren_store::{CallerRecord, Right, Scope, UserRole, clock::now_s};
 
 use super::{Refused, Shared};
+use crate::tokens::TokenOwner;
 
 /// The longest token that is checked, in bytes.
 const TOKEN_BYTES_MAX: usize = 256;
@@ -45,63 +46,31 @@ impl Who {
 }
 
 impl Shared {
-    pub(super) async fn identify(&self, headers: &HeaderMap, from: IpAddr) -> Result<Who, Refused> {
+    pub(super) async fn identify(&self, headers: &HeaderMap) -> Result<Who, Refused> {
         let token = token_of(headers).ok_or(Refused::NoToken)?;
-        self.identify_token(&token, from).await
+        self.identify_token(&token).await
     }
 
-    pub(super) async fn identify_token(&self, token: &str, from: IpAddr) -> Result<Who, Refused> {
-        let (now, now_s) = (Instant::now(), now_s());
+    pub(super) async fn identify_token(&self, token: &str) -> Result<Who, Refused> {
         if token.starts_with("eyJ") {
             return Err(Refused::Registration);
         }
         if token.len() > TOKEN_BYTES_MAX || !token.starts_with(secret::PREFIX) {
-            self.failures().admit(from, now);
             return Err(Refused::UnknownToken);
         }
-        let hash = secret::hash_secret(token);
-        if !self.failures().has_room(from, now) && !self.passes.has(&hash) {
-            return Err(Refused::TooMany);
-        }
-        let found = self.look_up(hash, |stored| secret::matches(token, stored), now_s).await;
-        if matches!(found, Err(Refused::UnknownToken | Refused::Ended { .. })) {
-            self.failures().admit(from, now);
-        }
-        found
+        self.look_up(secret::hash_secret(token), |stored| secret::matches(token, stored), now_s()).await
     }
 
     /// The caller of this name that has made the proof. Gives the gateway's own proof, too.
-    pub(super) async fn identify_proof(
-        &self,
-        name: &str,
-        proof: &Proof,
-        from: IpAddr,
-    ) -> Result<(Who, Bytes), Refused> {
-        let has_room = self.failures().has_room(from, Instant::now());
-        let name = name.parse().ok().filter(|name| has_room || self.passes.has_name(name));
-        let found = match &name {
-            Some(name) => self.look_up_proof(name, proof).await,
-            None => Err(Refused::WrongProof),
-        };
-        if matches!(found, Err(Refused::WrongProof | Refused::Ended { .. })) {
-            self.failures().admit(from, Instant::now());
-            if !has_room {
-                return Err(Refused::TooMany);
-            }
-        }
-        found
-    }
-
-    async fn look_up_proof(&self, name: &Name, proof: &Proof) -> Result<(Who, Bytes), Refused> {
-        // Each scope may have a caller of this name.
-        let named = self.store.callers_by_name(name).await.map_err(Refused::Store)?;
-        let mut proven = named.iter().filter_map(|caller| {
+    pub(super) async fn identify_proof(&self, name: &str, proof: &Proof) -> Result<(Who, Bytes), Refused> {
+        let name: Name = name.parse().map_err(|_| Refused::WrongProof)?;
+        let answer = |caller: &CallerRecord| {
             let verifier = Verifier::parse(caller.verifier.as_deref()?)?;
-            let answer = proof.answer(&verifier).filter(|_| verifier.is_of(&caller.token_hash));
-            Some((caller, answer?))
-        });
-        let (caller, answer) = proven.next().ok_or(Refused::WrongProof)?;
-        Ok((Who::of(caller, now_s())?, answer))
+            proof.answer(&verifier).filter(|_| verifier.is_of(&caller.token_hash))
+        };
+        let found = self.tokens.find_caller(&name, |caller| answer(caller).is_some()).await;
+        let caller = found.map_err(Refused::Store)?.ok_or(Refused::WrongProof)?;
+        Ok((Who::of(&caller, now_s())?, answer(&caller).ok_or(Refused::WrongProof)?))
     }
 
     /// Identifies a caller that has signed a request with the secret key of its token.
@@ -115,19 +84,17 @@ impl Shared {
         is_shown: impl Fn(&[u8; 32]) -> bool,
         now_s: u64,
     ) -> Result<Who, Refused> {
-        let caller = match self.store.caller_by_token(&hash).await {
-            Ok(caller) => caller,
+        // The look-up by hash tells a guesser nothing about the token, and `is_shown` takes constant time.
+        let user = match self.tokens.find(&hash).await {
+            Ok(Some(TokenOwner::Caller(caller))) if is_shown(&caller.token_hash) => {
+                return Who::of(&caller, now_s);
+            }
+            Ok(Some(TokenOwner::User(user))) => user,
+            Ok(_) => return Err(Refused::UnknownToken),
             // A connected caller may connect again while the store is away.
             Err(error) => return self.passes.who(&hash).ok_or(Refused::Store(error)),
         };
-        // The look-up by hash tells a guesser nothing about the token, and this last comparison takes
-        // constant time.
-        if let Some(caller) = caller.filter(|caller| is_shown(&caller.token_hash)) {
-            return Who::of(&caller, now_s);
-        }
-        let user = self.store.user_by_token(&hash).await.map_err(Refused::Store)?;
-        let found = user.and_then(|user| Some((user.end_of(&is_shown)?, user)));
-        let (ends_s, user) = found.ok_or(Refused::UnknownToken)?;
+        let ends_s = user.end_of(&is_shown).ok_or(Refused::UnknownToken)?;
         if now_s >= ends_s {
             return Err(Refused::Ended { who: user.label() });
         }

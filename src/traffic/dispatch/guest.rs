@@ -109,7 +109,7 @@ impl Shared {
         let result = match failure {
             Failure::Answered(result) => result,
             Failure::UnknownResource => OpenResult::Unknown,
-            Failure::CallerDenied => OpenResult::Denied,
+            Failure::CallerDenied | Failure::Rejected(_) => OpenResult::Denied,
             Failure::Stopping => OpenResult::Draining,
             Failure::NoMember | Failure::GatewayFull => OpenResult::Busy,
             Failure::TunnelLost | Failure::NoAnswer | Failure::CallerGone => OpenResult::Internal,

@@ -2,12 +2,9 @@
 
 use std::net::IpAddr;
 
-use warren_core::id::GroupId;
+use warren_core::{admission::source_of, id::GroupId};
 
-use crate::{
-    limit::network,
-    shares::{Share, Shares},
-};
+use crate::shares::{Share, Shares};
 
 /// A single group or address gets four fifths of all places.
 const GREED: usize = 4;
@@ -40,7 +37,8 @@ impl Room {
                  and the rest are reserved for others"
             )
         };
-        let caller = self.callers.take(network(caller)).map_err(|held| full("this source address", held))?;
+        let caller =
+            self.callers.take(source_of(caller)).map_err(|held| full("this source address", held))?;
         let group = self.groups.take(group).map_err(|held| full("this group", held))?;
         Ok(Place { _group: group, _caller: caller })
     }

@@ -12,25 +12,32 @@ use socket2::SockRef;
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::watch,
+    task::yield_now,
     time::sleep,
 };
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
+use warren_tunnel::{admission::Pool, sampled};
 
 use super::bind::BACKLOG;
 
 /// Pause when the process or the system has no room for another connection.
 const FULL_PAUSE: Duration = Duration::from_millis(100);
 
+/// Connections accepted before other tasks get a turn. Tokio's own budget of 128 lets a flood spawn tasks faster
+/// than they run, which starves established tunnels and sessions.
+const BATCH: usize = 8;
+
 /// Hands every connection to `take` until `stop`. Accepted sockets inherit the options of their listener.
+/// `pool` is where `take` admits unauthenticated connections.
 pub(crate) async fn run(
     listener: &TcpListener,
     mut take: impl FnMut(TcpStream, SocketAddr),
+    pool: Option<&Pool>,
     stop: &CancellationToken,
 ) {
     let mut stopped = pin!(stop.cancelled());
-    let mut full = false;
-    // The runtime interrupts this loop after about a hundred callers, so that other tasks run.
+    let mut batch = 0;
     loop {
         let accepted = tokio::select! {
             biased;
@@ -39,15 +46,23 @@ pub(crate) async fn run(
         };
         match accepted {
             Ok((socket, from)) => {
-                full = false;
+                if let Some(pool) = pool {
+                    tokio::select! {
+                        biased;
+                        () = pool.ready() => {}
+                        () = &mut stopped => return,
+                    }
+                }
                 take(socket, from);
+                batch = (batch + 1) % BATCH;
+                if batch == 0 {
+                    yield_now().await;
+                }
             }
             // The peer left before it was accepted; the next one is not affected.
             Err(error) if is_peers(&error) => {}
             Err(error) => {
-                if !std::mem::replace(&mut full, true) {
-                    warn!(error = &error as &dyn Error, "accept failed, retrying");
-                }
+                sampled!(warn, error = &error as &dyn Error, "accept failed, retrying");
                 tokio::select! {
                     () = &mut stopped => return,
                     () = sleep(FULL_PAUSE) => {}
@@ -62,6 +77,7 @@ pub(crate) async fn run(
 pub(super) async fn run_while(
     mut listener: TcpListener,
     mut take: impl FnMut(TcpStream, SocketAddr),
+    pool: Option<&Pool>,
     stop: &CancellationToken,
     mut open: watch::Receiver<bool>,
 ) {
@@ -70,7 +86,7 @@ pub(super) async fn run_while(
             let _ = open.wait_for(|open| !open && cfg!(target_os = "linux")).await;
         };
         tokio::select! {
-            () = run(&listener, &mut take, stop) => return,
+            () = run(&listener, &mut take, pool, stop) => return,
             () = closes => {}
         }
         let address = listener.local_addr().ok().map(tracing::field::display);

@@ -12,8 +12,8 @@ use warren_tunnel::{idle::keepalive, splice::RESETS_WHEN_KILLED};
 
 use super::IngressError;
 
-/// Connections that the system queues for one listener.
-pub(super) const BACKLOG: i32 = 1_024;
+/// Connections that the system queues for one listener. This is the default of `net.core.somaxconn` on Linux.
+pub(super) const BACKLOG: i32 = 4_096;
 /// A silent peer at the gateway's own port is cut after this. Agents and admins reconnect.
 const PEER_GONE_AFTER: Duration = Duration::from_secs(120);
 const RETRY_FIRST: Duration = Duration::from_millis(200);

@@ -22,6 +22,7 @@ use super::{Key, Shared};
 use crate::{
     metrics,
     registry::{Group, Outlook},
+    sessions::Wanted,
 };
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -111,8 +112,16 @@ impl Looked {
         let answers = resource.is_some_and(|known| known.resource.speaks().is_some());
         let open = !is_closed && (!hopeless || answers || when_down == WhenDown::Accept);
         self.refusing += u32::from(!open);
-        if let Some(entry) = shared.lock().get(key) {
-            entry.open.send_if_modified(|was| std::mem::replace(was, open) != open);
+        let changed = shared
+            .lock()
+            .get(key)
+            .is_some_and(|entry| entry.open.send_if_modified(|was| std::mem::replace(was, open) != open));
+        // The kernel refuses these connections, so one record has to stand for all of them.
+        if changed && !open && !is_closed && cfg!(target_os = "linux") {
+            let wanted = Wanted { group: key.0, resource: key.1.clone() };
+            let detail = "no agent can reach the target, so the resource's port started refusing connections; \
+                          those connections are not listed individually";
+            shared.dispatcher.sessions().reject(Some(&wanted), ([0; 4], 0).into(), "port_closed", detail);
         }
     }
 }

@@ -2,12 +2,13 @@
 
 use std::collections::VecDeque;
 
-use super::{CLOSED_MAX, FAILED_MAX, SessionRecord};
+use super::{CLOSED_MAX, FAILED_MAX, REJECTED_MAX, SessionRecord};
 
 #[derive(Debug, Default)]
 pub(super) struct Ended {
     closed: Part,
     failed: Part,
+    rejected: Part,
 }
 
 /// The oldest first.
@@ -23,6 +24,7 @@ struct Part {
 pub(super) struct Place {
     closed: usize,
     failed: usize,
+    rejected: usize,
 }
 
 impl Place {
@@ -36,6 +38,7 @@ impl Ended {
     /// Returns the record that is forgotten for it.
     pub(super) fn add(&mut self, record: Box<SessionRecord>) -> Option<Box<SessionRecord>> {
         match record.outcome.is_failure() {
+            true if record.outcome.is_rejection() => self.rejected.add(record, REJECTED_MAX),
             true => self.failed.add(record, FAILED_MAX),
             false => self.closed.add(record, CLOSED_MAX),
         }
@@ -43,19 +46,20 @@ impl Ended {
 
     /// Behind the newest.
     pub(super) fn newest(&self) -> Place {
-        Place { closed: self.closed.end(), failed: self.failed.end() }
+        Place { closed: self.closed.end(), failed: self.failed.end(), rejected: self.rejected.end() }
     }
 
     /// The newest session before `place`, which moves in front of it.
     pub(super) fn older(&self, place: &mut Place) -> Option<&SessionRecord> {
-        let (closed, failed) = (self.closed.before(place.closed), self.failed.before(place.failed));
-        let is_closed = match (closed, failed) {
-            (Some(closed), Some(failed)) => closed.closed >= failed.closed,
-            (closed, _) => closed.is_some(),
-        };
-        let (found, at) = if is_closed { (closed, &mut place.closed) } else { (failed, &mut place.failed) };
-        *at = at.saturating_sub(1);
-        found
+        let parts = [
+            (&self.rejected, &mut place.rejected),
+            (&self.failed, &mut place.failed),
+            (&self.closed, &mut place.closed),
+        ];
+        let candidates = parts.into_iter().filter_map(|(part, at)| Some((part.before(*at)?, at)));
+        let (found, at) = candidates.max_by_key(|(record, _)| record.closed)?;
+        *at -= 1;
+        Some(found)
     }
 }
 

@@ -6,7 +6,7 @@ use std::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    time::SystemTime,
+    time::{Instant, SystemTime},
 };
 
 use warren_core::{
@@ -162,13 +162,15 @@ impl Entry {
         let asked = &live.record.detail;
         let detail = if detail.starts_with(asked) { detail } else { format!("{asked}: {detail}") };
         (live.record.closed, live.record.outcome, live.record.detail) = (closed, outcome, detail);
-        let story = followed.then(|| live.story());
-        let line = self.log.lines.of(&live);
+        let is_rejection = outcome.is_rejection();
+        let is_listed = !is_rejection || log.rejections.admit(&mut live.record, Instant::now());
+        let story = (followed && is_listed).then(|| live.story());
+        let line = if is_listed { self.log.lines.of(&live) } else { None };
         // When the gateway stops, it would push out what people will look for.
-        let keeps = outcome.is_failure() && !self.log.stops.load(Relaxed);
+        let keeps = outcome.is_failure() && !is_rejection && !self.log.stops.load(Relaxed);
         let kept = self.log.kept.as_ref().filter(|_| keeps);
         let kept = kept.map(|kept| (kept, kept::short(&live.record)));
-        let oldest = log.ended.add(live.record);
+        let oldest = if is_listed { log.ended.add(live.record) } else { None };
         drop(log);
         if let Some((kept, record)) = kept {
             kept.add(record);

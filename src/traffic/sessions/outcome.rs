@@ -37,6 +37,8 @@ pub enum Failure {
     CallerGone,
     /// The resource does not admit callers from this address.
     CallerDenied,
+    /// The gateway rejected the connection for this reason, before it looked for an agent.
+    Rejected(&'static str),
     /// The gateway holds as many sessions as it may.
     GatewayFull,
     /// The gateway stops.
@@ -54,6 +56,7 @@ impl Failure {
             Self::UnknownResource => "unknown_resource",
             Self::CallerGone => "caller_disconnected",
             Self::CallerDenied => "caller_denied",
+            Self::Rejected(reason) => reason,
             Self::GatewayFull => "session_limit",
             Self::Stopping => "stopping",
         }
@@ -74,6 +77,11 @@ impl Outcome {
     /// Whether the session was never open, or was cut.
     pub(crate) const fn is_failure(self) -> bool {
         !matches!(self, Self::Open | Self::Closed)
+    }
+
+    /// Whether anyone on the network can cause this outcome.
+    pub(super) const fn is_rejection(self) -> bool {
+        matches!(self, Self::NotOpened(Failure::CallerDenied | Failure::Rejected(_)))
     }
 
     /// Every word for the end of a session.

@@ -95,6 +95,17 @@ impl From<v1::Attempt> for Attempt {
     }
 }
 
+impl Session {
+    /// `GROUP/RESOURCE`, or `unknown` for a rejected connection that named no resource.
+    fn resource_label(&self) -> String {
+        if self.resource.is_empty() {
+            "unknown".to_owned()
+        } else {
+            format!("{}/{}", self.group, self.resource)
+        }
+    }
+}
+
 impl Row for Session {
     const COLUMNS: &'static [&'static str] =
         &["ID", "RESOURCE", "CALLER", "AGENT", "OPENED", "SENT", "RECEIVED", "OUTCOME", "ATTEMPTS"];
@@ -102,7 +113,7 @@ impl Row for Session {
     fn cells(&self) -> Vec<String> {
         vec![
             self.id.clone(),
-            format!("{}/{}", self.group, self.resource),
+            self.resource_label(),
             self.caller_name.clone().unwrap_or_else(|| self.caller_address.clone()),
             self.agent_name.clone().or_else(|| self.agent_id.clone()).unwrap_or_default(),
             self.opened.ago(),
@@ -117,7 +128,7 @@ impl Row for Session {
 impl View for Session {
     fn page(&self, page: &mut Page) {
         page.field("session", &self.id);
-        page.field("resource", format!("{}/{}", self.group, self.resource));
+        page.field("resource", self.resource_label());
         let caller = match &self.caller_name {
             Some(name) => format!("{name} ({})", self.caller_address),
             None => self.caller_address.clone(),

@@ -56,7 +56,7 @@ pub(super) fn of(refused: &Refused) -> Refusal {
         | Refused::Registration
         | Refused::NotAToken
         | Refused::Ended { .. } => WRONG_PASSWORD,
-        Refused::TooMany | Refused::Full => TOO_MANY,
+        Refused::Full => TOO_MANY,
         Refused::Stopping | Refused::Store(_) => NOT_NOW,
         Refused::Version
         | Refused::Viewer { .. }

@@ -18,15 +18,15 @@ use warren_access::{
     mysql::{self, Front, Greeting, KillScanner, PACKET_MAX, Response},
     postgres::{FrontError, Refusal, TOO_MANY},
 };
-use warren_tunnel::tls::TlsStream;
+use warren_tunnel::{admission::Ticket, tls::TlsStream};
 
 use super::{
-    LOGIN_WITHIN, Places, SHOWS_WITHIN, Shared, Who,
+    LOGIN_WITHIN, SHOWS_WITHIN, Shared, Who,
     ahead::{Next, Waiting},
     answers::{Asked, await_answer},
     end, errors,
     kill_rewriter::{KillRewriter, Resolver},
-    late, told,
+    late,
 };
 use crate::{
     callers::Refused,
@@ -54,7 +54,7 @@ impl Shared {
         self: &Arc<Self>,
         (socket, from): (TcpStream, SocketAddr),
         wanted: &Wanted,
-        places: Places,
+        ticket: Ticket,
     ) {
         let authenticate = async {
             self.authenticate_mysql((socket, from), wanted).await.unwrap_or_else(|error| {
@@ -63,7 +63,7 @@ impl Shared {
                 None
             })
         };
-        let Some(client) = Self::wait_for(Box::pin(authenticate), places).await else { return };
+        let Some(client) = Self::wait_for(Box::pin(authenticate), ticket).await else { return };
         let pass = self.passes.enter(&client.who);
         if let Some((call, stream)) = Box::pin(self.open_mysql(client, from, wanted)).await {
             call.join(stream, Bytes::new(), pass.ended()).await;
@@ -95,7 +95,7 @@ impl Shared {
         let token = front.ask_token(&mut *stream, &response).await?;
         let known = match token.as_str() {
             "" => Err(Refused::NoToken),
-            token => self.identify_token(token, from.ip()).await,
+            token => self.identify_token(token).await,
         };
         let refused = match known {
             Ok(who) if self.covers(&who, wanted) => {
@@ -104,7 +104,7 @@ impl Shared {
             Ok(who) => self.no_right(&who, wanted),
             Err(refused) => refused,
         };
-        reject(&mut front, &mut stream, &told(&refused, from)).await;
+        reject(&mut front, &mut stream, &self.reject_login(&refused, from, Some(wanted))).await;
         Ok(None)
     }
 

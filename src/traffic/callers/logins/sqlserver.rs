@@ -14,9 +14,9 @@ use warren_access::{
     sqlserver::{FrontError, InRecords, Login, Prelogin, Stand, Wish, greet, read_login, refuse, secure},
 };
 use warren_core::config::Speaks;
-use warren_tunnel::tls::TlsStream;
+use warren_tunnel::{admission::Ticket, tls::TlsStream};
 
-use super::{LOGIN_WITHIN, Places, Shared, TLS_RECORD, Who, end, errors, told};
+use super::{LOGIN_WITHIN, Shared, TLS_RECORD, Who, end, errors};
 use crate::{
     callers::Refused,
     dispatch::{Call, Calling, Kind},
@@ -42,7 +42,7 @@ impl Shared {
         &self,
         (socket, from): (TcpStream, SocketAddr),
         wanted: Option<Wanted>,
-        places: Places,
+        ticket: Ticket,
     ) {
         let known = async {
             let (stream, prelogin) = match self.encrypt_sqlserver(socket).await {
@@ -51,7 +51,7 @@ impl Shared {
             };
             self.hear_sqlserver(stream, prelogin, from, wanted).await
         };
-        self.serve_known_sqlserver(Box::pin(known), from, places).await;
+        self.serve_known_sqlserver(Box::pin(known), from, ticket).await;
     }
 
     /// Takes a caller that came by a database's own host name, and has begun with TLS.
@@ -59,7 +59,7 @@ impl Shared {
         &self,
         (mut stream, from): (TlsStream, SocketAddr),
         wanted: Wanted,
-        places: Places,
+        ticket: Ticket,
     ) {
         let known = async {
             match greet(&mut stream, Stand::Inside).await {
@@ -67,16 +67,16 @@ impl Shared {
                 Err(error) => not_heard(&error, from),
             }
         };
-        self.serve_known_sqlserver(Box::pin(known), from, places).await;
+        self.serve_known_sqlserver(Box::pin(known), from, ticket).await;
     }
 
     async fn serve_known_sqlserver(
         &self,
         known: impl Future<Output = Option<Known>>,
         from: SocketAddr,
-        places: Places,
+        ticket: Ticket,
     ) {
-        let Some(Known { mut stream, who, wanted, wish, is_long }) = Self::wait_for(known, places).await
+        let Some(Known { mut stream, who, wanted, wish, is_long }) = Self::wait_for(known, ticket).await
         else {
             return;
         };
@@ -140,31 +140,33 @@ impl Shared {
         wanted: Option<Wanted>,
     ) -> Result<(Who, Wanted), Refusal> {
         let token = login.take_password();
+        let wanted = wanted.or_else(|| self.by_host(&host_in(&login.server())).map(|(_, wanted)| wanted));
         if token.is_empty() {
-            refused_call(Refused::NoToken.reason());
+            self.report(&Refused::NoToken, from, wanted.as_ref());
             return Err(errors::no_token_received());
         }
-        let admitted = match self.identify_token(&token, from.ip()).await {
-            Ok(who) => {
-                match wanted.or_else(|| self.by_host(&host_in(&login.server())).map(|(_, wanted)| wanted)) {
-                    Some(wanted) if !self.covers(&who, &wanted) => Err(self.no_right(&who, &wanted)),
-                    Some(wanted) if self.dispatcher.speaks(&wanted) != Some(Speaks::Sqlserver) => {
-                        Err(self.no_login(&wanted))
-                    }
-                    Some(wanted) => Ok((who, wanted)),
-                    None => self.resource_of(&who, &login.database(), Speaks::Sqlserver).map(
-                        |(wanted, is_named)| {
-                            if is_named {
-                                login.forget_database();
-                            }
-                            (who, wanted)
-                        },
-                    ),
+        let admitted = match self.identify_token(&token).await {
+            Ok(who) => match wanted.clone() {
+                Some(wanted) if !self.covers(&who, &wanted) => Err(self.no_right(&who, &wanted)),
+                Some(wanted) if self.dispatcher.speaks(&wanted) != Some(Speaks::Sqlserver) => {
+                    Err(self.no_login(&wanted))
                 }
-            }
+                Some(wanted) => Ok((who, wanted)),
+                None => {
+                    self.resource_of(&who, &login.database(), Speaks::Sqlserver).map(|(wanted, is_named)| {
+                        if is_named {
+                            login.forget_database();
+                        }
+                        (who, wanted)
+                    })
+                }
+            },
             Err(refused) => Err(refused),
         };
-        admitted.map_err(|refused| told(&refused, from))
+        admitted.map_err(|refused| {
+            let wanted = wanted.or_else(|| self.resource_named(&login.database()));
+            self.reject_login(&refused, from, wanted.as_ref())
+        })
     }
 
     /// Speaks with a caller that is known already, and has no TLS of its own. `None` when it has got its answer.

@@ -126,6 +126,14 @@ impl<S: Leaves> Watch<S> {
         }
     }
 
+    /// Closes the stream in the current task, after the caller has read what was written.
+    pub(super) async fn leave(&self) {
+        let stream = self.0.lock().take();
+        if let Some(stream) = stream {
+            stream.leave().await;
+        }
+    }
+
     /// Lets the caller read what was written, once the server gives the stream up.
     pub(super) fn part(&self) {
         self.0.is_done.store(true, Relaxed);

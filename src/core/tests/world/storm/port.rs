@@ -7,7 +7,7 @@ use super::Us;
 /// The gateway's CPU time for a new tunnel, from the connection to its first snapshot. `prove storm` measures
 /// it: the gateway's CPU time divided by the number of tunnels.
 pub(super) const COST: Us = 1_100;
-/// The most handshakes at once (`limits.handshakes`); beyond it, the oldest is dropped.
+/// The most handshakes at once (half of `limits.unauthenticated_connections`); beyond it, the oldest is dropped.
 const HANDSHAKES_MAX: usize = 4_096;
 
 /// An agent's attempt to connect a tunnel.

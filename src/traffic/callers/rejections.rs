@@ -1,0 +1,79 @@
+//! Counts, logs and records rejected callers.
+
+use std::{error::Error, net::SocketAddr};
+
+use warren_tunnel::sampled;
+
+use super::{Refused, Shared};
+use crate::{metrics::refused_call, sessions::Wanted};
+
+impl Shared {
+    /// Reports a rejected caller in the metrics, the log and the list of failed sessions.
+    pub(super) fn report(&self, refused: &Refused, from: SocketAddr, wanted: Option<&Wanted>) {
+        let reason = refused.reason();
+        refused_call(reason);
+        sampled!(
+            info,
+            remote_addr = %from,
+            group = wanted.map(|wanted| self.registry.label(wanted.group)).as_deref(),
+            resource = wanted.map(|wanted| wanted.resource.as_str()),
+            reason,
+            error = refused as &dyn Error,
+            "caller rejected"
+        );
+        if let Some(detail) = detail_of(refused) {
+            self.dispatcher.sessions().reject(wanted, from, reason, &detail);
+        }
+    }
+
+    /// Like [`Self::report`], for HTTP. A request without a token is the normal first step of Basic authentication
+    /// (RFC 9110, section 11.6.1), so it is only counted.
+    pub(super) fn report_http(&self, refused: &Refused, from: SocketAddr, wanted: Option<&Wanted>) {
+        match refused {
+            Refused::NoToken => refused_call(refused.reason()),
+            _ => self.report(refused, from, wanted),
+        }
+    }
+
+    /// The resource that a rejected caller named as `GROUP.RESOURCE` or `GROUP/RESOURCE`. Returns `None` if several
+    /// customers have such a group, because the record could then go to the wrong one.
+    pub(super) fn resource_named(&self, text: &str) -> Option<Wanted> {
+        let mut matches = self.registry.named().into_iter().filter_map(|group| {
+            let label = self.registry.label(group);
+            let names = [&*label, label.rsplit('/').next()?];
+            let rest =
+                names.into_iter().find_map(|name| text.strip_prefix(name)?.strip_prefix(['/', '.']))?;
+            Some(Wanted { group, resource: rest.parse().ok()? })
+        });
+        let wanted = matches.next()?;
+        (matches.next().is_none() && self.dispatcher.with_resource(&wanted, |_| ()).is_some())
+            .then_some(wanted)
+    }
+}
+
+/// The text for the resource's customer. The caller may belong to another customer, so the text includes neither the
+/// caller's name, nor its resources, nor anything that it sent. `None` if the session has a record already.
+fn detail_of(refused: &Refused) -> Option<String> {
+    let text = match refused {
+        Refused::NotOpened { .. } => return None,
+        Refused::NoToken => "the caller sent no token",
+        Refused::Ended { .. } => "the token has expired",
+        Refused::Viewer { .. } => "the token belongs to a user with the viewer role",
+        Refused::NoRight { .. } | Refused::NoRights { .. } => "the token does not allow this resource",
+        Refused::Ambiguous { .. } | Refused::Database { .. } => "the request matches more than one resource",
+        Refused::NoHost { .. } => "no resource matches the hostname",
+        Refused::NoLogin { .. } => "the resource does not accept this type of database login",
+        Refused::AccessKey => "invalid S3 access key",
+        Refused::Signature(_) => "invalid or expired S3 signature",
+        Refused::Upgrade(_) => "invalid tunnel request",
+        Refused::UnknownToken
+        | Refused::WrongProof
+        | Refused::Registration
+        | Refused::NotAToken
+        | Refused::Version
+        | Refused::Stopping
+        | Refused::Full
+        | Refused::Store(_) => return Some(refused.to_string()),
+    };
+    Some(text.to_owned())
+}

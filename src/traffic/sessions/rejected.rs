@@ -1,0 +1,157 @@
+//! Records of connections that the gateway rejected before it opened a session.
+//!
+//! Anyone can cause these records. They are rate-limited, have a history of their own so that they cannot displace
+//! sessions, and are never written to disk.
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    time::{Duration, Instant, SystemTime},
+};
+
+use warren_core::{
+    admission::source_of,
+    id::{GroupId, Name},
+    rate_limit::RateLimit,
+};
+
+use super::{Failure, Outcome, SessionLog, SessionRecord, Wanted};
+
+/// The group of a rejected connection that named no known resource. Only users without a scope see such records.
+pub const NO_GROUP: GroupId = GroupId::from_random(u64::MAX);
+
+/// Limits how many rejections are recorded.
+#[derive(Debug)]
+pub(super) struct RejectionLimits {
+    /// Keeps one retrying client from using up the allowance of a resource.
+    per_source: RateLimit<(GroupId, Name, IpAddr, &'static str)>,
+    per_resource: RateLimit<(GroupId, Name)>,
+}
+
+impl Default for RejectionLimits {
+    fn default() -> Self {
+        Self {
+            per_source: RateLimit::new(Duration::from_secs(10), 5),
+            per_resource: RateLimit::new(Duration::from_secs(1), 50),
+        }
+    }
+}
+
+impl RejectionLimits {
+    /// Returns whether to keep the record. If so, adds the number of suppressed records to its detail.
+    pub(super) fn admit(&mut self, record: &mut SessionRecord, now: Instant) -> bool {
+        let (source, reason) = (source_of(record.caller.ip()), record.outcome.as_str());
+        let key = (record.group, record.resource.clone(), source, reason);
+        let Some(similar) = self.per_source.sample(key, now) else { return false };
+        let Some(others) = self.per_resource.sample((record.group, record.resource.clone()), now) else {
+            return false;
+        };
+        if similar + others > 0 {
+            record.detail += &format!(" (earlier rejections not listed: {})", similar + others);
+        }
+        true
+    }
+}
+
+impl SessionLog {
+    /// Records a rejected connection. The resource's customer can read `detail`, so it must not name anything of
+    /// another customer.
+    pub(crate) fn reject(
+        &self,
+        wanted: Option<&Wanted>,
+        from: SocketAddr,
+        reason: &'static str,
+        detail: &str,
+    ) {
+        let (group, resource) = match (wanted, "unknown".parse::<Name>()) {
+            (Some(wanted), _) => (wanted.group, wanted.resource.clone()),
+            (None, Ok(placeholder)) => (NO_GROUP, placeholder),
+            (None, Err(_)) => return,
+        };
+        let now = SystemTime::now();
+        let mut record = Box::new(SessionRecord {
+            id: 0,
+            group,
+            resource,
+            caller: from,
+            caller_name: None,
+            member: None,
+            member_name: String::new(),
+            opened: now,
+            closed: Some(now),
+            bytes_up: 0,
+            bytes_down: 0,
+            outcome: Outcome::NotOpened(Failure::Rejected(reason)),
+            detail: detail.to_owned(),
+            attempts: Vec::new(),
+            trace: rand::random(),
+        });
+        let mut log = self.lock();
+        if log.rejections.admit(&mut record, Instant::now()) {
+            log.last += 1;
+            record.id = log.last;
+            log.ended.add(record);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        metrics::SessionMeters,
+        sessions::{FAILED_MAX, SessionFilter},
+        testing::{group, name},
+    };
+
+    fn failed(log: &SessionLog, filter: SessionFilter) -> Vec<SessionRecord> {
+        log.list(&SessionFilter { failed: true, ended: true, limit: usize::MAX, ..filter }).0
+    }
+
+    fn wanted(resource: &str) -> Wanted {
+        Wanted { group: group(), resource: name(resource) }
+    }
+
+    fn from(host: u8) -> SocketAddr {
+        ([192, 0, 2, host], 9).into()
+    }
+
+    #[test]
+    fn one_source_cannot_hide_the_rejections_of_another() {
+        let log = SessionLog::default();
+        log.reject(Some(&wanted("db")), from(1), "invalid_token", "invalid token");
+        let record = failed(&log, SessionFilter::default()).remove(0);
+        let (mut limits, now) = (RejectionLimits::default(), Instant::now());
+        assert_eq!((0..1_000).filter(|_| limits.admit(&mut record.clone(), now)).count(), 5);
+        let mut admit = |host| limits.admit(&mut SessionRecord { caller: from(host), ..record.clone() }, now);
+        assert_eq!((2..200).filter(|host| admit(*host)).count(), 45, "the resource has a limit, too");
+        let mut later = record;
+        assert!(limits.admit(&mut later, now + Duration::from_secs(10)));
+        assert_eq!(later.detail, "invalid token (earlier rejections not listed: 1148)");
+    }
+
+    #[test]
+    fn rejections_do_not_displace_failed_sessions() {
+        let (log, meters) = (SessionLog::default(), SessionMeters::of("site".into()));
+        let end = |wanted: &Wanted, failure| {
+            log.begin(wanted, &meters, from(1), [1; 16]).end(Outcome::NotOpened(failure), String::new());
+        };
+        end(&wanted("db"), Failure::NoMember);
+        for number in 0..=FAILED_MAX {
+            let wanted = wanted(&format!("r{number}"));
+            log.reject(Some(&wanted), from(1), "invalid_token", "invalid token");
+            end(&wanted, Failure::CallerDenied);
+        }
+        let oldest = failed(&log, SessionFilter::default()).pop().unwrap();
+        assert_eq!(oldest.outcome, Outcome::NotOpened(Failure::NoMember));
+    }
+
+    #[test]
+    fn rejections_without_a_resource_are_outside_every_scope() {
+        let log = SessionLog::default();
+        log.reject(None, from(1), "invalid_token", "invalid token");
+        assert_eq!(failed(&log, SessionFilter::default()).len(), 1);
+        assert!(
+            failed(&log, SessionFilter { within: Some([group()].into()), ..Default::default() }).is_empty()
+        );
+    }
+}
