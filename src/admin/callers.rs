@@ -221,9 +221,14 @@ impl Api {
     }
 
     /// Host name and port by which callers with a token reach the resource from anywhere.
-    pub(super) fn host_name(&self, group: &str, name: &Name, resource: &Resource) -> Option<(String, u16)> {
+    pub(super) fn host_name(
+        &self,
+        group: &GroupRecord,
+        name: &Name,
+        resource: &Resource,
+    ) -> Option<(String, u16)> {
         let config = &self.context.config;
-        let host = config.domain.as_ref()?.host(group, name)?;
+        let host = config.domain.as_ref()?.host(group.id, &group.label(), name);
         let has_one = matches!(resource.speaks(), Some(Speaks::Postgres | Speaks::Sqlserver | Speaks::Http))
             || config.trust_source_networks
                 && matches!(resource.callers, Admits::Networks(_))
@@ -242,7 +247,7 @@ impl Api {
                 let at = self.context.ingress.address(group.id, name);
                 let at = at.filter(|_| resource.is_some_and(|resource| !resource.has_no_port()));
                 let speaks = resource.and_then(|resource| resource.speaks());
-                let named = resource.and_then(|resource| self.host_name(&group.label(), name, resource));
+                let named = resource.and_then(|resource| self.host_name(group, name, resource));
                 let at = at.map(|at| (self.host_of(at), at.port()));
                 // Other programs have to be told to use TLS.
                 let named = named.filter(|_| speaks.is_some());

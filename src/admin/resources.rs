@@ -318,7 +318,7 @@ pub(super) fn shown(
         total_agents: count(members.len()),
         pending_agents: count(looking.len()),
         host: api
-            .host_name(&gathered.group.label(), name, &resource.resource)
+            .host_name(&gathered.group, name, &resource.resource)
             .map(|(host, port)| format!("{host}:{port}"))
             .unwrap_or_default(),
         problems: gathered.troubles_of(name),

@@ -1,17 +1,27 @@
-//! The domain below which each resource has a host name, on the gateway's own port.
+//! Resource host names, which the gateway serves on its main port.
 //!
-//! Resource `shop` of group `site-1` is `shop--site-1.apps.example.com`, and `shop--site-1--acme.…` when the group belongs to customer
-//! `acme`. A wildcard certificate covers one label, so all of it stands in one. `shop.site-1.apps.example.com` means the same, for those
-//! whose certificate has it.
+//! Every resource has exactly one host name. It is a single label under the domain, so that one wildcard certificate covers all of them.
+//!
+//! | Form | Label | Used when |
+//! |---|---|---|
+//! | Readable | `shop--site-1`, or `shop--site-1--acme` with a customer | Each name consists of letters, digits and single inner hyphens, and the label fits 63 bytes |
+//! | Generated | `web-v2-1c9e04d7---0k3v9m2xqd` | Otherwise. It ends with a checksum of the resource name and the group's ID |
+//!
+//! A readable label splits in only one way, a generated label contains its group's ID, and only generated labels contain three hyphens
+//! in a row. No choice of names can therefore produce the host name of a resource in another group.
 
 use std::{fmt, str::FromStr};
 
 use thiserror::Error;
 
-use crate::id::Name;
+use crate::id::{GroupId, Name};
 
 /// Between the words of a label.
 const JOINT: &str = "--";
+/// Precedes the group's ID in a generated label.
+const ID_SEPARATOR: &str = "---";
+/// The longest part of a resource name that a generated label repeats, in bytes.
+const SLUG_MAX: usize = 40;
 /// The longest label of a host name, in bytes.
 const LABEL_MAX: usize = 63;
 const DOMAIN_MAX: usize = 180;
@@ -24,12 +34,13 @@ pub struct Domain(String);
 #[error("invalid domain `{0}`: expected a name such as apps.example.com, without a leading `*.`")]
 pub struct DomainError(String);
 
-/// How well a host name fits a resource.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Fit {
-    /// Without the group's customer: several groups may fit.
-    Short,
-    Whole,
+/// What a host name says about its resource. Confirm a candidate by comparing the result of [`Domain::host`] with the host name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum HostLabel {
+    /// `group` is `GROUP` or `CUSTOMER/GROUP`.
+    Readable { group: String, resource: Name },
+    /// Some resource of this group.
+    Generated(GroupId),
 }
 
 impl Domain {
@@ -37,13 +48,28 @@ impl Domain {
         &self.0
     }
 
-    /// The host name of a resource. `group` is GROUP, or CUSTOMER/GROUP. `None` when the names are too long, or have characters that
-    /// a label may not have.
-    pub fn host(&self, group: &str, resource: &Name) -> Option<String> {
-        let words: Vec<_> = std::iter::once(resource.as_str()).chain(group.rsplit('/')).collect();
-        let label = words.join(JOINT);
-        let fits = label.len() <= LABEL_MAX && !label.contains(['.', '_']) && !label.ends_with('-');
-        fits.then(|| format!("{label}.{}", self.0))
+    /// Returns the host name of a resource, in lowercase. `group` is `GROUP` or `CUSTOMER/GROUP`, and `id` is that group's ID.
+    pub fn host(&self, id: GroupId, group: &str, resource: &Name) -> String {
+        let label = readable_label(group, resource).unwrap_or_else(|| generated_label(id, resource));
+        format!("{label}.{}", self.0)
+    }
+
+    /// Parses a lowercase host name. Returns `None` if no resource can have it.
+    pub fn parse_host(&self, host: &str) -> Option<HostLabel> {
+        let label = self.before(host)?;
+        if let Some((_, id)) = label.rsplit_once(ID_SEPARATOR) {
+            return format!("{}-{id}", GroupId::PREFIX).parse().ok().map(HostLabel::Generated);
+        }
+        let (resource, owners) = label.split_once(JOINT)?;
+        let group = owners.rsplit(JOINT).collect::<Vec<_>>().join("/");
+        Some(HostLabel::Readable { group, resource: resource.parse().ok()? })
+    }
+
+    /// Returns whether `host` is reserved for resources, whether or not one has it. The gateway's own name may be under the domain
+    /// too, but is never reserved.
+    pub fn is_reserved(&self, host: &str) -> bool {
+        self.before(host.trim_end_matches('.'))
+            .is_some_and(|label| label.contains('.') || label.contains(JOINT))
     }
 
     /// What stands in front of the domain in a host name.
@@ -55,23 +81,25 @@ impl Domain {
     }
 }
 
-/// The resource that `before` names, if its group is `group` (GROUP, or CUSTOMER/GROUP). `before` is in lower case, as
-/// [`Domain::before`] gives it.
-pub fn resource_in(before: &str, group: &str) -> Option<(Name, Fit)> {
-    // Each connection asks this for all groups.
-    if !group.split('/').any(|word| before.ends_with(word)) {
-        return None;
-    }
-    let short = group.rsplit('/').next().unwrap_or_default();
-    let named = |words: &[&str], fit| {
-        let found = [JOINT, "."].into_iter().find_map(|joint| {
-            let rest = before.strip_suffix(&words.join(joint))?.strip_suffix(joint)?;
-            rest.parse().ok()
-        });
-        found.map(|name| (name, fit))
-    };
-    let whole: Vec<_> = group.rsplit('/').collect();
-    named(&whole, Fit::Whole).or_else(|| named(&[short], Fit::Short))
+fn readable_label(group: &str, resource: &Name) -> Option<String> {
+    let names: Vec<_> = std::iter::once(resource.as_str()).chain(group.rsplit('/')).collect();
+    let is_plain = |name: &&str| !name.contains(['.', '_']) && !name.split('-').any(str::is_empty);
+    let label = names.join(JOINT);
+    // Browsers decode a label that starts with `xn--` as Punycode (RFC 5890, section 2.3.2.1).
+    (names.iter().all(is_plain) && label.len() <= LABEL_MAX && !label.starts_with("xn--")).then_some(label)
+}
+
+fn generated_label(group: GroupId, resource: &Name) -> String {
+    let words: Vec<_> = resource.as_str().split(['.', '_', '-']).filter(|word| !word.is_empty()).collect();
+    let mut slug = words.join("-");
+    slug.truncate(SLUG_MAX);
+    // FNV-1a. It need not resist attacks, because a collision affects only the group whose operator chose both names.
+    let checksum = resource
+        .as_str()
+        .bytes()
+        .fold(0x811c_9dc5_u32, |sum, byte| (sum ^ u32::from(byte)).wrapping_mul(0x0100_0193));
+    let id = group.to_string();
+    format!("{}-{checksum:08x}{ID_SEPARATOR}{}", slug.trim_end_matches('-'), &id[GroupId::PREFIX.len() + 1..])
 }
 
 impl FromStr for Domain {
@@ -111,36 +139,45 @@ mod tests {
         "Apps.Example.com".parse().unwrap()
     }
 
-    #[test]
-    fn a_resource_is_found_by_the_name_that_it_was_given() {
-        let shop: Name = "shop".parse().unwrap();
-        for (group, host) in [
-            ("site-1", "shop--site-1.apps.example.com"),
-            ("acme/site-1", "shop--site-1--acme.apps.example.com"),
-        ] {
-            assert_eq!(domain().host(group, &shop).as_deref(), Some(host));
-            let before = domain().before(host).unwrap();
-            assert_eq!(resource_in(before, group), Some((shop.clone(), Fit::Whole)));
-        }
-        let found = |before, group| resource_in(before, group).map(|(name, fit)| (name.to_string(), fit));
-        assert_eq!(found("shop.site-1", "site-1"), Some(("shop".into(), Fit::Whole)));
-        assert_eq!(found("shop.site-1.acme", "acme/site-1"), Some(("shop".into(), Fit::Whole)));
-        assert_eq!(found("shop--site-1", "acme/site-1"), Some(("shop".into(), Fit::Short)));
-        assert_eq!(found("a--b--site-1", "site-1"), Some(("a--b".into(), Fit::Whole)));
-        for (before, group) in
-            [("shop", "site-1"), ("site-1", "site-1"), ("--site-1", "site-1"), ("shop-site-1", "site-1")]
-        {
-            assert_eq!(found(before, group), None, "{before}");
-        }
+    fn host(id: u64, group: &str, resource: &str) -> String {
+        domain().host(GroupId::from_random(id), group, &resource.parse().unwrap())
     }
 
     #[test]
-    fn names_that_no_label_can_hold_give_no_host() {
-        let host = |group: &str, resource: &str| domain().host(group, &resource.parse().unwrap());
-        assert_eq!(host("site-1", "web.v2"), None);
-        assert_eq!(host("site_1", "web"), None);
-        assert_eq!(host(&"g".repeat(40), &"r".repeat(22)), None);
-        assert!(host(&"g".repeat(40), &"r".repeat(21)).is_some());
+    fn plain_names_give_readable_host_names() {
+        assert_eq!(host(1, "site-1", "shop"), "shop--site-1.apps.example.com");
+        assert_eq!(host(1, "acme/site-1", "shop"), "shop--site-1--acme.apps.example.com");
+        assert!(!host(1, &"g".repeat(40), &"r".repeat(21)).contains(ID_SEPARATOR));
+        assert_eq!(domain().parse_host("shop.site-1.apps.example.com"), None);
+    }
+
+    #[test]
+    fn other_names_give_generated_host_names() {
+        let long = "r".repeat(63);
+        for (group, resource) in [
+            ("site-1", "web.v2"),
+            ("site_1", "web"),
+            ("acme", "new--plant"),
+            ("plant--acme", "erp"),
+            ("site-1", "web-"),
+            ("site-1", "xn"),
+            ("site-1", &*long),
+        ] {
+            let host = host(7, group, resource);
+            assert!(host.ends_with("---0000000007.apps.example.com") && !host.starts_with("xn--"), "{host}");
+        }
+        assert_ne!(host(7, "g", "web.v2"), host(7, "g", "web_v2"));
+        assert_ne!(host(7, "g", &long), host(7, "g", &long[1..]));
+    }
+
+    #[test]
+    fn resource_host_names_are_reserved_in_every_spelling() {
+        for host in ["a--b.apps.example.com", "A--B.Apps.example.com.", "a.b.apps.example.com"] {
+            assert!(domain().is_reserved(host), "{host}");
+        }
+        assert!(
+            !domain().is_reserved("gateway.apps.example.com") && !domain().is_reserved("a--b.example.com")
+        );
     }
 
     #[test]
@@ -157,13 +194,18 @@ mod tests {
     }
 
     proptest! {
+        /// Parsing recovers the owner from the host name alone, so two groups never share one.
         #[test]
-        fn each_host_leads_back_to_its_resource(group in "[a-z][a-z0-9-]{0,15}", customer in "[a-z][a-z0-9-]{0,9}", name in "[a-z][a-z0-9-]{0,15}") {
-            let (name, group): (Name, _) = (name.parse().unwrap(), format!("{customer}/{group}"));
-            if let Some(host) = domain().host(&group, &name) {
-                let found = resource_in(domain().before(&host).unwrap(), &group);
-                prop_assert_eq!(found, Some((name, Fit::Whole)));
-            }
+        fn every_host_name_is_valid_and_identifies_its_group(
+            names in proptest::collection::vec("[ab]([ab-]{0,5}|[ab._-]{0,62})", 2..=3),
+            id in 1..1_u64 << 50,
+        ) {
+            let group = names[1..].join("/");
+            let host = host(id, &group, &names[0]);
+            prop_assert!(host.parse::<Domain>().is_ok() && domain().is_reserved(&host), "{}", host);
+            let readable = HostLabel::Readable { group, resource: names[0].parse().unwrap() };
+            let generated = HostLabel::Generated(GroupId::from_random(id));
+            prop_assert!([Some(readable), Some(generated)].contains(&domain().parse_host(&host)), "{}", host);
         }
     }
 }

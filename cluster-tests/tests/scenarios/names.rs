@@ -52,7 +52,7 @@ fn applications_share_the_gateways_port_by_name() {
         assert!(got.contains("GET / HTTP/1.1\r\n"), "{got}");
     }
     let dotted = url.replace("--site", ".site");
-    assert!(curl(&["-k", "-H", &bearer, &dotted]).contains("GET / HTTP/1.1\r\n"));
+    assert!(curl(&["-k", "-H", &bearer, &dotted]).contains("no resource matches this hostname"));
     let other = curl(&["-H", &bearer, &url.replace("shop", "wiki")]);
     assert!(
         other.contains("403") && other.contains("`site/wiki` does not exist or `etl` is not allowed"),

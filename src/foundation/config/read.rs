@@ -96,9 +96,7 @@ fn own_names(root: &Fields<'_>, config: &GatewayConfig) {
     let Some(domain) = &config.domain else { return };
     let urls = config.public_url.iter().chain(&config.internal_url).map(PublicUrl::host);
     let aliases = config.aliases.iter().map(Alias::as_str).filter(|alias| !alias.starts_with("*."));
-    let is_resources =
-        |host: &&str| domain.before(host).is_some_and(|before| before.contains('.') || before.contains("--"));
-    for host in urls.chain(aliases).filter(is_resources) {
+    for host in urls.chain(aliases).filter(|host| domain.is_reserved(host)) {
         root.note(
             "domain",
             format!("the gateway's hostname `{host}` could conflict with resource hostnames; choose a different domain"),

@@ -162,7 +162,7 @@ impl Shared {
         match secure(socket, tls).await {
             Ok(Secured::Tls(stream, host)) => {
                 let is_named = self.domain.as_ref().is_some_and(|domain| domain.before(&host).is_some());
-                let at = match wanted.or_else(|| self.by_host(&host).map(|(_, wanted)| wanted)) {
+                let at = match wanted.or_else(|| self.by_host(&host)) {
                     Some(wanted) => At::Resource(wanted),
                     None if is_named => At::Nowhere(host),
                     None => At::Gateway,

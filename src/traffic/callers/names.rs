@@ -18,7 +18,7 @@ use rustls::{ServerConfig, server::ClientHello};
 use warren_access::{http, sqlserver};
 use warren_core::{
     config::{Resource, Speaks},
-    domain::{Fit, resource_in},
+    domain::HostLabel,
 };
 use warren_identity::tls;
 use warren_tunnel::{admission::Ticket, tls::TlsStream};
@@ -83,12 +83,10 @@ impl Callers {
         let header = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
         let host = request.uri().host().or(header).unwrap_or_default();
         let host = host.rsplit_once(':').map_or(host, |(host, _)| host);
-        // Names of resources have one of these. The gateway's own may be below the domain, too, and has none.
-        let before = self.shared.domain.as_ref()?.before(host)?;
-        if !before.contains('.') && !before.contains("--") {
+        if !self.shared.domain.as_ref()?.is_reserved(host) {
             return None;
         }
-        Some(match self.shared.by_host(&host.to_ascii_lowercase()) {
+        Some(match self.shared.by_host(host) {
             // Browsers use one connection for all hosts of a certificate, and come back on another one after this answer.
             Some(_) => ends::refused(
                 StatusCode::MISDIRECTED_REQUEST,
@@ -104,11 +102,8 @@ impl Callers {
     /// The resource that a client names in its first message, and the TLS to go on with. `None` for clients that want the gateway.
     pub(crate) fn named(&self, hello: &ClientHello<'_>, from: IpAddr) -> Option<(Named, Arc<ServerConfig>)> {
         let host = hello.server_name()?.to_ascii_lowercase();
-        let (fit, wanted) = self.shared.by_host(&host)?;
-        // Without a token, a short name could lead to another customer.
-        let may_come = |resource: &Resource| {
-            fit == Fit::Whole && self.shared.admits_networks && resource.name_lets_in(from)
-        };
+        let wanted = self.shared.by_host(&host)?;
+        let may_come = |resource: &Resource| self.shared.admits_networks && resource.name_lets_in(from);
         let usable = |resource: &Resource| match resource.speaks() {
             // Its server speaks first, and its clients begin without TLS.
             Some(Speaks::Mysql) => None,
@@ -146,20 +141,24 @@ impl Callers {
 }
 
 impl Shared {
-    /// The resource with this host name. `None` as well when several fit.
-    pub(super) fn by_host(&self, host: &str) -> Option<(Fit, Wanted)> {
-        let before = self.domain.as_ref()?.before(host)?;
-        let fits = |group| {
-            let (resource, fit) = resource_in(before, &self.registry.label(group))?;
-            let wanted = Wanted { group, resource };
-            self.dispatcher.with_resource(&wanted, |_| ())?;
-            Some((fit, wanted))
+    /// Returns the resource that has this host name.
+    pub(super) fn by_host(&self, host: &str) -> Option<Wanted> {
+        let (domain, host) = (self.domain.as_ref()?, host.to_ascii_lowercase());
+        let mut groups = self.registry.named().into_iter();
+        let (group, candidates) = match domain.parse_host(&host)? {
+            HostLabel::Readable { group, resource } => {
+                (groups.find(|id| *self.registry.label(*id) == *group)?, vec![resource])
+            }
+            HostLabel::Generated(group) => {
+                let group = groups.find(|id| *id == group)?;
+                (group, self.registry.entry(group).view()?.resources.keys().cloned().collect())
+            }
         };
-        let mut found: Vec<_> = self.registry.named().into_iter().filter_map(fits).collect();
-        if found.iter().any(|(fit, _)| *fit == Fit::Whole) {
-            found.retain(|(fit, _)| *fit == Fit::Whole);
-        }
-        let found_last = found.pop()?;
-        found.is_empty().then_some(found_last)
+        let label = self.registry.label(group);
+        let resource =
+            candidates.into_iter().find(|resource| domain.host(group, &label, resource) == host)?;
+        let wanted = Wanted { group, resource };
+        self.dispatcher.with_resource(&wanted, |_| ())?;
+        Some(wanted)
     }
 }

@@ -31,33 +31,32 @@ pub(super) struct Way {
 
 type Place = (GroupId, Name);
 
+/// How specifically a text names a resource, best first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum NameMatch {
+    /// The full name, spelled so that it can be split in only one way. No other resource matches at this rank.
+    Unique,
+    /// The full name, with periods both as separators and inside of names.
+    Full,
+    /// The name without the customer, which groups of several customers can share.
+    Short,
+}
+
 impl Shared {
     /// `port` is from a proxy request. It matters only when `text` is a target's address.
     pub(super) fn find(&self, who: &Who, text: &str, port: Option<u16>) -> Result<Wanted, Refused> {
         let text = text.trim_start_matches('/');
         let may = self.rights_of(who);
-        let (mut found, mut exact): (Vec<Place>, Vec<Place>) = Default::default();
-        for group in self.groups_of(who) {
-            let label = self.registry.label(group);
-            let short = label.rsplit('/').next().unwrap_or_default();
-            for (name, is_whole) in [(&*label, true), (&group.to_string(), true), (short, false)] {
-                let rest = text.strip_prefix(name).and_then(|rest| rest.strip_prefix(['/', '.']));
-                let Some(Ok(resource)) = rest.map(str::parse::<Name>) else { continue };
-                if may.covers(group, &resource) {
-                    if is_whole { &mut exact } else { &mut found }.push((group, resource));
-                }
-            }
-        }
-        // An exact name wins over a short one that fits several groups.
-        if !exact.is_empty() {
-            found = exact;
-        }
-        if found.is_empty() {
+        let (is_full_name, mut found) =
+            self.best_matches(text, self.groups_of(who), |group, resource| may.covers(group, resource));
+        // Any customer can choose names that spell a target's address, so a short name does not take precedence over one.
+        let is_address = port.is_some() || text.contains(':');
+        if is_address && !is_full_name {
             let target = port.map_or_else(|| text.to_owned(), |port| format!("{text}:{port}"));
             let is_it = |resource: &Resource| {
                 resource.target().is_some_and(|own| own.to_string().eq_ignore_ascii_case(&target))
             };
-            found = self.resources_of(who, is_it).into_iter().map(|way| way.wanted).collect();
+            found.extend(self.resources_of(who, is_it).into_iter().map(|way| way.wanted));
         }
         found.sort();
         found.dedup();
@@ -70,6 +69,24 @@ impl Shared {
                 Err(Refused::Ambiguous { wanted: text.to_owned(), all: all.join(", ") })
             }
         }
+    }
+
+    /// Returns whether `text` is a full name, and the allowed resources of `groups` that it names most specifically.
+    pub(super) fn best_matches(
+        &self,
+        text: &str,
+        groups: Vec<GroupId>,
+        is_allowed: impl Fn(GroupId, &Name) -> bool,
+    ) -> (bool, Vec<Place>) {
+        let mut matches: Vec<(NameMatch, Place)> = Vec::new();
+        for group in groups {
+            let named = match_name(text, group, &self.registry.label(group));
+            let allowed = named.filter(|(_, resource)| is_allowed(group, resource));
+            matches.extend(allowed.map(|(rank, resource)| (rank, (group, resource))));
+        }
+        let best = matches.iter().map(|(rank, _)| *rank).min().unwrap_or(NameMatch::Short);
+        let found = matches.into_iter().filter(|(rank, _)| *rank == best).map(|(_, place)| place).collect();
+        (best != NameMatch::Short, found)
     }
 
     /// All usable resources, sorted.
@@ -150,6 +167,50 @@ impl Rights {
     }
 }
 
+/// Returns the resource that `text` names in a group. `label` is `GROUP` or `CUSTOMER/GROUP`.
+fn match_name(text: &str, group: GroupId, label: &str) -> Option<(NameMatch, Name)> {
+    let resource_after = |prefix: &str, separator: char| {
+        text.strip_prefix(prefix)?.strip_prefix(separator)?.parse::<Name>().ok()
+    };
+    let (id, short) = (group.to_string(), label.rsplit('/').next().unwrap_or_default());
+    let unique =
+        resource_after(label, '/').or_else(|| resource_after(&id, '/')).or_else(|| resource_after(&id, '.'));
+    if let Some(resource) = unique {
+        return Some((NameMatch::Unique, resource));
+    }
+    if let Some(resource) =
+        resource_after(&label.replace('/', "."), '.').or_else(|| resource_after(label, '.'))
+    {
+        let has_periods = label.contains('.') || resource.as_str().contains('.');
+        return Some((if has_periods { NameMatch::Full } else { NameMatch::Unique }, resource));
+    }
+    resource_after(short, '/')
+        .or_else(|| resource_after(short, '.'))
+        .map(|resource| (NameMatch::Short, resource))
+}
+
 fn is_loopback(host: &str) -> bool {
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_name_outranks_every_name_that_another_customer_can_choose() {
+        let rank = |text, label| match_name(text, GroupId::from_random(1), label).map(|(rank, _)| rank);
+        for text in ["acme/plant/erp", "acme.plant.erp", "acme/plant.erp", "grp-0000000001.erp"] {
+            assert_eq!(rank(text, "acme/plant"), Some(NameMatch::Unique), "{text}");
+        }
+        for label in ["other/acme", "other/acme.plant"] {
+            assert_eq!(rank("acme.plant.erp", label), Some(NameMatch::Short), "{label}");
+        }
+        for label in ["acme", "acme.plant"] {
+            assert_eq!(rank("acme.plant.erp", label), Some(NameMatch::Full), "{label}");
+        }
+        assert_eq!(rank("plant.erp", "acme/plant"), Some(NameMatch::Short));
+        assert_eq!(rank("grp-0000000002.erp", "other/grp-0000000002"), Some(NameMatch::Short));
+        assert_eq!(rank("plants.erp", "acme/plant"), None);
+    }
 }

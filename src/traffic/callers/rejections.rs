@@ -38,14 +38,8 @@ impl Shared {
     /// The resource that a rejected caller named as `GROUP.RESOURCE` or `GROUP/RESOURCE`. Returns `None` if several
     /// customers have such a group, because the record could then go to the wrong one.
     pub(super) fn resource_named(&self, text: &str) -> Option<Wanted> {
-        let mut matches = self.registry.named().into_iter().filter_map(|group| {
-            let label = self.registry.label(group);
-            let names = [&*label, label.rsplit('/').next()?];
-            let rest =
-                names.into_iter().find_map(|name| text.strip_prefix(name)?.strip_prefix(['/', '.']))?;
-            Some(Wanted { group, resource: rest.parse().ok()? })
-        });
-        let wanted = matches.next()?;
+        let mut matches = self.best_matches(text, self.registry.named(), |_, _| true).1.into_iter();
+        let wanted = matches.next().map(|(group, resource)| Wanted { group, resource })?;
         (matches.next().is_none() && self.dispatcher.with_resource(&wanted, |_| ()).is_some())
             .then_some(wanted)
     }

@@ -140,7 +140,7 @@ impl Shared {
         wanted: Option<Wanted>,
     ) -> Result<(Who, Wanted), Refusal> {
         let token = login.take_password();
-        let wanted = wanted.or_else(|| self.by_host(&host_in(&login.server())).map(|(_, wanted)| wanted));
+        let wanted = wanted.or_else(|| self.by_host(&host_in(&login.server())));
         if token.is_empty() {
             self.report(&Refused::NoToken, from, wanted.as_ref());
             return Err(errors::no_token_received());
