@@ -18,9 +18,11 @@ use hyper::{
 mod faces;
 mod request_head;
 mod response_head;
+mod untrusted;
 
 pub use faces::{Faces, Origin};
 pub use request_head::Caller;
+pub use untrusted::{is_refused_method, remove_alike, remove_untrusted_headers};
 
 /// Protocols of callers in TLS.
 pub const ALPN: [&str; 2] = ["h2", "http/1.1"];
@@ -73,16 +75,6 @@ pub fn wants_upgrade(headers: &HeaderMap) -> bool {
     headers.contains_key(header::UPGRADE)
         && lists(headers, &header::CONNECTION, "upgrade")
         && !lists(headers, &header::UPGRADE, "h2c")
-}
-
-/// Removes a header, however it is spelled: some applications take `_` for `-`.
-pub fn remove_alike(headers: &mut HeaderMap, name: &HeaderName) {
-    headers.remove(name);
-    let alike = |found: &&HeaderName| found.as_str().replace('_', "-") == name.as_str().replace('_', "-");
-    let alike: Vec<HeaderName> = headers.keys().filter(alike).cloned().collect();
-    for name in &alike {
-        headers.remove(name);
-    }
 }
 
 /// Whether an application logs in the connection instead of the request. Nobody else may use such a connection.

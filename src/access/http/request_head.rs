@@ -8,21 +8,14 @@ use hyper::{
     http::{HeaderValue, request},
 };
 
-use super::{CALLER, COOKIE, Faces, remove_alike, remove_connections_own, wants_http2, wants_upgrade};
+use super::{
+    CALLER, COOKIE, Faces, remove_connections_own, remove_untrusted_headers, wants_http2, wants_upgrade,
+};
 
 /// WebDAV names other places of the same server in these.
 const DESTINATION: HeaderName = HeaderName::from_static("destination");
 const IF: HeaderName = HeaderName::from_static("if");
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-/// What proxies say of a request. A caller could say anything.
-const OF_PROXIES: [HeaderName; 6] = [
-    FORWARDED_FOR,
-    HeaderName::from_static("x-forwarded-host"),
-    HeaderName::from_static("x-forwarded-proto"),
-    HeaderName::from_static("x-forwarded-port"),
-    header::FORWARDED,
-    CALLER,
-];
 
 /// Who sends a request.
 #[derive(Debug, Clone, Copy)]
@@ -78,9 +71,7 @@ impl Faces {
     }
 
     fn tell_who(&self, headers: &mut HeaderMap, caller: Caller<'_>) {
-        for name in &OF_PROXIES {
-            remove_alike(headers, name);
-        }
+        remove_untrusted_headers(headers);
         let mut tell = |name: HeaderName, value: &str| {
             if let Ok(value) = value.parse() {
                 headers.insert(name, value);

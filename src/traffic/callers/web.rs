@@ -37,7 +37,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, trace};
 use warren_access::{
-    http::{Faces, Origin},
+    http::{Faces, Origin, is_refused_method},
     s3::is_signed,
 };
 use warren_core::{
@@ -380,11 +380,11 @@ impl Visit {
             let text = "cross-origin request rejected; non-browser clients should send a bearer token";
             return ends::refused(StatusCode::FORBIDDEN, "origin_not_allowed", text);
         }
-        if matches!(*request.method(), Method::CONNECT | Method::TRACE) {
+        if is_refused_method(request.method()) {
             return ends::refused(
                 StatusCode::METHOD_NOT_ALLOWED,
                 "method_not_allowed",
-                "CONNECT and TRACE are not allowed on an HTTP resource",
+                "CONNECT, TRACE and TRACK are not allowed on an HTTP resource",
             );
         }
         if is_s3 && !s3::hand_over(&mut request, &self.wanted.resource) {
