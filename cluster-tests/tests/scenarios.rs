@@ -35,6 +35,7 @@ mod scenarios {
     mod history;
     mod install;
     mod intents;
+    mod isolation;
     mod issued_tokens;
     mod killed;
     mod log;

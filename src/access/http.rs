@@ -15,11 +15,15 @@ use hyper::{
     http::{HeaderValue, request},
 };
 
+mod browser;
+mod cookies;
 mod faces;
 mod request_head;
 mod response_head;
 mod untrusted;
 
+pub use browser::{BrowserPolicy, BrowserRefusal, Credential, sandbox_response};
+pub use cookies::CookieScope;
 pub use faces::{Faces, Origin};
 pub use request_head::Caller;
 pub use untrusted::{is_refused_method, remove_alike, remove_untrusted_headers};
@@ -28,8 +32,6 @@ pub use untrusted::{is_refused_method, remove_alike, remove_untrusted_headers};
 pub const ALPN: [&str; 2] = ["h2", "http/1.1"];
 /// Headers of a request or an answer between gateway, agent and application. Callers may send a hundred, and some are added.
 pub const HEADERS_MAX: usize = 256;
-/// How the names of cookies begin that hold callers' tokens. No application gets one.
-pub const COOKIE: &str = "__Host-warren-";
 /// Names the caller to the application.
 pub const CALLER: HeaderName = HeaderName::from_static("warren-caller");
 

@@ -160,12 +160,16 @@ impl Resource {
 
     /// Whether every caller needs a token. That is always so when a resource uses the site's credentials, files or commands.
     pub fn wants_token(&self) -> bool {
-        let is_privileged = match &self.kind {
+        self.is_privileged() || self.callers == Admits::Token
+    }
+
+    /// Returns whether the resource uses the site's credentials, files or commands.
+    pub fn is_privileged(&self) -> bool {
+        match &self.kind {
             ResourceKind::Tcp(_) => false,
             ResourceKind::Http(_, http) => http.secrets().next().is_some(),
             ResourceKind::Database(_) | ResourceKind::Folder(_) | ResourceKind::Commands(_) => true,
-        };
-        is_privileged || self.callers == Admits::Token
+        }
     }
 
     /// Who may connect to the resource's port. Where the gateway takes tokens there, `token` closes no port.

@@ -353,11 +353,15 @@ impl Parts {
             tokens.drain.clone(),
         );
         let callers = Callers::new(
-            (foundation.store.clone(), foundation.tokens.access_keys()),
+            (foundation.store.clone(), foundation.tokens.access_keys(), foundation.tokens.cookie_key()),
             registry.clone(),
             dispatcher.clone(),
             (machine.clone(), Budget::new(CALLERS_BUDGET)),
-            (Some(login_tls), config.domain.clone().map(|domain| (domain, config.trust_source_networks))),
+            (
+                Some(login_tls),
+                config.domain.clone().map(|domain| (domain, config.trust_source_networks)),
+                config.public_url.as_ref().map(|url| url.port()),
+            ),
             unauthenticated_pool(config.limits.unauthenticated_connections),
             tokens.drain.clone(),
         );

@@ -23,6 +23,7 @@
 pub mod access_key;
 pub mod ask;
 pub mod authority;
+pub mod cookie;
 pub mod envelope;
 pub mod id_token;
 pub mod key;
@@ -37,6 +38,7 @@ pub mod token;
 
 pub use access_key::AccessKeys;
 pub use authority::{AgentRequest, Authority, AuthorityError, IssuedCertificate, SealedAuthority};
+pub use cookie::{BrowserSession, CookieKey};
 pub use envelope::{EnvelopeError, OpenedSecret, SiteKey, SitePublicKey};
 pub use id_token::{IdTokenError, LoginKeys};
 pub use key::{KeyError, PrivateKey};

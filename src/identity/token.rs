@@ -136,6 +136,11 @@ impl TokenKey {
         AccessKeys::new(&self.pkcs8)
     }
 
+    /// Derives the key for session cookies, which is the same on all gateways of one store.
+    pub fn cookie_key(&self) -> crate::CookieKey {
+        crate::CookieKey::new(&self.pkcs8)
+    }
+
     pub(crate) const fn pair(&self) -> &Ed25519KeyPair {
         &self.pair
     }

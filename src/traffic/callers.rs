@@ -29,7 +29,7 @@ use rustls::ServerConfig;
 use tokio::{sync::Semaphore, time::timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use warren_core::{domain::Domain, rate_limit::RateLimit};
-use warren_identity::{AccessKeys, access_key::access_key_of};
+use warren_identity::{AccessKeys, CookieKey, access_key::access_key_of};
 use warren_store::{Store, clock::now_ms};
 use warren_tunnel::{
     Budget, Bundles, Config, Handle, Role,
@@ -82,6 +82,7 @@ struct Shared {
     passes: Passes,
     /// For programs that sign, and send no token.
     access_keys: AccessKeys,
+    cookie_key: CookieKey,
     tokens: TokenLookup,
     bundles: Bundles,
     /// Random for each process, so that no caller can ask for another one's sessions.
@@ -103,6 +104,8 @@ struct Shared {
     /// `None` where nobody can log in.
     tls: Option<CallerTls>,
     domain: Option<Domain>,
+    /// The port of the gateway's public URL, which a load balancer may map to the listening port.
+    public_port: Option<u16>,
     /// Whether callers from a resource's networks need no token at its host name.
     admits_networks: bool,
     room: Arc<Semaphore>,
@@ -110,15 +113,18 @@ struct Shared {
     draining: CancellationToken,
 }
 
+/// The domain of resource host names, and whether callers from a resource's allowed networks need no token there.
+type HostNames = (Domain, bool);
+
 impl Callers {
     /// `machine` and `budget` are for the callers' tunnels. `tls` is for logins. Resources have host names below `domain`, where
     /// callers from their networks need no token if the flag beside it says so. After `draining`, no caller is let in.
     pub fn new(
-        (store, access_keys): (Arc<dyn Store>, AccessKeys),
+        (store, access_keys, cookie_key): (Arc<dyn Store>, AccessKeys, CookieKey),
         registry: Registry,
         dispatcher: Dispatcher,
         (machine, budget): (Config, Budget),
-        (tls, domain): (Option<Arc<ServerConfig>>, Option<(Domain, bool)>),
+        (tls, domain, public_port): (Option<Arc<ServerConfig>>, Option<HostNames>, Option<u16>),
         unauthenticated: Pool,
         draining: CancellationToken,
     ) -> Self {
@@ -131,6 +137,7 @@ impl Callers {
             dispatcher,
             passes: Passes::default(),
             access_keys,
+            cookie_key,
             bundles: Bundles::on(Side::Server, Role::Agent, machine, budget),
             keys: RandomState::new(),
             boot: now_ms(),
@@ -146,6 +153,7 @@ impl Callers {
             kept: web::Kept::default(),
             tls: tls.map(CallerTls::new),
             domain,
+            public_port,
             admits_networks,
             room: Arc::new(Semaphore::new(TUNNELS_MAX)),
             tasks: TaskTracker::new(),
@@ -198,6 +206,12 @@ impl Callers {
         from: &Requester,
         asks: Asks,
     ) -> Response<Body> {
+        // Any page can open a WebSocket to this port, and the browser would attach cached Basic credentials.
+        if request.headers().contains_key(header::ORIGIN) {
+            let refusal = warren_access::http::BrowserRefusal::CrossOrigin;
+            crate::metrics::refused_call(refusal.reason());
+            return ends::refused(refusal.status(), refusal.reason(), "web pages cannot use this endpoint");
+        }
         let answered = match self.let_in(request.headers(), from).await {
             Ok(who) => match asks {
                 Asks::Session => self.shared.connect(request, who, from.address).await,

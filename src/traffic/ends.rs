@@ -63,5 +63,10 @@ pub(crate) fn refused(status: StatusCode, reason: &'static str, text: &str) -> R
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     response.headers_mut().insert("warren-reason", HeaderValue::from_static(reason));
+    // The text can quote a request or an agent.
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    warren_access::http::sandbox_response(response.headers_mut(), false);
     response
 }

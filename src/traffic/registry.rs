@@ -319,6 +319,13 @@ impl Registry {
         self.known(group).is_some_and(|group| group.has_tunnel_of(agent))
     }
 
+    /// Returns whether the groups belong to more than one customer. Groups without a customer count as one.
+    pub(crate) fn has_multiple_customers(&self) -> bool {
+        let groups = read(&self.shared.groups);
+        let mut customers = groups.values().filter(|group| group.is_named()).map(|group| group.customer());
+        customers.next().is_some_and(|first| customers.any(|other| other != first))
+    }
+
     /// Groups that have a name here.
     pub fn named(&self) -> Vec<GroupId> {
         let groups = read(&self.shared.groups);

@@ -58,11 +58,12 @@ fn an_application_sees_its_own_name_whatever_http_its_caller_speaks() {
     }
     let away = curl(&site, &[&format!("https://{at}/away")]).to_lowercase();
     assert!(away.contains("\r\nlocation: /there\r\n"), "{away}");
-    let foreign = curl(&site, &["-d", "x", "-H", "Origin: https://evil.example", &tls]);
-    assert!(foreign.contains("403") && foreign.contains("cross-origin request rejected"), "{foreign}");
-
     let record = &site.sessions("shop")[0];
     assert_eq!((&record["outcome"], &record["message"]), (&"closed".into(), &"GET /away 302".into()));
+
+    let foreign = curl(&site, &["-d", "x", "-H", "Origin: https://evil.example", &tls]);
+    assert!(foreign.contains("403") && foreign.contains("cross-origin request rejected"), "{foreign}");
+    assert_eq!(site.sessions("shop")[0]["outcome"], "origin_not_allowed");
 
     let mut socket = caller::connect(at).unwrap();
     socket
@@ -116,18 +117,15 @@ fn an_application_gets_the_sites_secret_and_no_token() {
         "{got}"
     );
 
-    // A browser keeps the token as a cookie, since the application may need the header for its own login.
-    let jar = site.path("cookies").display().to_string();
+    // Browsers send cookies to every port of a host, so a port never sets a session cookie.
     let login = format!("etl:{other}");
-    let first = curl(&site, &["-u", &login, "-c", &jar, "-b", "a=1", &url]);
-    let again = curl(&site, &["-b", &jar, &url]);
-    for got in [&first, &again] {
-        let (_, request) = got.split_once("GET /").unwrap_or_else(|| panic!("{got}"));
-        assert!(!request.contains("wrn_") && request.contains("Warren-Caller: other"), "{got}");
-    }
+    let got = curl(&site, &["-u", &login, "-b", "a=1", &url]);
+    assert!(got.contains("Warren-Caller: other"), "{got}");
+    assert!(!got.contains("wrn_") && !got.to_lowercase().contains("set-cookie"), "{got}");
     site.run(&["callers", "delete", "other"]).ok();
-    let ((), took) =
-        eventually("the token ends", SOON, || curl(&site, &["-b", &jar, &url]).contains("401").then_some(()));
+    let ((), took) = eventually("the token ends", SOON, || {
+        curl(&site, &["-u", &login, &url]).contains("401").then_some(())
+    });
     println!("refused {took:?} after its end");
 }
 

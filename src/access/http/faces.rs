@@ -5,6 +5,8 @@ use warren_core::{
     destination::Target,
 };
 
+use super::CookieScope;
+
 /// Scheme, host and port of a URL. The usual port is left out.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Origin {
@@ -19,6 +21,7 @@ pub struct Faces {
     pub(super) inside: Origin,
     /// The application gets the host that its callers use.
     pub(super) keeps_host: bool,
+    pub(super) cookies: CookieScope,
 }
 
 impl Origin {
@@ -47,7 +50,20 @@ impl Origin {
         format!("{}://{}", self.scheme(), self.authority)
     }
 
-    pub(super) fn host(&self) -> &str {
+    /// Returns whether the host is an IP address or `localhost`, which all local ports share.
+    pub fn is_address_or_localhost(&self) -> bool {
+        let host = self.host();
+        host == "localhost" || host.starts_with('[') || host.parse::<std::net::IpAddr>().is_ok()
+    }
+
+    /// Returns whether the origin has this port. An HTTP/1.0 request without `Host` matches any.
+    pub(super) fn has_port(&self, port: u16) -> bool {
+        let default = if self.is_tls { 443 } else { 80 };
+        self.authority.is_empty() || self.port().map_or(Some(default), |own| own.parse().ok()) == Some(port)
+    }
+
+    /// Returns the host without the port.
+    pub fn host(&self) -> &str {
         host_and_port(&self.authority).0
     }
 
@@ -68,12 +84,22 @@ impl Faces {
     pub fn new(target: &Target, http: &Http, outside: Origin) -> Self {
         let is_tls = http.tls_at(target) != HttpTls::Off;
         let inside = Origin::new(is_tls, &http.authority_at(target));
-        Self { outside, inside, keeps_host: http.host == Host::Keep }
+        Self { outside, inside, keeps_host: http.host == Host::Keep, cookies: CookieScope::OwnHost }
     }
 
     /// For folders and commands, which agents serve themselves and which have no address of their own.
     pub fn served_by_agent(outside: Origin) -> Self {
-        Self { outside, inside: Origin::new(false, "localhost"), keeps_host: false }
+        Self {
+            outside,
+            inside: Origin::new(false, "localhost"),
+            keeps_host: false,
+            cookies: CookieScope::OwnHost,
+        }
+    }
+
+    /// Sets which of the application's cookies are renamed.
+    pub fn with_cookie_scope(self, cookies: CookieScope) -> Self {
+        Self { cookies, ..self }
     }
 
     /// Where the application is for itself: the value of its `Host`.

@@ -8,9 +8,7 @@ use hyper::{
     http::{HeaderValue, request},
 };
 
-use super::{
-    CALLER, COOKIE, Faces, remove_connections_own, remove_untrusted_headers, wants_http2, wants_upgrade,
-};
+use super::{CALLER, Faces, remove_connections_own, remove_untrusted_headers, wants_http2, wants_upgrade};
 
 /// WebDAV names other places of the same server in these.
 const DESTINATION: HeaderName = HeaderName::from_static("destination");
@@ -26,14 +24,6 @@ pub struct Caller<'a> {
 }
 
 impl Faces {
-    /// Whether a page of another place had the browser send this request. An application cannot tell any more once its own
-    /// `Origin` stands there.
-    pub fn is_foreign(&self, headers: &HeaderMap) -> bool {
-        let own = self.outside.url();
-        let is_own = |origin: &HeaderValue| origin.as_bytes().eq_ignore_ascii_case(own.as_bytes());
-        !self.keeps_host && headers.get(header::ORIGIN).is_some_and(|origin| !is_own(origin))
-    }
-
     /// Turns the head of a caller's request into one for the application.
     pub fn inward(&self, head: &mut request::Parts, caller: Caller<'_>) {
         let upgrade = head.headers.get(header::UPGRADE).filter(|_| wants_upgrade(&head.headers)).cloned();
@@ -46,7 +36,7 @@ impl Faces {
         if is_http2 {
             head.headers.insert(header::TE, HeaderValue::from_static("trailers"));
         }
-        join_cookies(&mut head.headers);
+        self.cookies.rewrite_request(&mut head.headers, self.outside.is_tls());
         self.tell_who(&mut head.headers, caller);
         if !self.keeps_host {
             for name in [header::ORIGIN, header::REFERER, DESTINATION, IF] {
@@ -95,20 +85,6 @@ impl Faces {
         if let Ok(turned) = turned.parse() {
             headers.insert(name, turned);
         }
-    }
-}
-
-/// Browsers may send each cookie by itself over HTTP/2. Applications with HTTP/1.1 read one line only. Tokens are left out.
-fn join_cookies(headers: &mut HeaderMap) {
-    let all =
-        headers.get_all(header::COOKIE).iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
-    let own = all
-        .map(<[u8]>::trim_ascii)
-        .filter(|cookie| !cookie.is_empty() && !cookie.starts_with(COOKIE.as_bytes()));
-    let line = own.collect::<Vec<_>>().join(&b"; "[..]);
-    headers.remove(header::COOKIE);
-    if let (false, Ok(line)) = (line.is_empty(), HeaderValue::from_bytes(&line)) {
-        headers.insert(header::COOKIE, line);
     }
 }
 
@@ -204,6 +180,6 @@ mod tests {
                 .into_iter()
                 .all(|origin| foreign(&own, origin))
         );
-        assert!(!foreign(&faces("preserve_host=on"), "https://evil.example"));
+        assert!(foreign(&faces("preserve_host=on"), "https://evil.example"));
     }
 }

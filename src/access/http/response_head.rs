@@ -1,16 +1,23 @@
 //! An application's answer, as its caller can use it.
 
 use hyper::{
-    HeaderMap, StatusCode,
+    StatusCode,
     header::{self, HeaderName},
     http::{HeaderValue, response},
 };
 
-use super::{COOKIE, Faces, remove_connections_own};
+use super::{CookieScope, Faces, remove_connections_own};
 
-/// These speak of the whole host, which the application shares with others at the gateway.
-const OF_THE_HOST: [HeaderName; 3] =
-    [header::STRICT_TRANSPORT_SECURITY, header::ALT_SVC, HeaderName::from_static("clear-site-data")];
+/// Headers that browsers apply to other ports of the host, or to other hosts of the domain.
+const OF_THE_HOST: [HeaderName; 7] = [
+    header::STRICT_TRANSPORT_SECURITY,
+    header::ALT_SVC,
+    header::PUBLIC_KEY_PINS,
+    HeaderName::from_static("clear-site-data"),
+    HeaderName::from_static("expect-ct"),
+    HeaderName::from_static("nel"),
+    HeaderName::from_static("set-cookie2"),
+];
 
 impl Faces {
     /// Turns the head of the application's answer into one for the caller.
@@ -30,42 +37,16 @@ impl Faces {
                 head.headers.insert(name, path);
             }
         }
-        self.turn_cookies(&mut head.headers);
-    }
-
-    /// A cookie for the application's own host would be refused by browsers.
-    fn turn_cookies(&self, headers: &mut HeaderMap) {
-        let all: Vec<HeaderValue> = headers.get_all(header::SET_COOKIE).iter().cloned().collect();
-        headers.remove(header::SET_COOKIE);
-        // An application could log a browser in at another one.
-        let is_ours = |cookie: &HeaderValue| cookie.as_bytes().trim_ascii().starts_with(COOKIE.as_bytes());
-        for cookie in all.into_iter().filter(|cookie| !is_ours(cookie)) {
-            let turned = cookie.to_str().ok().and_then(|cookie| self.cookie(cookie).parse().ok());
-            headers.append(header::SET_COOKIE, turned.unwrap_or(cookie));
+        if self.cookies != CookieScope::OwnHost {
+            head.headers.remove("service-worker-allowed");
         }
-    }
-
-    fn cookie(&self, cookie: &str) -> String {
-        let is_tls = self.outside.is_tls();
-        let mut parts: Vec<&str> = Vec::new();
-        for (number, part) in cookie.split(';').map(str::trim).enumerate() {
-            let (key, value) = part.split_once('=').unwrap_or((part, ""));
-            let is = |name: &str| number > 0 && key.trim().eq_ignore_ascii_case(name);
-            let is_for_tls = is("secure") || is("samesite") && value.trim().eq_ignore_ascii_case("none");
-            if !is("domain") && (is_tls || !is_for_tls) {
-                parts.push(part);
-            }
-        }
-        if is_tls && !parts.iter().skip(1).any(|part| part.eq_ignore_ascii_case("secure")) {
-            parts.push("Secure");
-        }
-        parts.join("; ")
+        self.cookies.rewrite_response(&mut head.headers, self.outside.is_tls());
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use hyper::Response;
+    use hyper::{HeaderMap, Response};
     use warren_core::config::Http;
 
     use super::*;

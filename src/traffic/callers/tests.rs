@@ -31,13 +31,13 @@ async fn callers(folder: &tempfile::TempDir) -> Callers {
         Default::default(),
     );
     let tunnels = (Config::default(), Budget::new(1 << 20));
-    let keys = TokenKey::generate().unwrap().access_keys();
+    let key = TokenKey::generate().unwrap();
     Callers::new(
-        (store, keys),
+        (store, key.access_keys(), key.cookie_key()),
         registry,
         dispatcher,
         tunnels,
-        (None, None),
+        (None, None, None),
         Pool::new(9),
         CancellationToken::new(),
     )

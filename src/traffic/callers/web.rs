@@ -5,8 +5,7 @@
 //!                              ▲                                    │
 //!                              └────────── the next one ◀───────────┘
 //! ```
-//! Where callers need a token, the gateway takes it over TLS only. A browser asks its user for the token once, and keeps it as a
-//! cookie.
+//! Where callers need a token, the gateway takes it over TLS only. The `browser` module has the rules for browsers.
 
 use std::{
     convert::Infallible,
@@ -37,7 +36,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, trace};
 use warren_access::{
-    http::{Faces, Origin, is_refused_method},
+    http::{Credential, Faces, Origin, is_refused_method, sandbox_response},
     s3::is_signed,
 };
 use warren_core::{
@@ -50,6 +49,7 @@ use warren_tunnel::{admission::Ticket, tls::TlsStream};
 use super::{Named, Refused, Shared, Who, logins::TLS_RECORD, passes::Pass};
 use crate::{dispatch::DENIED, ends, metrics::refused_call, sessions::Wanted};
 
+mod browser;
 mod commands;
 mod door;
 mod exchange;
@@ -90,6 +90,10 @@ pub(super) struct Visit {
     is_tls: bool,
     /// The host name by which the caller came, at the gateway's own port. `None` at the port of the application.
     name: Option<String>,
+    /// The ports that a browser's `Host` may name. Empty for a caller that was authenticated before this connection.
+    ports: Vec<u16>,
+    /// Whether this is a resource's port on a gateway with several customers.
+    shares_host_with_customers: bool,
     /// The caller had shown its token before this connection began.
     is_known: bool,
     /// Whose token was good here last.
@@ -108,6 +112,8 @@ type Known = (Who, Arc<Pass>);
 struct Aim {
     faces: Faces,
     wants_token: bool,
+    /// Whether requests use the site's credentials, files or commands.
+    is_privileged: bool,
     /// The caller came by a name that a stranger cannot have made.
     is_own_host: bool,
     /// Programs of S3 may use it as well.
@@ -118,7 +124,7 @@ struct Aim {
 /// By what a caller shows who it is.
 enum Proof<'a> {
     Token(&'a str),
-    /// With the hash of the token.
+    /// The hash of the token, from a verified signature or session cookie.
     Signed([u8; 32]),
 }
 
@@ -133,11 +139,16 @@ impl Shared {
         let Ok(stays) = self.visitors.take(source_of(from.ip())) else {
             return refused_call("http_connection_limit");
         };
+        let Ok(local) = socket.local_addr() else { return refused_call("handshake_failed") };
         let greeted = tokio::select! {
             greeted = timeout(HANDSHAKE_WITHIN, self.greet_web(socket)) => greeted,
             () = ticket.evicted() => return refused_call("login_evicted"),
         };
-        let visit = |is_tls| Visit::new(&self, wanted, from, is_tls, None);
+        let visit = |is_tls| Visit {
+            ports: vec![local.port()],
+            shares_host_with_customers: self.registry.has_multiple_customers(),
+            ..Visit::new(&self, wanted, from, is_tls, None)
+        };
         match greeted {
             Ok(Ok(Greeted::Tls(stream))) => {
                 let door = Door::new(*stream, Bytes::new());
@@ -169,6 +180,8 @@ impl Shared {
         limit_unsent(stream.socket());
         let mut visit = Visit::new(&self, named.wanted, from, true, None);
         visit.name = Some(named.host);
+        let Ok(local) = stream.socket().local_addr() else { return refused_call("handshake_failed") };
+        visit.ports = std::iter::once(local.port()).chain(self.public_port).collect();
         Arc::new(visit).serve(Door::new(stream, Bytes::new()), Some(ticket)).await;
         drop(stays);
     }
@@ -218,6 +231,8 @@ impl Visit {
             from,
             is_tls,
             name: None,
+            ports: Vec::new(),
+            shares_host_with_customers: false,
             is_known,
             last,
             welcome,
@@ -317,9 +332,10 @@ impl Visit {
     async fn answer_to(&self, mut request: Request<Upload>, is_signed: bool) -> Response<Body> {
         let _busy = self.busy.clone();
         self.asked.fetch_add(1, Relaxed);
-        let shown = Shown::take(request.headers_mut(), &self.cookie_name());
+        let shown = Shown::take(request.headers_mut());
         let host = host_of(&request);
-        let aim = self.shared.dispatcher.with_resource(&self.wanted, |resource| self.aim(resource, &host));
+        let origin = Origin::new(self.is_tls, &host);
+        let aim = self.shared.dispatcher.with_resource(&self.wanted, |resource| self.aim(resource, &origin));
         let Some(Some(aim)) = aim else {
             return ends::refused(
                 StatusCode::BAD_GATEWAY,
@@ -331,6 +347,9 @@ impl Visit {
             // Browsers use one connection for all hosts of a certificate, and come back on another one after this answer.
             let text = format!("this connection was established for a different host ({name})");
             return ends::refused(StatusCode::MISDIRECTED_REQUEST, "host_mismatch", &text);
+        }
+        if let Some(response) = self.refuse_foreign_host(&origin) {
+            return response;
         }
         if aim.wants_token && !self.is_tls && !self.is_known {
             return over_tls(&request, &host);
@@ -351,9 +370,22 @@ impl Visit {
         // Any page can write what looks like a signature, and the browser adds its cookie.
         let is_by_signature = is_s3 && !self.is_known;
         let shown = shown.filter(|_| !is_by_signature);
+        let session = self.read_session(request.headers(), &origin);
+        let is_basic = shown.as_ref().is_some_and(|shown| shown.is_kept_by_browsers);
+        let credential = if is_by_signature || shown.is_some() && !is_basic {
+            Credential::Explicit
+        } else if is_basic || session.is_some() {
+            Credential::Ambient
+        } else {
+            Credential::Missing
+        };
+        if let Some(response) = self.refuse_browser(&request, &aim, credential) {
+            return response;
+        }
+        let by_cookie = session.map(|session| Proof::Signed(session.token_hash));
         let proof = match is_by_signature {
             true => self.signer(&request).map(|hash| Some(Proof::Signed(hash))),
-            false => Ok(shown.as_ref().map(|shown| Proof::Token(&shown.token))),
+            false => Ok(shown.as_ref().map(|shown| Proof::Token(&shown.token)).or(by_cookie)),
         };
         let known = match proof {
             Ok(proof) => self.identify(proof, aim.wants_token).await,
@@ -372,14 +404,6 @@ impl Visit {
             }
         };
         self.welcome.cancel();
-        let is_from_browser =
-            !is_by_signature && shown.as_ref().is_none_or(|shown| shown.is_kept_by_browsers);
-        let changes = !request.method().is_safe() || request.headers().contains_key(header::UPGRADE);
-        if is_from_browser && changes && aim.faces.is_foreign(request.headers()) {
-            refused_call("origin_not_allowed");
-            let text = "cross-origin request rejected; non-browser clients should send a bearer token";
-            return ends::refused(StatusCode::FORBIDDEN, "origin_not_allowed", text);
-        }
         if is_refused_method(request.method()) {
             return ends::refused(
                 StatusCode::METHOD_NOT_ALLOWED,
@@ -390,36 +414,52 @@ impl Visit {
         if is_s3 && !s3::hand_over(&mut request, &self.wanted.resource) {
             return ends::refused(StatusCode::URI_TOO_LONG, "uri_too_long", "the request URI is too long");
         }
+        let signed_in = known.as_ref().filter(|_| is_basic);
+        let cookie = signed_in.and_then(|(who, _)| self.issue_session(who.token_hash, session, &origin));
+        let is_served_by_agent = aim.is_folder || aim.has_commands;
+        let is_index = aim.is_folder && !is_s3 && request.uri().path().ends_with('/');
         let mut response = self.exchange(request, aim, known).await;
         if is_s3 {
             response = s3::unless_old(response);
         }
-        // An application's own login may need the header in which the browser shows the token.
-        if self.is_tls
-            && let Some(cookie) = shown.and_then(|shown| shown.to_cookie(&self.cookie_name()))
-        {
+        if is_served_by_agent {
+            response.headers_mut().remove(header::SET_COOKIE);
+        }
+        if is_served_by_agent || self.shares_host_with_customers {
+            sandbox_response(response.headers_mut(), is_index);
+        }
+        if let Some(cookie) = cookie {
             response.headers_mut().append(header::SET_COOKIE, cookie);
         }
         response
     }
 
-    fn aim(&self, resource: &Resource, host: &str) -> Option<Aim> {
-        let outside = Origin::new(self.is_tls, host);
+    fn aim(&self, resource: &Resource, origin: &Origin) -> Option<Aim> {
+        let outside = origin.clone();
         let faces = match &resource.kind {
             ResourceKind::Http(target, http) => Faces::new(target, http, outside),
             ResourceKind::Folder(_) | ResourceKind::Commands(_) => Faces::served_by_agent(outside),
             ResourceKind::Tcp(_) | ResourceKind::Database(_) => return None,
         };
+        let faces = faces.with_cookie_scope(self.cookie_scope(origin));
         let label = self.shared.registry.label(self.wanted.group);
+        let full_name = format!("{}.{}", label.replace('/', "."), self.wanted.resource);
         let name = format!("{}.{}", label.rsplit('/').next().unwrap_or_default(), self.wanted.resource);
         let is_own_host =
-            faces.is_own_host(&[&name, resource.target().map_or(&name, |target| target.host())]);
+            faces.is_own_host(&[&name, &full_name, resource.target().map_or(&name, |target| target.host())]);
         let is_welcome = self.shared.admits_networks && resource.name_lets_in(self.from.ip());
         let is_stranger = self.name.is_some() && !is_welcome;
         let is_folder = matches!(resource.kind, ResourceKind::Folder(_));
         let has_commands = matches!(resource.kind, ResourceKind::Commands(_));
         let wants_token = resource.wants_token() || is_stranger;
-        Some(Aim { faces, wants_token, is_own_host, is_folder, has_commands })
+        Some(Aim {
+            faces,
+            wants_token,
+            is_privileged: resource.is_privileged(),
+            is_own_host,
+            is_folder,
+            has_commands,
+        })
     }
 
     /// Who sends a request. `None` for somebody without a token, where nobody needs one.
@@ -447,11 +487,6 @@ impl Visit {
         let known = (who.clone(), self.shared.passes.enter(&who));
         *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some(known.clone());
         Ok(Some(known))
-    }
-
-    /// Browsers send a cookie to all ports of a host.
-    fn cookie_name(&self) -> String {
-        format!("{}{}-{}", warren_access::http::COOKIE, self.wanted.group, self.wanted.resource)
     }
 }
 

@@ -1,7 +1,6 @@
 //! Where a request shows its caller's token. What the application itself wants in the same places stays.
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
-use warren_access::http::COOKIE;
 use warren_identity::secret;
 
 use crate::callers::who;
@@ -14,12 +13,11 @@ pub(super) struct Shown {
     pub(super) token: String,
     /// Browsers send it with each request, whatever page asks for that.
     pub(super) is_kept_by_browsers: bool,
-    is_cookie: bool,
 }
 
 impl Shown {
     /// Takes the token out of the headers, so that no application gets it.
-    pub(super) fn take(headers: &mut HeaderMap, cookie_name: &str) -> Option<Self> {
+    pub(super) fn take(headers: &mut HeaderMap) -> Option<Self> {
         let mut found = None;
         for name in [TOKEN, header::PROXY_AUTHORIZATION, header::AUTHORIZATION] {
             let values: Vec<HeaderValue> = headers.get_all(&name).iter().cloned().collect();
@@ -32,7 +30,7 @@ impl Shown {
                         let scheme = value.as_bytes().get(..5).unwrap_or_default();
                         let is_kept_by_browsers =
                             name == header::AUTHORIZATION && scheme.eq_ignore_ascii_case(b"basic");
-                        found = found.or(Some(Self { token, is_kept_by_browsers, is_cookie: false }));
+                        found = found.or(Some(Self { token, is_kept_by_browsers }));
                     }
                     None if name == TOKEN => {}
                     // The application's own.
@@ -40,38 +38,20 @@ impl Shown {
                 }
             }
         }
-        found.or_else(|| {
-            let token = cookie(headers, cookie_name)?;
-            Some(Self { token, is_kept_by_browsers: true, is_cookie: true })
-        })
+        found
     }
-
-    /// The cookie in which a browser keeps the token from now on. Ends with the browser.
-    pub(super) fn to_cookie(&self, name: &str) -> Option<HeaderValue> {
-        debug_assert!(name.starts_with(COOKIE));
-        let text = format!("{name}={}; Path=/; Secure; HttpOnly; SameSite=Lax", self.token);
-        (self.is_kept_by_browsers && !self.is_cookie).then(|| text.parse().ok())?
-    }
-}
-
-fn cookie(headers: &HeaderMap, name: &str) -> Option<String> {
-    let lines = headers.get_all(header::COOKIE).into_iter().filter_map(|line| line.to_str().ok());
-    let mut all = lines.flat_map(|line| line.split(';')).filter_map(|cookie| cookie.trim().split_once('='));
-    all.find(|(found, _)| *found == name).map(|(_, token)| token.to_owned())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const NAME: &str = "__Host-warren-grp-web";
-
     fn taken(sent: &[(&'static str, &str)]) -> (Option<(String, bool)>, Vec<String>) {
         let mut headers = HeaderMap::new();
         for (name, value) in sent {
             headers.append(*name, value.parse().unwrap());
         }
-        let shown = Shown::take(&mut headers, NAME);
+        let shown = Shown::take(&mut headers);
         let left = headers.keys().map(|name| name.as_str().to_owned()).collect();
         (shown.map(|shown| (shown.token, shown.is_kept_by_browsers)), left)
     }
@@ -79,7 +59,6 @@ mod tests {
     #[test]
     fn a_token_is_found_and_the_applications_own_login_stays() {
         let basic = "Basic eDp3cm5fYQ==";
-        let cookie = format!("a=1; {NAME}=wrn_a");
         for (sent, browsers, left) in [
             (vec![("authorization", "Bearer wrn_a")], false, vec![]),
             (vec![("authorization", basic)], true, vec![]),
@@ -92,11 +71,6 @@ mod tests {
                 vec![("warren-token", "wrn_a"), ("authorization", "Basic b3duOm93bg==")],
                 false,
                 vec!["authorization"],
-            ),
-            (
-                vec![("cookie", &*cookie), ("authorization", "Bearer jwt")],
-                true,
-                vec!["cookie", "authorization"],
             ),
         ] {
             assert_eq!(
@@ -111,16 +85,5 @@ mod tests {
         ];
         assert_eq!(taken(&several), (Some(("wrn_a".to_owned(), false)), vec!["authorization".to_owned()]));
         assert_eq!(taken(&[("authorization", "Bearer jwt")]), (None, vec!["authorization".to_owned()]));
-    }
-
-    #[test]
-    fn only_a_browser_that_typed_it_gets_a_cookie() {
-        let cookie = |is_kept_by_browsers, is_cookie| {
-            Shown { token: "wrn_a".into(), is_kept_by_browsers, is_cookie }.to_cookie(NAME)
-        };
-        assert!(
-            cookie(true, false).unwrap().to_str().unwrap().starts_with("__Host-warren-grp-web=wrn_a; Path=/")
-        );
-        assert!(cookie(true, true).is_none() && cookie(false, false).is_none());
     }
 }

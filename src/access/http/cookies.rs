@@ -1,0 +1,179 @@
+//! Keeps each application's cookies to itself, and Warren's cookies away from all applications.
+//!
+//! Browsers send a host's cookies to every port of that host (RFC 6265, section 8.5). Where resources share a host, the gateway adds
+//! the resource's identity to cookie names, and forwards such a cookie only to the resource that set it. Values are handled as bytes,
+//! because browsers accept cookies that are not valid text.
+
+use hyper::{
+    HeaderMap,
+    header::{COOKIE, SET_COOKIE},
+    http::HeaderValue,
+};
+
+/// Prefixes of the cookies that the gateway and the console set, and of renamed cookies. Matched without case, as browsers do.
+const RESERVED_PREFIXES: [&str; 3] = ["__Host-warren-", "__Secure-warren-", "__warren-"];
+
+/// Which of an application's cookies are renamed.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum CookieScope {
+    /// None, because the resource has the host to itself.
+    #[default]
+    OwnHost,
+    /// Those marked `HttpOnly`, so that the application's scripts still find the others. The text identifies the resource.
+    HttpOnly(String),
+    /// All of them. The text identifies the resource.
+    All(String),
+}
+
+impl CookieScope {
+    /// Rewrites a request's cookies for the application, on a single line as HTTP/1.1 requires (RFC 9113, section 8.2.3).
+    pub(super) fn rewrite_request(&self, headers: &mut HeaderMap, is_tls: bool) {
+        let prefix = self.prefix(is_tls);
+        let lines = headers.get_all(COOKIE).into_iter();
+        let all: Vec<&[u8]> =
+            lines.flat_map(|line| split(line.as_bytes())).filter(|pair| !pair.is_empty()).collect();
+        let renamed: Vec<&[u8]> =
+            all.iter().filter_map(|pair| pair.strip_prefix(prefix.as_ref()?.as_bytes())).collect();
+        // A page on another port can set a cookie under the original name.
+        let renamed_names: std::collections::BTreeSet<&[u8]> =
+            renamed.iter().map(|pair| name_of(pair)).collect();
+        let others = all.iter().filter(|pair| !is_reserved(pair) && !renamed_names.contains(name_of(pair)));
+        let line = renamed.iter().chain(others).copied().collect::<Vec<_>>().join(&b"; "[..]);
+        headers.remove(COOKIE);
+        if let (false, Ok(line)) = (line.is_empty(), HeaderValue::from_bytes(&line)) {
+            headers.insert(COOKIE, line);
+        }
+    }
+
+    /// Rewrites the cookies that a response sets, so that they apply only to this resource.
+    pub(super) fn rewrite_response(&self, headers: &mut HeaderMap, is_tls: bool) {
+        let lines: Vec<HeaderValue> = headers.get_all(SET_COOKIE).iter().cloned().collect();
+        headers.remove(SET_COOKIE);
+        for cookie in lines.iter().flat_map(|line| self.rewrite_cookie(line.as_bytes(), is_tls)) {
+            if let Ok(value) = HeaderValue::from_bytes(&cookie) {
+                headers.append(SET_COOKIE, value);
+            }
+        }
+    }
+
+    /// Returns the `Set-Cookie` values that replace `line`.
+    fn rewrite_cookie(&self, line: &[u8], is_tls: bool) -> Vec<Vec<u8>> {
+        let mut parts = split(line);
+        let pair = parts.next().unwrap_or_default();
+        // Browsers send a nameless cookie as its bare value, which can imitate any other cookie.
+        if !pair.contains(&b'=') || name_of(pair).is_empty() || is_reserved(pair) {
+            return Vec::new();
+        }
+        let needs_tls = |part: &[u8]| {
+            is_named(part, "secure")
+                || is_named(part, "samesite") && value_of(part).eq_ignore_ascii_case(b"none")
+        };
+        let mut attributes: Vec<&[u8]> =
+            parts.filter(|part| !is_named(part, "domain") && (is_tls || !needs_tls(part))).collect();
+        if is_tls && !attributes.iter().any(|part| is_named(part, "secure")) {
+            attributes.push(b"Secure");
+        }
+        let has = |name: &str| attributes.iter().any(|part| is_named(part, name));
+        let mut cookie = pair.to_vec();
+        for attribute in &attributes {
+            cookie.extend_from_slice(b"; ");
+            cookie.extend_from_slice(attribute);
+        }
+        let Some(prefix) = self.prefix(is_tls) else { return vec![cookie] };
+        if matches!(self, Self::All(_)) || has("httponly") {
+            return vec![[prefix.as_bytes(), &cookie[..]].concat()];
+        }
+        if !has("expires") && !has("max-age") && !value_of(pair).is_empty() {
+            return vec![cookie];
+        }
+        // Applications often omit `HttpOnly` when they delete a cookie, so delete the renamed one too. The last `Max-Age` wins.
+        let deletion = [prefix.as_bytes(), &cookie[..], &b"; Max-Age=0"[..]].concat();
+        vec![cookie, deletion]
+    }
+
+    /// `__Secure-` keeps a plain HTTP page on another port from setting the cookie. Resource names never contain `~`.
+    fn prefix(&self, is_tls: bool) -> Option<String> {
+        let (Self::HttpOnly(resource) | Self::All(resource)) = self else { return None };
+        Some(format!("__{}warren-{resource}~", if is_tls { "Secure-" } else { "" }))
+    }
+}
+
+fn split(line: &[u8]) -> impl Iterator<Item = &[u8]> {
+    line.split(|byte| *byte == b';').map(<[u8]>::trim_ascii)
+}
+
+fn name_of(pair: &[u8]) -> &[u8] {
+    pair.split(|byte| *byte == b'=').next().unwrap_or_default().trim_ascii()
+}
+
+fn value_of(pair: &[u8]) -> &[u8] {
+    pair.splitn(2, |byte| *byte == b'=').nth(1).unwrap_or_default().trim_ascii()
+}
+
+fn is_named(pair: &[u8], name: &str) -> bool {
+    name_of(pair).eq_ignore_ascii_case(name.as_bytes())
+}
+
+fn is_reserved(pair: &[u8]) -> bool {
+    RESERVED_PREFIXES.iter().any(|prefix| {
+        pair.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix.as_bytes()))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn set(scope: &CookieScope, line: &[u8]) -> Vec<String> {
+        let cookies = scope.rewrite_cookie(line, true);
+        cookies.iter().map(|cookie| String::from_utf8_lossy(cookie).into_owned()).collect()
+    }
+
+    fn forward(scope: &CookieScope, line: &'static str) -> Option<String> {
+        let mut headers = HeaderMap::from_iter([(COOKIE, HeaderValue::from_static(line))]);
+        scope.rewrite_request(&mut headers, true);
+        headers.get(COOKIE).map(|line| line.to_str().unwrap().to_owned())
+    }
+
+    #[test]
+    fn domain_attribute_is_removed_even_if_the_cookie_is_not_text() {
+        let cookies = set(&CookieScope::OwnHost, b"a=\xff;\tDOMAIN = apps.example.com; Path=/");
+        assert_eq!(cookies, ["a=\u{fffd}; Path=/; Secure"]);
+    }
+
+    #[test]
+    fn application_cannot_set_reserved_or_nameless_cookies() {
+        for line in [
+            "__Host-warren-login=x",
+            " __HOST-WARREN-session=x",
+            "__Secure-warren-erp~sid=x",
+            "__warren-erp~sid=x",
+            "=__Host-warren-session=x",
+            "nameless",
+            "",
+        ] {
+            assert!(set(&CookieScope::OwnHost, line.as_bytes()).is_empty(), "{line}");
+        }
+    }
+
+    #[test]
+    fn renamed_cookie_returns_only_to_its_resource() {
+        let (erp, wiki) = (CookieScope::HttpOnly("erp".into()), CookieScope::All("wiki".into()));
+        assert_eq!(set(&erp, b"sid=1; HttpOnly"), ["__Secure-warren-erp~sid=1; HttpOnly; Secure"]);
+        assert_eq!(set(&erp, b"theme=dark"), ["theme=dark; Secure"]);
+        assert_eq!(set(&wiki, b"theme=dark"), ["__Secure-warren-wiki~theme=dark; Secure"]);
+        let sent = "sid=planted; __Secure-warren-erp~sid=1; __Host-warren-session=x; a=2";
+        assert_eq!(forward(&erp, sent).as_deref(), Some("sid=1; a=2"));
+        for scope in [wiki, CookieScope::OwnHost] {
+            assert_eq!(forward(&scope, "__Secure-warren-erp~sid=1; __Host-warren-login=x"), None);
+        }
+    }
+
+    #[test]
+    fn deletion_without_http_only_also_deletes_the_renamed_cookie() {
+        assert_eq!(
+            set(&CookieScope::HttpOnly("erp".into()), b"sid=; Path=/a"),
+            ["sid=; Path=/a; Secure", "__Secure-warren-erp~sid=; Path=/a; Secure; Max-Age=0"]
+        );
+    }
+}
