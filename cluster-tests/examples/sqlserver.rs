@@ -37,8 +37,11 @@ fn before(server: &SqlServer, tls: &str) -> Site {
     let mut site = Site::builder().gateway_args(&["--domain", "db.example.com"]).start();
     let (secret, file) = (site.path("secret"), site.path("agent.yaml"));
     fs::write(&secret, "secret").expect("a file of our own");
-    let settings =
-        format!("secrets: {{shop: 'file:{}'}}\nallow_cleartext_passwords: [127.0.0.1]\n", secret.display());
+    let settings = format!(
+        "secrets: {{shop: {{source: 'file:{}', for: '{}', min_tls: none}}}}\n",
+        secret.display(),
+        server.address()
+    );
     fs::write(&file, settings).expect("a file of our own");
     for name in ["one", "two"] {
         site.add_agent(name, &["--config", file.to_str().expect("a plain path")]);

@@ -51,8 +51,12 @@ pub(crate) fn prove() {
         let secret = site.path("secret");
         fs::write(&secret, PASSWORD).expect("a file of our own");
         let file = site.path("agent.yaml");
-        fs::write(&file, format!("secrets: {{shop: 'file:{}'}}\n", secret.display()))
-            .expect("a file of our own");
+        let servers = format!("{}:1024-65535", there.address());
+        fs::write(
+            &file,
+            format!("secrets: {{shop: {{source: 'file:{}', for: '{servers}'}}}}\n", secret.display()),
+        )
+        .expect("a file of our own");
         site.add_agent_in(&there.place(), "agent-1", &["--config", path(&file)]);
         site.wait_for_members(1);
         let certificate = mariadb.certificate();

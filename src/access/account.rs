@@ -4,14 +4,18 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use thiserror::Error;
+use warren_core::{
+    id::Name,
+    secret_policy::{AuthMethod, PolicyRefusal},
+};
 
-use crate::target::TargetTlsError;
+use crate::target::{TargetTlsError, TlsPeer};
 
 /// As whom the site logs in.
 #[derive(Clone, Copy)]
 pub struct Account<'a> {
     pub user: &'a str,
-    pub password: &'a [u8],
+    pub password: &'a dyn Password,
     /// Where a caller names no database.
     pub database: Option<&'a str>,
     /// The caller's name, for the server's list of connections. Empty for none.
@@ -24,13 +28,38 @@ impl fmt::Debug for Account<'_> {
     }
 }
 
-/// What a server must prove, and what it may have.
+/// A password that is available only once the server has chosen an authentication method.
+pub trait Password: Sync {
+    /// Returns the password for `method` on a connection to `peer`, which is `None` without TLS.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the password's policy does not allow this. The login must then end without sending anything.
+    fn release(&self, method: AuthMethod, peer: Option<&TlsPeer>) -> Result<&[u8], SecretNotAllowed>;
+}
+
+/// A literal password without a policy, for tests and fuzz targets.
+impl<const N: usize> Password for [u8; N] {
+    fn release(&self, _: AuthMethod, _: Option<&TlsPeer>) -> Result<&[u8], SecretNotAllowed> {
+        Ok(self.as_slice())
+    }
+}
+
+/// A secret's policy refused a use.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[error("secret `{secret}` is not allowed to be sent to {recipient}: {rule}")]
+pub struct SecretNotAllowed {
+    pub secret: Name,
+    /// A target or a token URL.
+    pub recipient: String,
+    pub rule: PolicyRefusal,
+}
+
+/// What a server must prove.
 #[derive(Debug, Clone, Copy)]
 pub struct Rules {
     /// The login has to prove that the TLS connection ends at a server that knows the password.
     pub needs_proof: bool,
-    /// It may have the password in clear text.
-    pub may_have_password: bool,
 }
 
 /// Why a login failed.
@@ -42,16 +71,8 @@ pub enum LoginError {
     Tls(#[from] TargetTlsError),
     #[error("{0}")]
     Server(ServerError),
-    #[error(
-        "the server requested a cleartext password; to allow this, add the server to \
-         `allow_cleartext_passwords` in the agent's config file"
-    )]
-    ClearPassword,
-    #[error(
-        "the server requested a cleartext password over an unencrypted connection; enable TLS on both the \
-         server and the resource"
-    )]
-    OpenPassword,
+    #[error(transparent)]
+    NotAllowed(#[from] SecretNotAllowed),
     #[error(
         "cannot verify the server's identity without channel binding (SCRAM-SHA-256-PLUS); set a CA \
          certificate or a certificate pin in the resource's TLS settings"
@@ -95,8 +116,37 @@ pub enum Fault {
     Other,
 }
 
+impl ServerError {
+    /// Replaces the message of a server that was sent the password itself, since the message may quote it. The
+    /// replacement does not depend on the message, or it would confirm a guess that the server was made to quote.
+    pub(crate) fn without_message(self) -> Self {
+        Self { message: "authentication failed; see the database server's log".to_owned(), ..self }
+    }
+}
+
 impl fmt::Display for ServerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} ({})", self.message, self.code)
     }
+}
+
+/// The password `secret`, whose policy allows only strong challenge-response methods.
+#[cfg(test)]
+pub(crate) struct StrongOnly;
+
+#[cfg(test)]
+impl Password for StrongOnly {
+    fn release(&self, method: AuthMethod, _: Option<&TlsPeer>) -> Result<&[u8], SecretNotAllowed> {
+        let rule = match method {
+            AuthMethod::ChallengeResponse => return Ok(b"secret"),
+            AuthMethod::Cleartext => PolicyRefusal::TlsRequired,
+            AuthMethod::Weak => PolicyRefusal::WeakAuth,
+        };
+        Err(refusal(rule))
+    }
+}
+
+#[cfg(test)]
+fn refusal(rule: PolicyRefusal) -> SecretNotAllowed {
+    SecretNotAllowed { secret: "db".parse().unwrap(), recipient: "db:1".to_owned(), rule }
 }

@@ -17,6 +17,7 @@ use hyper::{
 
 mod browser;
 mod cookies;
+mod credentialed;
 mod faces;
 mod request_head;
 mod response_head;
@@ -24,6 +25,7 @@ mod untrusted;
 
 pub use browser::{BrowserPolicy, BrowserRefusal, Credential, sandbox_response};
 pub use cookies::CookieScope;
+pub use credentialed::{Prepared, Route, UnsafeRequest, is_reserved, prepare_credentialed};
 pub use faces::{Faces, Origin};
 pub use request_head::Caller;
 pub use untrusted::{is_refused_method, remove_alike, remove_untrusted_headers};

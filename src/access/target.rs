@@ -3,7 +3,10 @@
 use std::{
     io,
     pin::Pin,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     task::{Context, Poll},
 };
 
@@ -31,8 +34,11 @@ use crate::sqlserver::InRecords;
 
 mod old;
 mod own;
+mod peer;
 
 pub use own::{OwnCertificate, OwnCertificateError};
+use peer::PolicyVerifier;
+pub use peer::TlsPeer;
 
 /// How the certificate of a target is judged.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,8 +58,11 @@ pub enum Judgement {
 pub enum TargetTlsError {
     #[error("`{0}` is not a valid TLS server name")]
     Name(String),
-    #[error("invalid CA certificate for the target: {0}")]
-    Roots(String),
+    /// The cause is left out, because a PEM parser's errors quote their input.
+    #[error("invalid CA certificate for the target: expected one or more PEM-encoded certificates")]
+    Roots,
+    #[error("the target's certificate is not trusted by the client certificate's policy")]
+    Untrusted,
     #[error("TLS handshake with the target failed")]
     Handshake(#[source] io::Error),
 }
@@ -68,6 +77,15 @@ pub enum TargetStream {
 }
 
 impl TargetStream {
+    /// The TLS server, or `None` without TLS.
+    pub fn peer(&self) -> Option<TlsPeer> {
+        match self {
+            Self::Plain(_) => None,
+            Self::Tls(stream) => Some(TlsPeer::of(stream)),
+            Self::Packets(stream) => Some(stream.peer()),
+        }
+    }
+
     /// What ties a login to this connection, see [`end_point`].
     pub fn end_point(&self) -> Option<Vec<u8>> {
         let Self::Tls(stream) = self else { return None };
@@ -94,14 +112,24 @@ pub async fn connect_as(
     alpn: Option<&str>,
 ) -> Result<TlsStream, TargetTlsError> {
     let (mut config, name) = config(host, judgement, &[&TLS13, &TLS12])?;
-    if let Some(OwnCertificate(own)) = own {
-        config.client_auth_cert_resolver = own;
+    let mut policy_verifier = None;
+    if let Some(OwnCertificate { resolver, anchors }) = own {
+        config.client_auth_cert_resolver = resolver;
+        if let Some(policy) = anchors {
+            let inner = verifier(judgement, Arc::new(default_provider()))?;
+            let both = Arc::new(PolicyVerifier { inner, policy, refused: AtomicBool::new(false) });
+            config.dangerous().set_certificate_verifier(both.clone());
+            policy_verifier = Some(both);
+        }
     }
     config.alpn_protocols = alpn.into_iter().map(|name| name.as_bytes().to_vec()).collect();
-    TlsStream::connect(Arc::new(config), name, socket)
-        .await
-        .map_err(describe_tls_error)
-        .map_err(TargetTlsError::Handshake)
+    TlsStream::connect(Arc::new(config), name, socket).await.map_err(|error| {
+        if policy_verifier.is_some_and(|verifier| verifier.refused.load(Relaxed)) {
+            TargetTlsError::Untrusted
+        } else {
+            TargetTlsError::Handshake(describe_tls_error(error))
+        }
+    })
 }
 
 /// For protocols that carry the handshake in packets of their own. Their servers know TLS up to 1.2 there.
@@ -119,17 +147,26 @@ fn config(
 ) -> Result<(ClientConfig, ServerName<'static>), TargetTlsError> {
     let name = ServerName::try_from(host.to_owned()).map_err(|_| TargetTlsError::Name(host.to_owned()))?;
     let provider = Arc::new(default_provider());
-    let verifier: Arc<dyn ServerCertVerifier> = match judgement {
-        Judgement::Unjudged => Arc::new(Lenient { pin: None, provider: provider.clone() }),
-        Judgement::Pin(pin) => Arc::new(Lenient { pin: Some(*pin), provider: provider.clone() }),
-        Judgement::Roots(pem) => by_roots(read_roots(pem)?, provider.clone())?,
-        Judgement::Public => by_roots(public_roots(), provider.clone())?,
-    };
+    let verifier = verifier(judgement, provider.clone())?;
     let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(versions);
-    let builder = builder.map_err(|error| TargetTlsError::Roots(error.to_string()))?;
+    let builder = builder.map_err(|error| TargetTlsError::Handshake(io::Error::other(error)))?;
     let mut config = builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
+    // A resumed session presents no certificate to verify.
     config.resumption = Resumption::disabled();
     Ok((config, name))
+}
+
+fn verifier(
+    judgement: &Judgement,
+    provider: Arc<CryptoProvider>,
+) -> Result<Arc<dyn ServerCertVerifier>, TargetTlsError> {
+    let verifier: Arc<dyn ServerCertVerifier> = match judgement {
+        Judgement::Unjudged => Arc::new(Lenient { pin: None, provider }),
+        Judgement::Pin(pin) => Arc::new(Lenient { pin: Some(*pin), provider }),
+        Judgement::Roots(pem) => by_roots(read_roots(pem)?, provider)?,
+        Judgement::Public => by_roots(public_roots(), provider)?,
+    };
+    Ok(verifier)
 }
 
 /// What ties a login to a TLS connection (`tls-server-end-point`, RFC 5929): a digest of the server's certificate, which is in DER.
@@ -148,14 +185,10 @@ pub fn end_point(leaf: &[u8]) -> Option<Vec<u8>> {
     Some(digest::digest(algorithm, leaf).as_ref().to_vec())
 }
 
-fn unusable(error: &dyn std::fmt::Display) -> TargetTlsError {
-    TargetTlsError::Roots(error.to_string())
-}
-
 fn read_roots(pem: &str) -> Result<Arc<RootCertStore>, TargetTlsError> {
     let mut roots = RootCertStore::empty();
     for root in CertificateDer::pem_slice_iter(pem.as_bytes()) {
-        roots.add(root.map_err(|error| unusable(&error))?).map_err(|error| unusable(&error))?;
+        roots.add(root.map_err(|_| TargetTlsError::Roots)?).map_err(|_| TargetTlsError::Roots)?;
     }
     Ok(Arc::new(roots))
 }
@@ -175,7 +208,7 @@ fn by_roots(
     roots: Arc<RootCertStore>,
     provider: Arc<CryptoProvider>,
 ) -> Result<Arc<WebPkiServerVerifier>, TargetTlsError> {
-    WebPkiServerVerifier::builder_with_provider(roots, provider).build().map_err(|error| unusable(&error))
+    WebPkiServerVerifier::builder_with_provider(roots, provider).build().map_err(|_| TargetTlsError::Roots)
 }
 
 /// Takes any certificate whose key the server has, or only one.

@@ -28,7 +28,7 @@ use warren_identity::SiteKey;
 
 use crate::{
     offers::{Folder, Set},
-    secrets::Place,
+    secrets::LocalSecret,
     vault_server::VaultAccess,
 };
 
@@ -39,6 +39,7 @@ mod kubernetes;
 mod protected;
 mod proxy;
 mod read;
+mod secrets;
 mod status_page;
 #[cfg(test)]
 mod tests;
@@ -135,13 +136,11 @@ pub struct Live {
     /// [`warren_tunnel::idle::GONE_AFTER`].
     pub dead_peer_timeout: Duration,
     /// Where the secrets are that logins at targets need.
-    pub secrets: BTreeMap<Name, Place>,
+    pub secrets: BTreeMap<Name, LocalSecret>,
     /// The key that decrypts the secrets stored in the group. Default: none.
     pub site_key: Option<Arc<SiteKey>>,
     /// The server of Vault or OpenBao that `secrets` may name. Default: none.
     pub vault: Option<Arc<VaultAccess>>,
-    /// Servers that may have a password in clear text. Default: none.
-    pub allow_cleartext_passwords: Vec<Pattern>,
     /// Programs that callers may run, by the name of their set.
     pub commands: BTreeMap<Name, Set>,
     /// Folders that callers may use.
@@ -167,7 +166,6 @@ impl Default for Live {
             secrets: BTreeMap::new(),
             site_key: None,
             vault: None,
-            allow_cleartext_passwords: Vec::new(),
             commands: BTreeMap::new(),
             folders: BTreeMap::new(),
             log: None,

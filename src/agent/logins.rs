@@ -9,14 +9,13 @@ use bytes::Bytes;
 use thiserror::Error;
 use tokio::{io::AsyncWriteExt, net::TcpStream, time::timeout};
 use warren_access::{
-    account::{Account, Fault, LoginError, Rules, ServerError},
+    account::{Fault, LoginError, Rules, SecretNotAllowed, ServerError},
     postgres::{self, First, Startup, StartupError},
     sqlserver::Wish,
-    target::{Judgement, OwnCertificate, OwnCertificateError, TargetStream},
+    target::{Judgement, OwnCertificateError, TargetStream},
 };
 use warren_core::{
     config::{Database, Engine, Login, TargetTls},
-    destination::Target,
     id::Name,
     judge::Evidence,
     text,
@@ -31,11 +30,13 @@ use crate::{
 
 mod greeted;
 mod greeting_cache;
+mod password;
 mod refusals;
 mod sqlserver;
 
 pub(crate) use greeted::Greeted;
 use greeting_cache::GreetingCache;
+use password::DatabasePassword;
 use refusals::Refusals;
 
 /// Opens connections to targets that want a login. Cheap to clone.
@@ -70,18 +71,10 @@ pub(crate) enum LoginFailure {
     Refused { target: String, user: String, error: ServerError },
     #[error("failed to log in to {target}: {source}")]
     Login { target: String, source: LoginError },
-    #[error(
-        "secret `{secret}` is not allowed to be sent to {target}; set the secret again with this target as \
-         an allowed server, or add the target to `allow_cleartext_passwords` in the agent's config file"
-    )]
-    Withheld { secret: Name, target: Target },
+    #[error(transparent)]
+    NotAllowed(#[from] SecretNotAllowed),
     #[error("secret `{secret}` is not a valid client certificate: {source}")]
     Certificate { secret: Name, source: OwnCertificateError },
-    #[error(
-        "secret `{0}` contains a private key and cannot be sent as a password or token; use it as the \
-         resource's client certificate instead"
-    )]
-    PrivateKey(Name),
     #[error("{0}")]
     NotOffered(String),
     #[error("invalid login request from the gateway: {0}")]
@@ -95,12 +88,10 @@ impl LoginFailure {
     pub(crate) const fn result(&self) -> OpenResult {
         match self {
             Self::Dial(failure) => failure.result(),
-            Self::Secret(_)
-            | Self::Refused { .. }
-            | Self::Login { .. }
-            | Self::Withheld { .. }
-            | Self::Certificate { .. }
-            | Self::PrivateKey(_) => OpenResult::Login,
+            Self::Secret(_) | Self::Refused { .. } | Self::Login { .. } | Self::Certificate { .. } => {
+                OpenResult::Login
+            }
+            Self::NotAllowed(_) => OpenResult::SecretNotAllowed,
             Self::NotOffered(_) => OpenResult::Refused,
             Self::Preface(_) => OpenResult::Internal,
             Self::Timeout { .. } => OpenResult::Timeout,
@@ -113,9 +104,8 @@ impl LoginFailure {
             // The same password would be refused again.
             Self::Secret(_)
             | Self::Refused { .. }
-            | Self::Withheld { .. }
+            | Self::NotAllowed(_)
             | Self::Certificate { .. }
-            | Self::PrivateKey(_)
             | Self::NotOffered(_) => Evidence::Certain,
             _ => Evidence::Bad,
         }
@@ -170,6 +160,7 @@ impl Logins {
         login: &Login,
         within: Duration,
     ) -> Result<(), LoginFailure> {
+        DatabasePassword::new(&self.password(&login.password.secret, false).await?, resource)?;
         let socket = self.targets.dial(&resource.target, within).await?;
         if resource.engine == Engine::Mysql {
             return match self.greet(socket, (resource, login), within).await? {
@@ -218,8 +209,9 @@ impl Logins {
             let error = match self.refusals.rests(&known, &password, Instant::now()) {
                 Some(error) => error,
                 None => {
+                    let guarded = DatabasePassword::new(&password, resource)?;
                     let (mut stream, rules) = self.secure(socket, resource, login).await?;
-                    let mut account = account(login, &password, caller);
+                    let mut account = guarded.account(login, caller);
                     // Not that of a user with a name of Vault's.
                     account.database.get_or_insert(login.user.as_str());
                     match postgres::log_in(&mut stream, startup.clone(), account, rules).await {
@@ -249,14 +241,8 @@ impl Logins {
         }
     }
 
-    /// As [`Secrets::get`]. A resource may name any secret as its password, and no server may get a private key that way.
     async fn password(&self, name: &Name, afresh: bool) -> Result<Secret, LoginFailure> {
-        let secret = self.secrets.get(name, afresh).await?;
-        if OwnCertificate::has_key(&secret) {
-            Err(LoginFailure::PrivateKey(name.clone()))
-        } else {
-            Ok(secret)
-        }
+        Ok(self.secrets.get(name, afresh).await?)
     }
 
     /// TLS as the resource wants it, and what follows from that for the login.
@@ -266,21 +252,12 @@ impl Logins {
         resource: &Database,
         login: &Login,
     ) -> Result<(TargetStream, Rules), LoginFailure> {
-        let Terms { judgement, required, rules } = self.terms(&socket, resource, login).await?;
+        let Terms { judgement, required, rules } = self.terms(resource, login).await?;
         let stream = postgres::secure(socket, resource.target.host(), judgement.as_ref(), required).await;
         Ok((stream.map_err(|source| failed(resource, source))?, rules))
     }
 
-    async fn terms(
-        &self,
-        socket: &TcpStream,
-        resource: &Database,
-        login: &Login,
-    ) -> Result<Terms, LoginFailure> {
-        let (target, address) = (&resource.target, socket.peer_addr().ok().map(|address| address.ip()));
-        // Only the site says so: whoever makes resources could name a server of their own.
-        let may_have_password = self.targets.may_have_password(target, address)
-            || self.secrets.may_go_to(&login.password.secret, target);
+    async fn terms(&self, resource: &Database, login: &Login) -> Result<Terms, LoginFailure> {
         let (judgement, required) = match &login.tls {
             TargetTls::Off => (None, false),
             TargetTls::Prefer => (Some(Judgement::Unjudged), false),
@@ -288,10 +265,10 @@ impl Logins {
             TargetTls::Pin(digest) => (Some(Judgement::Pin(*digest)), true),
             TargetTls::Ca(secret) => {
                 let roots = self.secrets.get(secret, false).await?;
-                (Some(Judgement::Roots(String::from_utf8_lossy(&roots).into_owned())), true)
+                (Some(roots.ca_bundle(&resource.target)?), true)
             }
         };
-        let rules = Rules { needs_proof: login.tls == TargetTls::Require, may_have_password };
+        let rules = Rules { needs_proof: login.tls == TargetTls::Require };
         Ok(Terms { judgement, required, rules })
     }
 }
@@ -310,17 +287,11 @@ fn user_of<'a>(login: &'a Login, password: &'a Secret) -> &'a str {
     password.user().unwrap_or(login.user.as_str())
 }
 
-fn account<'a>(login: &'a Login, password: &'a Secret, caller: &'a str) -> Account<'a> {
-    Account {
-        user: user_of(login, password),
-        password,
-        database: login.database.as_ref().map(|database| database.as_str()),
-        caller,
-    }
-}
-
 fn failed(resource: &Database, source: LoginError) -> LoginFailure {
-    LoginFailure::Login { target: resource.target.to_string(), source }
+    match source {
+        LoginError::NotAllowed(refused) => refused.into(),
+        source => LoginFailure::Login { target: resource.target.to_string(), source },
+    }
 }
 
 impl From<io::Error> for LoginFailure {

@@ -12,6 +12,7 @@ pub const RESOURCE_HEALTH: &str = "warren_agent_resource_health";
 pub const RECONNECTS_TOTAL: &str = "warren_agent_reconnects_total";
 pub const CERTIFICATE_EXPIRY: &str = "warren_agent_certificate_expiry_timestamp_seconds";
 pub const EGRESS_DENIED_TOTAL: &str = "warren_agent_egress_denied_total";
+pub const SECRET_REFUSALS_TOTAL: &str = "warren_agent_secret_refusals_total";
 pub const PEER_CONNECTIONS_REJECTED_TOTAL: &str = "warren_agent_peer_connections_rejected_total";
 
 /// All metrics of this crate.
@@ -70,6 +71,12 @@ pub const CATALOGUE: &[Metric] = &[
         kind: Kind::Counter,
         labels: &["policy"],
         help: "Number of outbound connections denied by a policy, including health checks and peer connections. The `policy` label is `group` (the group's destination rules), `site` (the agent's egress policy) or `listener` (the target is an agent's own port).",
+    },
+    Metric {
+        name: SECRET_REFUSALS_TOTAL,
+        kind: Kind::Counter,
+        labels: &["rule"],
+        help: "Number of times that a secret's policy refused a use, including health checks. The `rule` label is `server`, `use`, `private_key`, `virtual_host`, `token_url`, `weak_auth`, `tls_required` or `tls_unverified`.",
     },
     Metric {
         name: PEER_CONNECTIONS_REJECTED_TOTAL,

@@ -3,11 +3,12 @@
 //! The agent's own file says where a secret is: `file:PATH`, `env:NAME`, `exec:PROGRAM ARG…` or `vault:PATH#FIELD`. Other
 //! secrets are kept by the group, sealed for the site's key. The last good value of a source is kept, so that a login still works while
 //! the source is away.
+//!
+//! Every secret comes with the policy that the site wrote for it. Its bytes are available only from `Secret::release`.
 
 use std::{
     collections::BTreeMap,
     fmt,
-    ops::Deref,
     path::{Path, PathBuf},
     process::Stdio,
     str::FromStr,
@@ -18,8 +19,8 @@ use std::{
 use thiserror::Error;
 use tokio::{process::Command, sync::watch, time::timeout};
 use warren_core::{
-    destination::{Pattern, Target},
     id::{GroupId, Name},
+    secret_policy::SecretPolicy,
     state::Sealed,
     view::GroupView,
 };
@@ -31,6 +32,10 @@ use crate::{
     vault_server::{VaultPlace, VaultServer},
 };
 
+mod release;
+
+pub(crate) use release::{Channel, Purpose, Secret, SecretValue};
+
 /// Longest secret, bytes: a bundle of certificates fits.
 const SECRET_MAX: usize = 64 * 1024;
 /// How long a source may take.
@@ -39,6 +44,16 @@ const READ_WITHIN: Duration = Duration::from_secs(3);
 const PROGRAM_AGAIN: Duration = Duration::from_secs(60);
 /// The same after a refused login. Callers can cause one at any time.
 const PROGRAM_REST: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 5 });
+
+/// A secret that the agent's config file defines.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LocalSecret {
+    pub source: Place,
+    /// If `uses` is empty, the value's kind decides them each time it is read.
+    pub policy: SecretPolicy,
+    /// The file from which the policy's `server_ca` was read.
+    pub server_ca_path: Option<PathBuf>,
+}
 
 /// Where a secret is kept.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,50 +88,6 @@ pub(crate) enum SecretError {
     Unreadable { name: Name, from: &'static str, why: String },
 }
 
-/// The value of a secret. Never shown. Cheap to clone.
-#[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Secret {
-    value: Arc<Zeroizing<Vec<u8>>>,
-    user: Option<Arc<str>>,
-}
-
-impl Secret {
-    /// The user to whom this password belongs, if its source says so. It counts instead of the one that the resource names.
-    pub(crate) fn user(&self) -> Option<&str> {
-        self.user.as_deref()
-    }
-
-    pub(crate) fn of_user(self, user: &str) -> Self {
-        Self { user: Some(user.into()), ..self }
-    }
-}
-
-impl From<Vec<u8>> for Secret {
-    fn from(value: Vec<u8>) -> Self {
-        Zeroizing::new(value).into()
-    }
-}
-
-impl From<Zeroizing<Vec<u8>>> for Secret {
-    fn from(value: Zeroizing<Vec<u8>>) -> Self {
-        Self { value: Arc::new(value), user: None }
-    }
-}
-
-impl Deref for Secret {
-    type Target = Vec<u8>;
-
-    fn deref(&self) -> &Vec<u8> {
-        &self.value
-    }
-}
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Secret(…)")
-    }
-}
-
 /// Reads secrets. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Secrets {
@@ -141,9 +112,7 @@ struct Opened {
     sealed: Arc<Sealed>,
     /// The site key that decrypted it.
     key: SitePublicKey,
-    value: Secret,
-    /// The servers that may have it in clear text.
-    servers: Arc<[Pattern]>,
+    secret: Secret,
 }
 
 impl Vault {
@@ -155,12 +124,8 @@ impl Vault {
     fn open(&self, name: &Name, sealed: Arc<Sealed>, key: &SiteKey) -> Result<Opened, SecretError> {
         let opened = key.open(&format!("{}/{name}", self.group), &sealed.text);
         let opened = opened.map_err(|source| SecretError::Sealed { name: name.clone(), source })?;
-        Ok(Opened {
-            sealed,
-            key: key.public().clone(),
-            value: opened.value.into(),
-            servers: opened.policy.servers.into(),
-        })
+        let secret = Secret::new(name.clone(), opened.value.into(), opened.policy, Some(sealed.clone()));
+        Ok(Opened { sealed, key: key.public().clone(), secret })
     }
 }
 
@@ -177,7 +142,7 @@ pub(crate) fn site_key(path: &Path) -> Result<SiteKey, String> {
 }
 
 struct Kept {
-    value: Secret,
+    value: SecretValue,
     source: Place,
     at: Instant,
 }
@@ -196,9 +161,15 @@ impl Secrets {
     /// The secret as its source has it now; if the source fails, as it was last. `again` runs a program that has
     /// run a moment ago.
     pub(crate) async fn get(&self, name: &Name, again: bool) -> Result<Secret, SecretError> {
-        let source = self.live.borrow().secrets.get(name).cloned();
+        let local = self.live.borrow().secrets.get(name).cloned();
         // The site's own word comes first.
-        let Some(source) = source else { return self.open(name).map(|opened| opened.value) };
+        let Some(LocalSecret { source, policy, .. }) = local else {
+            return self.open(name).map(|opened| opened.secret);
+        };
+        Ok(Secret::new(name.clone(), self.read(name, source, again).await?, policy, None))
+    }
+
+    async fn read(&self, name: &Name, source: Place, again: bool) -> Result<SecretValue, SecretError> {
         if let Place::Vault(place) = &source {
             let unreadable = |why| SecretError::Unreadable { name: name.clone(), from: source.kind(), why };
             return self.vault_server.get(place, again).await.map_err(unreadable);
@@ -212,7 +183,7 @@ impl Secrets {
         }
         match (source.read().await, kept) {
             (Ok(value), _) => {
-                let value = Secret::from(value);
+                let value = SecretValue::from(value);
                 let kept = Kept { value: value.clone(), source, at: Instant::now() };
                 self.lock().insert(name.clone(), kept);
                 Ok(value)
@@ -223,13 +194,6 @@ impl Secrets {
             }
             (Err(why), None) => Err(SecretError::Unreadable { name: name.clone(), from: source.kind(), why }),
         }
-    }
-
-    /// Whether the secret was set for this server, which may then have it in clear text.
-    pub(crate) fn may_go_to(&self, name: &Name, target: &Target) -> bool {
-        let is_sites_own = self.live.borrow().secrets.contains_key(name);
-        let is_for = |server: &Pattern| server.matches(target.host(), None, target.port());
-        !is_sites_own && self.open(name).is_ok_and(|opened| opened.servers.iter().any(is_for))
     }
 
     fn open(&self, name: &Name) -> Result<Opened, SecretError> {
@@ -246,7 +210,7 @@ impl Secrets {
         Ok(opened)
     }
 
-    fn kept(&self, name: &Name, source: &Place) -> Option<(Secret, Duration)> {
+    fn kept(&self, name: &Name, source: &Place) -> Option<(SecretValue, Duration)> {
         let kept = self.lock();
         let kept = kept.get(name).filter(|kept| kept.source == *source)?;
         Some((kept.value.clone(), kept.at.elapsed()))
@@ -346,10 +310,18 @@ impl fmt::Display for Place {
 }
 
 #[cfg(test)]
+impl LocalSecret {
+    /// With a policy that allows nothing.
+    pub(crate) fn for_test(source: Place) -> Self {
+        Self { source, policy: SecretPolicy::default(), server_ca_path: None }
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use warren_core::{
         id::AgentId,
-        secret_policy::SecretPolicy,
+        secret_policy::{AuthMethod, Recipient, SecretUse},
         state::{Command, GroupState, Proposal, RequestId},
     };
 
@@ -386,10 +358,17 @@ mod tests {
             b"hunter2"
         );
         let bound = Secrets::new(live(), full);
-        let may_go_to =
-            |name: &str, target: &str| bound.may_go_to(&name.parse().unwrap(), &target.parse().unwrap());
-        assert!(may_go_to("bound", "erp.corp:443") && !may_go_to("bound", "erp.corp:444"));
-        assert!(!may_go_to("sealed", "erp.corp:443") && !may_go_to("none", "erp.corp:443"));
+        let secret = bound.get(&"bound".parse().unwrap(), false).await.unwrap();
+        for (target, is_allowed) in [("erp.corp:443", true), ("db.corp:5432", false)] {
+            let target = target.parse().unwrap();
+            let purpose = Purpose {
+                recipient: Recipient::Server(&target),
+                usage: SecretUse::Database,
+                virtual_hosts: &[],
+                method: AuthMethod::ChallengeResponse,
+            };
+            assert_eq!(secret.release(&purpose, Channel::Plain).is_ok(), is_allowed);
+        }
         assert_eq!(bound.get(&"bound".parse().unwrap(), false).await.unwrap().as_slice(), b"hunter3");
         // A reload replaces or removes the key, also for a secret that is already decrypted.
         let name = "bound".parse().unwrap();
@@ -402,7 +381,7 @@ mod tests {
 
     fn secrets(place: &str) -> (Secrets, Name, watch::Sender<Arc<Live>>) {
         let name: Name = "db".parse().unwrap();
-        let secrets = BTreeMap::from([(name.clone(), place.parse().unwrap())]);
+        let secrets = BTreeMap::from([(name.clone(), LocalSecret::for_test(place.parse().unwrap()))]);
         let (sender, live) = watch::channel(Arc::new(Live { secrets, ..Live::default() }));
         (Secrets::new(live, vault(None)), name, sender)
     }

@@ -232,24 +232,23 @@ impl Sessions {
         {
             return self.answer_unauthenticated(incoming, database).await.map(|answer| (seat, answer));
         }
-        if let Some(resource) = resource.filter(|resource| match resource.kind {
+        if let Some(resource) = resource.as_ref().filter(|resource| match resource.kind {
             // There is nothing to dial for what this agent serves itself.
             ResourceKind::Folder(_) | ResourceKind::Commands(_) => true,
             ResourceKind::Http(..) => request.preface > 0,
             ResourceKind::Tcp(_) | ResourceKind::Database(_) => false,
         }) {
-            let exchange = self.exchange(incoming, &resource, within).await;
+            let exchange = self.exchange(incoming, resource, within).await;
             return exchange.map(|exchange| (seat, Target::Application(Box::new(exchange))));
         }
         let (start, begun) = (SystemTime::now(), Instant::now());
-        let dialled = self.0.targets.connect(&name, &request.caller, within).await;
+        let dialled = self.0.targets.connect((&name, resource.as_ref()), &request.caller, within).await;
         let took = begun.elapsed();
         if let Some(followed) = followed {
             followed.dialled(&self.dial(&name, &dialled, start, took));
         }
         let socket = dialled?;
         self.0.meters.dial.record(took);
-        let resource = self.0.view.borrow().state.config.resources.get(&name).cloned();
         let Some((resource, login)) =
             resource.as_ref().and_then(Resource::database).map(|database| (database, &database.login))
         else {
@@ -305,8 +304,12 @@ impl Sessions {
         let busy = |detail: String| No { result: OpenResult::Busy, detail };
         let preface = incoming.preface().await.map_err(|cut| busy(cut.to_string()))?;
         let preface = Preface::parse(&preface).ok_or_else(differs)?;
-        let upstream =
-            self.0.logins.applications.upstream(&resource.kind, preface.is_http2).ok_or_else(differs)?;
+        let upstream = self
+            .0
+            .logins
+            .applications
+            .upstream(&incoming.request().name, &resource.kind, preface.is_http2)
+            .ok_or_else(differs)?;
         let (view, name, first) = (self.0.view.clone(), incoming.request().name.clone(), resource.clone());
         let is_current = Box::new(move || {
             let name: Result<Name, _> = name.parse();

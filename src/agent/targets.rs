@@ -19,7 +19,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 use warren_core::{
-    config::Probe,
+    config::{Probe, Resource},
     destination::{Names, Rules, Target},
     id::Name,
     view::GroupView,
@@ -74,14 +74,6 @@ impl Targets {
         Self { hears: Some(hears), ..self }
     }
 
-    /// Whether the site lets this server have a password in clear text.
-    pub(crate) fn may_have_password(&self, target: &Target, address: Option<IpAddr>) -> bool {
-        let live = self.veto.live();
-        live.allow_cleartext_passwords
-            .iter()
-            .any(|pattern| pattern.matches(target.host(), address, target.port()))
-    }
-
     /// A number that changes with the group's config and with the site's own file, since both say what may be dialled.
     pub(crate) fn rules(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
@@ -91,15 +83,16 @@ impl Targets {
         hasher.finish()
     }
 
-    /// Connects the caller with the address `caller` to the current target of `resource`.
+    /// Connects the caller with the address `caller` to the target of `found`, which is the config of `resource`.
+    ///
+    /// The config is not looked up here: a login must use the same version as the dial, or the gateway could swap
+    /// the target between the two.
     pub(crate) async fn connect(
         &self,
-        resource: &Name,
+        (resource, found): (&Name, Option<&Resource>),
         caller: &str,
         within: Duration,
     ) -> Result<TcpStream, DialFailure> {
-        let view = self.view.borrow().clone();
-        let found = view.state.config.resources.get(resource);
         let found = found.ok_or_else(|| DialFailure::Unknown(resource.to_string()))?;
         let target = found.target().ok_or_else(|| DialFailure::Unknown(resource.to_string()))?;
         let mut dialled = self.dial(target, within).await;

@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     config::Live,
-    secrets::{Place, Secret},
+    secrets::{Place, SecretValue},
 };
 
 mod access;
@@ -75,7 +75,7 @@ impl VaultServer {
     }
 
     /// The secret as it is known. `again` asks Vault once more, if the last time was not a moment ago.
-    pub(crate) async fn get(&self, place: &VaultPlace, again: bool) -> Result<Secret, String> {
+    pub(crate) async fn get(&self, place: &VaultPlace, again: bool) -> Result<SecretValue, String> {
         let slot = self.slot(place)?;
         let who = Who::Login { again };
         if slot.known().due(who, Instant::now()) != Due::Nothing {
@@ -239,7 +239,9 @@ impl VaultServer {
     fn forget_unnamed(&self) {
         let live = self.0.live.borrow().clone();
         let is_named = |path: &String| {
-            live.secrets.values().any(|place| matches!(place, Place::Vault(place) if place.path == *path))
+            live.secrets
+                .values()
+                .any(|secret| matches!(&secret.source, Place::Vault(place) if place.path == *path))
         };
         self.lock().retain(|path, _| is_named(path));
     }

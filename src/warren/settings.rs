@@ -47,7 +47,7 @@ fn every_misspelled_key_is_reported_with_its_line_and_the_right_key() {
     let examples =
         [("gateway", example("gateway")), ("agent", example("agent")), ("group", group.to_owned())];
     // Users choose these names, so they cannot be misspelled.
-    let names = ["orders-db", "tools", "reindex", "table", "invoices", "db"];
+    let names = ["erp", "tools", "reindex", "table", "invoices", "db"];
     let mut checked = 0;
     for (kind, text) in examples {
         let text = with_files(text, dir.path());
@@ -77,7 +77,7 @@ fn plausible_wrong_keys_lead_to_the_right_key() {
         resume_within=resume_timeout logins_ahead=preconnect enrolments=enrollments_per_second \
         listen=allowed_addresses session=session_ttl has=value url=endpoint sample=sample_ratio";
     let agent = "veto=egress drain=drain_timeout gone_after=dead_peer_timeout resume_within=resume_timeout \
-        profile=raft_profile probe=health_check clear_passwords=allow_cleartext_passwords login=auth_method \
+        profile=raft_profile probe=health_check login=auth_method \
         mount=auth_mount about=description stays=persistent at_once=max_concurrency folder=working_dir \
         output_max=max_output write=writable file_max=max_file_size keep_free=min_free_space api=api_server \
         account=service_account_dir show_log=remote_logs";

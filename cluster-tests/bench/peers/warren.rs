@@ -73,7 +73,11 @@ fn site(tool: &Tool, place: &Place) -> Result<Running> {
         args.extend(["--gateway".into(), format!("https://{gateway}")]);
         args.extend(["--tunnels".into(), TUNNELS.to_string()]);
         if place.server.is_some() {
-            let secrets = format!("secrets: {{bench: 'file:{}'}}", place.write("password", PASSWORD)?);
+            let secrets = format!(
+                "secrets: {{bench: {{source: 'file:{}', for: '{}'}}}}",
+                place.write("password", PASSWORD)?,
+                place.target()
+            );
             args.extend(["--config".into(), place.write(&format!("{name}.yaml"), &secrets)?]);
         }
         let mut agent = site.launch_agent_in(&program, &name, args);

@@ -108,7 +108,7 @@ fn an_application_gets_the_sites_secret_and_no_token() {
     let withheld = curl(&site, &["-H", &bearer(&token), &url]);
     assert!(withheld.contains("502") && withheld.contains("is not allowed to be sent to"), "{withheld}");
 
-    site.run(&[&set[..], &["--for", &target.to_string()]].concat()).ok();
+    site.run(&[&set[..], &["--for", &target.to_string(), "--min-tls", "none"]].concat()).ok();
     let (got, _) = eventually("the agent has the new secret", SOON, || {
         Some(curl(&site, &["-H", &bearer(&token), &url])).filter(|got| got.contains("200"))
     });
@@ -137,13 +137,13 @@ fn an_application_gets_tokens_of_the_sites_login_server() {
     let mut site = Site::builder().start();
     let (secret, file) = (site.path("secret"), site.path("agent.yaml"));
     fs::write(&secret, "hun ter2\n").unwrap();
-    let settings =
-        format!("secrets: {{erp: 'file:{}'}}\nallow_cleartext_passwords: [127.0.0.1]\n", secret.display());
+    // base64 of `warren:hun%20ter2`
+    let login = application::login_server("Basic d2FycmVuOmh1biUyMHRlcjI=");
+    let policy = format!("for: '127.0.0.1:1024-65535', token_url: 'http://{login}/token', min_tls: none");
+    let settings = format!("secrets: {{erp: {{source: 'file:{}', {policy}}}}}\n", secret.display());
     fs::write(&file, settings).unwrap();
     site.add_agent("agent-1", &["--config", file.to_str().unwrap()]);
     site.wait_for_members(1);
-    // base64 of `warren:hun%20ter2`
-    let login = application::login_server("Basic d2FycmVuOmh1biUyMHRlcjI=");
     let oauth =
         format!("token_url=http://{login}/token,client_id=warren,client_secret=secret:erp,scope=orders");
     let at = site.resource_with("erp", application::mirror(), &["--http", &oauth]);
@@ -181,8 +181,8 @@ fn requests_share_sessions_and_follow_what_changes() {
     let mut site = Site::builder().start();
     let (secret, file) = (site.path("secret"), site.path("agent.yaml"));
     fs::write(&secret, "first").unwrap();
-    let settings =
-        format!("secrets: {{erp: 'file:{}'}}\nallow_cleartext_passwords: [127.0.0.1]\n", secret.display());
+    let policy = "for: '127.0.0.1:1024-65535', min_tls: none";
+    let settings = format!("secrets: {{erp: {{source: 'file:{}', {policy}}}}}\n", secret.display());
     fs::write(&file, settings).unwrap();
     site.add_agent("agent-1", &["--config", file.to_str().unwrap()]);
     site.wait_for_members(1);

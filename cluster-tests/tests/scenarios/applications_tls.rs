@@ -1,6 +1,7 @@
 //! An application with a private authority, which wants a certificate of the site.
 
 use std::{
+    fs,
     io::{self, BufRead, BufReader, Write},
     net::{SocketAddr, TcpListener, TcpStream},
     sync::Arc,
@@ -32,7 +33,7 @@ fn the_sites_certificate_is_shown_where_its_secret_says_and_for_its_resource_onl
     let [server, own] = ["erp.corp", "site"].map(|name| generate_simple_self_signed([name.into()]).unwrap());
     let target = application(&server, &own).to_string();
     let set = |name: &str, text: &str, server: &str| {
-        site.set_secret(name, text, &["--for", server]).ok();
+        site.set_secret(name, text, &["--for", server, "--virtual-host", "erp.corp"]).ok();
     };
     let whole = own.cert.pem() + &own.signing_key.serialize_pem();
     set("ca", &server.cert.pem(), &target);
@@ -55,6 +56,27 @@ fn the_sites_certificate_is_shown_where_its_secret_says_and_for_its_resource_onl
     says(&resource("misnamed", ",host=other.corp"), "does not match the hostname");
     says(&resource("mixed", ",client_certificate=secret:mixed"), "the private key does not match");
     says(&resource("thief", ",user=x,password=secret:own"), "contains a private key");
+
+    // The resource's CA does not count as verification for a secret. Only the policy's CA does.
+    let [trusted, untrusted] = [("trusted", &server), ("untrusted", &own)].map(|(name, certified)| {
+        fs::write(site.path(name), certified.cert.pem()).unwrap();
+        site.path(name).display().to_string()
+    });
+    let set_verified = |name: &str, text: &str, ca: &str| {
+        let policy =
+            ["--for", &target, "--virtual-host", "erp.corp", "--min-tls", "verify", "--server-ca", ca];
+        site.set_secret(name, text, &policy).ok();
+    };
+    set("token", "hunter2", &target);
+    let bearer = resource("bearer", ",bearer=secret:token");
+    says(&bearer, "requires a verified server certificate");
+    set_verified("token", "hunter2", &trusted);
+    says(&bearer, "hello, stranger");
+    set_verified("own", &whole, &untrusted);
+    says(&with, "requires a verified server certificate");
+    set_verified("own", &whole, &trusted);
+    says(&with, "hello, site");
+
     set("own", &whole, "other.corp:443");
     says(&with, "is not allowed to be sent to");
     let clear = site.run(&["resources", "update", "with", "--http", "tls=off,client_certificate=secret:own"]);

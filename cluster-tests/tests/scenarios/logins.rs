@@ -47,8 +47,8 @@ impl World {
             fs::write(&secret, format!("{password}\n")).unwrap();
             let file = site.path(&format!("agent-{number}.yaml"));
             let interval = "health_check: {interval: 1s, timeout: 1s}";
-            fs::write(&file, format!("secrets: {{shop: 'file:{}'}}\n{interval}\n", secret.display()))
-                .unwrap();
+            let source = format!("source: 'file:{}', for: '{host}:{}'", secret.display(), database.port());
+            fs::write(&file, format!("secrets: {{shop: {{{source}}}}}\n{interval}\n")).unwrap();
             site.add_agent_in(place, &format!("agent-{number}"), &["--config", file.to_str().unwrap()]);
         }
         site.wait_for_members(passwords.len());
@@ -162,7 +162,10 @@ fn a_private_key_is_no_password() {
     let key = rcgen::KeyPair::generate().unwrap().serialize_pem();
     let Some(world) = World::new(&[&key]) else { return };
     let trials = world.site.run(&["resources", "test", "shop"]);
-    assert!(trials.stdout.contains("contains a private key and cannot be sent"), "{trials:?}");
+    assert!(
+        trials.stdout.contains("contains a private key, which can only be used as a client certificate"),
+        "{trials:?}"
+    );
 }
 
 #[test]

@@ -36,11 +36,13 @@ impl World {
             fs::write(&secret, format!("{password}\n")).unwrap();
             let file = site.path(&format!("agent-{number}.yaml"));
             let rest = format!("health_check: {{interval: {interval}, timeout: 1s}}\nstatus_page: local");
-            let mut text = format!("secrets: {{shop: 'file:{}'}}\n{rest}\n", secret.display());
+            let mut fields =
+                format!("source: 'file:{}', for: '127.0.0.1:{}'", secret.display(), database.port());
             if is_mysql() {
                 // It asks for the password itself when it has not seen the account for a while.
-                text += &format!("allow_cleartext_passwords: ['127.0.0.1:{}']\n", database.port());
+                fields += ", min_tls: require";
             }
+            let text = format!("secrets: {{shop: {{{fields}}}}}\n{rest}\n");
             fs::write(&file, text).unwrap();
             site.add_agent(&format!("agent-{number}"), &["--config", file.to_str().unwrap()]);
         }

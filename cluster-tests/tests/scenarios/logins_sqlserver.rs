@@ -16,6 +16,7 @@ use warren_cluster_tests::{
 
 const PASSWORD: &str = "only-the-site-knows-this";
 const SOON: Duration = Duration::from_secs(20);
+const SERVERS: &str = "127.0.0.1:1024-65535";
 const HOST: &str = "shop--site.db.example.com";
 
 struct World {
@@ -39,7 +40,7 @@ impl World {
             fs::write(&secret, format!("{password}\n")).unwrap();
             let file = site.path(&format!("agent-{number}.yaml"));
             let text = format!(
-                "secrets: {{shop: 'file:{}'}}\nhealth_check: {{interval: 1s, timeout: 1s}}\nallow_cleartext_passwords: [127.0.0.1]\n",
+                "secrets: {{shop: {{source: 'file:{}', for: '{SERVERS}', min_tls: require}}}}\nhealth_check: {{interval: 1s, timeout: 1s}}\n",
                 secret.display()
             );
             fs::write(&file, text).unwrap();
@@ -172,8 +173,8 @@ fn a_server_that_wants_tls_first_or_sends_its_clients_on_is_reached() {
     // Where the site does not allow the other server, nobody is sent there.
     let file = world.site.path("agent-0.yaml");
     let settings = fs::read_to_string(&file).unwrap();
-    let only = format!("allow_cleartext_passwords: ['127.0.0.1:{}']", world.server.address().port());
-    fs::write(&file, settings.replace("allow_cleartext_passwords: [127.0.0.1]", &only)).unwrap();
+    let only = world.server.address().to_string();
+    fs::write(&file, settings.replace(SERVERS, &only)).unwrap();
     world.site.agents[0].process.hang_up();
     let (told, _) =
         eventually("the agent keeps the password", SOON, || world.ask(&world.token, "", WHO).err());

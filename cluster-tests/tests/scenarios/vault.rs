@@ -84,7 +84,8 @@ impl World {
 
 fn add_agents(site: &mut Site, count: usize, vault: &str, place: &str) {
     let file = site.path("agent.yaml");
-    let rest = format!("secrets: {{shop: 'vault:{place}'}}\nhealth_check: {{interval: 1s, timeout: 1s}}\n");
+    let secret = format!("source: 'vault:{place}', for: '127.0.0.1:1024-65535'");
+    let rest = format!("secrets: {{shop: {{{secret}}}}}\nhealth_check: {{interval: 1s, timeout: 1s}}\n");
     fs::write(&file, format!("{vault}\n{rest}")).unwrap();
     for number in 0..count {
         site.add_agent(&format!("agent-{number}"), &["--config", file.to_str().unwrap()]);
@@ -237,7 +238,8 @@ fn the_doctor_names_each_secret_that_cannot_be_read() {
         ("forbidden", "kv/data/other#password"),
         ("user", "database/creds/other"),
     ];
-    let secrets = places.map(|(name, place)| format!("{name}: 'vault:{place}'")).join(", ");
+    let secrets =
+        places.map(|(name, place)| format!("{name}: {{source: 'vault:{place}', for: 'db:1'}}")).join(", ");
     let folder = store.ca().with_file_name("agent");
     let look = |vault: &str| {
         let file = store.ca().with_file_name("agent.yaml");

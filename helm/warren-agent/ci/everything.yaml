@@ -16,7 +16,7 @@ ca: {configMap: warren-ca}
 persistence: {size: 10Gi, storageClass: local, whenScaled: Delete, whenDeleted: Delete}
 drainTimeoutSeconds: 600
 config:
-  secrets: {orders-db: "vault:secret/data/orders#password"}
+  secrets: {orders-db: {source: "vault:secret/data/orders#password", for: ["db.corp.internal:5432"]}}
   vault: {address: "https://vault.corp.example:8200", auth_method: kubernetes, role: warren}
   remote_logs: false
   proxy: {url: "http://warren@proxy.corp.example:3128", password_file: /etc/warren/proxy/password, no_proxy: [.corp.example]}

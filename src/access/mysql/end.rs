@@ -9,9 +9,11 @@ use tokio::{
     time::timeout,
 };
 
+use warren_core::secret_policy::AuthMethod;
+
 use super::{CLEAR, ED25519, Greeting, NATIVE, PACKET_MAX, Response, SHA2, flag, packet, proof};
 use crate::{
-    account::{Account, Fault, LoginError, Rules, ServerError},
+    account::{Account, Fault, LoginError, ServerError},
     parts::Parts,
     target::{self, Judgement, TargetStream},
 };
@@ -38,7 +40,6 @@ pub async fn log_in(
     mut response: Response,
     account: Account<'_>,
     (host, judgement, required): (&str, Option<&Judgement>, bool),
-    rules: Rules,
 ) -> Result<(TargetStream, Bytes), LoginError> {
     response.adopt(account.user, account.database, account.caller);
     response.flags &= !flag::TLS;
@@ -56,30 +57,39 @@ pub async fn log_in(
     // A server that wants another way asks for it.
     let plugin = if greeting.plugin == SHA2 { SHA2 } else { NATIVE };
     response.plugin = plugin.to_owned();
-    response.proof = prove(plugin, account.password, &greeting.nonce)?;
+    let peer = stream.peer();
+    let password = account.password.release(AuthMethod::ChallengeResponse, peer.as_ref())?;
+    let in_clear = || -> Result<Vec<u8>, LoginError> {
+        Ok([account.password.release(AuthMethod::Cleartext, peer.as_ref())?, &[0]].concat())
+    };
+    let mut sent_cleartext = false;
+    response.proof = prove(plugin, password, &greeting.nonce)?;
     say(&mut stream, number, &response.to_payload()).await?;
     loop {
         let (last, payload) = packet::read(&mut stream, PACKET_MAX).await?;
         number = last.wrapping_add(1);
         match payload.split_first() {
             Some((0, _)) => return Ok((stream, payload)),
-            Some((0xff, _)) => return Err(LoginError::Server(read_error(&payload))),
+            Some((0xff, _)) => {
+                let error = read_error(&payload);
+                let may_quote = sent_cleartext && error.fault == Fault::Password;
+                return Err(LoginError::Server(if may_quote { error.without_message() } else { error }));
+            }
+            _ if sent_cleartext => return Err(LoginError::Protocol),
             // Another way, with a nonce of its own.
             Some((0xfe, asked)) => {
                 let mut parts = Parts(asked);
                 let plugin = String::from_utf8_lossy(parts.text()).into_owned();
-                let answer = if plugin == CLEAR {
-                    in_clear(&stream, account, rules)?
-                } else {
-                    prove(&plugin, account.password, parts.0)?
-                };
+                sent_cleartext = plugin == CLEAR;
+                let answer = if sent_cleartext { in_clear()? } else { prove(&plugin, password, parts.0)? };
                 say(&mut stream, number, &answer).await?;
             }
             // The server knows the password's digest, and is content.
             Some((1, [3])) => {}
             // It does not, and wants the password itself.
             Some((1, [4])) => {
-                let answer = in_clear(&stream, account, rules)?;
+                let answer = in_clear()?;
+                sent_cleartext = true;
                 say(&mut stream, number, &answer).await?;
             }
             _ => return Err(LoginError::Protocol),
@@ -103,23 +113,14 @@ async fn say(stream: &mut TargetStream, number: u8, payload: &[u8]) -> std::io::
 
 pub(super) fn prove(plugin: &str, password: &[u8], nonce: &[u8]) -> Result<Vec<u8>, LoginError> {
     // Servers end theirs with a zero.
-    let first = |length: usize| nonce.get(..length).unwrap_or(nonce);
+    // A response to a short nonce would be easier to replay or to look up.
+    let first = |length: usize| nonce.get(..length).ok_or(LoginError::Protocol);
     match plugin {
-        NATIVE => Ok(proof::native(password, first(20))),
-        SHA2 => Ok(proof::sha2(password, first(20))),
-        ED25519 => Ok(proof::ed25519(password, first(32))),
+        NATIVE => Ok(proof::native(password, first(20)?)),
+        SHA2 => Ok(proof::sha2(password, first(20)?)),
+        ED25519 => Ok(proof::ed25519(password, first(32)?)),
         other => Err(LoginError::Unknown(other.to_owned())),
     }
-}
-
-fn in_clear(stream: &TargetStream, account: Account<'_>, rules: Rules) -> Result<Vec<u8>, LoginError> {
-    if matches!(stream, TargetStream::Plain(_)) {
-        return Err(LoginError::OpenPassword);
-    }
-    if !rules.may_have_password {
-        return Err(LoginError::ClearPassword);
-    }
-    Ok([account.password, &[0]].concat())
 }
 
 fn read_error(payload: &Bytes) -> ServerError {

@@ -5,7 +5,7 @@ use tokio::{
 
 use super::*;
 use crate::{
-    account::{Account, Fault, LoginError, Rules},
+    account::{Account, Fault, LoginError, StrongOnly},
     postgres::Refusal,
 };
 
@@ -161,9 +161,8 @@ async fn log_in_at(plugin: &'static str, then: &'static [u8]) -> Result<Vec<u8>,
     });
     let mut socket = TcpStream::connect(at).await.unwrap();
     let greeting = greeted(&mut socket).await?;
-    let account = Account { user: "app", password: b"secret", database: None, caller: "" };
-    let rules = Rules { needs_proof: false, may_have_password: true };
-    let done = log_in(socket, &greeting, Response::of_probe(), account, ("db", None, false), rules).await;
+    let account = Account { user: "app", password: &StrongOnly, database: None, caller: "" };
+    let done = log_in(socket, &greeting, Response::of_probe(), account, ("db", None, false)).await;
     let told = done.map(|(_, told)| told.to_vec());
     assert!(server.await.unwrap().is_empty(), "nothing in clear text without TLS");
     told
@@ -174,8 +173,10 @@ async fn the_site_logs_in_either_way_and_says_no_password_without_tls() {
     for plugin in [NATIVE, SHA2] {
         assert_eq!(log_in_at(plugin, b"\0ok").await.unwrap(), b"\0ok");
     }
-    assert!(matches!(log_in_at(SHA2, &[1, 4]).await, Err(LoginError::OpenPassword)));
-    assert!(matches!(log_in_at(NATIVE, b"\xfemysql_clear_password\0").await, Err(LoginError::OpenPassword)));
+    assert!(matches!(log_in_at(SHA2, &[1, 4]).await, Err(LoginError::NotAllowed(_))));
+    assert!(matches!(log_in_at(NATIVE, b"\xfemysql_clear_password\0").await, Err(LoginError::NotAllowed(_))));
+    let short_nonce = log_in_at(NATIVE, b"\xfemysql_native_password\0").await;
+    assert!(matches!(short_nonce, Err(LoginError::Protocol)));
     let told = log_in_at(NATIVE, b"\xfeparsec\0nonce").await.unwrap_err().to_string();
     assert!(told.contains("unsupported authentication method (parsec)"), "{told}");
     let Err(LoginError::Server(error)) = log_in_at(NATIVE, b"\xff\x15\x04#28000Access denied").await else {

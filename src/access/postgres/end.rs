@@ -12,14 +12,18 @@ use tokio::{
     net::TcpStream,
 };
 
+use warren_core::secret_policy::AuthMethod;
+
 use super::{ALPN, Startup, message};
 use crate::{
-    account::{Account, Fault, LoginError, Rules, ServerError},
+    account::{Account, Fault, LoginError, Password, Rules, ServerError},
     target::{self, Judgement, TargetStream},
 };
 
 /// The longest message of a login, bytes: an error with all its fields.
 const MESSAGE_MAX: usize = 30_000;
+/// The minimum that RFC 7677, section 4, recommends, and PostgreSQL's default.
+const SCRAM_ITERATIONS_MIN: u32 = 4_096;
 const TLS_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 
 /// Asks the server for TLS. `judgement` is `None` where there shall be none; `required` fails where the server has none.
@@ -42,24 +46,28 @@ pub async fn secure(
 /// Logs in with what the caller asked for, but for the account. Gives what the server said up to the end of the login, for the caller
 /// to read; all that follows is between the two.
 ///
-/// `rules` say what the server must prove, and what it may have.
+/// `rules` say what the server must prove. Nothing derived from the password is sent before [`Password::release`] allows the
+/// method that the server chose.
 pub async fn log_in(
     stream: &mut TargetStream,
     startup: Startup,
     account: Account<'_>,
     rules: Rules,
 ) -> Result<Bytes, LoginError> {
-    let binding = stream.end_point();
+    let peer = stream.peer();
     stream.write_all(&adopt(startup, account).to_packet()).await?;
     stream.flush().await?;
-    let (mut told, mut is_proven) = (BytesMut::new(), false);
+    let (mut told, mut is_proven, mut sent_cleartext) = (BytesMut::new(), false, false);
     loop {
         if told.len() > MESSAGE_MAX {
             return Err(LoginError::Protocol);
         }
         let (letter, body) = message::read(stream, MESSAGE_MAX).await?;
         match letter {
+            b'E' if sent_cleartext => return Err(LoginError::Server(without_message(read_error(&body)))),
             b'E' => return Err(LoginError::Server(read_error(&body))),
+            // It may quote the password.
+            b'N' if sent_cleartext => {}
             // Notices, and the protocol's version that the server would rather speak, are the caller's.
             b'N' | b'v' => told.extend_from_slice(&message::write(letter, &[&body])),
             b'R' => {
@@ -70,20 +78,20 @@ pub async fn log_in(
                         told.extend_from_slice(&message::write(letter, &[&body]));
                         return Ok(told.freeze());
                     }
-                    3 if !rules.may_have_password => return Err(LoginError::ClearPassword),
-                    3 => say_password(stream, account.password).await?,
-                    5 if rules.needs_proof => return Err(LoginError::Unbound),
+                    _ if sent_cleartext => return Err(LoginError::Protocol),
+                    3 | 5 if rules.needs_proof => return Err(LoginError::Unbound),
+                    3 => {
+                        let password = account.password.release(AuthMethod::Cleartext, peer.as_ref())?;
+                        say_password(stream, password).await?;
+                        sent_cleartext = true;
+                    }
                     5 => {
                         let salt = data.try_into().map_err(|_| LoginError::Protocol)?;
-                        let hash = md5_hash(account.user.as_bytes(), account.password, salt);
+                        let password = account.password.release(AuthMethod::Weak, peer.as_ref())?;
+                        let hash = md5_hash(account.user.as_bytes(), password, salt);
                         say_password(stream, hash.as_bytes()).await?;
                     }
-                    10 => {
-                        is_proven = scram(stream, data, account.password, binding.clone()).await?;
-                        if rules.needs_proof && !is_proven {
-                            return Err(LoginError::Unbound);
-                        }
-                    }
+                    10 => is_proven = scram(stream, data, account.password, rules).await?,
                     kind => return Err(LoginError::Unknown(name_of(kind))),
                 }
             }
@@ -132,11 +140,11 @@ async fn say_password(stream: &mut TargetStream, password: &[u8]) -> io::Result<
 async fn scram(
     stream: &mut TargetStream,
     offered: &[u8],
-    password: &[u8],
-    binding: Option<Vec<u8>>,
+    password: &dyn Password,
+    rules: Rules,
 ) -> Result<bool, LoginError> {
     let offers = |name: &str| offered.split(|byte| *byte == 0).any(|offer| offer == name.as_bytes());
-    let (mechanism, binding) = match binding {
+    let (mechanism, binding) = match stream.end_point() {
         Some(end_point) if offers(SCRAM_SHA_256_PLUS) => {
             (SCRAM_SHA_256_PLUS, ChannelBinding::tls_server_end_point(end_point))
         }
@@ -145,16 +153,39 @@ async fn scram(
         None if offers(SCRAM_SHA_256) => (SCRAM_SHA_256, ChannelBinding::unsupported()),
         _ => return Err(LoginError::Unknown(String::from_utf8_lossy(offered).replace('\0', " "))),
     };
-    let mut proof = ScramSha256::new(password, binding);
+    if rules.needs_proof && mechanism != SCRAM_SHA_256_PLUS {
+        return Err(LoginError::Unbound);
+    }
+    let peer = stream.peer();
+    let mut proof =
+        ScramSha256::new(password.release(AuthMethod::ChallengeResponse, peer.as_ref())?, binding);
     let first = proof.message();
     let length = u32::try_from(first.len()).unwrap_or(u32::MAX).to_be_bytes();
     stream.write_all(&message::write(b'p', &[mechanism.as_bytes(), &[0], &length, first])).await?;
     stream.flush().await?;
-    proof.update(&sasl(stream, 11).await?).map_err(|_| LoginError::Protocol)?;
+    let challenge = sasl(stream, 11).await?;
+    if iteration_count(&challenge).ok_or(LoginError::Protocol)? < SCRAM_ITERATIONS_MIN {
+        password.release(AuthMethod::Weak, peer.as_ref())?;
+    }
+    proof.update(&challenge).map_err(|_| LoginError::Protocol)?;
     stream.write_all(&message::write(b'p', &[proof.message()])).await?;
     stream.flush().await?;
     proof.finish(&sasl(stream, 12).await?).map_err(LoginError::Unproven)?;
     Ok(mechanism == SCRAM_SHA_256_PLUS)
+}
+
+/// The third attribute of a `server-first-message` (RFC 5802, section 7).
+fn iteration_count(challenge: &[u8]) -> Option<u32> {
+    std::str::from_utf8(challenge).ok()?.split(',').nth(2)?.strip_prefix("i=")?.parse().ok()
+}
+
+/// Keeps only a well-formed SQLSTATE of an error that may quote the password.
+fn without_message(error: ServerError) -> ServerError {
+    let ServerError { fault, code, message: text, .. } = error.without_message();
+    let code = if code.len() == 5 { code } else { "28000".to_owned() };
+    let raw =
+        message::write(b'E', &[b"SFATAL\0VFATAL\0C", code.as_bytes(), b"\0M", text.as_bytes(), b"\0\0"]);
+    ServerError { fault, code, message: text, raw }
 }
 
 /// The server's next word in a login by SASL.
@@ -183,5 +214,83 @@ fn name_of(kind: u32) -> String {
         7 | 8 => "GSSAPI".to_owned(),
         9 => "SSPI".to_owned(),
         other => format!("method {other}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::account::StrongOnly;
+
+    /// Logs in to a server that sends `request`, and answers a SCRAM opening with this iteration count. Returns the
+    /// error, and the number of password messages that the server received.
+    async fn log_in_to(
+        request: &[u8],
+        iterations: u32,
+        password: &dyn Password,
+        rules: Rules,
+    ) -> (LoginError, usize) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let server = async {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            let length = usize::try_from(socket.read_u32().await.unwrap()).unwrap();
+            socket.read_exact(&mut vec![0; length - 4]).await.unwrap();
+            socket.write_all(&message::write(b'R', &[request])).await.unwrap();
+            let mut received = 0;
+            while let Ok((_, body)) = message::read(&mut socket, 1_000).await {
+                received += 1;
+                let reply = match String::from_utf8_lossy(&body).split_once("n=,r=") {
+                    Some((_, nonce)) => {
+                        let challenge = format!("r={nonce}x,s=AAAA,i={iterations}");
+                        message::write(b'R', &[&[0, 0, 0, 11], challenge.as_bytes()])
+                    }
+                    None => message::write(b'E', &[b"C28P01\0Mwrong: ", &body, b"\0\0"]),
+                };
+                socket.write_all(&reply).await.unwrap();
+            }
+            received
+        };
+        let client = async {
+            let account = Account { user: "app", password, database: None, caller: "" };
+            let mut stream = TargetStream::Plain(socket);
+            log_in(&mut stream, Startup::new("app"), account, rules).await.unwrap_err()
+        };
+        tokio::join!(client, server)
+    }
+
+    const CLEARTEXT: &[u8] = b"\0\0\0\x03";
+    const MD5: &[u8] = b"\0\0\0\x05salt";
+    const SCRAM: &[u8] = b"\0\0\0\x0aSCRAM-SHA-256\0\0";
+    const ANY_SERVER: Rules = Rules { needs_proof: false };
+
+    #[tokio::test]
+    async fn a_refused_method_sends_nothing_derived_from_the_password() {
+        // SCRAM's first message holds only a nonce.
+        for (request, iterations, messages) in [(CLEARTEXT, 0, 0), (MD5, 0, 0), (SCRAM, 4_095, 1)] {
+            let (error, received) = log_in_to(request, iterations, &StrongOnly, ANY_SERVER).await;
+            assert!(matches!(error, LoginError::NotAllowed(_)), "{error}");
+            assert_eq!(received, messages);
+        }
+        assert_eq!(log_in_to(SCRAM, 4_096, &StrongOnly, ANY_SERVER).await.1, 2);
+    }
+
+    #[tokio::test]
+    async fn missing_channel_binding_is_detected_before_anything_is_sent() {
+        for request in [CLEARTEXT, MD5, SCRAM] {
+            let (error, received) = log_in_to(request, 4_096, b"hunter2", Rules { needs_proof: true }).await;
+            assert!(matches!(error, LoginError::Unbound) && received == 0, "{error}");
+        }
+    }
+
+    #[tokio::test]
+    async fn an_error_that_quotes_the_password_is_not_passed_on() {
+        let (LoginError::Server(error), 1) = log_in_to(CLEARTEXT, 0, b"hunter2", ANY_SERVER).await else {
+            panic!("the server receives the password and rejects it")
+        };
+        assert_eq!(error.fault, Fault::Password);
+        assert!(!format!("{error:?}").contains("hunter2"), "{error:?}");
     }
 }

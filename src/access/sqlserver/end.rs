@@ -7,6 +7,7 @@ use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
     net::TcpStream,
 };
+use warren_core::secret_policy::AuthMethod;
 use warren_tunnel::{
     dial::describe_tls_error,
     tls::{Handshake, TlsStream},
@@ -20,7 +21,7 @@ use super::{
     prelogin::Encryption,
 };
 use crate::{
-    account::{Account, LoginError},
+    account::{Account, Fault, LoginError},
     target::{self, Judgement, TargetStream},
 };
 
@@ -81,7 +82,7 @@ impl Wish {
         let login = Message::read(&mut preface, max).await.ok()?;
         let is_whole = (prelogin.kind, login.kind, preface) == (packet::PRELOGIN, packet::LOGIN, &[]);
         let (prelogin, login) = (Prelogin::parse(&prelogin.body())?, Login::parse(&login.body())?);
-        is_whole.then_some(Self { prelogin, login })
+        (is_whole && login.is_safe_to_adopt()).then_some(Self { prelogin, login })
     }
 
     /// The same at another server.
@@ -96,7 +97,7 @@ impl Wish {
 /// Logs in with what the caller asked for, but for the account. `server` is the host, with an instance behind a backslash if its own
 /// front asks for one.
 ///
-/// `judgement` is `None` where there shall be no TLS. Without that word, no password leaves unencrypted.
+/// `judgement` is `None` where there shall be no TLS. The password's policy decides whether the connection may carry it.
 pub async fn log_in(
     socket: TcpStream,
     wish: &Wish,
@@ -131,7 +132,9 @@ pub async fn log_in(
         }
     };
     let mut login = wish.login.clone();
-    login.adopt(account, server);
+    // LOGIN7 only obfuscates the password (MS-TDS, section 2.2.6.4).
+    let password = account.password.release(AuthMethod::Cleartext, stream.peer().as_ref())?;
+    login.adopt(account, password, server);
     let asked = login.version();
     match way {
         Way::Packets if asked == VERSION_80 => login.set_version(VERSION_74),
@@ -155,7 +158,14 @@ pub async fn log_in(
             }
             Ok(Reached::LoggedIn { stream, told: message.into_packets() })
         }
-        (None, _, Some(error)) => Err(LoginError::Server(server_error(error, message))),
+        (None, _, Some(error)) => {
+            let error = server_error(error, message);
+            Err(LoginError::Server(if error.fault == Fault::Password {
+                error.without_message()
+            } else {
+                error
+            }))
+        }
         (None, _, None) => Err(LoginError::Protocol),
     }
 }

@@ -14,6 +14,9 @@ const TEXTS_AT: [usize; 2] = [86, 94];
 /// The longest text that servers take, UTF-16 units.
 const TEXT_MAX: usize = 128;
 
+/// The longest field of any kind, in bytes: a file name of 260 UTF-16 units.
+const FIELD_BYTES_MAX: usize = 520;
+
 /// Places of the texts in the order of the protocol. The name of the client's hardware stands between the last two rows.
 const HOST: usize = 0;
 const USER: usize = 1;
@@ -181,6 +184,19 @@ impl Login {
         }
     }
 
+    /// Whether the site's password may be put into this login, which comes from the gateway.
+    ///
+    /// The login must not change the password, and the server must read it with the layout in which it is written.
+    /// Otherwise, or if a long field overflowed the 16-bit offsets, a field that the server quotes in an error could
+    /// overlap the password.
+    pub(super) fn is_safe_to_adopt(&self) -> bool {
+        let is_old_version = matches!(self.version() >> 24, 0x07 | 0x70 | 0x71);
+        let has_newer_flags = self.fixed[FLAGS_3] & (CHANGES_PASSWORD | HAS_EXTENSION) != 0;
+        self.proof() == Proof::Password
+            && (self.is_long || (is_old_version && !has_newer_flags))
+            && self.texts.iter().all(|text| text.len() <= FIELD_BYTES_MAX)
+    }
+
     /// Whether it is of version 7.2 or later, as all are since 2005.
     pub fn is_long(&self) -> bool {
         self.is_long
@@ -214,9 +230,9 @@ impl Login {
     }
 
     /// Puts the site's account in, for the server called `server`.
-    pub(super) fn adopt(&mut self, account: Account<'_>, server: &str) {
+    pub(super) fn adopt(&mut self, account: Account<'_>, password: &[u8], server: &str) {
         self.texts[USER] = wide(account.user).into();
-        self.texts[PASSWORD] = wide(&String::from_utf8_lossy(account.password)).into();
+        self.texts[PASSWORD] = wide(&String::from_utf8_lossy(password)).into();
         self.texts[SERVER] = wide(server).into();
         if let (true, Some(database)) = (self.texts[DATABASE].is_empty(), account.database) {
             self.texts[DATABASE] = wide(database).into();

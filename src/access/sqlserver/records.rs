@@ -62,6 +62,10 @@ pub(super) fn begins(bytes: &[u8]) -> Begins {
 }
 
 impl InRecords {
+    pub(crate) fn peer(&self) -> crate::target::TlsPeer {
+        crate::target::TlsPeer::of(&self.stream)
+    }
+
     pub fn new(stream: TlsStream) -> Self {
         Self { stream, held: BytesMut::new(), is_foreign: false }
     }

@@ -83,7 +83,7 @@ fn a_login_goes_on_with_the_sites_account_and_all_else_as_it_was() {
     assert_eq!(passed[4..36], body[4..36], "version, packet size and flags stay");
     assert!(passed.ends_with(&features));
 
-    read.adopt(ACCOUNT, "db.corp");
+    read.adopt(ACCOUNT, b"only-the-site", "db.corp");
     let adopted = Login::parse(&read.to_body()).unwrap();
     assert_eq!((&*adopted.database(), &*adopted.server()), ("orders", "db.corp"));
     for text in ["app", "Excel (etl)", "ODBC", "Deutsch"] {
@@ -91,7 +91,7 @@ fn a_login_goes_on_with_the_sites_account_and_all_else_as_it_was() {
     }
     assert_eq!(adopted.clone().take_password(), "only-the-site");
     read.forget_database();
-    read.adopt(ACCOUNT, "db.corp");
+    read.adopt(ACCOUNT, b"only-the-site", "db.corp");
     assert_eq!(read.database(), "shop", "for callers that name none");
     assert!(!format!("{adopted:?}").contains("only"));
 }
@@ -99,7 +99,7 @@ fn a_login_goes_on_with_the_sites_account_and_all_else_as_it_was() {
 #[test]
 fn a_program_with_a_long_name_keeps_its_callers() {
     let mut login = Login::new(&"🦊".repeat(80));
-    login.adopt(ACCOUNT, "db");
+    login.adopt(ACCOUNT, b"only-the-site", "db");
     assert!(holds(&login.to_body(), &wide("🦊 (etl)")));
     assert!(!holds(&login.to_body(), &wide(&"🦊".repeat(62))), "128 units with the caller's name");
 }
@@ -203,6 +203,14 @@ async fn a_wish_travels_as_a_preface_without_the_password() {
     assert!(Wish::from_preface(&preface[..preface.len() - 1]).await.is_none());
 }
 
+#[tokio::test]
+async fn the_agent_rejects_password_changes_and_oversized_fields() {
+    let changes_password = Login::parse(&login("x", [0, 0, 0, 1], &[])).unwrap();
+    for login in [changes_password, Login::new(&"x".repeat(300))] {
+        assert!(Wish::from_preface(&Wish::new(Prelogin::new(), login).to_preface()).await.is_none());
+    }
+}
+
 #[test]
 fn an_answer_tells_who_is_in_and_why_not() {
     let refusal = Refusal { detail: "session 7".into(), ..Refusal::new("28P01", "token is not known") };
@@ -301,7 +309,8 @@ async fn errors_are_somebodys_fault() {
         // A last one says that the login failed, whatever the reason.
         let (reached, ..) = logged_in([error(number), error(18_456)].concat(), VERSION_80).await;
         let Err(LoginError::Server(error)) = reached else { panic!("{reached:?}") };
-        assert_eq!((error.fault, &*error.code, &*error.message), (fault, &*number.to_string(), "x"));
+        assert_eq!((error.fault, &*error.code), (fault, &*number.to_string()));
+        assert_eq!(error.message == "x", fault != Fault::Password, "it could quote the password");
         assert_eq!(Bytes::copy_from_slice(&error.raw[8..9]), Bytes::from_static(&[0xaa]));
     }
 }

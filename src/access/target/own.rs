@@ -9,10 +9,14 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use thiserror::Error;
+use warren_core::secret_policy::SecretPolicy;
 
 /// A certificate, those that vouch for it, and its key.
 #[derive(Debug)]
-pub struct OwnCertificate(pub(super) Arc<SingleCertAndKey>);
+pub struct OwnCertificate {
+    pub(super) resolver: Arc<SingleCertAndKey>,
+    pub(super) anchors: Option<Arc<SecretPolicy>>,
+}
 
 /// Why a secret is no certificate with its key. Causes are left out, since they may quote the secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -26,7 +30,13 @@ pub enum OwnCertificateError {
 }
 
 impl OwnCertificate {
-    pub fn read(pem: &[u8]) -> Result<Self, OwnCertificateError> {
+    /// Parses a PEM certificate chain and its key. With `anchors`, the certificate is presented only to a server
+    /// that this policy trusts.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the certificate or the key is missing or unusable, or if they do not match.
+    pub fn read(pem: &[u8], anchors: Option<Arc<SecretPolicy>>) -> Result<Self, OwnCertificateError> {
         let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
         let chain = chain.ok().filter(|chain| !chain.is_empty()).ok_or(OwnCertificateError::Certificate)?;
         let key = PrivateKeyDer::from_pem_slice(pem).ok().and_then(|key| any_supported_type(&key).ok());
@@ -35,12 +45,6 @@ impl OwnCertificate {
         if own.keys_match() == Err(InconsistentKeys::KeyMismatch.into()) {
             return Err(OwnCertificateError::Mismatch);
         }
-        Ok(Self(Arc::new(own.into())))
-    }
-
-    /// Whether a secret holds a private key.
-    pub fn has_key(secret: &[u8]) -> bool {
-        const MARK: &[u8] = b"PRIVATE KEY-----";
-        secret.windows(MARK.len()).any(|part| part == MARK)
+        Ok(Self { resolver: Arc::new(own.into()), anchors })
     }
 }

@@ -20,6 +20,7 @@ const OUTCOMES = {
   dns_failed: 'DNS lookup failed',
   denied: 'Denied by egress policy',
   login_failed: 'Database login failed',
+  secret_not_allowed: 'Secret not allowed',
   busy: 'Agent at capacity',
   agent_timeout: 'Agent not responding',
   no_tunnel: 'Agent not connected',

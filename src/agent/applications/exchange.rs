@@ -26,14 +26,20 @@ use tokio::{
     io::{AsyncWriteExt, copy_bidirectional},
     time::timeout,
 };
-use warren_access::http::{HEADERS_MAX, binds_connection, may_repeat, remove_alike};
-use warren_core::config::Credentials;
+use warren_access::http::{
+    HEADERS_MAX, Route, UnsafeRequest, binds_connection, may_repeat, prepare_credentialed, remove_alike,
+};
+use warren_core::config::{Credentials, Host, HttpTls};
 use warren_tunnel::{
-    ResetReason, SessionError, SessionStream,
+    OpenResult, ResetReason, SessionError, SessionStream,
     splice::{SpliceEnd, SpliceReport},
 };
 
-use super::{Addition, Application, Applications, Line, Upstream, answers::Answers, line::Body, ntlm};
+use super::{
+    Application, Applications, Line, ResourceSecrets, Upstream, answers::Answers, credentials::Addition,
+    line::Body, ntlm,
+};
+use crate::logins::LoginFailure;
 
 /// How long a connection may take to be free for the next request.
 const FREE_WITHIN: Duration = Duration::from_secs(1);
@@ -48,8 +54,8 @@ pub(crate) struct Exchange {
     is_http2: bool,
     /// The request may be sent again, as the application may have closed the connection meanwhile.
     may_repeat: bool,
-    /// What the site adds to the request.
-    credentials: Option<Addition>,
+    /// For the first request.
+    secrets: ResourceSecrets,
     within: Duration,
     /// Whether the resource is still as it was when the session began.
     is_current: IsCurrent,
@@ -64,12 +70,23 @@ pub(crate) type IsCurrent = Box<dyn Fn() -> bool + Send + Sync>;
 #[error("the resource's config has changed")]
 struct Stale;
 
+/// Why the application did not respond to a request.
+#[derive(Debug, Error)]
+enum RequestError {
+    #[error(transparent)]
+    Unsafe(#[from] UnsafeRequest),
+    #[error(transparent)]
+    Login(#[from] LoginFailure),
+    #[error("{0}")]
+    Upstream(String),
+}
+
 #[derive(Debug, Default)]
 struct State {
     line: Option<Line>,
     /// The application changes the protocol.
     upgrade: Option<OnUpgrade>,
-    /// The application has logged in the connection.
+    /// The connection must not carry another request, for example because the application has logged it in.
     is_bound: bool,
     /// There was a request already.
     has_begun: bool,
@@ -86,7 +103,7 @@ impl Exchange {
         applications: Applications,
         (name, upstream): (&str, Upstream),
         (is_http2, may_repeat): (bool, bool),
-        credentials: Option<Addition>,
+        secrets: ResourceSecrets,
         line: Line,
         (within, is_current): (Duration, IsCurrent),
     ) -> Self {
@@ -96,7 +113,7 @@ impl Exchange {
             upstream,
             is_http2,
             may_repeat,
-            credentials,
+            secrets,
             within,
             is_current,
             answers: Answers::of(name),
@@ -160,26 +177,17 @@ impl Exchange {
     }
 
     async fn pass(&self, request: Request<Incoming>) -> Result<Response<Body>, Stale> {
-        let (mut head, body) = request.into_parts();
+        let (head, body) = request.into_parts();
         let is_first = !std::mem::replace(&mut self.lock().has_begun, true);
-        let (credentials, repeats) = match is_first {
-            true => (self.credentials.clone(), self.may_repeat),
-            false => (self.renew().await?, may_repeat(&head) && body.is_end_stream()),
+        let (secrets, repeats) = match is_first {
+            true => (self.secrets.clone(), self.may_repeat),
+            false => (self.renew().await?, may_repeat(&head)),
         };
-        let login = match credentials {
-            Some(Addition::Header(name, value)) => {
-                remove_alike(&mut head.headers, &name);
-                head.headers.insert(name, value);
-                None
-            }
-            Some(Addition::Ntlm(account)) => {
-                remove_alike(&mut head.headers, &header::AUTHORIZATION);
-                Some(account)
-            }
-            None => None,
-        };
-        let mut is_bound = login.is_some() || binds_connection(&head.headers);
-        let answered = self.send(head, body, (login.as_ref(), repeats)).await;
+        let has_ntlm = self.upstream.application().is_some_and(|known| known.http.has_ntlm());
+        let mut is_bound = has_ntlm || binds_connection(&head.headers);
+        let repeats = repeats && body.is_end_stream();
+        let answered = self.send(head, body, &secrets, repeats).await;
+        is_bound |= self.lock().is_bound;
         let mut response = match answered {
             Ok(mut response) => {
                 is_bound |= binds_connection(response.headers());
@@ -198,9 +206,9 @@ impl Exchange {
                 }
                 response.map(BodyExt::boxed_unsync)
             }
-            Err(why) => {
-                tracing::debug!(target = %self.upstream, error = why, "upstream request failed");
-                no_answer(format!("upstream request to {} failed: {why}\n", self.upstream))
+            Err(error) => {
+                tracing::debug!(target = %self.upstream, %error, "upstream request failed");
+                error.to_response(&self.upstream)
             }
         };
         self.answers.count(response.status());
@@ -212,54 +220,108 @@ impl Exchange {
         Ok(response)
     }
 
-    /// What the site adds to a further request. The site's file, its secrets and the resource may have changed since the last one.
-    async fn renew(&self) -> Result<Option<Addition>, Stale> {
+    /// The secrets for a further request. The site's file, its secrets and the resource may have changed since the last one.
+    async fn renew(&self) -> Result<ResourceSecrets, Stale> {
         let Application { http, key } = self.upstream.application().ok_or(Stale)?;
-        let now = self.applications.application(&key.target, http, self.is_http2);
-        if !(self.is_current)() || now.key != *key || self.lock().line.is_none() {
+        let now = self.applications.application(&key.resource, &key.target, http, self.is_http2);
+        let handshake = self.lock().line.as_ref().map(|line| line.handshake().clone()).ok_or(Stale)?;
+        if !(self.is_current)() || now.key != *key {
             return Err(Stale);
         }
-        self.applications.credentials(&now, self.within).await.map_err(|_| Stale)
+        let secrets = self.applications.read_secrets(&now).await.map_err(|_| Stale)?;
+        let authorizing =
+            self.applications.authorize((&now, &secrets), handshake.peer.as_ref(), None, self.within);
+        if handshake.secrets != secrets.tls || authorizing.await.is_err() {
+            return Err(Stale);
+        }
+        Ok(secrets)
     }
 
     /// Sends the request; once more over a new connection, if the application has just closed the kept one.
     async fn send(
         &self,
-        head: request::Parts,
+        mut head: request::Parts,
         body: Incoming,
-        (login, may_repeat): (Option<&ntlm::Account>, bool),
-    ) -> Result<Response<Incoming>, String> {
+        secrets: &ResourceSecrets,
+        may_repeat: bool,
+    ) -> Result<Response<Incoming>, RequestError> {
+        let prepared = match self.credentialed_route() {
+            Some(route) => {
+                let length = if body.is_end_stream() { Some(0) } else { body.size_hint().exact() };
+                Some(prepare_credentialed(&mut head, length, route)?)
+            }
+            None => None,
+        };
+        let authority = prepared.as_ref().map(|prepared| prepared.authority.as_str());
         let again = may_repeat.then(|| head.clone());
-        let mut line = self.lock().line.take().ok_or("the upstream connection is closed")?;
-        let answered = self.ask(&mut line, head, body.boxed_unsync(), login).await;
+        let line = self.lock().line.take();
+        let mut line =
+            line.ok_or_else(|| RequestError::Upstream("the upstream connection is closed".to_owned()))?;
+        self.lock().is_bound |= prepared.as_ref().is_some_and(|prepared| prepared.is_last);
+        let answered = self.ask(&mut line, head, body.boxed_unsync(), (secrets, authority)).await;
         let (response, line) = match (answered, again) {
             (Ok(response), _) => (response, line),
-            (Err(why), None) => return Err(why),
-            (Err(_), Some(head)) => {
-                let dialled = self.applications.dial(&self.upstream, self.within).await;
-                let mut line = dialled.map_err(|failure| failure.to_string())?;
+            (Err(RequestError::Upstream(_)), Some(head)) => {
+                let mut line = self.applications.dial(&self.upstream, secrets, self.within).await?;
                 let empty = Empty::new().map_err(|never: Infallible| match never {}).boxed_unsync();
-                (self.ask(&mut line, head, empty, login).await?, line)
+                (self.ask(&mut line, head, empty, (secrets, authority)).await?, line)
             }
+            (Err(error), _) => return Err(error),
         };
         self.lock().line = Some(line);
         Ok(response)
     }
 
+    /// `None` unless requests carry a credential or a client certificate of the site.
+    fn credentialed_route(&self) -> Option<Route<'_>> {
+        let Application { http, key } = self.upstream.application()?;
+        http.secrets().next().map(|_| Route {
+            authority: &key.authority,
+            preserve_host: http.host == Host::Keep,
+            is_tls: key.tls != HttpTls::Off,
+            is_http2: self.is_http2,
+        })
+    }
+
+    /// Adds the site's credentials, if their policies allow this request on this connection, and sends it.
     async fn ask(
         &self,
         line: &mut Line,
         mut head: request::Parts,
         body: Body,
-        login: Option<&ntlm::Account>,
-    ) -> Result<Response<Incoming>, String> {
-        if let Some(account) = login {
-            let login = timeout(self.within, ntlm::log_in(line, &head, account)).await;
-            if let Some(value) = login.map_err(|_| "NTLM authentication timed out")?? {
-                head.headers.insert(header::AUTHORIZATION, value);
+        (secrets, authority): (&ResourceSecrets, Option<&str>),
+    ) -> Result<Response<Incoming>, RequestError> {
+        let addition = match self.upstream.application() {
+            Some(application) => {
+                let handshake = line.handshake().clone();
+                let peer = handshake.peer.as_ref();
+                self.applications.authorize((application, secrets), peer, authority, self.within).await?
+            }
+            None => None,
+        };
+        let credential = match addition {
+            Some(Addition::Header(name, value)) => Some((name, Some(value))),
+            Some(Addition::Ntlm(account)) => {
+                let login = timeout(self.within, ntlm::log_in(line, &head, &account)).await;
+                let login = login.unwrap_or_else(|_| Err("NTLM authentication timed out".to_owned()));
+                Some((header::AUTHORIZATION, login.map_err(RequestError::Upstream)?))
+            }
+            None => None,
+        };
+        if let Some((name, value)) = &credential {
+            remove_alike(&mut head.headers, name);
+            if let Some(value) = value {
+                head.headers.insert(name, value.clone());
             }
         }
-        line.send(Request::from_parts(head, body)).await.map_err(|error| told(&error))
+        let sent = line.send(Request::from_parts(head, body)).await;
+        let mut response = sent.map_err(|error| RequestError::Upstream(told(&error)))?;
+        if let Some((name, _)) = &credential {
+            // Some servers copy request headers into the response. This goes by name, because matching the value
+            // would let the gateway confirm a guess that it had the server reflect.
+            remove_alike(response.headers_mut(), name);
+        }
+        Ok(response)
     }
 
     /// Keeps the connection for the next request.
@@ -293,10 +355,21 @@ fn told(error: &hyper::Error) -> String {
     format!("{error}{}", source.unwrap_or_default())
 }
 
-fn no_answer(text: String) -> Response<Body> {
-    let body = Full::new(Bytes::from(text)).map_err(|never: Infallible| match never {}).boxed_unsync();
-    let mut response = Response::new(body);
-    *response.status_mut() = StatusCode::BAD_GATEWAY;
-    response.headers_mut().insert("warren-reason", HeaderValue::from_static("application"));
-    response
+impl RequestError {
+    fn to_response(&self, upstream: &Upstream) -> Response<Body> {
+        let (status, reason) = match self {
+            Self::Unsafe(UnsafeRequest::Method) => (StatusCode::METHOD_NOT_ALLOWED, "application"),
+            Self::Unsafe(UnsafeRequest::Target) => (StatusCode::BAD_REQUEST, "application"),
+            Self::Login(LoginFailure::NotAllowed(_)) => {
+                (StatusCode::BAD_GATEWAY, OpenResult::SecretNotAllowed.as_str())
+            }
+            Self::Login(_) | Self::Upstream(_) => (StatusCode::BAD_GATEWAY, "application"),
+        };
+        let text = format!("upstream request to {upstream} failed: {self}\n");
+        let body = Full::new(Bytes::from(text)).map_err(|never: Infallible| match never {}).boxed_unsync();
+        let mut response = Response::new(body);
+        *response.status_mut() = status;
+        response.headers_mut().insert("warren-reason", HeaderValue::from_static(reason));
+        response
+    }
 }

@@ -20,7 +20,9 @@ use hyper::{
 };
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use warren_access::http::HEADERS_MAX;
+use warren_access::{http::HEADERS_MAX, target::TlsPeer};
+
+use super::credentials::TlsSecrets;
 
 pub(super) type Body = UnsyncBoxBody<Bytes, hyper::Error>;
 
@@ -46,8 +48,16 @@ pub(super) struct Line {
     sender: Sender,
     is_upgraded: Arc<AtomicBool>,
     since: Instant,
+    handshake: Arc<Handshake>,
+}
+
+/// What a connection's TLS handshake established. Empty without TLS.
+#[derive(Debug, Default)]
+pub(super) struct Handshake {
     /// What ties a login to the TLS connection, see [`warren_access::target::end_point`].
-    end_point: Option<Vec<u8>>,
+    pub(super) end_point: Option<Vec<u8>>,
+    pub(super) peer: Option<TlsPeer>,
+    pub(super) secrets: TlsSecrets,
 }
 
 #[derive(Debug)]
@@ -88,15 +98,15 @@ impl Line {
             tokio::spawn(async move { drop(connection.with_upgrades().await) });
             Sender::One(sender)
         };
-        Ok(Self { sender, is_upgraded, since: Instant::now(), end_point: None })
+        Ok(Self { sender, is_upgraded, since: Instant::now(), handshake: Arc::default() })
     }
 
-    pub(super) fn ending_at(self, end_point: Option<Vec<u8>>) -> Self {
-        Self { end_point, ..self }
+    pub(super) fn after(self, handshake: Handshake) -> Self {
+        Self { handshake: Arc::new(handshake), ..self }
     }
 
-    pub(super) fn end_point(&self) -> Option<&[u8]> {
-        self.end_point.as_deref()
+    pub(super) const fn handshake(&self) -> &Arc<Handshake> {
+        &self.handshake
     }
 
     pub(super) async fn send(&mut self, request: Request<Body>) -> hyper::Result<Response<Incoming>> {

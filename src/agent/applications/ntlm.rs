@@ -59,7 +59,7 @@ pub(super) async fn log_in(
             user: &account.user,
             password: &account.password,
             host: &account.host,
-            end_point: line.end_point(),
+            end_point: line.handshake().end_point.as_deref(),
         };
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let time = (now.as_secs() + EPOCH) * 10_000_000;

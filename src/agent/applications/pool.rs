@@ -7,7 +7,7 @@ use std::{
 };
 
 use tokio::time::sleep;
-use warren_core::{config::HttpTls, destination::Target, id::Name};
+use warren_core::{config::HttpTls, destination::Target};
 
 use super::Line;
 
@@ -23,12 +23,12 @@ pub(super) struct Pool(Arc<Mutex<Kept>>);
 /// What two requests must have in common to share a connection.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) struct Key {
+    /// A request without credentials must not leave bytes on a connection that will carry another resource's.
+    pub(super) resource: String,
     /// The rules under which it was dialled.
     pub(super) rules: u64,
     pub(super) target: Target,
     pub(super) tls: HttpTls,
-    /// The secret with the certificate that it has shown.
-    pub(super) certificate: Option<Name>,
     /// Host and port as the application knows itself.
     pub(super) authority: String,
     pub(super) is_http2: bool,

@@ -12,7 +12,7 @@ use std::{
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
-use hyper::{Request, Response, body::Incoming, header};
+use hyper::{Request, Response, StatusCode, body::Incoming, header};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde_json::Value;
@@ -20,6 +20,7 @@ use warren_core::config::OAuth;
 use zeroize::Zeroizing;
 
 use super::Line;
+use crate::secrets::Secret;
 
 /// Longest answer of a login server, in bytes.
 const ANSWER_MAX: usize = 64 << 10;
@@ -29,8 +30,15 @@ const USUAL_LIFE: Duration = Duration::from_secs(300);
 const RESTS: Duration = Duration::from_secs(5);
 /// How long the agent does not show a secret again that the login server has refused.
 const REFUSED_RESTS: Duration = Duration::from_secs(30);
-/// A longer refusal is cut, in characters.
-const TOLD_MAX: usize = 200;
+/// The error codes of RFC 6749, section 5.2. Any other text from the server may quote the client secret.
+const ERROR_CODES: [&str; 6] = [
+    "invalid_request",
+    "invalid_client",
+    "invalid_grant",
+    "unauthorized_client",
+    "unsupported_grant_type",
+    "invalid_scope",
+];
 
 /// Cheap to clone.
 #[derive(Debug, Clone, Default)]
@@ -41,9 +49,9 @@ pub(super) type Slot = tokio::sync::Mutex<Option<Kept>>;
 
 pub(super) struct Kept {
     /// The token, or why the server gave none.
-    pub(super) answer: Result<Arc<Zeroizing<String>>, String>,
-    /// Another secret counts at once.
-    secret: Zeroizing<Vec<u8>>,
+    pub(super) answer: Result<Secret, String>,
+    /// Another value or policy takes effect at once.
+    secret: Secret,
     since: Instant,
     until: Instant,
 }
@@ -61,7 +69,6 @@ struct Answer {
     /// Seconds. Some servers write them as a text.
     expires_in: Option<Value>,
     error: Option<String>,
-    error_description: Option<String>,
 }
 
 impl Tokens {
@@ -69,7 +76,8 @@ impl Tokens {
         let mut slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // Accounts that no resource names any more.
         slots.retain(|_, slot| {
-            slot.try_lock().map_or(true, |kept| kept.as_ref().is_none_or(Kept::is_current))
+            Arc::strong_count(slot) > 1
+                || slot.try_lock().map_or(true, |kept| kept.as_ref().is_some_and(Kept::is_current))
         });
         slots.entry(key(of)).or_default().clone()
     }
@@ -97,19 +105,25 @@ impl Kept {
     }
 
     /// Whether the answer counts for this secret.
-    pub(super) fn is_for(&self, secret: &[u8]) -> bool {
-        self.is_current() && *self.secret == secret
+    pub(super) fn is_for(&self, secret: &Secret) -> bool {
+        self.is_current() && self.secret == *secret
     }
 }
 
 /// Asks a login server for a token, on a connection to it. An error is one of the way, and not the server's answer.
-pub(super) async fn fetch(mut line: Line, account: &OAuth, secret: &[u8]) -> Result<Kept, String> {
+/// `released` is the value of `secret`.
+pub(super) async fn fetch(
+    mut line: Line,
+    account: &OAuth,
+    secret: &Secret,
+    released: &[u8],
+) -> Result<Kept, String> {
     let encoded = |text: &[u8]| {
         let text = String::from_utf8_lossy(text);
         Zeroizing::new(utf8_percent_encode(&text, NON_ALPHANUMERIC).to_string())
     };
     let login =
-        Zeroizing::new(format!("{}:{}", *encoded(account.client.as_str().as_bytes()), *encoded(secret)));
+        Zeroizing::new(format!("{}:{}", *encoded(account.client.as_str().as_bytes()), *encoded(released)));
     let login = Zeroizing::new(format!("Basic {}", BASE64_STANDARD.encode(login.as_bytes())));
     let mut form = "grant_type=client_credentials".to_owned();
     if let Some(scope) = &account.scope {
@@ -125,27 +139,24 @@ pub(super) async fn fetch(mut line: Line, account: &OAuth, secret: &[u8]) -> Res
         .body(Full::new(Bytes::from(form)).map_err(|never| match never {}).boxed_unsync())
         .map_err(|error| error.to_string())?;
     let response = line.send(request).await.map_err(|error| error.to_string())?;
-    let plain = Zeroizing::new(String::from_utf8_lossy(secret).into_owned());
-    let sent = encoded(secret);
-    let (answer, life) = read(response, &[login.trim_start_matches("Basic "), &sent, &plain]).await?;
+    let (answer, life) = read(response, secret).await?;
     let since = Instant::now();
     let until = since.checked_add(life).unwrap_or(since);
-    Ok(Kept { answer, secret: Zeroizing::new(secret.to_vec()), since, until })
+    Ok(Kept { answer, secret: secret.clone(), since, until })
 }
 
 /// The server's answer, and how long it counts.
 async fn read(
     response: Response<Incoming>,
-    secrets: &[&str],
-) -> Result<(Result<Arc<Zeroizing<String>>, String>, Duration), String> {
+    secret: &Secret,
+) -> Result<(Result<Secret, String>, Duration), String> {
     let status = response.status();
     let body = Limited::new(response.into_body(), ANSWER_MAX).collect().await;
     let body = Zeroizing::new(body.map_err(|error| error.to_string())?.to_bytes().to_vec());
-    let Ok(Answer { access_token, expires_in, error, error_description }) = serde_json::from_slice(&body)
-    else {
+    let Ok(Answer { access_token, expires_in, error }) = serde_json::from_slice(&body) else {
         return Err(format!("the OAuth token endpoint returned {status} with an invalid JSON body"));
     };
-    match access_token.map(Zeroizing::new).filter(|_| status.is_success()) {
+    match access_token.map(String::into_bytes).map(Zeroizing::new).filter(|_| status.is_success()) {
         Some(token) => {
             let seconds = match &expires_in {
                 Some(Value::String(text)) => text.trim().parse().ok(),
@@ -153,23 +164,19 @@ async fn read(
                 None => None,
             };
             let life = seconds.and_then(|life: f64| Duration::try_from_secs_f64(life * 0.9).ok());
-            Ok((Ok(Arc::new(token)), life.unwrap_or(USUAL_LIFE)))
+            Ok((Ok(secret.derive(token.into())), life.unwrap_or(USUAL_LIFE)))
         }
         None => {
-            let told = [error, error_description].into_iter().flatten().collect::<Vec<_>>().join(": ");
-            let told = fit_to_show(told, secrets);
-            let separator = if told.is_empty() { "" } else { ": " };
-            let told = format!("the OAuth token endpoint returned {status}{separator}{told}");
+            let told = describe_refusal(status, error.as_deref());
             if status.is_client_error() { Ok((Err(told), REFUSED_RESTS)) } else { Err(told) }
         }
     }
 }
 
-/// A server's words go to callers, logs and pages. They may repeat what the server was sent.
-fn fit_to_show(told: String, secrets: &[&str]) -> String {
-    let secrets = secrets.iter().filter(|secret| !secret.is_empty());
-    let told = secrets.fold(told, |told, secret| told.replace(secret, "***"));
-    told.chars().filter(|letter| !letter.is_control()).take(TOLD_MAX).collect()
+fn describe_refusal(status: StatusCode, error: Option<&str>) -> String {
+    let code = ERROR_CODES.iter().find(|code| error == Some(**code));
+    let code = code.map(|code| format!(": {code}")).unwrap_or_default();
+    format!("the OAuth token endpoint returned {status}{code}")
 }
 
 #[cfg(test)]
@@ -177,8 +184,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_is_hidden_also_where_the_text_is_cut() {
-        let long = "x".repeat(TOLD_MAX - 3);
-        assert_eq!(fit_to_show(format!("{long}hush"), &["", "hush"]), format!("{long}***"));
+    fn only_standard_error_codes_are_passed_on() {
+        let describe = |error| describe_refusal(StatusCode::UNAUTHORIZED, Some(error));
+        assert!(describe("invalid_client").ends_with("401 Unauthorized: invalid_client"));
+        assert!(describe("invalid_client hunter2").ends_with("401 Unauthorized"));
     }
 }

@@ -44,12 +44,8 @@ pub(super) fn dump(config: &AgentConfig) -> String {
         ("peer_advertise", config.peer_advertise.as_ref().map(|place| json!(place))),
         ("threads", config.threads.map(|threads| json!(threads.count()))),
         ("metrics", config.metrics.map(|address| json!(address))),
-        ("secrets", (!live.secrets.is_empty()).then(|| secrets(config))),
+        ("secrets", (!live.secrets.is_empty()).then(|| super::secrets::dump(&live.secrets))),
         ("vault", live.vault.as_deref().map(super::vault::dump)),
-        (
-            "allow_cleartext_passwords",
-            (!live.allow_cleartext_passwords.is_empty()).then(|| json!(live.allow_cleartext_passwords)),
-        ),
         ("commands", (!live.commands.is_empty()).then(|| super::commands::dump(&live.commands))),
         ("folders", (!live.folders.is_empty()).then(|| super::folders::dump(&live.folders))),
         (
@@ -67,8 +63,4 @@ pub(super) fn dump(config: &AgentConfig) -> String {
     root.extend(optional.into_iter().filter_map(|(key, value)| Some((key, value?))));
     serde_saphyr::to_string(&root)
         .unwrap_or_else(|error| format!("# failed to serialize the configuration: {error}\n"))
-}
-
-fn secrets(config: &AgentConfig) -> Value {
-    config.live.secrets.iter().map(|(name, source)| (name.to_string(), json!(source.to_string()))).collect()
 }

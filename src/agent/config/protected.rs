@@ -61,7 +61,7 @@ fn paths(config: &AgentConfig) -> Vec<ProtectedPath> {
         add("an OTLP header", header.file(), false);
     }
     let vault = live.vault.as_deref();
-    let secrets = live.secrets.iter().map(|(name, place)| (format!("secret `{name}`"), place));
+    let secrets = live.secrets.iter().map(|(name, secret)| (format!("secret `{name}`"), &secret.source));
     let credential = vault.and_then(|vault| vault.credential.as_ref());
     for (name, place) in secrets.chain(credential.map(|place| ("the Vault credential".to_owned(), place))) {
         match place {
@@ -110,7 +110,7 @@ mod tests {
             (share.join("raft").as_path(), "data_dir: SHARE", "the data directory"),
             (share.as_path(), "site_key: SHARE/site.key", "the site key"),
             (share.as_path(), "token: '@SHARE/token'", "the registration token"),
-            (share.as_path(), "secrets: {db: 'file:SHARE/db'}", "secret `db`"),
+            (share.as_path(), "secrets: {db: {source: 'file:SHARE/db', for: 'db:1'}}", "secret `db`"),
             (share.as_path(), "commands: {tools: {a: {run: [SHARE/a]}}}", "the executable of command `a`"),
         ] {
             write(folder, more);

@@ -1,7 +1,6 @@
 //! Reads file and overrides into a checked configuration.
 
 use std::{
-    collections::BTreeMap,
     fs,
     net::SocketAddr,
     path::{Path, PathBuf},
@@ -24,7 +23,7 @@ use super::{
     AgentConfig, App, DATA_DIR_DEFAULT, GatewayUrl, Live, Overrides, PEER_LISTEN_DEFAULT, Source,
     TUNNELS_MAX, Token, commands, folders, kubernetes, protected, proxy, vault,
 };
-use crate::secrets::{Place, PlaceError};
+use crate::secrets::Place;
 
 /// `running` is the config that the agent started with, if this is a reload.
 pub(super) fn load(source: Source, running: Option<&AgentConfig>) -> Result<AgentConfig, ConfigError> {
@@ -120,8 +119,8 @@ fn read_live(root: &mut Fields<'_>, log: Option<String>, site_key: Option<Arc<Si
         root.note("dead_peer_timeout", "must be between 30s and 2h");
     }
     let (has_vault, vault) = (root.has("vault"), root.optional("vault", vault::read));
-    let secrets = read_secrets(root.section("secrets"));
-    if !has_vault && secrets.values().any(|place| matches!(place, Place::Vault(_))) {
+    let secrets = super::secrets::read(root.section("secrets"));
+    if !has_vault && secrets.values().any(|secret| matches!(secret.source, Place::Vault(_))) {
         root.note("vault", "required because `secrets` refers to Vault; set at least vault.address");
     }
     Live {
@@ -135,30 +134,12 @@ fn read_live(root: &mut Fields<'_>, log: Option<String>, site_key: Option<Arc<Si
         site_key,
         vault,
         secrets,
-        allow_cleartext_passwords: root.list("allow_cleartext_passwords").unwrap_or_default(),
         commands: commands::read(root.section("commands")),
         folders: folders::read(root.section("folders")),
         log,
         remote_logs: root.flag("remote_logs").unwrap_or(default.remote_logs),
         status_page: root.parse("status_page").unwrap_or_default(),
     }
-}
-
-fn read_secrets(section: Fields<'_>) -> BTreeMap<Name, Place> {
-    let problems = section.problems();
-    let mut secrets = BTreeMap::new();
-    for (key, value) in section.entries() {
-        let name = key.parse::<Name>().map_err(|error| error.to_string());
-        let source = match value {
-            Value::String(text) => text.parse::<Place>().map_err(|error| error.to_string()),
-            _ => Err(PlaceError.to_string()),
-        };
-        match name.and_then(|name| Ok((name, source?))) {
-            Ok((name, source)) => drop(secrets.insert(name, source)),
-            Err(mistake) => problems.note(format!("secrets.{key}"), mistake),
-        }
-    }
-    secrets
 }
 
 fn read_otlp(root: &mut Fields<'_>, overrides: &Overrides) -> Otlp {

@@ -95,6 +95,7 @@ pub(super) fn judge(told: &Told, own: AgentId) -> Vec<Check> {
     let mut checks = vec![agent(told, samples), peers(samples)];
     checks
         .extend(samples.all(metrics::RESOURCE_HEALTH, "resource").filter_map(|(name, up)| target(name, up)));
+    checks.extend(secret_refusals(samples));
     checks
 }
 
@@ -145,6 +146,20 @@ fn peers(samples: Samples<'_>) -> Check {
 }
 
 /// `None` for a removed resource, whose value is not a number.
+/// The counter never resets, so it is reported only while a resource is unhealthy.
+fn secret_refusals(samples: Samples<'_>) -> Option<Check> {
+    let rules: Vec<&str> =
+        samples.all(metrics::SECRET_REFUSALS_TOTAL, "rule").map(|(rule, _)| rule).collect();
+    let is_unhealthy = samples.all(metrics::RESOURCE_HEALTH, "resource").any(|(_, up)| up < 1.0);
+    (is_unhealthy && !rules.is_empty()).then(|| {
+        let message =
+            format!("secret policies have refused uses since the agent started (secret_not_allowed: {})", rules.join(", "));
+        Check::warn(Hop::Agent, message).advise(
+            "search the agent's log for `is not allowed to be sent to`, then correct the resource or the secret's policy",
+        )
+    })
+}
+
 fn target(name: &str, up: f64) -> Option<Check> {
     let advice = "check that the target is running and reachable from this host; search the agent's log \
         for `resource is unhealthy` to see the error";

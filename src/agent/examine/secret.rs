@@ -18,7 +18,8 @@ const READ_WITHIN: Duration = Duration::from_secs(5);
 pub(super) async fn look(config: &AgentConfig, sheet: &mut Sheet<'_>) {
     let (_live, live) = watch::channel(Arc::new(config.live.clone()));
     let server = VaultServer::new(live);
-    for (name, place) in &config.live.secrets {
+    for (name, secret) in &config.live.secrets {
+        let place = &secret.source;
         let reading = async {
             match place {
                 Place::Vault(place) => server.look(place).await,

@@ -20,7 +20,7 @@ use warren_access::{
 use warren_core::config::{Database, Login};
 use warren_tunnel::SessionStream;
 
-use super::{LoginFailure, Logins, Reached, Terms, account, failed, user_of};
+use super::{DatabasePassword, LoginFailure, Logins, Reached, Terms, failed, user_of};
 use crate::{cloud::causes, secrets::Secret};
 
 /// How long a caller may take to log in. Servers wait for 10 s.
@@ -60,6 +60,7 @@ impl Logins {
             }
             password = newer;
         }
+        DatabasePassword::new(&password, resource)?;
         let greeting = timeout_at(until.into(), mysql::greeted(&mut socket)).await;
         let greeting = greeting.map_err(|_| LoginFailure::Timeout { target, after: within })?;
         let greeting = match greeting {
@@ -121,13 +122,13 @@ impl Greeted {
     }
 
     async fn log_in(self, response: Response, caller: &str) -> Result<Reached, LoginFailure> {
-        let Self { logins, resource, login, password, socket, greeting } = self;
+        let Self { logins, resource, login, socket, greeting, .. } = self;
         // Another one may have been set while the server waited for the caller.
-        let password = logins.password(&login.password.secret, false).await.unwrap_or(password);
-        let Terms { judgement, required, rules } = logins.terms(&socket, &resource, &login).await?;
+        let password = logins.password(&login.password.secret, false).await?;
+        let guarded = DatabasePassword::new(&password, &resource)?;
+        let Terms { judgement, required, .. } = logins.terms(&resource, &login).await?;
         let place = (resource.target.host(), judgement.as_ref(), required);
-        let work =
-            mysql::log_in(socket, &greeting, response, account(&login, &password, caller), place, rules);
+        let work = mysql::log_in(socket, &greeting, response, guarded.account(&login, caller), place);
         let (target, user) = (resource.target.to_string(), user_of(&login, &password).to_owned());
         let Ok(done) = timeout(LOGIN_WITHIN, work).await else {
             return Err(LoginFailure::Timeout { target, after: LOGIN_WITHIN });

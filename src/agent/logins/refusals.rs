@@ -57,7 +57,7 @@ mod tests {
 
     #[test]
     fn a_refused_password_rests_and_another_one_does_not() {
-        let secret = |text: &str| Secret::from(text.as_bytes().to_vec());
+        let secret = Secret::for_test;
         let fault = warren_access::account::Fault::Password;
         let error =
             ServerError { fault, code: "28P01".into(), message: "no".into(), raw: bytes::Bytes::new() };

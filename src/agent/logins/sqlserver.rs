@@ -13,7 +13,7 @@ use warren_core::{
     destination::Target,
 };
 
-use super::{LoginFailure, Logins, Reached, Terms, account, user_of};
+use super::{DatabasePassword, LoginFailure, Logins, Reached, Terms, user_of};
 use crate::secrets::Secret;
 
 /// As whom, on whose behalf and how long.
@@ -82,8 +82,7 @@ impl Logins {
         };
         let host = elsewhere.server.split('\\').next().unwrap_or_default();
         let next = format!("{host}:{}", elsewhere.port).parse::<Target>();
-        let next =
-            next.map_err(|_| failed(target, format!("the server redirected to an invalid host `{host}`")))?;
+        let next = next.map_err(|_| failed(target, "the server redirected to an invalid host".into()))?;
         tracing::debug!(%target, redirect = %next, "following a redirect from SQL Server");
         // Every rule for targets counts for this one, too.
         let socket = self.targets.dial(&next, asking.2).await?;
@@ -106,12 +105,9 @@ impl Logins {
         (login, caller, within): Asking<'_>,
         password: &Secret,
     ) -> Result<Tried, LoginFailure> {
-        let Terms { judgement, rules, .. } = self.terms(&socket, resource, login).await?;
-        if !rules.may_have_password {
-            let (secret, target) = (login.password.secret.clone(), resource.target.clone());
-            return Err(LoginFailure::Withheld { secret, target });
-        }
-        let account = account(login, password, caller);
+        let guarded = DatabasePassword::new(password, resource)?;
+        let Terms { judgement, .. } = self.terms(resource, login).await?;
+        let account = guarded.account(login, caller);
         let mut way = Way::Packets;
         loop {
             let place = (server, judgement.as_ref());

@@ -42,7 +42,10 @@ fn site(target: &str, group: Rules, veto: Rules) -> Site {
 }
 
 async fn connect(site: &Site) -> Result<TcpStream, DialFailure> {
-    site.targets.connect(&"db".parse().unwrap(), CALLER, Duration::from_millis(500)).await
+    let (name, view): (Name, _) = ("db".parse().unwrap(), site.targets.view.borrow().clone());
+    site.targets
+        .connect((&name, view.state.config.resources.get(&name)), CALLER, Duration::from_millis(500))
+        .await
 }
 
 async fn listener() -> (TcpListener, SocketAddr) {
@@ -85,8 +88,11 @@ async fn each_failure_has_its_type() {
         connect(&site("no-such-host.invalid:80", Rules::default(), Rules::default())).await.unwrap_err();
     assert_eq!(dns.result(), OpenResult::Dns);
     let here = site("127.0.0.1:1", Rules::default(), Rules::default());
-    let unknown =
-        here.targets.connect(&"other".parse().unwrap(), CALLER, Duration::from_secs(1)).await.unwrap_err();
+    let unknown = here
+        .targets
+        .connect((&"other".parse().unwrap(), None), CALLER, Duration::from_secs(1))
+        .await
+        .unwrap_err();
     assert_eq!(unknown.result(), OpenResult::Unknown);
 }
 

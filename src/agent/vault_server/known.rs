@@ -14,7 +14,7 @@ use super::{
     ask::Answer,
     life::{Due, Life},
 };
-use crate::secrets::{Secret, clean};
+use crate::secrets::{SecretValue, clean};
 
 /// How long a stored secret counts before it is read again.
 const AGAIN: Duration = Duration::from_secs(60);
@@ -111,7 +111,7 @@ impl Known {
     }
 
     /// The secret, as it was read last.
-    pub(super) fn secret(&self, place: &VaultPlace) -> Result<Secret, String> {
+    pub(super) fn secret(&self, place: &VaultPlace) -> Result<SecretValue, String> {
         let unknown = || self.trouble.clone().unwrap_or_else(|| "timed out".to_owned());
         let Found { fields, lease } = self.found.as_ref().ok_or_else(unknown)?;
         let field = place.field.as_deref().unwrap_or("password");
@@ -119,7 +119,7 @@ impl Known {
             let others = fields.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
             format!("field `{field}` not found (available fields: {others})")
         })?;
-        let secret = Secret::from(clean(value.as_bytes().to_vec())?);
+        let secret = SecretValue::from(clean(value.as_bytes().to_vec())?);
         // A user that Vault has made is in no resource.
         let is_account = place.field.is_none() || lease.is_some();
         Ok(match fields.get("username").filter(|_| is_account) {

@@ -39,7 +39,10 @@ fn agent(address: &str, folder: &tempfile::TempDir, place: &str) -> (VaultServer
         credential: Some(Place::File(token)),
     };
     let place: VaultPlace = place.parse().unwrap();
-    let secrets = BTreeMap::from([("db".parse().unwrap(), Place::Vault(place.clone()))]);
+    let secrets = BTreeMap::from([(
+        "db".parse().unwrap(),
+        crate::secrets::LocalSecret::for_test(Place::Vault(place.clone())),
+    )]);
     let live = Live { secrets, vault: Some(Arc::new(access)), ..Live::default() };
     (VaultServer::new(watch::channel(Arc::new(live)).1), place)
 }

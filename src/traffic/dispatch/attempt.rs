@@ -182,6 +182,7 @@ fn summary(result: OpenResult, peer: &str) -> String {
         OpenResult::Unknown => format!("resource not available on {peer}"),
         OpenResult::Unreachable => format!("target unreachable from {peer}"),
         OpenResult::Login => format!("login to the target failed on {peer}"),
+        OpenResult::SecretNotAllowed => format!("a secret's policy refused the login on {peer}"),
         OpenResult::Ok | OpenResult::Internal | OpenResult::Other(_) => format!("session failed on {peer}"),
     }
 }

@@ -122,6 +122,8 @@ codes! {
         Internal = 9 "internal",
         /// The target refused the site's account, or the member has no password for it.
         Login = 10 "login_failed",
+        /// The policy of a secret that the resource names does not allow this use.
+        SecretNotAllowed = 11 "secret_not_allowed",
     }
 }
 

@@ -23,7 +23,7 @@ impl ProbeResult {
     }
 
     pub(crate) fn is_login_failure(&self) -> bool {
-        self.result == "login_failed"
+        matches!(self.result.as_str(), "login_failed" | "secret_not_allowed")
     }
 
     pub(crate) fn is_ok(&self) -> bool {

@@ -1,0 +1,173 @@
+//! Verifies a TLS server against the trust anchors of a secret's policy.
+//!
+//! The gateway chooses a resource's TLS settings, so the verification that they cause proves nothing to the
+//! site. Every [`Judgement`](super::Judgement) does check the handshake signature, and sessions are never
+//! resumed, so the server holds the key of the chain that it presented. That chain is verified again here.
+
+use std::sync::{
+    Arc, Mutex, PoisonError,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
+
+use aws_lc_rs::digest;
+use rustls::{
+    CertificateError, DigitallySignedStruct, Error, SignatureScheme,
+    client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+    crypto::aws_lc_rs::default_provider,
+};
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use warren_core::secret_policy::{SecretPolicy, ServerPin};
+use warren_tunnel::tls::TlsStream;
+
+use super::{by_roots, public_roots, read_roots};
+
+/// The server at the other end of a completed TLS handshake.
+#[derive(Debug)]
+pub struct TlsPeer {
+    /// The end-entity certificate comes first.
+    chain: Vec<CertificateDer<'static>>,
+    /// Recent successes, so that requests on one connection do not each verify the chain.
+    trusted: Mutex<Vec<(Arc<SecretPolicy>, String)>>,
+}
+
+/// A connection carries at most a client certificate and one other credential.
+const TRUSTED_MAX: usize = 2;
+
+impl TlsPeer {
+    pub(crate) fn of(stream: &TlsStream) -> Self {
+        Self::with_chain(stream.peer_certificates().unwrap_or_default().to_vec())
+    }
+
+    fn with_chain(chain: Vec<CertificateDer<'static>>) -> Self {
+        Self { chain, trusted: Mutex::default() }
+    }
+
+    /// Whether the server's certificate is pinned by `policy`, or is valid for `server_name` under the policy's
+    /// CA. The system's roots count only for a policy that has neither pins nor a CA.
+    pub fn is_trusted_by(&self, policy: &Arc<SecretPolicy>, server_name: &str) -> bool {
+        let mut trusted = self.trusted.lock().unwrap_or_else(PoisonError::into_inner);
+        if trusted.iter().any(|(known, name)| known == policy && name == server_name) {
+            return true;
+        }
+        let (Some((leaf, intermediates)), Ok(name)) =
+            (self.chain.split_first(), ServerName::try_from(server_name))
+        else {
+            return false;
+        };
+        let is_trusted = is_trusted(policy, leaf, intermediates, &name);
+        if is_trusted {
+            trusted.insert(0, (policy.clone(), server_name.to_owned()));
+            trusted.truncate(TRUSTED_MAX);
+        }
+        is_trusted
+    }
+}
+
+fn is_trusted(
+    policy: &SecretPolicy,
+    leaf: &CertificateDer<'_>,
+    intermediates: &[CertificateDer<'_>],
+    name: &ServerName<'_>,
+) -> bool {
+    let fingerprint = digest::digest(&digest::SHA256, leaf);
+    if policy.server_pins.iter().any(|ServerPin(pin)| fingerprint.as_ref() == pin) {
+        return true;
+    }
+    let roots = match &policy.server_ca {
+        Some(pem) => read_roots(pem).ok(),
+        None => policy.server_pins.is_empty().then(public_roots),
+    };
+    let verifier = roots.and_then(|roots| by_roots(roots, Arc::new(default_provider())).ok());
+    verifier.is_some_and(|verifier| {
+        verifier.verify_server_cert(leaf, intermediates, name, &[], UnixTime::now()).is_ok()
+    })
+}
+
+/// Adds a policy's trust anchors to another verifier. A client certificate is sent during the handshake, so its
+/// policy cannot wait for a [`TlsPeer`].
+#[derive(Debug)]
+pub(super) struct PolicyVerifier {
+    pub(super) inner: Arc<dyn ServerCertVerifier>,
+    pub(super) policy: Arc<SecretPolicy>,
+    /// Set if the policy, not `inner`, refused the server.
+    pub(super) refused: AtomicBool,
+}
+
+impl ServerCertVerifier for PolicyVerifier {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let verified = self.inner.verify_server_cert(leaf, intermediates, name, ocsp, now)?;
+        if is_trusted(&self.policy, leaf, intermediates, name) {
+            return Ok(verified);
+        }
+        self.refused.store(true, Relaxed);
+        Err(Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure))
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.inner.verify_tls12_signature(message, leaf, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.inner.verify_tls13_signature(message, leaf, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.inner.supported_verify_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::generate_simple_self_signed;
+
+    use super::*;
+
+    #[test]
+    fn only_the_policys_anchors_verify_a_server() {
+        let [own, other] =
+            [(); 2].map(|()| generate_simple_self_signed(["db.corp".to_owned()]).unwrap().cert);
+        let pin = |leaf: &[u8]| ServerPin(digest::digest(&digest::SHA256, leaf).as_ref().try_into().unwrap());
+        let peer = TlsPeer::with_chain(vec![own.der().clone()]);
+        let trusts = |server_ca: Option<String>, server_pins: Vec<ServerPin>, name: &str| {
+            peer.is_trusted_by(
+                &Arc::new(SecretPolicy { server_ca, server_pins, ..SecretPolicy::default() }),
+                name,
+            )
+        };
+        assert!(trusts(Some(own.pem()), vec![], "db.corp"));
+        assert!(!trusts(Some(own.pem()), vec![], "other.corp"));
+        assert!(!trusts(Some(other.pem()), vec![], "db.corp"));
+        assert!(trusts(None, vec![pin(own.der())], "other.corp"));
+        assert!(!trusts(None, vec![pin(other.der())], "db.corp"));
+        assert!(!trusts(None, vec![], "db.corp"));
+        assert!(!TlsPeer::with_chain(Vec::new()).is_trusted_by(&Arc::default(), "db.corp"));
+    }
+
+    #[test]
+    fn pem_errors_do_not_quote_their_input() {
+        let errors = [
+            "-----BEGIN PRIVATE KEY----- MIGHAgEAMBMG -----END PRIVATE KEY----- x",
+            "-----BEGIN CERTIFICATE-----\nnot base64!\n-----END CERTIFICATE-----\n",
+            "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n",
+        ]
+        .map(|pem| read_roots(pem).unwrap_err().to_string());
+        assert!(errors.iter().all(|error| *error == errors[0]), "{errors:?}");
+    }
+}
