@@ -13,6 +13,7 @@
 pub mod account;
 pub mod commands;
 pub mod http;
+pub mod local_proxy;
 pub mod mysql;
 pub mod ntlm;
 mod parts;

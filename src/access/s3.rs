@@ -13,8 +13,10 @@ use hyper::{
     header::{self, HeaderName},
 };
 
+mod chunks;
 mod signature;
 
+pub use chunks::Chunks;
 pub use signature::{Signature, SignatureError, encoded};
 
 /// Tells the agent that a request is one of S3, and the name of the resource, which is the bucket's.

@@ -24,7 +24,6 @@ use tokio_util::sync::CancellationToken;
 use warren_access::s3::{self, PLACE, REQUEST_ID, encoded};
 
 mod about;
-mod chunks;
 mod content;
 mod documents;
 mod key;

@@ -11,8 +11,9 @@ use hyper::{
     header::{HeaderName, HeaderValue},
 };
 use md5::{Digest, Md5};
+use warren_access::s3::Chunks;
 
-use super::{chunks::Chunks, of_hex, refused::Refused};
+use super::{of_hex, refused::Refused};
 
 static CRC32: Crc<u32, Table<16>> = Crc::<u32, Table<16>>::new(&CRC_32_ISO_HDLC);
 static CRC32C: Crc<u32, Table<16>> = Crc::<u32, Table<16>>::new(&CRC_32_ISCSI);

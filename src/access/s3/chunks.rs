@@ -11,11 +11,12 @@ use bytes::{Buf, Bytes, BytesMut};
 const LINE_MAX: usize = 1024;
 const TRAILERS_MAX: usize = 16;
 
+/// An incremental decoder for the `aws-chunked` content encoding.
 #[derive(Debug, Default)]
-pub(super) struct Chunks {
+pub struct Chunks {
     state: State,
     /// Names and values, as they came.
-    pub(super) trailers: Vec<(String, String)>,
+    pub trailers: Vec<(String, String)>,
 }
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -31,7 +32,7 @@ enum State {
 
 impl Chunks {
     /// The next bytes of the content in `read`; `None` when more has to be read first. Fails with what is wrong.
-    pub(super) fn next(&mut self, read: &mut BytesMut) -> Result<Option<Bytes>, &'static str> {
+    pub fn next(&mut self, read: &mut BytesMut) -> Result<Option<Bytes>, &'static str> {
         loop {
             if let State::Data(left) = self.state {
                 let count = read.len().min(usize::try_from(left).unwrap_or(usize::MAX));
@@ -71,7 +72,7 @@ impl Chunks {
     }
 
     /// Whether all content was read. Some programs leave the last empty line out.
-    pub(super) fn is_whole(&self) -> bool {
+    pub fn is_whole(&self) -> bool {
         matches!(self.state, State::Trailers | State::Done)
     }
 }

@@ -1,0 +1,147 @@
+//! Requests to the local proxy of `warren connect`, which serves SOCKS5 (RFC 1928, without authentication) and HTTP on one port.
+
+use std::io;
+
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+const HEAD_BYTES_MAX: usize = 8 * 1024;
+const SOCKS: u8 = 5;
+
+/// Which protocol the program speaks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Speaks {
+    Socks,
+    Http,
+}
+
+impl Speaks {
+    pub const fn yes(self) -> &'static [u8] {
+        match self {
+            // Granted, from 0.0.0.0:0.
+            Self::Socks => &[SOCKS, 0, 0, 1, 0, 0, 0, 0, 0, 0],
+            Self::Http => b"HTTP/1.1 200 OK\r\n\r\n",
+        }
+    }
+
+    pub fn no(self, why: &str) -> Vec<u8> {
+        match self {
+            // Host unreachable.
+            Self::Socks => vec![SOCKS, 4, 0, 1, 0, 0, 0, 0, 0, 0],
+            Self::Http => {
+                let length = why.len() + 1;
+                format!(
+                    "HTTP/1.1 502 Bad Gateway\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n{why}\n"
+                )
+                .into_bytes()
+            }
+        }
+    }
+}
+
+/// The `HOST:PORT` that the program wants, and what the server gets first. `None` for an unsupported request, which has been answered where
+/// its protocol has an answer.
+pub async fn asked(
+    socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
+) -> io::Result<Option<(String, Speaks, Vec<u8>)>> {
+    let first = socket.read_u8().await?;
+    if first != SOCKS {
+        return Ok(connect(socket, first).await?.map(|(place, first)| (place, Speaks::Http, first)));
+    }
+    let methods = socket.read_u8().await?;
+    socket.read_exact(&mut vec![0; methods.into()]).await?;
+    // No login is needed: only this machine can connect.
+    socket.write_all(&[SOCKS, 0]).await?;
+    let mut head = [0; 4];
+    socket.read_exact(&mut head).await?;
+    let host = match head[3] {
+        1 => std::net::Ipv4Addr::from(socket.read_u32().await?).to_string(),
+        4 => format!("[{}]", std::net::Ipv6Addr::from(socket.read_u128().await?)),
+        3 => {
+            let length = socket.read_u8().await?;
+            let mut name = vec![0; length.into()];
+            socket.read_exact(&mut name).await?;
+            String::from_utf8_lossy(&name).into_owned()
+        }
+        _ => return Ok(None),
+    };
+    let port = socket.read_u16().await?;
+    if head[1] != 1 {
+        // "Command not supported": only CONNECT is.
+        socket.write_all(&[SOCKS, 7, 0, 1, 0, 0, 0, 0, 0, 0]).await?;
+        return Ok(None);
+    }
+    Ok(Some((format!("{host}:{port}"), Speaks::Socks, Vec::new())))
+}
+
+/// Reads a request's head byte by byte, since the bytes after it belong to the session. A request for a whole `http://` URL
+/// goes on to its server, as programs send it to a proxy that does not tunnel.
+async fn connect(
+    socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    first: u8,
+) -> io::Result<Option<(String, Vec<u8>)>> {
+    let mut head = vec![first];
+    while !head.ends_with(b"\r\n\r\n") {
+        if head.len() == HEAD_BYTES_MAX {
+            return Ok(None);
+        }
+        head.push(socket.read_u8().await?);
+    }
+    let head = String::from_utf8_lossy(&head);
+    let mut words = head.split(' ');
+    match (words.next(), words.next()) {
+        (Some("CONNECT"), Some(place)) => Ok(Some((place.to_owned(), Vec::new()))),
+        (Some(method), Some(url)) if url.starts_with("http://") => Ok(forwarded(method, url, &head)),
+        _ => {
+            let how =
+                "this port is a proxy; configure it as an HTTP or SOCKS5 (socks5h) proxy in your client\n";
+            let only = format!(
+                "HTTP/1.1 400 Bad Request\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{how}",
+                how.len()
+            );
+            socket.write_all(only.as_bytes()).await?;
+            Ok(None)
+        }
+    }
+}
+
+/// The server of a request to a proxy, and the request's head as that server wants it. The connection ends with the answer, since the
+/// next request could be for another server.
+fn forwarded(method: &str, url: &str, head: &str) -> Option<(String, Vec<u8>)> {
+    let rest = url.strip_prefix("http://")?;
+    let (host, path) = rest.find('/').map_or((rest, ""), |at| rest.split_at(at));
+    let place = if host.rsplit(']').next()?.contains(':') { host.to_owned() } else { format!("{host}:80") };
+    let is_kept = |line: &&str| {
+        let name = line.split(':').next().unwrap_or_default().to_ascii_lowercase();
+        !matches!(name.as_str(), "connection" | "proxy-connection" | "proxy-authorization" | "keep-alive")
+    };
+    let fields: Vec<_> = head.lines().skip(1).filter(|line| !line.is_empty()).filter(is_kept).collect();
+    let path = if path.is_empty() { "/" } else { path };
+    let head = format!("{method} {path} HTTP/1.1\r\n{}\r\nconnection: close\r\n\r\n", fields.join("\r\n"));
+    Some((place, head.into_bytes()))
+}
+
+/// `shop.corp.:80` is the same server as `shop.corp:80`.
+pub fn undotted(place: &str) -> String {
+    place.rsplit_once(':').map_or_else(
+        || place.to_owned(),
+        |(host, port)| format!("{}:{port}", host.strip_suffix('.').unwrap_or(host)),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_to_a_proxy_reaches_its_server_as_any_other() {
+        let head = "GET http://shop.corp:8080/a?b HTTP/1.1\r\nHost: shop.corp:8080\r\nProxy-Connection: keep-alive\r\n\r\n";
+        let (place, told) = forwarded("GET", "http://shop.corp:8080/a?b", head).unwrap();
+        assert_eq!(place, "shop.corp:8080");
+        let told = String::from_utf8(told).unwrap();
+        assert_eq!(told, "GET /a?b HTTP/1.1\r\nHost: shop.corp:8080\r\nconnection: close\r\n\r\n");
+        let bare =
+            forwarded("GET", "http://shop.corp", "GET http://shop.corp HTTP/1.1\r\nHost: shop.corp\r\n\r\n");
+        assert_eq!(bare.unwrap().0, "shop.corp:80");
+        assert_eq!((undotted("shop.corp.:80"), undotted("a:1")), ("shop.corp:80".into(), "a:1".into()));
+    }
+}
