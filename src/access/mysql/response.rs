@@ -3,6 +3,9 @@
 use super::{Greeting, flag, packet::count};
 use crate::parts::Parts;
 
+/// The most connection attributes in a response. Drivers send about ten.
+const ATTRIBUTES_MAX: usize = 256;
+
 /// Who the client is, how it proves that, and what it wants.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Response {
@@ -37,6 +40,9 @@ impl Response {
         if flags & flag::ATTRIBUTES != 0 && !parts.0.is_empty() {
             let mut all = Parts(parts.counted()?);
             while !all.0.is_empty() {
+                if attributes.len() == ATTRIBUTES_MAX {
+                    return None;
+                }
                 attributes.push((all.counted()?.to_vec(), all.counted()?.to_vec()));
             }
         }

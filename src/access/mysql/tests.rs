@@ -184,3 +184,13 @@ async fn the_site_logs_in_either_way_and_says_no_password_without_tls() {
     };
     assert_eq!((error.fault, &*error.code, &*error.message), (Fault::Password, "1045", "Access denied"));
 }
+
+#[test]
+fn connection_attributes_are_limited_in_number() {
+    let flags = flag::PROTOCOL_41 | flag::SECURE | flag::ATTRIBUTES;
+    let parse = |count: usize| {
+        Response::parse(&[&flags.to_le_bytes()[..], &[0; 30], &packet::count(&vec![0; 2 * count])].concat())
+    };
+    assert!(parse(256).is_some());
+    assert!(parse(257).is_none());
+}

@@ -5,6 +5,8 @@ use thiserror::Error;
 
 /// The longest first packet, bytes; the server's own bound.
 pub(super) const PACKET_MAX: usize = 10_000;
+/// The most parameters in a startup message. Drivers send about ten.
+const PARAMETERS_MAX: usize = 128;
 const CANCEL: u32 = 80_877_102;
 const TLS: u32 = 80_877_103;
 const GSS: u32 = 80_877_104;
@@ -70,6 +72,9 @@ impl Startup {
         let mut words = rest.split(|byte| *byte == 0);
         while let Some(name) = words.next().filter(|name| !name.is_empty()) {
             let value = words.next().ok_or(StartupError::Malformed)?;
+            if parameters.len() == PARAMETERS_MAX {
+                return Err(StartupError::Malformed);
+            }
             // Of two values a server takes the last, and whoever changes the first has changed nothing.
             if parameters.iter().any(|(known, _): &(Bytes, Bytes)| known == name) {
                 return Err(StartupError::Malformed);

@@ -78,3 +78,13 @@ async fn a_refusal_is_an_error_of_the_server_kind() {
     assert_eq!(told[0], b'E');
     assert_eq!(&told[5..], b"SFATAL\0VFATAL\0C28P01\0Mtoken is not known\0Dsession 7\0\0");
 }
+
+#[test]
+fn startup_parameters_are_limited_in_number() {
+    let parse = |count: usize| {
+        let parameters: Vec<_> = (0..count).map(|number| format!("p{number}\0\0")).collect();
+        First::parse(&packet(3 << 16, (parameters.concat() + "\0").as_bytes()))
+    };
+    assert!(parse(128).is_ok());
+    assert_eq!(parse(129), Err(StartupError::Malformed));
+}

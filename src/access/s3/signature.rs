@@ -25,6 +25,8 @@ const SKEW_MAX: Duration = Duration::from_secs(15 * 60);
 const EXPIRES_MAX_S: u64 = 7 * 86_400;
 /// Date, region, service and `aws4_request`.
 const SCOPE_PARTS: usize = 4;
+/// The most signed headers, and the most query parameters, in a request.
+const FIELDS_MAX: usize = 256;
 const UNSIGNED: &str = "UNSIGNED-PAYLOAD";
 const CONTENT: HeaderName = HeaderName::from_static("x-amz-content-sha256");
 
@@ -123,6 +125,9 @@ impl Signature {
         let (access_key, scope) =
             credential.split_once('/').ok_or(unreadable("missing scope in Credential"))?;
         let headers = headers.ok_or(unreadable("missing SignedHeaders"))?;
+        if headers.split(';').count() > FIELDS_MAX || parameters(uri).count() > FIELDS_MAX {
+            return Err(unreadable("too many signed headers or query parameters"));
+        }
         let headers: Vec<String> = headers.split(';').map(str::to_owned).collect();
         if !headers.iter().any(|name| name == "host") {
             return Err(unreadable("SignedHeaders must include host"));
@@ -301,6 +306,20 @@ mod tests {
         {
             assert!(matches!(read(scope, headers), Err(SignatureError::Unreadable(_))), "{scope} {headers}");
         }
+    }
+
+    #[test]
+    fn signed_headers_and_query_parameters_are_limited_in_number() {
+        let read = |headers: usize, parameters: usize| {
+            let names: Vec<_> = (1..headers).map(|number| format!(";h{number}")).collect();
+            let names = names.concat();
+            let text = format!("{ALGORITHM} Credential=key/a/b/c/d,SignedHeaders=host{names},Signature=a");
+            let request = Request::get(format!("/?{}", "a&".repeat(parameters)));
+            let request = request.header("authorization", text).header("x-amz-date", "a").body(()).unwrap();
+            Signature::read(request.uri(), request.headers())
+        };
+        assert!(read(FIELDS_MAX, FIELDS_MAX).is_ok());
+        assert!(read(FIELDS_MAX + 1, 0).is_err() && read(1, FIELDS_MAX + 1).is_err());
     }
 
     #[test]

@@ -8,6 +8,8 @@ use crate::parts::Parts;
 /// SQL Server 2012, the oldest that speaks version 7.4. Drivers take it for a promise of what the server can do, and learn the real
 /// version when they are logged in.
 const VERSION: [u8; 6] = [11, 0, 0x08, 0x34, 0, 0];
+/// The most options in a message. MS-TDS 2.2.6.5 defines eight.
+const OPTIONS_MAX: usize = 32;
 
 /// Numbers of the options.
 mod option {
@@ -38,13 +40,19 @@ pub struct Prelogin(Vec<(u8, Bytes)>);
 impl Prelogin {
     pub(super) fn parse(body: &[u8]) -> Option<Self> {
         let (mut parts, mut options) = (Parts(body), Vec::new());
+        // Options may point at the same bytes, so their total length needs its own limit.
+        let mut remaining = body.len();
         loop {
             let number = parts.byte()?;
             if number == option::END {
                 return Some(Self(options));
             }
+            if options.len() == OPTIONS_MAX {
+                return None;
+            }
             let from = usize::from(u16::from_be_bytes(parts.array()?));
             let length = usize::from(u16::from_be_bytes(parts.array()?));
+            remaining = remaining.checked_sub(length)?;
             options.push((number, Bytes::copy_from_slice(body.get(from..from + length)?)));
         }
     }

@@ -327,3 +327,13 @@ fn packets_are_known_by_their_headers() {
 fn holds(bytes: &[u8], part: &[u8]) -> bool {
     bytes.windows(part.len()).any(|window| window == part)
 }
+
+#[test]
+fn prelogin_options_are_limited_in_number_and_total_length() {
+    let parse = |count: usize, length: u8| {
+        Prelogin::parse(&[[0, 0, 0, 0, length].repeat(count), vec![0xff; 200]].concat())
+    };
+    assert!(parse(1, 200).is_some() && parse(32, 0).is_some());
+    assert!(parse(2, 200).is_none(), "both options cover the whole message");
+    assert!(parse(33, 0).is_none());
+}
