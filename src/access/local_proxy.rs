@@ -4,7 +4,10 @@ use std::io;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
+use crate::http::HEADERS_MAX;
+
 const HEAD_BYTES_MAX: usize = 8 * 1024;
+const HOP_BY_HOP: [&str; 4] = ["connection", "keep-alive", "proxy-authorization", "proxy-connection"];
 const SOCKS: u8 = 5;
 
 /// Which protocol the program speaks.
@@ -70,6 +73,10 @@ pub async fn asked(
         socket.write_all(&[SOCKS, 7, 0, 1, 0, 0, 0, 0, 0, 0]).await?;
         return Ok(None);
     }
+    if !is_printable(&host) {
+        socket.write_all(&Speaks::Socks.no("")).await?;
+        return Ok(None);
+    }
     Ok(Some((format!("{host}:{port}"), Speaks::Socks, Vec::new())))
 }
 
@@ -86,38 +93,47 @@ async fn connect(
         }
         head.push(socket.read_u8().await?);
     }
-    let head = String::from_utf8_lossy(&head);
-    let mut words = head.split(' ');
-    match (words.next(), words.next()) {
-        (Some("CONNECT"), Some(place)) => Ok(Some((place.to_owned(), Vec::new()))),
-        (Some(method), Some(url)) if url.starts_with("http://") => Ok(forwarded(method, url, &head)),
-        _ => {
-            let how =
-                "this port is a proxy; configure it as an HTTP or SOCKS5 (socks5h) proxy in your client\n";
-            let only = format!(
-                "HTTP/1.1 400 Bad Request\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{how}",
-                how.len()
-            );
-            socket.write_all(only.as_bytes()).await?;
-            Ok(None)
-        }
+    let request = parse_head(&head);
+    if request.is_none() {
+        let how = "this port is a proxy; configure it as an HTTP or SOCKS5 (socks5h) proxy in your client\n";
+        let only = format!(
+            "HTTP/1.1 400 Bad Request\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{how}",
+            how.len()
+        );
+        socket.write_all(only.as_bytes()).await?;
     }
+    Ok(request)
 }
 
-/// The server of a request to a proxy, and the request's head as that server wants it. The connection ends with the answer, since the
-/// next request could be for another server.
-fn forwarded(method: &str, url: &str, head: &str) -> Option<(String, Vec<u8>)> {
-    let rest = url.strip_prefix("http://")?;
-    let (host, path) = rest.find('/').map_or((rest, ""), |at| rest.split_at(at));
-    let place = if host.rsplit(']').next()?.contains(':') { host.to_owned() } else { format!("{host}:80") };
-    let is_kept = |line: &&str| {
-        let name = line.split(':').next().unwrap_or_default().to_ascii_lowercase();
-        !matches!(name.as_str(), "connection" | "proxy-connection" | "proxy-authorization" | "keep-alive")
-    };
-    let fields: Vec<_> = head.lines().skip(1).filter(|line| !line.is_empty()).filter(is_kept).collect();
-    let path = if path.is_empty() { "/" } else { path };
-    let head = format!("{method} {path} HTTP/1.1\r\n{}\r\nconnection: close\r\n\r\n", fields.join("\r\n"));
-    Some((place, head.into_bytes()))
+/// Returns the destination of a proxy request and the head to send there, which is empty for `CONNECT` (RFC 9112, section 3.2).
+///
+/// The forwarded head closes the connection after the response, because the next request could be for another server.
+fn parse_head(head: &[u8]) -> Option<(String, Vec<u8>)> {
+    let mut headers = vec![httparse::EMPTY_HEADER; HEADERS_MAX];
+    let mut request = httparse::Request::new(&mut headers);
+    request.parse(head).ok().filter(|status| *status == httparse::Status::Complete(head.len()))?;
+    let (method, target) = (request.method?, request.path?);
+    if method == "CONNECT" {
+        return is_printable(target).then(|| (target.to_owned(), Vec::new()));
+    }
+    let rest = target.strip_prefix("http://")?;
+    let (host, path) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+    let destination =
+        if host.rsplit(']').next()?.contains(':') { host.to_owned() } else { format!("{host}:80") };
+    let slash = if path.starts_with('/') { "" } else { "/" };
+    let mut forwarded = format!("{method} {slash}{path} HTTP/1.1\r\n").into_bytes();
+    for header in request.headers.iter() {
+        if !HOP_BY_HOP.iter().any(|name| header.name.eq_ignore_ascii_case(name)) {
+            forwarded.extend([header.name.as_bytes(), b": ", header.value, b"\r\n"].concat());
+        }
+    }
+    forwarded.extend(b"connection: close\r\n\r\n");
+    is_printable(host).then_some((destination, forwarded))
+}
+
+/// Destinations appear in messages on the user's terminal.
+fn is_printable(destination: &str) -> bool {
+    destination.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
 /// `shop.corp.:80` is the same server as `shop.corp:80`.
@@ -135,13 +151,31 @@ mod tests {
     #[test]
     fn a_request_to_a_proxy_reaches_its_server_as_any_other() {
         let head = "GET http://shop.corp:8080/a?b HTTP/1.1\r\nHost: shop.corp:8080\r\nProxy-Connection: keep-alive\r\n\r\n";
-        let (place, told) = forwarded("GET", "http://shop.corp:8080/a?b", head).unwrap();
+        let (place, told) = parse_head(head.as_bytes()).unwrap();
         assert_eq!(place, "shop.corp:8080");
         let told = String::from_utf8(told).unwrap();
         assert_eq!(told, "GET /a?b HTTP/1.1\r\nHost: shop.corp:8080\r\nconnection: close\r\n\r\n");
-        let bare =
-            forwarded("GET", "http://shop.corp", "GET http://shop.corp HTTP/1.1\r\nHost: shop.corp\r\n\r\n");
+        let bare = parse_head(b"GET http://shop.corp HTTP/1.1\r\nHost: shop.corp\r\n\r\n");
         assert_eq!(bare.unwrap().0, "shop.corp:80");
         assert_eq!((undotted("shop.corp.:80"), undotted("a:1")), ("shop.corp:80".into(), "a:1".into()));
+    }
+
+    #[test]
+    fn forwarded_head_is_one_valid_request() {
+        let (destination, head) = parse_head(b"GET http://shop.corp?a HTTP/1.0\r\n\r\n").unwrap();
+        assert_eq!(destination, "shop.corp:80");
+        assert_eq!(head, b"GET /?a HTTP/1.1\r\nconnection: close\r\n\r\n");
+        assert_eq!(parse_head(b"GET http://shop.corp/\r\nProxy-Authorization:a b\r\n\r\n"), None);
+    }
+
+    #[tokio::test]
+    async fn destination_with_control_characters_is_rejected() {
+        let socks = b"\x05\x01\0\x05\x01\0\x03\x03\x1b[H\0\x50";
+        for request in
+            [&socks[..], b"CONNECT \x1b[H:80 HTTP/1.1\r\n\r\n", b"GET http://\xc2\x9bH/ HTTP/1.1\r\n\r\n"]
+        {
+            let mut stream = tokio::io::join(request, tokio::io::sink());
+            assert_eq!(asked(&mut stream).await.unwrap(), None);
+        }
     }
 }
