@@ -161,6 +161,12 @@ impl TlsStream {
         }
     }
 
+    /// [`Self::use_own_record_layer`] for the fuzz target that compares the record layer with rustls. Not for other uses.
+    #[doc(hidden)]
+    pub fn use_own_record_layer_for_fuzzing(&mut self) {
+        self.use_own_record_layer();
+    }
+
     /// Whether Warren's record layer protects this connection, or is about to.
     pub(crate) fn has_own_record_layer(&self) -> bool {
         self.keys == Keys::Wanted || matches!(self.records, Records::Direct(_))

@@ -137,7 +137,7 @@ impl Direct {
     fn read_alert(&mut self, alert: &[u8]) -> Result<(), Error> {
         let &[level, description] = alert else { return Err(InvalidMessage::MissingData("Alert").into()) };
         match (level, description.into()) {
-            (_, AlertDescription::CloseNotify) => self.ended = true,
+            (WARNING | FATAL, AlertDescription::CloseNotify) => self.ended = true,
             // Java sends this before it closes.
             (WARNING, AlertDescription::UserCanceled) => {}
             (_, other) => return Err(Error::AlertReceived(other)),

@@ -190,6 +190,7 @@ fn what_the_protocol_forbids_is_an_error() {
     refused(&[(23, &[][..]); EMPTY_MAX as usize + 1], PeerMisbehaved::TooManyEmptyFragments.into());
     refused(&[(20, &[1])], unexpected(ContentType::ChangeCipherSpec));
     refused(&[(21, &[2, 40])], Error::AlertReceived(AlertDescription::HandshakeFailure));
+    refused(&[(21, &[3, 0])], Error::AlertReceived(AlertDescription::CloseNotify));
     refused(&[(21, &[1])], InvalidMessage::MissingData("Alert").into());
     refused(&[(22, &[])], unexpected(ContentType::Handshake));
     // Only servers send tickets.
