@@ -351,6 +351,7 @@ impl Site {
             .env("WARREN_API", self.url())
             .env("WARREN_CA", self.ca())
             .env("WARREN_TOKEN", format!("@{}", field(&self.gateway_ready, "token")))
+            .env_remove("XDG_CONFIG_HOME")
             .env("HOME", self.dir.path());
         command
     }

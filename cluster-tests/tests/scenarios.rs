@@ -65,6 +65,7 @@ mod scenarios {
     mod rotation;
     mod s3;
     mod scale_down;
+    mod sealing;
     mod secret_policy;
     mod several_gateways;
     mod slow_disks;
