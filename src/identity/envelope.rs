@@ -234,6 +234,36 @@ mod tests {
     }
 
     #[test]
+    fn test_vectors_in_the_specification_hold() {
+        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/sealed-secrets.md");
+        let page = std::fs::read_to_string(page).unwrap();
+        let block = page.split_once("```json").unwrap().1.split_once("```").unwrap().0;
+        let vectors: serde_json::Value = serde_json::from_str(block).unwrap();
+        let text = |vector: &serde_json::Value, field: &str| vector[field].as_str().unwrap().to_owned();
+        let place =
+            |vector: &serde_json::Value| format!("{}/{}", text(&vectors, "group_id"), text(vector, "name"));
+
+        let key = SiteKey::from_text(&text(&vectors, "site_key")).unwrap();
+        let private: String = key.private.secret_bytes().iter().map(|byte| format!("{byte:02x}")).collect();
+        assert_eq!(private, text(&vectors, "private_key"));
+        assert_eq!(key.public().to_string(), text(&vectors, "public_key"));
+        assert_eq!(key.public().fingerprint(), text(&vectors, "fingerprint"));
+        let [valid, invalid] = ["valid", "invalid"].map(|list| vectors[list].as_array().unwrap());
+        assert!(!valid.is_empty() && !invalid.is_empty());
+        for vector in valid {
+            let sealed = text(vector, "sealed");
+            let opened = key.open(&place(vector), &sealed).unwrap();
+            assert_eq!(opened.value.as_slice(), text(vector, "value").as_bytes());
+            assert_eq!(Ok(opened.policy), SecretPolicy::from_json(text(vector, "policy").as_bytes()));
+            let header = SealedSecret::parse(&sealed).unwrap().header;
+            assert_eq!(associated_data(header, &place(vector)), text(vector, "aad").into_bytes());
+        }
+        for vector in invalid {
+            assert!(key.open(&place(vector), &text(vector, "sealed")).is_err(), "{}", vector["reason"]);
+        }
+    }
+
+    #[test]
     fn policy_cannot_be_replaced() {
         let site = new_key();
         let sealed = site.public().seal("site-1/db", b"hunter2", &policy("db.corp:5432")).unwrap();
