@@ -15,6 +15,7 @@ use hyper::{
     http::{HeaderValue, request},
 };
 
+mod authorization;
 mod browser;
 mod cookies;
 mod credentialed;
@@ -23,6 +24,7 @@ mod request_head;
 mod response_head;
 mod untrusted;
 
+pub use authorization::parse_token;
 pub use browser::{BrowserPolicy, BrowserRefusal, Credential, sandbox_response};
 pub use cookies::CookieScope;
 pub use credentialed::{Prepared, Route, UnsafeRequest, is_reserved, prepare_credentialed};

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
-use axum::http::{HeaderMap, HeaderValue, header};
-use base64::{Engine, prelude::BASE64_STANDARD};
+use axum::http::{HeaderMap, header};
 use bytes::Bytes;
-use warren_access::postgres::{Proof, Verifier};
+use warren_access::{
+    http::parse_token,
+    postgres::{Proof, Verifier},
+};
 use warren_core::id::Name;
 use warren_identity::secret;
 use warren_store::{CallerRecord, Right, Scope, UserRole, clock::now_s};
@@ -115,37 +117,5 @@ impl Shared {
 fn token_of(headers: &HeaderMap) -> Option<String> {
     let found =
         [header::PROXY_AUTHORIZATION, header::AUTHORIZATION].into_iter().find_map(|name| headers.get(name));
-    read(found?)
-}
-
-/// The token in a header for logins.
-pub(super) fn read(value: &HeaderValue) -> Option<String> {
-    let (scheme, rest) = value.to_str().ok()?.split_once(' ')?;
-    if scheme.eq_ignore_ascii_case("bearer") {
-        return Some(rest.trim().to_owned());
-    }
-    if !scheme.eq_ignore_ascii_case("basic") {
-        return None;
-    }
-    let login = String::from_utf8(BASE64_STANDARD.decode(rest.trim()).ok()?).ok()?;
-    let (name, password) = login.split_once(':').unwrap_or((&login, ""));
-    let token = if password.is_empty() { name } else { password };
-    Some(token.to_owned()).filter(|token| !token.is_empty())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_token_is_found_wherever_programs_put_it() {
-        let read = |text: &str| read(&HeaderValue::from_str(text).unwrap());
-        let basic = |login: &str| format!("Basic {}", BASE64_STANDARD.encode(login));
-        for text in ["Bearer wrn_a".to_owned(), basic("x:wrn_a"), basic("wrn_a:"), basic("wrn_a")] {
-            assert_eq!(read(&text).as_deref(), Some("wrn_a"), "{text}");
-        }
-        for text in ["Digest a", "Basic !", "Bearer", &basic(":")] {
-            assert_eq!(read(text), None, "{text}");
-        }
-    }
+    parse_token(found?)
 }

@@ -1,9 +1,8 @@
 //! Where a request shows its caller's token. What the application itself wants in the same places stays.
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
+use warren_access::http::parse_token;
 use warren_identity::secret;
-
-use crate::callers::who;
 
 /// For callers whose application wants `Authorization` for itself.
 const TOKEN: HeaderName = HeaderName::from_static("warren-token");
@@ -24,7 +23,7 @@ impl Shown {
             headers.remove(&name);
             for value in values {
                 let whole = value.to_str().ok().filter(|_| name == TOKEN).map(str::to_owned);
-                let token = who::read(&value).or(whole).filter(|token| token.starts_with(secret::PREFIX));
+                let token = parse_token(&value).or(whole).filter(|token| token.starts_with(secret::PREFIX));
                 match token {
                     Some(token) => {
                         let scheme = value.as_bytes().get(..5).unwrap_or_default();
