@@ -33,6 +33,7 @@ mod scenarios {
     mod growth;
     mod heirs;
     mod history;
+    mod hostile_gateway;
     mod install;
     mod intents;
     mod isolation;
