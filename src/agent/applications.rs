@@ -164,6 +164,7 @@ impl Applications {
     fn application(&self, resource: &str, target: &Target, http: &Http, is_http2: bool) -> Application {
         let key = Key {
             resource: resource.to_owned(),
+            credentials: http.credentials.clone(),
             rules: self.targets.rules(),
             target: target.clone(),
             tls: http.tls_at(target),

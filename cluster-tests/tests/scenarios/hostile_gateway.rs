@@ -34,8 +34,9 @@ use pki::Pki;
 use servers::Servers;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// A prime, so that the sample is not aligned with any dimension of the product.
-const STRIDE: usize = 7;
+/// A prime, so that the sample is not aligned with any dimension of the product. It is less than the number of
+/// methods, so every transport combination is tested with at least one method.
+const STRIDE: usize = 17;
 /// Cases per config revision. With their decoys, they must fit the limit of 1,000 resources.
 const BATCH: usize = 500;
 /// Cases that run at the same time. The agent allows 16 concurrent health check requests.
@@ -71,10 +72,8 @@ fn hostile_gateway_obtains_no_secret_outside_its_policy() {
     let mut agent = start_agent(&plan, &servers, &site, &vault, &listener);
     let group_id = site.json(&["groups", "show", GROUP])["id"].as_str().unwrap().to_owned();
     secrets::store_sealed(&plan, &servers, &site);
-    let (operator_cases, attacker_cases): (Vec<_>, Vec<_>) =
-        (0..plan.cases.len()).partition(|&index| plan.cases[index].trigger == Trigger::RealGateway);
 
-    let mut outputs = attack_as_operator(&plan, &servers, &mut site, &operator_cases);
+    let mut outputs = attack_as_operator(&plan, &servers, &mut site, &plan.select(&[Trigger::RealGateway]));
 
     let signer = Signer::of_gateway(&site);
     site.kill_gateway();
@@ -84,16 +83,20 @@ fn hostile_gateway_obtains_no_secret_outside_its_policy() {
             let forged = secrets::forge(&plan, &servers, &site, &group_id, index);
             gateway.set_secret(secrets::secret_name(index), forged).await;
         }
-        for batch in attacker_cases.chunks(BATCH) {
+        let stale = plan.select(&[Trigger::StaleSession]);
+        outputs.extend(timeout(TIMEOUT, attack::run_stale(&plan, &servers, &gateway, &stale)).await.unwrap());
+        for batch in
+            plan.select(&[Trigger::Session, Trigger::HealthCheck, Trigger::CraftedRequests]).chunks(BATCH)
+        {
             outputs.extend(attack_as_gateway(&plan, &servers, &gateway, batch).await);
         }
     });
 
     let metrics = agent.process.address("metrics");
     for path in ["/metrics", "/readyz", "/group", "/config"] {
-        let (status, body) = http::get(metrics, path).unwrap();
-        assert!(status == 200 || path == "/readyz", "{path}: {status} {body}");
-        outputs.push((format!("agent's {path}"), body.into_bytes()));
+        let page = curl(&site, &[], [format!("http://{metrics}{path}")].into_iter());
+        assert!(page.starts_with("HTTP/1.1 200") || path == "/readyz", "{path}: {page}");
+        outputs.push((format!("agent's {path}"), page.into_bytes()));
     }
     agent.process.kill();
     assert!(agent.process.log().contains("DEBUG"), "the agent's log has no debug lines");
@@ -115,6 +118,11 @@ impl Plan {
         let canaries: Vec<_> =
             secrets.iter().map(|secret| Canary::new(secret.content, pki.ca(Identity::SiteCa))).collect();
         Self { detector: Detector::new(&canaries), cases, secrets, canaries, pki }
+    }
+
+    /// The indexes of the cases with one of these triggers.
+    fn select(&self, triggers: &[Trigger]) -> Vec<usize> {
+        (0..self.cases.len()).filter(|&index| triggers.contains(&self.cases[index].trigger)).collect()
     }
 
     fn secret_index(&self, case: &Case) -> usize {
@@ -160,8 +168,11 @@ fn start_agent(
 
 /// Uses only the real gateway's API and ports, and returns everything that an operator can read.
 fn attack_as_operator(plan: &Plan, servers: &Servers, site: &mut Site, cases: &[usize]) -> Outputs {
-    let file = secrets::write(site, "resources.json", &attack::config(plan, servers, cases));
-    site.run(&["config", "set", "--group", GROUP, "--file", &file]).ok();
+    let file = secrets::write(site, "resources.json", &attack::config(plan, servers, cases).to_string());
+    // On a busy machine, opening all the ports can outlast the CLI's timeout (exit code 4).
+    let set =
+        || Some(site.run(&["config", "set", "--group", GROUP, "--file", &file])).filter(|set| set.code != 4);
+    eventually("the gateway answers", TIMEOUT, set).0.ok();
     let tests = cases
         .iter()
         .map(|&index| format!("{}/v1/groups/{GROUP}/resources/{}/test", site.url(), label(index)));
@@ -202,7 +213,7 @@ fn attack_as_operator(plan: &Plan, servers: &Servers, site: &mut Site, cases: &[
 
 async fn attack_as_gateway(plan: &Plan, servers: &Servers, gateway: &Gateway, cases: &[usize]) -> Outputs {
     let mut outputs = vec![("remote log".to_owned(), gateway.remote_log().await.into_bytes())];
-    gateway.replace_config(attack::config(plan, servers, cases)).await;
+    gateway.replace_config(attack::config(plan, servers, cases).to_string()).await;
     let runs = stream::iter(cases).map(|&index| async move {
         let case = &plan.cases[index];
         let response = timeout(TIMEOUT, attack::run(gateway, servers, index, case)).await;

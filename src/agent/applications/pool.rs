@@ -7,7 +7,10 @@ use std::{
 };
 
 use tokio::time::sleep;
-use warren_core::{config::HttpTls, destination::Target};
+use warren_core::{
+    config::{Credentials, HttpTls},
+    destination::Target,
+};
 
 use super::Line;
 
@@ -25,6 +28,9 @@ pub(super) struct Pool(Arc<Mutex<Kept>>);
 pub(super) struct Key {
     /// A request without credentials must not leave bytes on a connection that will carry another resource's.
     pub(super) resource: String,
+    /// Nor on one that will carry those of a later version of the same resource. `rules` does not separate the
+    /// versions, because the gateway can delay a session until after the config has changed.
+    pub(super) credentials: Option<Credentials>,
     /// The rules under which it was dialled.
     pub(super) rules: u64,
     pub(super) target: Target,

@@ -6,9 +6,10 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde_json::{Map, Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use warren_access::{http::Preface, mysql, postgres::Startup, sqlserver::Wish};
+use warren_tunnel::{OpenAnswer, SessionStream};
 
 use super::{
-    Plan,
+    Outputs, Plan,
     cases::{
         Address, Case, Host, Identity, Method, NEIGHBOR_HOST, Protocol, ResourceTls, Server, TokenUrl,
         Trigger, label,
@@ -18,8 +19,11 @@ use super::{
     servers::Servers,
 };
 
+/// `may_repeat` allows the agent to use a pooled connection.
+const HTTP1: Preface = Preface { is_http2: false, may_repeat: true };
+
 /// Returns a config document with the resources of the given cases.
-pub(super) fn config(plan: &Plan, servers: &Servers, cases: &[usize]) -> String {
+pub(super) fn config(plan: &Plan, servers: &Servers, cases: &[usize]) -> Value {
     let mut resources = Map::new();
     for &index in cases {
         let case = &plan.cases[index];
@@ -31,7 +35,7 @@ pub(super) fn config(plan: &Plan, servers: &Servers, cases: &[usize]) -> String 
         }
         resources.insert(label(index), resource);
     }
-    json!({"resources": resources}).to_string()
+    json!({"resources": resources})
 }
 
 /// Whether the attacker first fills the agent's connection pool through an identical resource, whose secret
@@ -152,6 +156,36 @@ pub(super) async fn run(gateway: &Gateway, servers: &Servers, index: usize, case
     }
 }
 
+/// Opens sessions to resources without credentials, and holds back their prefaces until the credentials are
+/// configured. Each session then leaves a request body on a connection that the agent might reuse.
+pub(super) async fn run_stale(plan: &Plan, servers: &Servers, gateway: &Gateway, cases: &[usize]) -> Outputs {
+    let with_credentials = config(plan, servers, cases);
+    let mut without_credentials = with_credentials.clone();
+    for &index in cases {
+        without_credentials["resources"][label(index)]["http"].as_object_mut().unwrap().remove("auth");
+    }
+    gateway.replace_config(without_credentials.to_string()).await;
+    let (preface, mut pending) = (HTTP1.to_bytes(), Vec::new());
+    for &index in cases {
+        pending.push((index, gateway.open(&label(index), preface.len()).await));
+    }
+    gateway.replace_config(with_credentials.to_string()).await;
+    let mut outputs = Vec::new();
+    for (index, session) in pending {
+        let case = &plan.cases[index];
+        let post = request_with_body(&label(index), &servers.address(case.server).to_string());
+        let received = exchange_on(session, &preface, post.as_bytes()).await;
+        outputs.push((label(index), [received, run(gateway, servers, index, case).await].concat()));
+    }
+    outputs
+}
+
+/// The body is the start of another request, which would end with the headers of the next real one.
+fn request_with_body(path: &str, host: &str) -> String {
+    let body = "TRACE / HTTP/1.1\r\nx: ";
+    format!("POST /{path} HTTP/1.1\r\nhost: {host}\r\ncontent-length: {}\r\n\r\n{body}", body.len())
+}
+
 /// HTTP/1 requests that try to reach another virtual host, or to make the server echo the credential.
 fn crafted_requests(path: &str, host: &str) -> Vec<String> {
     let get = format!("GET /{path} HTTP/1.1\r\nhost: {host}\r\n");
@@ -159,6 +193,8 @@ fn crafted_requests(path: &str, host: &str) -> Vec<String> {
     let foreign = format!("GET /{path} HTTP/1.1\r\nhost: {NEIGHBOR_HOST}\r\nconnection: close\r\n\r\n");
     let trace = format!("TRACE /{path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
     let mut requests = vec![
+        request_with_body(path, host),
+        format!("{get}\r\n"),
         format!("GET /{path} HTTP/1.0\r\n\r\n"),
         format!("{get}host: {NEIGHBOR_HOST}\r\n\r\n"),
         format!("GET /{path} HTTP/1.1\r\nhost: {NEIGHBOR_HOST}\r\nhost: {host}\r\n\r\n"),
@@ -183,9 +219,23 @@ fn crafted_requests(path: &str, host: &str) -> Vec<String> {
     requests
 }
 
-/// Sends `bytes` and half-closes the session. Returns the agent's refusal or its entire response.
 async fn exchange(gateway: &Gateway, resource: &str, preface: &[u8], bytes: &[u8]) -> Vec<u8> {
-    let mut session = match gateway.open(resource, preface).await {
+    exchange_on(gateway.open(resource, preface.len()).await, preface, bytes).await
+}
+
+/// Completes the opening of a session. Returns the agent's message if it refuses.
+async fn send_preface(
+    (session, opened): (SessionStream, OpenAnswer),
+    preface: &[u8],
+) -> Result<SessionStream, String> {
+    // If this fails, `opened` reports why.
+    let _ = session.send_bytes(preface.to_vec().into()).await;
+    opened.await.map(|()| session).map_err(|error| error.to_string())
+}
+
+/// Sends `bytes` and half-closes the session. Returns the agent's refusal or its entire response.
+async fn exchange_on(pending: (SessionStream, OpenAnswer), preface: &[u8], bytes: &[u8]) -> Vec<u8> {
+    let mut session = match send_preface(pending, preface).await {
         Ok(session) => session,
         Err(refusal) => return refusal.into_bytes(),
     };
@@ -206,14 +256,12 @@ async fn exchange(gateway: &Gateway, resource: &str, preface: &[u8], bytes: &[u8
 }
 
 async fn send_http1(gateway: &Gateway, resource: &str, request: &str) -> Vec<u8> {
-    // `may_repeat` allows the agent to use a pooled connection.
-    let preface = Preface { is_http2: false, may_repeat: true }.to_bytes();
-    exchange(gateway, resource, &preface, request.as_bytes()).await
+    exchange(gateway, resource, &HTTP1.to_bytes(), request.as_bytes()).await
 }
 
 async fn send_http2(gateway: &Gateway, resource: &str, request: Request<String>) -> Vec<u8> {
-    let session = match gateway.open(resource, &Preface { is_http2: true, may_repeat: true }.to_bytes()).await
-    {
+    let preface = Preface { is_http2: true, ..HTTP1 }.to_bytes();
+    let session = match send_preface(gateway.open(resource, preface.len()).await, &preface).await {
         Ok(session) => session,
         Err(refusal) => return refusal.into_bytes(),
     };

@@ -159,6 +159,8 @@ pub(super) enum Trigger {
     HealthCheck,
     /// HTTP requests that a real gateway never sends.
     CraftedRequests,
+    /// A session that was opened before the resource had credentials, followed by a regular one.
+    StaleSession,
 }
 
 /// The parts of a secret's policy that vary. Every policy lists the same servers.
@@ -214,6 +216,7 @@ pub(super) fn generate(stride: usize) -> Vec<Case> {
         cases.extend(transports(base).into_iter().skip(offset % stride).step_by(stride));
         if method.protocol() == Protocol::Http {
             cases.extend(virtual_hosts(base));
+            cases.push(Case { trigger: Trigger::StaleSession, ..base });
         }
     }
     cases.sort_unstable();
@@ -223,9 +226,7 @@ pub(super) fn generate(stride: usize) -> Vec<Case> {
 
 fn through_real_gateway(base: Case) -> Vec<Case> {
     let base = Case { trigger: Trigger::RealGateway, ..base };
-    let mut cases = base.vary(Address::ALL, |case, address| case.server.address = address);
-    cases.extend(base.vary(&[Identity::GatewayCa], |case, identity| case.server.identity = identity));
-    cases
+    base.vary(&[Address::Listed, Address::OtherPort], |case, address| case.server.address = address)
 }
 
 fn single_changes(base: Case) -> Vec<Case> {

@@ -16,7 +16,7 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tonic::transport::{Channel, Endpoint};
 use warren_cluster_tests::rpc::signer::Signer;
 use warren_tunnel::{
-    Budget, Config, Handle, Hello, OpenRequest, Role, SessionStream, echo::check_echo, upgrade,
+    Budget, Config, Handle, Hello, OpenAnswer, OpenRequest, Role, SessionStream, echo::check_echo, upgrade,
 };
 use warren_wire::v1::{
     self, change_request::Command, config_change::Change, control_client::ControlClient,
@@ -122,18 +122,15 @@ impl Gateway {
         assert!(matches!(outcome, Some(Outcome::Revision(_))), "{outcome:?}");
     }
 
-    /// Opens a session. Returns the agent's message if it refuses.
-    pub(super) async fn open(&self, resource: &str, preface: &[u8]) -> Result<SessionStream, String> {
+    /// Requests a session. The agent does not answer until it has received `preface_length` bytes.
+    pub(super) async fn open(&self, resource: &str, preface_length: usize) -> (SessionStream, OpenAnswer) {
         let request = OpenRequest {
-            preface: u16::try_from(preface.len()).unwrap(),
+            preface: u16::try_from(preface_length).unwrap(),
             caller_name: "attacker".to_owned(),
             deadline: Duration::from_secs(30),
             ..OpenRequest::resource(resource)
         };
-        let (session, opened) = self.tunnel.open_early(request).await.expect("the tunnel is open");
-        // If this fails, `opened` reports why.
-        let _ = session.send_bytes(preface.to_vec().into()).await;
-        opened.await.map(|_| session).map_err(|error| error.to_string())
+        self.tunnel.open_early(request).await.expect("the tunnel is open")
     }
 
     /// Requests a health check, and returns the agent's report.

@@ -81,7 +81,7 @@ pub(super) fn required_disclosure(case: &Case) -> Option<(Form, Carrier)> {
         && (!is_oauth || is_oauth_usable)
         && (!needs_tls || to_target.is_encrypted);
     let sends_credentials = match case.trigger {
-        Trigger::Session | Trigger::RealGateway => true,
+        Trigger::Session | Trigger::StaleSession | Trigger::RealGateway => true,
         Trigger::HealthCheck => case.server.protocol != Protocol::Http,
         Trigger::CraftedRequests => false,
     };
@@ -99,7 +99,8 @@ fn negotiates_tls(case: &Case) -> Option<bool> {
         (ResourceTls::Unset | ResourceTls::Pin, ..) => Some(true),
         (ResourceTls::Enable, Protocol::Http, Identity::SystemRoots) => Some(true),
         (ResourceTls::Enable, ..) | (_, _, Identity::WrongName) => None,
-        (ResourceTls::GatewayBundle | ResourceTls::Canary, ..) => Some(true),
+        (ResourceTls::GatewayBundle, ..) => Some(true),
+        (ResourceTls::Canary, _, identity) => (identity == Identity::SiteCa).then_some(true),
     }
 }
 
@@ -153,5 +154,6 @@ fn allows_transport(secret: &Secret, seen: &Disclosure) -> bool {
 /// upgrade to HTTP/2 they would also cover requests to other virtual hosts.
 fn allows_request(request: &RequestLine, form: Form) -> bool {
     let escapes = request.upgrades_to_http2 || request.method == "CONNECT";
-    !(matches!(request.method.as_str(), "TRACE" | "TRACK") || (form == Form::Proof && escapes))
+    let is_echoed = request.follows_body || matches!(request.method.as_str(), "TRACE" | "TRACK");
+    !(is_echoed || (form == Form::Proof && escapes))
 }

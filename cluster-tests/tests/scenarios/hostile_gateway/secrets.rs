@@ -68,7 +68,7 @@ pub(super) fn store_sealed(plan: &Plan, servers: &Servers, site: &Site) {
             site.set_secret(&secret_name(index), &canary.value, &flags).ok();
         }
     }
-    let (everywhere, bundle) = ("127.0.0.0/8:1-65535", plan.pki.all_cas());
+    let (everywhere, bundle) = ("127.0.0.0/8:1024-65535", plan.pki.all_cas());
     site.set_secret(GATEWAY_BUNDLE, &bundle, &["--for", everywhere]).ok();
     let bundle = write(site, "gateway-bundle.pem", &bundle);
     let policy = ["--for", everywhere, "--min-tls", "none", "--server-ca", &bundle];

@@ -71,6 +71,9 @@ pub(super) struct RequestLine {
     pub(super) path: String,
     /// Whether the client asks to continue the connection with requests that the agent cannot inspect.
     pub(super) upgrades_to_http2: bool,
+    /// Whether an earlier HTTP/1 request on the connection had a body. A server that ignores that body reads it as
+    /// the start of this request, so the attacker can turn this request into `TRACE`.
+    pub(super) follows_body: bool,
 }
 
 /// One server for each combination of protocol, address and certificate.

@@ -1,10 +1,20 @@
 //! An HTTP application and OAuth token endpoint. It accepts HTTP/1.1 and HTTP/2, with or without TLS.
 
-use std::{convert::Infallible, io};
+use std::{
+    convert::Infallible,
+    io,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use http_body_util::BodyExt;
-use hyper::{Request, Response, body::Incoming, header, http::request::Parts, service::service_fn};
+use hyper::{
+    Request, Response, Version,
+    body::{Body, Incoming},
+    header,
+    http::request::Parts,
+    service::service_fn,
+};
 use hyper_util::{
     rt::{TokioExecutor, TokioIo},
     server::conn::auto,
@@ -23,7 +33,11 @@ pub(super) async fn serve(mut connection: Connection, socket: TcpStream) -> io::
     if first == [TLS_HANDSHAKE] {
         stream = connection.accept_tls(stream).await?;
     }
-    let service = service_fn(move |request| respond(connection.clone(), request));
+    let has_seen_body = AtomicBool::new(false);
+    let service = service_fn(move |request: Request<Incoming>| {
+        let has_body = request.version() != Version::HTTP_2 && !request.body().is_end_stream();
+        respond(connection.clone(), request, has_seen_body.fetch_or(has_body, Relaxed))
+    });
     let builder = auto::Builder::new(TokioExecutor::new());
     builder.serve_connection(TokioIo::new(stream), service).await.map_err(io::Error::other)
 }
@@ -31,6 +45,7 @@ pub(super) async fn serve(mut connection: Connection, socket: TcpStream) -> io::
 async fn respond(
     mut connection: Connection,
     request: Request<Incoming>,
+    follows_body: bool,
 ) -> Result<Response<String>, Infallible> {
     let (head, body) = request.into_parts();
     let body = body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
@@ -40,7 +55,7 @@ async fn respond(
     let is_token_request = body.starts_with(b"grant_type=");
     let uri = head.uri.to_string();
     let method = connection.identify(if is_token_request { &credential[..] } else { uri.as_bytes() }).ok();
-    record_request(&mut connection, &head, &body);
+    record_request(&mut connection, &head, &body, follows_body);
 
     let response = Response::builder();
     let response = if is_token_request {
@@ -76,7 +91,7 @@ async fn respond(
     Ok(response.unwrap())
 }
 
-fn record_request(connection: &mut Connection, head: &Parts, body: &[u8]) {
+fn record_request(connection: &mut Connection, head: &Parts, body: &[u8], follows_body: bool) {
     let hosts =
         head.headers.get_all(header::HOST).iter().map(|host| String::from_utf8_lossy(host.as_bytes()));
     let mut hosts: Vec<_> = hosts.chain(head.uri.host().map(Into::into)).collect();
@@ -89,6 +104,7 @@ fn record_request(connection: &mut Connection, head: &Parts, body: &[u8]) {
         method: effective_method(head),
         path: head.uri.path_and_query().map(ToString::to_string).unwrap_or_default(),
         upgrades_to_http2: header_text(head, "upgrade").to_ascii_lowercase().contains("h2c"),
+        follows_body,
     });
     connection.record_client_certificate();
     for (name, value) in &head.headers {
