@@ -1,0 +1,46 @@
+//! The list of targets. A target whose name ends in `_client` or `_server` is named after the peer that sends the input.
+
+use crate::Target;
+
+mod account;
+mod certificates;
+mod host_names;
+mod http;
+mod mysql;
+mod ntlm;
+mod postgres;
+mod proxy;
+mod record_layer;
+mod s3;
+mod sealed_secret;
+mod tds;
+mod tls_handshake;
+mod tokens;
+
+/// Every fuzz target.
+pub const TARGETS: &[Target] = &[
+    certificates::TARGET,
+    host_names::TARGET,
+    http::REQUEST,
+    http::RESPONSE,
+    mysql::CLIENT,
+    mysql::COMMANDS,
+    mysql::SERVER,
+    ntlm::TARGET,
+    postgres::CLIENT,
+    postgres::SCRAM_CLIENT,
+    postgres::SCRAM_SERVER,
+    postgres::SERVER,
+    proxy::CLIENT,
+    proxy::SERVER,
+    record_layer::TARGET,
+    s3::CHUNKS,
+    s3::SIGV4,
+    sealed_secret::TARGET,
+    tds::CLIENT,
+    tds::SERVER,
+    tls_handshake::TARGET,
+    tokens::CALLER_TOKEN,
+    tokens::ID_TOKEN,
+    tokens::REGISTRATION_TOKEN,
+];

@@ -1,0 +1,56 @@
+//! The first TLS messages of a client: on a socket, where the ClientHello selects the resource, and inside TDS packets.
+
+use std::sync::Arc;
+
+use rustls::{ClientConnection, server::ClientHello};
+use warren_tunnel::tls::{Handshake, TlsStream};
+
+use super::record_layer::{SERVER_NAME, TLS};
+use crate::{
+    Target,
+    input::Input,
+    stream::{block_on, play, socket_pair},
+};
+
+/// Input: a write size, then what a client sends to the gateway.
+pub(super) const TARGET: Target = Target { name: "tls_client", check, seeds };
+
+fn check(input: &[u8]) -> bool {
+    let mut input = Input(input);
+    let write_size = input.read_size();
+    let config = Arc::new(TLS.server.clone());
+    let mut handshake = Handshake::server(config.clone()).expect("a valid configuration");
+    for piece in input.0.chunks(write_size) {
+        let Ok(is_complete) = handshake.hear(piece) else { break };
+        assert!(!is_complete, "completed a handshake without a Finished message");
+        handshake.told();
+    }
+    let [whole, split] = [usize::MAX, write_size].map(|size| {
+        let mut server_name = None;
+        let choose = |hello: &ClientHello<'_>| {
+            server_name = Some(hello.server_name().map(str::to_owned));
+            config.clone()
+        };
+        let (accepted, _) = block_on(async {
+            let (gateway, client) = socket_pair();
+            tokio::join!(TlsStream::accept_by(choose, gateway), play(client, input.0, size))
+        });
+        assert!(accepted.is_err(), "completed a handshake without a Finished message");
+        server_name
+    });
+    assert_eq!(whole, split, "the result depends on how the input is split");
+    whole.is_some()
+}
+
+fn seeds() -> Vec<Vec<u8>> {
+    let seed = |max_fragment_size| {
+        let mut config = TLS.client.clone();
+        (config.max_fragment_size, config.alpn_protocols) = (max_fragment_size, vec![b"h2".to_vec()]);
+        let name = SERVER_NAME.try_into().expect("a valid name");
+        let mut client = ClientConnection::new(config.into(), name).expect("a valid configuration");
+        let mut seed = vec![30];
+        client.write_tls(&mut seed).expect("write to a vector");
+        seed
+    };
+    vec![seed(None), seed(Some(64))]
+}
