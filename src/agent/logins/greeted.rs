@@ -96,7 +96,12 @@ impl Greeted {
             Ok(Reached::Refused(error)) => (Err(error.to_string()), error.raw),
             Ok(Reached::Cancelled) => (Ok(None), Bytes::new()),
             Err(failure) => {
-                tracing::warn!(target = resource, error = causes(&failure), "target login failed");
+                warren_tunnel::sampled!(
+                    warn,
+                    target = resource,
+                    error = causes(&failure),
+                    "target login failed"
+                );
                 (Err(failure.to_string()), mysql::error(&Refusal::new("57P03", failure.to_string())).into())
             }
         };
