@@ -295,6 +295,14 @@ impl DavFileSystem for Below {
         })
     }
 
+    /// Reports a symbolic link as a file, so that `DELETE` removes the link and not what it points to.
+    fn symlink_metadata<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, Box<dyn DavMetaData>> {
+        Box::pin(self.work(path, |dir, path| {
+            let (found, is_dir) = (Found::of(&look(dir, path)?), dir.symlink_metadata(path)?.is_dir());
+            Ok(Box::new(Found { is_dir, ..found }) as Box<dyn DavMetaData>)
+        }))
+    }
+
     fn create_dir<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, ()> {
         let bounds = self.bounds;
         Box::pin(self.change(path, move |dir, path| bounds.admit(dir, 0).and_then(|()| dir.create_dir(path))))

@@ -267,6 +267,19 @@ async fn copy_and_move_refuse_overlapping_paths() {
     }
 }
 
+#[cfg(unix)]
+#[tokio::test]
+async fn deleting_a_symbolic_link_keeps_its_target() {
+    let root = tempfile::tempdir().unwrap();
+    write_files(root.path(), &[("data/file", "1")]);
+    let (folder, before) = (offered(root.path(), true), tree(root.path()));
+    for (target, path) in [("data", "/link"), ("data", "/link/"), ("data/file", "/link")] {
+        std::os::unix::fs::symlink(target, root.path().join("link")).unwrap();
+        let status = status(&folder, "DELETE", path, &[], "").await;
+        assert_eq!((status, &tree(root.path())), (204, &before), "{path} -> {target}");
+    }
+}
+
 #[tokio::test]
 async fn failed_copy_or_move_keeps_the_destination() {
     let root = tempfile::tempdir().unwrap();
