@@ -54,6 +54,11 @@ impl Target {
     pub fn port(&self) -> u16 {
         self.port
     }
+
+    /// Whether the host is an IPv6 address that patterns match as the IPv4 address inside it.
+    pub(crate) fn embeds_ipv4(&self) -> bool {
+        self.host.parse::<IpAddr>().is_ok_and(|ip| address::plain(ip) != ip)
+    }
 }
 
 impl FromStr for Target {

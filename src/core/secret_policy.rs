@@ -154,8 +154,12 @@ impl SecretPolicy {
     ///
     /// The target is matched as written, never by the address it resolves to. Otherwise the gateway could point
     /// a name of its own at an allowed address, and so choose the virtual host and the name that TLS verifies.
+    ///
+    /// An IPv6 address that embeds an IPv4 address never matches, because it is routed differently. For example,
+    /// traffic to `64:ff9b::127.0.0.1` leaves the host.
     pub fn allows_server(&self, target: &Target) -> bool {
-        self.servers.iter().any(|server| server.matches(target.host(), None, target.port()))
+        !target.embeds_ipv4()
+            && self.servers.iter().any(|server| server.matches(target.host(), None, target.port()))
     }
 }
 

@@ -10,7 +10,8 @@ use crate::{config::TokenUrl, destination::Target};
 pub struct IntendedUse<'a> {
     pub recipient: Recipient<'a>,
     pub usage: &'a SecretUse,
-    /// Every `Host` header and TLS server name that the server is sent. Ports are ignored.
+    /// Every `Host` header and TLS server name that the server is sent. A port must be the target's own, unless
+    /// the policy lists virtual hosts.
     pub virtual_hosts: &'a [&'a str],
     pub method: AuthMethod,
     pub transport: Transport,
@@ -104,10 +105,14 @@ impl SecretPolicy {
         if *intended.usage == SecretUse::CaBundle {
             return Ok(());
         }
-        let own_host = [VirtualHost::of_target(target)];
-        let allowed_hosts = if listed_hosts.is_empty() { &own_host[..] } else { listed_hosts };
-        let is_allowed =
-            |name: &&str| VirtualHost::of_authority(name).is_some_and(|host| allowed_hosts.contains(&host));
+        let is_allowed = |name: &&str| match VirtualHost::split_authority(name) {
+            // Some proxies route by the port in `Host`.
+            Some((host, port)) if listed_hosts.is_empty() => {
+                host == VirtualHost::of_target(target) && port.is_none_or(|port| port == target.port())
+            }
+            Some((host, _)) => listed_hosts.contains(&host),
+            None => false,
+        };
         if !intended.virtual_hosts.iter().all(is_allowed) {
             return Err(PolicyRefusal::VirtualHost);
         }
@@ -181,6 +186,33 @@ mod tests {
         assert!(allows(&own, &["app.corp", "APP.corp:443"]));
         assert!(!allows(&own, &["app.corp", "shop.corp"]) && !allows(&own, &[""]));
         assert!(allows(&listed, &["shop.corp"]) && !allows(&listed, &["app.corp"]));
+    }
+
+    #[test]
+    fn other_spellings_of_a_virtual_host_are_refused() {
+        let own = policy(r#""use":["authorization"]"#);
+        let listed = policy(r#""use":["authorization"],"virtual_hosts":["app.corp"]"#);
+        for host in ["app.corp.", "app.corp...:443", "[app.corp]:443", "app.corp:+443", "app.corp:0443"] {
+            for policy in [&own, &listed] {
+                let checked = check(policy, "app.corp:443", "authorization", &[host]);
+                assert_eq!(checked, Err(PolicyRefusal::VirtualHost), "{host}");
+            }
+        }
+        let other_port = ["app.corp:1"];
+        assert_eq!(
+            check(&own, "app.corp:443", "authorization", &other_port),
+            Err(PolicyRefusal::VirtualHost)
+        );
+        assert_eq!(check(&listed, "app.corp:443", "authorization", &other_port), Ok(()));
+    }
+
+    #[test]
+    fn an_ipv4_server_does_not_cover_ipv6_addresses_that_embed_it() {
+        let policy = policy(r#""use":["database"]"#);
+        for prefix in ["64:ff9b::", "::", "::ffff:", "::ffff:0:"] {
+            let server = format!("[{prefix}10.0.0.7]:443");
+            assert_eq!(check(&policy, &server, "database", &[]), Err(PolicyRefusal::Server), "{server}");
+        }
     }
 
     #[test]

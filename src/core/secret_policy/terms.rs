@@ -1,6 +1,10 @@
 //! The values that make up a secret policy, and their text forms.
 
-use std::{fmt, net::IpAddr, str::FromStr};
+use std::{
+    fmt,
+    net::{IpAddr, Ipv6Addr},
+    str::FromStr,
+};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -84,11 +88,24 @@ impl ValueKind {
 
 impl VirtualHost {
     /// The host of a `Host` header or TLS server name, with or without a port. `None` if it is malformed.
+    ///
+    /// Spellings such as `erp.corp.` and `[erp.corp]:443` count as malformed. They are sent as written, and a
+    /// server that does not normalize them routes the request to its default virtual host.
     pub fn of_authority(authority: &str) -> Option<Self> {
-        authority
-            .parse()
-            .ok()
-            .or_else(|| authority.parse::<Target>().ok().map(|target| Self::of_target(&target)))
+        Self::split_authority(authority).map(|(host, _)| host)
+    }
+
+    /// Like [`Self::of_authority`], and also returns the port if there is one.
+    pub(super) fn split_authority(authority: &str) -> Option<(Self, Option<u16>)> {
+        let (host, port, written) = match authority.parse::<Target>() {
+            Ok(target) => {
+                let written = authority.strip_suffix(format!(":{}", target.port()).as_str())?;
+                (Self::of_target(&target), Some(target.port()), written)
+            }
+            Err(_) => (authority.parse::<Self>().ok()?, None, authority),
+        };
+        let is_ipv6 = written.trim_matches(['[', ']']).parse::<Ipv6Addr>().is_ok();
+        (is_ipv6 || written.eq_ignore_ascii_case(&host.0)).then_some((host, port))
     }
 
     /// The target's own host.
@@ -215,7 +232,7 @@ mod tests {
     #[test]
     fn virtual_host_ignores_case_and_port() {
         let host = |text| VirtualHost::of_authority(text).map(|host| host.to_string());
-        for text in ["erp.corp", "ERP.corp:8443", "erp.corp."] {
+        for text in ["erp.corp", "ERP.corp:8443"] {
             assert_eq!(host(text).as_deref(), Some("erp.corp"), "{text}");
         }
         for text in ["fd00::1", "[fd00:0::1]", "[fd00::1]:443"] {
