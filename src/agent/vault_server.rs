@@ -102,7 +102,7 @@ impl VaultServer {
         if engine.as_ref().and_then(Value::as_str).is_some_and(|engine| ["kv", "generic"].contains(&engine)) {
             let turn = slot.turn.clone().lock_owned().await;
             self.clone().work(slot.clone(), Who::Login { again: false }, turn).await;
-            return slot.known().secret(place).map(drop);
+            return slot.known().diagnose(place);
         }
         let question = Question::write("sys/capabilities-self", json!({ "paths": [place.path] }));
         let answer = self.ask(&slot.access, &question).await.map_err(told)?.0;

@@ -29,6 +29,21 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(20);
 const REDIRECTS_MAX: usize = 3;
 /// A longer message is cut, in characters.
 const TOLD_MAX: usize = 300;
+/// The parts of an auth method's or secrets engine's error that are passed on. Other text may quote a credential:
+/// the database engine, for example, relays SQL errors that contain the new password.
+const KNOWN_ERRORS: [&str; 11] = [
+    "invalid role or secret ID",
+    "invalid role ID",
+    "invalid role name",
+    "invalid secret ID",
+    "missing role_id",
+    "missing secret_id",
+    "missing client token",
+    "unknown role",
+    "lease not found",
+    "failed to execute query",
+    "connection refused",
+];
 
 /// Why there is no answer that can be used.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -224,10 +239,16 @@ fn judge(status: StatusCode, body: &[u8]) -> Result<Answer, AskError> {
             let told = told(answer.warnings.or(answer.errors));
             AskError::Missing(if told.is_empty() { told } else { format!(": {told}") })
         }
-        StatusCode::BAD_REQUEST => AskError::Invalid(told(answer.errors)),
+        StatusCode::BAD_REQUEST => AskError::Invalid(known_error(answer.errors).to_owned()),
         StatusCode::SERVICE_UNAVAILABLE => AskError::Sealed(told(answer.errors)),
-        _ => AskError::Refused(format!("{status}: {}", told(answer.errors))),
+        _ => AskError::Refused(format!("{status}: {}", known_error(answer.errors))),
     })
+}
+
+fn known_error(errors: Option<Vec<String>>) -> &'static str {
+    let text = errors.unwrap_or_default().join("; ").to_ascii_lowercase();
+    let known = KNOWN_ERRORS.into_iter().find(|known| text.contains(&known.to_ascii_lowercase()));
+    known.unwrap_or("the message is omitted because it may contain credentials; see Vault's audit log")
 }
 
 /// A text from outside, on one line.
@@ -267,5 +288,19 @@ mod tests {
         assert!(told(500, "<html>").contains("500 Internal Server Error"));
         assert!(told(200, "<html>").contains("invalid response"));
         assert!(judge(StatusCode::NO_CONTENT, b"").is_ok());
+    }
+
+    #[test]
+    fn errors_that_quote_a_credential_are_not_passed_on() {
+        for (status, message, expected) in [
+            (500, "failed to execute query: syntax error at or near 'hunter2'", "failed to execute query"),
+            (400, "invalid secret_id hunter2", "the message is omitted"),
+            (400, "invalid role or secret ID", "invalid role or secret ID"),
+        ] {
+            let body = serde_json::json!({ "errors": [message] }).to_string();
+            let judged = judge(StatusCode::from_u16(status).unwrap(), body.as_bytes());
+            let error = judged.err().unwrap().to_string();
+            assert!(error.contains(expected) && !error.contains("hunter2"), "{error}");
+        }
     }
 }

@@ -114,11 +114,8 @@ impl Known {
     pub(super) fn secret(&self, place: &VaultPlace) -> Result<SecretValue, String> {
         let unknown = || self.trouble.clone().unwrap_or_else(|| "timed out".to_owned());
         let Found { fields, lease } = self.found.as_ref().ok_or_else(unknown)?;
-        let field = place.field.as_deref().unwrap_or("password");
-        let value = fields.get(field).ok_or_else(|| {
-            let others = fields.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
-            format!("field `{field}` not found (available fields: {others})")
-        })?;
+        let field = field_name(place);
+        let value = fields.get(field).ok_or_else(|| format!("field `{field}` not found"))?;
         let secret = SecretValue::from(clean(value.as_bytes().to_vec())?);
         // A user that Vault has made is in no resource.
         let is_account = place.field.is_none() || lease.is_some();
@@ -127,6 +124,22 @@ impl Known {
             None => secret,
         })
     }
+
+    /// Checks that the secret is readable. The error may list the secret's field names, which are part of its
+    /// content, so it must not be logged or sent to the gateway.
+    pub(super) fn diagnose(&self, place: &VaultPlace) -> Result<(), String> {
+        self.secret(place).map(drop).map_err(|error| match &self.found {
+            Some(Found { fields, .. }) if !fields.contains_key(field_name(place)) => {
+                let names = fields.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
+                format!("{error} (available fields: {names})")
+            }
+            _ => error,
+        })
+    }
+}
+
+fn field_name(place: &VaultPlace) -> &str {
+    place.field.as_deref().unwrap_or("password")
 }
 
 /// Version 2 of the engine for keys and values has them one level deeper, beside their metadata.
@@ -174,7 +187,8 @@ mod tests {
             assert_eq!(read(&known, "kv/a#password").unwrap(), ("hunter2".into(), None));
             assert_eq!(read(&known, "kv/a").unwrap(), ("hunter2".into(), Some("app".into())));
             assert_eq!(read(&known, "kv/a#port").unwrap().0, "5432");
-            let told = read(&known, "kv/a#pass").unwrap_err();
+            assert_eq!(read(&known, "kv/a#pass").unwrap_err(), "field `pass` not found");
+            let told = known.diagnose(&"kv/a#pass".parse().unwrap()).unwrap_err();
             assert_eq!(told, "field `pass` not found (available fields: password, port, username)");
         }
     }
