@@ -59,6 +59,7 @@ fn programs_of_s3_use_a_folder_and_lose_nothing_with_an_agent() {
     for part in ["files", "refusals", "urls"] {
         client(&site, &drop, token, &[part]);
     }
+    client(&site, &drop, token, &["other_port", &shown]);
     let (api, ca) = (site.url(), site.ca());
     let known =
         ["connect", "site/other", "--api", &api, "--ca", &ca, "--token", token, "--listen", "127.0.0.1:0"];

@@ -369,6 +369,9 @@ impl Visit {
         let is_s3 = is_signed && aim.is_folder;
         // Any page can write what looks like a signature, and the browser adds its cookie.
         let is_by_signature = is_s3 && !self.is_known;
+        if is_by_signature && let Some(response) = self.refuse_foreign_signature(&host) {
+            return response;
+        }
         let shown = shown.filter(|_| !is_by_signature);
         let session = self.read_session(request.headers(), &origin);
         let is_basic = shown.as_ref().is_some_and(|shown| shown.is_kept_by_browsers);

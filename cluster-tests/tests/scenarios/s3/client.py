@@ -107,6 +107,17 @@ def urls():
     assert status == 403 and b"s3v4" in text, text
 
 
+def other_port(other):
+    """A signed URL does not work on another resource that has the same bucket name and allows the same caller."""
+    own = os.environ["AWS_ENDPOINT_URL"]
+    signer = boto3.client("s3", config=Config(signature_version="s3v4"))
+    url = signer.generate_presigned_url("get_object", {"Bucket": BUCKET, "Key": "dir/x"})
+    headers = {"Host": own.removeprefix("https://")}
+    assert fetch(url, headers=headers) == (200, b"dir/x")
+    status, text = fetch(url.replace(own, other), headers=headers)
+    assert status == 421 and b"another port" in text, (status, text)
+
+
 def begin():
     """Prints the id of an upload and the tags of its parts."""
     upload = s3.create_multipart_upload(Bucket=BUCKET, Key="big", Metadata={"parts": "4"})["UploadId"]

@@ -116,7 +116,7 @@ impl Visit {
         )
     }
 
-    fn refuse(&self, status: StatusCode, reason: &'static str, text: &str) -> Response<Body> {
+    pub(super) fn refuse(&self, status: StatusCode, reason: &'static str, text: &str) -> Response<Body> {
         refused_call(reason);
         sampled!(info, remote_addr = %self.from, resource = self.wanted.resource.as_str(), reason, "request rejected");
         self.shared.dispatcher.sessions().reject(Some(&self.wanted), self.from, reason, text);

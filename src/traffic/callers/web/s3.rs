@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use axum::{
     body::{Body, to_bytes},
-    http::{HeaderValue, Request, Response, StatusCode, header},
+    http::{HeaderValue, Request, Response, StatusCode, header, uri::Authority},
 };
 use warren_access::s3::{self, BUCKET, REQUEST_ID, Signature};
 use warren_core::id::Name;
@@ -18,6 +18,17 @@ const BACK_AFTER_S: u32 = 5;
 const TEXT_MAX: usize = 64 << 10;
 
 impl Visit {
+    /// Refuses a signed request that was made for another port. A signature identifies its resource only by `Host`, so the holder
+    /// of a presigned URL could otherwise use it on any folder of the same name that the signer can access. At a host name, the TLS
+    /// server name already ties `Host` to the resource.
+    pub(super) fn refuse_foreign_signature(&self, host: &str) -> Option<Response<Body>> {
+        let default_port = if self.is_tls { 443 } else { 80 };
+        let port = host.parse::<Authority>().ok().map(|host| host.port_u16().unwrap_or(default_port));
+        let is_own = self.name.is_some() || port.is_some_and(|port| self.ports.contains(&port));
+        let text = "the request was signed for another port; use this resource's own port or hostname as the endpoint";
+        (!is_own).then(|| self.refuse(StatusCode::MISDIRECTED_REQUEST, "port_mismatch", text))
+    }
+
     /// The hash of the token whose secret key has signed the request.
     pub(super) fn signer(&self, request: &Request<Upload>) -> Result<[u8; 32], Refused> {
         let (uri, headers) = (request.uri(), request.headers());
