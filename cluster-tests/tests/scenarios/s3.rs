@@ -56,7 +56,7 @@ fn programs_of_s3_use_a_folder_and_lose_nothing_with_an_agent() {
     };
     // The bucket may have the name of the resource or of the folder.
     let (drop, shown) = (offer("other", "drop"), offer("drop", "shown"));
-    for part in ["files", "refusals", "urls"] {
+    for part in ["files", "refusals", "urls", "signed_headers"] {
         client(&site, &drop, token, &[part]);
     }
     client(&site, &drop, token, &["other_port", &shown]);

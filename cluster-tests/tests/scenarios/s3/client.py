@@ -1,11 +1,13 @@
 """A program of S3, as people write them: boto3 with its usual settings. The environment has the keys and the address."""
 
 import base64
+import http.client
 import io
 import os
 import ssl
 import sys
 import urllib.error
+import urllib.parse
 import urllib.request
 
 import boto3
@@ -105,6 +107,19 @@ def urls():
     older = boto3.client("s3", config=Config(signature_version="s3"))
     status, text = fetch(older.generate_presigned_url("get_object", {"Bucket": BUCKET, "Key": "dir/x"}))
     assert status == 403 and b"s3v4" in text, text
+
+
+def signed_headers():
+    """The holder of a signed URL cannot remove a signed header by declaring it hop-by-hop."""
+    signer = boto3.client("s3", config=Config(signature_version="s3v4"))
+    create_only = {"Bucket": BUCKET, "Key": "dir/x", "IfNoneMatch": "*"}
+    url = urllib.parse.urlsplit(signer.generate_presigned_url("put_object", create_only))
+    trust = ssl.create_default_context(cafile=os.environ["AWS_CA_BUNDLE"])
+    # urllib would replace the Connection header.
+    connection = http.client.HTTPSConnection(url.netloc, context=trust)
+    connection.request("PUT", f"{url.path}?{url.query}", b"new", {"If-None-Match": "*", "Connection": "if-none-match"})
+    status = connection.getresponse().status
+    assert status == 412 and content("dir/x") == b"dir/x", status
 
 
 def other_port(other):

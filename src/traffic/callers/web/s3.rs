@@ -49,6 +49,8 @@ pub(super) fn hand_over<B>(request: &mut Request<B>, bucket: &Name) -> bool {
     let headers = request.headers_mut();
     headers.remove(header::AUTHORIZATION);
     headers.remove("x-amz-security-token");
+    // `Connection` is not signed, and the headers that it names would be dropped later (RFC 9110, section 7.6.1), signed or not.
+    headers.remove(header::CONNECTION);
     if let Ok(bucket) = HeaderValue::from_str(bucket.as_str()) {
         headers.insert(BUCKET, bucket);
     }
