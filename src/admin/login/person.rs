@@ -8,6 +8,8 @@ use warren_store::{Scope, UserRecord, UserRole, UserToken};
 
 /// A longer name is cut, in letters.
 const NAME_MAX: usize = 100;
+/// Ends the claims `email_verified` and `phone_number_verified` (OpenID Connect Core 1.0, section 5.1).
+const VERIFIED_SUFFIX: &str = "_verified";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Person {
@@ -20,8 +22,7 @@ impl Person {
     /// People may change their names, but not what the id is made of.
     pub(super) fn of(claims: &Claims, config: &OidcConfig) -> Option<Self> {
         let subject = text(claims, "sub")?;
-        let is_proven = claims.get("email_verified").is_none_or(|proven| *proven != Value::Bool(false));
-        let email = text(claims, "email").filter(|_| is_proven);
+        let email = text(claims, "email").filter(|_| !is_unverified(claims, "email"));
         let name = email.or_else(|| text(claims, "preferred_username")).unwrap_or(subject);
         let name = name.chars().filter(|letter| !letter.is_control() && !letter.is_whitespace());
         let name = format!("{}:{}", config.host(), name.take(NAME_MAX).collect::<String>());
@@ -47,7 +48,25 @@ impl Person {
 
 /// The first rule that fits.
 pub(super) fn rule<'a>(claims: &Claims, rules: &'a [RoleRule]) -> Option<&'a RoleRule> {
-    rules.iter().find(|rule| find(claims, &rule.claim).is_some_and(|found| has(found, &rule.value)))
+    rules.iter().find(|rule| {
+        !is_unverified(claims, &rule.claim)
+            && find(claims, &rule.claim).is_some_and(|found| has(found, &rule.value))
+    })
+}
+
+/// Adds the claims of a userinfo response to those of the ID token. A claim that either of them marks as unverified stays unverified.
+pub(super) fn merge(claims: &mut Claims, userinfo: Claims) {
+    for (name, value) in userinfo {
+        if !claims.contains_key(&name) || name.ends_with(VERIFIED_SUFFIX) && !has(&value, "true") {
+            claims.insert(name, value);
+        }
+    }
+}
+
+/// Whether the provider says that it has not verified a claim, so that the user may have chosen it. Some providers send the flag as
+/// a string.
+fn is_unverified(claims: &Claims, name: &str) -> bool {
+    claims.get(&format!("{name}{VERIFIED_SUFFIX}")).is_some_and(|flag| !has(flag, "true"))
 }
 
 /// A claim by its name, or by its path: `realm_access.roles`.
@@ -110,6 +129,33 @@ mod tests {
             (json!({}), None),
         ] {
             assert_eq!(rule(&claims(said.clone()), &rules).map(|rule| rule.role), role, "{said}");
+        }
+    }
+
+    #[test]
+    fn unverified_email_gives_neither_role_nor_name() {
+        let email = "ann@example.com";
+        let rules = [RoleRule {
+            claim: "email".into(),
+            value: email.into(),
+            role: UserRole::Admin,
+            customer: None,
+            group: None,
+        }];
+        for (id_token, userinfo, is_trusted) in [
+            (json!({ "email": email }), json!({}), true),
+            (json!({ "email": email, "email_verified": true }), json!({ "email": "x@y" }), true),
+            (json!({}), json!({ "email": email, "email_verified": "true" }), true),
+            (json!({ "email": email, "email_verified": false }), json!({ "email_verified": true }), false),
+            (json!({ "email": email, "email_verified": "false" }), json!({}), false),
+            (json!({ "email_verified": true }), json!({ "email": email, "email_verified": false }), false),
+        ] {
+            let mut merged = claims(id_token);
+            merged.insert("sub".into(), json!("7"));
+            merge(&mut merged, claims(userinfo));
+            assert_eq!(rule(&merged, &rules).is_some(), is_trusted, "{merged:?}");
+            let name = Person::of(&merged, &a_config()).unwrap().name;
+            assert_eq!(name.ends_with(email), is_trusted, "{merged:?}");
         }
     }
 

@@ -219,9 +219,7 @@ impl Provider {
         };
         // Else it could be about somebody else.
         if more.get("sub") == claims.get("sub") {
-            for (name, value) in more {
-                claims.entry(name).or_insert(value);
-            }
+            person::merge(&mut claims, more);
         }
         claims
     }
