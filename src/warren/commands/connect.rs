@@ -121,6 +121,7 @@ async fn serve(args: &ConnectArgs, format: Format, link: &mut Link) -> anyhow::R
         Some(address) => Some(proxy::serve(link, address).await?),
         None => None,
     };
+    ways.iter().map(|way| way.listen).chain(proxy).filter_map(exposure_warning).for_each(talk);
     let ready = Ready { endpoints: &ways, proxy };
     if let Some(file) = &args.ready_file {
         ready::write(file, &ready)?;
@@ -183,6 +184,16 @@ fn of<'a>(name: &str, offer: &'a Offer) -> Result<&'a Offered, Failure> {
     }
 }
 
+/// Local ports ask for no credentials, so one that other machines can reach gives them the token's access.
+fn exposure_warning(address: SocketAddr) -> Option<String> {
+    (!address.ip().to_canonical().is_loopback()).then(|| {
+        format!(
+            "warning: {address} has no authentication, so anyone who can reach it has your token's access; \
+             listen on 127.0.0.1 to prevent this"
+        )
+    })
+}
+
 fn time(text: &str) -> Result<Duration, String> {
     parse_duration(text).ok_or_else(|| "expected a duration such as 10s".to_owned())
 }
@@ -196,6 +207,13 @@ fn address(text: &str) -> Result<SocketAddr, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_addresses_beyond_loopback_get_a_warning() {
+        let warns = |text: &str| exposure_warning(address(text).unwrap()).is_some();
+        assert_eq!(["1080", "[::1]:1080", "[::ffff:127.0.0.1]:1080"].map(warns), [false; 3]);
+        assert_eq!(["0.0.0.0:1080", "[::]:1080", "192.0.2.1:1080"].map(warns), [true; 3]);
+    }
 
     #[test]
     fn a_whole_name_goes_before_one_that_ends_like_it() {
