@@ -49,7 +49,12 @@ pub(super) fn parse(mut input: Input<'_>) -> Vec<Step<'_>> {
         match input.byte() % 9 {
             0 => {
                 let (content_type, padding, length) = (input.byte(), input.byte().into(), input.byte());
-                steps.push(Step::Record { content_type, content: input.take(length.into()), padding });
+                let content = input.take(length.into());
+                // RFC 8446, section 5.1, forbids sending an empty handshake record. The tunnel's unit tests cover it.
+                let inner = [content, &[content_type]].concat();
+                if inner[0] != HANDSHAKE || inner[1..].iter().any(|byte| *byte != 0) {
+                    steps.push(Step::Record { content_type, content, padding });
+                }
             }
             1 => {
                 // Slightly more than the largest valid record.
