@@ -1,4 +1,4 @@
-//! Writes `src/wire/v1.rs` and the descriptors of the admin API from the files in `proto/`, with protox, so that no protoc has to be
+//! Writes `src/common/api/v1.rs` and the descriptors of the admin API from the files in `proto/`, with protox, so that no protoc has to be
 //! installed. `proto/generate/write` runs it.
 
 use std::{
@@ -12,9 +12,9 @@ const FILES: [&str; 4] = ["control.proto", "peer.proto", "enroll.proto", "admin.
 
 fn main() -> anyhow::Result<()> {
     let proto = here()?.join("..");
-    let kept = proto.join("../src/wire/v1.rs");
+    let kept = proto.join("../src/common/api/v1.rs");
     fs::write(&kept, generate(&proto)?).with_context(|| format!("writing {}", kept.display()))?;
-    let kept = proto.join("../src/admin/rest/admin.desc");
+    let kept = proto.join("../src/gateway/admin/rest/admin.desc");
     fs::write(&kept, describe(&proto)?).with_context(|| format!("writing {}", kept.display()))
 }
 

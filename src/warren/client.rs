@@ -8,7 +8,7 @@ use tonic::{
     service::{Interceptor, interceptor::InterceptedService},
     transport::{Channel, Endpoint},
 };
-use warren_wire::v1;
+use warren_api::v1;
 
 use crate::exit::Failure;
 

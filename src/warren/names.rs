@@ -9,8 +9,8 @@ use std::{env, ffi::OsStr, time::Duration};
 use clap::{Arg, Command, CommandFactory, FromArgMatches, Parser};
 use clap_complete::{ArgValueCompleter, CompleteEnv, CompletionCandidate};
 use tokio::time::timeout;
-use warren_wire::enums::ApiEnum;
-use warren_wire::v1;
+use warren_api::enums::ApiEnum;
+use warren_api::v1;
 
 use crate::{
     client::{Api, ApiArgs, answer},

@@ -3,11 +3,11 @@
 use std::fmt::Debug;
 
 use tokio::net::TcpStream;
-use warren_access::{
+use warren_core::secret_policy::{AuthMethod, PolicyRefusal};
+use warren_protocols::{
     account::{Account, Password, SecretNotAllowed},
     target::TlsPeer,
 };
-use warren_core::secret_policy::{AuthMethod, PolicyRefusal};
 
 use crate::stream::{block_on, play, socket_pair};
 

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use warren_access::target::end_point;
 use warren_core::id::{AgentId, GatewayId, GroupId};
 use warren_identity::{AgentRequest, Authority, GatewayIdentity, PeerIdentity, PrivateKey, Validity};
+use warren_protocols::target::end_point;
 
 use crate::Target;
 

@@ -6,12 +6,12 @@ use hyper::{
     HeaderMap, Request, Response, Version, header,
     http::{HeaderName, HeaderValue, request},
 };
-use warren_access::http::{
-    self, BrowserPolicy, CALLER, Caller, CookieScope, Credential, Faces, Origin, Route,
-};
 use warren_core::{
     config::{Host, Http},
     secret_policy::VirtualHost,
+};
+use warren_protocols::http::{
+    self, BrowserPolicy, CALLER, Caller, CookieScope, Credential, Faces, Origin, Route,
 };
 use warren_tunnel::upgrade::upgrade;
 

@@ -1,6 +1,6 @@
 //! The MySQL and MariaDB login.
 
-use warren_access::mysql::{self, Front, Greeting, KillScanner, Response};
+use warren_protocols::mysql::{self, Front, Greeting, KillScanner, Response};
 
 use super::account::Policy;
 use crate::{Target, input::Input, stream::parse_whole_and_split};

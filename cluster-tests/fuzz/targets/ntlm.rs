@@ -1,6 +1,6 @@
 //! The NTLM challenge of an HTTP target (MS-NLMP).
 
-use warren_access::ntlm::{Login, prove};
+use warren_protocols::ntlm::{Login, prove};
 
 use crate::{Target, input::Input};
 

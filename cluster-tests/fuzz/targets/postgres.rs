@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, duplex};
-use warren_access::{
+use warren_protocols::{
     account::Rules,
     postgres::{Answer, First, Startup, Verifier, ask_proof, ask_token, cancel_key, log_in, read_first},
     target::TargetStream,

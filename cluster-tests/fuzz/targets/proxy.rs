@@ -6,7 +6,7 @@ use std::{
 };
 
 use tokio::{io::AsyncReadExt, net::TcpListener};
-use warren_access::local_proxy::{asked, undotted};
+use warren_protocols::local_proxy::{asked, undotted};
 use warren_tunnel::dial::{Connector, ViaProxy};
 
 use crate::{

@@ -3,8 +3,8 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::BytesMut;
-use warren_access::s3::{self, Chunks, Signature};
 use warren_identity::access_key::{access_key_of, token_hash_of};
+use warren_protocols::s3::{self, Chunks, Signature};
 
 use super::http::parse_request;
 use crate::{Target, input::Input};

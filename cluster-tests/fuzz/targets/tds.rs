@@ -1,6 +1,6 @@
 //! The SQL Server login (MS-TDS).
 
-use warren_access::sqlserver::{Reached, Stand, Way, Wish, greet, log_in, read_login};
+use warren_protocols::sqlserver::{Reached, Stand, Way, Wish, greet, log_in, read_login};
 
 use super::account::Policy;
 use crate::{

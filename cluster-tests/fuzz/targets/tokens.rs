@@ -14,7 +14,6 @@ use base64::{
 };
 use hyper::header::HeaderValue;
 use serde_json::{Value, json};
-use warren_access::http::parse_token;
 use warren_core::id::{CustomerId, GroupId, TokenId};
 use warren_identity::{
     LoginKeys, TokenKey, TokenVerifier,
@@ -22,6 +21,7 @@ use warren_identity::{
     id_token::Expected,
     secret,
 };
+use warren_protocols::http::parse_token;
 
 use crate::{
     Target,

@@ -10,6 +10,7 @@ use std::{
 
 use prost::Message;
 use serde_json::{Value, json};
+use warren_api::v1;
 use warren_cluster_tests::{
     GROUP, Site, eventually,
     rpc::{Failure, Rpc, peer, signer::Signer},
@@ -17,7 +18,6 @@ use warren_cluster_tests::{
     tools::{Need, are_here},
 };
 use warren_identity::SiteKey;
-use warren_wire::v1;
 
 const DEADLINE: Duration = Duration::from_secs(20);
 const PLAINTEXT: &str = "plaintext-marker";

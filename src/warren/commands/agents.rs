@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 use tokio::time::sleep;
 use tracing::Level;
-use warren_wire::v1;
+use warren_api::v1;
 
 use super::tokens::lifetime;
 use crate::{

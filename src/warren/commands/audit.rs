@@ -2,9 +2,9 @@
 
 use clap::{Args, Subcommand};
 use jiff::{SignedDuration, Timestamp};
+use warren_api::time;
+use warren_api::v1;
 use warren_core::fields::parse_duration;
-use warren_wire::time;
-use warren_wire::v1;
 
 use crate::{
     cli::Noun,

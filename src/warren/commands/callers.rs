@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use warren_wire::v1;
+use warren_api::v1;
 
 use super::tokens::{lifetime, whole_seconds};
 use crate::{

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use warren_wire::v1;
+use warren_api::v1;
 
 use crate::{
     cli::Noun,

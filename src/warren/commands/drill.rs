@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use tokio::time::{sleep, timeout};
+use warren_api::time;
+use warren_api::v1::{self, AgentStatus};
 use warren_core::fields::parse_duration;
-use warren_wire::time;
-use warren_wire::v1::{self, AgentStatus};
 
 use super::connect::link::Link;
 use crate::{

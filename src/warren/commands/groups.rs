@@ -1,7 +1,7 @@
 //! `warren groups`
 
 use clap::Subcommand;
-use warren_wire::v1;
+use warren_api::v1;
 
 use crate::{
     cli::Noun,

@@ -1,12 +1,12 @@
 //! `warren resources`
 
 use clap::{ArgGroup, Args, Subcommand};
+use warren_api::{convert::ResourceMessage, v1};
 use warren_core::{
     config::{Admits, Http, Login, Policy, Probe, ResourceType, WhenDown, spec::ResourceSpec},
     destination::Target,
     id::Name,
 };
-use warren_wire::{convert::ResourceMessage, v1};
 
 mod announces;
 mod hosts;

@@ -7,8 +7,8 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
+use warren_api::{convert, v1};
 use warren_core::{id::Name, sealed_secret::SEALED_VALUE_MAX, secret_policy::ValueKind};
-use warren_wire::{convert, v1};
 use zeroize::Zeroizing;
 
 use self::policy_flags::PolicyFlags;

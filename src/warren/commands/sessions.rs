@@ -3,7 +3,7 @@
 use clap::Subcommand;
 use jiff::Timestamp;
 use serde::Serialize;
-use warren_wire::v1;
+use warren_api::v1;
 
 use super::audit::{since, timestamp};
 use crate::{

@@ -3,7 +3,7 @@
 use clap::Args;
 use futures_util::future::try_join_all;
 use serde::Serialize;
-use warren_wire::{
+use warren_api::{
     enums::{ApiEnum, label},
     v1,
 };

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
+use warren_api::time;
+use warren_api::v1;
 use warren_core::fields::parse_duration;
-use warren_wire::time;
-use warren_wire::v1;
 
 use crate::{
     cli::Noun,

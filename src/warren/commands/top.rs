@@ -6,7 +6,7 @@ use clap::Args;
 use jiff::Timestamp;
 use serde::Serialize;
 use tokio::time::sleep;
-use warren_wire::{
+use warren_api::{
     enums::{ApiEnum, label},
     time, v1,
 };

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Subcommand, ValueEnum};
 use serde::Serialize;
-use warren_wire::v1;
+use warren_api::v1;
 
 use super::tokens::{lifetime, whole_seconds};
 use crate::{

@@ -6,8 +6,8 @@ use std::{
     time::Instant,
 };
 
-use warren_wire::time;
-use warren_wire::v1;
+use warren_api::time;
+use warren_api::v1;
 
 use super::{
     caller::Failed,

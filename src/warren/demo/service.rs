@@ -3,9 +3,9 @@
 use anyhow::Context;
 use serde::Serialize;
 use tokio::time::sleep;
+use warren_api::v1;
 use warren_core::destination::Target;
 use warren_tunnel::OpenResult;
-use warren_wire::v1;
 
 use super::site::{AGENTS, Endpoint, GROUP, POLL_INTERVAL, Site, has_leader};
 use crate::exit::Failure;

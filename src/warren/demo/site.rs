@@ -6,7 +6,7 @@ use anyhow::Context;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use tonic::{Code, Response, Status};
-use warren_wire::v1;
+use warren_api::v1;
 
 use super::{display::Display, process::Processes};
 use crate::{

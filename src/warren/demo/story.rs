@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::Context;
 use tokio::time::sleep;
-use warren_wire::v1;
+use warren_api::v1;
 
 use super::{
     ledger::{Kill, Ledger},

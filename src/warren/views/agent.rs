@@ -1,8 +1,8 @@
 //! Agents, from the gateway's store and registry.
 
 use serde::Serialize;
-use warren_wire::enums::{ApiEnum, label};
-use warren_wire::v1;
+use warren_api::enums::{ApiEnum, label};
+use warren_api::v1;
 
 use super::Moment;
 use crate::output::{Page, Row, View};

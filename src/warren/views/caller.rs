@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 
 use serde::Serialize;
-use warren_wire::enums::ApiEnum;
-use warren_wire::v1;
+use warren_api::enums::ApiEnum;
+use warren_api::v1;
 
 use super::{Moment, some};
 use crate::output::{Page, Row, View};

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 use serde_json::Value;
-use warren_wire::v1;
+use warren_api::v1;
 
 use super::Moment;
 use crate::output::{Page, Row, View};

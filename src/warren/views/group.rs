@@ -1,8 +1,8 @@
 //! Groups and their status.
 
 use serde::Serialize;
-use warren_wire::enums::{ApiEnum, label};
-use warren_wire::v1;
+use warren_api::enums::{ApiEnum, label};
+use warren_api::v1;
 
 use super::{Moment, Resource, member::Member, some};
 use crate::output::{Page, Row, View};
@@ -136,7 +136,7 @@ mod tests {
     fn status() -> GroupStatus {
         let judged = v1::Health {
             status: v1::HealthStatus::Down.into(),
-            since_time: warren_wire::time::from_millis(5),
+            since_time: warren_api::time::from_millis(5),
             message: "refused".into(),
         };
         let trouble =
@@ -149,7 +149,7 @@ mod tests {
             revision: 7,
             tunnels: 2,
             weight: 100,
-            certificate_expire_time: warren_wire::time::from_seconds(60),
+            certificate_expire_time: warren_api::time::from_seconds(60),
             problems: vec![trouble],
             ..Default::default()
         };

@@ -1,9 +1,9 @@
 //! A member as `groups status` shows it.
 
 use serde::Serialize;
-use warren_wire::enums::{ApiEnum, label};
-use warren_wire::time;
-use warren_wire::v1;
+use warren_api::enums::{ApiEnum, label};
+use warren_api::time;
+use warren_api::v1;
 
 use super::Moment;
 

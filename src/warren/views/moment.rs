@@ -2,7 +2,7 @@
 
 use jiff::{SignedDuration, Timestamp, tz::TimeZone};
 use serde::{Serialize, Serializer};
-use warren_wire::time;
+use warren_api::time;
 
 /// A time that may be unknown; serializes as RFC 3339 in UTC, or null.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,8 +1,8 @@
 //! Customers, users of the admin API, and the audit log.
 
 use serde::Serialize;
-use warren_wire::enums::ApiEnum;
-use warren_wire::v1;
+use warren_api::enums::ApiEnum;
+use warren_api::v1;
 
 use super::{Moment, some};
 use crate::output::{Page, Row, View};

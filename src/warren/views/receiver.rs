@@ -1,8 +1,8 @@
 //! Who is told of trouble.
 
 use serde::Serialize;
-use warren_wire::enums::ApiEnum;
-use warren_wire::v1;
+use warren_api::enums::ApiEnum;
+use warren_api::v1;
 
 use super::{Moment, some};
 use crate::output::{Page, Row, View};

@@ -1,11 +1,11 @@
 //! Resources and their addresses for callers.
 
 use serde::Serialize;
+use warren_api::{convert::ResourceMessage, v1};
 use warren_core::config::{
     ResourceType, WhenDown,
     spec::{AuthSpec, HealthCheckSpec, ResourceSpec, SecretSpec, TlsSpec},
 };
-use warren_wire::{convert::ResourceMessage, v1};
 
 use crate::output::{Page, Row, View};
 

@@ -1,7 +1,7 @@
 //! Secrets of a site, without their values.
 
 use serde::Serialize;
-use warren_wire::v1;
+use warren_api::v1;
 
 use super::Moment;
 use crate::output::{Page, Row, View};

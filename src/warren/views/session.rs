@@ -1,8 +1,8 @@
 //! Sessions, each with the record of how its member was chosen.
 
 use serde::Serialize;
-use warren_wire::time;
-use warren_wire::v1;
+use warren_api::time;
+use warren_api::v1;
 
 use super::{Moment, some};
 use crate::output::{Page, Row, View};

@@ -2,7 +2,7 @@
 //! test runs.
 
 use serde_json::{Value, json};
-use warren_wire::v1;
+use warren_api::v1;
 
 use super::*;
 use crate::output::{List, Page, Row, View};
@@ -50,7 +50,7 @@ fn agents() {
         Agent::from(v1::Agent {
             name: "a".into(),
             status: v1::AgentStatus::Active.into(),
-            clone_detect_time: warren_wire::time::from_seconds(1),
+            clone_detect_time: warren_api::time::from_seconds(1),
             ..Default::default()
         })
     };

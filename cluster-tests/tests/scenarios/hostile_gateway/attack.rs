@@ -5,7 +5,7 @@ use hyper::{Request, client::conn::http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde_json::{Map, Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use warren_access::{http::Preface, mysql, postgres::Startup, sqlserver::Wish};
+use warren_protocols::{http::Preface, mysql, postgres::Startup, sqlserver::Wish};
 use warren_tunnel::{OpenAnswer, SessionStream};
 
 use super::{

@@ -14,13 +14,13 @@ use tokio::{
 };
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tonic::transport::{Channel, Endpoint};
+use warren_api::v1::{
+    self, change_request::Command, config_change::Change, control_client::ControlClient,
+    propose_response::Outcome,
+};
 use warren_cluster_tests::rpc::signer::Signer;
 use warren_tunnel::{
     Budget, Config, Handle, Hello, OpenAnswer, OpenRequest, Role, SessionStream, echo::check_echo, upgrade,
-};
-use warren_wire::v1::{
-    self, change_request::Command, config_change::Change, control_client::ControlClient,
-    propose_response::Outcome,
 };
 
 use super::TIMEOUT;

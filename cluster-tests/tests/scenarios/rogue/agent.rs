@@ -14,16 +14,16 @@ use rustls_pki_types::{PrivateKeyDer, pem::PemObject};
 use tokio::{runtime::Runtime, sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, transport::Server};
+use warren_api::v1::{
+    self, GroupSnapshot,
+    control_server::{Control, ControlServer},
+};
 use warren_cluster_tests::{Site, rpc::Rpc};
 use warren_identity::{PrivateKey, SwappableKey, Trust, tls};
 use warren_tunnel::{
     Budget, Config, Handle, Hello, Role, SessionKind,
     dial::{Direct, dial},
     echo::serve_echo,
-};
-use warren_wire::v1::{
-    self, GroupSnapshot,
-    control_server::{Control, ControlServer},
 };
 
 const SOON: Duration = Duration::from_secs(10);

@@ -1,7 +1,7 @@
 //! Well-formed but false reports, drawn from a seed.
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
-use warren_wire::v1::{self, GroupSnapshot};
+use warren_api::v1::{self, GroupSnapshot};
 
 /// The real ids and names in the lies.
 pub(super) struct Truth {
@@ -41,7 +41,7 @@ impl Liar {
         let verdict = self.random.random_range(1..=3);
         Some(v1::Health {
             status: verdict,
-            since_time: warren_wire::time::from_millis(1),
+            since_time: warren_api::time::from_millis(1),
             message: "so it says".into(),
         })
     }

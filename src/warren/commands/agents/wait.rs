@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
-use warren_wire::v1;
+use warren_api::v1;
 
 use crate::{
     client::{Api, answer},

@@ -5,8 +5,8 @@ use std::{
     str::FromStr,
 };
 
+use warren_api::v1;
 use warren_core::config::Document;
-use warren_wire::v1;
 
 use super::{DiffArgs, document, get};
 use crate::{

@@ -8,7 +8,7 @@ use tokio::{
     net::{TcpListener, TcpStream},
     time::{sleep, timeout},
 };
-use warren_access::local_proxy::{asked, undotted};
+use warren_protocols::local_proxy::{asked, undotted};
 use warren_tunnel::{ResetReason, splice::splice};
 
 use super::link::{Link, words};

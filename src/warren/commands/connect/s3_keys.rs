@@ -3,7 +3,7 @@
 use anyhow::Context;
 use clap::Args;
 use serde::{Deserialize, Serialize};
-use warren_access::s3::KEYS;
+use warren_protocols::s3::KEYS;
 
 use super::{Link, STOP_WITHIN};
 use crate::{

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde::Serialize;
-use warren_wire::v1;
+use warren_api::v1;
 
 use super::{DrillArgs, felt::Felt, ways::Ways};
 use crate::output::{Page, View};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use warren_wire::v1::{self, ResourceType};
+use warren_api::v1::{self, ResourceType};
 
 use crate::exit::Failure;
 

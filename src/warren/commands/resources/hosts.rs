@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
-use warren_wire::v1;
+use warren_api::v1;
 
 /// A line for each private name that the gateway serves on the target's own port, and a comment for each that it does not.
 pub(super) fn lines(resources: &[v1::ResourceView]) -> String {

@@ -2,7 +2,7 @@
 
 use std::io::{IsTerminal, stdin};
 
-use warren_wire::v1;
+use warren_api::v1;
 
 use crate::{
     client::{Api, answer},

@@ -5,9 +5,9 @@ use std::{
     path::Path,
 };
 
+use warren_api::v1;
 use warren_core::id::GroupId;
 use warren_identity::SitePublicKey;
-use warren_wire::v1;
 
 use crate::{
     commands::site_key::{parse_site_key, read_key_file},

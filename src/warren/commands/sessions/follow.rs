@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use jiff::Timestamp;
 use tokio::time::sleep;
-use warren_wire::time;
-use warren_wire::v1;
+use warren_api::time;
+use warren_api::v1;
 
 use super::pages;
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use warren_wire::v1::{ListSessionsRequest, ListSessionsResponse, sessions_client::SessionsClient};
+use warren_api::v1::{ListSessionsRequest, ListSessionsResponse, sessions_client::SessionsClient};
 
 use crate::client::{Service, answer};
 

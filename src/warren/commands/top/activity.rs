@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use jiff::Timestamp;
 use serde::Serialize;
 use tokio::time::Instant;
-use warren_wire::{time, v1};
+use warren_api::{time, v1};
 
 use crate::{
     client::{Api, answer},

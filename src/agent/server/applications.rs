@@ -1,0 +1,251 @@
+//! Sends requests to HTTP applications, with the site's own credentials.
+//!
+//! A connection to the application is there before the gateway hears that the session is open. So an application that this
+//! member cannot reach costs no request: another member gets it.
+
+use std::{fmt, time::Duration};
+
+use tokio::time::timeout;
+use warren_core::{
+    config::{Http, HttpTls, Offer, ResourceKind},
+    destination::Target,
+    id::Name,
+    secret_policy::{PolicyRefusal, Recipient},
+};
+use warren_protocols::{
+    account::LoginError,
+    http::Preface,
+    target::{self, Judgement, TargetStream, TargetTlsError},
+};
+
+use crate::{
+    logins::LoginFailure,
+    offers::Offers,
+    secrets::{Secret, Secrets},
+    targets::Targets,
+};
+
+mod answers;
+mod credentials;
+mod exchange;
+mod line;
+mod ntlm;
+mod pool;
+mod tokens;
+
+use credentials::ResourceSecrets;
+pub(crate) use exchange::{Exchange, IsCurrent};
+use line::{Handshake, Line};
+use pool::{Key, Pool};
+use tokens::Tokens;
+
+/// Opens connections to applications. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct Applications {
+    targets: Targets,
+    secrets: Secrets,
+    offers: Offers,
+    pool: Pool,
+    tokens: Tokens,
+}
+
+/// An application, as its resource describes it.
+#[derive(Debug, Clone)]
+pub(crate) struct Application {
+    http: Http,
+    key: Key,
+}
+
+/// What answers the requests to an HTTP-based resource.
+#[derive(Debug, Clone)]
+pub(crate) enum Upstream {
+    Application(Box<Application>),
+    Folder(Name),
+    Commands(Name),
+}
+
+impl Upstream {
+    /// `None` for what this agent serves itself.
+    fn application(&self) -> Option<&Application> {
+        match self {
+            Self::Application(application) => Some(application),
+            Self::Folder(_) | Self::Commands(_) => None,
+        }
+    }
+}
+
+impl fmt::Display for Upstream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Application(application) => application.key.target.fmt(f),
+            Self::Folder(name) => write!(f, "folder {name}"),
+            Self::Commands(name) => write!(f, "command set {name}"),
+        }
+    }
+}
+
+impl Applications {
+    pub(crate) fn new(targets: Targets, secrets: Secrets) -> Self {
+        let offers = Offers::new(secrets.live());
+        Self { targets, secrets, offers, pool: Pool::default(), tokens: Tokens::default() }
+    }
+
+    /// Finds a connection for the request that is about to come. Further ones may come while `is_current` holds.
+    pub(crate) async fn open(
+        &self,
+        (name, upstream): (&str, Upstream),
+        preface: Preface,
+        (within, is_current): (Duration, IsCurrent),
+    ) -> Result<Exchange, LoginFailure> {
+        let secrets = match upstream.application() {
+            Some(application) => self.read_secrets(application).await?,
+            None => ResourceSecrets::default(),
+        };
+        // The application may close a kept connection just when the request arrives there.
+        // Servers of gRPC keep theirs open, and a new one for each call would be dear.
+        let may_keep = preface.may_repeat || preface.is_http2;
+        let kept = upstream.application().filter(|_| may_keep).and_then(|known| self.pool.take(&known.key));
+        let kept = kept.filter(|line| line.handshake().secrets == secrets.tls);
+        let is_kept = kept.is_some();
+        let line = match kept {
+            Some(line) => line,
+            None => self.dial(&upstream, &secrets, within).await?,
+        };
+        if let Some(application) = upstream.application() {
+            // Each request is checked again. Failing here lets the gateway record the reason and try another agent.
+            self.authorize((application, &secrets), line.handshake().peer.as_ref(), None, within).await?;
+        }
+        let may_repeat = preface.may_repeat && is_kept;
+        Ok(Exchange::new(
+            self.clone(),
+            (name, upstream),
+            (preface.is_http2, may_repeat),
+            secrets,
+            line,
+            (within, is_current),
+        ))
+    }
+
+    /// Whether the application can be reached and the site's secret is there. It gets no request.
+    pub(crate) async fn look(
+        &self,
+        target: &Target,
+        http: &Http,
+        within: Duration,
+    ) -> Result<(), LoginFailure> {
+        let application = self.application("", target, http, false);
+        let secrets = self.read_secrets(&application).await?;
+        let peer = if application.key.tls == HttpTls::Off {
+            self.targets.look(target, within).await?;
+            None
+        } else {
+            self.connect_to(&application, &secrets, within).await?.peer()
+        };
+        self.authorize((&application, &secrets), peer.as_ref(), None, within).await.map(drop)
+    }
+
+    /// Checks that this agent can serve a folder or a command set.
+    pub(crate) async fn check_offer(&self, offer: Offer<'_>, within: Duration) -> Result<(), LoginFailure> {
+        self.offers.look(offer, within).await.map_err(LoginFailure::NotOffered)
+    }
+
+    /// `None` for resources that are not served over HTTP.
+    pub(crate) fn upstream(&self, resource: &str, kind: &ResourceKind, is_http2: bool) -> Option<Upstream> {
+        match kind {
+            ResourceKind::Http(target, http) => {
+                Some(Upstream::Application(Box::new(self.application(resource, target, http, is_http2))))
+            }
+            ResourceKind::Folder(name) => Some(Upstream::Folder(name.clone())),
+            ResourceKind::Commands(name) => Some(Upstream::Commands(name.clone())),
+            ResourceKind::Tcp(_) | ResourceKind::Database(_) => None,
+        }
+    }
+
+    fn application(&self, resource: &str, target: &Target, http: &Http, is_http2: bool) -> Application {
+        let key = Key {
+            resource: resource.to_owned(),
+            credentials: http.credentials.clone(),
+            rules: self.targets.rules(),
+            target: target.clone(),
+            tls: http.tls_at(target),
+            authority: http.authority_at(target),
+            is_http2,
+        };
+        Application { http: http.clone(), key }
+    }
+
+    async fn dial(
+        &self,
+        upstream: &Upstream,
+        secrets: &ResourceSecrets,
+        within: Duration,
+    ) -> Result<Line, LoginFailure> {
+        let offer = match upstream {
+            Upstream::Application(application) => {
+                let stream = self.connect_to(application, secrets, within).await?;
+                let tls = Handshake {
+                    end_point: stream.end_point(),
+                    peer: stream.peer(),
+                    secrets: secrets.tls.clone(),
+                };
+                let line = Line::begin(stream, application.key.is_http2).await;
+                let line = line.map_err(|error| unusable(&application.key.target, &error.to_string()))?;
+                return Ok(line.after(tls));
+            }
+            Upstream::Folder(name) => Offer::Folder(name.as_str()),
+            Upstream::Commands(name) => Offer::Commands(name.as_str()),
+        };
+        let stream = self.offers.connect(offer, within).await.map_err(LoginFailure::NotOffered)?;
+        let line = Line::begin(stream, false).await;
+        line.map_err(|error| LoginFailure::NotOffered(format!("failed to open {upstream}: {error}")))
+    }
+
+    async fn connect_to(
+        &self,
+        application: &Application,
+        secrets: &ResourceSecrets,
+        within: Duration,
+    ) -> Result<TargetStream, LoginFailure> {
+        let (key, certificate) = (&application.key, secrets.tls.certificate.as_ref());
+        let judgement = application.judgement(secrets)?;
+        self.connect((&key.target, key.host()), judgement, certificate, key.is_http2, within).await
+    }
+
+    /// Connects to `target`, without TLS if `judgement` is `None`.
+    async fn connect(
+        &self,
+        (target, server_name): (&Target, &str),
+        judgement: Option<Judgement>,
+        certificate: Option<&Secret>,
+        is_http2: bool,
+        within: Duration,
+    ) -> Result<TargetStream, LoginFailure> {
+        let socket = self.targets.dial(target, within).await?;
+        let Some(judgement) = judgement else { return Ok(TargetStream::Plain(socket)) };
+        let own = match certificate {
+            Some(secret) => {
+                let invalid = |source| LoginFailure::Certificate { secret: secret.name().clone(), source };
+                Some(secret.client_certificate(target, server_name)?.map_err(invalid)?)
+            }
+            None => None,
+        };
+        let alpn = if is_http2 { "h2" } else { "http/1.1" };
+        let shaken =
+            timeout(within, target::connect_as(own, socket, server_name, &judgement, Some(alpn))).await;
+        let stream =
+            shaken.map_err(|_| LoginFailure::Timeout { target: target.to_string(), after: within })?;
+        let failed = |error: TargetTlsError| match (&error, certificate) {
+            // The caller gets no chain of causes, and needs this one to choose `host` and `tls`.
+            (TargetTlsError::Handshake(cause), _) => unusable(target, &format!("{error}: {cause}")),
+            (TargetTlsError::Untrusted, Some(secret)) => {
+                secret.refusal(Recipient::Server(target), PolicyRefusal::TlsUnverified).into()
+            }
+            _ => LoginFailure::Login { target: target.to_string(), source: LoginError::Tls(error) },
+        };
+        Ok(TargetStream::Tls(Box::new(stream.map_err(failed)?)))
+    }
+}
+
+fn unusable(target: &Target, why: &str) -> LoginFailure {
+    LoginFailure::Login { target: target.to_string(), source: LoginError::Refused(why.to_owned()) }
+}

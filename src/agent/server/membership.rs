@@ -1,0 +1,345 @@
+//! How an agent becomes and stays a member: the gateway names members to join through, the group does the
+//! rest.
+//!
+//! A member that has the group's log can start alone: it serves at once, and only announces its address
+//! again, to the gateway and to the group, when they can be reached.
+
+use std::{
+    net::{SocketAddr, UdpSocket},
+    sync::Arc,
+    time::Duration,
+};
+
+use tokio::{sync::watch, time::sleep};
+use tokio_util::sync::CancellationToken;
+use warren_api::v1;
+use warren_core::{
+    backoff::Backoff,
+    config::Resource,
+    id::AgentId,
+    state::{Change, Command, Refusal, RequestId},
+    text,
+    view::GroupView,
+};
+use warren_group::Group;
+
+use crate::{
+    agent::Whereabouts,
+    cloud::{Cloud, CloudError},
+    config::App,
+};
+
+/// How often a member checks its own address.
+const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// How long one attempt to join through the known members may take.
+const JOIN_WITHIN: Duration = Duration::from_secs(10);
+const PROPOSE_WITHIN: Duration = Duration::from_secs(5);
+
+/// Makes one agent a member and keeps its address known.
+#[derive(Debug)]
+pub(crate) struct Membership {
+    pub(crate) group: Group,
+    pub(crate) cloud: Cloud,
+    pub(crate) me: AgentId,
+    /// For people.
+    pub(crate) name: String,
+    /// The announced address, `host:port`.
+    pub(crate) address: String,
+    /// Finds the address again, unless people have configured it.
+    pub(crate) whereabouts: Option<Whereabouts>,
+    pub(crate) app: Option<App>,
+}
+
+/// The gateway's way for an agent to join.
+#[derive(Debug, PartialEq, Eq)]
+struct Introduction {
+    found: bool,
+    peers: Vec<(AgentId, String)>,
+}
+
+/// Why an agent is not a member, or not announced.
+#[derive(Debug)]
+enum Trouble {
+    /// Worth another try soon.
+    Passing(String),
+    /// People have to fix it first.
+    Refused(String),
+}
+
+impl From<String> for Trouble {
+    fn from(why: String) -> Self {
+        Self::Passing(why)
+    }
+}
+
+impl Membership {
+    pub(crate) async fn run(mut self, stop: CancellationToken) {
+        loop {
+            let moved = tokio::select! {
+                () = stop.cancelled() => return,
+                moved = another_address(self.whereabouts.as_ref(), &self.address) => moved,
+                // Even without a gateway, the other members learn this member's address.
+                () = self.take_part() => return,
+            };
+            tracing::info!(
+                address = moved,
+                previous_address = self.address,
+                "local address changed, notifying the group"
+            );
+            self.group.moved(&moved);
+            self.address = moved;
+        }
+    }
+
+    /// Becomes a member and announces its address. Never returns.
+    async fn take_part(&self) {
+        self.announce().await;
+        joined(self.group.watch(), self.me).await;
+        tracing::info!(agent = %self.me, address = self.address, "joined the group");
+        if let Some(app) = &self.app {
+            self.declare(app).await;
+        }
+        std::future::pending().await
+    }
+
+    /// Joins, or announces this member's address. Retries until this succeeds.
+    async fn announce(&self) {
+        let mut backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(10), Duration::MAX);
+        let mut patient = Backoff::new(Duration::from_secs(10), Duration::from_secs(300), Duration::MAX);
+        while let Err(trouble) = self.try_once().await {
+            let why = match trouble {
+                Trouble::Passing(why) => why,
+                Trouble::Refused(why) => {
+                    let wait = patient.next_wait(rand::random()).max(Duration::from_secs(5));
+                    tracing::error!(error = why, retry_in = %text::duration(wait), "gateway rejected the request to join the group");
+                    sleep(wait).await;
+                    continue;
+                }
+            };
+            let wait = backoff.next_wait(rand::random()).max(Duration::from_millis(50));
+            if is_member(&current_view(&self.group), self.me) {
+                // This is not urgent: the group works, only an address may be stale.
+                tracing::info!(error = why, retry_in = %text::duration(wait), "failed to advertise peer address, retrying");
+            } else {
+                tracing::warn!(error = why, retry_in = %text::duration(wait), "failed to join the group, retrying");
+            }
+            sleep(wait).await;
+        }
+    }
+
+    async fn try_once(&self) -> Result<(), Trouble> {
+        let has_log = self.group.has_log();
+        let introduced = match self.introduce(has_log).await {
+            // The gateway's refusal counts for the group too: a revoked agent must not return through its
+            // peers.
+            Err(refused @ CloudError::Refused { .. }) => return Err(Trouble::Refused(refused.to_string())),
+            introduced => introduced.map_err(|error| error.to_string()),
+        };
+        if !has_log {
+            let introduction = introduced?;
+            if introduction.found {
+                tracing::info!("bootstrapping the group");
+                return self.group.found().await.map_err(|error| Trouble::Passing(error.to_string()));
+            }
+            if introduction.peers.is_empty() {
+                return Err("no other agent in the group has advertised its address yet".to_owned().into());
+            }
+            let others: Vec<_> = introduction.peers.iter().map(|(id, _)| id.to_string()).collect();
+            let advice = format!(
+                "; if the other agents ({}) are permanently gone, revoke them so that this agent can \
+                 bootstrap the group again with the same config",
+                others.join(", ")
+            );
+            return Ok(self.join(&introduction.peers).await.map_err(|why| why + &advice)?);
+        }
+        let view = current_view(&self.group);
+        if self.is_known(&view) {
+            // The group has our current data. Introducing ourselves to the gateway only helps new agents.
+            return Ok(introduced.map(|_| ())?);
+        }
+        // Use both sources: the gateway knows the newest addresses, and our own log works without a gateway.
+        let (mut peers, told) = match introduced {
+            Ok(introduction) => (introduction.peers, Ok(())),
+            Err(why) => (Vec::new(), Err(why)),
+        };
+        let others = view.state.members.iter().filter(|(id, _)| **id != self.me);
+        peers.extend(others.map(|(id, member)| (*id, member.peer_address.clone())));
+        // A member that is alone in its group needs no peer for this.
+        self.join(&peers).await?;
+        // The gateway must know the address too: new agents ask it for members.
+        Ok(told?)
+    }
+
+    /// Whether the group has this agent's current name, address and version.
+    fn is_known(&self, view: &GroupView) -> bool {
+        view.state.members.get(&self.me).is_some_and(|member| {
+            member.peer_address == self.address
+                && member.name == self.name
+                && member.version == crate::VERSION
+        })
+    }
+
+    async fn join(&self, peers: &[(AgentId, String)]) -> Result<(), String> {
+        self.group.join(peers, JOIN_WITHIN).await.map_err(|error| error.to_string())
+    }
+
+    async fn introduce(&self, has_log: bool) -> Result<Introduction, CloudError> {
+        let (peer_address, name) = (self.address.clone(), self.name.clone());
+        let request = v1::DiscoverRequest { peer_address, has_log, name };
+        let answer = self.cloud.ask(|mut client| {
+            let request = request.clone();
+            async move { client.discover(request).await }
+        });
+        Ok(read_introduction(answer.await?, self.me))
+    }
+
+    /// Adds the quick start's resource to the group's config, unless it is there. Everything except the
+    /// target stays as people have set it. If people or another agent changed the resource last, only people
+    /// can change it.
+    async fn declare(&self, app: &App) {
+        let mut backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30), Duration::MAX);
+        loop {
+            let view = current_view(&self.group);
+            let Some(command) = declaration(&view, app) else { return };
+            match self.propose(command).await {
+                Ok(Ok(())) => {
+                    tracing::info!(resource = %app.name, target = %app.target, "quick-start resource saved");
+                }
+                // Another change was faster: check again.
+                Ok(Err(Refusal::Stale { .. })) => {}
+                Ok(Err(Refusal::NotPermitted(_))) => {
+                    tracing::error!(
+                        resource = %app.name, target = %app.target,
+                        "not overwriting the quick-start resource because a user or another agent has changed it"
+                    );
+                    return;
+                }
+                Ok(Err(refusal)) => {
+                    tracing::error!(resource = %app.name, error = %refusal, "group rejected the quick-start resource");
+                    return;
+                }
+                Err(why) => {
+                    tracing::warn!(resource = %app.name, error = why, "failed to save the quick-start resource, retrying")
+                }
+            }
+            sleep(backoff.next_wait(rand::random()).max(Duration::from_millis(100))).await;
+        }
+    }
+
+    async fn propose(&self, command: Command) -> Result<Result<(), Refusal>, String> {
+        let (author, request) = (format!("agent {}", self.me), RequestId(rand::random()));
+        let answer = self.group.propose(request, &author, command, PROPOSE_WITHIN).await;
+        answer.map(|answer| answer.map(|_| ())).map_err(|error| error.to_string())
+    }
+}
+
+/// Waits until this machine no longer has the address `current`, and has another one towards a gateway.
+async fn another_address(whereabouts: Option<&Whereabouts>, current: &str) -> String {
+    let Some(whereabouts) = whereabouts else { return std::future::pending().await };
+    // An address counts once it was found twice: while an interface starts, another one may lead to the
+    // gateway.
+    let mut seen = None;
+    loop {
+        sleep(LOOK_EVERY).await;
+        if is_here(current) {
+            continue;
+        }
+        let found = whereabouts.now().await.filter(|found| found != current);
+        if let Some(found) = found.clone().filter(|found| seen.as_ref() == Some(found)) {
+            return found;
+        }
+        seen = found;
+    }
+}
+
+/// Whether an interface of this machine has the address. Another interface may still lead to the gateway.
+fn is_here(place: &str) -> bool {
+    let ip = place.parse().map(|place: SocketAddr| place.ip());
+    ip.is_ok_and(|ip| UdpSocket::bind((ip, 0)).is_ok())
+}
+
+/// Resolves once `me` is a member in the group's view. Never resolves if the group stops before.
+pub(crate) async fn joined(mut view: watch::Receiver<Arc<GroupView>>, me: AgentId) {
+    if view.wait_for(|view| is_member(view, me)).await.is_err() {
+        std::future::pending().await
+    }
+}
+
+/// The member's current view of the group.
+pub(crate) fn current_view(group: &Group) -> Arc<GroupView> {
+    group.watch().borrow().clone()
+}
+
+pub(crate) fn is_member(view: &GroupView, me: AgentId) -> bool {
+    view.state.members.contains_key(&me)
+}
+
+/// Peers with unreadable ids are skipped: another peer may be enough.
+fn read_introduction(answer: v1::DiscoverResponse, me: AgentId) -> Introduction {
+    let peers = answer.peers.into_iter().filter_map(|peer| Some((peer.id.parse().ok()?, peer.address)));
+    Introduction { found: answer.bootstrap, peers: peers.filter(|(id, _)| *id != me).collect() }
+}
+
+/// The command that gives the group the app's resource; `None` if the group has it.
+fn declaration(view: &GroupView, app: &App) -> Option<Command> {
+    let resource = match view.state.config.resources.get(&app.name) {
+        Some(known) if known.target() == Some(&app.target) => return None,
+        Some(known) => {
+            // The group rejects this for anything but a TCP resource that this agent declared.
+            let kind = known.kind.with_target(app.target.clone()).unwrap_or_else(|| app.resource().kind);
+            Resource { kind, ..known.clone() }
+        }
+        None => app.resource(),
+    };
+    let change = Change::PutResource { name: app.name.clone(), resource };
+    Some(Command::Config { expected: Some(view.state.revision), change })
+}
+
+#[cfg(test)]
+mod tests {
+
+    use warren_core::{config::Policy, state::GroupState};
+
+    use super::*;
+
+    fn view(state: GroupState) -> GroupView {
+        GroupView { epoch: 1, quorum: true, ..GroupView::new(AgentId::from_random(1), Arc::new(state)) }
+    }
+
+    #[test]
+    fn the_quick_start_is_declared_once_and_keeps_what_people_set() {
+        let app = App { name: "db".parse().unwrap(), target: "db.corp:5432".parse().unwrap() };
+        let mut state = GroupState::default();
+        state.revision = 3;
+        let asked = declaration(&view(state.clone()), &app);
+        let expected = Command::Config {
+            expected: Some(3),
+            change: Change::PutResource { name: app.name.clone(), resource: app.resource() },
+        };
+        assert_eq!(asked, Some(expected));
+
+        let mut known = app.resource();
+        (known.policy, known.description) = (Policy::RoundRobin, "ours".into());
+        state.config.resources.insert(app.name.clone(), known.clone());
+        assert_eq!(declaration(&view(state.clone()), &app), None);
+
+        state.config.resources.get_mut(&app.name).unwrap().kind =
+            Resource::new("old:1".parse().unwrap()).kind;
+        let Some(Command::Config { change: Change::PutResource { resource, .. }, .. }) =
+            declaration(&view(state), &app)
+        else {
+            panic!("it differs")
+        };
+        assert_eq!(resource, known);
+    }
+
+    #[test]
+    fn an_introduction_leaves_out_ourselves_and_what_cannot_be_read() {
+        let me = AgentId::from_random(1);
+        let peer = |id: String| v1::discover_response::Peer { id, address: "10.0.0.2:7400".into() };
+        let other = AgentId::from_random(2);
+        let peers = vec![peer(me.to_string()), peer("??".into()), peer(other.to_string())];
+        let read = read_introduction(v1::DiscoverResponse { bootstrap: false, peers }, me);
+        assert_eq!(read, Introduction { found: false, peers: vec![(other, "10.0.0.2:7400".into())] });
+    }
+}

@@ -1,0 +1,367 @@
+//! Renews the certificate at half of its life, while tunnels and sessions continue.
+
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use jiff::Timestamp;
+use tokio::{sync::mpsc, time::sleep};
+use tokio_util::sync::CancellationToken;
+use warren_api::v1;
+use warren_core::{backoff::Backoff, text};
+use warren_identity::{Validity, authority::SKEW};
+
+use crate::{
+    cloud::{Cloud, CloudError, causes},
+    config::Token,
+    enrol,
+    identity::{Identity, Issued},
+    metrics,
+};
+
+/// The wall clock may change while we sleep, so it is checked at least this often.
+const LOOK_EVERY: Duration = Duration::from_secs(600);
+/// Shortest time between renewals, however short a certificate's life is.
+const APART: Duration = Duration::from_secs(1);
+/// Attempts to tell a gateway that a certificate was stored. If all fail, the next tunnel tells the gateway.
+const CONFIRM_TRIES: u32 = 3;
+const CONFIRM_AGAIN_AFTER: Duration = Duration::from_secs(5);
+
+/// Renews one agent's certificate for as long as it runs.
+#[derive(Debug)]
+pub(crate) struct Renewal {
+    identity: Arc<Identity>,
+    cloud: Cloud,
+    /// Notified after each renewal.
+    renewed: mpsc::Sender<()>,
+    again: Option<Again>,
+}
+
+/// How an agent with an expired certificate gets a new one: with a token, as on the first start. It uses the
+/// same key and gets the same id back, so that it keeps its log and its place in the group.
+#[derive(Debug)]
+pub(crate) struct Again {
+    /// Must present no certificate.
+    pub(crate) cloud: Cloud,
+    /// Read at each attempt: its file may hold a new token by then.
+    pub(crate) token: Token,
+    pub(crate) name: String,
+}
+
+impl Renewal {
+    /// `cloud` must present the identity's certificate.
+    pub(crate) fn new(identity: Arc<Identity>, cloud: Cloud, renewed: mpsc::Sender<()>) -> Self {
+        Self { identity, cloud, renewed, again: None }
+    }
+
+    /// What to do when the certificate has expired, because the agent was stopped or cut off for longer than
+    /// the certificate's life.
+    pub(crate) fn with_token(self, again: Option<Again>) -> Self {
+        Self { again, ..self }
+    }
+
+    pub(crate) async fn run(self, stop: CancellationToken) {
+        tokio::select! {
+            () = stop.cancelled() => {}
+            () = self.keep_fresh() => {}
+        }
+    }
+
+    async fn keep_fresh(&self) {
+        while let Some(plan) = self.plan() {
+            while let Some(wait) = plan.wait(SystemTime::now()) {
+                sleep(wait.min(LOOK_EVERY)).await;
+            }
+            self.renew_until_done(&plan).await;
+            self.confirm().await;
+            sleep(APART).await;
+        }
+    }
+
+    fn plan(&self) -> Option<Plan> {
+        match self.identity.validity() {
+            Ok(validity) => {
+                let expires = validity.not_after.duration_since(UNIX_EPOCH).unwrap_or_default();
+                ::metrics::gauge!(metrics::CERTIFICATE_EXPIRY).set(expires.as_secs_f64());
+                Some(Plan::new(validity, rand::random()))
+            }
+            Err(error) => {
+                tracing::error!(
+                    error = causes(&error),
+                    "failed to read the agent certificate, automatic renewal is disabled"
+                );
+                None
+            }
+        }
+    }
+
+    async fn renew_until_done(&self, plan: &Plan) {
+        let mut backoff = plan.backoff();
+        while let Err(Failure { why: error, refused }) = self.renew().await {
+            let wait = backoff.next_wait(rand::random()).max(APART);
+            let now = SystemTime::now();
+            let retry_in = text::duration(wait);
+            match plan.urgency(now) {
+                Urgency::Calm | Urgency::Late if refused => {
+                    let expires_in = text::duration(plan.validity.remaining(now));
+                    tracing::error!(error, %retry_in, %expires_in, "gateway refused to renew the certificate");
+                }
+                Urgency::Calm => tracing::info!(error, %retry_in, "certificate renewal failed, retrying"),
+                Urgency::Late => {
+                    let expires_in = text::duration(plan.validity.remaining(now));
+                    tracing::warn!(error, %retry_in, %expires_in, "certificate expires soon and renewal failed, retrying");
+                }
+                Urgency::Over => match self.enrol_again().await {
+                    Ok(()) => return,
+                    Err(why) => {
+                        tracing::error!(error = why, renewal_error = error, %retry_in, "certificate has expired and re-enrollment failed; restart the agent with a valid \
+             registration token for its group (the agent will keep its ID and data)")
+                    }
+                },
+            }
+            sleep(wait).await;
+        }
+    }
+
+    /// Only after this does the gateway treat the earlier certificate as a copy, if it is presented again.
+    async fn confirm(&self) {
+        for _ in 0..CONFIRM_TRIES {
+            let asked =
+                self.cloud.ask(|mut client| async move { client.confirm(v1::ConfirmRequest {}).await });
+            match asked.await {
+                Ok(_) => return,
+                Err(error) => {
+                    tracing::debug!(%error, "failed to notify a gateway that the renewed certificate is in use");
+                    if matches!(error, CloudError::Refused { .. }) {
+                        return;
+                    }
+                }
+            }
+            sleep(CONFIRM_AGAIN_AFTER).await;
+        }
+    }
+
+    async fn renew(&self) -> Result<(), Failure> {
+        let csr = self.identity.request().map_err(|error| causes(&error))?;
+        let request = v1::RenewRequest { csr: csr.into() };
+        let answer = self.cloud.ask(|mut client| {
+            let request = request.clone();
+            async move { client.renew(request).await }
+        });
+        let answer = answer.await.map_err(|error: CloudError| Failure {
+            refused: matches!(error, CloudError::Refused { .. }),
+            why: error.to_string(),
+        })?;
+        let issued = Issued { certificate: answer.certificate, bundle: answer.bundle };
+        self.show(&issued)?;
+        let expires = i64::try_from(answer.not_after_s).ok().and_then(|at| Timestamp::from_second(at).ok());
+        tracing::info!(expires = expires.map(tracing::field::display), "certificate renewed");
+        Ok(())
+    }
+
+    /// A gateway that assigns another id has forgotten this agent. The agent refuses an id that does not fit
+    /// its log.
+    async fn enrol_again(&self) -> Result<(), String> {
+        let again = self.again.as_ref().ok_or("no registration token is configured")?;
+        let csr = self.identity.request().map_err(|error| causes(&error))?;
+        let request = enrol::request(&again.token, csr, &again.name).map_err(|error| causes(&error))?;
+        let answer = enrol::ask(&again.cloud, &request).await.map_err(|error| error.to_string())?;
+        let (facts, issued) = enrol::read_answer(answer).map_err(|error| causes(&error))?;
+        self.show(&issued)?;
+        tracing::warn!(agent = %facts.agent, "agent re-enrolled with the same ID after its certificate expired");
+        Ok(())
+    }
+
+    fn show(&self, issued: &Issued) -> Result<(), String> {
+        self.identity.renew(issued).map_err(|error| causes(&error))?;
+        // A full channel already holds a notification.
+        let _ = self.renewed.try_send(());
+        Ok(())
+    }
+}
+
+/// Why there is no new certificate yet.
+#[derive(Debug)]
+struct Failure {
+    why: String,
+    /// A gateway refused.
+    refused: bool,
+}
+
+impl From<String> for Failure {
+    fn from(why: String) -> Self {
+        Self { why, refused: false }
+    }
+}
+
+/// When one certificate is renewed, and how urgent this is.
+#[derive(Debug, Clone, Copy)]
+struct Plan {
+    validity: Validity,
+    at: SystemTime,
+    life: Duration,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Urgency {
+    Calm,
+    /// A third of its life or less is left.
+    Late,
+    Over,
+}
+
+impl Plan {
+    /// Half of the life, or up to a tenth of the life earlier, so that agents that enrolled together do not
+    /// renew together.
+    fn new(validity: Validity, random: u64) -> Self {
+        // Certificates are backdated for clocks that are behind; that time is not part of their life.
+        let born = (validity.not_before + SKEW).min(validity.not_after);
+        let life = validity.not_after.duration_since(born).unwrap_or_default();
+        let earlier = (life / 10).mul_f64(random as f64 / u64::MAX as f64);
+        Self { validity, at: born + life / 2 - earlier, life }
+    }
+
+    /// Time until the renewal; `None` when it is due.
+    fn wait(&self, now: SystemTime) -> Option<Duration> {
+        self.at.duration_since(now).ok().filter(|wait| !wait.is_zero())
+    }
+
+    fn urgency(&self, now: SystemTime) -> Urgency {
+        match self.validity.remaining(now) {
+            Duration::ZERO => Urgency::Over,
+            left if left <= self.life / 3 => Urgency::Late,
+            _ => Urgency::Calm,
+        }
+    }
+
+    /// Several attempts fit into the remaining life, at most about one a minute for certificates of days.
+    fn backoff(&self) -> Backoff {
+        let base = (self.life / 50).clamp(APART, Duration::from_secs(30));
+        let cap = (self.life / 20).clamp(APART, Duration::from_secs(3_600));
+        Backoff::new(base, cap, Duration::MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_tunnel::dial::Direct;
+
+    use super::*;
+    use crate::{
+        cloud::ALPN,
+        inspection::GatewayTls,
+        testing::{
+            Site,
+            gateway::{Gateway, TOKEN},
+        },
+    };
+
+    const DAY: Duration = Duration::from_secs(86_400);
+
+    fn week() -> (SystemTime, Validity) {
+        let now = UNIX_EPOCH + 20_000 * DAY;
+        (now, Validity { not_before: now - SKEW, not_after: now + 7 * DAY })
+    }
+
+    #[test]
+    fn renewal_is_due_a_little_before_half_life() {
+        let (now, validity) = week();
+        let latest = Plan::new(validity, 0);
+        assert_eq!(latest.wait(now), Some(7 * DAY / 2));
+        let earliest = Plan::new(validity, u64::MAX);
+        assert_eq!(earliest.wait(now), Some(7 * DAY / 2 - 7 * DAY / 10));
+        assert_eq!(latest.wait(now + 4 * DAY), None);
+    }
+
+    #[test]
+    fn it_becomes_urgent_at_a_third() {
+        let (now, validity) = week();
+        let plan = Plan::new(validity, 0);
+        assert_eq!(plan.urgency(now + 4 * DAY), Urgency::Calm);
+        assert_eq!(plan.urgency(now + 5 * DAY), Urgency::Late);
+        assert_eq!(plan.urgency(now + 8 * DAY), Urgency::Over);
+    }
+
+    #[test]
+    fn the_shortest_certificate_is_renewed_in_its_life() {
+        let now = UNIX_EPOCH + 20_000 * DAY;
+        let validity = Validity { not_before: now - SKEW, not_after: now + Duration::from_secs(60) };
+        let plan = Plan::new(validity, 0);
+        assert_eq!(plan.wait(now), Some(Duration::from_secs(30)));
+        let mut backoff = plan.backoff();
+        let waits: Duration = (0..5).map(|_| backoff.next_wait(u64::MAX)).sum();
+        assert!(waits < Duration::from_secs(20), "{waits:?}");
+    }
+
+    #[test]
+    fn a_clock_far_behind_does_not_renew_in_a_loop() {
+        let (now, validity) = week();
+        assert!(Plan::new(validity, 0).wait(now - 30 * DAY).is_some());
+    }
+
+    #[tokio::test]
+    async fn an_expired_agent_with_a_token_gets_its_own_id_back() {
+        let site = Arc::new(Site::new());
+        let gateway = Gateway::start(site.clone(), 1).await;
+        let gateways = vec![gateway.url.parse().unwrap()];
+        let identity = site.identity(1, 1);
+        let expired = site.issue_at(
+            &identity.request().unwrap(),
+            identity.facts.group,
+            identity.facts.agent,
+            SystemTime::now() - DAY,
+        );
+        identity.renew(&expired).unwrap();
+        let (told, mut renewed) = mpsc::channel(1);
+        let tls = |shown| GatewayTls::new(identity.gateways.clone(), None, shown, ALPN).unwrap();
+        let cloud = Cloud::new(gateways.clone(), Arc::new(Direct), tls(Some(identity.shown.clone())));
+        let renewal = Renewal::new(identity.clone(), cloud, told);
+        let plan = renewal.plan().unwrap();
+        assert_eq!(plan.urgency(SystemTime::now()), Urgency::Over);
+        renewal.renew().await.unwrap_err();
+        assert_eq!(renewal.enrol_again().await.unwrap_err(), "no registration token is configured");
+        let with = |token: &str| {
+            let cloud = Cloud::new(gateways.clone(), Arc::new(Direct), tls(None));
+            Some(Again { cloud, token: Token::from(token.to_owned()), name: "a".into() })
+        };
+        let renewal = renewal.with_token(with("old"));
+        let refused = renewal.enrol_again().await.unwrap_err();
+        assert!(refused.contains("token_rotated"), "{refused}");
+
+        let renewal = renewal.with_token(with(TOKEN));
+        renewal.renew_until_done(&plan).await;
+        assert_eq!(renewed.try_recv(), Ok(()));
+        assert!(identity.validity().unwrap().remaining(SystemTime::now()) > Duration::ZERO);
+        renewal.renew().await.unwrap();
+        // This gateway assigns a new id each time. The agent refuses an id that is not its own.
+        let before = identity.shown.leaf();
+        let other = renewal.enrol_again().await.unwrap_err();
+        assert!(other.contains("data directory is inconsistent"), "{other}");
+        assert_eq!(identity.shown.leaf(), before);
+    }
+
+    #[tokio::test]
+    async fn a_renewal_is_shown_and_told() {
+        let site = Arc::new(Site::new());
+        let gateway = Gateway::start(site.clone(), 1).await;
+        let identity = site.identity(1, 1);
+        let before = identity.shown.leaf();
+        let shown = Some(identity.shown.clone());
+        let tls = GatewayTls::new(identity.gateways.clone(), None, shown, ALPN).unwrap();
+        let cloud = Cloud::new(vec![gateway.url.parse().unwrap()], Arc::new(Direct), tls);
+        let (told, mut renewed) = mpsc::channel(1);
+        let renewal = Renewal::new(identity.clone(), cloud, told);
+        renewal.renew().await.unwrap();
+        renewal.renew().await.unwrap();
+        assert_eq!(gateway.renewed(), 2);
+        assert_ne!(identity.shown.leaf(), before);
+        assert_eq!(renewed.try_recv(), Ok(()));
+        assert_eq!(gateway.confirmed(), 0);
+        renewal.confirm().await;
+        assert_eq!(gateway.confirmed(), 1);
+        gateway.mark_copied();
+        let refused = renewal.renew().await.unwrap_err();
+        assert!(refused.refused && refused.why.contains("identity_cloned"), "{refused:?}");
+    }
+}

@@ -1,0 +1,513 @@
+//! Serves what gateways request over the tunnels: sessions to targets, the control rpc, the echo.
+
+use std::{
+    fmt, io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, Instant, SystemTime},
+};
+
+use ::metrics::{Counter, Gauge, Histogram};
+use bytes::Bytes;
+use futures_util::FutureExt;
+use tokio::{
+    net::TcpStream,
+    sync::{Semaphore, watch},
+    time::timeout,
+};
+use warren_core::{
+    config::{Database, Engine, Resource, ResourceKind},
+    id::Name,
+    state::Revision,
+    trace::{TraceId, Tracer},
+    view::GroupView,
+};
+use warren_protocols::{account::ServerError, http::Preface, mysql, sqlserver::Wish, target::TargetStream};
+use warren_tunnel::{
+    Incoming, OpenRequest, OpenResult, ResetReason, SessionKind, SessionStream,
+    echo::serve_echo,
+    splice::{SpliceEnd, SpliceReport, splice, splice_stream},
+};
+
+use crate::{
+    applications::Exchange,
+    cloud::causes,
+    config::Live,
+    control::Desk,
+    logins::{Greeted, LoginFailure, Logins, Reached},
+    metrics,
+    proof::Proof,
+    spans::{Dial, End, Followed},
+    targets::{DialFailure, Targets},
+};
+
+mod open;
+
+pub(crate) use open::Latest;
+use open::Open;
+
+/// How long a session waits for a config change that its gateway has seen and this member has not.
+const REVISION_WITHIN: Duration = Duration::from_millis(500);
+/// How long a caller may take to read an answer that ends its session.
+const ANSWERED_WITHIN: Duration = Duration::from_secs(10);
+
+/// How much the agent accepts at once.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Limits {
+    pub(crate) sessions: usize,
+    pub(crate) pending_dials: usize,
+}
+
+/// Serves the requests of all tunnels. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct Sessions(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    targets: Targets,
+    logins: Logins,
+    view: watch::Receiver<Arc<GroupView>>,
+    live: watch::Receiver<Arc<Live>>,
+    pending: Arc<Semaphore>,
+    sessions_max: usize,
+    /// Number of open sessions to targets. Receivers are notified only when the number reaches zero.
+    carried: watch::Sender<usize>,
+    open: Open,
+    draining: AtomicBool,
+    meters: Meters,
+    tracer: Tracer,
+}
+
+/// The metrics of every session, looked up once.
+struct Meters {
+    carried: Gauge,
+    dial: Histogram,
+    opened: Counter,
+}
+
+impl Sessions {
+    pub(crate) fn new(
+        (targets, logins): (Targets, Logins),
+        view: watch::Receiver<Arc<GroupView>>,
+        live: watch::Receiver<Arc<Live>>,
+        limits: Limits,
+        tracer: Tracer,
+    ) -> Self {
+        Self(Arc::new(Inner {
+            targets,
+            logins,
+            view,
+            live,
+            pending: Arc::new(Semaphore::new(limits.pending_dials)),
+            sessions_max: limits.sessions,
+            carried: watch::Sender::new(0),
+            open: Open::default(),
+            draining: AtomicBool::new(false),
+            meters: Meters::new(),
+            tracer,
+        }))
+    }
+
+    /// The number of open sessions to targets. The receiver is notified only when the number reaches zero.
+    pub(crate) fn carried(&self) -> watch::Receiver<usize> {
+        self.0.carried.subscribe()
+    }
+
+    /// Sessions to targets: at most `max` open ones, and the latest that have ended.
+    pub(crate) fn newest(&self, max: usize) -> Latest {
+        self.0.open.newest(max)
+    }
+
+    /// Accepts no new sessions to targets from now on.
+    pub(crate) fn drain(&self) {
+        self.0.draining.store(true, Ordering::Relaxed);
+    }
+
+    /// Resolves when no session to a target is open.
+    pub(crate) async fn idle(&self) {
+        // This cannot fail: we hold the sender.
+        let _ = self.0.carried.subscribe().wait_for(|carried| *carried == 0).await;
+    }
+
+    /// Starts a task that serves one request of the gateway with the number `gateway`.
+    pub(crate) fn serve(&self, incoming: Incoming, gateway: u64, desk: &Desk, proof: &Proof) {
+        let proof = proof.clone();
+        match incoming.request().kind {
+            SessionKind::Control => {
+                let session = incoming.accept();
+                tokio::spawn(desk.clone().serve(session, proof));
+            }
+            SessionKind::Echo => {
+                let session = incoming.accept();
+                tokio::spawn(async move {
+                    serve_echo(session).await;
+                    proof.give();
+                });
+            }
+            SessionKind::Resource => {
+                // The future that opens a session is large. The box is dropped once the session is open.
+                let opening = Box::pin(self.clone().begin(incoming, gateway));
+                tokio::spawn(async move {
+                    if let Some(carrying) = opening.await {
+                        carrying.await;
+                    }
+                });
+            }
+        }
+    }
+
+    /// Answers the request. Returns what carries the session, if it was opened.
+    async fn begin(self, incoming: Incoming, gateway: u64) -> Option<impl Future<Output = ()>> {
+        let id = incoming.session();
+        let trace = TraceId(incoming.request().trace);
+        let followed = Followed::new(&self.0.tracer, incoming.request(), (gateway, id));
+        let told = tracing::enabled!(tracing::Level::DEBUG).then(|| Box::new(incoming.request().clone()));
+        let opened = tokio::select! {
+            opened = self.open(&incoming, followed.as_deref()) => opened,
+            () = incoming.cancelled() => {
+                tracing::debug!(session = id, trace_id = %trace, "caller disconnected before the target connection was established");
+                opens("cancelled").increment(1);
+                if let Some(followed) = followed {
+                    followed.ended(&End::cancelled());
+                }
+                self.0.open.refused(incoming.request(), End::cancelled());
+                return None;
+            }
+        };
+        let (seat, reached) = match opened {
+            Ok(opened) => opened,
+            Err(No { result, detail }) => {
+                let resource = &*incoming.request().name;
+                tracing::debug!(session = id, resource, trace_id = %trace, %result, error = detail, "failed to open session");
+                opens(result.as_str()).increment(1);
+                let end = End::refused(result, &detail);
+                if let Some(followed) = followed {
+                    followed.ended(&end);
+                }
+                self.0.open.refused(incoming.request(), end);
+                incoming.refuse(result, &detail);
+                return None;
+            }
+        };
+        self.0.meters.opened.increment(1);
+        let (entry, session) = self.0.open.accept(incoming);
+        let carrying = match reached {
+            // Most sessions are such. They need not have the size of all other kinds.
+            Target::Socket(socket) => splice(session, socket, ResetReason::TargetReset),
+            reached => reached.carry(session).boxed(),
+        };
+        Some(async move {
+            let report = carrying.await;
+            drop(seat);
+            entry.ended(End::of(&report));
+            if let Some(request) = told {
+                tell_end(id, &request, &report);
+            }
+            if let Some(followed) = followed {
+                followed.ended(&End::of(&report));
+            }
+        })
+    }
+
+    async fn open(&self, incoming: &Incoming, followed: Option<&Followed>) -> Result<(Seat, Target), No> {
+        let request = incoming.request();
+        let busy = |detail: &str| No { result: OpenResult::Busy, detail: detail.to_owned() };
+        if self.0.draining.load(Ordering::Relaxed) {
+            let detail = "the agent is draining".to_owned();
+            return Err(No { result: OpenResult::Draining, detail });
+        }
+        let seat = self.take_seat().ok_or_else(|| busy("the agent has reached its session limit"))?;
+        let _dialling =
+            self.0.pending.try_acquire().map_err(|_| busy("too many pending connection attempts"))?;
+        if !self.reach(request.min_revision).await {
+            return Err(busy("the agent has not applied the latest config revision yet"));
+        }
+        let within = request.deadline.min(self.0.live.borrow().dial_timeout);
+        let name: Name = request.name.parse().map_err(|_| DialFailure::Unknown(request.name.clone()))?;
+        let resource = self.0.view.borrow().state.config.resources.get(&name).cloned();
+        if let Some(database) = resource.as_ref().and_then(Resource::database)
+            && request.caller_name.is_empty()
+        {
+            return self.answer_unauthenticated(incoming, database).await.map(|answer| (seat, answer));
+        }
+        if let Some(resource) = resource.as_ref().filter(|resource| match resource.kind {
+            // There is nothing to dial for what this agent serves itself.
+            ResourceKind::Folder(_) | ResourceKind::Commands(_) => true,
+            ResourceKind::Http(..) => request.preface > 0,
+            ResourceKind::Tcp(_) | ResourceKind::Database(_) => false,
+        }) {
+            let exchange = self.exchange(incoming, resource, within).await;
+            return exchange.map(|exchange| (seat, Target::Application(Box::new(exchange))));
+        }
+        let (start, begun) = (SystemTime::now(), Instant::now());
+        let dialled = self.0.targets.connect((&name, resource.as_ref()), &request.caller, within).await;
+        let took = begun.elapsed();
+        if let Some(followed) = followed {
+            followed.dialled(&self.dial(&name, &dialled, start, took));
+        }
+        let socket = dialled?;
+        self.0.meters.dial.record(took);
+        let Some((resource, login)) =
+            resource.as_ref().and_then(Resource::database).map(|database| (database, &database.login))
+        else {
+            // The gateway has heard of a login that is not here any more, or not yet.
+            return if request.preface == 0 { Ok((seat, Target::Socket(socket))) } else { Err(differs()) };
+        };
+        let preface = incoming.preface().await.map_err(|cut| busy(&cut.to_string()))?;
+        let left = within.saturating_sub(begun.elapsed());
+        let reached = match resource.engine {
+            Engine::Mysql if *preface == *mysql::GREET => {
+                let greeted = self.0.logins.greet(socket, (resource, login), left).await;
+                greeted.map(|greeted| match greeted {
+                    Ok(greeted) => Target::Greeted(Box::new(greeted)),
+                    Err(error) => {
+                        let raw = mysql::write(0, &error.raw);
+                        Target::LoggedIn(Reached::Refused(ServerError { raw, ..error }))
+                    }
+                })
+            }
+            engine @ (Engine::Postgres | Engine::Sqlserver)
+                if *preface != *mysql::GREET && Wish::is_in(&preface) == (engine == Engine::Sqlserver) =>
+            {
+                let caller = (&*preface, &*request.caller_name);
+                self.0.logins.log_in(socket, (resource, login), caller, left).await.map(Target::LoggedIn)
+            }
+            _ => return Err(differs()),
+        };
+        reached.map(|reached| (seat, reached)).map_err(|failure| No::of(&name, &failure))
+    }
+
+    /// Handles a request for a database that names no authenticated caller. Never connects to the database.
+    async fn answer_unauthenticated(&self, incoming: &Incoming, database: &Database) -> Result<Target, No> {
+        if incoming.request().preface == 0 {
+            return Err(differs());
+        }
+        let preface = incoming.preface().await;
+        if !preface.is_ok_and(|preface| *preface == *mysql::CACHED_GREETING) {
+            let detail = "database sessions require an authenticated caller".to_owned();
+            return Err(No { result: OpenResult::Denied, detail });
+        }
+        let greeting = self.0.logins.greetings.get(&database.target).await;
+        let payload = greeting.map(|greeting| greeting.to_payload()).unwrap_or_default();
+        Ok(Target::Reply(mysql::write(0, &payload)))
+    }
+
+    /// For a request to an HTTP application.
+    async fn exchange(
+        &self,
+        incoming: &Incoming,
+        resource: &Resource,
+        within: Duration,
+    ) -> Result<Exchange, No> {
+        let busy = |detail: String| No { result: OpenResult::Busy, detail };
+        let preface = incoming.preface().await.map_err(|cut| busy(cut.to_string()))?;
+        let preface = Preface::parse(&preface).ok_or_else(differs)?;
+        let upstream = self
+            .0
+            .logins
+            .applications
+            .upstream(&incoming.request().name, &resource.kind, preface.is_http2)
+            .ok_or_else(differs)?;
+        let (view, name, first) = (self.0.view.clone(), incoming.request().name.clone(), resource.clone());
+        let is_current = Box::new(move || {
+            let name: Result<Name, _> = name.parse();
+            name.is_ok_and(|name| view.borrow().state.config.resources.get(&name) == Some(&first))
+        });
+        let named = (&*incoming.request().name, upstream);
+        let opened = self.0.logins.applications.open(named, preface, (within, is_current)).await;
+        opened.map_err(|failure| No::of(&incoming.request().name, &failure))
+    }
+
+    /// What a span reports about a dial.
+    fn dial(
+        &self,
+        name: &Name,
+        dialled: &Result<TcpStream, DialFailure>,
+        start: SystemTime,
+        took: Duration,
+    ) -> Dial {
+        let view = self.0.view.borrow();
+        let target = view.state.config.resources.get(name).and_then(Resource::target).cloned();
+        let (peer, result, detail) = match dialled {
+            Ok(socket) => (socket.peer_addr().ok(), OpenResult::Ok, String::new()),
+            Err(failure) => (None, failure.result(), failure.to_string()),
+        };
+        Dial { target, peer, result, detail, start, took }
+    }
+
+    /// Whether this member has applied `revision`, or does so shortly.
+    async fn reach(&self, revision: Revision) -> bool {
+        if self.0.view.borrow().state.revision >= revision {
+            return true;
+        }
+        let mut view = self.0.view.clone();
+        let reached = view.wait_for(|view| view.state.revision >= revision);
+        matches!(timeout(REVISION_WITHIN, reached).await, Ok(Ok(_)))
+    }
+
+    fn take_seat(&self) -> Option<Seat> {
+        let mut room = false;
+        self.0.carried.send_if_modified(|carried| {
+            room = *carried < self.0.sessions_max;
+            *carried += usize::from(room);
+            false
+        });
+        room.then(|| {
+            self.0.meters.carried.increment(1.0);
+            Seat(self.0.clone())
+        })
+    }
+}
+
+/// What a session is joined to.
+#[derive(Debug)]
+enum Target {
+    Socket(TcpStream),
+    LoggedIn(Reached),
+    /// The caller's login is still to come.
+    Greeted(Box<Greeted>),
+    Application(Box<Exchange>),
+    /// The agent answers by itself and ends the session.
+    Reply(Bytes),
+}
+
+impl Target {
+    async fn carry(self, mut session: SessionStream) -> SpliceReport {
+        match self {
+            Self::Socket(socket) => splice(session, socket, ResetReason::TargetReset).await,
+            Self::LoggedIn(Reached::LoggedIn { stream, told }) => {
+                // If this fails, so does what follows.
+                let _ = session.send_bytes(told).await;
+                join(session, stream).await
+            }
+            Self::LoggedIn(Reached::Refused(error)) => {
+                let _ = session.send_bytes(error.raw.clone()).await;
+                end_refused(session, error.to_string()).await
+            }
+            Self::LoggedIn(Reached::Cancelled) => end(session).await,
+            Self::Greeted(greeted) => match Box::pin(greeted.finish(&mut session)).await {
+                Ok(Some(stream)) => join(session, stream).await,
+                Ok(None) => end(session).await,
+                Err(why) => end_refused(session, why).await,
+            },
+            Self::Reply(reply) => {
+                let _ = session.send_bytes(reply).await;
+                end(session).await
+            }
+            Self::Application(exchange) => Box::pin(exchange.serve(session)).await,
+        }
+    }
+}
+
+async fn join(session: SessionStream, stream: TargetStream) -> SpliceReport {
+    match stream {
+        TargetStream::Plain(socket) => splice(session, socket, ResetReason::TargetReset).await,
+        TargetStream::Tls(stream) => splice_stream(session, *stream, ResetReason::TargetReset).await,
+        TargetStream::Packets(stream) => splice_stream(session, *stream, ResetReason::TargetReset).await,
+    }
+}
+
+/// For a caller that has got its answer.
+async fn end(session: SessionStream) -> SpliceReport {
+    let meter = session.meter();
+    session.finish();
+    // A session dropped before its other side is done would be cut.
+    let rest = async { while let Ok(Some(_)) = session.recv_bytes().await {} };
+    let _ = timeout(ANSWERED_WITHIN, rest).await;
+    SpliceReport { to_socket: 0, from_socket: meter.sent(), end: SpliceEnd::Finished }
+}
+
+/// For a caller that has been told why there was no login.
+async fn end_refused(session: SessionStream, why: String) -> SpliceReport {
+    let refusal = io::Error::new(io::ErrorKind::ConnectionRefused, why);
+    SpliceReport { end: SpliceEnd::Socket(refusal), ..end(session).await }
+}
+
+/// One place of the sessions that may be open at once.
+#[derive(Debug)]
+struct Seat(Arc<Inner>);
+
+impl Drop for Seat {
+    fn drop(&mut self) {
+        self.0.carried.send_if_modified(|carried| {
+            *carried -= 1;
+            *carried == 0
+        });
+        self.0.meters.carried.decrement(1.0);
+    }
+}
+
+/// Why a session was not opened.
+#[derive(Debug)]
+struct No {
+    result: OpenResult,
+    detail: String,
+}
+
+impl No {
+    fn of(resource: &dyn fmt::Display, failure: &LoginFailure) -> Self {
+        let error = causes(failure);
+        // Each session would tell of a target that is down.
+        if matches!(failure, LoginFailure::Dial(_)) {
+            tracing::debug!(%resource, error, "failed to connect to target");
+        } else {
+            warren_tunnel::sampled!(warn, %resource, error, "target login failed");
+        }
+        Self { result: failure.result(), detail: failure.to_string() }
+    }
+}
+
+/// The gateway has heard of settings that are not here any more, or not yet.
+fn differs() -> No {
+    No {
+        result: OpenResult::Unknown,
+        detail: "the agent and the gateway have different versions of this resource's config".to_owned(),
+    }
+}
+
+impl From<DialFailure> for No {
+    fn from(failure: DialFailure) -> Self {
+        Self { result: failure.result(), detail: failure.to_string() }
+    }
+}
+
+impl Meters {
+    fn new() -> Self {
+        Self {
+            carried: ::metrics::gauge!(metrics::SESSIONS),
+            dial: ::metrics::histogram!(metrics::DIAL_DURATION),
+            opened: opens(OpenResult::Ok.as_str()),
+        }
+    }
+}
+
+impl fmt::Debug for Meters {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Meters").finish_non_exhaustive()
+    }
+}
+
+fn opens(result: &'static str) -> Counter {
+    ::metrics::counter!(metrics::SESSIONS_TOTAL, "result" => result)
+}
+
+fn tell_end(session: u64, request: &OpenRequest, report: &SpliceReport) {
+    let end = End::of(report);
+    tracing::debug!(
+            session,
+            resource = request.name,
+            caller = request.caller,
+            caller_name = request.caller_name,
+            trace_id = %TraceId(request.trace),
+            to_target = report.to_socket,
+            from_target = report.from_socket,
+            outcome = end.outcome,
+    error = (!end.detail.is_empty()).then_some(&*end.detail),
+            "session closed"
+        );
+}
+
+#[cfg(test)]
+mod tests;

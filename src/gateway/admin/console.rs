@@ -1,0 +1,137 @@
+//! The console: pages for people at the gateway's URL. They are plain files that use the REST API with the user's token.
+
+use std::sync::Arc;
+
+use axum::{
+    Router,
+    http::{
+        HeaderName, HeaderValue, StatusCode,
+        header::{
+            CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
+        },
+    },
+    response::{IntoResponse, Redirect, Response},
+    routing::{any, get},
+};
+use warren_gateway_config::config::GatewayConfig;
+
+use super::login;
+
+/// Nothing from elsewhere runs, and no other page may show these.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
+                      form-action 'none'; frame-ancestors 'none'";
+
+macro_rules! files {
+    ($($name:literal),+ $(,)?) => {
+        [$(($name, include_str!(concat!("console/", $name)))),+]
+    };
+}
+
+const INDEX: &str = "index.html";
+
+/// Name and content, the index first.
+const FILES: [(&str, &str); 21] = files![
+    "index.html",
+    "style.css",
+    "icon.svg",
+    "main.js",
+    "api.js",
+    "dom.js",
+    "dialog.js",
+    "groups.js",
+    "group.js",
+    "config.js",
+    "sessions.js",
+    "callers.js",
+    "notifications.js",
+    "audit.js",
+    "live.js",
+    "words.js",
+    "languages.js",
+    "connect.js",
+    "tables.js",
+    "log.js",
+    "secrets.js",
+];
+
+pub(super) fn router(config: &GatewayConfig) -> Router {
+    let login = login::address(config.oidc.as_ref(), config.public_url.as_ref());
+    let index: Arc<str> = index(&login.iter().map(|at| ("login", at.as_str())).collect::<Vec<_>>()).into();
+    let mut router = Router::new()
+        .route("/", get(async || Redirect::temporary("/console/")))
+        .route("/console/", get(async move || file("index.html", index.to_string(), "no-cache")))
+        .route("/console/{*path}", any(async || (StatusCode::NOT_FOUND, "not found\n")));
+    for (name, content) in FILES.into_iter().filter(|(name, _)| *name != INDEX) {
+        // Another version of the gateway has other files.
+        let answer = get(async move || file(name, content, "no-cache"));
+        router = router.route(&format!("/console/{name}"), answer);
+    }
+    router
+}
+
+/// The console, which is told something by its `meta` elements.
+pub(super) fn page(told: &[(&str, &str)], cache: &'static str) -> impl IntoResponse {
+    file(INDEX, index(told), cache)
+}
+
+fn index(told: &[(&str, &str)]) -> String {
+    let plain = |text: &str| text.replace('&', "&amp;").replace('"', "&quot;").replace('<', "&lt;");
+    let told = told.iter().map(|(name, content)| {
+        format!("  <meta name=\"warren-{name}\" content=\"{}\">\n</head>", plain(content))
+    });
+    let (_, index) = FILES[0];
+    told.fold(index.to_owned(), |page, told| page.replacen("</head>", &told, 1))
+}
+
+/// One of the console's files, for another page that uses it.
+pub fn part(name: &str) -> Response {
+    let content = FILES.into_iter().find(|(known, _)| *known == name).map_or("", |(_, content)| content);
+    file(name, content, "no-cache")
+}
+
+/// A file of a page, with headers that keep strangers out of it.
+pub fn file(name: &str, content: impl IntoResponse, cache: &'static str) -> Response {
+    let kind = match name.rsplit_once('.') {
+        Some((_, "html")) => "text/html; charset=utf-8",
+        Some((_, "css")) => "text/css; charset=utf-8",
+        Some((_, "svg")) => "image/svg+xml",
+        _ => "text/javascript; charset=utf-8",
+    };
+    let header = |name: HeaderName, value| (name, HeaderValue::from_static(value));
+    let headers = [
+        header(CONTENT_TYPE, kind),
+        header(CONTENT_SECURITY_POLICY, POLICY),
+        header(X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        header(REFERRER_POLICY, "no-referrer"),
+        header(CACHE_CONTROL, cache),
+    ];
+    (headers, content).into_response()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, path::Path};
+
+    use super::*;
+
+    #[test]
+    fn every_file_is_served() {
+        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
+        let mut there: Vec<_> = fs::read_dir(folder)
+            .unwrap()
+            .map(|file| file.unwrap().file_name().into_string().unwrap())
+            .collect();
+        let mut served: Vec<_> = FILES.iter().map(|(name, _)| (*name).to_owned()).collect();
+        there.sort();
+        served.sort();
+        assert_eq!(served, there);
+    }
+
+    #[test]
+    fn what_the_page_is_told_stays_a_text() {
+        let page = index(&[("problem", "\"><script>&"), ("login", "https://a/b")]);
+        assert!(page.contains(r#"<meta name="warren-problem" content="&quot;>&lt;script>&amp;">"#), "{page}");
+        assert!(page.contains(r#"<meta name="warren-login" content="https://a/b">"#), "{page}");
+        assert_eq!(FILES[0].0, INDEX);
+    }
+}

@@ -1,0 +1,264 @@
+//! Errors in one form for every call: a gRPC status, a sentence, and a stable identifier in `warren-reason`.
+
+use std::borrow::Cow;
+
+use thiserror::Error;
+use tonic::{Code, Status, metadata::MetadataValue};
+use tracing::error;
+use warren_api::{convert::ConvertError, v1};
+use warren_core::{
+    destination::DestinationError,
+    id::NameError,
+    text::{causes, cut_short},
+};
+use warren_proxy::{ingress::IngressError, requester::REASON};
+use warren_store::StoreError;
+use warren_tunnel::sampled;
+
+/// The message travels as a header, where a letter may take three bytes and clients accept 16 KiB in all.
+const MESSAGE_BYTES_MAX: usize = 4_096;
+
+/// Marks an error after which the requested change may still be made.
+pub(crate) const UNSURE: &str = "warren-maybe-applied";
+/// Metadata key for the path of an invalid request field.
+pub(crate) const FIELD: &str = "warren-field";
+/// The name of an unknown field comes from the request, so it can have any length.
+const FIELD_BYTES_MAX: usize = 200;
+
+/// A call that failed.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[error("{message}")]
+pub(crate) struct Problem {
+    pub(crate) code: Code,
+    pub(crate) reason: Cow<'static, str>,
+    pub(crate) message: String,
+    /// The requested change may still be made.
+    pub(crate) unsure: bool,
+    /// Path of the invalid request field, if the error is about one.
+    pub(crate) field: Option<Box<str>>,
+}
+
+impl Problem {
+    pub(crate) fn new(code: Code, reason: impl Into<Cow<'static, str>>, message: impl Into<String>) -> Self {
+        Self { code, reason: reason.into(), message: message.into(), unsure: false, field: None }
+    }
+
+    /// The request cannot be understood.
+    pub(crate) fn invalid(message: impl ToString) -> Self {
+        Self::new(Code::InvalidArgument, "invalid", message.to_string())
+    }
+
+    /// The request field at `path` is invalid.
+    pub(crate) fn field(path: &str, message: impl std::fmt::Display) -> Self {
+        let path = cut_short(path, FIELD_BYTES_MAX);
+        Self { field: Some(path.as_ref().into()), ..Self::invalid(format!("{path}: {message}")) }
+    }
+
+    /// Replaces the reason code.
+    pub(crate) fn with_reason(self, reason: &'static str) -> Self {
+        Self { reason: reason.into(), ..self }
+    }
+
+    pub(crate) fn unknown(what: &'static str, name: &str) -> Self {
+        let reason = format!("unknown_{}", what.replace(' ', "_"));
+        Self::new(Code::NotFound, reason, format!("{what} `{name}` not found"))
+    }
+
+    /// Several things have this name.
+    pub(crate) fn ambiguous(what: &'static str, name: &str, candidates: &[String]) -> Self {
+        let message = format!(
+            "{what} name `{name}` is ambiguous; specify one of these by ID: {}",
+            candidates.join(", ")
+        );
+        Self::new(Code::InvalidArgument, format!("ambiguous_{}", what.replace(' ', "_")), message)
+    }
+
+    /// The group refused the change.
+    pub(crate) fn refused(refused: v1::Refused) -> Self {
+        let code = match refused.reason.as_str() {
+            "revision_conflict" => Code::Aborted,
+            "resource_exists" => Code::AlreadyExists,
+            "unknown_resource" | "agent_not_in_group" | "unknown_revision" => Code::NotFound,
+            "invalid_weight" | "invalid_tier" | "invalid" => Code::InvalidArgument,
+            _ => Code::FailedPrecondition,
+        };
+        Self::new(code, refused.reason, refused.message)
+    }
+
+    /// The group could not decide.
+    pub(crate) fn failed(failed: v1::Failed) -> Self {
+        let code = match failed.reason.as_str() {
+            "no_quorum" | "would_lose_quorum" => Code::FailedPrecondition,
+            "timeout" => Code::DeadlineExceeded,
+            _ => Code::Unavailable,
+        };
+        // Members of an earlier release only report the reason `timeout`.
+        let unsure = failed.maybe_applied || failed.reason == "timeout";
+        Self { unsure, ..Self::new(code, failed.reason, failed.message) }
+    }
+}
+
+impl From<Problem> for Status {
+    fn from(problem: Problem) -> Self {
+        let mut status = Self::new(problem.code, cut_short(&problem.message, MESSAGE_BYTES_MAX));
+        // A reason from another program may not fit into a header. The message still explains the error.
+        if let Ok(reason) = MetadataValue::try_from(problem.reason.as_ref()) {
+            status.metadata_mut().insert(REASON, reason);
+        }
+        if let Some(field) = problem.field.and_then(|field| MetadataValue::try_from(&*field).ok()) {
+            status.metadata_mut().insert(FIELD, field);
+        }
+        if problem.unsure {
+            status.metadata_mut().insert(UNSURE, MetadataValue::from_static("1"));
+        }
+        status
+    }
+}
+
+impl From<StoreError> for Problem {
+    fn from(error: StoreError) -> Self {
+        let message = error.to_string();
+        let what_reason = |what: &str, suffix: &str| format!("{}_{suffix}", what.replace(' ', "_"));
+        match error {
+            StoreError::Taken { what, .. } => {
+                Self::new(Code::AlreadyExists, what_reason(what, "exists"), message)
+            }
+            StoreError::Unknown { what, name } => Self::unknown(what, &name),
+            StoreError::CustomerInUse { .. } => {
+                Self::new(Code::FailedPrecondition, "customer_in_use", message)
+            }
+            StoreError::LastAdmin { .. } => Self::new(Code::FailedPrecondition, "last_admin", message),
+            failed @ StoreError::Away { .. } => {
+                sampled!(error, error = causes(&failed), "store unavailable");
+                Self::new(
+                    Code::Unavailable,
+                    "store_unavailable",
+                    "the gateway's database is unavailable; try again later (open sessions are not affected)",
+                )
+            }
+            failed @ (StoreError::Database { .. }
+            | StoreError::Corrupt { .. }
+            | StoreError::NotEmpty { .. }
+            | StoreError::NoTables { .. }
+            | StoreError::OtherTables { .. }
+            | StoreError::OpenAway { .. }
+            | StoreError::Open { .. }) => {
+                sampled!(error, error = causes(&failed), "database operation failed");
+                Self::new(
+                    Code::Unavailable,
+                    "store_failed",
+                    "the gateway's database returned an error; see the gateway log for details",
+                )
+            }
+        }
+    }
+}
+
+impl From<IngressError> for Problem {
+    fn from(error: IngressError) -> Self {
+        let code = match &error {
+            IngressError::Address { .. } => Code::InvalidArgument,
+            IngressError::InUse { .. } | IngressError::Ours { .. } | IngressError::Listening { .. } => {
+                Code::AlreadyExists
+            }
+            IngressError::NoPort { .. } | IngressError::NoShare { .. } => Code::ResourceExhausted,
+            IngressError::Bind { .. } | IngressError::NotHere { .. } | IngressError::Resting { .. } => {
+                Code::FailedPrecondition
+            }
+            IngressError::Stopping => Code::Unavailable,
+            IngressError::Store(_) => {
+                error!(error = causes(&error), "failed to save the address of a resource's listener");
+                Code::Unavailable
+            }
+        };
+        if matches!(error, IngressError::Address { .. }) {
+            return Self::field("listen", &error).with_reason(error.reason());
+        }
+        Self::new(code, error.reason(), causes(&error))
+    }
+}
+
+macro_rules! invalid {
+    ($($error:ty),+ $(,)?) => {
+        $(impl From<$error> for Problem {
+            fn from(error: $error) -> Self {
+                Self::invalid(error)
+            }
+        })+
+    };
+}
+
+invalid!(NameError, DestinationError);
+
+impl From<ConvertError> for Problem {
+    fn from(error: ConvertError) -> Self {
+        match error {
+            ConvertError::Unknown { field, value } => {
+                Self::field(field, format!("unknown enum value {value}"))
+            }
+            other => Self::invalid(other),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_status_carries_its_reason() {
+        let refused =
+            v1::Refused { reason: "revision_conflict".into(), message: "revision is 2, not 1".into() };
+        let status = Status::from(Problem::refused(refused));
+        assert_eq!(status.code(), Code::Aborted);
+        assert_eq!(status.metadata().get(REASON).unwrap(), "revision_conflict");
+        assert_eq!(status.message(), "revision is 2, not 1");
+    }
+
+    #[test]
+    fn an_unknown_enum_value_names_its_field() {
+        let problem = Problem::from(ConvertError::Unknown { field: "policy", value: 99 });
+        assert_eq!(problem.field.as_deref(), Some("policy"));
+        assert_eq!(problem.message, "policy: unknown enum value 99");
+    }
+
+    #[test]
+    fn a_long_message_fits_a_header() {
+        let status = Status::from(Problem::invalid("é".repeat(9_000)));
+        assert!(status.message().len() <= MESSAGE_BYTES_MAX && status.message().ends_with("é …"));
+        assert_eq!(cut_short("short", 5), "short");
+        assert_eq!(cut_short("shorter", 6), "sh …");
+    }
+
+    #[test]
+    fn the_loss_of_quorum_is_told_apart_from_trouble() {
+        let failed = |reason: &str| {
+            Problem::failed(v1::Failed { reason: reason.into(), ..v1::Failed::default() }).code
+        };
+        assert_eq!(failed("no_quorum"), Code::FailedPrecondition);
+        let is_unsure = |reason: &str, unsure| {
+            Problem::failed(v1::Failed {
+                reason: reason.into(),
+                message: String::new(),
+                maybe_applied: unsure,
+            })
+            .unsure
+        };
+        assert!(is_unsure("no_quorum", true) && !is_unsure("no_quorum", false));
+        assert!(is_unsure("timeout", false), "as members said it who did not say more");
+        assert_eq!(failed("no_leader"), Code::Unavailable);
+        assert_eq!(failed("timeout"), Code::DeadlineExceeded);
+    }
+
+    #[test]
+    fn a_store_that_fails_tells_callers_nothing_of_itself() {
+        let act = "list groups";
+        let failed = StoreError::Database { act, source: sqlx::Error::PoolTimedOut };
+        let away = StoreError::Away { act, source: "pool of 10.0.0.1".into() };
+        for (error, reason) in [(failed, "store_failed"), (away, "store_unavailable")] {
+            let problem = Problem::from(error);
+            assert_eq!((problem.code, problem.reason.as_ref()), (Code::Unavailable, reason));
+            assert!(!problem.message.contains("pool"));
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! Founds a group again whose members are all gone.
+//!
+//! The group's log was on its members' disks, which are lost: a container without its volume, a replaced
+//! machine, the only agent revoked. This gateway still knows the group's config and ports. So once people
+//! have revoked every agent that had the log, the next agent founds the group again and gets the config.
+//!
+//! ```text
+//! introduce without a log ─ all that had it revoked ─▶ founder ─▶ it serves ─▶ config put back ─▶ as before
+//! ```
+
+use std::{error::Error, sync::Arc, time::Duration};
+
+use prost::Message;
+use rand::random;
+use tokio::time::sleep;
+use tracing::{debug, info, warn};
+use warren_api::{
+    convert::Snapshot,
+    v1::{
+        ChangeRequest, ConfigChange, GroupSnapshot, change_request::Command, config_change::Change,
+        propose_response::Outcome,
+    },
+};
+use warren_core::{
+    config::GroupConfig,
+    fields::ConfigError,
+    id::{AgentId, GroupId},
+    state::RequestId,
+};
+use warren_proxy::registry::Registry;
+use warren_store::{AgentRecord, Result, Store, audit};
+
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+const ASK_WITHIN: Duration = Duration::from_secs(5);
+const WHO: &str = "gateway";
+const RESTORE: &str = "config.restore";
+
+/// Makes `agent`, which has no log, the new founder of its group if every agent that had the log was revoked.
+pub(crate) async fn succeed(store: &dyn Store, agent: &AgentRecord) -> Result<bool> {
+    let group = agent.group;
+    let view = store.view(group).await?;
+    let view = view.and_then(|view| GroupSnapshot::decode(view.snapshot.as_slice()).ok());
+    let founder = store.voters().await?.into_iter().find(|known| known.group == group);
+    let had_it: Vec<AgentId> = match &view {
+        Some(view) => view.members.iter().filter_map(|member| member.id.parse().ok()).collect(),
+        None => founder.and_then(|known| known.founder).into_iter().collect(),
+    };
+    // Without a saved view it is unknown which agents have the log: any other one may.
+    let may_have_it = |other: &AgentRecord| {
+        let named = had_it.contains(&other.id) || view.is_none() && other.id != agent.id;
+        named && other.revoked_s.is_none()
+    };
+    if had_it.is_empty() || store.agents(Some(group)).await?.iter().any(may_have_it) {
+        return Ok(false);
+    }
+    let document = view.map(|view| view.document).unwrap_or_default();
+    store.found_again(group, agent.id, &document).await
+}
+
+/// Puts back the config of groups that were founded again, through whichever gateway. Never ends by itself.
+pub async fn run(registry: Registry, store: Arc<dyn Store>) {
+    loop {
+        match store.heirs().await {
+            Ok(heirs) => {
+                registry.keep_ports_of(heirs.iter().copied().collect());
+                for group in heirs {
+                    restore(&registry, &*store, group).await;
+                }
+            }
+            Err(error) => {
+                debug!(
+                    error = &error as &dyn Error,
+                    "failed to list groups whose config needs to be restored"
+                )
+            }
+        }
+        sleep(LOOK_EVERY).await;
+    }
+}
+
+/// Puts a group's former config back, if the group serves here by now.
+async fn restore(registry: &Registry, store: &dyn Store, group: GroupId) {
+    let view = registry.group(group).and_then(|observed| observed.view.clone());
+    // The former members' view stays until the founder has reported.
+    let serves = |view: &Arc<Snapshot>| {
+        let lives = view.members.keys().any(|member| !registry.is_revoked(*member));
+        lives && registry.is_settled(group) && registry.has_tunnels(group)
+    };
+    let Some(view) = view.filter(serves) else { return };
+    let inherited = match store.inheritance(group).await {
+        Ok(Some(inherited)) => inherited,
+        Ok(None) => return,
+        Err(error) => {
+            return warn!(%group, error = &error as &dyn Error, "failed to restore group config, retrying");
+        }
+    };
+    let document = match together(&inherited, &view.document) {
+        Ok(document) => document,
+        Err(error) => {
+            return warn!(%group, error = &error as &dyn Error, "failed to restore group config, retrying");
+        }
+    };
+    match put(registry, group, view.revision, document).await {
+        Ok(revision) => {
+            info!(%group, revision, "restored the group's config after the group was bootstrapped again");
+            let (subject, made) = (format!("{group} revision {revision}"), audit::made(revision));
+            audit::write_changes(store, (WHO, RESTORE, &subject, "ok"), vec![made]).await;
+            if let Err(error) = store.forget_inheritance(group).await {
+                warn!(%group, error = &error as &dyn Error, "failed to mark group config as restored");
+            }
+        }
+        Err(why) => warn!(%group, error = why, "failed to restore group config, retrying"),
+    }
+}
+
+/// Merges the former config with what the group has got since, which wins: the founder declares its quick
+/// start at once, and people may have made changes, too.
+fn together(inherited: &str, since: &str) -> Result<String, ConfigError> {
+    let mut config = GroupConfig::parse("saved config", inherited)?;
+    let since = GroupConfig::parse("config", since)?;
+    config.resources.extend(since.resources);
+    if !since.destinations.is_empty() {
+        config.destinations = since.destinations;
+    }
+    Ok(config.to_yaml())
+}
+
+async fn put(registry: &Registry, group: GroupId, revision: u64, document: String) -> Result<u64, String> {
+    let change = ConfigChange { expected_revision: Some(revision), change: Some(Change::Replace(document)) };
+    let ask = ChangeRequest {
+        request_id: RequestId(random()).to_string(),
+        author: WHO.to_owned(),
+        command: Some(Command::Config(change)),
+        ..Default::default()
+    };
+    let answer = registry.propose(group, ask, ASK_WITHIN).await.map_err(|error| error.to_string())?;
+    match answer.outcome {
+        Some(Outcome::Revision(revision)) => Ok(revision),
+        Some(Outcome::Refused(refused)) => Err(refused.message),
+        Some(Outcome::Failed(failed)) => Err(failed.message),
+        None => Err("empty response from the agent".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_came_since_stays_beside_what_was_inherited() {
+        let inherited =
+            "resources: {db: {target: 'db:1'}, web: {target: 'old:1'}}\ndestinations: {deny: [10.0.0.0/8]}\n";
+        let both = together(inherited, "resources: {web: {target: 'new:1'}}").unwrap();
+        let both = GroupConfig::parse("t", &both).unwrap();
+        let targets: Vec<_> = both.resources.values().map(|resource| resource.kind.to_string()).collect();
+        assert_eq!((targets, both.destinations.deny.len()), (vec!["db:1".to_owned(), "new:1".to_owned()], 1));
+    }
+}

@@ -1,0 +1,177 @@
+//! What the login says of a person, and the role that follows from it.
+
+use serde_json::Value;
+use warren_core::id::UserId;
+use warren_gateway_config::config::{OidcConfig, RoleRule};
+use warren_identity::{id_token::Claims, secret};
+use warren_store::{Scope, UserRecord, UserRole, UserToken};
+
+/// A longer name is cut, in letters.
+const NAME_MAX: usize = 100;
+/// Ends the claims `email_verified` and `phone_number_verified` (OpenID Connect Core 1.0, section 5.1).
+const VERIFIED_SUFFIX: &str = "_verified";
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Person {
+    id: UserId,
+    /// `HOST:NAME`: no user with a token can have such a name.
+    pub(super) name: String,
+}
+
+impl Person {
+    /// People may change their names, but not what the id is made of.
+    pub(super) fn of(claims: &Claims, config: &OidcConfig) -> Option<Self> {
+        let subject = text(claims, "sub")?;
+        let email = text(claims, "email").filter(|_| !is_unverified(claims, "email"));
+        let name = email.or_else(|| text(claims, "preferred_username")).unwrap_or(subject);
+        let name = name.chars().filter(|letter| !letter.is_control() && !letter.is_whitespace());
+        let name = format!("{}:{}", config.host(), name.take(NAME_MAX).collect::<String>());
+        let hash = secret::hash_secret(&format!("{}\n{subject}", config.issuer));
+        let number = hash.iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte));
+        Some(Self { id: UserId::from_random(number), name })
+    }
+
+    pub(super) fn user(&self, role: UserRole, scope: Scope, token: UserToken) -> UserRecord {
+        UserRecord {
+            id: self.id,
+            name: self.id.to_string().parse().expect("a user ID is always a valid name"),
+            person: Some(self.name.clone()),
+            role,
+            scope,
+            created_s: token.created_s,
+            token,
+            former: None,
+            creator: None,
+        }
+    }
+}
+
+/// The first rule that fits.
+pub(super) fn rule<'a>(claims: &Claims, rules: &'a [RoleRule]) -> Option<&'a RoleRule> {
+    rules.iter().find(|rule| {
+        !is_unverified(claims, &rule.claim)
+            && find(claims, &rule.claim).is_some_and(|found| has(found, &rule.value))
+    })
+}
+
+/// Adds the claims of a userinfo response to those of the ID token. A claim that either of them marks as unverified stays unverified.
+pub(super) fn merge(claims: &mut Claims, userinfo: Claims) {
+    for (name, value) in userinfo {
+        if !claims.contains_key(&name) || name.ends_with(VERIFIED_SUFFIX) && !has(&value, "true") {
+            claims.insert(name, value);
+        }
+    }
+}
+
+/// Whether the provider says that it has not verified a claim, so that the user may have chosen it. Some providers send the flag as
+/// a string.
+fn is_unverified(claims: &Claims, name: &str) -> bool {
+    claims.get(&format!("{name}{VERIFIED_SUFFIX}")).is_some_and(|flag| !has(flag, "true"))
+}
+
+/// A claim by its name, or by its path: `realm_access.roles`.
+pub(super) fn find<'a>(claims: &'a Claims, name: &str) -> Option<&'a Value> {
+    claims.get(name).or_else(|| {
+        let (first, rest) = name.split_once('.')?;
+        find(claims.get(first)?.as_object()?, rest)
+    })
+}
+
+fn has(found: &Value, wanted: &str) -> bool {
+    match found {
+        Value::Array(all) => all.iter().any(|one| one.as_str() == Some(wanted)),
+        Value::String(one) => one == wanted,
+        Value::Bool(one) => one.to_string() == wanted,
+        _ => false,
+    }
+}
+
+fn text<'a>(claims: &'a Claims, name: &str) -> Option<&'a str> {
+    claims.get(name)?.as_str().filter(|text| !text.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::{super::a_config, *};
+
+    fn claims(value: Value) -> Claims {
+        value.as_object().unwrap().clone()
+    }
+
+    #[test]
+    fn the_first_rule_that_fits_gives_the_role() {
+        let rule_of = |claim: &str, value: &str, role| RoleRule {
+            claim: claim.into(),
+            value: value.into(),
+            role,
+            customer: None,
+            group: None,
+        };
+        let rules = [
+            rule_of("groups", "admins", UserRole::Admin),
+            rule_of("realm_access.roles", "ops", UserRole::Operator),
+            rule_of("https://a.example/team", "site", UserRole::Viewer),
+        ];
+        for (said, role) in [
+            (
+                json!({ "groups": ["x", "admins"], "realm_access": { "roles": ["ops"] } }),
+                Some(UserRole::Admin),
+            ),
+            (json!({ "groups": "admins" }), Some(UserRole::Admin)),
+            (
+                json!({ "groups": "not-admins", "realm_access": { "roles": ["ops"] } }),
+                Some(UserRole::Operator),
+            ),
+            (json!({ "https://a.example/team": "site" }), Some(UserRole::Viewer)),
+            (json!({ "groups": ["Admins", ["admins"]], "realm_access": "ops" }), None),
+            (json!({}), None),
+        ] {
+            assert_eq!(rule(&claims(said.clone()), &rules).map(|rule| rule.role), role, "{said}");
+        }
+    }
+
+    #[test]
+    fn unverified_email_gives_neither_role_nor_name() {
+        let email = "ann@example.com";
+        let rules = [RoleRule {
+            claim: "email".into(),
+            value: email.into(),
+            role: UserRole::Admin,
+            customer: None,
+            group: None,
+        }];
+        for (id_token, userinfo, is_trusted) in [
+            (json!({ "email": email }), json!({}), true),
+            (json!({ "email": email, "email_verified": true }), json!({ "email": "x@y" }), true),
+            (json!({}), json!({ "email": email, "email_verified": "true" }), true),
+            (json!({ "email": email, "email_verified": false }), json!({ "email_verified": true }), false),
+            (json!({ "email": email, "email_verified": "false" }), json!({}), false),
+            (json!({ "email_verified": true }), json!({ "email": email, "email_verified": false }), false),
+        ] {
+            let mut merged = claims(id_token);
+            merged.insert("sub".into(), json!("7"));
+            merge(&mut merged, claims(userinfo));
+            assert_eq!(rule(&merged, &rules).is_some(), is_trusted, "{merged:?}");
+            let name = Person::of(&merged, &a_config()).unwrap().name;
+            assert_eq!(name.ends_with(email), is_trusted, "{merged:?}");
+        }
+    }
+
+    #[test]
+    fn a_person_keeps_the_id_and_is_told_from_users_with_tokens() {
+        let config = a_config();
+        let of = |said: Value| Person::of(&claims(said), &config);
+        let ann = of(json!({ "sub": "7", "email": "ann@example.com" })).unwrap();
+        assert_eq!(ann.name, "login.example:ann@example.com");
+        let renamed =
+            of(json!({ "sub": "7", "email": "x@y", "email_verified": false, "preferred_username": "a\n b" }));
+        let renamed = renamed.unwrap();
+        assert_eq!((renamed.id, renamed.name.as_str()), (ann.id, "login.example:ab"));
+        assert_ne!(of(json!({ "sub": "8" })).unwrap().id, ann.id);
+        assert_eq!(of(json!({ "email": "ann@example.com" })), None);
+        let token = UserToken { hash: [0; 32], created_s: 0, expires_s: Some(1) };
+        assert_eq!(ann.user(UserRole::Viewer, Scope::All, token).label(), ann.name);
+    }
+}

@@ -1,0 +1,293 @@
+//! The JSON form of messages: fields have their names from `proto/admin.proto`, integers are numbers, and enum values
+//! are lowercase without the enum's prefix. Timestamps and durations follow the protobuf JSON mapping.
+//!
+//! Requests are checked against their descriptors before they are decoded, so that every error names the field. Errors
+//! never repeat a value from the request, because it could be a secret.
+
+use std::collections::BTreeMap;
+
+use prost_reflect::{
+    DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor, ReflectMessage,
+    SerializeOptions,
+};
+use serde_json::{Map, Value};
+use warren_api::{enums::json_name, time};
+
+use crate::{error::Problem, validate};
+
+/// The largest integer in a request. Some languages have no unsigned 64-bit type.
+pub(super) const NUMBER_MAX: u64 = i64::MAX as u64;
+pub(crate) const TIMESTAMP: &str = "google.protobuf.Timestamp";
+pub(crate) const DURATION: &str = "google.protobuf.Duration";
+
+/// Decodes a request. Omitted fields get their default values.
+///
+/// # Errors
+/// Fails on the first field that is unknown, is null, has the wrong type or is out of range.
+pub(crate) fn read(
+    kind: &MessageDescriptor,
+    mut fields: Map<String, Value>,
+) -> Result<DynamicMessage, Problem> {
+    check_message(kind, &mut fields, "")?;
+    DynamicMessage::deserialize(kind.clone(), Value::Object(fields))
+        .map_err(|_| Problem::invalid("failed to decode the request"))
+}
+
+/// Checks every field and rewrites it to the standard protobuf JSON mapping. `prefix` is empty or ends with a period.
+fn check_message(
+    kind: &MessageDescriptor,
+    fields: &mut Map<String, Value>,
+    prefix: &str,
+) -> Result<(), Problem> {
+    for (name, value) in &mut *fields {
+        let path = format!("{prefix}{name}");
+        let field = kind.get_field_by_name(name).ok_or_else(|| unknown(kind, name, &path, "field"))?;
+        check_field(&field, value, &path)?;
+    }
+    for oneof in kind.oneofs() {
+        let mut present = oneof.fields().filter(|field| fields.contains_key(field.name()));
+        if let (Some(first), Some(second)) = (present.next(), present.next()) {
+            let message = format!("cannot be combined with `{prefix}{}`", first.name());
+            return Err(Problem::field(&format!("{prefix}{}", second.name()), message));
+        }
+    }
+    Ok(())
+}
+
+fn check_field(field: &FieldDescriptor, value: &mut Value, path: &str) -> Result<(), Problem> {
+    match value {
+        // In a JSON merge patch, null deletes a value. Here it would silently change nothing.
+        Value::Null => Err(Problem::field(path, "must not be null; omit the field instead")),
+        Value::Array(items) if field.is_list() => {
+            let mut items = items.iter_mut().enumerate();
+            items.try_for_each(|(index, item)| check_value(&field.kind(), item, &format!("{path}[{index}]")))
+        }
+        other if field.is_list() => Err(wrong_type(path, "an array", other)),
+        value => check_value(&field.kind(), value, path),
+    }
+}
+
+fn check_value(kind: &Kind, value: &mut Value, path: &str) -> Result<(), Problem> {
+    match (kind, value) {
+        (Kind::String, Value::String(_))
+        | (Kind::Bool, Value::Bool(_))
+        | (Kind::Double | Kind::Float, Value::Number(_)) => Ok(()),
+        (Kind::String, other) => Err(wrong_type(path, "a string", other)),
+        (Kind::Bool, other) => Err(wrong_type(path, "true or false", other)),
+        (Kind::Double | Kind::Float, other) => Err(wrong_type(path, "a number", other)),
+        (Kind::Enum(kind), value) => check_enum(kind, value, path),
+        (Kind::Message(kind), value) if kind.full_name() == TIMESTAMP => {
+            let expected = "expected an RFC 3339 timestamp such as \"2027-01-31T08:00:00Z\"";
+            let at = well_known(kind, value).ok_or_else(|| Problem::field(path, expected))?;
+            validate::millis(path, Some(at)).map(drop)
+        }
+        (Kind::Message(kind), value) if kind.full_name() == DURATION => match well_known(kind, value) {
+            Some(time::Duration { seconds: 0.., nanos: 0.. }) => Ok(()),
+            Some(_) => Err(Problem::field(path, "must not be negative")),
+            None => Err(Problem::field(path, "expected a duration in seconds such as \"900s\"")),
+        },
+        (Kind::Message(kind), Value::Object(fields)) => check_message(kind, fields, &format!("{path}.")),
+        (Kind::Message(_), other) => Err(wrong_type(path, "an object", other)),
+        (Kind::Uint32, value) => check_integer(value, u32::MAX.into(), path),
+        // The only other type in the API is uint64, which a test checks.
+        (_, value) => check_integer(value, NUMBER_MAX, path),
+    }
+}
+
+fn check_enum(kind: &EnumDescriptor, value: &mut Value, path: &str) -> Result<(), Problem> {
+    // The zero value means "not set", so accepting it would silently apply the default.
+    let mut names = kind.values().skip(1).map(|known| known.name().to_owned());
+    let found = names.find(|name| *value == **name || *value == json_name(kind.name(), name));
+    let expected = || Problem::field(path, format!("expected one of: {}", enum_names(kind).join(", ")));
+    *value = found.ok_or_else(expected)?.into();
+    Ok(())
+}
+
+fn check_integer(value: &mut Value, max: u64, path: &str) -> Result<(), Problem> {
+    let number = match &*value {
+        // JSON does not distinguish 5.0 from 5.
+        Value::Number(number) => number.as_u64().or_else(|| {
+            number.as_f64().filter(|float| *float >= 0.0 && float.fract() == 0.0).map(|float| float as u64)
+        }),
+        // Protobuf libraries encode 64-bit integers as strings.
+        Value::String(text) if max == NUMBER_MAX => text.parse().ok(),
+        other => return Err(wrong_type(path, "an integer", other)),
+    };
+    *value = match number {
+        Some(number) if number <= max => number.into(),
+        Some(_) => return Err(Problem::field(path, format!("must be at most {max}"))),
+        None => return Err(Problem::field(path, "expected a non-negative integer")),
+    };
+    Ok(())
+}
+
+/// Parses a timestamp or a duration.
+fn well_known<T: prost::Message + Default>(kind: &MessageDescriptor, value: &Value) -> Option<T> {
+    DynamicMessage::deserialize(kind.clone(), value).ok()?.transcode_to().ok()
+}
+
+fn wrong_type(path: &str, expected: &str, value: &Value) -> Problem {
+    Problem::field(path, format!("expected {expected}, got {}", type_name(value)))
+}
+
+pub(super) const fn type_name(value: &Value) -> &'static str {
+    match value {
+        Value::Null => "null",
+        Value::Bool(_) => "a boolean",
+        Value::Number(_) => "a number",
+        Value::String(_) => "a string",
+        Value::Array(_) => "an array",
+        Value::Object(_) => "an object",
+    }
+}
+
+/// The error for a name that `kind` does not have. It suggests the nearest valid name, or lists them all.
+fn unknown(kind: &MessageDescriptor, name: &str, path: &str, noun: &str) -> Problem {
+    /// Only a prefix is compared, which bounds the work for a huge name.
+    const COMPARED_CHARS: usize = 64;
+    const SIMILARITY_MIN: f64 = 0.6;
+    let name = name.chars().take(COMPARED_CHARS).collect::<String>().to_lowercase();
+    let valid: Vec<_> = kind.fields().map(|field| field.name().to_owned()).collect();
+    let scored = valid.iter().map(|valid| (strsim::normalized_damerau_levenshtein(&name, valid), valid));
+    let hint = match scored.max_by(|one, other| one.0.total_cmp(&other.0)) {
+        Some((similarity, nearest)) if similarity >= SIMILARITY_MIN => format!("did you mean `{nearest}`?"),
+        Some(_) => format!("expected one of: {}", valid.join(", ")),
+        None => format!("this operation has no {noun}s"),
+    };
+    Problem::field(path, format!("unknown {noun}; {hint}"))
+}
+
+/// The JSON names of an enum's values, without the zero value, which means "not set".
+pub(crate) fn enum_names(kind: &EnumDescriptor) -> Vec<String> {
+    kind.values().skip(1).map(|value| json_name(kind.name(), value.name())).collect()
+}
+
+pub(crate) fn write(message: &DynamicMessage) -> Result<Vec<u8>, serde_json::Error> {
+    let options = SerializeOptions::new()
+        .use_proto_field_name(true)
+        .stringify_64_bit_integers(false)
+        .skip_default_fields(false);
+    // The long lists have no words to change, and need no tree in between.
+    if !has_enum(&message.descriptor()) {
+        let mut text = serde_json::Serializer::new(Vec::new());
+        message.serialize_with_options(&mut text, &options)?;
+        return Ok(text.into_inner());
+    }
+    let mut value = message.serialize_with_options(serde_json::value::Serializer, &options)?;
+    shorten_enums(&mut value, &Kind::Message(message.descriptor()));
+    serde_json::to_vec(&value)
+}
+
+/// No message of the API contains itself.
+fn has_enum(kind: &MessageDescriptor) -> bool {
+    kind.fields().any(|field| match field.kind() {
+        Kind::Enum(_) => true,
+        Kind::Message(inner) => has_enum(&inner),
+        _ => false,
+    })
+}
+
+/// Rewrites `ADMIN_STATE_DRAINING` as `draining`, at any depth.
+fn shorten_enums(value: &mut Value, kind: &Kind) {
+    match (kind, value) {
+        (_, Value::Array(items)) => items.iter_mut().for_each(|item| shorten_enums(item, kind)),
+        (Kind::Enum(kind), Value::String(name)) => *name = json_name(kind.name(), name),
+        (Kind::Message(kind), Value::Object(fields)) => {
+            for (name, value) in fields {
+                if let Some(field) = kind.get_field_by_name(name) {
+                    shorten_enums(value, &field.kind());
+                }
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Converts a query such as `group=site&page_size=5` to the fields for [`read`].
+pub(super) fn query(kind: &MessageDescriptor, query: &str) -> Result<Map<String, Value>, Problem> {
+    let mut named = BTreeMap::<_, Vec<_>>::new();
+    for (name, text) in form_urlencoded::parse(query.as_bytes()) {
+        named.entry(name.into_owned()).or_default().push(text.into_owned());
+    }
+    named.into_iter().map(|(name, texts)| parameter(kind, &name, &texts).map(|value| (name, value))).collect()
+}
+
+/// Converts the values of one query parameter to the JSON type of its field.
+fn parameter(kind: &MessageDescriptor, name: &str, texts: &[String]) -> Result<Value, Problem> {
+    let field = kind.get_field_by_name(name).ok_or_else(|| unknown(kind, name, name, "parameter"))?;
+    let convert = |text: &String| match field.kind() {
+        Kind::Bool => {
+            text.parse().map(Value::Bool).map_err(|_| Problem::field(name, "expected true or false"))
+        }
+        Kind::Uint32 | Kind::Uint64 => text
+            .parse()
+            .map(Value::Number)
+            .map_err(|_| Problem::field(name, "expected a non-negative integer")),
+        // An unescaped `+` in a UTC offset is decoded as a space.
+        Kind::Message(kind) if kind.full_name() == TIMESTAMP => Ok(text.replace(' ', "+").into()),
+        _ => Ok(text.as_str().into()),
+    };
+    match texts {
+        _ if field.is_list() => texts.iter().map(convert).collect(),
+        [text] => convert(text),
+        _ => Err(Problem::field(name, "must not be repeated")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::{super::calls, *};
+
+    fn input(name: &str) -> MessageDescriptor {
+        calls::all().into_iter().find(|call| call.name == name).unwrap().input
+    }
+
+    fn written(message: &DynamicMessage) -> Value {
+        serde_json::from_slice(&write(message).unwrap()).unwrap()
+    }
+
+    fn fields(value: Value) -> Map<String, Value> {
+        value.as_object().unwrap().clone()
+    }
+
+    #[test]
+    fn fields_read_back_by_their_own_names() {
+        let kind = input("Agents/SetAdminState");
+        let said = json!({ "agent": "a1", "admin_state": "draining", "force": true });
+        let message = read(&kind, fields(said.clone())).unwrap();
+        assert_eq!(message.get_field_by_name("admin_state").unwrap().as_enum_number(), Some(2));
+        assert_eq!(written(&message), said);
+        let long = read(&kind, fields(json!({ "admin_state": "ADMIN_STATE_DRAINING" }))).unwrap();
+        assert_eq!(written(&long), json!({ "agent": "", "admin_state": "draining", "force": false }));
+        for wrong in [
+            json!({ "agnet": "a1" }),
+            json!({ "admin_state": "resting" }),
+            json!({ "force": 7 }),
+            json!({ "force": null }),
+            json!({ "admin_state": u64::MAX }),
+        ] {
+            let error = read(&kind, fields(wrong)).unwrap_err();
+            assert_eq!(error.reason, "invalid", "{error}");
+        }
+    }
+
+    #[test]
+    fn a_query_has_the_types_of_its_fields() {
+        let kind = input("Sessions/List");
+        let read = |text| query(&kind, text).map(Value::Object).map_err(|error| error.message);
+        let expected = json!({ "group": "a/b c", "page_size": 5, "failed": true });
+        assert_eq!(read("group=a%2Fb+c&page_size=5&failed=true"), Ok(expected));
+        assert_eq!(read(""), Ok(json!({})));
+        assert_eq!(
+            read("since_time=2027-01-31T09:00:00+01:00"),
+            Ok(json!({ "since_time": "2027-01-31T09:00:00+01:00" }))
+        );
+        for wrong in ["page_size=many", "failed=1", "page_size=1&page_size=2", "colour=red"] {
+            assert!(read(wrong).is_err(), "{wrong}");
+        }
+        let error = query(&input("Notifications/List"), "a=1").unwrap_err();
+        assert_eq!(error.message, "a: unknown parameter; this operation has no parameters");
+    }
+}

@@ -1,0 +1,58 @@
+//! Errors as RFC 9457 has them, with the reason that gRPC callers get.
+
+use axum::{
+    Json,
+    http::{
+        HeaderValue, StatusCode,
+        header::{CONTENT_TYPE, WWW_AUTHENTICATE},
+    },
+    response::{IntoResponse, Response},
+};
+use serde_json::json;
+use tonic::{Code, Status};
+use warren_proxy::requester::REASON;
+
+use crate::error::{FIELD, UNSURE};
+
+const PROBLEM: HeaderValue = HeaderValue::from_static("application/problem+json");
+
+/// The reason of a request with the wrong method.
+pub(super) const METHOD: &str = "method_not_allowed";
+
+/// `is_conditional`: the request was for a certain revision only.
+pub(super) fn respond(status: Status, is_conditional: bool) -> Response {
+    let reason = status.metadata().get(REASON).and_then(|reason| reason.to_str().ok()).unwrap_or_default();
+    let code = match status.code() {
+        _ if reason == "revision_conflict" && is_conditional => StatusCode::PRECONDITION_FAILED,
+        _ if reason == METHOD => StatusCode::METHOD_NOT_ALLOWED,
+        // It passes, unlike what else forbids a change.
+        _ if reason == "no_quorum" => StatusCode::SERVICE_UNAVAILABLE,
+        Code::InvalidArgument | Code::OutOfRange => StatusCode::BAD_REQUEST,
+        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+        Code::PermissionDenied => StatusCode::FORBIDDEN,
+        Code::NotFound | Code::Unimplemented => StatusCode::NOT_FOUND,
+        Code::ResourceExhausted if reason == "rate_limited" => StatusCode::TOO_MANY_REQUESTS,
+        Code::AlreadyExists | Code::Aborted | Code::FailedPrecondition | Code::ResourceExhausted => {
+            StatusCode::CONFLICT
+        }
+        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        Code::DeadlineExceeded | Code::Cancelled => StatusCode::GATEWAY_TIMEOUT,
+        _ => StatusCode::INTERNAL_SERVER_ERROR,
+    };
+    let mut body = json!({
+        "title": code.canonical_reason(),
+        "status": code.as_u16(),
+        "detail": status.message(),
+        "reason": reason,
+        "maybe_applied": status.metadata().contains_key(UNSURE),
+    });
+    if let Some(field) = status.metadata().get(FIELD).and_then(|field| field.to_str().ok()) {
+        body["field"] = field.into();
+    }
+    let mut response = (code, Json(body)).into_response();
+    response.headers_mut().insert(CONTENT_TYPE, PROBLEM);
+    if code == StatusCode::UNAUTHORIZED {
+        response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+    }
+    response
+}

@@ -1,0 +1,160 @@
+//! A MySQL caller's stream, in which `KILL` commands get the server's connection ID in place of an alias.
+
+use std::{
+    io::{self, IoSlice},
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+use bytes::{Buf, BytesMut};
+use futures_util::future::BoxFuture;
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    net::TcpStream,
+};
+use warren_protocols::mysql::{Kill, KillScanner};
+use warren_tunnel::{splice::OverSocket, tls::TlsStream};
+
+/// Looks up the server's connection ID for an alias. An unknown alias is forwarded, and the server rejects it.
+pub(super) type Resolver = Box<dyn Fn(u32) -> BoxFuture<'static, Option<u32>> + Send>;
+
+/// Rewrites what is read from the stream. Writes pass through.
+pub(super) struct KillRewriter<S> {
+    stream: S,
+    scanner: KillScanner,
+    resolve: Resolver,
+    /// Bytes that were read but not returned yet. At most one read and one short packet.
+    held: BytesMut,
+    /// How many leading bytes of `held` have been scanned.
+    scanned: usize,
+    /// The command that follows the scanned bytes, while its alias is being resolved.
+    pending: Option<(Kill, BoxFuture<'static, Option<u32>>)>,
+}
+
+impl<S> KillRewriter<S> {
+    /// The next byte of `stream` must be the start of a command.
+    pub(super) fn new(stream: S, scanner: KillScanner, resolve: Resolver) -> Self {
+        Self { stream, scanner, resolve, held: BytesMut::new(), scanned: 0, pending: None }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for KillRewriter<S> {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        let start = out.filled().len();
+        while out.remaining() > 0 && out.filled().len() == start {
+            if this.scanned > 0 {
+                let length = this.scanned.min(out.remaining());
+                out.put_slice(&this.held[..length]);
+                this.held.advance(length);
+                this.scanned -= length;
+                if this.held.is_empty() {
+                    // An idle session keeps no buffer.
+                    this.held = BytesMut::new();
+                }
+                break;
+            }
+            if let Some((kill, lookup)) = &mut this.pending {
+                if let Some(connection_id) = ready!(lookup.as_mut().poll(cx)) {
+                    kill.rewrite(&mut this.held, connection_id);
+                }
+                this.pending = None;
+            }
+            let (mut scanned, mut kill) = this.scanner.scan(&this.held);
+            if scanned == 0 && kill.is_none() {
+                ready!(Pin::new(&mut this.stream).poll_read(cx, out))?;
+                let read = &out.filled()[start..];
+                if read.is_empty() && this.held.is_empty() {
+                    break;
+                }
+                let mut forwarded = 0;
+                if read.is_empty() {
+                    // The stream ended inside a packet.
+                    scanned = this.held.len();
+                } else if this.held.is_empty() {
+                    // The usual case, which copies nothing.
+                    (forwarded, kill) = this.scanner.scan(read);
+                }
+                this.held.extend_from_slice(&read[forwarded..]);
+                out.set_filled(start + forwarded);
+            }
+            this.scanned = scanned;
+            this.pending = kill.map(|kill| {
+                let lookup = (this.resolve)(kill.alias);
+                (kill, lookup)
+            });
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for KillRewriter<S> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.get_mut().stream).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.get_mut().stream).poll_write_vectored(cx, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().stream).poll_shutdown(cx)
+    }
+}
+
+impl OverSocket for KillRewriter<Box<TlsStream>> {
+    fn socket(&self) -> &TcpStream {
+        self.stream.socket()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+    use warren_protocols::mysql::{Greeting, Response, write};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_known_aliases_change_and_no_byte_is_lost() {
+        let stream = |first: &[u8]| {
+            let (unknown, truncated) = (write(0, b"\x03KILL 1999999999"), write(0, b"\x03SELECT").slice(..6));
+            [write(0, first), write(0, &[3; 500]), unknown, write(0, first), truncated].concat()
+        };
+        for (write_len, read_len) in [(1, 1), (3, 4_096), (4_096, 5), (4_096, 4_096)] {
+            let (mut client, gateway) = duplex(write_len);
+            let resolve: Resolver = Box::new(|alias| {
+                async move {
+                    tokio::task::yield_now().await;
+                    (alias == 1_234_567_890).then_some(42)
+                }
+                .boxed()
+            });
+            let scanner = KillScanner::new(&Greeting::fallback(), &Response::of_probe());
+            let mut rewriter = KillRewriter::new(gateway, scanner, resolve);
+            let send = async move { client.write_all(&stream(b"\x03KILL QUERY 1234567890")).await.unwrap() };
+            let receive = async {
+                let (mut received, mut buffer) = (Vec::new(), vec![0; read_len]);
+                while let length @ 1.. = rewriter.read(&mut buffer).await.unwrap() {
+                    received.extend_from_slice(&buffer[..length]);
+                }
+                received
+            };
+            let (_, received) = tokio::join!(tokio::spawn(send), receive);
+            assert_eq!(received, stream(b"\x03KILL QUERY         42"));
+        }
+    }
+}

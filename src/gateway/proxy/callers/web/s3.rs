@@ -1,0 +1,135 @@
+//! Programs that speak S3 to a folder. They sign their requests and send no token.
+
+use std::time::SystemTime;
+
+use axum::{
+    body::{Body, to_bytes},
+    http::{HeaderValue, Request, Response, StatusCode, header, uri::Authority},
+};
+use warren_core::id::Name;
+use warren_identity::access_key::token_hash_of;
+use warren_protocols::s3::{self, BUCKET, REQUEST_ID, Signature};
+
+use super::{Refused, Visit, upload::Upload};
+use crate::ends;
+
+/// How long programs wait before they come back. Without it they give up within a second.
+const BACK_AFTER_S: u32 = 5;
+const TEXT_MAX: usize = 64 << 10;
+
+impl Visit {
+    /// Refuses a signed request that was made for another port. A signature identifies its resource only by `Host`, so the holder
+    /// of a presigned URL could otherwise use it on any folder of the same name that the signer can access. At a host name, the TLS
+    /// server name already ties `Host` to the resource.
+    pub(super) fn refuse_foreign_signature(&self, host: &str) -> Option<Response<Body>> {
+        let default_port = if self.is_tls { 443 } else { 80 };
+        let port = host.parse::<Authority>().ok().map(|host| host.port_u16().unwrap_or(default_port));
+        let is_own = self.name.is_some() || port.is_some_and(|port| self.ports.contains(&port));
+        let text = "the request was signed for another port; use this resource's own port or hostname as the endpoint";
+        (!is_own).then(|| self.refuse(StatusCode::MISDIRECTED_REQUEST, "port_mismatch", text))
+    }
+
+    /// The hash of the token whose secret key has signed the request.
+    pub(super) fn signer(&self, request: &Request<Upload>) -> Result<[u8; 32], Refused> {
+        let (uri, headers) = (request.uri(), request.headers());
+        let signature = Signature::read(uri, headers)?;
+        let hash = token_hash_of(&signature.access_key).ok_or(Refused::AccessKey)?;
+        let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
+        let host = uri.authority().map(|host| host.as_str()).or(host).unwrap_or_default();
+        let secret = self.shared.access_keys.secret_of(&hash);
+        signature.check(&secret, (request.method(), uri, headers), host, SystemTime::now())?;
+        Ok(hash)
+    }
+}
+
+/// Turns a request into one for the agent. Says whether that can be done.
+pub(super) fn hand_over<B>(request: &mut Request<B>, bucket: &Name) -> bool {
+    let Some(uri) = s3::inward(request.uri()) else { return false };
+    *request.uri_mut() = uri;
+    let headers = request.headers_mut();
+    headers.remove(header::AUTHORIZATION);
+    headers.remove("x-amz-security-token");
+    // `Connection` is not signed, and the headers that it names would be dropped later (RFC 9110, section 7.6.1), signed or not.
+    headers.remove(header::CONNECTION);
+    if let Ok(bucket) = HeaderValue::from_str(bucket.as_str()) {
+        headers.insert(BUCKET, bucket);
+    }
+    true
+}
+
+/// An agent that knows no S3 answers as if the folder had no such file, and a program would believe it.
+pub(super) fn unless_old(response: Response<Body>) -> Response<Body> {
+    let headers = response.headers();
+    if headers.contains_key(REQUEST_ID) || headers.contains_key("warren-reason") {
+        return response;
+    }
+    let text = "this agent version does not support S3; upgrade the agent to the gateway's version";
+    ends::refused(StatusCode::SERVICE_UNAVAILABLE, "agent_too_old", text)
+}
+
+/// An answer of the gateway itself, as programs of S3 read it. Others stay as they are.
+pub(super) async fn told(response: Response<Body>, path: &str) -> Response<Body> {
+    let (mut head, body) = response.into_parts();
+    let reason = head.headers.get("warren-reason").and_then(|reason| reason.to_str().ok());
+    let Some(reason) = reason else { return Response::from_parts(head, body) };
+    let text = to_bytes(body, TEXT_MAX).await.unwrap_or_default();
+    // `ExpiredToken` comes with 400, and a program follows no redirect with its signature.
+    head.status = match head.status {
+        _ if reason == "token_expired" => StatusCode::BAD_REQUEST,
+        StatusCode::UNAUTHORIZED | StatusCode::TEMPORARY_REDIRECT => StatusCode::FORBIDDEN,
+        status => status,
+    };
+    let id = format!("{:016X}", rand::random::<u64>());
+    let message = String::from_utf8_lossy(&text);
+    let text = s3::error(s3::code_of(head.status, reason), message.trim(), path, &id);
+    for name in [header::LOCATION, header::WWW_AUTHENTICATE, header::CONTENT_LENGTH] {
+        head.headers.remove(name);
+    }
+    head.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/xml"));
+    head.headers.extend(id.parse().ok().map(|id: HeaderValue| (REQUEST_ID, id)));
+    if head.status == StatusCode::SERVICE_UNAVAILABLE {
+        head.headers.insert(header::RETRY_AFTER, BACK_AFTER_S.into());
+        head.headers.insert("x-amz-retry-after", (BACK_AFTER_S * 1_000).into());
+    }
+    Response::from_parts(head, Body::from(text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn refusals_are_told_in_the_words_of_s3_and_answers_of_agents_stay() {
+        for (status, reason, code, told_status) in [
+            (StatusCode::SERVICE_UNAVAILABLE, "no_agent_available", "ServiceUnavailable", 503),
+            (StatusCode::UNAUTHORIZED, "invalid_token", "InvalidAccessKeyId", 403),
+            (StatusCode::UNAUTHORIZED, "token_expired", "ExpiredToken", 400),
+            (StatusCode::FORBIDDEN, "resource_not_allowed", "AccessDenied", 403),
+        ] {
+            let answer = told(ends::refused(status, reason, "a <reason>"), "/drop/a").await;
+            assert_eq!(answer.status().as_u16(), told_status);
+            assert_eq!(answer.headers().contains_key("x-amz-retry-after"), told_status == 503);
+            let text = to_bytes(answer.into_body(), TEXT_MAX).await.unwrap();
+            let text = String::from_utf8_lossy(&text);
+            assert!(text.contains(&format!("<Code>{code}</Code><Message>a &lt;reason&gt;<")), "{text}");
+        }
+        let answer = told(Response::new(Body::from("content")), "/drop/a").await;
+        assert_eq!(to_bytes(answer.into_body(), TEXT_MAX).await.unwrap(), "content");
+    }
+
+    #[test]
+    fn an_agent_that_knows_no_s3_finds_no_file_and_is_named() {
+        let mut request = Request::delete("/drop/old/").body(()).unwrap();
+        assert!(hand_over(&mut request, &"drop".parse().unwrap()));
+        // Such agents hide all names that begin like this.
+        assert!(request.uri().path().starts_with("/.warren-part-"), "{}", request.uri());
+        let long = format!("/{}", "a".repeat(65_530));
+        assert!(!hand_over(&mut Request::get(long).body(()).unwrap(), &"drop".parse().unwrap()));
+
+        let answer = |name: &str| Response::builder().status(404).header(name, "1").body(Body::empty());
+        assert_eq!(unless_old(answer("content-length").unwrap()).status(), StatusCode::SERVICE_UNAVAILABLE);
+        for name in ["x-amz-request-id", "warren-reason"] {
+            assert_eq!(unless_old(answer(name).unwrap()).status(), StatusCode::NOT_FOUND);
+        }
+    }
+}

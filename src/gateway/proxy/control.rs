@@ -1,0 +1,177 @@
+//! Talks to an agent's control service, by gRPC over a session of the agent's tunnel.
+//!
+//! One of the agent's tunnels carries the control session; when that tunnel dies, the next takes over. The
+//! agent's reports on its group go to the registry, and meanwhile the registry may propose changes through
+//! the agent. In return, the gateway tells the agent which agents are revoked, and what it believes about the
+//! group. Members then refuse the revoked agents without asking anyone.
+
+use std::{
+    error::Error,
+    io,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use hyper_util::rt::TokioIo;
+use thiserror::Error;
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
+use tonic::{
+    Code,
+    transport::{Channel, Endpoint},
+};
+use tracing::{debug, warn};
+use warren_api::{
+    convert::ConvertError,
+    v1::{self, control_client::ControlClient},
+};
+use warren_core::id::AgentId;
+use warren_store::{Store, clock::now_s};
+use warren_tunnel::{OpenError, OpenRequest};
+
+use crate::registry::{Registry, Tunnel};
+
+mod listen;
+mod notice;
+
+use listen::{Facts, Words};
+
+/// The service must be reached and have sent its first report within this time.
+const FIRST_WORD_WITHIN: Duration = Duration::from_secs(10);
+/// Pause before another try on a tunnel that lives.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// How long a member may take to save which agents to refuse.
+const INFORM_WITHIN: Duration = Duration::from_secs(10);
+/// The largest snapshot: a thousand resources and their verdicts by many members.
+const SNAPSHOT_BYTES_MAX: usize = 16 << 20;
+
+#[derive(Debug, Error)]
+enum ControlError {
+    #[error("failed to open control session")]
+    Open(#[from] OpenError),
+    #[error("gRPC handshake failed on control session")]
+    Connect(#[from] tonic::transport::Error),
+    #[error("control request to the agent failed")]
+    Call(#[source] Box<tonic::Status>),
+    #[error("no response from the agent within {}s", FIRST_WORD_WITHIN.as_secs())]
+    Silent,
+    #[error("invalid group snapshot")]
+    Snapshot(#[from] ConvertError),
+    #[error("the agent sent a snapshot that belongs to another agent ({0})")]
+    Impostor(AgentId),
+}
+
+impl From<tonic::Status> for ControlError {
+    fn from(status: tonic::Status) -> Self {
+        Self::Call(Box::new(status))
+    }
+}
+
+/// Watches the group through `tunnel` whenever it is this tunnel's turn. Never ends by itself: the tunnel's end ends it.
+pub(crate) async fn keep(registry: Registry, store: Arc<dyn Store>, tunnel: Arc<Tunnel>) {
+    let group = registry.entry(tunnel.group);
+    loop {
+        let Some(turn) = group.control_turn(tunnel.agent) else { return };
+        // The semaphore is never closed.
+        let Ok(_turn) = turn.acquire().await else { return };
+        let ended = watch(&registry, &*store, &tunnel).await;
+        group.clear_control(&tunnel);
+        match ended {
+            Ok(()) => debug!(agent = %tunnel.agent, "control session closed"),
+            Err(ControlError::Snapshot(error)) => {
+                warn!(agent = %tunnel.agent, error = %error, "agent sent an invalid snapshot of the group's state");
+            }
+            Err(error) => {
+                debug!(agent = %tunnel.agent, error = &error as &dyn Error, "control session failed")
+            }
+        }
+        sleep(RETRY_AFTER).await;
+    }
+}
+
+async fn watch(registry: &Registry, store: &dyn Store, tunnel: &Tunnel) -> Result<(), ControlError> {
+    let mut client = connect(tunnel).await?;
+    let first = async {
+        Words::begin(client.watch(v1::WatchRequest { accept_deltas: true }).await?.into_inner()).await
+    };
+    let words = timeout(FIRST_WORD_WITHIN, first).await.map_err(|_| ControlError::Silent)??;
+    let group = registry.entry(tunnel.group);
+    group.set_control(tunnel, client.clone());
+    let (tell, told) = watch::channel(Facts::default());
+    tokio::select! {
+        ended = listen::listen(registry, tunnel, words, tell) => ended,
+        // Ends after `listen`.
+        () = listen::keep_facts(store, &group, tunnel, told) => Ok(()),
+        () = inform(registry, store, tunnel, client) => Ok(()),
+    }
+}
+
+/// Tells the member which agents to refuse, and again after each change. Never ends by itself.
+async fn inform(registry: &Registry, store: &dyn Store, tunnel: &Tunnel, mut client: ControlClient<Channel>) {
+    let group = registry.entry(tunnel.group);
+    let mut changes = group.changes();
+    let (mut read, mut agents, mut told) = (None, Vec::new(), None);
+    loop {
+        changes.mark_unchanged();
+        let revocations = group.revocations();
+        if read != Some(revocations) {
+            match store.agents(Some(tunnel.group)).await {
+                Ok(found) => {
+                    (read, agents) = (Some(revocations), found);
+                    agents.retain(|agent| agent.revoked_s.is_some());
+                }
+                Err(error) => not_informed(tunnel, &error).await,
+            }
+        }
+        let (notice, again) = notice::notice(
+            &agents,
+            group.view().as_deref(),
+            (&group.electorate(), registry.signer()),
+            now_s(),
+        );
+        if told.as_ref() != Some(&notice) {
+            match timeout(INFORM_WITHIN, client.update_trust(notice.clone())).await {
+                Ok(Ok(_)) => told = Some(notice),
+                // An agent of an earlier release learns of revocations from its group only.
+                Ok(Err(status)) if status.code() == Code::Unimplemented => std::future::pending().await,
+                Ok(Err(status)) => not_informed(tunnel, &status).await,
+                Err(late) => not_informed(tunnel, &late).await,
+            }
+        }
+        let due = async {
+            match again {
+                Some(again) => sleep(again).await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            // Agents report every few seconds, so a failed call is tried again soon.
+            _ = changes.changed() => {}
+            () = due => {}
+        }
+    }
+}
+
+async fn not_informed(tunnel: &Tunnel, error: &(dyn Error + Send + Sync + 'static)) {
+    warn!(agent = %tunnel.agent, error = error as &dyn Error, "failed to send revocation list to agent, retrying");
+    sleep(RETRY_AFTER).await;
+}
+
+async fn connect(tunnel: &Tunnel) -> Result<ControlClient<Channel>, ControlError> {
+    let session = tunnel.handle.open(OpenRequest::control()).await?;
+    // The channel has only this session, and ends with it.
+    let session = Mutex::new(Some(session));
+    let connector = tower::service_fn(move |_| {
+        let session = session.lock().unwrap_or_else(PoisonError::into_inner).take();
+        std::future::ready(session.map(TokioIo::new).ok_or_else(gone))
+    });
+    let endpoint = Endpoint::from_static("http://control.warren.internal");
+    let channel = endpoint.connect_with_connector(connector).await?;
+    Ok(ControlClient::new(channel).max_decoding_message_size(SNAPSHOT_BYTES_MAX))
+}
+
+fn gone() -> io::Error {
+    io::Error::new(io::ErrorKind::NotConnected, "the control session is closed")
+}

@@ -1,0 +1,72 @@
+//! Code that the tunnels of agents, callers and other gateways share.
+
+use std::time::Duration;
+
+use axum::{
+    body::Body,
+    http::{HeaderValue, Response, StatusCode, header},
+};
+use thiserror::Error;
+use tokio::time::{Instant, timeout};
+use warren_tunnel::{
+    Bundles, CloseReason, Closed, Greeted, Handle, Hello,
+    tls::TlsStream,
+    upgrade::{UpgradeError, Upgrading},
+};
+
+/// The connection must be handed over within this time.
+const UPGRADE_WITHIN: Duration = Duration::from_secs(5);
+/// What peers and people read when the gateway stops.
+const STOPS: &str = "gateway is shutting down";
+
+/// Why a granted request has not led to a tunnel.
+#[derive(Debug, Error)]
+pub(crate) enum NoTunnel {
+    #[error("WebSocket upgrade failed")]
+    Upgrade(#[from] UpgradeError),
+    #[error("WebSocket upgrade timed out")]
+    Slow,
+    #[error("tunnel handshake failed")]
+    Hello(#[source] Closed),
+}
+
+/// Takes the connection over from HTTP, and exchanges hellos on it.
+pub(crate) async fn greet(
+    bundles: &Bundles,
+    upgrading: Upgrading,
+    hello: Hello,
+) -> Result<Greeted<TlsStream>, NoTunnel> {
+    let upgraded = timeout(UPGRADE_WITHIN, upgrading.stream::<TlsStream>()).await;
+    let upgraded = upgraded.map_err(|_| NoTunnel::Slow)??;
+    let greeted = bundles.greet(upgraded.stream, upgraded.read_buf, hello).await;
+    Ok(greeted.map_err(NoTunnel::Hello)?.over_tls())
+}
+
+/// Opens no new sessions on the tunnels. Open sessions, and those that wait for a new tunnel, may end until
+/// `deadline`. Returns how many were cut.
+pub(crate) async fn drain(bundles: &Bundles, tunnels: &[Handle], deadline: Duration) -> usize {
+    let until = Instant::now() + deadline;
+    let drains = tunnels.iter().map(|tunnel| tunnel.drain(deadline, STOPS));
+    let cut: usize = futures_util::future::join_all(drains).await.into_iter().sum();
+    cut + bundles.drain(until).await
+}
+
+pub(crate) fn close(tunnels: &[Handle]) {
+    for tunnel in tunnels {
+        tunnel.close(CloseReason::Shutdown, STOPS);
+    }
+}
+
+/// The answer to a refused request for a tunnel. The body is text for people.
+pub(crate) fn refused(status: StatusCode, reason: &'static str, text: &str) -> Response<Body> {
+    let mut response = Response::new(Body::from(format!("{text}\n")));
+    *response.status_mut() = status;
+    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    response.headers_mut().insert("warren-reason", HeaderValue::from_static(reason));
+    // The text can quote a request or an agent.
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    warren_protocols::http::sandbox_response(response.headers_mut(), false);
+    response
+}

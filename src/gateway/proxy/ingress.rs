@@ -1,0 +1,343 @@
+//! Gives each resource a host and port for its callers.
+//!
+//! Creating a resource through this gateway reserves its port first ([`Ingress::reserve`]). A resource that
+//! came to the group another way gets a port automatically. The store keeps the addresses, so a restarted
+//! gateway binds the same ones, and so do the other gateways ([`Ingress::follow`]). When no agent is
+//! connected, callers wait briefly and are then reset. When that lasts, or every member says that the target
+//! is down, the port refuses callers ([`outlook`]).
+//!
+//! ```text
+//! (store) ─▶ waiting for the address to be free ─▶ listening ─▶ closed when its resource is gone for 10 s, or the
+//!                                                     ▲          store does not have it any more
+//! reservation ─────────── commit ─────────────────────┘
+//! ```
+
+use std::{
+    collections::{BTreeMap, btree_map},
+    error::Error,
+    io,
+    net::{IpAddr, SocketAddr},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    time::{Duration, Instant},
+};
+
+use thiserror::Error;
+use tokio::{net::TcpListener, sync::watch};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tracing::{info, warn};
+use warren_core::id::{GroupId, Name};
+use warren_gateway_config::config::{IngressConfig, PortRange};
+use warren_store::{Store, StoreError};
+
+use crate::{
+    callers::Callers, dispatch::Dispatcher, metrics::SessionMeters, registry::Registry, sessions::Wanted,
+};
+
+pub(crate) mod accept;
+pub mod bind;
+mod follow;
+mod keep;
+mod moves;
+mod outlook;
+mod ports;
+mod reservation;
+#[cfg(test)]
+mod tests;
+
+pub use moves::Move;
+use ports::{Claim, Ports};
+pub use reservation::Reservation;
+
+/// Why a resource has no address.
+#[derive(Debug, Error)]
+pub enum IngressError {
+    #[error("invalid listen address `{text}`: expected IP:PORT, such as 127.0.0.1:5432")]
+    Address { text: String },
+    #[error("{address} is already in use; choose another address, or use port 0 to pick a free port")]
+    InUse { address: SocketAddr },
+    #[error(
+        "{address} is already used by resource `{resource}` in this group; choose another address, or use \
+         port 0 to pick a free port"
+    )]
+    Ours { address: SocketAddr, resource: Name },
+    #[error("{ip} is not a local address on the gateway host")]
+    NotHere { ip: IpAddr },
+    #[error("resource `{resource}` is already listening on {address}")]
+    Listening { resource: Name, address: SocketAddr },
+    #[error(
+        "{address} was recently used by another resource and is quarantined until {until}; choose another \
+         address, or ask a global admin to assign this one"
+    )]
+    Resting { address: SocketAddr, until: String },
+    #[error("no free port in the range {low}-{high}; expand `ingress.ports` in the gateway's config file")]
+    NoPort { low: u16, high: u16 },
+    #[error(
+        "port quota reached: this group or its customer already holds {held} ports, including quarantined \
+         ports; either expand `ingress.ports` or ask a global admin to create the resource"
+    )]
+    NoShare { held: usize },
+    #[error("failed to listen on {address}")]
+    Bind {
+        address: SocketAddr,
+        #[source]
+        source: io::Error,
+    },
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error("gateway is shutting down")]
+    Stopping,
+}
+
+impl IngressError {
+    /// A stable identifier of the error, for programs.
+    pub const fn reason(&self) -> &'static str {
+        match self {
+            Self::Address { .. } => "bad_address",
+            Self::InUse { .. } | Self::Ours { .. } => "address_in_use",
+            Self::Listening { .. } => "listening",
+            Self::Resting { .. } => "address_quarantined",
+            Self::NoPort { .. } | Self::NoShare { .. } => "no_port_available",
+            Self::Bind { .. } | Self::NotHere { .. } => "listen_failed",
+            Self::Store(_) => "store_unavailable",
+            Self::Stopping => "stopping",
+        }
+    }
+}
+
+type Key = (GroupId, Name);
+
+/// Handle to the listeners of one gateway process.
+#[derive(Debug, Clone)]
+pub struct Ingress {
+    shared: Arc<Shared>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    entries: Mutex<BTreeMap<Key, Entry>>,
+    /// Listeners that another gateway has closed, and when. Members here may not know yet that the resource
+    /// is gone.
+    let_go: Mutex<BTreeMap<Key, Instant>>,
+    host: IpAddr,
+    range: PortRange,
+    dead_peer_timeout: Duration,
+    ports: Mutex<Ports>,
+    store: Arc<dyn Store>,
+    registry: Registry,
+    dispatcher: Dispatcher,
+    /// Takes callers that log in.
+    logins: OnceLock<Callers>,
+    tasks: TaskTracker,
+    /// Ends every accept loop.
+    stop: CancellationToken,
+}
+
+#[derive(Debug)]
+struct Entry {
+    /// Absent while the port is being chosen.
+    address: Option<SocketAddr>,
+    /// Ends its accept loop, or its wait for the address.
+    stop: CancellationToken,
+    /// Ends the wait for its address to be free; absent once it is bound.
+    waits: Option<CancellationToken>,
+    /// Held by a reservation.
+    reserved: bool,
+    /// The store had this listener when it was last read.
+    seen_in_store: bool,
+    /// False while the port refuses callers.
+    open: watch::Sender<bool>,
+}
+
+impl Ingress {
+    /// `stop` ends all accepting.
+    pub fn new(
+        config: &IngressConfig,
+        store: Arc<dyn Store>,
+        registry: Registry,
+        dispatcher: Dispatcher,
+        stop: CancellationToken,
+    ) -> Self {
+        let (entries, let_go, tasks) = (Mutex::default(), Mutex::default(), TaskTracker::new());
+        let IngressConfig { host, ports: range, dead_peer_timeout, .. } = *config;
+        let shared = Shared {
+            entries,
+            let_go,
+            host,
+            range,
+            dead_peer_timeout,
+            ports: Mutex::new(Ports::new(range)),
+            store,
+            registry,
+            dispatcher,
+            logins: OnceLock::new(),
+            tasks,
+            stop,
+        };
+        Self { shared: Arc::new(shared) }
+    }
+
+    /// Has `callers` take those that log in. Without it, their connections are reset.
+    pub fn with_logins(self, callers: Callers) -> Self {
+        // Set once, when the gateway is built.
+        let _ = self.shared.logins.set(callers);
+        self
+    }
+
+    /// Binds an address for a resource that is about to be made. `listen` is HOST:PORT, port 0 for any;
+    /// `None` lets the gateway choose. No caller is accepted before [`Reservation::commit`]. An earlier try
+    /// with an unknown outcome may have left the resource an address. If that address fits, it is reserved
+    /// again.
+    pub fn reserve(
+        &self,
+        group: GroupId,
+        resource: &Name,
+        listen: Option<&str>,
+    ) -> Result<Reservation, IngressError> {
+        self.reserve_for(&Claim::Any, (group, resource), listen)
+    }
+
+    /// Like [`Ingress::reserve`], for an admin whose scope is one customer or group: leaves ports for others,
+    /// and takes no port that rests for another group.
+    pub fn reserve_share(
+        &self,
+        group: GroupId,
+        resource: &Name,
+        listen: Option<&str>,
+    ) -> Result<Reservation, IngressError> {
+        self.reserve_for(&self.shared.share_of(group), (group, resource), listen)
+    }
+
+    fn reserve_for(
+        &self,
+        claim: &Claim,
+        (group, resource): (GroupId, &Name),
+        listen: Option<&str>,
+    ) -> Result<Reservation, IngressError> {
+        let wish = listen.filter(|text| !text.is_empty()).map(bind::parse).transpose()?;
+        let key = (group, resource.clone());
+        if let Some(reservation) = self.shared.clone().take_up(&key, wish)? {
+            return Ok(reservation);
+        }
+        let mut reservation = self.shared.clone().claim(key)?;
+        reservation.bind(wish, claim)?;
+        Ok(reservation)
+    }
+
+    /// Where callers of a resource connect.
+    pub fn address(&self, group: GroupId, resource: &Name) -> Option<SocketAddr> {
+        self.shared.lock().get(&(group, resource.clone())).and_then(|entry| entry.address)
+    }
+
+    /// Stops accepting callers for a resource that is gone, and forgets its address. Open sessions continue.
+    pub async fn close(&self, group: GroupId, resource: &Name) {
+        self.shared.close(&(group, resource.clone())).await;
+    }
+
+    /// Like [`Ingress::close`], for every resource of a group.
+    pub async fn close_group(&self, group: GroupId) {
+        let keys: Vec<_> = self.shared.lock().keys().filter(|(of, _)| *of == group).cloned().collect();
+        for key in keys {
+            self.shared.close(&key).await;
+        }
+    }
+
+    /// Binds the addresses that the store has, and closes those that it no longer has. Retries an address
+    /// that is in use until it is free. Returns false when it skipped a resource that is being made right now
+    /// and has another address in the store. Then call this again.
+    pub async fn follow(&self) -> Result<bool, StoreError> {
+        let kept = self.shared.store.listeners().await?;
+        Ok(self.shared.follow(kept))
+    }
+
+    /// Until `stop`: gives new resources of the groups an address, closes the ports of resources that are
+    /// gone, and makes ports refuse callers that no member can take.
+    pub async fn run(&self) {
+        tokio::join!(keep::run(&self.shared), outlook::run(&self.shared));
+    }
+
+    /// Waits until no accept loop is left. Call it after `stop`.
+    pub async fn finished(&self) {
+        self.shared.tasks.close();
+        self.shared.tasks.wait().await;
+    }
+}
+
+impl Shared {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, Entry>> {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn lock_ports(&self) -> MutexGuard<'_, Ports> {
+        self.ports.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// All groups of one customer share one allowance of ports.
+    fn share_of(&self, group: GroupId) -> Claim {
+        Claim::Share(self.registry.siblings(group))
+    }
+
+    fn accept(self: Arc<Self>, key: Key, listener: TcpListener, stop: CancellationToken) {
+        let open = self.lock().get(&key).map(|entry| entry.open.subscribe());
+        // The listener may have been closed meanwhile.
+        let Some(open) = open else { return };
+        let (group, resource) = key;
+        let address = listener.local_addr().ok().map(tracing::field::display);
+        info!(%group, %resource, address, "resource listener started");
+        let shared = self.clone();
+        self.tasks.spawn(async move {
+            let mut meters = SessionMeters::of(shared.registry.label(group));
+            let take = |socket, from: SocketAddr| {
+                let label = shared.registry.label(group);
+                if label != meters.label {
+                    meters = SessionMeters::of(label);
+                }
+                let wanted = Wanted { group, resource: resource.clone() };
+                if let Some(callers) = shared.logins.get()
+                    && shared.dispatcher.speaks(&wanted).is_some()
+                    && shared.dispatcher.lets_in(&wanted, from.ip())
+                {
+                    return callers.log_in(socket, from, Some(wanted), callers.admit(from));
+                }
+                shared.dispatcher.take(socket, from, wanted, meters.clone());
+            };
+            let pool = shared.logins.get().map(Callers::unauthenticated);
+            accept::run_while(listener, take, pool, &stop, open).await;
+        });
+    }
+
+    async fn close(&self, key: &Key) {
+        let entry = self.lock().remove(key);
+        self.closed(key, entry).await;
+    }
+
+    /// Like [`Self::close`], but does nothing while the resource is being made.
+    async fn close_unless_reserved(&self, key: &Key) {
+        let entry = match self.lock().entry(key.clone()) {
+            btree_map::Entry::Occupied(entry) if !entry.get().reserved => Some(entry.remove()),
+            _ => None,
+        };
+        self.closed(key, entry).await;
+    }
+
+    async fn closed(&self, key: &Key, entry: Option<Entry>) {
+        let Some(entry) = entry else { return };
+        entry.stop.cancel();
+        self.rest(key, &entry);
+        let (group, resource) = key;
+        info!(%group, %resource, "resource listener stopped");
+        self.forget(key).await;
+    }
+
+    fn rest(&self, key: &Key, entry: &Entry) {
+        if let Some(address) = entry.address {
+            self.lock_ports().freed(key.clone(), address, Instant::now());
+        }
+    }
+
+    async fn forget(&self, key: &Key) {
+        let (group, resource) = key;
+        if let Err(error) = self.store.delete_listener(*group, resource).await {
+            warn!(%group, %resource, error = &error as &dyn Error, "failed to delete listener from the store");
+        }
+    }
+}

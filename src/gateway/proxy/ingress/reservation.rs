@@ -1,0 +1,262 @@
+//! An address for a resource that is about to be made.
+//!
+//! ```text
+//! reserve ─▶ bound, not yet accepting ──▶ kept in the store ─ commit
+//!                    └─ dropped: freed              └─ released: forgotten
+//! ```
+
+use std::{
+    collections::btree_map,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Instant,
+};
+
+use tokio::{net::TcpListener, sync::watch};
+use warren_gateway_config::config::PortRange;
+use warren_store::{
+    ListenAt, ListenerRecord, StoreError,
+    clock::{moment, now_s},
+};
+
+use super::{
+    Entry, IngressError, Key, Shared, bind,
+    ports::{Claim, Denied, Taken},
+};
+
+/// An address that is bound for a resource; freed when dropped.
+#[derive(Debug)]
+pub struct Reservation {
+    shared: Arc<Shared>,
+    key: Key,
+    address: SocketAddr,
+    listener: Option<TcpListener>,
+    /// The store has the address.
+    kept: bool,
+    /// The resource listened before. Dropping the reservation leaves it unchanged.
+    taken_up: bool,
+}
+
+impl Reservation {
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Saves the address in the store. From then on the resource listens there, even if this process dies
+    /// before the commit. If the resource is never made, its address is given up like that of a deleted
+    /// resource.
+    pub async fn keep(&mut self) -> Result<(), IngressError> {
+        if self.kept {
+            return Ok(());
+        }
+        let (group, resource) = self.key.clone();
+        let at = ListenAt::of(self.address, self.shared.host);
+        let record = ListenerRecord { group, resource, at };
+        let kept = self.shared.store.keep_listener(&record).await.map_err(|error| match error {
+            // A resource waits for this address to be free.
+            StoreError::Taken { .. } => IngressError::InUse { address: self.address },
+            error => error.into(),
+        })?;
+        if kept != record {
+            // Another gateway was faster.
+            let address = kept.at.on(self.shared.host);
+            return Err(IngressError::Listening { resource: kept.resource, address });
+        }
+        self.kept = true;
+        Ok(())
+    }
+
+    /// Gives the address up, in the store too. An address that the resource had before stays: a refusal does
+    /// not prove that the resource is missing. If it is missing, its address is closed later, like that of a
+    /// deleted resource.
+    pub async fn release(self) {
+        if !self.taken_up {
+            self.shared.close(&self.key).await;
+        }
+    }
+
+    /// Starts to accept callers. Saves the address in the store if that was not done.
+    pub async fn commit(mut self) -> Result<SocketAddr, IngressError> {
+        self.keep().await?;
+        let stop = self.shared.lock().get_mut(&self.key).map(|entry| {
+            entry.reserved = false;
+            entry.stop.clone()
+        });
+        let Some(stop) = stop else {
+            // The resource was closed meanwhile.
+            self.shared.forget(&self.key).await;
+            return Err(IngressError::Stopping);
+        };
+        if let Some(listener) = self.listener.take() {
+            self.shared.clone().accept(self.key.clone(), listener, stop);
+        }
+        Ok(self.address)
+    }
+}
+
+impl Reservation {
+    /// For a resource that listens already and is marked as reserved.
+    pub(super) const fn of_listening(shared: Arc<Shared>, key: Key, address: SocketAddr) -> Self {
+        Self { shared, key, address, listener: None, kept: true, taken_up: true }
+    }
+
+    pub(super) fn bind(&mut self, wish: Option<SocketAddr>, claim: &Claim) -> Result<(), IngressError> {
+        let listener = self.shared.bind_wish(&self.key, wish, claim)?;
+        let address = bind::local_address(&listener)?;
+        if let Some(entry) = self.shared.lock().get_mut(&self.key) {
+            entry.address = Some(address);
+        }
+        (self.address, self.listener) = (address, Some(listener));
+        Ok(())
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        let mut entries = self.shared.lock();
+        if let btree_map::Entry::Occupied(mut entry) = entries.entry(self.key.clone())
+            && entry.get().reserved
+        {
+            if self.taken_up {
+                entry.get_mut().reserved = false;
+            } else {
+                entry.remove();
+            }
+        }
+    }
+}
+
+impl Denied {
+    fn of(self, address: SocketAddr) -> IngressError {
+        match self {
+            Self::Rests(left) => IngressError::Resting { address, until: moment(now_s() + left.as_secs()) },
+            Self::Share { held } => IngressError::NoShare { held },
+        }
+    }
+}
+
+impl Shared {
+    fn taken(&self) -> Taken {
+        let entries = self.lock();
+        entries.iter().filter_map(|((group, _), entry)| Some((entry.address?, *group))).collect()
+    }
+
+    /// Binds the wished address; without a wish, any port on the gateway's host for callers.
+    pub(super) fn bind_wish(
+        &self,
+        key: &Key,
+        wish: Option<SocketAddr>,
+        claim: &Claim,
+    ) -> Result<TcpListener, IngressError> {
+        match wish {
+            Some(address) if address.port() == 0 => self.bind_any(key, address.ip(), claim),
+            Some(address) => self.bind_wished(key, address, claim),
+            None => self.bind_any(key, self.host, claim),
+        }
+    }
+
+    fn bind_wished(
+        &self,
+        key: &Key,
+        address: SocketAddr,
+        claim: &Claim,
+    ) -> Result<TcpListener, IngressError> {
+        let taken = self.taken();
+        let permitted = self.lock_ports().permits((key, address), (&taken, claim), Instant::now());
+        permitted.map_err(|denied| denied.of(address))?;
+        bind::bind_for_callers(address, self.dead_peer_timeout).map_err(|error| {
+            let entries = self.lock();
+            let mut ours = entries.iter().filter(|((group, _), _)| *group == key.0);
+            match (error, ours.find(|(_, entry)| entry.address == Some(address))) {
+                (IngressError::InUse { address }, Some(((_, resource), _))) => {
+                    IngressError::Ours { address, resource: resource.clone() }
+                }
+                (error, _) => error,
+            }
+        })
+    }
+
+    fn bind_any(&self, key: &Key, host: IpAddr, claim: &Claim) -> Result<TcpListener, IngressError> {
+        let taken = self.taken();
+        let tries = self.lock_ports().tries((key, host), (&taken, claim), rand::random(), Instant::now());
+        let tries = tries.map_err(|denied| denied.of(SocketAddr::new(host, 0)))?;
+        if let Some(listener) = bind::bind_any(host, tries, self.dead_peer_timeout)? {
+            return Ok(listener);
+        }
+        self.lock_ports().none_free(host, Instant::now());
+        Err(self.no_port())
+    }
+
+    pub(super) const fn no_port(&self) -> IngressError {
+        let PortRange { low, high } = self.range;
+        IngressError::NoPort { low, high }
+    }
+
+    /// Reserves the address that the resource has already, if it fits the wish and the resource is not being
+    /// made right now.
+    pub(super) fn take_up(
+        self: Arc<Self>,
+        key: &Key,
+        wish: Option<SocketAddr>,
+    ) -> Result<Option<Reservation>, IngressError> {
+        let fits = |address: &SocketAddr| match wish {
+            Some(wish) => wish.ip() == address.ip() && [0, address.port()].contains(&wish.port()),
+            None => address.ip() == self.host,
+        };
+        let held = {
+            let mut entries = self.lock();
+            let entry = entries.get_mut(key).filter(|entry| !entry.reserved && !self.stop.is_cancelled());
+            let address = entry.as_ref().and_then(|entry| entry.address).filter(fits);
+            let Some((entry, address)) = entry.zip(address) else { return Ok(None) };
+            entry.reserved = true;
+            Reservation {
+                shared: self.clone(),
+                key: key.clone(),
+                address,
+                listener: None,
+                // Another gateway may have given the address up meanwhile.
+                kept: false,
+                taken_up: true,
+            }
+        };
+        // Never hand out an address that another process has.
+        self.bind_restored(key)?;
+        Ok(Some(held))
+    }
+
+    /// Reserves the resource, so that nothing else binds for it at the same time.
+    pub(super) fn claim(self: Arc<Self>, key: Key) -> Result<Reservation, IngressError> {
+        if self.stop.is_cancelled() {
+            return Err(IngressError::Stopping);
+        }
+        let unspecified = SocketAddr::new(self.host, 0);
+        let mut entries = self.lock();
+        match entries.entry(key.clone()) {
+            btree_map::Entry::Occupied(entry) => {
+                let address = entry.get().address.unwrap_or(unspecified);
+                return Err(IngressError::Listening { resource: key.1, address });
+            }
+            btree_map::Entry::Vacant(place) => {
+                let stop = self.stop.child_token();
+                let entry = Entry {
+                    address: None,
+                    stop,
+                    waits: None,
+                    reserved: true,
+                    seen_in_store: false,
+                    open: watch::Sender::new(true),
+                };
+                place.insert(entry);
+            }
+        }
+        drop(entries);
+        Ok(Reservation {
+            shared: self,
+            key,
+            address: unspecified,
+            listener: None,
+            kept: false,
+            taken_up: false,
+        })
+    }
+}

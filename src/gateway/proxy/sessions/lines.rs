@@ -1,0 +1,234 @@
+//! Writes a line for each session that has ended, to show later who used what.
+
+use std::{io, net::SocketAddr, path::PathBuf, sync::Arc, time::SystemTime};
+
+use jiff::Timestamp;
+use serde::Serialize;
+use tracing::info;
+use warren_core::{
+    id::{AgentId, GatewayId, Name},
+    trace::TraceId,
+};
+use warren_gateway_config::config::SessionLines;
+
+use super::{
+    Outcome,
+    appender::{Appender, Growth},
+    live::Live,
+};
+use crate::metrics::{LineResult, session_lines};
+
+/// Where the lines go. Cheap to clone; nowhere by default.
+#[derive(Debug, Clone, Default)]
+pub enum Lines {
+    #[default]
+    Off,
+    Log,
+    File(Appender<Line>),
+}
+
+/// The content of a session's line.
+#[derive(Debug)]
+pub struct Line {
+    id: u64,
+    trace: TraceId,
+    group: Arc<str>,
+    resource: Name,
+    caller: SocketAddr,
+    caller_name: Option<Arc<str>>,
+    member: Option<AgentId>,
+    member_name: String,
+    opened: SystemTime,
+    closed: SystemTime,
+    bytes_up: u64,
+    bytes_down: u64,
+    outcome: Outcome,
+    detail: String,
+}
+
+impl Lines {
+    /// Fails when the file cannot be opened, and returns the file's path.
+    pub fn open(to: &SessionLines, gateway: GatewayId) -> Result<Self, (PathBuf, io::Error)> {
+        // A counter that first appears with its first loss hides that loss from every rate.
+        LineResult::ALL.into_iter().for_each(|result| session_lines(result, 0));
+        match to {
+            SessionLines::Off => Ok(Self::Off),
+            SessionLines::Log => Ok(Self::Log),
+            SessionLines::File(path) => {
+                let line = move |line: &Line, text: &mut Vec<u8>| line.write(gateway, text);
+                let file = Appender::begin(path, Growth::Others, line);
+                file.map(Self::File).map_err(|error| (path.clone(), error))
+            }
+        }
+    }
+
+    /// The line for a session that has just ended; `None` when lines are off.
+    pub(super) fn of(&self, live: &Live) -> Option<Box<Line>> {
+        if matches!(self, Self::Off) {
+            return None;
+        }
+        let record = &live.record;
+        Some(Box::new(Line {
+            id: record.id,
+            trace: TraceId(record.trace),
+            group: live.label.clone(),
+            resource: record.resource.clone(),
+            caller: record.caller,
+            caller_name: record.caller_name.clone(),
+            member: record.member,
+            member_name: record.member_name.clone(),
+            opened: record.opened,
+            closed: record.closed.unwrap_or(record.opened),
+            bytes_up: record.bytes_up,
+            bytes_down: record.bytes_down,
+            outcome: record.outcome,
+            detail: record.detail.clone(),
+        }))
+    }
+
+    pub(super) fn tell(&self, line: Box<Line>) {
+        match self {
+            Self::Off => {}
+            Self::Log => info!(
+                session = line.id,
+                trace_id = %line.trace,
+                group = &*line.group,
+                resource = %line.resource,
+                caller_address = %line.caller,
+                caller_name = line.caller_name.as_deref(),
+                agent_id = line.member.map(tracing::field::display),
+                opened = %time(line.opened),
+                bytes_to_target = line.bytes_up,
+                bytes_to_caller = line.bytes_down,
+                outcome = line.outcome.as_str(),
+                "session ended"
+            ),
+            Self::File(file) => file.add(line),
+        }
+    }
+
+    /// Waits until all earlier lines are written.
+    pub(super) async fn flush(&self) {
+        if let Self::File(file) = self {
+            file.flush().await;
+        }
+    }
+}
+
+impl Line {
+    fn write(&self, gateway: GatewayId, text: &mut Vec<u8>) {
+        /// The same fields as in `warren sessions list --output json`.
+        #[derive(Serialize)]
+        struct Fields<'a> {
+            id: String,
+            group: &'a str,
+            resource: &'a Name,
+            caller_address: SocketAddr,
+            caller_name: Option<&'a str>,
+            agent_id: Option<AgentId>,
+            agent_name: &'a str,
+            opened: Timestamp,
+            closed: Timestamp,
+            bytes_to_target: u64,
+            bytes_to_caller: u64,
+            outcome: &'a str,
+            message: &'a str,
+            trace_id: String,
+            gateway: GatewayId,
+        }
+        let fields = Fields {
+            id: format!("{}@{gateway}", self.id),
+            group: &self.group,
+            resource: &self.resource,
+            caller_address: self.caller,
+            caller_name: self.caller_name.as_deref(),
+            agent_id: self.member,
+            agent_name: &self.member_name,
+            opened: time(self.opened),
+            closed: time(self.closed),
+            bytes_to_target: self.bytes_up,
+            bytes_to_caller: self.bytes_down,
+            outcome: self.outcome.as_str(),
+            message: &self.detail,
+            trace_id: self.trace.to_string(),
+            gateway,
+        };
+        // This cannot fail: keys are strings, and memory takes all.
+        if serde_json::to_writer(&mut *text, &fields).is_ok() {
+            text.push(b'\n');
+        }
+    }
+}
+
+fn time(time: SystemTime) -> Timestamp {
+    Timestamp::try_from(time).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, path::Path};
+
+    use serde_json::Value;
+    use warren_core::id::GroupId;
+
+    use super::*;
+    use crate::{
+        metrics::SessionMeters,
+        sessions::{SessionLog, Wanted},
+    };
+
+    fn end_one(log: &SessionLog, resource: &str) {
+        let wanted = Wanted { group: GroupId::from_random(1), resource: resource.parse().unwrap() };
+        let meters = SessionMeters::of("acme/site".into());
+        let entry = log.begin(&wanted, &meters, "192.0.2.7:9".parse().unwrap(), [7; 16]);
+        entry.end(Outcome::Closed, "a \"detail\"\nof two lines".to_owned());
+    }
+
+    fn read(path: &Path) -> Vec<Value> {
+        let text = fs::read_to_string(path).unwrap();
+        text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    }
+
+    #[tokio::test]
+    async fn each_session_is_a_line_also_when_the_file_was_moved_away() {
+        let folder = tempfile::tempdir().unwrap();
+        let (path, former) = (folder.path().join("sessions.jsonl"), folder.path().join("sessions.jsonl.1"));
+        let gateway = GatewayId::from_random(3);
+        let lines = Lines::open(&SessionLines::File(path.clone()), gateway).unwrap();
+        let log = SessionLog::default().with_lines(lines);
+        end_one(&log, "db");
+        end_one(&log, "web");
+        log.flush().await;
+        fs::rename(&path, &former).unwrap();
+        end_one(&log, "ssh");
+        log.flush().await;
+
+        let told = read(&former);
+        assert_eq!((told.len(), &told[1]["resource"]), (2, &Value::from("web")));
+        let line = &told[0];
+        assert_eq!(line["id"], format!("1@{gateway}"));
+        assert_eq!(line["trace_id"], "07".repeat(16));
+        for (field, expected) in [
+            ("group", "acme/site"),
+            ("resource", "db"),
+            ("caller_address", "192.0.2.7:9"),
+            ("outcome", "closed"),
+            ("message", "a \"detail\"\nof two lines"),
+        ] {
+            assert_eq!(line[field], expected);
+        }
+        assert!(
+            line["opened"].as_str().unwrap().ends_with('Z')
+                && line["bytes_to_target"] == 0
+                && line["agent_id"].is_null()
+        );
+        assert_eq!(read(&path)[0]["resource"], "ssh");
+    }
+
+    #[test]
+    fn a_file_that_cannot_be_opened_is_told_at_the_start() {
+        let nowhere = SessionLines::File("/nowhere/sessions.jsonl".into());
+        let (path, _) = Lines::open(&nowhere, GatewayId::from_random(3)).unwrap_err();
+        assert_eq!(path, Path::new("/nowhere/sessions.jsonl"));
+    }
+}

@@ -1,0 +1,149 @@
+//! Saves in the store what the voters of each group have settled. A restarted gateway, and the others on the
+//! same store, then believe no agent that says otherwise.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    error::Error,
+    sync::Arc,
+    time::Duration,
+};
+
+use prost::Message;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{info, warn};
+use warren_api::{convert, v1::GroupSnapshot};
+use warren_core::{
+    belief::Electorate,
+    id::{AgentId, GroupId},
+};
+use warren_store::{AgentRecord, Result, Store, ViewRecord, VoterRecord};
+
+use crate::registry::{Registry, Settled};
+
+/// Changes come in bursts, and each one that is kept is a write to the store's disk.
+const SETTLE: Duration = Duration::from_millis(200);
+const CATCH_UP_WITHIN: Duration = Duration::from_secs(1);
+/// The pause between two writes of a view, for each of its resources. The largest view is written every two seconds at most.
+const REST_EACH: Duration = Duration::from_millis(2);
+
+/// The view of a group that was saved last.
+struct Kept {
+    content: u64,
+    electorate: Electorate,
+    rests_until: Instant,
+}
+
+impl Kept {
+    fn new(settled: Settled, now: Instant) -> Self {
+        let rests_until = now + REST_EACH * settled.view.resources.len() as u32;
+        Self { content: settled.content, electorate: settled.electorate, rests_until }
+    }
+
+    /// Whether a newer view may wait. Other voters may not: they decide whom a restarted gateway believes.
+    fn delays(&self, newer: &Electorate, now: Instant) -> bool {
+        now < self.rests_until
+            && (newer.epoch, &newer.voters) == (self.electorate.epoch, &self.electorate.voters)
+    }
+}
+
+/// Saves each view that has changed. Never ends by itself.
+pub async fn keep(registry: Registry, store: Arc<dyn Store>) {
+    let mut changes = registry.changes();
+    let mut kept: BTreeMap<GroupId, Kept> = BTreeMap::new();
+    loop {
+        let settled: BTreeMap<_, _> = registry.settled().into_iter().collect();
+        kept.retain(|group, _| settled.contains_key(group));
+        let mut some_wait = false;
+        for (group, settled) in settled {
+            match kept.get(&group) {
+                Some(last) if last.content == settled.content => continue,
+                Some(last) if last.delays(&settled.electorate, Instant::now()) => {
+                    some_wait = true;
+                    continue;
+                }
+                _ => {}
+            }
+            match store.keep_view(&record(group, &settled)).await {
+                Ok(news) => {
+                    if news && !kept.contains_key(&group) {
+                        info!(%group, voters = settled.electorate.voters.len(), "saved the group's initial state");
+                    }
+                    kept.insert(group, Kept::new(settled, Instant::now()));
+                }
+                Err(error) => {
+                    warn!(%group, error = &error as &dyn Error, "failed to store group state, retrying");
+                }
+            }
+        }
+        if !some_wait && changes.changed().await.is_err() {
+            return;
+        }
+        sleep(SETTLE).await;
+        changes.mark_unchanged();
+    }
+}
+
+/// Saves the group's view before somebody is told of a change in it, so that [`catch_up`] knows of the change.
+pub async fn keep_now(registry: &Registry, store: &dyn Store, group: GroupId) -> Result<()> {
+    if let Some((_, settled)) = registry.settled().into_iter().find(|(known, _)| *known == group) {
+        store.keep_view(&record(group, &settled)).await?;
+    }
+    Ok(())
+}
+
+/// Waits until this gateway knows of the group what another one has told somebody already. Gives up after a second: its agents here
+/// may be behind.
+pub async fn catch_up(registry: &Registry, store: &dyn Store, group: GroupId) -> Result<()> {
+    let (told, mut changes) = (store.view_age(group).await?, registry.changes_of(group));
+    let caught_up = async {
+        loop {
+            let Electorate { epoch, applied, .. } = registry.electorate(group);
+            if (epoch, applied) >= told || changes.changed().await.is_err() {
+                return;
+            }
+        }
+    };
+    // What is known so far has to do then.
+    let _ = timeout(CATCH_UP_WITHIN, caught_up).await;
+    Ok(())
+}
+
+fn record(group: GroupId, settled: &Settled) -> ViewRecord {
+    let Electorate { epoch, applied, .. } = settled.electorate;
+    ViewRecord { group, epoch, applied, snapshot: convert::lasting(&settled.view).encode_to_vec() }
+}
+
+/// Tells the registry which agents to believe, and what was settled last, where the store has newer data.
+pub async fn read(registry: &Registry, store: &dyn Store) -> Result<()> {
+    for VoterRecord { group, founder, founded, epoch, applied } in store.voters().await? {
+        let known = registry.electorate(group);
+        if !known.voters.is_empty() && (known.epoch, known.applied) >= (epoch, applied) {
+            continue;
+        }
+        let (voters, view) = match store.view(group).await? {
+            Some(view) => {
+                let snapshot = GroupSnapshot::decode(view.snapshot.as_slice()).ok();
+                let Some(snapshot) = snapshot.and_then(|wire| convert::read_snapshot(&wire).ok()) else {
+                    warn!(%group, "stored group state is unreadable, so the gateway trusts only the group's bootstrap agent");
+                    continue;
+                };
+                (snapshot.voters(), Some(snapshot))
+            }
+            None => match founder.filter(|founder| !registry.is_revoked(*founder)) {
+                // No view was saved, and the founder is revoked: most of the other agents decide.
+                None if founded => (enrolled(store, group).await?, None),
+                founder => (founder.into_iter().collect(), None),
+            },
+        };
+        registry.remember(group, Electorate { epoch, applied, voters }, view);
+    }
+    Ok(())
+}
+
+async fn enrolled(store: &dyn Store, group: GroupId) -> Result<BTreeSet<AgentId>> {
+    let agents = store.agents(Some(group)).await?;
+    Ok(agents.into_iter().filter(AgentRecord::is_in).map(|agent| agent.id).collect())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,520 @@
+//! The whole gateway: what it consists of, in which order its parts start, and how it stops.
+//!
+//! ```text
+//! build: store and keys ─▶ port bound ─▶ resources' ports bound ─▶ ready
+//! drain: no new callers ─▶ opens end ─▶ agents notified ─▶ sessions end, or deadline ─▶ rest cut ─▶ closed
+//! ```
+
+use std::{
+    error::Error,
+    io,
+    net::SocketAddr,
+    path::PathBuf,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use futures_util::future::BoxFuture;
+use rustls::ServerConfig;
+use thiserror::Error;
+use tokio::{
+    net::TcpListener,
+    sync::watch,
+    task::JoinHandle,
+    time::{Instant, sleep, timeout},
+};
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+use warren_admin::{self, Context, heirs, revoked::Leavers, unasked};
+use warren_alerting::Receivers;
+use warren_core::{id::GatewayId, trace::Tracer};
+use warren_gateway_config::{
+    config::{Alias, GatewayConfig, PublicUrl},
+    lock::{DataLock, LockError},
+    setup::{CallerCertificate, Foundation, ServerCertificate, SetupError},
+};
+use warren_identity::{
+    TlsError,
+    tls::{self, Faces},
+};
+use warren_protocols::postgres;
+use warren_proxy::{
+    callers::Callers,
+    dispatch::{DispatchLimits, Dispatcher, Stages},
+    follow::Follower,
+    ingress::{Ingress, IngressError, bind},
+    listener::{ALPN, Front, ListenerLimits},
+    neighbours::{Guests, Links, Neighbours},
+    registry::Registry,
+    sessions::{Lines, SessionLog},
+    spans::Spans,
+    tunnels::{TunnelLimits, Tunnels},
+    views,
+};
+use warren_store::{GatewayRecord, StoreError};
+use warren_tunnel::{Budget, admission::Pool};
+
+#[cfg(test)]
+mod tests;
+mod trouble;
+mod upkeep;
+
+/// Memory for the sessions of all tunnels but callers', bytes.
+const BUDGET: usize = 1 << 30;
+/// Memory for the tunnels of callers, in addition: anyone with a token may be a caller.
+const CALLERS_BUDGET: usize = BUDGET / 4;
+/// Callers that were accepted before the drain get this long to reach their target while something still
+/// serves.
+const OPENS_WITHIN: Duration = Duration::from_secs(1);
+/// Time for cut sessions to notify their callers.
+const CUT_WITHIN: Duration = Duration::from_secs(2);
+/// In the data directory.
+const FAILED_SESSIONS: &str = "failed-sessions.jsonl";
+
+/// Why a gateway does not start.
+#[derive(Debug, Error)]
+pub enum StartError {
+    #[error("failed to initialize the gateway")]
+    Setup(#[from] SetupError),
+    #[error(transparent)]
+    Lock(#[from] LockError),
+    #[error("failed to start the gateway's main listener")]
+    Listen(#[source] IngressError),
+    #[error("failed to get the listener's local address")]
+    Address(#[source] io::Error),
+    #[error("failed to configure TLS")]
+    Tls(#[from] TlsError),
+    #[error(
+        "failed to open access log `{}` (set access_log to a file in an existing directory that the gateway \
+         can write to)",
+        path.display()
+    )]
+    SessionLog {
+        path: PathBuf,
+        #[source]
+        source: io::Error,
+    },
+    #[error("failed to read from the store")]
+    Store(#[from] StoreError),
+    #[error("the gateway at {url} is already using the ID {id}; give each gateway its own data directory")]
+    IdInUse { id: GatewayId, url: String },
+}
+
+/// Details for the person or program that started the gateway; the ready file holds them.
+#[derive(Debug, Clone)]
+pub struct Ready {
+    pub id: GatewayId,
+    pub listen: SocketAddr,
+    pub url: PublicUrl,
+    /// The root to trust, PEM.
+    pub ca: PathBuf,
+    /// The first admin's token.
+    pub token: PathBuf,
+}
+
+/// A gateway that has bound its ports and holds its store.
+#[derive(Debug)]
+pub struct Gateway {
+    config: Arc<GatewayConfig>,
+    ready: Ready,
+    listener: TcpListener,
+    front: Arc<Front>,
+    parts: Parts,
+    follower: Follower,
+    links: Links,
+    lock: DataLock,
+    readiness: watch::Sender<bool>,
+}
+
+/// What lives as long as the gateway.
+#[derive(Debug, Clone)]
+struct Parts {
+    /// What the other gateways on the same store read about this one.
+    record: GatewayRecord,
+    foundation: Foundation,
+    certificate: ServerCertificate,
+    caller_certificate: Option<CallerCertificate>,
+    registry: Registry,
+    sessions: SessionLog,
+    dispatcher: Dispatcher,
+    ingress: Ingress,
+    tunnels: Tunnels,
+    neighbours: Neighbours,
+    guests: Guests,
+    callers: Callers,
+    /// Memory for the sessions of all tunnels but callers'.
+    budget: Budget,
+    /// Who is told of trouble.
+    receivers: Receivers,
+    tokens: Tokens,
+}
+
+/// The stages of a shutdown.
+#[derive(Debug, Clone, Default)]
+struct Tokens {
+    /// No new callers, no new tunnels.
+    drain: CancellationToken,
+    /// Callers that still wait are reset.
+    cut: CancellationToken,
+    /// The port closes.
+    stop: CancellationToken,
+}
+
+impl Gateway {
+    /// Opens the store, creates what a first run needs, and binds every port. Spans of sessions go to
+    /// `tracer`.
+    pub fn build(config: GatewayConfig, tracer: Tracer) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(Self::open(config, tracer))
+    }
+
+    async fn open(config: GatewayConfig, tracer: Tracer) -> Result<Self, StartError> {
+        let now = SystemTime::now();
+        let foundation = Foundation::open(&config, now).await?;
+        let lock = DataLock::take(&config.data_dir)?;
+        let listener = bind::bind(config.listen).map_err(StartError::Listen)?;
+        let listen = listener.local_addr().map_err(StartError::Address)?;
+        let url = config.public_url.clone().unwrap_or_else(|| PublicUrl::of(listen));
+        let certificate = foundation.server_certificate((&url, &names(&config)), listen, now)?;
+        let certificates = Certificates::new(&config, certificate)?;
+        let ready = Ready {
+            id: foundation.gateway,
+            listen,
+            url,
+            ca: foundation.ca_path.clone(),
+            token: foundation.token_path.clone(),
+        };
+        // With the port that was bound.
+        let config = Arc::new(GatewayConfig { public_url: Some(ready.url.clone()), ..config });
+        let lines = Lines::open(&config.access_log, ready.id)
+            .map_err(|(path, source)| StartError::SessionLog { path, source })?;
+        let sessions = SessionLog::new(Spans::new(tracer, ready.id)).with_lines(lines);
+        let sessions = sessions.keeping(&config.data_dir.join(FAILED_SESSIONS));
+        let parts = Parts::new(&config, foundation, certificates, &ready, sessions);
+        parts.check_id().await?;
+        // The gateway must know this before it lets anyone in.
+        let mut follower = parts.follower();
+        follower.look().await?;
+        if parts.foundation.store.is_shared() {
+            parts.foundation.store.beat(&parts.record).await?;
+        }
+        let front = parts.front(&config)?;
+        let links = parts.links(&config)?;
+        let readiness = watch::Sender::new(false);
+        Ok(Self { config, ready, listener, front, parts, follower, links, lock, readiness })
+    }
+
+    pub fn ready(&self) -> &Ready {
+        &self.ready
+    }
+
+    /// True while agents and callers are accepted; for `/readyz`.
+    pub fn readiness(&self) -> watch::Receiver<bool> {
+        self.readiness.subscribe()
+    }
+
+    /// Serves until `drain`, then stops in order; `stop` stops it at once. Returns the number of sessions
+    /// that were cut.
+    pub fn run(self, drain: CancellationToken, stop: CancellationToken) -> BoxFuture<'static, usize> {
+        Box::pin(self.serve(drain, stop))
+    }
+
+    async fn serve(self, drain: CancellationToken, stop: CancellationToken) -> usize {
+        let Self { config, ready, listener, front, parts, follower, links, lock, readiness } = self;
+        let tokens = parts.tokens.clone();
+        let port = tokio::spawn(front.run(listener));
+        let (ingress, callers) = (parts.ingress.clone(), parts.callers.clone());
+        let keeper = tokio::spawn(async move { ingress.run().await });
+        // Separate tasks: one that waits for the store must not hold up another.
+        let beating = tokio::spawn(upkeep::beat(parts.clone()));
+        let telling = tokio::spawn(trouble::tell(parts.clone(), config.certificate_lifetime));
+        let lasting = [
+            tokio::spawn(upkeep::run(parts.clone())),
+            tokio::spawn(upkeep::follow_enrolled(parts.clone())),
+            tokio::spawn(upkeep::follow_authority(parts.clone())),
+            tokio::spawn(upkeep::follow_caller_certificate(parts.caller_certificate.clone())),
+            tokio::spawn(follower.run()),
+            tokio::spawn(async move { callers.watch().await }),
+            tokio::spawn(views::keep(parts.registry.clone(), parts.foundation.store.clone())),
+            tokio::spawn(unasked::run(parts.registry.clone(), parts.foundation.store.clone())),
+            tokio::spawn(Leavers::new(parts.registry.clone(), parts.foundation.store.clone()).run()),
+            tokio::spawn(heirs::run(parts.registry.clone(), parts.foundation.store.clone())),
+            tokio::spawn(warren_store::audit::keep(parts.foundation.store.clone(), config.audit_retention)),
+        ];
+        // Only a shared store has other gateways.
+        let linking =
+            parts.foundation.store.is_shared().then(|| tokio::spawn(links.run(tokens.drain.clone())));
+        info!(id = %ready.id, listen = %ready.listen, url = %ready.url, "gateway started");
+        readiness.send_replace(true);
+        tokio::select! {
+            () = drain.cancelled() => {}
+            () = stop.cancelled() => {}
+        }
+        readiness.send_replace(false);
+        tokens.drain.cancel();
+        parts.sessions.stop();
+        parts.ingress.finished().await;
+        let cut = parts.drain(config.drain_timeout, &stop).await;
+        // Its signal was the start of the drain; the store may be away.
+        drop(timeout(CUT_WITHIN, beating).await);
+        drop(timeout(CUT_WITHIN, telling).await);
+        tokens.stop.cancel();
+        for task in [port, keeper].into_iter().chain(linking) {
+            // A panic was reported already, and there is nothing left to save.
+            drop(timeout(CUT_WITHIN, task).await);
+        }
+        lasting.iter().for_each(JoinHandle::abort);
+        drop(timeout(CUT_WITHIN, parts.sessions.flush()).await);
+        drop(timeout(CUT_WITHIN, parts.foundation.store.close()).await);
+        drop(lock);
+        info!(terminated_sessions = cut, "gateway stopped");
+        cut
+    }
+}
+
+/// Callers that log in check the certificate, and may connect by an address.
+fn names(config: &GatewayConfig) -> Vec<Alias> {
+    let addresses = config.ingress.allowed_addresses.iter().chain([&config.ingress.host]);
+    let addresses = addresses.filter_map(|address| address.to_string().parse().ok());
+    let below_domain = config.domain.iter().filter_map(|domain| format!("*.{domain}").parse().ok());
+    config.aliases.iter().cloned().chain(addresses).chain(below_domain).collect()
+}
+
+/// What the gateway shows in TLS.
+struct Certificates {
+    certificate: ServerCertificate,
+    caller_certificate: Option<CallerCertificate>,
+    /// For callers that log in.
+    login_tls: Arc<ServerConfig>,
+}
+
+impl Certificates {
+    fn new(config: &GatewayConfig, certificate: ServerCertificate) -> Result<Self, StartError> {
+        let caller_certificate = config.caller_certificate.clone().map(CallerCertificate::open).transpose();
+        let caller_certificate = caller_certificate.map_err(SetupError::from)?;
+        let login_tls =
+            tls::caller_server(faces(&certificate, caller_certificate.as_ref()), &[postgres::ALPN])?;
+        Ok(Self { certificate, caller_certificate, login_tls })
+    }
+}
+
+fn faces(own: &ServerCertificate, callers: Option<&CallerCertificate>) -> Faces {
+    Faces { own: own.key.clone(), callers: callers.map(|callers| callers.key.clone()) }
+}
+
+impl Parts {
+    fn new(
+        config: &GatewayConfig,
+        foundation: Foundation,
+        certificates: Certificates,
+        ready: &Ready,
+        sessions: SessionLog,
+    ) -> Self {
+        let Certificates { certificate, caller_certificate, login_tls } = certificates;
+        let tokens = Tokens::default();
+        let record = GatewayRecord {
+            id: ready.id,
+            url: ready.url.to_string(),
+            address: config.internal_url.as_ref().unwrap_or(&ready.url).to_string(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            silent_s: 0,
+        };
+        let registry = Registry::default();
+        registry.sign_with(foundation.tokens.clone());
+        let limits = DispatchLimits {
+            wait_for_member: config.agent_wait_timeout,
+            sessions_max: config.limits.sessions,
+            ..Default::default()
+        };
+        let neighbours = Neighbours::default();
+        if foundation.store.is_shared() {
+            // Before the first caller connects: there may be no member here yet.
+            neighbours.seek();
+        }
+        let dispatcher = Dispatcher::new(
+            registry.clone(),
+            neighbours.clone(),
+            sessions.clone(),
+            limits,
+            Stages { drain: tokens.drain.clone(), stop: tokens.cut.clone() },
+        );
+        let ingress = Ingress::new(
+            &config.ingress,
+            foundation.store.clone(),
+            registry.clone(),
+            dispatcher.clone(),
+            tokens.drain.clone(),
+        );
+        let (machine, budget) = (machine(config), Budget::new(BUDGET));
+        let guests = Guests::new(
+            foundation.store.clone(),
+            registry.clone(),
+            dispatcher.clone(),
+            (ready.id, machine.clone(), budget.clone()),
+            tokens.drain.clone(),
+        );
+        let callers = Callers::new(
+            (foundation.store.clone(), foundation.tokens.access_keys(), foundation.tokens.cookie_key()),
+            registry.clone(),
+            dispatcher.clone(),
+            (machine.clone(), Budget::new(CALLERS_BUDGET)),
+            (
+                Some(login_tls),
+                config.domain.clone().map(|domain| (domain, config.trust_source_networks)),
+                config.public_url.as_ref().map(|url| url.port()),
+            ),
+            unauthenticated_pool(config.limits.unauthenticated_connections),
+            tokens.drain.clone(),
+        );
+        callers.keep_ahead(config.limits.preconnect);
+        let ingress = ingress.with_logins(callers.clone());
+        let limits = TunnelLimits {
+            gateway: foundation.gateway,
+            machine,
+            echo_every: config.tunnel.echo_interval,
+            tunnels_max: config.limits.tunnels,
+            budget: budget.clone(),
+        };
+        let tunnels = Tunnels::new(registry.clone(), foundation.store.clone(), limits, tokens.drain.clone());
+        Self {
+            record,
+            foundation,
+            certificate,
+            caller_certificate,
+            registry,
+            sessions,
+            dispatcher,
+            ingress,
+            tunnels,
+            neighbours,
+            guests,
+            callers,
+            budget,
+            receivers: Receivers::new(config.notify.clone(), &ready.url.to_string()),
+            tokens,
+        }
+    }
+
+    fn links(&self, config: &GatewayConfig) -> Result<Links, TlsError> {
+        let (key, trust) = (self.certificate.key.clone(), self.foundation.trust.clone());
+        let tls = tls::neighbour_client(key, trust, &["http/1.1"])?;
+        let ours = (self.record.id, machine(config), self.budget.clone());
+        Ok(Links::new(self.neighbours.clone(), self.foundation.store.clone(), tls, ours))
+    }
+
+    fn follower(&self) -> Follower {
+        let known = self.tunnels.known();
+        Follower::new(self.foundation.store.clone(), self.registry.clone(), self.ingress.clone(), known)
+    }
+
+    /// Refuses to start beside a gateway with the same id: agents would take both for one, and lose their
+    /// sessions.
+    async fn check_id(&self) -> Result<(), StartError> {
+        let gateways = self.foundation.store.gateways().await?;
+        let other = gateways
+            .into_iter()
+            .find(|other| other.id == self.record.id && other.is_alive() && other.url != self.record.url);
+        other.map_or(Ok(()), |other| Err(StartError::IdInUse { id: other.id, url: other.url }))
+    }
+
+    /// Tells the other gateways at once. Otherwise they notice by themselves.
+    async fn leave(&self) {
+        let store = &self.foundation.store;
+        if store.is_shared()
+            && let Ok(Err(error)) = timeout(CUT_WITHIN, store.leave(self.record.id)).await
+        {
+            warn!(error = &error as &dyn Error, "failed to deregister gateway from the store");
+        }
+    }
+
+    fn front(&self, config: &Arc<GatewayConfig>) -> Result<Arc<Front>, TlsError> {
+        let context = Context {
+            store: self.foundation.store.clone(),
+            registry: self.registry.clone(),
+            ingress: self.ingress.clone(),
+            sessions: self.sessions.clone(),
+            neighbours: self.neighbours.clone(),
+            gateway: self.record.id,
+            authority: self.foundation.authority.clone(),
+            tokens: self.foundation.tokens.clone(),
+            config: config.clone(),
+            receivers: self.receivers.clone(),
+            drain: self.tokens.drain.clone(),
+        };
+        let faces = faces(&self.certificate, self.caller_certificate.as_ref());
+        let tls = tls::gateway_server(faces, self.foundation.trust.clone(), ALPN)?;
+        let limits = ListenerLimits {
+            connections_max: config.limits.connections,
+            handshake_within: Duration::from_secs(5),
+        };
+        let router = warren_admin::routes(context).into_axum_router();
+        Ok(Front::new(
+            tls,
+            router,
+            (self.tunnels.clone(), self.guests.clone(), self.callers.clone()),
+            limits,
+            self.tokens.stop.clone(),
+        ))
+    }
+
+    /// Lets sessions end until the deadline or `stop`, then cuts what is left.
+    async fn drain(&self, deadline: Duration, stop: &CancellationToken) -> usize {
+        let open = self.sessions.open_total();
+        if open > 0 && !stop.is_cancelled() {
+            info!(sessions = open, timeout = %warren_core::text::duration(deadline), "draining");
+        }
+        let mut cut = 0;
+        // At the deadline the tunnels cut their sessions, and tell both sides why.
+        let finish = async {
+            let until = Instant::now() + deadline;
+            let ours = async {
+                // Callers accepted before the drain still find members and other gateways that take them.
+                drop(timeout(OPENS_WITHIN.min(deadline), self.dispatcher.opened()).await);
+                let left = until.saturating_duration_since(Instant::now());
+                tokio::join!(self.tunnels.drain(left), self.neighbours.drain(left))
+            };
+            // Other gateways are told at once. Guests' sessions run over agents' tunnels, where they are
+            // counted.
+            let ((own, passed_on), _, _) =
+                tokio::join!(ours, self.guests.drain(deadline), self.callers.drain(deadline));
+            cut = own + passed_on;
+            self.dispatcher.finished().await;
+        };
+        tokio::select! {
+            () = finish => {}
+            () = sleep(deadline + CUT_WITHIN) => {}
+            () = stop.cancelled() => {}
+        }
+        let cut = cut.max(self.sessions.open_total());
+        if cut > 0 {
+            warn!(sessions = cut, "drain timed out, terminating remaining sessions");
+        }
+        self.tokens.cut.cancel();
+        self.neighbours.close();
+        tokio::join!(self.tunnels.close(), self.guests.close(), self.callers.close());
+        drop(timeout(CUT_WITHIN, self.dispatcher.finished()).await);
+        cut
+    }
+}
+
+fn unauthenticated_pool(configured: usize) -> Pool {
+    let pool = Pool::for_sockets(configured);
+    if pool.capacity() < configured {
+        let limit = pool.capacity();
+        info!(
+            configured,
+            limit, "reduced limits.unauthenticated_connections to a quarter of the open file limit"
+        );
+    }
+    pool
+}
+
+fn machine(config: &GatewayConfig) -> warren_tunnel::Config {
+    warren_tunnel::Config {
+        ping_every: config.tunnel.ping_interval,
+        suspect_after: config.tunnel.suspect_timeout,
+        dead_after: config.tunnel.dead_timeout,
+        resume_timeout: config.tunnel.resume_timeout,
+        rustls_only: config.rustls_only,
+        ..Default::default()
+    }
+}
