@@ -1,0 +1,1 @@
+//! Networking that the gateway and the agent share: TLS and HTTP clients, the dialer and limiters.
