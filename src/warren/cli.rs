@@ -3,11 +3,10 @@
 use clap::{Args, Parser, Subcommand};
 
 use crate::{
-    client::ApiArgs,
     commands::{
-        agents, audit, ca, callers, completion, config, connect, contexts, customers, doctor, drill, groups,
-        login, man, notifications, probe, recover, resources, secrets, sessions, site_key, status, tokens,
-        top, users, version, whoami,
+        Noun, agents, audit, ca, callers, completion, config, connect, contexts, customers, doctor, drill,
+        groups, login, man, notifications, probe, recover, resources, secrets, sessions, site_key, status,
+        tokens, top, users, version, whoami,
     },
     demo::DemoArgs,
     install::ServiceVerb,
@@ -18,7 +17,10 @@ use crate::{
 #[cfg(unix)]
 use crate::install::GatewayVerb;
 
+pub(crate) mod dispatch;
 pub(crate) mod help;
+#[cfg(windows)]
+mod windows_service;
 
 const EXAMPLES: &str = "\
 Try it on this machine, with no setup:
@@ -180,15 +182,6 @@ pub(crate) struct AgentCommand {
     pub(crate) run: AgentArgs,
 }
 
-/// A noun of the admin API with its verbs, and how to reach the gateway.
-#[derive(Debug, Args)]
-pub(crate) struct Noun<V: Subcommand> {
-    #[command(flatten)]
-    pub(crate) api: ApiArgs,
-    #[command(subcommand)]
-    pub(crate) verb: V,
-}
-
 #[cfg(test)]
 mod tests {
     use clap::{CommandFactory, Parser};
@@ -198,6 +191,18 @@ mod tests {
     #[test]
     fn the_definition_is_sound() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn man_writes_pages_for_nested_commands() {
+        let dir = tempfile::tempdir().unwrap();
+        dispatch::run(Cli::parse_from(["warren", "man", dir.path().to_str().unwrap()])).unwrap();
+        for (page, word) in
+            [("warren.1", "behind a firewall"), ("warren-agent-install.1", "registration token")]
+        {
+            let text = std::fs::read_to_string(dir.path().join(page)).unwrap().to_lowercase();
+            assert!(text.contains(word), "{page}: {text}");
+        }
     }
 
     #[test]

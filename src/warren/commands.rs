@@ -1,11 +1,8 @@
-//! What each command does: one file for each noun.
+//! Implementations of the CLI commands, one module per top-level command.
 
-use crate::{
-    cli::{Cli, Command},
-    demo, install,
-    output::{Format, talk},
-    runtime, serve,
-};
+use clap::{Args, Subcommand};
+
+use crate::client::ApiArgs;
 
 pub(crate) mod agents;
 pub(crate) mod audit;
@@ -35,86 +32,11 @@ pub(crate) mod users;
 pub(crate) mod version;
 pub(crate) mod whoami;
 
-pub(crate) fn run(cli: Cli) -> anyhow::Result<()> {
-    match cli.command {
-        // Servers set up their own runtime.
-        Command::Gateway(gateway) => {
-            #[cfg(unix)]
-            if let Some(verb) = gateway.service {
-                return runtime::wait(install::run_gateway(verb, cli.output));
-            }
-            serve::gateway(&gateway.run, cli.output)
-        }
-        Command::Agent(agent) => match agent.service {
-            Some(verb) => {
-                install::hide_secrets()?;
-                runtime::wait(install::run(verb, cli.output))
-            }
-            None => {
-                hide_secrets_if_possible();
-                serve::agent(&agent.run)
-            }
-        },
-        Command::Connect(args) => {
-            hide_secrets_if_possible();
-            // A thread may still block on reading stdin. The process does not wait for that thread.
-            runtime::wait_and_leave(connect::run(args, cli.output))
-        }
-        Command::Doctor(args) => {
-            hide_secrets_if_possible();
-            // A name lookup without an answer blocks a thread. The process does not wait for that thread.
-            runtime::wait_and_leave(doctor::run(*args, cli.output))
-        }
-        // Likewise, a name lookup may still be running after the timeout.
-        Command::Version(args) => runtime::wait_and_leave(version::run(args, cli.output)),
-        command => runtime::wait(run_once(command, cli.output)),
-    }
-}
-
-/// Hiding a secret restarts the program, which can fail, say without /proc. The command runs all the same.
-fn hide_secrets_if_possible() {
-    if let Err(error) = install::hide_secrets() {
-        talk(format_args!(
-            "warning: other users on this machine can read a secret because it could not be hidden from the process list: {error:#}"
-        ));
-    }
-}
-
-async fn run_once(command: Command, format: Format) -> anyhow::Result<()> {
-    match command {
-        Command::Gateway(_)
-        | Command::Agent(_)
-        | Command::Doctor(_)
-        | Command::Connect(_)
-        | Command::Version(_) => {
-            unreachable!("these commands start their own runtime")
-        }
-        Command::Demo(args) => Box::pin(demo::run(args)).await,
-        Command::Login(args) => login::login(args, format).await,
-        Command::Logout(args) => login::logout(&args, format),
-        Command::Whoami(args) => whoami::run(args, format).await,
-        Command::Status(args) => status::run(args, format).await,
-        Command::Customers(noun) => customers::run(noun, format).await,
-        Command::Groups(noun) => groups::run(noun, format).await,
-        Command::Agents(noun) => agents::run(noun, format).await,
-        Command::Resources(noun) => resources::run(noun, format).await,
-        Command::Tokens(noun) => tokens::run(noun, format).await,
-        Command::Config(noun) => config::run(noun, format).await,
-        Command::Sessions(noun) => sessions::run(noun, format).await,
-        Command::Users(noun) => users::run(noun, format).await,
-        Command::Callers(noun) => callers::run(noun, format).await,
-        Command::S3Keys(args) => connect::s3_keys(args, format).await,
-        Command::Secrets(noun) => secrets::run(noun, format).await,
-        Command::SiteKey(args) => site_key::run(&args, format),
-        Command::Notifications(noun) => notifications::run(noun, format).await,
-        Command::Audit(noun) => audit::run(noun, format).await,
-        Command::Drill(args) => Box::pin(drill::run(args, format)).await,
-        Command::Top(args) => top::run(args, format).await,
-        Command::Context(noun) => contexts::run(&noun, format),
-        Command::Recover(args) => recover::run(args, format).await,
-        Command::Ca(args) => ca::run(&args),
-        Command::Probe(args) => probe::run(args).await,
-        Command::Completion(args) => completion::run(&args),
-        Command::Man(args) => man::run(&args),
-    }
+/// The subcommands of one admin API service, together with the connection options.
+#[derive(Debug, Args)]
+pub(crate) struct Noun<V: Subcommand> {
+    #[command(flatten)]
+    pub(crate) api: ApiArgs,
+    #[command(subcommand)]
+    pub(crate) verb: V,
 }

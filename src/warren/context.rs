@@ -159,6 +159,6 @@ mod tests {
         let path = folder.path().join("config.yaml");
         fs::write(&path, "contexts: 3\n").unwrap();
         let error = Contexts::load(&path).unwrap_err();
-        assert_eq!(crate::exit::of(&error), crate::exit::Exit::Usage);
+        assert!(error.is::<ConfigError>(), "{error}");
     }
 }

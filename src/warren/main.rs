@@ -27,6 +27,7 @@ mod context;
 mod dashboards;
 mod demo;
 mod exit;
+mod exit_mapping;
 #[cfg_attr(windows, path = "install/windows.rs")]
 mod install;
 mod limits;
@@ -43,8 +44,6 @@ mod readme;
 mod ready;
 mod runtime;
 mod serve;
-#[cfg(windows)]
-mod service;
 #[cfg(test)]
 mod settings;
 mod signals;
@@ -63,11 +62,11 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(code) => return code,
     };
-    let Err(error) = commands::run(cli) else { return Exit::Done.into() };
+    let Err(error) = cli::dispatch::run(cli) else { return Exit::Done.into() };
     if let Some(exit::OfProgram(code)) = error.downcast_ref() {
         return (*code).into();
     }
-    let exit = exit::of(&error);
+    let exit = exit_mapping::exit_code_of(&error);
     if exit != Exit::Done {
         output::talk(format_args!("error: {error:#}"));
     }

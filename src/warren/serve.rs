@@ -21,8 +21,6 @@ mod agent;
 mod flags;
 mod gateway;
 
-#[cfg(windows)]
-pub(crate) use agent::run_here as agent_here;
 pub(crate) use agent::{overrides_beside, run as agent};
 pub(crate) use flags::{AgentArgs, GatewayArgs, GatewaySettings, SiteArgs};
 #[cfg(unix)]

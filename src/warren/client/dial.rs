@@ -136,15 +136,15 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::exit::{self, Exit};
+    use crate::exit::Exit;
 
     async fn told(port: u16, folder: &std::path::Path) -> (Exit, String) {
         let ca = folder.join("ca.pem");
         let authority = warren_identity::Authority::generate(std::time::SystemTime::now()).unwrap();
         fs::write(&ca, authority.bundle_pem()).unwrap();
         let access = Access::new(&format!("https://127.0.0.1:{port}"), "t", Some(ca)).unwrap();
-        let error = anyhow::Error::new(super::super::Api::connect(&access).await.unwrap_err());
-        (exit::of(&error), format!("{error:#}"))
+        let error = super::super::Api::connect(&access).await.unwrap_err();
+        (error.exit(), format!("{:#}", anyhow::Error::new(error)))
     }
 
     #[tokio::test]

@@ -8,9 +8,8 @@ use tokio::time::sleep;
 use tracing::Level;
 use warren_api::v1;
 
-use super::tokens::lifetime;
+use super::{Noun, tokens::lifetime};
 use crate::{
-    cli::Noun,
     client::{Api, answer},
     exit::Failure,
     output::{Format, List, Part, confirmed, print, talk},

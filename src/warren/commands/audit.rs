@@ -6,8 +6,8 @@ use warren_api::time;
 use warren_api::v1;
 use warren_core::fields::parse_duration;
 
+use super::Noun;
 use crate::{
-    cli::Noun,
     client::answer,
     output::{Format, List, talk},
     views::AuditEntry,

@@ -5,9 +5,11 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use warren_api::v1;
 
-use super::tokens::{lifetime, whole_seconds};
+use super::{
+    Noun,
+    tokens::{lifetime, whole_seconds},
+};
 use crate::{
-    cli::Noun,
     client::answer,
     output::{Format, List, print, talk},
     views::{Caller, Gone, NewCaller},

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use warren_api::v1;
 
+use super::Noun;
 use crate::{
-    cli::Noun,
     client::{Api, answer},
     output::{Format, List, talk},
     views::{Changed, ConfigDocument, HistoryEntry},

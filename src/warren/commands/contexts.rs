@@ -5,8 +5,8 @@ use std::path::{self, Path};
 use clap::Subcommand;
 use serde::Serialize;
 
+use super::Noun;
 use crate::{
-    cli::Noun,
     client::ApiArgs,
     context::{self, Context, Contexts},
     exit::Failure,

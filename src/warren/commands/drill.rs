@@ -16,7 +16,8 @@ use warren_core::fields::parse_duration;
 use super::connect::link::Link;
 use crate::{
     client::{Api, ApiArgs, answer},
-    exit::{self, Exit, Failure},
+    exit::{Exit, Failure},
+    exit_mapping::exit_code_of,
     output::{Format, talk},
     signals::Signals,
 };
@@ -172,7 +173,7 @@ impl Drill<'_> {
         let out = Instant::now();
         if let Err(error) = self.ask(member, self.args.duration).await {
             // Without an answer, the drill may have begun. A refusal may be about one that somebody else has begun.
-            if exit::of(&error) != Exit::Refused
+            if exit_code_of(&error) != Exit::Refused
                 && let Err(error) = self.ask(member, 0).await
             {
                 talk(format_args!(

@@ -3,8 +3,8 @@
 use clap::Subcommand;
 use warren_api::v1;
 
+use super::Noun;
 use crate::{
-    cli::Noun,
     client::{ApiArgs, answer},
     exit::Failure,
     output::{Format, List, Part},

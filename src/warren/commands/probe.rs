@@ -83,14 +83,14 @@ mod tests {
 
     use super::*;
     use crate::{
-        exit,
+        exit_mapping::exit_code_of,
         observe::{Observer, Readiness},
         telemetry::Telemetry,
     };
 
     async fn probe(metrics: String, live: bool) -> Result<(), (Exit, String)> {
         let probed = run(ProbeArgs { metrics, live }).await;
-        probed.map_err(|error| (exit::of(&error), format!("{error:#}")))
+        probed.map_err(|error| (exit_code_of(&error), format!("{error:#}")))
     }
 
     #[tokio::test]

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use warren_agent::{RecoverError, Remains, config::DATA_DIR_DEFAULT};
+use warren_agent::{Remains, config::DATA_DIR_DEFAULT};
 
 use crate::{
     exit::{Exit, Failure},
@@ -86,13 +86,4 @@ fn against(remains: &Remains, answering: usize) -> Option<String> {
             recovery.majority()
         )
     })
-}
-
-/// The exit code of an error that happened before any change.
-pub(crate) fn exit_of(error: &RecoverError) -> Exit {
-    match error {
-        RecoverError::NotEnrolled { .. } => Exit::Usage,
-        error if error.is_refusal() => Exit::Refused,
-        _ => Exit::Failed,
-    }
 }

@@ -14,8 +14,8 @@ mod named;
 
 use named::{group_of, is_given_up};
 
+use super::Noun;
 use crate::{
-    cli::Noun,
     client::answer,
     exit::{Exit, Failure},
     output::{Format, List, Part, print, talk},

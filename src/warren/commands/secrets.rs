@@ -12,8 +12,8 @@ use warren_core::{id::Name, sealed_secret::SEALED_VALUE_MAX, secret_policy::Valu
 use zeroize::Zeroizing;
 
 use self::policy_flags::PolicyFlags;
+use super::Noun;
 use crate::{
-    cli::Noun,
     client::{Api, answer},
     exit::Failure,
     output::{Format, List},

@@ -5,9 +5,11 @@ use jiff::Timestamp;
 use serde::Serialize;
 use warren_api::v1;
 
-use super::audit::{since, timestamp};
+use super::{
+    Noun,
+    audit::{since, timestamp},
+};
 use crate::{
-    cli::Noun,
     client::answer,
     output::{Format, List, talk},
     views::Session,

@@ -8,8 +8,8 @@ use warren_api::time;
 use warren_api::v1;
 use warren_core::fields::parse_duration;
 
+use super::Noun;
 use crate::{
-    cli::Noun,
     client::{Api, answer},
     output::{Format, List, print, talk},
     views::{NewToken, Token},

@@ -6,9 +6,11 @@ use clap::{Subcommand, ValueEnum};
 use serde::Serialize;
 use warren_api::v1;
 
-use super::tokens::{lifetime, whole_seconds};
+use super::{
+    Noun,
+    tokens::{lifetime, whole_seconds},
+};
 use crate::{
-    cli::Noun,
     client::answer,
     output::{Format, List, print, talk},
     views::{NewUser, User},

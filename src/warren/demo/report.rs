@@ -7,8 +7,6 @@ use std::{
 
 use serde::Serialize;
 
-use super::ledger::Totals;
-
 /// How many unexcused failures are printed at most.
 const TOLD_MAX: usize = 5;
 
@@ -35,12 +33,6 @@ pub(super) struct Sessions {
     pub(super) opened: u64,
     pub(super) failed_open: u64,
     pub(super) cut_by_kill: u64,
-}
-
-impl From<&Totals> for Sessions {
-    fn from(totals: &Totals) -> Self {
-        Self { opened: totals.opened, failed_open: totals.failed_open, cut_by_kill: totals.cut_by_kill }
-    }
 }
 
 impl Report {

@@ -79,7 +79,11 @@ pub(super) async fn run(
         members: AGENTS.len(),
         leader: site.name_of(&status.leader),
         revision: status.revision,
-        sessions: Sessions::from(&totals),
+        sessions: Sessions {
+            opened: totals.opened,
+            failed_open: totals.failed_open,
+            cut_by_kill: totals.cut_by_kill,
+        },
         spread: ledger.spread().into_iter().map(|(id, count)| (site.name_of(&id), count)).collect(),
         first_session_after_kill_ms: session_ms,
         config_after_kill_ms: config_ms,

@@ -14,9 +14,8 @@ use rustix::fs::OFlags;
 use serde::Deserialize;
 
 use super::{
-    machine::Machine,
+    machine::{Ids, Machine, Owner},
     place::{LEFT, PACKAGED_SYSUSERS, PACKAGED_UNITS, PROGRAM, Place, SETTINGS, UNITS},
-    plan::Owner,
 };
 
 /// A small file, with mode and owner.
@@ -24,13 +23,6 @@ use super::{
 pub(super) struct File {
     pub(super) content: Vec<u8>,
     pub(super) mode: u32,
-    pub(super) uid: u32,
-    pub(super) gid: u32,
-}
-
-/// User and group of the service.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Ids {
     pub(super) uid: u32,
     pub(super) gid: u32,
 }

@@ -12,10 +12,6 @@ use anyhow::Context;
 use rustix::fs::OFlags;
 use tokio::{process::Command, time::timeout};
 
-use super::{
-    found::Ids,
-    plan::{Content, Owner},
-};
 use crate::exit::{Exit, Failure};
 
 /// The longest command stops an agent. The unit allows the drain and a margin for this.
@@ -23,6 +19,56 @@ const COMMAND_WITHIN: Duration = Duration::from_secs(150);
 /// Variables that may hold secrets. Other commands run without them.
 const OWN_VARIABLES: [&str; 2] = ["REGISTRATION_JWT", "WARREN_PROXY"];
 const LOG_LINES: &str = "12";
+
+/// User and group of the service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Ids {
+    pub(super) uid: u32,
+    pub(super) gid: u32,
+}
+
+/// The owner of a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Owner {
+    Root,
+    /// Owned by root. The service's group may read it.
+    RootForService,
+    Service,
+}
+
+#[derive(Clone, PartialEq, Eq)]
+pub(super) enum Content {
+    Text(String),
+    /// Text that is never printed.
+    Secret(String),
+    /// A copy of this file.
+    Copy(PathBuf),
+}
+
+impl From<String> for Content {
+    fn from(text: String) -> Self {
+        Self::Text(text)
+    }
+}
+
+impl Content {
+    pub(super) fn text(&self) -> Option<&[u8]> {
+        match self {
+            Self::Text(text) | Self::Secret(text) => Some(text.as_bytes()),
+            Self::Copy(_) => None,
+        }
+    }
+}
+
+impl std::fmt::Debug for Content {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Text(text) => write!(f, "Text({text:?})"),
+            Self::Secret(_) => f.write_str("Secret(…)"),
+            Self::Copy(from) => write!(f, "Copy({})", from.display()),
+        }
+    }
+}
 
 #[derive(Debug)]
 pub(super) struct Machine {

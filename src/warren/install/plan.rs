@@ -4,29 +4,12 @@ use std::path::{Path, PathBuf};
 
 use super::{
     found::{File, Found},
+    machine::{Content, Owner},
     place::{PACKAGED_PROGRAM, PACKAGED_SYSUSERS, PROGRAM, Place, SETTINGS, STATE},
     settings::Settings,
     unit,
 };
 use crate::exit::{Exit, Failure};
-
-/// The owner of a file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Owner {
-    Root,
-    /// Owned by root. The service's group may read it.
-    RootForService,
-    Service,
-}
-
-#[derive(Clone, PartialEq, Eq)]
-pub(super) enum Content {
-    Text(String),
-    /// Text that is never printed.
-    Secret(String),
-    /// A copy of this file.
-    Copy(PathBuf),
-}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Step {
@@ -72,31 +55,6 @@ pub(super) struct Wish {
     pub(super) force: bool,
     /// The agent's identity is forgotten first.
     pub(super) anew: bool,
-}
-
-impl From<String> for Content {
-    fn from(text: String) -> Self {
-        Self::Text(text)
-    }
-}
-
-impl Content {
-    fn text(&self) -> Option<&[u8]> {
-        match self {
-            Self::Text(text) | Self::Secret(text) => Some(text.as_bytes()),
-            Self::Copy(_) => None,
-        }
-    }
-}
-
-impl std::fmt::Debug for Content {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Text(text) => write!(f, "Text({text:?})"),
-            Self::Secret(_) => f.write_str("Secret(…)"),
-            Self::Copy(from) => write!(f, "Copy({})", from.display()),
-        }
-    }
 }
 
 pub(super) fn install(place: &Place, wish: &Wish, found: &Found) -> Result<Plan, Failure> {

@@ -2,7 +2,10 @@
 
 use std::fmt::Write;
 
-use super::plan::{Content, Owner, Plan, Step};
+use super::{
+    machine::{Content, Owner},
+    plan::{Plan, Step},
+};
 
 /// All files and commands of the plan, without secrets.
 pub(super) fn whole(plan: &Plan) -> String {

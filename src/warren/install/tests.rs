@@ -8,15 +8,17 @@ use std::{
 use clap::Parser;
 
 use super::{
-    found::{File, Found, Ids},
+    found::{File, Found},
     is_agents, leave,
+    machine::{Content, Ids, Owner},
     place::{PACKAGED_PROGRAM, PACKAGED_SYSUSERS, PROGRAM, Place},
-    plan::{self, Content, Owner, Plan, Step},
+    plan::{self, Plan, Step},
     settings, show, unit,
 };
 use crate::{
     cli::{Cli, Command},
-    exit::{self, Exit, Failure},
+    exit::{Exit, Failure},
+    exit_mapping::exit_code_of,
     install::flags::{InstallArgs, ServiceVerb},
 };
 
@@ -41,7 +43,7 @@ fn bare() -> Found {
 fn plan(line: &str, found: &Found) -> Result<Plan, (Exit, String)> {
     let args = args(line);
     let place = Place::agent(args.which.instance.clone());
-    let told = |error: anyhow::Error| (exit::of(&error), format!("{error:#}"));
+    let told = |error: anyhow::Error| (exit_code_of(&error), format!("{error:#}"));
     let settings = settings::settle(&place, &args, found.text(&place.config())).map_err(told)?;
     let token = args.site.token.clone();
     let wish = plan::Wish { settings, token, start: !args.no_start, force: args.force, anew: args.re_enroll };

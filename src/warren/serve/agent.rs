@@ -7,8 +7,6 @@ use std::{
     time::Duration,
 };
 
-#[cfg(windows)]
-use anyhow::Context;
 use serde::Serialize;
 use tokio::{sync::watch, time::timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -49,21 +47,6 @@ struct Facts {
 
 /// Runs an agent until it has drained or was stopped.
 pub(crate) fn run(args: &AgentArgs) -> anyhow::Result<()> {
-    #[cfg(windows)]
-    {
-        if let Some(path) = &args.log_file {
-            crate::telemetry::output::write_to(path)
-                .with_context(|| format!("failed to open log file `{}`", path.display()))?;
-        }
-        if let Some(name) = &args.service {
-            return crate::service::run(name);
-        }
-    }
-    run_here(args)
-}
-
-/// Runs the agent in this process, with or without a service manager.
-pub(crate) fn run_here(args: &AgentArgs) -> anyhow::Result<()> {
     let config = AgentConfig::load(args.config.as_deref(), overrides(args))?;
     if args.dump_config {
         return output::print(&config.dump());

@@ -174,7 +174,7 @@ pub(crate) struct AgentArgs {
     /// Write logs to FILE instead of stderr
     #[cfg(windows)]
     #[arg(long, hide = true, value_name = "FILE")]
-    pub(super) log_file: Option<PathBuf>,
+    pub(crate) log_file: Option<PathBuf>,
     /// Run as the named Windows service (used by the service manager)
     #[cfg(windows)]
     #[arg(long, hide = true, value_name = "NAME")]

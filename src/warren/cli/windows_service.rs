@@ -14,10 +14,12 @@ use windows_service::{
     service_dispatcher,
 };
 
+use super::{Cli, Command};
 use crate::{
-    cli::{Cli, Command},
-    exit::{self, Exit},
-    serve, signals,
+    exit::Exit,
+    exit_mapping::exit_code_of,
+    serve::{self, AgentArgs},
+    signals,
     telemetry::output,
 };
 
@@ -29,8 +31,12 @@ static STATUS: OnceLock<ServiceStatusHandle> = OnceLock::new();
 
 define_windows_service!(main_of_manager, run_as_service);
 
-/// Runs the service. Returns when it has ended.
-pub(crate) fn run(name: &str) -> anyhow::Result<()> {
+/// Runs an agent until it stops: as a service if `--service` is set, and in the foreground otherwise.
+pub(super) fn run_agent(args: &AgentArgs) -> anyhow::Result<()> {
+    if let Some(path) = &args.log_file {
+        output::write_to(path).with_context(|| format!("failed to open log file `{}`", path.display()))?;
+    }
+    let Some(name) = &args.service else { return serve::agent(args) };
     service_dispatcher::start(name, main_of_manager)
         .context("--service can only be used when the Windows Service Control Manager starts the process")
 }
@@ -44,8 +50,8 @@ fn run_as_service(_arguments: Vec<OsString>) {
         process::exit(Exit::Failed as i32);
     }
     tell(ServiceState::Running, ServiceExitCode::NO_ERROR);
-    let ended = serve::agent_here(&agent.run);
-    let exit = ended.as_ref().err().map_or(Exit::Done, exit::of);
+    let ended = serve::agent(&agent.run);
+    let exit = ended.as_ref().err().map_or(Exit::Done, exit_code_of);
     if let Err(error) = ended {
         output::last_words(&format!("error: {error:#}"));
     }
