@@ -23,8 +23,6 @@ mod cli;
 mod client;
 mod commands;
 mod context;
-#[cfg(test)]
-mod dashboards;
 mod demo;
 mod exit;
 mod exit_mapping;
@@ -36,19 +34,15 @@ mod names;
 mod observe;
 mod otlp;
 mod output;
-#[cfg(test)]
-mod pages;
 mod pins;
-#[cfg(test)]
-mod readme;
 mod ready;
 mod runtime;
 mod serve;
-#[cfg(test)]
-mod settings;
 mod signals;
 mod status_page;
 mod telemetry;
+#[cfg(test)]
+mod tests;
 mod views;
 
 // glibc's allocator gives tunnel buffers back to the system and soon faults them in again. Under load this

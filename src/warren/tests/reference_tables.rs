@@ -1,11 +1,12 @@
 //! Keeps the generated tables in `docs/reference/cli.md` and `docs/reference/metrics.md` in sync with the code.
-//! Run `UPDATE=1 cargo test -p warren readme` to regenerate them.
+//! Run `UPDATE=1 cargo test -p warren reference_tables` to regenerate them.
 
-use std::{env, fs, path::Path};
+use std::{env, fs};
 
 use clap::{Command, CommandFactory};
 use warren_core::catalogue::Kind;
 
+use super::repo_root;
 use crate::{cli::Cli, metrics};
 
 #[test]
@@ -33,7 +34,7 @@ fn metrics_reference_matches_the_code() {
 
 /// Asserts that `page` contains each named table, or rewrites the page if `UPDATE` is set.
 fn check_tables(page: &str, tables: &[(&str, String)]) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(page);
+    let path = repo_root().join(page);
     let actual = fs::read_to_string(&path).unwrap();
     let mut expected = actual.clone();
     for (name, table) in tables {
@@ -42,7 +43,10 @@ fn check_tables(page: &str, tables: &[(&str, String)]) {
     if env::var_os("UPDATE").is_some() {
         fs::write(&path, expected).unwrap();
     } else {
-        assert!(actual == expected, "{page} is out of date; run `UPDATE=1 cargo test -p warren readme`");
+        assert!(
+            actual == expected,
+            "{page} is out of date; run `UPDATE=1 cargo test -p warren reference_tables`"
+        );
     }
 }
 
@@ -65,7 +69,7 @@ fn replace(text: &str, name: &str, table: &str) -> String {
 }
 
 /// The text between the two comments with this name.
-pub(crate) fn between(text: &str, name: &str) -> String {
+pub(super) fn between(text: &str, name: &str) -> String {
     split(text, name).1.to_owned()
 }
 

@@ -8,6 +8,7 @@ use std::{
 
 use clap::Parser;
 
+use super::repo_root;
 use crate::cli::Cli;
 
 #[test]
@@ -44,7 +45,7 @@ fn every_link_on_the_pages_leads_somewhere() {
 }
 
 fn pages() -> Vec<(PathBuf, String)> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let root = repo_root();
     let named = [
         "README.md",
         "ARCHITECTURE.md",

@@ -1,14 +1,11 @@
 //! Checks that Grafana's dashboards and Prometheus' rules match the catalogue of metrics and the runbook.
 
-use std::{
-    collections::BTreeSet,
-    fs,
-    path::{Path, PathBuf},
-};
+use std::{collections::BTreeSet, fs, path::PathBuf};
 
 use serde_json::Value;
 use warren_core::catalogue::Kind;
 
+use super::repo_root;
 use crate::metrics;
 
 /// Labels that a scraper adds to every series.
@@ -63,7 +60,7 @@ fn every_panel_says_what_it_shows_in_a_unit_that_fits() {
 
 #[test]
 fn every_alert_has_a_page_and_a_test() {
-    let page = fs::read_to_string(root().join("docs/reference/alerts.md")).unwrap();
+    let page = fs::read_to_string(repo_root().join("docs/reference/alerts.md")).unwrap();
     let mut tested = String::new();
     for test in files("grafana/alerts/tests", "yml") {
         tested.push_str(&fs::read_to_string(test).unwrap());
@@ -196,14 +193,10 @@ fn rules() -> Vec<Value> {
 }
 
 fn files(folder: &str, ending: &str) -> Vec<PathBuf> {
-    let entries = fs::read_dir(root().join(folder)).unwrap().map(|entry| entry.unwrap().path());
+    let entries = fs::read_dir(repo_root().join(folder)).unwrap().map(|entry| entry.unwrap().path());
     let mut files: Vec<_> =
         entries.filter(|path| path.extension().is_some_and(|found| found == ending)).collect();
     files.sort();
     assert!(!files.is_empty(), "no {ending} in {folder}");
     files
-}
-
-fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }

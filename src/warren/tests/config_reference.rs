@@ -13,7 +13,7 @@ use warren_core::{
 };
 use warren_gateway::GatewayConfig;
 
-use crate::readme::between;
+use super::{reference_tables::between, repo_root};
 
 /// Keys that are required, or whose default depends on the machine.
 const NO_COMMON_DEFAULT: [&str; 2] = ["gateways", "name"];
@@ -158,8 +158,7 @@ fn check(server: &str, whole: &str, defaults: &str) {
 }
 
 fn page() -> String {
-    fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/configuration.md"))
-        .unwrap()
+    fs::read_to_string(repo_root().join("docs/reference/configuration.md")).unwrap()
 }
 
 fn example(server: &str) -> String {
