@@ -8,8 +8,7 @@ use warren_core::{
     id::Name,
     secret_policy::{AuthMethod, PolicyRefusal},
 };
-
-use crate::target::{TargetTlsError, TlsPeer};
+use warren_net::tls::{TargetTlsError, TlsPeer};
 
 /// As whom the site logs in.
 #[derive(Clone, Copy)]

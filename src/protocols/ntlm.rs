@@ -49,7 +49,7 @@ pub struct Login<'a> {
     pub password: &'a [u8],
     /// The application's host name.
     pub host: &'a str,
-    /// What ties the login to its TLS connection, see [`crate::target::end_point`].
+    /// What ties the login to its TLS connection, see [`warren_net::tls::end_point`].
     pub end_point: Option<&'a [u8]>,
 }
 

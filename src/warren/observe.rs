@@ -20,7 +20,7 @@ use tokio::{
     task::JoinHandle,
     time::{sleep, timeout},
 };
-use warren_tunnel::{admission::Pool, sampled};
+use warren_net::{admission::Pool, sampled};
 
 use crate::{
     exit::{Exit, Failure},

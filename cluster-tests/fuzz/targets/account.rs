@@ -4,10 +4,8 @@ use std::fmt::Debug;
 
 use tokio::net::TcpStream;
 use warren_core::secret_policy::{AuthMethod, PolicyRefusal};
-use warren_protocols::{
-    account::{Account, Password, SecretNotAllowed},
-    target::TlsPeer,
-};
+use warren_net::tls::TlsPeer;
+use warren_protocols::account::{Account, Password, SecretNotAllowed};
 
 use crate::stream::{block_on, play, socket_pair};
 

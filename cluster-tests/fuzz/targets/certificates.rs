@@ -4,7 +4,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use warren_core::id::{AgentId, GatewayId, GroupId};
 use warren_identity::{AgentRequest, Authority, GatewayIdentity, PeerIdentity, PrivateKey, Validity};
-use warren_protocols::target::end_point;
+use warren_net::tls::end_point;
 
 use crate::Target;
 

@@ -6,8 +6,8 @@ use std::{
 };
 
 use tokio::{io::AsyncReadExt, net::TcpListener};
+use warren_net::dial::{Connector, ViaProxy};
 use warren_protocols::local_proxy::{asked, undotted};
-use warren_tunnel::dial::{Connector, ViaProxy};
 
 use crate::{
     Target,

@@ -22,7 +22,7 @@ use tokio::{
     task::yield_now,
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
-use warren_tunnel::tls::TlsStream;
+use warren_net::tls::TlsStream;
 
 use crate::{
     Target,
@@ -112,7 +112,7 @@ async fn run_warren(setup: Setup, uses_own_layer: bool, steps: &[Step<'_>]) -> O
         tokio::join!(handshake, connect_rustls(setup, !setup.is_client, peer_socket));
     let mut stream = stream.expect("complete the handshake");
     if uses_own_layer {
-        stream.use_own_record_layer_for_fuzzing();
+        stream.use_own_record_layer();
     }
     // The first write switches the record layer. From then on, the handshake's state is gone.
     write_to_peer(&mut stream, &mut peer, 1).await;

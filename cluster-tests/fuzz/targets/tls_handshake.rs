@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use rustls::{ClientConnection, server::ClientHello};
-use warren_tunnel::tls::{Handshake, TlsStream};
+use warren_net::tls::{Handshake, TlsStream};
 
 use super::record_layer::{SERVER_NAME, TLS};
 use crate::{

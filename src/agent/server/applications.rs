@@ -12,11 +12,8 @@ use warren_core::{
     id::Name,
     secret_policy::{PolicyRefusal, Recipient},
 };
-use warren_protocols::{
-    account::LoginError,
-    http::Preface,
-    target::{self, Judgement, TargetStream, TargetTlsError},
-};
+use warren_net::tls::{self, Judgement, TargetTlsError};
+use warren_protocols::{account::LoginError, http::Preface, target::TargetStream};
 
 use crate::{
     logins::LoginFailure,
@@ -230,8 +227,7 @@ impl Applications {
             None => None,
         };
         let alpn = if is_http2 { "h2" } else { "http/1.1" };
-        let shaken =
-            timeout(within, target::connect_as(own, socket, server_name, &judgement, Some(alpn))).await;
+        let shaken = timeout(within, tls::connect_as(own, socket, server_name, &judgement, Some(alpn))).await;
         let stream =
             shaken.map_err(|_| LoginFailure::Timeout { target: target.to_string(), after: within })?;
         let failed = |error: TargetTlsError| match (&error, certificate) {

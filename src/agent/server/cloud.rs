@@ -15,7 +15,10 @@ use tower::service_fn;
 use warren_api::v1::enrollment_client::EnrollmentClient;
 use warren_core::text;
 use warren_identity::tls;
-use warren_tunnel::dial::{Connector, DialError, describe_tls_error};
+use warren_net::{
+    dial::{Connector, DialError},
+    tls::describe_tls_error,
+};
 
 use crate::{
     config::GatewayUrl,
@@ -247,7 +250,7 @@ mod tests {
     use tokio::{io::AsyncWriteExt, net::TcpListener};
     use warren_api::v1;
     use warren_identity::Trust;
-    use warren_tunnel::dial::{Direct, ViaProxy};
+    use warren_net::dial::{Direct, ViaProxy};
 
     use super::*;
     use crate::testing::{

@@ -133,7 +133,7 @@ pub struct Live {
     /// How long one probe may take. Default 3 s.
     pub probe_timeout: Duration,
     /// How long an idle session's target may leave everything unanswered before it counts as gone. Default
-    /// [`warren_tunnel::idle::GONE_AFTER`].
+    /// [`warren_net::keepalive::GONE_AFTER`].
     pub dead_peer_timeout: Duration,
     /// Where the secrets are that logins at targets need.
     pub secrets: BTreeMap<Name, LocalSecret>,
@@ -162,7 +162,7 @@ impl Default for Live {
             dial_timeout: Duration::from_secs(5),
             probe_interval: Duration::from_secs(10),
             probe_timeout: Duration::from_secs(3),
-            dead_peer_timeout: warren_tunnel::idle::GONE_AFTER,
+            dead_peer_timeout: warren_net::keepalive::GONE_AFTER,
             secrets: BTreeMap::new(),
             site_key: None,
             vault: None,

@@ -14,11 +14,12 @@ use warren_core::{
     judge::Evidence,
     text,
 };
+use warren_net::tls::{Judgement, OwnCertificateError};
 use warren_protocols::{
     account::{Fault, LoginError, Rules, SecretNotAllowed, ServerError},
     postgres::{self, First, Startup, StartupError},
     sqlserver::Wish,
-    target::{Judgement, OwnCertificateError, TargetStream},
+    target::TargetStream,
 };
 use warren_tunnel::OpenResult;
 

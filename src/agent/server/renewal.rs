@@ -245,7 +245,7 @@ impl Plan {
 
 #[cfg(test)]
 mod tests {
-    use warren_tunnel::dial::Direct;
+    use warren_net::dial::Direct;
 
     use super::*;
     use crate::{

@@ -453,7 +453,7 @@ impl No {
         if matches!(failure, LoginFailure::Dial(_)) {
             tracing::debug!(%resource, error, "failed to connect to target");
         } else {
-            warren_tunnel::sampled!(warn, %resource, error, "target login failed");
+            warren_net::sampled!(warn, %resource, error, "target login failed");
         }
         Self { result: failure.result(), detail: failure.to_string() }
     }

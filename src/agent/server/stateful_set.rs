@@ -21,7 +21,7 @@ use tokio::{fs, net::TcpStream, time::timeout};
 use tokio_rustls::TlsConnector;
 use warren_core::text;
 use warren_identity::{TlsError, Trust, tls};
-use warren_tunnel::dial::describe_tls_error;
+use warren_net::tls::describe_tls_error;
 
 use crate::config::Kubernetes;
 

@@ -24,7 +24,7 @@ use warren_core::{
     id::Name,
     view::GroupView,
 };
-use warren_tunnel::{dial::connect_first_by, idle::keepalive};
+use warren_net::{dial::connect_first_by, keepalive::keepalive};
 
 use crate::{metrics, probes::Heard};
 

@@ -16,7 +16,8 @@ use warren_core::{
     text,
     uplink::{Command, Ending, Uplink as Machine},
 };
-use warren_tunnel::{Bundles, CloseReason, Handle, dial::Connector};
+use warren_net::dial::Connector;
+use warren_tunnel::{Bundles, CloseReason, Handle};
 
 use crate::{
     config::GatewayUrl, control::Desk, inspection::GatewayTls, metrics, sessions::Sessions, sight::now_ms,

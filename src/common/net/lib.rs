@@ -1,1 +1,9 @@
-//! Networking that the gateway and the agent share: TLS and HTTP clients, the dialer and limiters.
+//! Networking building blocks shared by the gateway, the agent and the CLI.
+//!
+//! Architecture invariant: this crate knows neither the tunnel protocol nor any application protocol.
+
+pub mod admission;
+pub mod dial;
+pub mod keepalive;
+pub mod log_sampling;
+pub mod tls;

@@ -1,14 +1,6 @@
 //! The agent's side of making a tunnel: TCP, TLS 1.3, an HTTP/1.1 upgrade, and then the raw stream.
 
-use std::{
-    error::Error,
-    future::Future,
-    io,
-    net::{IpAddr, SocketAddr},
-    pin::Pin,
-    sync::{Arc, LazyLock},
-    time::Duration,
-};
+use std::{io, sync::Arc, time::Duration};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
@@ -24,29 +16,19 @@ use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{net::TcpStream, time::timeout};
+use warren_net::{
+    dial::{Connector, DialError},
+    tls::TlsStream,
+};
 
-use crate::{tls::TlsStream, upgrade, websocket::accept_key};
+use crate::{upgrade, websocket::accept_key};
 
-mod error;
 mod hops;
-mod names;
-mod proxy;
-mod race;
 #[cfg(test)]
 mod tests;
 
-pub use error::{DialError, TlsFailure, describe_tls_error};
 pub use hops::{Greeting, greet, secure};
-pub use names::Resolver;
-pub use proxy::{Proxy, ProxyError, ProxyFailure, ProxyUrlError, ViaProxy};
-pub use race::{connect_first, connect_first_by};
 
-/// How long a name look-up may take: the system waits 5 s for each silent name server.
-const LOOK_UP_WITHIN: Duration = Duration::from_secs(15);
-/// How long connecting to the gateway or a proxy may take, with all addresses of its name.
-const CONNECT_WITHIN: Duration = Duration::from_secs(5);
-/// Most addresses of one name that are tried.
-const ADDRESSES_MAX: usize = 16;
 /// How long TLS and the upgrade may take, each.
 const STEP_WITHIN: Duration = Duration::from_secs(5);
 /// Most of a refusal's body that is read, bytes.
@@ -58,23 +40,6 @@ const KEEPALIVE: TcpKeepalive =
 /// Most unsent bytes in the kernel: a ping or a keystroke cannot overtake them.
 #[cfg(target_os = "linux")]
 const NOT_SENT_MAX: u32 = 128 * 1024;
-
-/// For gateways and proxies. An answer that is too late for one tunnel serves the next.
-static NAMES: LazyLock<Resolver> = LazyLock::new(|| Resolver::new(16));
-
-/// A connection attempt.
-pub type Connecting<'a> = Pin<Box<dyn Future<Output = Result<TcpStream, DialError>> + Send + 'a>>;
-
-/// Makes the TCP connection to a gateway, directly ([`Direct`]) or through a proxy ([`ViaProxy`]).
-pub trait Connector: std::fmt::Debug + Send + Sync {
-    /// Connects to a host name or address. Must have its own timeout.
-    fn connect<'a>(&'a self, host: &'a str, port: u16) -> Connecting<'a>;
-}
-
-/// Connects without a proxy. Tries all addresses of the name, each with a head start over the next, so that a
-/// silent address does not block the others. After the look-up, this takes 5 s at most.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct Direct;
 
 /// A stream on which a tunnel can run, with the bytes already read from it.
 #[derive(Debug)]
@@ -141,35 +106,6 @@ pub fn tune(socket: &TcpStream) -> io::Result<()> {
         socket.set_tcp_notsent_lowat(NOT_SENT_MAX)?;
     }
     Ok(())
-}
-
-impl Connector for Direct {
-    fn connect<'a>(&'a self, host: &'a str, port: u16) -> Connecting<'a> {
-        Box::pin(async move {
-            let places = look_up(host, port).await?;
-            let connected = timeout(CONNECT_WITHIN, connect_any(host, port, places)).await;
-            connected.map_err(|_| DialError::Timeout { step: "connecting", after: CONNECT_WITHIN })?
-        })
-    }
-}
-
-/// The addresses of a gateway's or a proxy's name. Waits as long as the system does. When the future is
-/// dropped, the look-up continues and serves the next caller.
-pub async fn addresses(host: &str) -> io::Result<Vec<IpAddr>> {
-    NAMES.addresses(host).await
-}
-
-async fn look_up(host: &str, port: u16) -> Result<Vec<SocketAddr>, DialError> {
-    let late = |_| DialError::Timeout { step: "DNS lookup", after: LOOK_UP_WITHIN };
-    let found = timeout(LOOK_UP_WITHIN, addresses(host)).await.map_err(late)?;
-    let found = found.map_err(|source| DialError::Dns { host: host.to_owned(), source })?;
-    Ok(found.into_iter().take(ADDRESSES_MAX).map(|ip| SocketAddr::new(ip, port)).collect())
-}
-
-async fn connect_any(host: &str, port: u16, places: Vec<SocketAddr>) -> Result<TcpStream, DialError> {
-    // For errors: people know a gateway by one of these.
-    let address = if let [only] = *places { only.to_string() } else { format!("{host}:{port}") };
-    connect_first(race::by_turns(places)).await.map_err(|source| DialError::of_connect(address, source))
 }
 
 struct Gateway {
@@ -262,18 +198,4 @@ async fn refusal(response: Response<Incoming>) -> DialError {
     let body = Limited::new(response.into_body(), REFUSAL_MAX).collect().await;
     let body = body.map(|body| String::from_utf8_lossy(&body.to_bytes()).trim().to_owned());
     DialError::Rejected { status, body: body.unwrap_or_default() }
-}
-
-/// The TLS error somewhere inside `error`, through the layers that hide it.
-fn tls_error<'a>(mut error: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
-    loop {
-        if let Some(found) = error.downcast_ref() {
-            return Some(found);
-        }
-        // An io::Error's source is its inner error's source, not the inner error.
-        error = match error.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
-            Some(inner) => inner,
-            None => error.source()?,
-        };
-    }
 }

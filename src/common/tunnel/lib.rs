@@ -11,20 +11,16 @@
 //! Architecture invariant: no module of the pure half names tokio, and only [`frame`] and [`websocket`] parse
 //! bytes.
 
-pub mod admission;
 pub mod budget;
 pub mod connection;
 pub mod dial;
 pub mod echo;
 pub mod frame;
-pub mod idle;
-pub mod log_sampling;
 pub mod machine;
 pub mod metrics;
 pub mod relay;
 pub mod session;
 pub mod splice;
-pub mod tls;
 pub mod upgrade;
 pub mod websocket;
 

@@ -32,7 +32,7 @@ mod doubt;
 mod stream;
 
 use doubt::{Doubt, Woken};
-pub use stream::{OverSocket, splice_stream};
+pub use stream::splice_stream;
 
 /// Buffer size for one read: starts small, adapts to what the socket gives.
 const READ_MIN: usize = 8 * 1024;

@@ -11,8 +11,8 @@ use std::{
 };
 
 use warren_core::{admission::source_of, rate_limit::RateLimit};
+use warren_net::admission::Pool;
 use warren_proxy::tokens::TokenLookup;
-use warren_tunnel::admission::Pool;
 
 use super::Context;
 

@@ -11,9 +11,9 @@ use warren_core::{
     id::NameError,
     text::{causes, cut_short},
 };
+use warren_net::sampled;
 use warren_proxy::{ingress::IngressError, requester::REASON};
 use warren_store::StoreError;
-use warren_tunnel::sampled;
 
 /// The message travels as a header, where a letter may take three bytes and clients accept 16 KiB in all.
 const MESSAGE_BYTES_MAX: usize = 4_096;

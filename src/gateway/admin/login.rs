@@ -25,8 +25,8 @@ use serde::Deserialize;
 use tracing::{debug, info, warn};
 use warren_gateway_config::config::{OidcConfig, PublicUrl, RoleRule};
 use warren_identity::secret;
+use warren_net::sampled;
 use warren_store::{CustomerRef, Scope, UserRecord, UserToken, audit::called_from};
-use warren_tunnel::sampled;
 
 use super::{Requester, audit::Noted, clock::now_s, console, door::Door};
 

@@ -21,7 +21,7 @@ use tokio_rustls::TlsConnector;
 use tokio_util::task::AbortOnDropHandle;
 use warren_gateway_config::config::notify::{HookUrl, UrlSource, Webhook, WebhookFormat};
 use warren_identity::tls::{native_roots, roots_from_pem};
-use warren_tunnel::dial::describe_tls_error;
+use warren_net::tls::describe_tls_error;
 
 use crate::{
     event,

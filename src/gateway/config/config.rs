@@ -247,7 +247,7 @@ impl Default for GatewayConfig {
                 ports: PortRange { low: 20_000, high: 29_999 },
                 allowed_addresses: Vec::new(),
                 allowed_ports: Vec::new(),
-                dead_peer_timeout: warren_tunnel::idle::GONE_AFTER,
+                dead_peer_timeout: warren_net::keepalive::GONE_AFTER,
             },
             certificate_lifetime: Duration::from_secs(7 * 86_400),
             token_lifetime: Duration::from_secs(3_600),

@@ -30,12 +30,9 @@ use tokio::{sync::Semaphore, time::timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use warren_core::{domain::Domain, rate_limit::RateLimit};
 use warren_identity::{AccessKeys, CookieKey, access_key::access_key_of};
+use warren_net::admission::{Pool, Ticket};
 use warren_store::{Store, clock::now_ms};
-use warren_tunnel::{
-    Budget, Bundles, Config, Handle, Role,
-    admission::{Pool, Ticket},
-    websocket::Side,
-};
+use warren_tunnel::{Budget, Bundles, Config, Handle, Role, websocket::Side};
 
 use crate::{
     dispatch::Dispatcher, ends, registry::Registry, requester::Requester, shares::Shares, tokens::TokenLookup,

@@ -34,8 +34,9 @@ use warren_core::{
     state::Revision,
     trace::TraceId,
 };
+use warren_net::sampled;
 use warren_tunnel::{
-    OpenRequest, OpenResult, ResetReason, SessionStream, sampled,
+    OpenRequest, OpenResult, ResetReason, SessionStream,
     splice::{SpliceEnd, splice},
 };
 

@@ -8,9 +8,9 @@ use axum::{
 };
 use thiserror::Error;
 use tokio::time::{Instant, timeout};
+use warren_net::tls::TlsStream;
 use warren_tunnel::{
     Bundles, CloseReason, Closed, Greeted, Handle, Hello,
-    tls::TlsStream,
     upgrade::{UpgradeError, Upgrading},
 };
 

@@ -40,8 +40,9 @@ use tonic::Code;
 use tower::ServiceExt;
 use tracing::{debug, trace};
 use warren_identity::{GatewayIdentity, IdentityError, PeerIdentity, tls::failure_reason};
+use warren_net::{admission::Ticket, tls::TlsStream};
 use warren_protocols::sqlserver;
-use warren_tunnel::{admission::Ticket, tls::TlsStream, upgrade};
+use warren_tunnel::upgrade;
 
 use crate::{
     callers::{Asks, Callers, ENDPOINTS_PATH, Named},
@@ -380,7 +381,7 @@ impl Expulsion {
 
 #[cfg(test)]
 mod tests {
-    use warren_tunnel::admission::Pool;
+    use warren_net::admission::Pool;
 
     use super::*;
 

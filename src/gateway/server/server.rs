@@ -37,6 +37,7 @@ use warren_identity::{
     TlsError,
     tls::{self, Faces},
 };
+use warren_net::admission::Pool;
 use warren_protocols::postgres;
 use warren_proxy::{
     callers::Callers,
@@ -52,7 +53,7 @@ use warren_proxy::{
     views,
 };
 use warren_store::{GatewayRecord, StoreError};
-use warren_tunnel::{Budget, admission::Pool};
+use warren_tunnel::Budget;
 
 #[cfg(test)]
 mod tests;

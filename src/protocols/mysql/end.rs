@@ -10,12 +10,13 @@ use tokio::{
 };
 
 use warren_core::secret_policy::AuthMethod;
+use warren_net::tls::{self, Judgement};
 
 use super::{CLEAR, ED25519, Greeting, NATIVE, PACKET_MAX, Response, SHA2, flag, packet, proof};
 use crate::{
     account::{Account, Fault, LoginError, ServerError},
     parts::Parts,
-    target::{self, Judgement, TargetStream},
+    target::TargetStream,
 };
 
 /// How long a server may take to close after a goodbye.
@@ -49,7 +50,7 @@ pub async fn log_in(
             response.flags |= flag::TLS;
             socket.write_all(&packet::write(number, &response.to_tls_request())).await?;
             number += 1;
-            TargetStream::Tls(Box::new(target::connect(socket, host, judgement, None).await?))
+            TargetStream::Tls(Box::new(tls::connect(socket, host, judgement, None).await?))
         }
         _ if required => return Err(LoginError::NoTls),
         _ => TargetStream::Plain(socket),

@@ -13,11 +13,12 @@ use tokio::{
 };
 
 use warren_core::secret_policy::AuthMethod;
+use warren_net::tls::{self, Judgement};
 
 use super::{ALPN, Startup, message};
 use crate::{
     account::{Account, Fault, LoginError, Password, Rules, ServerError},
-    target::{self, Judgement, TargetStream},
+    target::TargetStream,
 };
 
 /// The longest message of a login, bytes: an error with all its fields.
@@ -36,7 +37,7 @@ pub async fn secure(
     let Some(judgement) = judgement else { return Ok(TargetStream::Plain(socket)) };
     socket.write_all(&TLS_REQUEST).await?;
     match socket.read_u8().await? {
-        b'S' => Ok(TargetStream::Tls(Box::new(target::connect(socket, host, judgement, Some(ALPN)).await?))),
+        b'S' => Ok(TargetStream::Tls(Box::new(tls::connect(socket, host, judgement, Some(ALPN)).await?))),
         b'N' if !required => Ok(TargetStream::Plain(socket)),
         b'N' => Err(LoginError::NoTls),
         _ => Err(LoginError::Protocol),

@@ -79,7 +79,7 @@ impl Proof {
 
 /// Asks a caller to prove that it has a token. `None` when it hangs up instead, as clients do that have to ask a person first.
 ///
-/// `end_point` is what [ties the proof](crate::target::end_point) to the caller's TLS connection. Without it, callers that insist on
+/// `end_point` is what [ties the proof](warren_net::tls::end_point) to the caller's TLS connection. Without it, callers that insist on
 /// that go away.
 pub async fn ask_proof(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),

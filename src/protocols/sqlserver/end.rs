@@ -8,10 +8,7 @@ use tokio::{
     net::TcpStream,
 };
 use warren_core::secret_policy::AuthMethod;
-use warren_tunnel::{
-    dial::describe_tls_error,
-    tls::{Handshake, TlsStream},
-};
+use warren_net::tls::{self, Handshake, Judgement, TlsStream, describe_tls_error};
 
 use super::{
     ALPN, InRecords, Login, Prelogin,
@@ -22,7 +19,7 @@ use super::{
 };
 use crate::{
     account::{Account, Fault, LoginError},
-    target::{self, Judgement, TargetStream},
+    target::TargetStream,
 };
 
 /// The longest message of a server up to the end of the login, bytes.
@@ -108,7 +105,7 @@ pub async fn log_in(
     let host = server.split('\\').next().unwrap_or_default();
     let mut stream = match (way, judgement) {
         (Way::First, Some(judgement)) => {
-            let mut stream = target::connect(socket, host, judgement, Some(ALPN)).await?;
+            let mut stream = tls::connect(socket, host, judgement, Some(ALPN)).await?;
             hear_prelogin(&mut stream, &wish.prelogin, Encryption::On).await?;
             TargetStream::Packets(Box::new(InRecords::new(stream)))
         }
@@ -193,8 +190,8 @@ async fn hear_prelogin(
 
 /// Shakes hands inside of packets.
 async fn secure(mut socket: TcpStream, host: &str, judgement: &Judgement) -> Result<TlsStream, LoginError> {
-    let (config, name) = target::older(host, judgement)?;
-    let failed = |error| LoginError::Tls(target::TargetTlsError::Handshake(describe_tls_error(error)));
+    let (config, name) = tls::older(host, judgement)?;
+    let failed = |error| LoginError::Tls(tls::TargetTlsError::Handshake(describe_tls_error(error)));
     let mut handshake = Handshake::client(config, name).map_err(failed)?;
     let mut heard = Vec::new();
     loop {

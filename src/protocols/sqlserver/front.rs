@@ -8,7 +8,7 @@ use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
     net::TcpStream,
 };
-use warren_tunnel::tls::{Handshake, TlsStream};
+use warren_net::tls::{Handshake, TlsStream};
 
 use super::{
     Login, Prelogin,

@@ -14,7 +14,7 @@ use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpStream,
 };
-use warren_tunnel::{splice::OverSocket, tls::TlsStream};
+use warren_net::tls::{OverSocket, TlsPeer, TlsStream};
 
 /// Enough to know how long a packet is.
 const HEADER: usize = 8;
@@ -62,8 +62,8 @@ pub(super) fn begins(bytes: &[u8]) -> Begins {
 }
 
 impl InRecords {
-    pub(crate) fn peer(&self) -> crate::target::TlsPeer {
-        crate::target::TlsPeer::of(&self.stream)
+    pub(crate) fn peer(&self) -> TlsPeer {
+        TlsPeer::of(&self.stream)
     }
 
     pub fn new(stream: TlsStream) -> Self {

@@ -7,6 +7,7 @@ use tokio::{
     io::{AsyncWriteExt, duplex},
     net::{TcpListener, TcpStream},
 };
+use warren_net::tls::Judgement;
 
 use super::{
     answer::Answer,
@@ -19,7 +20,7 @@ use super::{
 use crate::{
     account::{Account, Fault, LoginError},
     postgres::Refusal,
-    target::{Judgement, TargetStream},
+    target::TargetStream,
 };
 
 const ACCOUNT: Account<'static> =
@@ -238,7 +239,7 @@ async fn server(listener: TcpListener, tls: Arc<ServerConfig>, tokens: Vec<u8>) 
     (stream, login)
 }
 
-type TlsOf = warren_tunnel::tls::TlsStream;
+type TlsOf = warren_net::tls::TlsStream;
 
 fn tls() -> Arc<ServerConfig> {
     let certified = rcgen::generate_simple_self_signed(["db.corp".to_owned()]).unwrap();

@@ -13,7 +13,10 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::transport::Uri;
 use tower::util::BoxCloneSyncService;
 use warren_identity::tls::{self, Trust};
-use warren_tunnel::dial::{Connector as _, DialError, Direct, describe_tls_error};
+use warren_net::{
+    dial::{Connector as _, DialError, Direct},
+    tls::describe_tls_error,
+};
 
 use super::Access;
 use crate::exit::Failure;

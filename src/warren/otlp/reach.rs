@@ -9,7 +9,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::transport::{Channel, Endpoint, Uri};
 use warren_core::{destination::Target, trace::Collector};
 use warren_identity::tls::{self, Trust};
-use warren_tunnel::dial::describe_tls_error;
+use warren_net::tls::describe_tls_error;
 
 use crate::exit::Failure;
 

@@ -20,11 +20,8 @@ use warren_api::v1::{
 };
 use warren_cluster_tests::{Site, rpc::Rpc};
 use warren_identity::{PrivateKey, SwappableKey, Trust, tls};
-use warren_tunnel::{
-    Budget, Config, Handle, Hello, Role, SessionKind,
-    dial::{Direct, dial},
-    echo::serve_echo,
-};
+use warren_net::dial::Direct;
+use warren_tunnel::{Budget, Config, Handle, Hello, Role, SessionKind, dial::dial, echo::serve_echo};
 
 const SOON: Duration = Duration::from_secs(10);
 

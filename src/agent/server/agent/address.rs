@@ -13,7 +13,7 @@ use tokio::{
     time::timeout,
 };
 
-use warren_tunnel::dial::addresses;
+use warren_net::dial::addresses;
 
 use super::build::StartError;
 use crate::{

@@ -16,7 +16,8 @@ use tokio::{
 use warren_core::trace::Tracer;
 use warren_group::{Group, OpenError, Options};
 use warren_identity::{TlsError, Trust, tls};
-use warren_tunnel::{Budget, Bundles, Config as TunnelConfig, Role, dial::Connector};
+use warren_net::dial::Connector;
+use warren_tunnel::{Budget, Bundles, Config as TunnelConfig, Role};
 
 use super::{Agent, Parts, Ready, address::advertised, readiness};
 use crate::{

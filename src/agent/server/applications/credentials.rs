@@ -9,11 +9,8 @@ use warren_core::{
     config::{Credentials, Host, HttpTls, OAuth},
     secret_policy::{AuthMethod, Recipient, SecretUse},
 };
-use warren_protocols::{
-    account::SecretNotAllowed,
-    http::is_reserved,
-    target::{Judgement, TlsPeer},
-};
+use warren_net::tls::{Judgement, TlsPeer};
+use warren_protocols::{account::SecretNotAllowed, http::is_reserved};
 use zeroize::Zeroizing;
 
 use super::{Application, Applications, Line, ntlm, tokens, unusable};

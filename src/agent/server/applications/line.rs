@@ -20,7 +20,8 @@ use hyper::{
 };
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use warren_protocols::{http::HEADERS_MAX, target::TlsPeer};
+use warren_net::tls::TlsPeer;
+use warren_protocols::http::HEADERS_MAX;
 
 use super::credentials::TlsSecrets;
 
@@ -54,7 +55,7 @@ pub(super) struct Line {
 /// What a connection's TLS handshake established. Empty without TLS.
 #[derive(Debug, Default)]
 pub(super) struct Handshake {
-    /// What ties a login to the TLS connection, see [`warren_protocols::target::end_point`].
+    /// What ties a login to the TLS connection, see [`warren_net::tls::end_point`].
     pub(super) end_point: Option<Vec<u8>>,
     pub(super) peer: Option<TlsPeer>,
     pub(super) secrets: TlsSecrets,

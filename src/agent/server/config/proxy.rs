@@ -4,7 +4,7 @@ use std::{fmt, fs, path::PathBuf, sync::Arc};
 
 use serde_json::{Value, json};
 use warren_core::{destination::Pattern, fields::Fields};
-use warren_tunnel::dial::{Connector, Direct, Proxy, ProxyUrlError, ViaProxy};
+use warren_net::dial::{Connector, Direct, Proxy, ProxyUrlError, ViaProxy};
 
 use super::{GatewayUrl, Overrides};
 

@@ -17,7 +17,7 @@ use warren_core::{
 };
 use warren_group::Profile;
 use warren_identity::{SiteKey, tls::roots_from_pem};
-use warren_tunnel::idle::GONE_AFTER_BOUNDS;
+use warren_net::keepalive::GONE_AFTER_BOUNDS;
 
 use super::{
     AgentConfig, App, DATA_DIR_DEFAULT, GatewayUrl, Live, Overrides, PEER_LISTEN_DEFAULT, Source,

@@ -8,10 +8,11 @@ use std::{
 use rustls_pki_types::CertificateDer;
 use tokio::net::{TcpStream, lookup_host};
 use warren_identity::{Validity, leaf::issuer_of};
-use warren_tunnel::{
-    dial::{Connector, DialError, Direct, greet, secure},
+use warren_net::{
+    dial::{Connector, DialError, Direct},
     tls::TlsStream,
 };
+use warren_tunnel::dial::{greet, secure};
 
 use super::{
     Check, Late, Sheet, Timed,

@@ -5,7 +5,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use warren_api::v1;
 use warren_core::id::GatewayId;
-use warren_tunnel::dial::{DialError, Direct, dial};
+use warren_net::dial::{DialError, Direct};
+use warren_tunnel::dial::dial;
 
 use super::*;
 use crate::{

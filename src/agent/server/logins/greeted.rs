@@ -96,7 +96,7 @@ impl Greeted {
             Ok(Reached::Refused(error)) => (Err(error.to_string()), error.raw),
             Ok(Reached::Cancelled) => (Ok(None), Bytes::new()),
             Err(failure) => {
-                warren_tunnel::sampled!(
+                warren_net::sampled!(
                     warn,
                     target = resource,
                     error = causes(&failure),

@@ -5,10 +5,8 @@ use warren_core::{
     destination::Target,
     secret_policy::{AuthMethod, Recipient, SecretUse},
 };
-use warren_protocols::{
-    account::{Account, Password, SecretNotAllowed},
-    target::TlsPeer,
-};
+use warren_net::tls::TlsPeer;
+use warren_protocols::account::{Account, Password, SecretNotAllowed};
 
 use super::user_of;
 use crate::secrets::{Channel, Purpose, Secret};

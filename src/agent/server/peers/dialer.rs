@@ -22,7 +22,7 @@ use warren_core::{
 };
 use warren_group::PeerDialer;
 use warren_identity::{TlsError, authority::agent_server_name, tls};
-use warren_tunnel::dial::connect_first;
+use warren_net::dial::connect_first;
 
 use super::{ALPN, attempts::Attempts};
 use crate::{

@@ -23,7 +23,7 @@ use tonic::transport::{Server, server::Connected};
 use warren_core::id::GroupId;
 use warren_group::{Caller, Group};
 use warren_identity::{PeerIdentity, TlsError, tls};
-use warren_tunnel::{admission::Pool, sampled};
+use warren_net::{admission::Pool, sampled};
 
 use super::{
     ALPN,

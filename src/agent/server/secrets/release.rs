@@ -14,10 +14,8 @@ use warren_core::{
     },
     state::Sealed,
 };
-use warren_protocols::{
-    account::SecretNotAllowed,
-    target::{Judgement, OwnCertificate, OwnCertificateError, TlsPeer},
-};
+use warren_net::tls::{Judgement, OwnCertificate, OwnCertificateError, TlsPeer};
+use warren_protocols::account::SecretNotAllowed;
 use zeroize::Zeroizing;
 
 use crate::metrics::SECRET_REFUSALS_TOTAL;

@@ -8,11 +8,11 @@ use std::{
 
 /// Looks names up for targets and members. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct Resolver(warren_tunnel::dial::Resolver);
+pub(crate) struct Resolver(warren_net::dial::Resolver);
 
 impl Resolver {
     pub(crate) fn new(at_once: usize) -> Self {
-        Self(warren_tunnel::dial::Resolver::new(at_once))
+        Self(warren_net::dial::Resolver::new(at_once))
     }
 
     /// The real destinations of connections to `host`, a name or an address: at least one address, without

@@ -2,10 +2,8 @@
 
 use tokio::sync::mpsc;
 use warren_core::uplink::Ending;
-use warren_tunnel::{
-    CloseReason, Closed, Handle, Hello,
-    dial::{DialError, TlsFailure, dial},
-};
+use warren_net::{dial::DialError, tls::TlsFailure};
+use warren_tunnel::{CloseReason, Closed, Handle, Hello, dial::dial};
 
 use super::{Tunnels, Wiring};
 use crate::{

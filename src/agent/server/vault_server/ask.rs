@@ -16,7 +16,8 @@ use serde_json::Value;
 use thiserror::Error;
 use tokio::{net::TcpStream, time::timeout};
 use warren_core::{destination::Target, text};
-use warren_protocols::target::{self, Judgement, TargetStream};
+use warren_net::tls::{self, Judgement};
+use warren_protocols::target::TargetStream;
 use zeroize::Zeroizing;
 
 use super::access::{VaultAccess, VaultUrl};
@@ -202,9 +203,9 @@ async fn connect(access: &VaultAccess, at: &VaultUrl) -> Result<TargetStream, As
         }
         None => Judgement::Public,
     };
-    let stream = target::connect(socket, host, &judgement, Some("http/1.1")).await;
-    let why = |error: target::TargetTlsError| match &error {
-        target::TargetTlsError::Handshake(source) => source.to_string(),
+    let stream = tls::connect(socket, host, &judgement, Some("http/1.1")).await;
+    let why = |error: tls::TargetTlsError| match &error {
+        tls::TargetTlsError::Handshake(source) => source.to_string(),
         other => other.to_string(),
     };
     let stream = stream.map_err(|error| AskError::Tls { at: at.target.clone(), why: why(error) })?;

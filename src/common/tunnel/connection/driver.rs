@@ -13,6 +13,7 @@ use tokio::{
     time::{Instant, Sleep, sleep_until},
 };
 use tracing::{debug, trace, warn};
+use warren_net::tls::TlsStream;
 
 use super::{
     Closed, Port,
@@ -23,7 +24,6 @@ use crate::{
     frame::{CloseReason, Frame},
     machine::{PACKET, ProtocolError, Role, Tunnel},
     metrics::{self, Traffic},
-    tls::TlsStream,
 };
 
 /// Bytes read, and written, before other tasks get their turn.

@@ -7,13 +7,13 @@ use tokio::{
     io::{AsyncRead, AsyncWrite},
     time::timeout,
 };
+use warren_net::tls::TlsStream;
 
 use super::{Closed, Wire, shared::now};
 use crate::{
     budget::Budget,
     frame::{CloseReason, Frame, Hello},
     machine::{Config, Event, Role, Tunnel},
-    tls::TlsStream,
     websocket::Side,
 };
 

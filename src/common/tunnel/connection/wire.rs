@@ -9,11 +9,11 @@ use std::{
 
 use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
+use warren_net::tls::TlsStream;
 
 use crate::{
     frame::{Decoder, Frame},
     machine::ProtocolError,
-    tls::TlsStream,
     websocket::{self, Item, Opcode, Side},
 };
 

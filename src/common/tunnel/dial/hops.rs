@@ -14,9 +14,9 @@ use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::{net::TcpStream, time::timeout};
+use warren_net::tls::TlsStream;
 
 use super::{DialError, Gateway, REFUSAL_MAX, STEP_WITHIN, handshake, tune};
-use crate::tls::TlsStream;
 
 /// Header with a gateway's one-word reason for a refusal.
 const REASON: &str = "warren-reason";

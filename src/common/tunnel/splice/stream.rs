@@ -11,26 +11,15 @@ use bytes::BytesMut;
 use socket2::SockRef;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf, split},
-    net::TcpStream,
     time::timeout,
 };
+use warren_net::tls::OverSocket;
 
 use super::{
     READ_MAX, READ_MIN, RESETS_WHEN_KILLED, SETTLE_WITHIN, SpliceEnd, SpliceReport, TURN_MAX, WRITE_MAX,
     is_of_a_socket, of_session, reset_on_close, settle, write_all,
 };
-use crate::{connection::SessionStream, frame::ResetReason, tls::TlsStream};
-
-/// A byte stream on top of a socket.
-pub trait OverSocket: AsyncRead + AsyncWrite + Unpin {
-    fn socket(&self) -> &TcpStream;
-}
-
-impl OverSocket for TlsStream {
-    fn socket(&self) -> &TcpStream {
-        Self::socket(self)
-    }
-}
+use crate::{connection::SessionStream, frame::ResetReason};
 
 /// As [`splice`](super::splice()), for a stream whose bytes cannot be moved from socket to socket. Dropping the future cuts both sides.
 pub async fn splice_stream(

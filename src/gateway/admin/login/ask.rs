@@ -12,7 +12,7 @@ use serde_json::Value;
 use thiserror::Error;
 use tokio::net::TcpStream;
 use warren_gateway_config::config::OidcConfig;
-use warren_protocols::target::{self, Judgement, TargetTlsError};
+use warren_net::tls::{self, Judgement, TargetTlsError};
 
 /// Longest answer, in bytes.
 const ANSWER_MAX: usize = 1 << 20;
@@ -99,12 +99,7 @@ pub(super) async fn fetch(config: &OidcConfig, question: Question<'_>) -> Result
     }
 }
 
-async fn connect(
-    config: &OidcConfig,
-    at: &str,
-    host: &str,
-    port: u16,
-) -> Result<warren_tunnel::tls::TlsStream, AskError> {
+async fn connect(config: &OidcConfig, at: &str, host: &str, port: u16) -> Result<tls::TlsStream, AskError> {
     let judgement = match &config.ca {
         Some(path) => Judgement::Roots(tokio::fs::read_to_string(path).await.map_err(|_| AskError::Roots)?),
         None => Judgement::Public,
@@ -116,7 +111,7 @@ async fn connect(
         TargetTlsError::Handshake(source) => source.to_string(),
         other => other.to_string(),
     };
-    let stream = target::connect(socket, host, &judgement, Some("http/1.1")).await;
+    let stream = tls::connect(socket, host, &judgement, Some("http/1.1")).await;
     stream.map_err(|error| AskError::Tls { at: at.to_owned(), why: why(error) })
 }
 

@@ -18,7 +18,7 @@ use warren_identity::{
     IdTokenError, LoginKeys,
     id_token::{Claims, Expected},
 };
-use warren_tunnel::admission::Pool;
+use warren_net::admission::Pool;
 
 use super::{
     ask::{Question, ask, fetch},

@@ -8,8 +8,8 @@ use warren_core::{
     trace::Otlp,
 };
 use warren_identity::{OperatorKey, tls::roots_from_pem};
+use warren_net::keepalive::GONE_AFTER_BOUNDS;
 use warren_store::StoreLocation;
-use warren_tunnel::idle::GONE_AFTER_BOUNDS;
 
 use super::{
     Alias, CertificateFiles, GatewayConfig, OperatorKeySource, Overrides, PublicUrl, SessionLines, notify,

@@ -13,7 +13,8 @@ use bytes::Bytes;
 use hyper::body::Incoming;
 use tracing::debug;
 use warren_core::config::Speaks;
-use warren_tunnel::{tls::TlsStream, upgrade::Upgrading};
+use warren_net::tls::TlsStream;
+use warren_tunnel::upgrade::Upgrading;
 
 use super::{Refused, Shared, Who, passes::Pass};
 use crate::{

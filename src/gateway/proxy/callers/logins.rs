@@ -15,12 +15,15 @@ use tokio::{
 };
 use tracing::debug;
 use warren_core::{admission::source_of, config::Speaks};
+use warren_net::{
+    admission::Ticket,
+    tls::{TlsStream, end_point},
+};
 use warren_protocols::{
     postgres::{First, FrontError, Refusal, SCRAM_USER, Startup, ask_proof, ask_token, read_first, refuse},
     sqlserver as sqlserver_protocol,
-    target::end_point,
 };
-use warren_tunnel::{Incoming, admission::Ticket, tls::TlsStream};
+use warren_tunnel::Incoming;
 
 use super::{Callers, Refused, Shared, Who, passes::Pass};
 use crate::{

@@ -20,8 +20,8 @@ use warren_core::{
     domain::HostLabel,
 };
 use warren_identity::tls;
+use warren_net::{admission::Ticket, tls::TlsStream};
 use warren_protocols::{http, sqlserver};
-use warren_tunnel::{admission::Ticket, tls::TlsStream};
 
 use super::{Callers, Shared};
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::{error::Error, net::SocketAddr};
 
-use warren_tunnel::sampled;
+use warren_net::sampled;
 
 use super::{Refused, Shared};
 use crate::{metrics::refused_call, sessions::Wanted};

@@ -40,11 +40,11 @@ use warren_core::{
     config::{Resource, ResourceKind},
 };
 use warren_identity::secret;
+use warren_net::{admission::Ticket, tls::TlsStream};
 use warren_protocols::{
     http::{Credential, Faces, Origin, is_refused_method, sandbox_response},
     s3::is_signed,
 };
-use warren_tunnel::{admission::Ticket, tls::TlsStream};
 
 use super::{Named, Refused, Shared, Who, logins::TLS_RECORD, passes::Pass};
 use crate::{dispatch::DENIED, ends, metrics::refused_call, sessions::Wanted};

@@ -10,11 +10,12 @@ use bytes::Bytes;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tracing::debug;
 use warren_core::{id::AgentId, state::Revision, trace::TraceId};
+use warren_net::tls::OverSocket;
 use warren_protocols::mysql;
 use warren_tunnel::{
     Incoming, ResetReason, SessionStream,
     relay::{RelayEnd, relay},
-    splice::{OverSocket, SpliceEnd, splice_stream},
+    splice::{SpliceEnd, splice_stream},
 };
 
 use super::{

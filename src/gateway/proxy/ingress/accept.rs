@@ -17,7 +17,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use warren_tunnel::{admission::Pool, sampled};
+use warren_net::{admission::Pool, sampled};
 
 use super::bind::BACKLOG;
 

@@ -8,7 +8,8 @@ use std::{
 
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::TcpListener;
-use warren_tunnel::{idle::keepalive, splice::RESETS_WHEN_KILLED};
+use warren_net::keepalive::keepalive;
+use warren_tunnel::splice::RESETS_WHEN_KILLED;
 
 use super::IngressError;
 
@@ -102,7 +103,7 @@ fn open(address: SocketAddr, more: impl Fn(&Socket) -> io::Result<()>) -> io::Re
 mod tests {
     use socket2::SockRef;
     use tokio::net::TcpStream;
-    use warren_tunnel::idle::GONE_AFTER;
+    use warren_net::keepalive::GONE_AFTER;
 
     use super::*;
 

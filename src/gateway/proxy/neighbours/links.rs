@@ -19,13 +19,11 @@ use tracing::{debug, info, warn};
 use warren_core::text::causes;
 use warren_core::{backoff::Backoff, id::GatewayId};
 use warren_identity::authority::gateway_server_name;
+use warren_net::{dial::Direct, tls::TlsStream};
 use warren_store::{Store, StoreError};
 use warren_tunnel::{
-    Budget, Bundles, CloseReason, Closed, Config, Driver, Handle, Hello, Role,
-    dial::{Direct, dial_by_name},
-    echo::check_echo,
-    tls::TlsStream,
-    websocket::Side,
+    Budget, Bundles, CloseReason, Closed, Config, Driver, Handle, Hello, Role, dial::dial_by_name,
+    echo::check_echo, websocket::Side,
 };
 
 use super::Neighbours;

@@ -17,12 +17,9 @@ use warren_api::v1::{self, enrollment_client::EnrollmentClient};
 use warren_core::id::{AgentId, GroupId, Name};
 use warren_gateway_config::config::Overrides;
 use warren_identity::{PrivateKey, SwappableKey, Trust};
+use warren_net::dial::{DialError, Direct};
 use warren_proxy::testing::{snapshot, until};
-use warren_tunnel::{
-    Budget, CloseReason, Handle, Hello, Role, SessionKind,
-    dial::{DialError, Direct, dial},
-    echo::serve_echo,
-};
+use warren_tunnel::{Budget, CloseReason, Handle, Hello, Role, SessionKind, dial::dial, echo::serve_echo};
 
 use super::*;
 

@@ -16,11 +16,13 @@ use tokio::{
 };
 use tokio_util::task::TaskTracker;
 use warren_core::backoff::Backoff;
+use warren_net::{
+    dial::{DialError, Direct},
+    tls::TlsFailure,
+};
 use warren_tunnel::{
     Budget, Bundles, CloseReason, Config, Handle, Hello, OpenAnswer, OpenError, OpenRequest, Role,
-    SessionStream, Status,
-    dial::{DialError, Direct, TlsFailure, dial_with_token},
-    websocket::Side,
+    SessionStream, Status, dial::dial_with_token, websocket::Side,
 };
 
 use crate::{

@@ -8,7 +8,11 @@ use std::{
 };
 
 use warren_identity::{Validity, authority};
-use warren_tunnel::dial::{DialError, Greeting, Proxy, ProxyFailure, TlsFailure};
+use warren_net::{
+    dial::{DialError, Proxy, ProxyFailure},
+    tls::TlsFailure,
+};
+use warren_tunnel::dial::Greeting;
 
 use super::span;
 use crate::{

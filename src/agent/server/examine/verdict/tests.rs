@@ -2,7 +2,11 @@ use std::{io, path::Path, time::SystemTime};
 
 use warren_group::Profile;
 use warren_identity::Validity;
-use warren_tunnel::dial::{DialError, Greeting, ProxyFailure, TlsFailure};
+use warren_net::{
+    dial::{DialError, ProxyFailure},
+    tls::TlsFailure,
+};
+use warren_tunnel::dial::Greeting;
 
 use super::{gateway::of_proxy, identity::certificate, *};
 use crate::{

@@ -12,8 +12,8 @@ use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpStream,
 };
+use warren_net::tls::{OverSocket, TlsStream};
 use warren_protocols::mysql::{Kill, KillScanner};
-use warren_tunnel::{splice::OverSocket, tls::TlsStream};
 
 /// Looks up the server's connection ID for an alias. An unknown alias is forwarded, and the server rejects it.
 pub(super) type Resolver = Box<dyn Fn(u32) -> BoxFuture<'static, Option<u32>> + Send>;

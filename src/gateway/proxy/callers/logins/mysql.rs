@@ -14,11 +14,11 @@ use tokio::{
     time::timeout,
 };
 use tracing::debug;
+use warren_net::{admission::Ticket, tls::TlsStream};
 use warren_protocols::{
     mysql::{self, Front, Greeting, KillScanner, PACKET_MAX, Response},
     postgres::{FrontError, Refusal, TOO_MANY},
 };
-use warren_tunnel::{admission::Ticket, tls::TlsStream};
 
 use super::{
     LOGIN_WITHIN, SHOWS_WITHIN, Shared, Who,

@@ -10,11 +10,11 @@ use tokio::{
 };
 use tracing::debug;
 use warren_core::config::Speaks;
+use warren_net::{admission::Ticket, tls::TlsStream};
 use warren_protocols::{
     postgres::Refusal,
     sqlserver::{FrontError, InRecords, Login, Prelogin, Stand, Wish, greet, read_login, refuse, secure},
 };
-use warren_tunnel::{admission::Ticket, tls::TlsStream};
 
 use super::{LOGIN_WITHIN, Shared, TLS_RECORD, Who, end, errors};
 use crate::{

@@ -15,9 +15,9 @@ use axum::{
 };
 use warren_core::admission::source_of;
 use warren_identity::BrowserSession;
+use warren_net::sampled;
 use warren_protocols::http::{BrowserPolicy, CookieScope, Credential, Origin};
 use warren_store::clock::now_s;
-use warren_tunnel::sampled;
 
 use super::{Aim, Visit};
 use crate::{ends, metrics::refused_call};

@@ -21,10 +21,8 @@ use tokio::{
     runtime::Handle,
     time::{sleep, timeout},
 };
-use warren_tunnel::{
-    SessionStream,
-    tls::{TlsStream, has_ended},
-};
+use warren_net::tls::{TlsStream, has_ended};
+use warren_tunnel::SessionStream;
 
 const LOOK_EVERY: Duration = Duration::from_secs(3);
 /// A caller that takes no byte for so long is cut off, with all that its connection holds.

@@ -11,7 +11,8 @@ use tokio::{
     time::timeout,
 };
 use tracing::debug;
-use warren_tunnel::{Incoming, tls::TlsStream, upgrade::Upgrading};
+use warren_net::tls::TlsStream;
+use warren_tunnel::{Incoming, upgrade::Upgrading};
 
 use super::{
     Known, Visit,

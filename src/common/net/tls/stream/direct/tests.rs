@@ -6,7 +6,7 @@ use proptest::{collection::vec, prelude::*};
 use rustls::{CipherSuite, client::UnbufferedClientConnection, server::UnbufferedServerConnection};
 
 use super::*;
-use crate::tls::{
+use crate::tls::stream::{
     library::drive,
     plain::Plain,
     records::Records,

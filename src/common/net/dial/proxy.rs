@@ -13,7 +13,7 @@ use tokio::{
 };
 use warren_core::destination::{Pattern, Target};
 
-use super::{Connecting, Connector, DialError, Direct, STEP_WITHIN};
+use super::{Connecting, Connector, DialError, Direct};
 
 mod connect;
 mod error;
@@ -30,6 +30,7 @@ use error::Trouble;
 /// How long a proxy may take to connect to the gateway and answer. It looks the name up, and tries its
 /// addresses.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+const PASSWORD_FILE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest password file, bytes.
 const PASSWORD_FILE_MAX: u64 = 1024;
 
@@ -135,7 +136,7 @@ impl Proxy {
             Some(Password::Given(password)) => password.clone(),
             Some(Password::File(path)) => {
                 let unusable = |source| Trouble::password_file(path, source);
-                let read = timeout(STEP_WITHIN, read_password(path)).await;
+                let read = timeout(PASSWORD_FILE_TIMEOUT, read_password(path)).await;
                 let password =
                     read.map_err(|_| unusable(io::ErrorKind::TimedOut.into()))?.map_err(unusable)?;
                 if self.kind == Kind::Socks5 && !socks::fits(&password) {

@@ -1,53 +1,21 @@
-//! Why a gateway was not reached, so that a person knows what to do and a metric has a label.
+//! TLS client errors, worded for operators.
 
-use std::{error::Error, io, time::Duration};
+use std::{error::Error, io};
 
 use rustls::{AlertDescription, CertificateError};
 
-use super::{ProxyError, tls_error};
-
-/// Why a gateway was not reached.
+/// Why there is no TLS to a target.
 #[derive(Debug, thiserror::Error)]
-pub enum DialError {
-    #[error("invalid gateway URL {url}: expected https://HOST[:PORT]")]
-    Url { url: String },
-    #[error("failed to resolve {host}")]
-    Dns {
-        host: String,
-        #[source]
-        source: io::Error,
-    },
-    #[error("{address} refused the connection")]
-    Refused {
-        address: String,
-        #[source]
-        source: io::Error,
-    },
-    #[error("failed to connect to {address}")]
-    Connect {
-        address: String,
-        #[source]
-        source: io::Error,
-    },
-    /// The proxy did not connect to the gateway.
-    #[error(transparent)]
-    Proxy(#[from] ProxyError),
-    #[error("{step} timed out after {}", warren_core::text::duration(*after))]
-    Timeout { step: &'static str, after: Duration },
-    #[error("TLS handshake with {host} failed: {failure}")]
-    Tls {
-        host: String,
-        failure: TlsFailure,
-        #[source]
-        source: Box<dyn Error + Send + Sync>,
-    },
-    /// The gateway's answer to an agent that it refuses.
-    #[error("the gateway returned HTTP {status}: {body}")]
-    Rejected { status: u16, body: String },
-    #[error("{host} is not a Warren gateway: invalid WebSocket upgrade response")]
-    NotAGateway { host: String },
-    #[error("connection lost during the WebSocket upgrade")]
-    Upgrade(#[source] hyper::Error),
+pub enum TargetTlsError {
+    #[error("`{0}` is not a valid TLS server name")]
+    Name(String),
+    /// The cause is left out, because a PEM parser's errors quote their input.
+    #[error("invalid CA certificate for the target: expected one or more PEM-encoded certificates")]
+    Roots,
+    #[error("the target's certificate is not trusted by the client certificate's policy")]
+    Untrusted,
+    #[error("TLS handshake with the target failed")]
+    Handshake(#[source] io::Error),
 }
 
 /// What went wrong in TLS.
@@ -68,54 +36,20 @@ pub enum TlsFailure {
     Other(String),
 }
 
-impl DialError {
-    /// Name for metrics.
-    pub fn as_str(&self) -> &'static str {
-        match self {
-            Self::Url { .. } => "invalid_url",
-            Self::Dns { .. } => "dns_failed",
-            Self::Refused { .. } => "refused",
-            Self::Connect { .. } => "connect_failed",
-            Self::Proxy(error) => error.failure.as_str(),
-            Self::Timeout { .. } => "timeout",
-            Self::Tls { .. } => "tls_failed",
-            Self::Rejected { .. } => "rejected",
-            Self::NotAGateway { .. } => "not_a_gateway",
-            Self::Upgrade(_) => "upgrade_failed",
-        }
-    }
-
-    pub(super) fn of_connect(address: String, source: io::Error) -> Self {
-        match source.kind() {
-            io::ErrorKind::ConnectionRefused => Self::Refused { address, source },
-            _ => Self::Connect { address, source },
-        }
-    }
-
-    pub(super) fn of_tls(host: &str, source: io::Error) -> Self {
-        let failure = tls_error(&source)
-            .map_or_else(|| TlsFailure::Other("connection lost".to_owned()), TlsFailure::of);
-        Self::Tls { host: host.to_owned(), failure, source: Box::new(source) }
-    }
-
-    /// In TLS 1.3 a client learns only after the handshake whether the server accepts its certificate.
-    pub(super) fn of_upgrade(host: &str, source: hyper::Error) -> Self {
-        match tls_error(&source).map(TlsFailure::of) {
-            Some(failure) => Self::Tls { host: host.to_owned(), failure, source: Box::new(source) },
-            None => Self::Upgrade(source),
-        }
-    }
-}
-
 /// Rewords the error of a client's TLS handshake for users. Errors that are not from TLS are returned as is.
 pub fn describe_tls_error(error: io::Error) -> io::Error {
-    match tls_error(&error).map(TlsFailure::of) {
+    match TlsFailure::find(&error) {
         Some(failure) => io::Error::new(error.kind(), failure),
         None => error,
     }
 }
 
 impl TlsFailure {
+    /// Returns the TLS failure in the source chain of `error`, if there is one.
+    pub fn find(error: &(dyn Error + 'static)) -> Option<Self> {
+        tls_error(error).map(Self::of)
+    }
+
     fn of(error: &rustls::Error) -> Self {
         use CertificateError as E;
         match error {
@@ -158,6 +92,20 @@ impl TlsFailure {
             A::NoApplicationProtocol => other("no_application_protocol"),
             _ => other(&u8::from(alert).to_string()),
         }
+    }
+}
+
+/// The TLS error somewhere inside `error`, through the layers that hide it.
+fn tls_error<'a>(mut error: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
+    loop {
+        if let Some(found) = error.downcast_ref() {
+            return Some(found);
+        }
+        // An io::Error's source is its inner error's source, not the inner error.
+        error = match error.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
+            Some(inner) => inner,
+            None => error.source()?,
+        };
     }
 }
 

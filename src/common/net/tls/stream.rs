@@ -151,7 +151,7 @@ impl TlsStream {
     ///
     /// Does nothing unless the connection uses TLS 1.3, the peer presented a certificate, and the TLS configuration sets
     /// `enable_secret_extraction`. Client configurations set it only if they have a certificate, so both ends are authenticated.
-    pub(crate) fn use_own_record_layer(&mut self) {
+    pub fn use_own_record_layer(&mut self) {
         let version = self.records.state().and_then(|state| state.protocol_version());
         if self.keys == Keys::Allowed
             && version == Some(ProtocolVersion::TLSv1_3)
@@ -161,23 +161,13 @@ impl TlsStream {
         }
     }
 
-    /// [`Self::use_own_record_layer`] for the fuzz target that compares the record layer with rustls. Not for other uses.
-    #[doc(hidden)]
-    pub fn use_own_record_layer_for_fuzzing(&mut self) {
-        self.use_own_record_layer();
-    }
-
     /// Whether Warren's record layer protects this connection, or is about to.
-    pub(crate) fn has_own_record_layer(&self) -> bool {
+    pub fn has_own_record_layer(&self) -> bool {
         self.keys == Keys::Wanted || matches!(self.records, Records::Direct(_))
     }
 
     /// Reads, and appends the plaintext of each record. Appends nothing at the end of the stream.
-    pub(crate) fn poll_pieces(
-        &mut self,
-        cx: &mut Context<'_>,
-        pieces: &mut Vec<BytesMut>,
-    ) -> Poll<io::Result<()>> {
+    pub fn poll_pieces(&mut self, cx: &mut Context<'_>, pieces: &mut Vec<BytesMut>) -> Poll<io::Result<()>> {
         while self.plain.is_empty() && !self.ended {
             ready!(self.poll_more(cx, None))?;
         }
@@ -395,6 +385,17 @@ impl AsyncWrite for TlsStream {
         }
         ready!(this.poll_send(cx))?;
         Pin::new(&mut this.socket).poll_shutdown(cx)
+    }
+}
+
+/// A byte stream on top of a socket.
+pub trait OverSocket: AsyncRead + AsyncWrite + Unpin {
+    fn socket(&self) -> &TcpStream;
+}
+
+impl OverSocket for TlsStream {
+    fn socket(&self) -> &TcpStream {
+        Self::socket(self)
     }
 }
 

@@ -7,7 +7,7 @@ use rustls::{
     crypto::cipher::{Iv, Nonce, make_tls13_aad},
 };
 
-use crate::tls::{Outgoing, records::RECORD};
+use crate::tls::stream::{Outgoing, records::RECORD};
 
 /// Type, version and length in front of each record, bytes.
 const HEADER: usize = 5;

@@ -17,9 +17,11 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use warren_core::secret_policy::{SecretPolicy, ServerPin};
-use warren_tunnel::tls::TlsStream;
 
-use super::{by_roots, public_roots, read_roots};
+use super::{
+    stream::TlsStream,
+    verify::{by_roots, public_roots, read_roots},
+};
 
 /// The server at the other end of a completed TLS handshake.
 #[derive(Debug)]
@@ -34,7 +36,8 @@ pub struct TlsPeer {
 const TRUSTED_MAX: usize = 2;
 
 impl TlsPeer {
-    pub(crate) fn of(stream: &TlsStream) -> Self {
+    /// Captures the certificate chain that the server of `stream` presented.
+    pub fn of(stream: &TlsStream) -> Self {
         Self::with_chain(stream.peer_certificates().unwrap_or_default().to_vec())
     }
 

@@ -1,0 +1,78 @@
+//! Outbound TCP connections: name resolution, Happy Eyeballs (RFC 8305) and proxies.
+
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+    pin::Pin,
+    sync::LazyLock,
+    time::Duration,
+};
+
+use tokio::{net::TcpStream, time::timeout};
+
+mod error;
+mod happy_eyeballs;
+mod proxy;
+mod resolver;
+#[cfg(test)]
+mod tests;
+
+pub use error::DialError;
+pub use happy_eyeballs::{connect_first, connect_first_by};
+pub use proxy::{Proxy, ProxyError, ProxyFailure, ProxyUrlError, ViaProxy};
+pub use resolver::Resolver;
+
+/// Timeout for a DNS lookup. The system resolver waits 5 s for each unresponsive name server.
+const LOOK_UP_WITHIN: Duration = Duration::from_secs(15);
+/// Timeout for connecting to a host, across all of its addresses.
+const CONNECT_WITHIN: Duration = Duration::from_secs(5);
+/// Maximum number of addresses tried for one name.
+const ADDRESSES_MAX: usize = 16;
+
+/// For gateways and proxies. An answer that is too late for one tunnel serves the next.
+static NAMES: LazyLock<Resolver> = LazyLock::new(|| Resolver::new(16));
+
+/// A connection attempt.
+pub type Connecting<'a> = Pin<Box<dyn Future<Output = Result<TcpStream, DialError>> + Send + 'a>>;
+
+/// Makes the TCP connection to a gateway, directly ([`Direct`]) or through a proxy ([`ViaProxy`]).
+pub trait Connector: std::fmt::Debug + Send + Sync {
+    /// Connects to a host name or address. Must have its own timeout.
+    fn connect<'a>(&'a self, host: &'a str, port: u16) -> Connecting<'a>;
+}
+
+/// Connects without a proxy. Tries all addresses of the name, each with a head start over the next, so that a
+/// silent address does not block the others. After the look-up, this takes 5 s at most.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Direct;
+
+impl Connector for Direct {
+    fn connect<'a>(&'a self, host: &'a str, port: u16) -> Connecting<'a> {
+        Box::pin(async move {
+            let places = look_up(host, port).await?;
+            let connected = timeout(CONNECT_WITHIN, connect_any(host, port, places)).await;
+            connected.map_err(|_| DialError::Timeout { step: "connecting", after: CONNECT_WITHIN })?
+        })
+    }
+}
+
+/// The addresses of a gateway's or a proxy's name. Waits as long as the system does. When the future is
+/// dropped, the look-up continues and serves the next caller.
+pub async fn addresses(host: &str) -> io::Result<Vec<IpAddr>> {
+    NAMES.addresses(host).await
+}
+
+async fn look_up(host: &str, port: u16) -> Result<Vec<SocketAddr>, DialError> {
+    let late = |_| DialError::Timeout { step: "DNS lookup", after: LOOK_UP_WITHIN };
+    let found = timeout(LOOK_UP_WITHIN, addresses(host)).await.map_err(late)?;
+    let found = found.map_err(|source| DialError::Dns { host: host.to_owned(), source })?;
+    Ok(found.into_iter().take(ADDRESSES_MAX).map(|ip| SocketAddr::new(ip, port)).collect())
+}
+
+async fn connect_any(host: &str, port: u16, places: Vec<SocketAddr>) -> Result<TcpStream, DialError> {
+    // For errors: people know a gateway by one of these.
+    let address = if let [only] = *places { only.to_string() } else { format!("{host}:{port}") };
+    connect_first(happy_eyeballs::by_turns(places))
+        .await
+        .map_err(|source| DialError::of_connect(address, source))
+}

@@ -1,0 +1,89 @@
+//! Why a gateway was not reached, so that a person knows what to do and a metric has a label.
+
+use std::{error::Error, io, time::Duration};
+
+use super::ProxyError;
+use crate::tls::TlsFailure;
+
+/// Why a gateway was not reached.
+#[derive(Debug, thiserror::Error)]
+pub enum DialError {
+    #[error("invalid gateway URL {url}: expected https://HOST[:PORT]")]
+    Url { url: String },
+    #[error("failed to resolve {host}")]
+    Dns {
+        host: String,
+        #[source]
+        source: io::Error,
+    },
+    #[error("{address} refused the connection")]
+    Refused {
+        address: String,
+        #[source]
+        source: io::Error,
+    },
+    #[error("failed to connect to {address}")]
+    Connect {
+        address: String,
+        #[source]
+        source: io::Error,
+    },
+    /// The proxy did not connect to the gateway.
+    #[error(transparent)]
+    Proxy(#[from] ProxyError),
+    #[error("{step} timed out after {}", warren_core::text::duration(*after))]
+    Timeout { step: &'static str, after: Duration },
+    #[error("TLS handshake with {host} failed: {failure}")]
+    Tls {
+        host: String,
+        failure: TlsFailure,
+        #[source]
+        source: Box<dyn Error + Send + Sync>,
+    },
+    /// The gateway's answer to an agent that it refuses.
+    #[error("the gateway returned HTTP {status}: {body}")]
+    Rejected { status: u16, body: String },
+    #[error("{host} is not a Warren gateway: invalid WebSocket upgrade response")]
+    NotAGateway { host: String },
+    #[error("connection lost during the WebSocket upgrade")]
+    Upgrade(#[source] hyper::Error),
+}
+
+impl DialError {
+    /// Name for metrics.
+    pub fn as_str(&self) -> &'static str {
+        match self {
+            Self::Url { .. } => "invalid_url",
+            Self::Dns { .. } => "dns_failed",
+            Self::Refused { .. } => "refused",
+            Self::Connect { .. } => "connect_failed",
+            Self::Proxy(error) => error.failure.as_str(),
+            Self::Timeout { .. } => "timeout",
+            Self::Tls { .. } => "tls_failed",
+            Self::Rejected { .. } => "rejected",
+            Self::NotAGateway { .. } => "not_a_gateway",
+            Self::Upgrade(_) => "upgrade_failed",
+        }
+    }
+
+    pub(super) fn of_connect(address: String, source: io::Error) -> Self {
+        match source.kind() {
+            io::ErrorKind::ConnectionRefused => Self::Refused { address, source },
+            _ => Self::Connect { address, source },
+        }
+    }
+
+    pub fn of_tls(host: &str, source: io::Error) -> Self {
+        let failure =
+            TlsFailure::find(&source).unwrap_or_else(|| TlsFailure::Other("connection lost".to_owned()));
+        Self::Tls { host: host.to_owned(), failure, source: Box::new(source) }
+    }
+
+    /// In TLS 1.3 a client learns only after the handshake whether the server accepts its certificate.
+    pub fn of_upgrade(host: &str, source: hyper::Error) -> Self {
+        match TlsFailure::find(&source) {
+            Some(failure) => Self::Tls { host: host.to_owned(), failure, source: Box::new(source) },
+            None => Self::Upgrade(source),
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! TLS from an agent to a target.
+
+use std::{
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+};
+
+use aws_lc_rs::digest;
+use rustls::{
+    ClientConfig, SupportedProtocolVersion,
+    client::Resumption,
+    crypto::aws_lc_rs::default_provider,
+    version::{TLS12, TLS13},
+};
+use rustls_pki_types::ServerName;
+use tokio::net::TcpStream;
+use x509_parser::prelude::{FromDer, X509Certificate};
+
+use super::{
+    client_cert::OwnCertificate,
+    error::{TargetTlsError, describe_tls_error},
+    peer::PolicyVerifier,
+    stream::TlsStream,
+    verify::{Judgement, verifier},
+};
+
+/// Shakes hands with the target on `socket`, which is called `host`. Has no deadline of its own.
+pub async fn connect(
+    socket: TcpStream,
+    host: &str,
+    judgement: &Judgement,
+    alpn: Option<&str>,
+) -> Result<TlsStream, TargetTlsError> {
+    connect_as(None, socket, host, judgement, alpn).await
+}
+
+/// Like [`connect`], and shows `own` to a target that asks for a certificate.
+pub async fn connect_as(
+    own: Option<OwnCertificate>,
+    socket: TcpStream,
+    host: &str,
+    judgement: &Judgement,
+    alpn: Option<&str>,
+) -> Result<TlsStream, TargetTlsError> {
+    let (mut config, name) = config(host, judgement, &[&TLS13, &TLS12])?;
+    let mut policy_verifier = None;
+    if let Some(OwnCertificate { resolver, anchors }) = own {
+        config.client_auth_cert_resolver = resolver;
+        if let Some(policy) = anchors {
+            let inner = verifier(judgement, Arc::new(default_provider()))?;
+            let both = Arc::new(PolicyVerifier { inner, policy, refused: AtomicBool::new(false) });
+            config.dangerous().set_certificate_verifier(both.clone());
+            policy_verifier = Some(both);
+        }
+    }
+    config.alpn_protocols = alpn.into_iter().map(|name| name.as_bytes().to_vec()).collect();
+    TlsStream::connect(Arc::new(config), name, socket).await.map_err(|error| {
+        if policy_verifier.is_some_and(|verifier| verifier.refused.load(Relaxed)) {
+            TargetTlsError::Untrusted
+        } else {
+            TargetTlsError::Handshake(describe_tls_error(error))
+        }
+    })
+}
+
+/// For protocols that carry the handshake in packets of their own. Their servers know TLS up to 1.2 there.
+pub fn older(
+    host: &str,
+    judgement: &Judgement,
+) -> Result<(Arc<ClientConfig>, ServerName<'static>), TargetTlsError> {
+    config(host, judgement, &[&TLS12]).map(|(config, name)| (Arc::new(config), name))
+}
+
+fn config(
+    host: &str,
+    judgement: &Judgement,
+    versions: &[&'static SupportedProtocolVersion],
+) -> Result<(ClientConfig, ServerName<'static>), TargetTlsError> {
+    let name = ServerName::try_from(host.to_owned()).map_err(|_| TargetTlsError::Name(host.to_owned()))?;
+    let provider = Arc::new(default_provider());
+    let verifier = verifier(judgement, provider.clone())?;
+    let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(versions);
+    let builder = builder.map_err(|error| TargetTlsError::Handshake(io::Error::other(error)))?;
+    let mut config = builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
+    // A resumed session presents no certificate to verify.
+    config.resumption = Resumption::disabled();
+    Ok((config, name))
+}
+
+/// What ties a login to a TLS connection (`tls-server-end-point`, RFC 5929): a digest of the server's certificate, which is in DER.
+/// `None` for a certificate of a kind for which nothing is defined, such as Ed25519.
+pub fn end_point(leaf: &[u8]) -> Option<Vec<u8>> {
+    let (_, certificate) = X509Certificate::from_der(leaf).ok()?;
+    let algorithm = match certificate.signature_algorithm.algorithm.to_id_string().as_str() {
+        // RSA and ECDSA with SHA-384 and SHA-512. Older digests are replaced by SHA-256.
+        "1.2.840.113549.1.1.12" | "1.2.840.10045.4.3.3" => &digest::SHA384,
+        "1.2.840.113549.1.1.13" | "1.2.840.10045.4.3.4" => &digest::SHA512,
+        "1.2.840.113549.1.1.4" | "1.2.840.113549.1.1.5" | "1.2.840.10045.4.1" => &digest::SHA256,
+        "1.2.840.113549.1.1.11" | "1.2.840.10045.4.3.2" => &digest::SHA256,
+        // Such as Ed25519.
+        _ => return None,
+    };
+    Some(digest::digest(algorithm, leaf).as_ref().to_vec())
+}
