@@ -14,10 +14,10 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, body::Body};
 use tracing::debug;
 use warren_identity::secret;
-use warren_proxy::{metrics::refused_call, tokens::TokenOwner};
-use warren_store::UserRecord;
+use warren_proxy::{metrics::refused_call, requester::Requester, tokens::TokenOwner};
+use warren_store::{UserRecord, clock::now_s};
 
-use super::{Door, Requester, audit, clock::now_s, error::Problem, standard, verbs};
+use crate::{audit, error::Problem, methods, state::Door};
 
 /// A call is given up after this, its body included. Longer than any change of a group may take.
 pub(super) const CALL_MAX: Duration = Duration::from_secs(30);
@@ -25,6 +25,8 @@ pub(super) const CALL_MAX: Duration = Duration::from_secs(30);
 const STRANGER_MAX: Duration = Duration::from_secs(10);
 /// The longest bearer token that is checked, in bytes.
 const BEARER_BYTES_MAX: usize = 256;
+/// Path prefix of gRPC health checking and reflection, which need no token.
+const STANDARD_SERVICES: &str = "/grpc.";
 const PACKAGE: &str = "/warren.v1.";
 
 /// The calling user; handlers find this in the extensions of their request.
@@ -56,7 +58,7 @@ pub(super) async fn guard(State(door): State<Door>, request: Request, next: Next
 
 async fn judge(door: Door, caller: Requester, mut request: Request, next: Next) -> Response {
     let method = method_of(request.uri()).to_owned();
-    if standard::has(request.uri().path()) || method.starts_with("Enrollment/") {
+    if request.uri().path().starts_with(STANDARD_SERVICES) || method.starts_with("Enrollment/") {
         return serve_anonymous(&door, caller.address.ip(), request, next).await;
     }
     let header = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
@@ -128,12 +130,12 @@ async fn admit(door: &Door, method: &str, bearer: Option<&str>) -> Result<UserRe
         return Err(Problem::new(Code::Unauthenticated, "invalid_token", "invalid token"));
     };
     if now_s() >= ends_s {
-        let action = verbs::find(method).map_or_else(|| "unknown".to_owned(), verbs::Verb::action);
+        let action = methods::find(method).map_or_else(|| "unknown".to_owned(), methods::Verb::action);
         door.write_down(&user, audit::Noted::default(), (&action, ""), Err("token expired")).await;
         let message = format!("the token for user `{}` has expired", user.label());
         return Err(Problem::new(Code::Unauthenticated, "token_expired", message));
     }
-    let Some(verb) = verbs::find(method) else {
+    let Some(verb) = methods::find(method) else {
         let message = format!("unknown API method `{method}`");
         return Err(Problem::new(Code::Unimplemented, "unknown_method", message));
     };

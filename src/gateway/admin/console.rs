@@ -13,9 +13,6 @@ use axum::{
     response::{IntoResponse, Redirect, Response},
     routing::{any, get},
 };
-use warren_gateway_config::config::GatewayConfig;
-
-use super::login;
 
 /// Nothing from elsewhere runs, and no other page may show these.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
@@ -54,9 +51,8 @@ const FILES: [(&str, &str); 21] = files![
     "secrets.js",
 ];
 
-pub(super) fn router(config: &GatewayConfig) -> Router {
-    let login = login::address(config.oidc.as_ref(), config.public_url.as_ref());
-    let index: Arc<str> = index(&login.iter().map(|at| ("login", at.as_str())).collect::<Vec<_>>()).into();
+pub(super) fn router(sign_in_url: Option<&str>) -> Router {
+    let index: Arc<str> = index(sign_in_url.map(|url| ("login", url)).as_slice()).into();
     let mut router = Router::new()
         .route("/", get(async || Redirect::temporary("/console/")))
         .route("/console/", get(async move || file("index.html", index.to_string(), "no-cache")))

@@ -18,6 +18,8 @@ use warren_store::StoreError;
 /// The message travels as a header, where a letter may take three bytes and clients accept 16 KiB in all.
 const MESSAGE_BYTES_MAX: usize = 4_096;
 
+/// Reason code for a group that has no agent connected to this gateway.
+pub(crate) const NO_MEMBER: &str = "no_agent_available";
 /// Marks an error after which the requested change may still be made.
 pub(crate) const UNSURE: &str = "warren-maybe-applied";
 /// Metadata key for the path of an invalid request field.

@@ -28,29 +28,29 @@ use axum::{
 };
 use futures_util::stream;
 use http_body_util::{BodyExt, Limited};
-use prost::{Message, bytes::Bytes};
+use prost::bytes::Bytes;
 use prost_reflect::{DynamicMessage, MessageDescriptor};
 use serde_json::{Map, Value};
 use tokio::task::spawn_blocking;
 use tonic::{Code, Status};
 use tower::ServiceExt;
 
-use super::{
-    Door, REQUEST_BYTES_MAX,
-    elsewhere::{ANSWER_BYTES_MAX, FRAME_HEAD},
+use crate::{
     error::Problem,
+    framing::{ANSWER_BYTES_MAX, FRAME_HEAD, REQUEST_BYTES_MAX, encode_frame, unreadable_body},
+    state::Door,
 };
-use calls::Call;
-pub(super) use calls::DESCRIPTORS;
+use operations::Call;
+pub(super) use operations::DESCRIPTORS;
 
-mod bounds;
-pub(super) mod calls;
-mod duplicates;
+mod constraints;
+mod duplicate_keys;
 mod events;
 mod examples;
+mod idempotency;
 pub(super) mod json;
-mod once;
 pub(super) mod openapi;
+pub(super) mod operations;
 mod problem;
 
 /// Fields with the config's revision, which is the entity tag. What belongs to the config has a revision of its own, too.
@@ -63,7 +63,7 @@ const EXPECTED_REVISION: &str = "expected_revision";
 /// The REST paths. `grpc` answers the calls.
 pub(super) fn router(grpc: &Router, door: &Door) -> Router {
     // Anyone may ask for it: an answer must cost next to nothing.
-    let calls = calls::all();
+    let calls = operations::all();
     let described = Bytes::from(openapi::document(&calls).to_string());
     let described = async move || ([(CONTENT_TYPE, "application/json")], described.clone());
     let mut router = Router::new().route("/v1/", any(unknown)).route("/v1/{*path}", any(unknown));
@@ -71,7 +71,7 @@ pub(super) fn router(grpc: &Router, door: &Door) -> Router {
         // Every verb in the protocol has a filter, which a test checks.
         let Ok(filter) = MethodFilter::try_from(call.verb.clone()) else { continue };
         let (grpc, path, call) = (grpc.clone(), call.path.clone(), Arc::new(call));
-        let once = from_fn_with_state((door.clone(), call.clone()), once::guard);
+        let once = from_fn_with_state((door.clone(), call.clone()), idempotency::guard);
         let handler = async move |named: Result<RawPathParams, RawPathParamsRejection>, request: Request| {
             let named = match named {
                 Ok(named) => named.iter().map(|(name, text)| (name.to_owned(), text.to_owned())).collect(),
@@ -205,7 +205,7 @@ impl Asked {
         let has_no_networks =
             fields.get("allowed_networks").and_then(Value::as_array).is_some_and(Vec::is_empty);
         let is_ambiguous = has_no_networks && !fields.contains_key("callers");
-        let message = json::read(&call.input, fields)?.encode_to_vec();
+        let message = json::read(&call.input, fields)?;
         if is_ambiguous {
             let message =
                 "must not be empty unless `callers` is set; list at least one network or omit the field";
@@ -215,8 +215,7 @@ impl Asked {
         if let Some(missing) = missing {
             return Err(Problem::field(missing, "required"));
         }
-        let length = u32::try_from(message.len()).unwrap_or(u32::MAX).to_be_bytes();
-        Ok([&[0], &length[..], &message].concat().into())
+        Ok(encode_frame(&message))
     }
 }
 
@@ -234,7 +233,7 @@ async fn read_body(body: Body) -> Result<Map<String, Value>, Problem> {
         return Ok(Map::new());
     }
     match serde_json::from_slice(&body) {
-        Ok(Value::Object(fields)) => match duplicates::find(&body) {
+        Ok(Value::Object(fields)) => match duplicate_keys::find(&body) {
             Some(path) => Err(Problem::field(&path, "must not be specified more than once")),
             None => Ok(fields),
         },
@@ -250,10 +249,6 @@ async fn read_body(body: Body) -> Result<Map<String, Value>, Problem> {
             )))
         }
     }
-}
-
-pub(super) fn unreadable_body() -> Problem {
-    Problem::invalid(format!("request body is incomplete or larger than {} MiB", REQUEST_BYTES_MAX >> 20))
 }
 
 /// The call's answer as JSON.

@@ -1,20 +1,21 @@
 use tonic::{Code, Status};
-use warren_api::v1::{
-    AdminState, AgentStatus, BalancingPolicy, CreateCustomerRequest, CreateGroupRequest,
-    CreateResourceRequest, CreateTokenRequest, CreateUserRequest, DeleteGroupRequest, DeleteResourceRequest,
-    DeleteUserRequest, DrillAgentRequest, GetConfigRequest, GetGroupStatusRequest, GroupState,
-    ListAgentsRequest, ListAuditRequest, ListGroupsRequest, ListResourcesRequest, ListTokensRequest,
-    ListUsersRequest, MemberRole, RevokeAgentRequest, RevokeTokenRequest, RollbackConfigRequest,
-    RotateTokensRequest, SetAgentAdminStateRequest, SetAgentTierRequest, SetAgentWeightRequest,
-    SetConfigRequest, TokenState, UpdateResourceRequest, UserRole,
+use warren_api::{
+    enums::ApiEnum,
+    time,
+    v1::{
+        AdminState, AgentStatus, BalancingPolicy, CreateCustomerRequest, CreateGroupRequest,
+        CreateResourceRequest, CreateTokenRequest, CreateUserRequest, DeleteGroupRequest,
+        DeleteResourceRequest, DeleteUserRequest, DrillAgentRequest, GetConfigRequest, GetGroupStatusRequest,
+        GroupState, ListAgentsRequest, ListAuditRequest, ListGroupsRequest, ListResourcesRequest,
+        ListTokensRequest, ListUsersRequest, MemberRole, RevokeAgentRequest, RevokeTokenRequest,
+        RollbackConfigRequest, RotateTokensRequest, SetAgentAdminStateRequest, SetAgentTierRequest,
+        SetAgentWeightRequest, SetConfigRequest, TokenState, UpdateResourceRequest, UserRole,
+    },
 };
-use warren_api::{enums::ApiEnum, time};
 use warren_identity::PrivateKey;
-use warren_proxy::registry::Out;
-use warren_proxy::requester::REASON;
-use warren_proxy::testing::until;
+use warren_proxy::{registry::Out, requester::REASON, testing::until};
 
-use crate::revoked::Leavers;
+use crate::tasks::remove_revoked::Leavers;
 use site::Site;
 use world::{Client, World};
 

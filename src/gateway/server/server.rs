@@ -25,7 +25,10 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use warren_admin::{self, Context, heirs, revoked::Leavers, unasked};
+use warren_admin::{
+    Context,
+    tasks::{rebootstrap, remove_revoked::Leavers, unaudited_changes},
+};
 use warren_alerting::Receivers;
 use warren_core::{id::GatewayId, trace::Tracer};
 use warren_gateway_config::{
@@ -236,9 +239,9 @@ impl Gateway {
             tokio::spawn(follower.run()),
             tokio::spawn(async move { callers.watch().await }),
             tokio::spawn(views::keep(parts.registry.clone(), parts.foundation.store.clone())),
-            tokio::spawn(unasked::run(parts.registry.clone(), parts.foundation.store.clone())),
+            tokio::spawn(unaudited_changes::run(parts.registry.clone(), parts.foundation.store.clone())),
             tokio::spawn(Leavers::new(parts.registry.clone(), parts.foundation.store.clone()).run()),
-            tokio::spawn(heirs::run(parts.registry.clone(), parts.foundation.store.clone())),
+            tokio::spawn(rebootstrap::run(parts.registry.clone(), parts.foundation.store.clone())),
             tokio::spawn(warren_store::audit::keep(parts.foundation.store.clone(), config.audit_retention)),
         ];
         // Only a shared store has other gateways.

@@ -29,13 +29,14 @@ use serde_json::Value;
 use tokio::{sync::mpsc, time::sleep};
 use tonic::Code;
 use tower::ServiceExt;
+use warren_proxy::requester::Requester;
 
 use super::problem;
-use crate::{Door, Requester, auth, error::Problem};
+use crate::{auth, error::Problem, state::Door};
 
-mod seats;
+mod limits;
 
-use seats::{Seat, Seats};
+use limits::{Seat, Seats};
 
 pub(super) const PATH: &str = "/v1/events";
 pub(super) const WATCH: &str = "watch";

@@ -238,10 +238,10 @@ fn parameter(kind: &MessageDescriptor, name: &str, texts: &[String]) -> Result<V
 mod tests {
     use serde_json::json;
 
-    use super::{super::calls, *};
+    use super::{super::operations, *};
 
     fn input(name: &str) -> MessageDescriptor {
-        calls::all().into_iter().find(|call| call.name == name).unwrap().input
+        operations::all().into_iter().find(|call| call.name == name).unwrap().input
     }
 
     fn written(message: &DynamicMessage) -> Value {

@@ -6,13 +6,11 @@ use prost_reflect::{EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value, json};
 
 use super::{
-    EXPECTED_REVISION, REVISIONS, bounds,
-    calls::{Call, comment},
-    events, examples,
+    EXPECTED_REVISION, REVISIONS, constraints, events, examples, idempotency,
     json::{DURATION, NUMBER_MAX, TIMESTAMP, enum_names},
-    once,
+    operations::{Call, comment},
 };
-use crate::verbs;
+use crate::methods;
 
 const DESCRIPTION: &str = "The Warren admin API. Authenticate with the header `Authorization: Bearer TOKEN`.\n\n\
     You can refer to groups, customers and agents by name or by ID. In a URL path, encode a slash in a name as `%2F`.\n\n\
@@ -55,7 +53,7 @@ pub(crate) fn document(calls: &[Call]) -> Value {
 
 fn operation(call: &Call) -> Value {
     let (service, method) = call.name.split_once('/').unwrap_or_default();
-    let role = verbs::find(&call.name).map(|verb| format!("\n\nMinimum role: `{}`.", verb.role));
+    let role = methods::find(&call.name).map(|verb| format!("\n\nMinimum role: `{}`.", verb.role));
     let mut operation = json!({
         "operationId": format!("{}{method}", service.to_lowercase()),
         "tags": [service],
@@ -102,12 +100,12 @@ fn parameters(call: &Call, service: &str) -> Vec<Value> {
             "name": "If-Match",
             "in": "header",
             "description": "The expected config revision, such as `\"7\"`. If the current revision is different, the request fails with status 412.",
-            "schema": { "type": "string", "pattern": bounds::REVISION },
+            "schema": { "type": "string", "pattern": constraints::REVISION },
         }));
     }
     if !call.verb.is_safe() {
         parameters.push(json!({
-            "name": once::KEY,
+            "name": idempotency::KEY,
             "in": "header",
             "description": "A unique value, such as a UUID, that makes the request safe to retry. A retry with the same key returns the original response and does not repeat the change.",
             "schema": { "type": "string" },
@@ -166,7 +164,7 @@ fn failure() -> Value {
 fn bounded_schema(call: &Call, field: &FieldDescriptor) -> Value {
     let mut schema = schema(field);
     if let (Value::Object(schema), Value::Object(bounds)) =
-        (&mut schema, bounds::of(&call.name, field.name()))
+        (&mut schema, constraints::of(&call.name, field.name()))
     {
         schema.extend(bounds);
     }
@@ -280,13 +278,13 @@ fn problem() -> Value {
 #[cfg(test)]
 mod tests {
     use super::{
-        super::{calls, json},
+        super::{json, operations},
         *,
     };
 
     #[test]
     fn the_document_describes_every_call() {
-        let calls = calls::all();
+        let calls = operations::all();
         let document = document(&calls);
         let paths = document["paths"].as_object().unwrap();
         let operations: usize = paths.values().map(|path| path.as_object().unwrap().len()).sum();
@@ -306,7 +304,7 @@ mod tests {
 
     #[test]
     fn every_operation_has_a_summary_a_description_and_valid_examples() {
-        let calls = calls::all();
+        let calls = operations::all();
         let document = document(&calls);
         for call in &calls {
             let (name, operation) =
@@ -347,7 +345,7 @@ mod tests {
 
     #[test]
     fn every_property_has_a_description() {
-        for (name, schema) in document(&calls::all())["components"]["schemas"].as_object().unwrap() {
+        for (name, schema) in document(&operations::all())["components"]["schemas"].as_object().unwrap() {
             for (property, schema) in schema["properties"].as_object().into_iter().flatten() {
                 assert!(schema["description"].is_string(), "{name}.{property}");
             }

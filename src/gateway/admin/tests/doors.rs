@@ -10,9 +10,9 @@ use super::{
     rest::ask,
     world::{Answer, World},
 };
-use crate::rest::calls::{self, Call};
+use crate::rest::operations::{self, Call};
 
-static CALLS: LazyLock<Vec<Call>> = LazyLock::new(calls::all);
+static CALLS: LazyLock<Vec<Call>> = LazyLock::new(operations::all);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum By {

@@ -10,9 +10,9 @@ use super::{
     world::World,
 };
 use crate::rest::{
-    calls::{self, Call},
     json::{DURATION, TIMESTAMP, enum_names},
     openapi,
+    operations::{self, Call},
 };
 
 /// An invalid value, the path of the field that the error must name, and text that the error must contain.
@@ -110,7 +110,7 @@ async fn assert_rejected(world: &World, request: &str, body: Value, field: &str,
 #[tokio::test]
 async fn every_invalid_body_field_is_named() {
     let world = World::new().await;
-    let calls = calls::all();
+    let calls = operations::all();
     let document = openapi::document(&calls);
     for call in calls.iter().filter(|call| call.takes_body) {
         let request = request_line(call, "");
@@ -130,7 +130,7 @@ async fn every_invalid_body_field_is_named() {
 #[tokio::test]
 async fn every_invalid_parameter_is_named() {
     let world = World::new().await;
-    for call in &calls::all() {
+    for call in &operations::all() {
         let request = request_line(call, "");
         for field in call.input.fields() {
             let name = field.name();
@@ -198,7 +198,7 @@ async fn values_that_the_services_reject_are_named() {
 #[tokio::test]
 async fn every_list_rejects_an_invalid_page_token() {
     let world = World::new().await;
-    let calls = calls::all();
+    let calls = operations::all();
     let lists: Vec<_> =
         calls.iter().filter(|call| call.input.get_field_by_name("page_token").is_some()).collect();
     assert!(lists.len() >= 9);

@@ -18,7 +18,7 @@ use super::{
     site::{Site, site_public_key},
     world::{Answer, World},
 };
-use crate::verbs::VERBS;
+use crate::methods::VERBS;
 
 /// The ids or names of one customer's things.
 #[derive(Debug, Clone, Default)]

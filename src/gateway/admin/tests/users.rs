@@ -1,9 +1,11 @@
 use tonic::Code;
-use warren_api::v1::{
-    CreateCustomerRequest, CreateGroupRequest, CreateUserRequest, DeleteUserRequest, ListAuditRequest,
-    ListGroupsRequest, ListUsersRequest, RenewUserRequest,
+use warren_api::{
+    time,
+    v1::{
+        self, CreateCustomerRequest, CreateGroupRequest, CreateUserRequest, DeleteUserRequest,
+        ListAuditRequest, ListGroupsRequest, ListUsersRequest, RenewUserRequest,
+    },
 };
-use warren_api::{time, v1};
 use warren_core::id::UserId;
 use warren_identity::secret;
 use warren_store::{Scope, UserRecord, UserRole, UserToken};

@@ -1,0 +1,85 @@
+//! Finds and revokes the credentials that a user has issued, which outlive that user.
+
+use std::collections::BTreeSet;
+
+use warren_api::v1::DeleteUserResponse;
+use warren_core::id::UserId;
+use warren_store::{Creator, Scope, TokenState, clock::now_s};
+
+use super::Api;
+use crate::error::Problem;
+
+/// The value of a `created_by` field.
+pub(crate) fn creator_name(creator: Option<&Creator>) -> String {
+    creator.map(|creator| creator.name.clone()).unwrap_or_default()
+}
+
+impl Api {
+    /// Looks up a former user in the requester's scope, by ID or name, among the creators of callers and
+    /// registration tokens.
+    ///
+    /// # Errors
+    /// Fails if several former users had that name, or if the store fails.
+    pub(crate) async fn find_creator(&self, text: &str) -> Result<Option<UserId>, Problem> {
+        let callers = self.records.callers().await?.into_iter().filter_map(|caller| caller.creator);
+        let tokens = self.records.tokens().await?.into_iter().filter_map(|token| token.creator);
+        let prefix = self.records.scope().label().map(|scope| format!("{scope}/")).unwrap_or_default();
+        let is_match = |creator: &Creator| {
+            let name = creator.name.strip_prefix(&prefix);
+            name.is_some_and(|name| name == text || creator.name == text || creator.id.to_string() == text)
+        };
+        let ids: BTreeSet<UserId> =
+            callers.chain(tokens).filter(is_match).map(|creator| creator.id).collect();
+        if ids.len() > 1 {
+            return Err(Problem::ambiguous(
+                "user",
+                text,
+                &ids.iter().map(ToString::to_string).collect::<Vec<_>>(),
+            ));
+        }
+        Ok(ids.first().copied())
+    }
+
+    /// Lists the valid credentials in the requester's scope that `user` issued. With `revoke`, also deletes
+    /// the callers and revokes the registration tokens among them.
+    ///
+    /// # Errors
+    /// Fails if the store fails. Repeating the request revokes the remainder.
+    pub(crate) async fn review_issued(
+        &self,
+        user: UserId,
+        revoke: bool,
+    ) -> Result<DeleteUserResponse, Problem> {
+        let is_issued = |creator: Option<&Creator>| creator.is_some_and(|creator| creator.id == user);
+        let now_s = now_s();
+        let mut response = DeleteUserResponse { id: user.to_string(), ..DeleteUserResponse::default() };
+        for caller in self.records.callers().await? {
+            if is_issued(caller.creator.as_ref()) && !caller.has_ended(now_s) {
+                if revoke {
+                    self.records.within(&caller.scope)?.delete_caller(caller.id).await?;
+                    self.notes.was(format_args!("caller {}", caller.id));
+                }
+                response.callers.push(caller.label());
+            }
+        }
+        let groups = self.records.groups().await?;
+        for token in self.records.tokens().await? {
+            if is_issued(token.creator.as_ref())
+                && let Some(group) = groups.iter().find(|group| group.id == token.group)
+                && token.state(group.generation, now_s) == TokenState::Active
+            {
+                if revoke {
+                    self.records.within(&Scope::from(group))?.revoke_token(token.id, now_s).await?;
+                    self.notes.was(format_args!("token {}", token.id));
+                }
+                response.registration_tokens.push(token.id.to_string());
+            }
+        }
+        for other in self.records.users().await? {
+            if is_issued(other.creator.as_ref()) && other.token.expires_s.is_none_or(|at_s| at_s > now_s) {
+                response.users.push(other.label());
+            }
+        }
+        Ok(response)
+    }
+}

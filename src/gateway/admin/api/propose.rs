@@ -1,0 +1,156 @@
+//! Asks a group for a change on a user's behalf, and waits until this gateway has seen the change.
+
+use std::time::Duration;
+
+use rand::Rng;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Code;
+use warren_api::{
+    convert::Snapshot,
+    v1::{
+        ChangeRequest, ConfigChange, change_request::Command, config_change::Change,
+        propose_response::Outcome,
+    },
+};
+use warren_core::{config::GroupConfig, id::GroupId, state::RequestId};
+use warren_proxy::{
+    registry::{ProposeError, Registry},
+    views,
+};
+use warren_store::{GroupRecord, Scope};
+
+use super::Api;
+use crate::{auth::Actor, error::Problem};
+
+/// A group elects a new leader well within this time.
+const PROPOSE_MAX: Duration = Duration::from_secs(8);
+/// A group whose members all support a feature level uses that level within this time.
+const RAISED_WITHIN: Duration = Duration::from_secs(3);
+const RAISED_POLL: Duration = Duration::from_millis(300);
+/// Members report a change within a fraction of this.
+const SEEN_MAX: Duration = Duration::from_secs(1);
+
+/// Asks a group for a change in the name of `author`. Returns the config's revision after the change.
+pub(crate) async fn propose(
+    registry: &Registry,
+    group: GroupId,
+    author: &str,
+    command: Command,
+) -> Result<u64, Problem> {
+    let request_id = RequestId(rand::rng().random()).to_string();
+    let ask =
+        ChangeRequest { request_id, author: author.to_owned(), command: Some(command), ..Default::default() };
+    let response = registry.propose(group, ask, PROPOSE_MAX).await?;
+    match response.outcome {
+        Some(Outcome::Revision(revision)) => Ok(revision),
+        Some(Outcome::Refused(refused)) => Err(Problem::refused(refused)),
+        Some(Outcome::Failed(failed)) => Err(Problem::failed(failed)),
+        None => Err(Problem::new(
+            Code::Internal,
+            "invalid_agent_response",
+            "the agent returned an empty response",
+        )),
+    }
+}
+
+impl Api {
+    /// Returns the config's revision after the change.
+    pub(crate) async fn propose(
+        &self,
+        group: &GroupRecord,
+        actor: &Actor,
+        command: Command,
+    ) -> Result<u64, Problem> {
+        let (until, author) = (Instant::now() + RAISED_WITHIN, actor.0.label());
+        loop {
+            match propose(&self.context.registry, group.id, &author, command.clone()).await {
+                // A group that was just founded needs a moment to learn which level all its members support.
+                Err(problem) if problem.reason == "feature_level_too_low" && Instant::now() < until => {
+                    sleep(RAISED_POLL).await
+                }
+                Err(problem) => return Err(self.explained(group, problem).await),
+                done => return done,
+            }
+        }
+    }
+
+    /// Changes the config, and returns when this gateway's next session follows the change.
+    pub(crate) async fn change_config(
+        &self,
+        group: &GroupRecord,
+        actor: &Actor,
+        expected_revision: Option<u64>,
+        change: Change,
+    ) -> Result<u64, Problem> {
+        let command = Command::Config(ConfigChange { expected_revision, change: Some(change) });
+        let view = || self.context.registry.group(group.id).and_then(|observed| observed.view.clone());
+        let before = view();
+        let revision = self.propose(group, actor, command).await?;
+        self.until_seen(group.id, |view| view.revision >= revision).await;
+        if !self.context.neighbours.is_alone() {
+            let store = self.records.within(&Scope::from(group))?;
+            if let Err(error) = views::keep_now(&self.context.registry, store, group.id).await {
+                let error = &error as &dyn std::error::Error;
+                tracing::warn!(group = %group.id, error, "failed to save group state, so peer gateways may briefly be out of date");
+            }
+        }
+        self.notes.change(warren_store::audit::made(revision));
+        if let (Some(before), Some(after)) = (before, view()) {
+            differences(&before, &after, revision).into_iter().for_each(|line| self.notes.change(line));
+        }
+        Ok(revision)
+    }
+
+    /// Waits until the group's view here fits. The change is made already, so nothing is lost when the wait
+    /// times out.
+    pub(crate) async fn until_seen(&self, group: GroupId, fits: impl Fn(&Snapshot) -> bool) {
+        let mut changes = self.context.registry.changes_of(group);
+        let seen = async {
+            loop {
+                let observed = self.context.registry.group(group);
+                if observed.is_some_and(|observed| observed.view.as_deref().is_some_and(&fits)) {
+                    return;
+                }
+                if changes.changed().await.is_err() {
+                    return;
+                }
+            }
+        };
+        let _ = timeout(SEEN_MAX, seen).await;
+    }
+}
+
+/// What `revision` changed. Empty when others changed the config at the same time, since their part would be
+/// included.
+fn differences(before: &Snapshot, after: &Snapshot, revision: u64) -> Vec<String> {
+    if (before.revision + 1, after.revision) != (revision, revision) {
+        return Vec::new();
+    }
+    // Parsing a long document keeps a thread from serving callers, and most edits concern one resource.
+    let rules =
+        |view: &Snapshot| view.document.split_once("\ndestinations:").map(|(_, rules)| rules.to_owned());
+    if rules(before) == rules(after) {
+        return resources(before, after).diff(&resources(after, before));
+    }
+    let read = |view: &Snapshot| GroupConfig::parse("config", &view.document).ok();
+    read(before).zip(read(after)).map(|(before, after)| before.diff(&after)).unwrap_or_default()
+}
+
+/// The resources that differ from those in `other`.
+fn resources(view: &Snapshot, other: &Snapshot) -> GroupConfig {
+    let same = |name| other.resources.get(name).map(|known| &known.resource);
+    let differ = view.resources.iter().filter(|(name, known)| same(*name) != Some(&known.resource));
+    let resources = differ.map(|(name, known)| (name.clone(), known.resource.clone())).collect();
+    GroupConfig { resources, ..GroupConfig::default() }
+}
+
+impl From<ProposeError> for Problem {
+    fn from(error: ProposeError) -> Self {
+        let (code, unsure) = match error {
+            ProposeError::TimedOut { .. } => (Code::DeadlineExceeded, true),
+            ProposeError::Unreachable { .. } => (Code::Unavailable, true),
+            ProposeError::NoMember => (Code::Unavailable, false),
+        };
+        Self { unsure, ..Self::new(code, error.reason(), error.to_string()) }
+    }
+}

@@ -1,0 +1,166 @@
+//! The data of the store and the sessions, limited to what one user may see.
+//!
+//! Services have no other way to this data, so a new one cannot forget to check the user's scope. What is
+//! outside of the scope is left out here, and calls about it are answered as if it did not exist.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use tokio::task::yield_now;
+use warren_core::{
+    id::{AgentId, GroupId, TokenId},
+    trace::TraceId,
+};
+use warren_proxy::sessions::{SessionFilter, SessionLog, SessionRecord};
+use warren_store::{
+    AgentRecord, AuditFilter, AuditRecord, CallerRecord, CustomerRecord, GatewayRecord, GroupRecord, Result,
+    Scope, Store, TokenRecord, UserRecord,
+};
+
+use crate::{context::Context, error::Problem};
+
+#[derive(Debug, Clone)]
+pub(crate) struct Records {
+    store: Arc<dyn Store>,
+    sessions: SessionLog,
+    scope: Scope,
+}
+
+impl Records {
+    pub(crate) fn new(context: &Context, scope: Scope) -> Self {
+        Self { store: context.store.clone(), sessions: context.sessions.clone(), scope }
+    }
+
+    /// The user's scope.
+    pub(crate) const fn scope(&self) -> &Scope {
+        &self.scope
+    }
+
+    /// The whole store, to read or change what is in the scope `whose`.
+    pub(crate) fn within(&self, whose: &Scope) -> Result<&dyn Store, Problem> {
+        if self.scope.has(whose) {
+            return Ok(&*self.store);
+        }
+        // Calls that find their records here never get this far.
+        Err(Problem::unknown("scope", &whose.label().unwrap_or_default()))
+    }
+
+    pub(crate) async fn customers(&self) -> Result<Vec<CustomerRecord>> {
+        let mut customers = self.store.customers().await?;
+        customers.retain(|customer| self.scope.has_customer(customer.id));
+        Ok(customers)
+    }
+
+    pub(crate) async fn groups(&self) -> Result<Vec<GroupRecord>> {
+        let mut groups = self.store.groups().await?;
+        groups.retain(|group| self.scope.has_group(group));
+        Ok(groups)
+    }
+
+    pub(crate) async fn group(&self, id: GroupId) -> Result<Option<GroupRecord>> {
+        Ok(self.store.group(id).await?.filter(|group| self.scope.has_group(group)))
+    }
+
+    /// The agents of all groups in the scope.
+    pub(crate) async fn agents(&self) -> Result<Arc<[AgentRecord]>> {
+        let agents = self.store.all_agents().await?;
+        let Some(groups) = self.bounds().await? else { return Ok(agents) };
+        Ok(agents.iter().filter(|agent| groups.contains(&agent.group)).cloned().collect())
+    }
+
+    pub(crate) async fn agent(&self, id: AgentId) -> Result<Option<AgentRecord>> {
+        let Some(agent) = self.store.agent(id).await? else { return Ok(None) };
+        Ok(self.has(agent.group).await?.then_some(agent))
+    }
+
+    /// The tokens of all groups in the scope.
+    pub(crate) async fn tokens(&self) -> Result<Vec<TokenRecord>> {
+        let mut tokens = self.store.tokens(None).await?;
+        if let Some(groups) = self.bounds().await? {
+            tokens.retain(|token| groups.contains(&token.group));
+        }
+        Ok(tokens)
+    }
+
+    pub(crate) async fn token(&self, id: TokenId) -> Result<Option<TokenRecord>> {
+        let Some(token) = self.store.token(id).await? else { return Ok(None) };
+        Ok(self.has(token.group).await?.then_some(token))
+    }
+
+    pub(crate) async fn users(&self) -> Result<Vec<UserRecord>> {
+        let mut users = self.store.users().await?;
+        users.retain(|user| self.scope.has(&user.scope));
+        Ok(users)
+    }
+
+    pub(crate) async fn callers(&self) -> Result<Vec<CallerRecord>> {
+        let mut callers = self.store.callers().await?;
+        callers.retain(|caller| self.scope.has(&caller.scope));
+        Ok(callers)
+    }
+
+    /// Shows what users outside of the scope did to things in it, but not their ids and addresses.
+    pub(crate) async fn audit(&self, filter: AuditFilter) -> Result<Vec<AuditRecord>> {
+        let mut entries = self.store.audit(&AuditFilter { within: self.scope.clone(), ..filter }).await?;
+        if let Some(own) = self.scope.label() {
+            let is_own = |who: &str| {
+                who.starts_with(&format!("{own}/"))
+                    || ["agent ", "token "].iter().any(|kind| who.starts_with(kind))
+            };
+            for entry in entries.iter_mut().filter(|entry| !is_own(&entry.who)) {
+                entry.who_id.clear();
+                entry.address.clear();
+            }
+        }
+        Ok(entries)
+    }
+
+    /// Other gateways are visible in every scope.
+    pub(crate) async fn gateways(&self) -> Result<Vec<GatewayRecord>> {
+        self.store.gateways().await
+    }
+
+    /// Sessions of this gateway, and how many of its callers have one open.
+    pub(crate) async fn sessions(&self, filter: SessionFilter) -> Result<(Vec<SessionRecord>, usize)> {
+        let filter = SessionFilter { within: self.bounds().await?, ..filter };
+        Ok(self.search(&filter).await)
+    }
+
+    /// Lets sessions use the thread meanwhile.
+    async fn search(&self, filter: &SessionFilter) -> (Vec<SessionRecord>, usize) {
+        let mut search = self.sessions.search(filter);
+        while search.step() {
+            yield_now().await;
+        }
+        search.finish()
+    }
+
+    pub(crate) async fn session(&self, number: u64) -> Result<Option<SessionRecord>> {
+        self.seen(self.sessions.get(number)).await
+    }
+
+    pub(crate) async fn session_of_trace(&self, trace: TraceId) -> Result<Option<SessionRecord>> {
+        // The newest: there are several when another gateway asked this one again.
+        let filter = SessionFilter { trace: Some(trace), ended: true, limit: 1, ..Default::default() };
+        self.seen(self.search(&filter).await.0.pop()).await
+    }
+
+    async fn seen(&self, session: Option<SessionRecord>) -> Result<Option<SessionRecord>> {
+        let Some(session) = session else { return Ok(None) };
+        Ok(self.has(session.group).await?.then_some(session))
+    }
+
+    /// A deleted group is visible only to users without a scope.
+    async fn has(&self, group: GroupId) -> Result<bool> {
+        Ok(self.scope == Scope::All || self.group(group).await?.is_some())
+    }
+
+    /// The groups in the user's scope; `None` for all.
+    async fn bounds(&self) -> Result<Option<BTreeSet<GroupId>>> {
+        match self.scope {
+            Scope::All => Ok(None),
+            Scope::Customer(_) | Scope::Group(_) => {
+                Ok(Some(self.groups().await?.into_iter().map(|group| group.id).collect()))
+            }
+        }
+    }
+}

@@ -1,0 +1,427 @@
+//! Enrollment: how a new machine with a token becomes an agent, renews its certificate and finds its group.
+//!
+//! Anyone on the network can call this service. So each call is limited in time and size, and reaches the store only
+//! with a token or certificate that a gateway signed. The rate limit applies to each credential separately.
+//! Every refusal has an identifier in `warren-reason`.
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::{Arc, Mutex, PoisonError},
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+};
+
+use rand::Rng;
+use tonic::{Code, Request, Response, Status};
+use tracing::{debug, info};
+use warren_api::v1::{
+    ConfirmRequest, ConfirmResponse, DiscoverRequest, DiscoverResponse, EnrollRequest, EnrollResponse,
+    LeaveRequest, LeaveResponse, RenewRequest, RenewResponse,
+    discover_response::Peer,
+    enrollment_server::{Enrollment, EnrollmentServer},
+};
+use warren_core::{
+    admission::source_of,
+    id::{AgentId, Name},
+    rate_limit::RateLimit,
+    text::causes,
+};
+use warren_gateway_config::setup::Ca;
+use warren_identity::{
+    AgentRequest, AuthorityError, IdentityError, IssuedCertificate, PeerIdentity, TokenClaims, TokenError,
+    TokenKey,
+};
+use warren_proxy::{
+    holders,
+    metrics::{self, refused_call},
+    registry::Registry,
+    requester::Requester,
+    views,
+};
+use warren_store::{AgentRecord, EnrolRefusal, GroupRecord, NewAgent, Store, audit, clock::now_s};
+use warren_tunnel::CloseReason;
+
+use crate::{auth::Received, context::Context, error::Problem, tasks::rebootstrap};
+
+mod audit_dedup;
+
+use audit_dedup::Repeats;
+
+/// The largest enrolment request, in bytes: a token and a certificate request with room to spare.
+pub(crate) const REQUEST_BYTES_MAX: usize = 32 * 1024;
+
+/// The reason while an agent waits until people approve it.
+const AWAITING: &str = "awaiting_approval";
+const NAME_BYTES_MAX: usize = 253;
+const VERSION_BYTES_MAX: usize = 64;
+const ADDRESS_BYTES_MAX: usize = 270;
+
+/// Implements `Enrollment`.
+#[derive(Debug)]
+pub(crate) struct EnrollmentService {
+    store: Arc<dyn Store>,
+    registry: Registry,
+    authority: Ca,
+    tokens: Arc<TokenKey>,
+    certificate_lifetime: Duration,
+    repeats: Mutex<Repeats>,
+    /// By the ID of the token or agent, and by source.
+    calls: Mutex<RateLimit<(String, IpAddr)>>,
+}
+
+impl EnrollmentService {
+    pub(crate) fn new(context: &Context) -> Self {
+        Self {
+            store: context.store.clone(),
+            registry: context.registry.clone(),
+            authority: context.authority.clone(),
+            tokens: context.tokens.clone(),
+            certificate_lifetime: context.config.certificate_lifetime,
+            repeats: Mutex::default(),
+            calls: Mutex::new(RateLimit::per_second(context.config.limits.enrollments_per_second)),
+        }
+    }
+
+    pub(crate) fn into_server(self) -> EnrollmentServer<Self> {
+        EnrollmentServer::new(self).max_decoding_message_size(REQUEST_BYTES_MAX)
+    }
+
+    async fn enrol(&self, asked: EnrollRequest, from: SocketAddr) -> Result<EnrollResponse, Problem> {
+        let now = SystemTime::now();
+        let (claims, expired) = self.read_token(&asked.token, now)?;
+        self.count_call(claims.id.to_string(), from)?;
+        let request = AgentRequest::parse(&asked.csr).map_err(request_problem)?;
+        let newcomer = NewAgent {
+            id: AgentId::from_random(rand::rng().random()),
+            group: claims.group,
+            name: agent_name(&asked.name)?,
+            version: short(asked.version, VERSION_BYTES_MAX),
+            key_hash: request.key_hash(),
+        };
+        // Only the holder of a token that gateways signed gets an entry; others could flood the audit.
+        let who = format!("token {}", claims.id);
+        let enrolled = match (self.store.enrol(&newcomer, claims.id, now_s()).await?, expired) {
+            (Ok(enrolled), _) => enrolled,
+            (Err(_), Some(expired)) => return Err(expired),
+            (Err(refusal), None) => {
+                let problem = refusal_problem(refusal);
+                self.write_refusal(&who, "enroll", newcomer.name.as_str(), &problem).await;
+                return Err(problem);
+            }
+        };
+        if enrolled.awaits_approval {
+            let subject = format!("{} {} from {}", enrolled.agent, newcomer.name, from.ip());
+            if !enrolled.again {
+                info!(agent = %enrolled.agent, group = enrolled.group.label(), name = %newcomer.name, remote_addr = %from, "agent is awaiting approval");
+                audit::write(&*self.store, &who, "agents.enroll", &subject, "awaiting approval").await;
+            }
+            return Err(awaiting(enrolled.agent, &enrolled.group));
+        }
+        let request = request.after(&claims.id.to_string());
+        let (issued, bundle) = self.issue(&request, enrolled.group.id, enrolled.agent).await?;
+        let (agent, group) = (enrolled.agent, enrolled.group);
+        info!(%agent, group = group.label(), name = %newcomer.name, remote_addr = %from, repeated = enrolled.again, "agent enrolled");
+        audit::write(&*self.store, &who, "agents.enroll", &format!("{agent} {}", newcomer.name), "ok").await;
+        Ok(EnrollResponse {
+            agent_id: agent.to_string(),
+            group_id: group.id.to_string(),
+            group_name: group.label(),
+            not_after_s: seconds(issued.validity.not_after),
+            certificate: issued.pem,
+            bundle,
+        })
+    }
+
+    /// Counts a call against the limit of its verified credential, which nobody else can use up.
+    fn count_call(&self, credential: String, from: SocketAddr) -> Result<(), Problem> {
+        let mut calls = self.calls.lock().unwrap_or_else(PoisonError::into_inner);
+        if calls.admit((credential, source_of(from.ip())), Instant::now()) {
+            return Ok(());
+        }
+        let message = "too many enrollment requests with this token or certificate; retry in a few seconds";
+        Err(Problem::new(Code::ResourceExhausted, "rate_limited", message))
+    }
+
+    /// The token's claims, and the refusal to use if the token has expired. An agent that enrolled in time
+    /// may have waited for approval until after the token's end; the store knows that.
+    fn read_token(&self, text: &str, now: SystemTime) -> Result<(TokenClaims, Option<Problem>), Problem> {
+        match self.tokens.verify(text, now) {
+            Ok(claims) => Ok((claims, None)),
+            Err(TokenError::Expired { at }) => {
+                let claims = self.tokens.verify(text, at - Duration::from_secs(1)).map_err(token_problem)?;
+                Ok((claims, Some(token_problem(TokenError::Expired { at }))))
+            }
+            Err(error) => Err(token_problem(error)),
+        }
+    }
+
+    async fn renew(&self, asked: RenewRequest, caller: &Requester) -> Result<RenewResponse, Problem> {
+        let (agent, identity) = self.known(caller).await?;
+        let request = AgentRequest::parse(&asked.csr).map_err(request_problem)?;
+        if agent.copied_s.is_some() {
+            return Err(Problem::new(Code::PermissionDenied, "identity_cloned", holders::advice(agent.id)));
+        }
+        let (issued, bundle) = self.issue(&request.after(&identity.serial), agent.group, agent.id).await?;
+        debug!(agent = %agent.id, serial = issued.serial, "certificate renewed");
+        Ok(RenewResponse { not_after_s: seconds(issued.validity.not_after), certificate: issued.pem, bundle })
+    }
+
+    async fn introduce(
+        &self,
+        asked: DiscoverRequest,
+        caller: &Requester,
+    ) -> Result<DiscoverResponse, Problem> {
+        check_address(&asked.peer_address)?;
+        let (agent, _) = self.known(caller).await?;
+        self.store.set_peer_address(agent.id, &asked.peer_address).await?;
+        if !asked.name.is_empty() {
+            let name = agent_name(&asked.name)?;
+            if name != agent.name {
+                info!(agent = %agent.id, old_name = %agent.name, %name, "agent renamed");
+                self.store.rename_agent(agent.id, &name).await?;
+            }
+        }
+        let found = if asked.has_log {
+            // Also for a group that began on site, without a gateway: no agent may found it a second time.
+            self.store.mark_founded(agent.group, agent.id).await?;
+            false
+        } else {
+            self.store.claim_founder(agent.group, agent.id).await?
+                || rebootstrap::succeed(&*self.store, &agent).await?
+        };
+        if self.registry.electorate(agent.group).voters.is_empty() {
+            // The founder's first reports should not wait for the next regular read of the store.
+            views::read(&self.registry, &*self.store).await?;
+        }
+        if found {
+            info!(agent = %agent.id, group = %agent.group, "selected this agent as the first member of its group");
+            let subject = format!("{} {}", agent.group, agent.id);
+            audit::write(&*self.store, &format!("agent {}", agent.id), "groups.bootstrap", &subject, "ok")
+                .await;
+        }
+        let others = self.store.agents(Some(agent.group)).await?.into_iter().filter(|other| {
+            other.id != agent.id && other.revoked_s.is_none() && !other.peer_address.is_empty()
+        });
+        let peers = others.map(|other| Peer { id: other.id.to_string(), address: other.peer_address });
+        Ok(DiscoverResponse { bootstrap: found, peers: peers.collect() })
+    }
+
+    /// Revokes the agent. If its group still has it as a member, the group is asked to remove it, like any
+    /// revoked agent.
+    async fn leave(&self, caller: &Requester) -> Result<LeaveResponse, Problem> {
+        let (agent, _) = self.known(caller).await?;
+        self.store.revoke_agent(agent.id, now_s()).await?;
+        self.registry.cut_agent(agent.group, agent.id, CloseReason::Revoked);
+        info!(agent = %agent.id, group = %agent.group, name = %agent.name, "agent left its group and was revoked");
+        let subject = format!("{} {}", agent.id, agent.name);
+        audit::write(&*self.store, &format!("agent {}", agent.id), "agents.leave", &subject, "ok").await;
+        Ok(LeaveResponse {})
+    }
+
+    /// The record of the agent that shows a client certificate; only the store knows whether it is still
+    /// admitted. Records which certificate was shown.
+    async fn known<'c>(&self, caller: &'c Requester) -> Result<(AgentRecord, &'c PeerIdentity), Problem> {
+        let identity = caller.identity.as_ref().map_err(|error| unidentified(error.clone()))?;
+        identity.check(SystemTime::now()).map_err(unidentified)?;
+        self.count_call(identity.agent.to_string(), caller.address)?;
+        let agent = self.store.agent(identity.agent).await?.filter(|agent| agent.group == identity.group);
+        let Some(agent) = agent else {
+            let message = format!(
+                "agent {} is not registered with this gateway and must be re-enrolled",
+                identity.agent
+            );
+            return Err(Problem::new(Code::PermissionDenied, "unknown_agent", message));
+        };
+        if agent.revoked_s.is_some() {
+            return Err(revoked(agent.id));
+        }
+        Ok((holders::note(&*self.store, agent, &identity.serial, now_s()).await?, identity))
+    }
+
+    /// Counts the result of a call. The refusal of an agent with a certificate gets an entry in the audit.
+    async fn told<T>(
+        &self,
+        call: &'static str,
+        caller: &Requester,
+        done: Result<T, Problem>,
+    ) -> Result<Response<T>, Status> {
+        metrics::enrolment_call(call, done.as_ref().err().map_or("ok", |problem| &*problem.reason));
+        if let Err(problem) = &done {
+            if problem.reason != AWAITING {
+                refused_call(&problem.reason);
+            }
+            let agent = caller.identity.as_ref().ok().map(|identity| identity.agent);
+            debug!(remote_addr = %caller.address, agent = agent.map(tracing::field::display), method = call, reason = &*problem.reason, error = problem.message, "agent request rejected");
+            if let Some(agent) = agent.filter(|_| problem.code == Code::PermissionDenied) {
+                self.write_refusal(&format!("agent {agent}"), call, &agent.to_string(), problem).await;
+            }
+        }
+        Ok(Response::new(done?))
+    }
+
+    async fn write_refusal(&self, who: &str, call: &'static str, subject: &str, problem: &Problem) {
+        let is_news = {
+            let mut repeats = self.repeats.lock().unwrap_or_else(PoisonError::into_inner);
+            repeats.is_news(&format!("{who} {subject}"), call, &problem.reason, Instant::now())
+        };
+        if is_news {
+            let action = format!("agents.{call}");
+            audit::write(&*self.store, who, &action, subject, &problem.message).await;
+        }
+    }
+
+    /// Issues a certificate, and returns it with the roots to trust.
+    async fn issue(
+        &self,
+        request: &AgentRequest,
+        group: warren_core::id::GroupId,
+        agent: AgentId,
+    ) -> Result<(IssuedCertificate, String), Problem> {
+        let authority = self.authority.current();
+        let issued = authority
+            .issue_agent(request, group, agent, SystemTime::now(), self.certificate_lifetime)
+            .map_err(request_problem)?;
+        let (ends, generation) = (seconds(issued.validity.not_after), authority.generation());
+        let recorded = self.store.renew_agent(agent, &issued.serial, ends, generation).await?;
+        // Revoked meanwhile: the certificate is not handed out.
+        if recorded { Ok((issued, authority.bundle_pem())) } else { Err(revoked(agent)) }
+    }
+}
+
+#[tonic::async_trait]
+impl Enrollment for EnrollmentService {
+    async fn enroll(&self, request: Request<EnrollRequest>) -> Result<Response<EnrollResponse>, Status> {
+        let caller = caller(&request)?;
+        let done = Self::enrol(self, request.into_inner(), caller.address).await;
+        self.told("enroll", &caller, done).await
+    }
+
+    async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<RenewResponse>, Status> {
+        let caller = caller(&request)?;
+        let done = Self::renew(self, request.into_inner(), &caller).await;
+        self.told("renew", &caller, done).await
+    }
+
+    async fn confirm(&self, request: Request<ConfirmRequest>) -> Result<Response<ConfirmResponse>, Status> {
+        let caller = caller(&request)?;
+        // `known` records which certificate was shown.
+        let done = self.known(&caller).await.map(|_| ConfirmResponse {});
+        self.told("confirm", &caller, done).await
+    }
+
+    async fn discover(
+        &self,
+        request: Request<DiscoverRequest>,
+    ) -> Result<Response<DiscoverResponse>, Status> {
+        let caller = caller(&request)?;
+        let done = Self::introduce(self, request.into_inner(), &caller).await;
+        self.told("discover", &caller, done).await
+    }
+
+    async fn leave(&self, request: Request<LeaveRequest>) -> Result<Response<LeaveResponse>, Status> {
+        let caller = caller(&request)?;
+        let done = Self::leave(self, &caller).await;
+        self.told("leave", &caller, done).await
+    }
+}
+
+fn caller<T>(request: &Request<T>) -> Result<Requester, Problem> {
+    if let Some(Received(received)) = request.extensions().get::<Received>() {
+        received.cancel();
+    }
+    let missing = || {
+        Problem::new(
+            Code::Internal,
+            "missing_remote_address",
+            "internal error: the request has no remote address",
+        )
+    };
+    request.extensions().get().cloned().ok_or_else(missing)
+}
+
+fn unidentified(error: IdentityError) -> Problem {
+    Problem::new(Code::Unauthenticated, error.reason(), error.to_string())
+}
+
+fn token_problem(error: TokenError) -> Problem {
+    let code = match error {
+        TokenError::Malformed | TokenError::TwoOwners | TokenError::WrongAudience => Code::InvalidArgument,
+        _ => Code::PermissionDenied,
+    };
+    Problem::new(code, error.reason(), error.to_string())
+}
+
+fn request_problem(error: AuthorityError) -> Problem {
+    match error {
+        AuthorityError::RequestTooLarge | AuthorityError::Request { .. } | AuthorityError::RequestKey => {
+            Problem::new(Code::InvalidArgument, "csr_invalid", error.to_string())
+        }
+        other => {
+            tracing::error!(error = causes(&other), "failed to issue agent certificate");
+            Problem::new(
+                Code::Unavailable,
+                "signing_failed",
+                "the gateway failed to issue a certificate; see the gateway log for details",
+            )
+        }
+    }
+}
+
+fn refusal_problem(refusal: EnrolRefusal) -> Problem {
+    let reason = match refusal {
+        EnrolRefusal::UnknownToken => "token_unknown",
+        EnrolRefusal::GroupGone => "group_deleted",
+        EnrolRefusal::Revoked => "token_revoked",
+        EnrolRefusal::Rotated => "token_rotated",
+        EnrolRefusal::Expired => "token_expired",
+        EnrolRefusal::UsedUp => "token_exhausted",
+        EnrolRefusal::AgentRevoked => "revoked",
+        EnrolRefusal::AgentCopied(_) => "identity_cloned",
+        EnrolRefusal::TooManyWait(_) => "too_many_pending",
+    };
+    Problem::new(Code::PermissionDenied, reason, refusal.to_string())
+}
+
+/// `Unavailable`, so that agents that do not know this reason try again, too.
+fn awaiting(agent: AgentId, group: &GroupRecord) -> Problem {
+    let message = format!("an admin must approve agent {agent} before it can join group `{}`", group.label());
+    Problem::new(Code::Unavailable, AWAITING, message)
+}
+
+fn revoked(agent: AgentId) -> Problem {
+    Problem::new(Code::PermissionDenied, "revoked", format!("agent {agent} has been revoked"))
+}
+
+fn agent_name(asked: &str) -> Result<Name, Problem> {
+    if asked.len() > NAME_BYTES_MAX {
+        return Err(Problem::invalid("the agent name is too long"));
+    }
+    Ok(Name::slug(asked)?)
+}
+
+/// Other members dial this address, so it must at least look like `host:port`.
+fn check_address(address: &str) -> Result<(), Problem> {
+    let wrong = || {
+        Problem::invalid(format!(
+            "invalid peer address `{}`: expected HOST:PORT",
+            short(address.to_owned(), 80)
+        ))
+    };
+    if address.len() > ADDRESS_BYTES_MAX {
+        return Err(wrong());
+    }
+    address.parse::<warren_core::destination::Target>().map(|_| ()).map_err(|_| wrong())
+}
+
+fn short(mut text: String, bytes_max: usize) -> String {
+    let end =
+        (0..=bytes_max.min(text.len())).rev().find(|&end| text.is_char_boundary(end)).unwrap_or_default();
+    text.truncate(end);
+    text
+}
+
+fn seconds(time: SystemTime) -> u64 {
+    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,33 @@
+//! gRPC's standard services: reflection, by which tools learn the calls, and health, for load balancers. Both answer
+//! anyone, as `/v1/openapi.json` does.
+
+use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
+use tonic_health::{ServingStatus, server::health_reporter};
+use tonic_reflection::server::Builder;
+
+/// The longest request, in bytes: the name of a service, a call or a file.
+const REQUEST_BYTES_MAX: usize = 4 << 10;
+
+/// Adds the services. Health tells that the gateway does not serve from `drain` on.
+pub(crate) fn mount(routes: Routes, descriptors: &[u8], drain: CancellationToken) -> Routes {
+    let (reporter, health) = health_reporter();
+    tokio::spawn(async move {
+        drain.cancelled().await;
+        // The empty name stands for the whole server.
+        reporter.set_service_status("", ServingStatus::NotServing).await;
+    });
+    let routes = routes.add_service(health.max_decoding_message_size(REQUEST_BYTES_MAX));
+    let reflection = || {
+        Builder::configure()
+            .register_encoded_file_descriptor_set(descriptors)
+            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+    };
+    // Older tools ask by the first version only. A test checks that the descriptors can be read.
+    match (reflection().build_v1alpha(), reflection().build_v1()) {
+        (Ok(first), Ok(second)) => routes
+            .add_service(first.max_decoding_message_size(REQUEST_BYTES_MAX))
+            .add_service(second.max_decoding_message_size(REQUEST_BYTES_MAX)),
+        _ => routes,
+    }
+}

@@ -1,0 +1,137 @@
+use tonic::{Request, Response, Status};
+use warren_api::{
+    time,
+    v1::{
+        AgentSiteKey, DeleteSecretRequest, DeleteSecretResponse, ListSecretsRequest, ListSecretsResponse,
+        Secret, SecretInfo, SetSecret, SetSecretRequest, change_request::Command, secrets_server::Secrets,
+    },
+};
+use warren_core::{id::Name, sealed_secret::SealedSecret};
+use warren_identity::SitePublicKey;
+use warren_store::GroupRecord;
+
+use super::Services;
+use crate::{api::Api, auth::Actor, error::Problem, validate};
+
+#[tonic::async_trait]
+impl Secrets for Services {
+    async fn set(&self, request: Request<SetSecretRequest>) -> Result<Response<Secret>, Status> {
+        let work = |api: Api, actor: Actor, asked: SetSecretRequest| async move {
+            let group = api.find_group(&asked.group).await?;
+            let name: Name = validate::parse("name", &asked.name)?;
+            if asked.sealed_value.is_empty() {
+                return Err(Problem::field("sealed_value", "required"));
+            }
+            let sealed = SealedSecret::parse(&asked.sealed_value).map_err(|error| {
+                let message = format!("must be encrypted with the site's public key: {error}");
+                Problem::field("sealed_value", message)
+            })?;
+            check_site_key(sealed.fingerprint, &api.gather(group.clone()).await?.site_keys())?;
+            api.set_secret(&group, &actor, &name, asked.sealed_value).await?;
+            let view = api.view(&group)?;
+            let set = view.secrets.iter().find(|secret| secret.name == name.as_str());
+            Ok(set.map(|set| shown(&group, set)).unwrap_or_default())
+        };
+        self.change(request, "secrets.set", work, |asked| format!("{}/{}", asked.group, asked.name)).await
+    }
+
+    async fn list(
+        &self,
+        request: Request<ListSecretsRequest>,
+    ) -> Result<Response<ListSecretsResponse>, Status> {
+        let api = self.api(&request)?;
+        let group = api.find_group(&request.get_ref().group).await?;
+        let view = api.seen(&group).await?;
+        let gathered = api.gather(group.clone()).await?;
+        Ok(Response::new(ListSecretsResponse {
+            secrets: view.secrets.iter().map(|secret| shown(&group, secret)).collect(),
+            group_id: group.id.to_string(),
+            site_keys: gathered.site_keys(),
+        }))
+    }
+
+    async fn delete(
+        &self,
+        request: Request<DeleteSecretRequest>,
+    ) -> Result<Response<DeleteSecretResponse>, Status> {
+        let work = |api: Api, actor: Actor, asked: DeleteSecretRequest| async move {
+            let group = api.find_group(&asked.group).await?;
+            let name: Name = validate::parse("name", &asked.name)?;
+            api.set_secret(&group, &actor, &name, String::new()).await?;
+            Ok(DeleteSecretResponse {})
+        };
+        self.change(request, "secrets.delete", work, |asked| format!("{}/{}", asked.group, asked.name)).await
+    }
+}
+
+impl Api {
+    /// Has the group keep the secret, or forget it without a text. Returns when it shows here.
+    async fn set_secret(
+        &self,
+        group: &GroupRecord,
+        actor: &Actor,
+        name: &Name,
+        sealed: String,
+    ) -> Result<(), Problem> {
+        let before = self.view(group).ok().and_then(|view| at(&view.secrets, name));
+        let set = SetSecret { name: name.to_string(), sealed };
+        self.propose(group, actor, Command::Secret(set)).await?;
+        self.until_seen(group.id, |view| at(&view.secrets, name) != before).await;
+        Ok(())
+    }
+}
+
+/// Rejects a secret that no connected agent could decrypt, since it would replace one that works.
+///
+/// One agent with the key is enough: while a key is rotated, the agents have different keys.
+fn check_site_key(fingerprint: &str, reported: &[AgentSiteKey]) -> Result<(), Problem> {
+    let keys = reported.iter().filter_map(|agent| agent.public_key.parse::<SitePublicKey>().ok());
+    let fingerprints: Vec<_> = keys.map(|key| key.fingerprint()).collect();
+    // Without any connected agent, the proposal fails with a more useful error.
+    if reported.is_empty() || fingerprints.iter().any(|loaded| loaded == fingerprint) {
+        return Ok(());
+    }
+    let message = if fingerprints.is_empty() {
+        "no connected agent has loaded a site key; set `site_key` in each agent's config file and reload the agents"
+    } else {
+        "encrypted for a site key that no connected agent has loaded; use the site's current key, or load the new \
+         key on an agent first"
+    };
+    Err(Problem::field("sealed_value", message).with_reason("unknown_site_key"))
+}
+
+fn at(secrets: &[SecretInfo], name: &Name) -> Option<u64> {
+    secrets.iter().find(|secret| secret.name == name.as_str()).map(|secret| secret.at_ms)
+}
+
+fn shown(group: &GroupRecord, secret: &SecretInfo) -> Secret {
+    Secret {
+        name: secret.name.clone(),
+        group: group.name.to_string(),
+        author: secret.author.clone(),
+        update_time: time::from_millis(secret.at_ms),
+        site_key_fingerprint: secret.sealed_for.clone(),
+        policy: secret.policy.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_identity::SiteKey;
+
+    use super::*;
+
+    #[test]
+    fn one_connected_agent_must_have_the_key() {
+        let [old, new] = ["a", "b"].map(|letter| SiteKey::from_text(&letter.repeat(32)).unwrap());
+        let accepts = |keys: &[Option<&SiteKey>]| {
+            let report = |key: &Option<&SiteKey>| AgentSiteKey {
+                agent_name: "agent".to_owned(),
+                public_key: key.map(|key| key.public().to_string()).unwrap_or_default(),
+            };
+            check_site_key(&new.public().fingerprint(), &keys.iter().map(report).collect::<Vec<_>>()).is_ok()
+        };
+        assert!(accepts(&[Some(&new)]) && accepts(&[Some(&old), None, Some(&new)]));
+        assert!(!accepts(&[Some(&old)]) && !accepts(&[None]));
+    }
+}

@@ -1,0 +1,99 @@
+//! Converts session records for the API.
+
+use std::{collections::BTreeMap, time::SystemTime};
+
+use warren_api::{
+    time,
+    v1::{Attempt, Candidate, Session},
+};
+use warren_core::{
+    balance::CandidateRecord,
+    id::{AgentId, GatewayId, GroupId},
+    trace::TraceId,
+};
+use warren_proxy::sessions::{self, NO_GROUP, SessionRecord};
+
+use crate::api::Live;
+
+impl Live {
+    pub(crate) fn shown(&self, record: SessionRecord, groups: &BTreeMap<GroupId, String>) -> Session {
+        let group = groups.get(&record.group);
+        // Sessions without attempts are common in long lists, and need no agent names.
+        let names = if record.attempts.is_empty() { BTreeMap::new() } else { self.agent_names(record.group) };
+        let mut session = Session {
+            group: group.map_or_else(|| record.group.to_string(), ToString::to_string),
+            resource: record.resource.to_string(),
+            caller_address: record.caller.to_string(),
+            caller_name: record.caller_name.map(|name| name.to_string()).unwrap_or_default(),
+            agent_id: record.member.map(|member| member.to_string()).unwrap_or_default(),
+            agent_name: record.member_name,
+            start_time: timestamp(record.opened),
+            end_time: record.closed.and_then(timestamp),
+            bytes_to_target: record.bytes_up,
+            bytes_to_caller: record.bytes_down,
+            outcome: record.outcome.as_str().to_owned(),
+            message: record.detail,
+            attempts: record.attempts.into_iter().map(|tried| attempt(tried, &names)).collect(),
+            trace_id: TraceId(record.trace).to_string(),
+            gateway: self.gateway.to_string(),
+            id: record.id.to_string(),
+        };
+        if record.group == NO_GROUP {
+            (session.group, session.resource) = Default::default();
+        }
+        if record.caller.ip().is_unspecified() {
+            session.caller_address.clear();
+        }
+        if self.neighbours.is_alone() { session } else { named(session, self.gateway) }
+    }
+
+    /// Names of the group's agents: those in its replicated state, and those that are enrolled.
+    fn agent_names(&self, group: GroupId) -> BTreeMap<AgentId, String> {
+        let view = self.registry.group(group).and_then(|observed| observed.view.clone());
+        let members =
+            view.iter().flat_map(|view| &view.members).map(|(id, member)| (*id, member.name.clone()));
+        members
+            .chain(self.registry.names(group).into_iter().map(|(id, name)| (id, name.to_string())))
+            .collect()
+    }
+}
+
+/// Adds the gateway to the session's id where other gateways have sessions, too. A gateway of an earlier
+/// release, or one that knows of no others, sends only a number.
+pub(super) fn named(mut session: Session, gateway: GatewayId) -> Session {
+    if !session.id.contains('@') {
+        session.id = format!("{}@{gateway}", session.id);
+    }
+    session.gateway = gateway.to_string();
+    session
+}
+
+fn attempt(attempt: sessions::Attempt, names: &BTreeMap<AgentId, String>) -> Attempt {
+    let mut candidates: Vec<_> =
+        attempt.candidates.into_iter().map(|record| candidate(record, names)).collect();
+    candidates.sort_by(|one, other| one.agent_name.cmp(&other.agent_name));
+    Attempt {
+        agent_id: attempt.chosen.to_string(),
+        agent_name: names.get(&attempt.chosen).cloned().unwrap_or_default(),
+        rule: attempt.rule.as_str().to_owned(),
+        result: attempt.result.to_owned(),
+        start_offset: Some(time::duration(attempt.after)),
+        duration: Some(time::duration(attempt.took)),
+        candidates,
+    }
+}
+
+fn timestamp(at: SystemTime) -> Option<time::Timestamp> {
+    let since = at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    time::from_millis(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+}
+
+fn candidate(candidate: CandidateRecord, names: &BTreeMap<AgentId, String>) -> Candidate {
+    Candidate {
+        agent_id: candidate.member.to_string(),
+        agent_name: names.get(&candidate.member).cloned().unwrap_or_default(),
+        score: candidate.score,
+        sessions: candidate.sessions,
+        exclusion_reason: candidate.excluded.map(|why| why.as_str().to_owned()).unwrap_or_default(),
+    }
+}

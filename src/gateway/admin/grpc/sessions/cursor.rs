@@ -1,0 +1,84 @@
+//! Where a list of sessions goes on: behind the last session that each gateway had in it.
+
+use std::{collections::BTreeMap, fmt, str::FromStr};
+
+use warren_api::{time, v1::Session};
+use warren_core::id::GatewayId;
+use warren_proxy::sessions::Mark;
+
+use super::id::SessionId;
+use crate::{error::Problem, validate};
+
+/// As a text `GATEWAY.NUMBER.CLOSED_MS`, joined by `_`.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Cursor(BTreeMap<GatewayId, Mark>);
+
+impl Cursor {
+    pub(super) fn at(&self, gateway: GatewayId) -> Option<Mark> {
+        self.0.get(&gateway).copied()
+    }
+
+    /// Moves behind the sessions of a page.
+    pub(super) fn pass(&mut self, page: &[Session]) {
+        self.0
+            .extend(page.iter().filter_map(|session| Some((session.gateway.parse().ok()?, mark(session)?))));
+    }
+
+    /// A gateway of an earlier release answers with its first page each time. Leaves out what was listed of it.
+    pub(super) fn drop_listed(&self, gateway: GatewayId, page: &mut Vec<Session>) {
+        let Some(at) = self.at(gateway) else { return };
+        if let Some(last) = page.iter().position(|session| mark(session) == Some(at)) {
+            page.drain(..=last);
+        }
+        // The marked session may have ended since.
+        page.retain(|session| {
+            mark(session).is_none_or(|own| own.closed_ms > 0 || at.closed_ms == 0 && own.id < at.id)
+        });
+    }
+}
+
+fn mark(session: &Session) -> Option<Mark> {
+    let Ok(SessionId::Number { number, .. }) = session.id.parse() else { return None };
+    Some(Mark { id: number, closed_ms: time::to_millis(session.end_time) })
+}
+
+impl FromStr for Cursor {
+    type Err = Problem;
+
+    fn from_str(text: &str) -> Result<Self, Problem> {
+        let read = |part: &str| {
+            let (gateway, rest) = part.split_once('.')?;
+            let (id, closed_ms) = rest.split_once('.')?;
+            Some((gateway.parse().ok()?, Mark { id: id.parse().ok()?, closed_ms: closed_ms.parse().ok()? }))
+        };
+        let marks: Option<_> = text.split_terminator('_').map(read).collect();
+        marks.map(Self).ok_or_else(validate::invalid_page_token)
+    }
+}
+
+impl fmt::Display for Cursor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let parts =
+            self.0.iter().map(|(gateway, Mark { id, closed_ms })| format!("{gateway}.{id}.{closed_ms}"));
+        f.write_str(&parts.collect::<Vec<_>>().join("_"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_page_that_comes_again_is_not_listed_again() {
+        let gateway = GatewayId::from_random(1);
+        let session =
+            |id: &str| Session { id: id.into(), gateway: gateway.to_string(), ..Session::default() };
+        let (mut cursor, mut page) = (Cursor::default(), ["3", "2", "1"].map(session).to_vec());
+        cursor.pass(&page[..2]);
+        cursor.to_string().parse::<Cursor>().unwrap().drop_listed(gateway, &mut page);
+        assert_eq!(page, [session("1")]);
+        page.insert(0, session("3"));
+        cursor.drop_listed(gateway, &mut page);
+        assert_eq!(page, [session("1")], "also without the marked one");
+    }
+}

@@ -1,0 +1,80 @@
+//! State that protects the API from unauthenticated clients.
+//!
+//! No request is refused because of other requests from its address, since users and agents often share an address
+//! with an attacker behind NAT or a load balancer. The exception is redeeming an SSO authorization code, which only the
+//! identity provider can check.
+
+use std::{
+    net::IpAddr,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+
+use warren_core::{admission::source_of, rate_limit::RateLimit};
+use warren_net::admission::Pool;
+use warren_proxy::tokens::TokenLookup;
+
+use crate::context::Context;
+
+/// Audit entries per second for the failed requests of users at one address, in bursts of twice that.
+const FAILURES_PER_SECOND: u32 = 5;
+/// Authorization codes per second from one address that are sent to the identity provider, in bursts of twice that.
+const REDEMPTIONS_PER_SECOND: u32 = 10;
+/// Concurrent calls without an API token whose bodies are still being read.
+const ANONYMOUS_CALLS_MAX: usize = 4_096;
+
+/// Shared by the guard and the services. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(super) struct Door {
+    pub(super) context: Context,
+    pub(super) tokens: TokenLookup,
+    pub(super) anonymous_calls: Pool,
+    limits: Arc<Mutex<Limits>>,
+}
+
+#[derive(Debug)]
+struct Limits {
+    redemptions: RateLimit<IpAddr>,
+    user_failures: RateLimit<IpAddr>,
+    /// Audit entries for failed sign-ins, per source and in total.
+    sign_in_failures: RateLimit<IpAddr>,
+    all_sign_in_failures: RateLimit<()>,
+}
+
+impl Door {
+    pub(super) fn new(context: Context) -> Self {
+        let limits = Limits {
+            redemptions: RateLimit::per_second(REDEMPTIONS_PER_SECOND),
+            user_failures: RateLimit::per_second(FAILURES_PER_SECOND),
+            sign_in_failures: RateLimit::new(Duration::from_secs(60), 5),
+            all_sign_in_failures: RateLimit::new(Duration::from_secs(10), 50),
+        };
+        Self {
+            tokens: TokenLookup::new(context.store.clone()),
+            anonymous_calls: Pool::new(ANONYMOUS_CALLS_MAX),
+            limits: Arc::new(Mutex::new(limits)),
+            context,
+        }
+    }
+
+    /// Counts an SSO authorization code, and returns whether it may be sent to the identity provider.
+    pub(super) fn may_redeem_code(&self, from: IpAddr) -> bool {
+        self.lock().redemptions.admit(source_of(from), Instant::now())
+    }
+
+    /// Counts a failure for the audit; false when there were too many already.
+    pub(super) fn writes_failure(&self, from: IpAddr) -> bool {
+        self.lock().user_failures.admit(source_of(from), Instant::now())
+    }
+
+    /// Counts a failed sign-in. If it gets an audit entry, returns how many earlier ones got none.
+    pub(super) fn sample_sign_in_failure(&self, from: IpAddr) -> Option<u64> {
+        let (mut limits, now) = (self.lock(), Instant::now());
+        let similar = limits.sign_in_failures.sample(source_of(from), now)?;
+        Some(similar + limits.all_sign_in_failures.sample((), now)?)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Limits> {
+        self.limits.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
