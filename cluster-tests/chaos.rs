@@ -13,7 +13,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::history::Pace;
+use warren_testkit::history::Pace;
 
 mod callers;
 mod desk;
@@ -59,7 +59,7 @@ pub struct Load {
 }
 
 impl Options {
-    /// The options of `prove chaos`.
+    /// The options of `e2e chaos`.
     pub fn new(seed: u64, duration: Duration) -> Self {
         let load = Load {
             opens_per_second: 8,
@@ -80,7 +80,7 @@ pub fn run(options: &Options, mut say: impl FnMut(&str)) -> Report {
     let records = records::Records::start(&world.site, start);
     let callers = callers::Callers::start(&world, options, start);
     let editors = world.edit(options, start);
-    crate::wait::until(Instant::now() + WARM);
+    warren_testkit::wait::until(Instant::now() + WARM);
     let before = usage::Usage::of(&mut world);
     let mut director = director::Director::new(&mut world, start, &mut say);
     director.run(&plan, options.duration);

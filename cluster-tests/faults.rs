@@ -1,7 +1,7 @@
 //! The catalogue of faults: how a fault is caused, what is promised, and what was measured.
 //!
 //! Most rows are run here and give figures. One run of a short row is a scenario of the test suite.
-//! `prove faults` runs any row many times and keeps the worst value. The other rows name the tests that cover
+//! `e2e faults` runs any row many times and keeps the worst value. The other rows name the tests that cover
 //! them. The table in `FAULTS.md` is written from this catalogue and from the figures in `faults/seen.json`; a
 //! test compares them.
 
@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use crate::{
+use warren_testkit::{
     load::Random,
     tools::{self, Need},
 };

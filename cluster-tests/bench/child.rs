@@ -14,7 +14,7 @@ use std::{
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use warren_cluster_tests::hold;
+use warren_testkit::hold;
 
 use crate::{HELD, usage};
 

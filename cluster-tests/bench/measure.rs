@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Resource, getrlimit};
 use serde_json::{Map, Value, json};
-use warren_cluster_tests::hold;
+use warren_testkit::hold;
 
 use crate::{
     child::{Load, load},

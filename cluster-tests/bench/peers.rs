@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use tempfile::TempDir;
-use warren_cluster_tests::{Site, hold};
+use warren_testkit::{Site, hold};
 
 use crate::{
     child::{Child, Part},

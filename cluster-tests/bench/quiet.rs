@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use warren_cluster_tests::hold;
+use warren_testkit::hold;
 
 use crate::usage;
 

@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use warren_cluster_tests::Postgres;
+use warren_testkit::Postgres;
 
 use crate::{
     child::Child,

@@ -11,13 +11,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{Options, world::World};
-use crate::{
+use warren_testkit::{
     caller,
     crew::{Crew, Stop},
     load::{Broken, Bulk, Conversation, Exchange, Random, Running, Sizes},
     wait,
 };
+
+use super::{Options, world::World};
 
 /// Callers that send one request each. There are several, so that one that waits does not delay the others.
 const OPENERS: u32 = 8;

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{
+use warren_testkit::{
     GROUP,
     rpc::{
         Failure, Rpc,

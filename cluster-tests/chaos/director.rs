@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use warren_testkit::wait;
+
 use super::{
     desk::{Desk, Done, Intent, Order},
     fault::{Fault, SETTLE, Who},
@@ -9,7 +11,6 @@ use super::{
     plan::{FOUNDERS, Planned},
     world::{Newcomer, World},
 };
-use crate::wait;
 
 mod room;
 mod strike;

@@ -2,13 +2,14 @@
 
 use std::{fs, io, time::Duration};
 
+use warren_testkit::history::Told;
+
 use super::{
     callers::Seen,
     ledger::Ledger,
     records::{Look, Record, Records},
     world::World,
 };
-use crate::history::Told;
 
 #[derive(Debug, Default)]
 pub(super) struct Evidence {

@@ -2,7 +2,7 @@
 
 use std::{fmt, time::Duration};
 
-use crate::relay::{End, Way};
+use warren_testkit::relay::{End, Way};
 
 /// The affected member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,19 +2,20 @@
 
 use std::time::{Duration, Instant};
 
-use super::{
-    desk::{Intent, Order, carry_out},
-    plan::FOUNDERS,
-    records::Records,
-    world::World,
-};
-use crate::{
+use warren_testkit::{
     GROUP, http,
     rpc::{
         Rpc,
         admin::{AgentStatus, GroupState, GroupStatus, MemberRole},
     },
     within,
+};
+
+use super::{
+    desk::{Intent, Order, carry_out},
+    plan::FOUNDERS,
+    records::Records,
+    world::World,
 };
 
 const CONVERGES_WITHIN: Duration = Duration::from_secs(60);

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use warren_testkit::{load::Random, relay::End};
+
 use super::{
     Options,
     fault::{Fault, Ways, Who},
 };
-use crate::{load::Random, relay::End};
 
 pub(super) const FOUNDERS: usize = 3;
 /// The gateway is the callers' only entrance, so its faults affect all callers.

@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-use crate::{
+use warren_testkit::{
     GROUP, Site,
     rpc::{
         Failure, Rpc,

@@ -5,8 +5,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+use warren_testkit::{Process, http, within};
+
 use super::world::World;
-use crate::{Process, http, within};
 
 /// How soon the processes must release what they used during the faults.
 const BACK_WITHIN: Duration = Duration::from_secs(60);

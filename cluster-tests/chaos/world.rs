@@ -14,8 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{Options, ledger::DRAIN, plan::FOUNDERS};
-use crate::{
+use warren_testkit::{
     AgentProcess, GROUP, Relay, Site,
     history::Editors,
     http,
@@ -24,6 +23,8 @@ use crate::{
     rpc::admin::{Changed, ConfigDocument, GetConfig, SetConfig},
     target,
 };
+
+use super::{Options, ledger::DRAIN, plan::FOUNDERS};
 
 /// Detailed logs, so that a logged secret is found.
 const LOG: &str = "info,warren_admin=debug,warren_gateway=debug,warren_proxy=debug,warren_agent=debug,warren_group=debug,warren_identity=debug";

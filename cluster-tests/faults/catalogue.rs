@@ -1,11 +1,12 @@
 //! The rows of the catalogue.
 
+use warren_testkit::tools::Need;
+
 use super::{
     Row,
     Shown::{By, Here},
     Trial, clocks, disks, group, identities, members, partitions, targets, tunnels,
 };
-use crate::tools::Need;
 
 const NOTHING: &[Need] = &[];
 const NETWORK: &[Need] = &[Need::Root, Need::Namespaces, Need::Program("nft")];
@@ -171,7 +172,7 @@ pub const ROWS: [Row; 43] = [
         promised: "The gateway stops routing new sessions to the agent within 4 s. The agent's tunnels close after 8 s. The agent reconnects within 10 s after the fault ends.",
         shown: Here(
             proof(NOTHING, tunnels::silent_both_ways),
-            "`black_hole` (one of two tunnels); `prove black_hole` (dropped packets)",
+            "`black_hole` (one of two tunnels); `e2e black_hole` (dropped packets)",
         ),
     },
     Row {
@@ -209,7 +210,7 @@ pub const ROWS: [Row; 43] = [
         promised: "All agents retry with backoff and reconnect within 10 s.",
         shown: Here(
             proof(NOTHING, tunnels::gateway_lost),
-            "`prove storm` (1,000 agents); `core`: `thousands_come_back_as_fast_as_they_can_be_served`; [performance](../docs/performance.md)",
+            "`e2e storm` (1,000 agents); `core`: `thousands_come_back_as_fast_as_they_can_be_served`; [performance](../docs/performance.md)",
         ),
     },
     Row {
@@ -217,7 +218,7 @@ pub const ROWS: [Row; 43] = [
         fault: "An agent crashes",
         made: "`kill -9` of one of three agents, with 300 open sessions and 200 new sessions/s",
         promised: "The next session opens within 100 ms. A new session fails only if the agent crashes while opening it. Established sessions on that agent are reset when the agent restarts or when its peers confirm the crash. The other agents share the load evenly.",
-        shown: Here(suite(NOTHING, members::killed), "`main_job`; `prove postgres`"),
+        shown: Here(suite(NOTHING, members::killed), "`main_job`; `e2e postgres`"),
     },
     Row {
         number: 24,
@@ -231,7 +232,7 @@ pub const ROWS: [Row; 43] = [
         fault: "A caller reads slowly",
         made: "A 10 KB/s reader shares a tunnel with fast sessions",
         promised: "The fast sessions are unaffected, and memory use stays bounded.",
-        shown: By("`slow_reader`; `prove slow_reader`"),
+        shown: By("`slow_reader`; `e2e slow_reader`"),
     },
     Row {
         number: 26,
@@ -245,7 +246,7 @@ pub const ROWS: [Row; 43] = [
         fault: "Thousands of sessions are idle",
         made: "5,000 idle sessions",
         promised: "Each session uses at most 20 KiB of memory.",
-        shown: By("`prove idle`"),
+        shown: By("`e2e idle`"),
     },
     Row {
         number: 28,
@@ -373,6 +374,6 @@ pub const ROWS: [Row; 43] = [
         fault: "Random faults occur for hours",
         made: "[Seeded chaos test](README.md#chaos-tests)",
         promised: "All invariants hold.",
-        shown: By("`chaos`; `prove chaos`"),
+        shown: By("`chaos`; `e2e chaos`"),
     },
 ];

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use warren_testkit::{Clock, Process, caller, eventually, hold, http, target};
+
 use super::{
     Seen,
     reach::{DAY, Held, Moment, SOON, metrics, said, time_of_day, writable},
     sites::one_in,
 };
-use crate::{Clock, Process, caller, eventually, hold, http, target};
 
 const HOUR: i64 = 3_600;
 /// Several of the leader's leases.

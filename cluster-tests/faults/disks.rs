@@ -6,15 +6,16 @@ use std::{
     time::{Duration, Instant},
 };
 
+use warren_testkit::{
+    Site, caller,
+    disk::{SmallDisk, Syncs},
+    eventually, hold, http, target,
+};
+
 use super::{
     Seen,
     reach::{Held, SOON, WRITABLE, metrics, said, writable},
     sites::one_in,
-};
-use crate::{
-    Site, caller,
-    disk::{SmallDisk, Syncs},
-    eventually, hold, http, target,
 };
 
 /// The delay of each sync.

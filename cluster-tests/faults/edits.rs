@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{
+use warren_testkit::{
     GROUP, Site,
     crew::Crew,
     rpc::{

@@ -5,13 +5,14 @@ use std::{
     time::{Duration, Instant},
 };
 
+use warren_testkit::{GROUP, Site, caller, eventually, opens::Opens, rpc::Failure, target};
+
 use super::{
     Seen,
     edits::{Editor, writable_again},
     members::count_failed,
     reach::{Held, Moment, SOON, WRITABLE, metrics, refused_without_quorum, resources, said, writable},
 };
-use crate::{GROUP, Site, caller, eventually, opens::Opens, rpc::Failure, target};
 
 /// Row 1.
 pub(super) fn leader_killed(seen: &mut Seen) {
@@ -26,7 +27,7 @@ pub(super) fn leader_killed(seen: &mut Seen) {
     };
     let editing = editor.start();
     eventually("edits are made", SOON, || (editing.made_since(None) > 5).then_some(()));
-    crate::wait::until(Instant::now() + Duration::from_millis(seen.draw(60)));
+    warren_testkit::wait::until(Instant::now() + Duration::from_millis(seen.draw(60)));
     let killed = Moment::now();
     leader.process.kill();
     let dead = Instant::now();
@@ -70,7 +71,7 @@ pub(super) fn leader_killed_in_a_change(seen: &mut Seen) {
     eventually("it is a learner", SOON, || (site.member(&id)["role"] == "learner").then_some(()));
     // The learner becomes a voter two seconds after it has caught up. The leader is killed around that time.
     let delay = Duration::from_millis(1_200 + seen.draw(1_000));
-    crate::wait::until(Instant::now() + delay);
+    warren_testkit::wait::until(Instant::now() + delay);
     let leader = site.leader();
     let killed = Instant::now();
     site.agents[leader].process.kill();
@@ -187,7 +188,7 @@ pub(super) fn snapshot_while_the_leader_dies(seen: &mut Seen) {
     let revision = said(leads).expect("it answers").revision;
     site.agents[late].restart();
     let start = Instant::now();
-    crate::wait::until(start + Duration::from_millis(100 + seen.draw(300)));
+    warren_testkit::wait::until(start + Duration::from_millis(100 + seen.draw(300)));
     site.agents[leader].process.kill();
     let own = site.agents[late].process.address("metrics");
     eventually("it has caught up", SOON, || said(own).filter(|said| said.revision >= revision));

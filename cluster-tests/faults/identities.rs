@@ -2,11 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use warren_testkit::{GROUP, Site, caller, eventually, hold, http, relay::End, target};
+
 use super::{
     Seen,
     reach::{Held, SOON, writable},
 };
-use crate::{GROUP, Site, caller, eventually, hold, http, relay::End, target};
 
 /// Row 37.
 pub(super) fn revoked(seen: &mut Seen) {

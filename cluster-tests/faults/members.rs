@@ -3,16 +3,16 @@
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use warren_testkit::{
+    GROUP, Site, caller, eventually, hold, netns,
+    opens::{Opened, Opens},
+    target,
+};
 
 use super::{
     Seen,
     reach::{Held, SOON, WRITABLE, writable},
     sites::one_behind_relay,
-};
-use crate::{
-    GROUP, Site, caller, eventually, hold, netns,
-    opens::{Opened, Opens},
-    target,
 };
 
 const EVERY: Duration = Duration::from_millis(20);

@@ -2,12 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use warren_testkit::{caller, eventually, hold, netns, target};
+
 use super::{
     Seen,
     reach::{Held, SOON, Terms, WRITABLE, metrics, refused_without_quorum, resources, said, writable},
     sites::on_hosts,
 };
-use crate::{caller, eventually, hold, netns, target};
 
 /// After this time, a cut member's packets and earlier requests are gone.
 const CUT: Duration = Duration::from_secs(4);

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-use crate::{GROUP, Site, caller, eventually, http};
+use warren_testkit::{GROUP, Site, caller, eventually, http};
 
 /// For events that must happen at some time.
 pub(super) const SOON: Duration = Duration::from_secs(30);

@@ -1,6 +1,6 @@
 //! Groups in which one member, or each, runs in another place than the others.
 
-use crate::{
+use warren_testkit::{
     Place, Relay, Site,
     netns::{Host, Lan},
 };

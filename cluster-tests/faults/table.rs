@@ -211,7 +211,7 @@ fn seen(row: &Row, figures: &Figures) -> String {
 fn shown(row: &Row) -> String {
     match &row.shown {
         Shown::Here(trial, more) => {
-            let how = if trial.in_suite { "`faults`, `prove faults`" } else { "`prove faults`" };
+            let how = if trial.in_suite { "`faults`, `e2e faults`" } else { "`e2e faults`" };
             if more.is_empty() { how.to_owned() } else { format!("{how}; {more}") }
         }
         Shown::By(tests) => (*tests).to_owned(),
@@ -287,7 +287,7 @@ mod tests {
 
     #[test]
     fn rows_are_numbered_and_those_of_the_suite_are_scenarios() {
-        let scenarios = include_str!("../tests/scenarios/faults.rs");
+        let scenarios = include_str!("../scenarios/faults.rs");
         for (row, number) in ROWS.iter().zip(1..) {
             assert_eq!(row.number, number);
             let Shown::Here(trial, _) = &row.shown else { continue };

@@ -2,12 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use warren_testkit::{Site, caller, eventually, opens::Opens, target};
+
 use super::{
     Seen,
     members::{failed, slowest},
     reach::SOON,
 };
-use crate::{Site, caller, eventually, opens::Opens, target};
 
 /// How long an agent tries to reach a target.
 const DIAL: Duration = Duration::from_secs(5);

@@ -5,19 +5,20 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{
-    Seen,
-    members::failed,
-    reach::{Held, SOON},
-    sites::one_behind_relay,
-};
-use crate::{
+use warren_testkit::{
     Site, caller, eventually, hold, http,
     load::{Bulk, Exchange, Running, Sizes},
     netns,
     opens::{Opened, Opens},
     relay::Way,
     target,
+};
+
+use super::{
+    Seen,
+    members::failed,
+    reach::{Held, SOON},
+    sites::one_behind_relay,
 };
 
 /// A member that was silent for this long gets no new sessions.

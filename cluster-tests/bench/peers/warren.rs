@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow};
-use warren_cluster_tests::{Site, eventually, warren_binary};
+use warren_testkit::{Site, eventually, warren_binary};
 
 use super::{PASSWORD, Peer, Place, Running, Tool, WARREN};
 use crate::tools::version;
@@ -61,7 +61,7 @@ fn start(tool: &Tool, place: &Place) -> Result<Running> {
 }
 
 fn site(tool: &Tool, place: &Place) -> Result<Running> {
-    let program = warren_cluster_tests::Place::running(&tool.programs[0]);
+    let program = warren_testkit::Place::running(&tool.programs[0]);
     let mut site = Site::builder().gateway_in(program.clone()).start();
     let gateway = place.towards(site.listen())?;
     for number in 1..=AGENTS {

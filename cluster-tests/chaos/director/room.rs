@@ -64,7 +64,7 @@ mod tests {
         assert!(is_there(Fault::LoseQuorum, &[2, 0], &[]));
         assert!(!is_there(Fault::LoseQuorum, &[2, 0], &[(Fault::Newcomer, &[])]));
         let lost: (Fault, &[usize]) = (Fault::LoseQuorum, &[2, 0]);
-        assert!(!is_there(Fault::Cut(Who::Member(1), crate::relay::End::Fin), &[1], &[lost]));
+        assert!(!is_there(Fault::Cut(Who::Member(1), warren_testkit::relay::End::Fin), &[1], &[lost]));
         assert!(is_there(Fault::KillGateway, &[], &[lost]));
     }
 }

@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
+use warren_testkit::relay::End;
+
 use super::{Active, Director, Phase};
-use crate::{
-    chaos::{
-        desk::{Intent, Order},
-        fault::Fault,
-        world::Newcomer,
-    },
-    relay::End,
+use crate::chaos::{
+    desk::{Intent, Order},
+    fault::Fault,
+    world::Newcomer,
 };
 
 impl Director<'_> {

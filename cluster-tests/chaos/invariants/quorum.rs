@@ -1,8 +1,9 @@
 //! Without a quorum, no edit is made. That sessions continue is checked on the callers' side, where a lost
 //! quorum is no excuse.
 
+use warren_testkit::history::{Entry, Outcome};
+
 use super::{super::fault::Fault, Evidence, Finding};
-use crate::history::{Entry, Outcome};
 
 pub(super) fn check(evidence: &Evidence) -> Finding {
     let without: Vec<_> = evidence

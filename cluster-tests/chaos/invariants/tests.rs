@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use warren_testkit::history::{Entry, Op, Outcome, Told};
+
 use super::{
     super::{
         callers::{End, Kind, Seen},
@@ -10,7 +12,6 @@ use super::{
     },
     *,
 };
-use crate::history::{Entry, Op, Outcome, Told};
 
 const fn s(seconds: u64) -> Duration {
     Duration::from_secs(seconds)

@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicU32, Ordering::Relaxed},
 };
 
-use warren_cluster_tests::Postgres;
+use warren_testkit::Postgres;
 
 use super::*;
 use crate::StoreLocation;

@@ -1,4 +1,4 @@
-//! Runs many complete agents in one process, each with its own identity, log, peer port and tunnels. `prove
+//! Runs many complete agents in one process, each with its own identity, log, peer port and tunnels. `e2e
 //! storm` (cluster-tests) uses it to measure a gateway's load when a thousand agents lose their connection.
 //!
 //! Prints a line of JSON whenever the counts change: running agents, agents with a verified tunnel, tunnels.

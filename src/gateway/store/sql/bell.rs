@@ -122,7 +122,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
     use tokio::net::{TcpListener, TcpStream};
-    use warren_cluster_tests::Postgres;
+    use warren_testkit::Postgres;
 
     use super::*;
     use crate::StoreLocation;

@@ -1,0 +1,164 @@
+//! An HTTP application by two ways: through Warren, and through nginx as a reverse proxy over a pair of stunnels. Needs Debian's
+//! nginx, stunnel4 and wrk, and a machine on which nothing else runs. `WARREN_BEFORE` names an earlier build to measure as well.
+
+use std::{
+    env, fs,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use warren_testkit::{Place, Site};
+
+use crate::server::{Server, free_address, path, run, text};
+
+const ROUNDS: usize = 3;
+const SECONDS: u64 = 3;
+const KEPT: &str = "X-Kept: yes";
+const LOADS: [Load; 3] = [
+    Load { what: "kept connections", callers: 64, file: "index.html", header: KEPT },
+    Load { what: "a new connection each", callers: 64, file: "index.html", header: "Connection: close" },
+    Load { what: "downloads of 10 MB", callers: 4, file: "large", header: KEPT },
+];
+
+#[derive(Debug, Clone, Copy)]
+struct Load {
+    what: &'static str,
+    callers: usize,
+    file: &'static str,
+    header: &'static str,
+}
+
+/// What wrk says of one round.
+#[derive(Debug, Clone, Copy)]
+struct Figures {
+    per_second: f64,
+    p99_ms: f64,
+    /// Of the whole machine, callers and application included.
+    cpu_us: f64,
+}
+
+pub(crate) fn prove() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    fs::set_permissions(dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("readable");
+    fs::write(dir.path().join("index.html"), "x".repeat(612)).expect("a page");
+    fs::write(dir.path().join("large"), vec![b'x'; 10_000_000]).expect("a file");
+    let application = free_address();
+    let page =
+        format!("server {{ listen {application}; root {}; keepalive_requests 1000000; }}", path(dir.path()));
+    let _application = nginx(dir.path(), "application", application, &page);
+    let ([pooled, unpooled], _peer) = reverse_proxy(dir.path(), application);
+    let (own, _site) = warren(&Place::default(), application);
+    let before = env::var_os("WARREN_BEFORE").map(|program| warren(&Place::running(program), application));
+    let mut ways = vec![("warren", own), ("nginx with a pool", pooled), ("nginx without", unpooled)];
+    ways.extend(before.as_ref().map(|(address, _)| ("warren before", *address)));
+
+    for load in LOADS {
+        let round = |_| ways.iter().map(|(_, address)| measure(*address, load)).collect();
+        let rounds: Vec<Vec<_>> = (0..ROUNDS).map(round).collect();
+        let of = |way: usize| median(rounds.iter().map(|round| round[way]).collect());
+        println!("-- {}, {} at once, medians of {ROUNDS} rounds", load.what, load.callers);
+        for (way, (name, _)) in ways.iter().enumerate() {
+            println!(
+                "{name:<18}{}; warren has {:.2} x",
+                told(of(way)),
+                of(0).per_second / of(way).per_second
+            );
+        }
+    }
+}
+
+fn warren(program: &Place, application: SocketAddr) -> (SocketAddr, Site) {
+    let mut site = Site::builder().gateway_in(program.clone()).start();
+    site.add_agent_in(program, "agent-1", &[]);
+    site.wait_for_members(1);
+    (site.resource_with("web", application, &["--http", "on"]), site)
+}
+
+fn told(Figures { per_second, p99_ms, cpu_us }: Figures) -> String {
+    format!("{per_second:>8.0} requests/s, p99 {p99_ms:>6.1} ms, {cpu_us:>5.0} us of CPU each")
+}
+
+/// nginx with TLS for callers, which speaks with the application through two stunnels. At the first address it keeps a pool of
+/// connections through them. At the second it makes one for each request, which is its default.
+fn reverse_proxy(dir: &Path, application: SocketAddr) -> ([SocketAddr; 2], [Server; 3]) {
+    let [listen, unpooled, near, far] = [(); 4].map(|()| free_address());
+    let certified = rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("a certificate");
+    let [certificate, key] = ["cert.pem", "key.pem"].map(|name| dir.join(name));
+    fs::write(&certificate, certified.cert.pem()).expect("a file of our own");
+    fs::write(&key, certified.signing_key.serialize_pem()).expect("a file of our own");
+    let (certificate, key) = (path(&certificate), path(&key));
+    let common = "foreground = yes\npid =\ndebug = err\nsocket = l:TCP_NODELAY=1\nsocket = r:TCP_NODELAY=1\n\
+                  ciphersuites = TLS_AES_128_GCM_SHA256\n[web]\n";
+    let stunnel = |name: &str, listen: SocketAddr, more: &str| {
+        let file = written(dir, name, &format!("{common}accept = {listen}\n{more}"));
+        Server::start(Command::new("stunnel").arg(file), listen)
+    };
+    let at_site =
+        stunnel("far.conf", far, &format!("connect = {application}\ncert = {certificate}\nkey = {key}\n"));
+    let in_cloud = stunnel(
+        "near.conf",
+        near,
+        &format!("client = yes\nconnect = {far}\nCAfile = {certificate}\nverifyChain = yes\n"),
+    );
+    // Callers speak TLS 1.3 with Warren. Before 1.23.4 nginx offers TLS 1.2 at most, which resumes without a key exchange.
+    let proxy = format!(
+        "upstream web {{ server {near}; keepalive 64; }}
+         ssl_protocols TLSv1.3; ssl_certificate {certificate}; ssl_certificate_key {key}; keepalive_requests 1000000;
+         ssl_conf_command Ciphersuites TLS_AES_128_GCM_SHA256; proxy_max_temp_file_size 0;
+         server {{ listen {unpooled} ssl; location / {{ proxy_pass http://{near}; }} }}
+         server {{ listen {listen} ssl;
+         location / {{ proxy_pass http://web; proxy_http_version 1.1; proxy_set_header Connection \"\"; }} }}"
+    );
+    ([listen, unpooled], [nginx(dir, "proxy", listen, &proxy), in_cloud, at_site])
+}
+
+/// One process, as a gateway and an agent have one thread on two processors. A worker would outlive its killed master.
+fn nginx(dir: &Path, name: &str, address: SocketAddr, server: &str) -> Server {
+    let config = format!(
+        "daemon off; master_process off; pid {0}/{name}.pid; error_log {0}/{name}.log;\n\
+         events {{ worker_connections 4096; }}\nhttp {{ access_log off; {server} }}\n",
+        path(dir)
+    );
+    let file = written(dir, &format!("{name}.conf"), &config);
+    Server::start(Command::new("nginx").arg("-c").arg(file), address)
+}
+
+fn written(dir: &Path, name: &str, text: &str) -> PathBuf {
+    let file = dir.join(name);
+    fs::write(&file, text).expect("a file of our own");
+    file
+}
+
+fn measure(address: SocketAddr, Load { callers, file, header, .. }: Load) -> Figures {
+    let (url, seconds) = (format!("https://{address}/{file}"), format!("-d{SECONDS}s"));
+    let before = busy_us();
+    let said =
+        text(&run("wrk", &["-t1", &format!("-c{callers}"), &seconds, "--latency", "-H", header, &url]));
+    let busy = busy_us() - before;
+    assert!(!said.contains("Non-2xx"), "{said}");
+    let after = |word: &str| {
+        let rest = said.split(word).nth(1).unwrap_or_else(|| panic!("{word} is missing: {said}"));
+        rest.split_whitespace().next().unwrap_or_default().to_owned()
+    };
+    let per_second: f64 = after("Requests/sec:").parse().expect("a number");
+    let p99 = after(" 99%");
+    let unit = |end, factor: f64| Some(p99.strip_suffix(end)?.parse::<f64>().ok()? * factor);
+    let p99_ms = unit("ms", 1.0).or_else(|| unit("us", 1e-3)).or_else(|| unit("s", 1e3));
+    let requests = per_second * SECONDS as f64;
+    Figures { per_second, p99_ms: p99_ms.expect("a time"), cpu_us: busy / requests }
+}
+
+fn median(mut all: Vec<Figures>) -> Figures {
+    all.sort_by(|a, b| a.per_second.total_cmp(&b.per_second));
+    all[all.len() / 2]
+}
+
+/// How long the machine's processors have worked, in microseconds.
+fn busy_us() -> f64 {
+    let stat = fs::read_to_string("/proc/stat").expect("Linux");
+    let ticks = stat.lines().next().unwrap_or_default().split_whitespace().skip(1);
+    let ticks: Vec<f64> = ticks.filter_map(|ticks| ticks.parse().ok()).collect();
+    // Idle, and waiting for disks.
+    (ticks.iter().take(8).sum::<f64>() - ticks[3] - ticks[4]) * 1e4
+}

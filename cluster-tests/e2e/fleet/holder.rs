@@ -1,0 +1,87 @@
+//! Sessions that stay open. They come through `warren connect`, so they cost the gateway no open file. Each group has a
+//! process of its own with both ends of its sessions.
+
+use std::{
+    env,
+    io::{self, BufRead, BufReader, Lines, Read, Write},
+    net::TcpListener,
+    process::{Child, ChildStdout, Command, ExitCode, Stdio},
+    thread,
+};
+
+use warren_testkit::{Place, Process, Site, caller};
+
+use super::sites;
+
+/// The word by which this program becomes a holder.
+pub(crate) const COMMAND: &str = "fleet-holder";
+
+/// Holds the sessions of one group. Ends when dropped.
+pub(super) struct Holder {
+    child: Child,
+    said: Lines<BufReader<ChildStdout>>,
+    connect: Process,
+}
+
+impl Holder {
+    pub(super) fn start(site: &Site, group: &str) -> Self {
+        let mut command = Command::new(env::current_exe().expect("this program has a path"));
+        command.arg(COMMAND).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = command.spawn().expect("a holder starts");
+        let mut said = BufReader::new(child.stdout.take().expect("it is piped")).lines();
+        sites::resource(site, group, "quiet", &next(&mut said));
+        let (url, ca, token, resource) =
+            (site.url(), site.ca(), site.admin_token(), format!("{group}/quiet"));
+        let args =
+            ["connect", "--api", &url, "--ca", &ca, "--token", &token, "--listen", "127.0.0.1:0", &resource];
+        let mut connect =
+            Process::start("connect", &site.path(group), &args.map(str::to_owned), &Place::default());
+        connect.ready();
+        Self { child, said, connect }
+    }
+
+    /// Begins to open sessions.
+    pub(super) fn open(&mut self, count: usize) {
+        let ready = self.connect.ready();
+        let at = ready["endpoints"][0]["listen"].as_str().expect("an address");
+        writeln!(self.child.stdin.as_mut().expect("it is piped"), "{at}\n{count}").expect("the holder reads");
+    }
+
+    /// Waits for them, and returns how many are open.
+    pub(super) fn opened(&mut self) -> usize {
+        next(&mut self.said).parse().expect("a count")
+    }
+}
+
+impl Drop for Holder {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+/// The holder's process. Its target says one byte and then nothing. It ends with its stdin.
+pub(crate) fn run() -> ExitCode {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
+    println!("{}", listener.local_addr().expect("it is bound"));
+    thread::spawn(move || {
+        let sockets = listener.incoming().flatten();
+        sockets.filter_map(|mut socket| socket.write_all(b"!").ok().map(|()| socket)).collect::<Vec<_>>()
+    });
+    let mut asked = io::stdin().lines();
+    let at = next(&mut asked).parse().expect("an address");
+    let count: usize = next(&mut asked).parse().expect("a count");
+    let stay = || {
+        let mut session = caller::connect(at)?;
+        session.read_exact(&mut [0]).map(|()| session)
+    };
+    let held: Vec<_> =
+        (0..count).map_while(|_| stay().inspect_err(|error| eprintln!("{at}: {error}")).ok()).collect();
+    println!("{}", held.len());
+    asked.next();
+    ExitCode::SUCCESS
+}
+
+fn next(lines: &mut Lines<impl BufRead>) -> String {
+    lines.next().and_then(Result::ok).expect("the other process says a line")
+}

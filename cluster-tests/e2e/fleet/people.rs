@@ -1,0 +1,148 @@
+//! What people do meanwhile: calls, open tabs, and first views of pages.
+
+use std::{
+    io::{self, Read},
+    path::Path,
+    process::{Child, Command, Stdio},
+    thread,
+};
+
+use warren_testkit::Site;
+
+/// The longest answers, which the command line gets. No page asks for them.
+pub(super) const WHOLE: [&str; 4] =
+    ["groups", "agents", "resources", "sessions?include_closed=true&page_size=1000"];
+
+/// A stream of events, as a tab of the console has one. Ends when dropped.
+pub(super) struct Tab(Child);
+
+impl Tab {
+    /// Returns with the first event.
+    pub(super) fn open(site: &Site, Call { token, path, .. }: &Call) -> Self {
+        let mut curl = curl(site, token);
+        curl.args(["--no-buffer", "--fail", "--get", "--data-urlencode", &format!("watch={path}")]);
+        let mut tab = Self(
+            curl.arg(format!("{}/v1/events", site.url())).stdout(Stdio::piped()).spawn().expect("curl runs"),
+        );
+        let mut events = tab.0.stdout.take().expect("a pipe");
+        events.read_exact(&mut [0]).expect("an event comes");
+        thread::spawn(move || io::copy(&mut events, &mut io::sink()));
+        tab
+    }
+
+    pub(super) fn is_open(&mut self) -> bool {
+        matches!(self.0.try_wait(), Ok(None))
+    }
+}
+
+impl Drop for Tab {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// What the console asks for.
+pub(super) fn usual(group: &str, session: &str) -> Vec<String> {
+    [
+        "groups?page_size=50&unhealthy=false",
+        "groups?page_size=20&unhealthy=true",
+        "groups?page_size=50&search=site-99",
+        &format!("groups/{group}"),
+        &format!("groups/{group}/status"),
+        &format!("groups/{group}/secrets"),
+        &format!("sessions?group={group}&include_closed=true&page_size=10&omit_attempts=true"),
+        "sessions?include_closed=true&page_size=50&failed=false&omit_attempts=true",
+        "sessions?include_closed=true&page_size=50&failed=true&omit_attempts=true",
+        "sessions?include_closed=true&caller=10.9.8.7",
+        &format!("sessions/{session}"),
+        "agents?group=site-0",
+        "callers?page_size=50",
+        "notifications/receivers",
+        "audit?page_size=50&failed=false",
+        "agents?page_size=100",
+    ]
+    .map(str::to_owned)
+    .to_vec()
+}
+
+/// A call of one user, and what is known of its answers.
+pub(super) struct Call {
+    token: String,
+    path: String,
+    took_ms: Vec<f64>,
+    bytes: u32,
+}
+
+impl Call {
+    pub(super) fn new(token: &str, path: String) -> Self {
+        Self { token: token.to_owned(), path, took_ms: Vec::new(), bytes: 0 }
+    }
+
+    /// Returns the milliseconds within which 99 of 100 were answered.
+    pub(super) fn tell(&mut self) -> f64 {
+        self.took_ms.sort_by(f64::total_cmp);
+        let at = |percent: usize| self.took_ms[(self.took_ms.len() * percent).div_ceil(100) - 1];
+        println!(
+            "{}: p50 {:.1} ms, p99 {:.1} ms, {:.1} kB",
+            self.path,
+            at(50),
+            at(99),
+            f64::from(self.bytes) / 1_000.0
+        );
+        at(99)
+    }
+}
+
+/// Makes each call so many times, over one connection for each user, and `pace` a second at most.
+pub(super) fn measure(site: &Site, calls: &mut [Call], times: usize, pace: u32) {
+    for calls in calls.chunk_by_mut(|one, other| one.token == other.token) {
+        let mut curl = curl(site, &calls[0].token);
+        curl.args([
+            "--rate",
+            &format!("{pace}/s"),
+            "--write-out",
+            "%{http_code} %{time_total} %{size_download}\n",
+        ]);
+        for call in calls.iter().cycle().take(calls.len() * times) {
+            curl.args(["--output", "/dev/null", &format!("{}/v1/{}", site.url(), call.path)]);
+        }
+        let done = curl.output().expect("curl runs");
+        let told = String::from_utf8_lossy(&done.stdout);
+        assert_eq!(told.lines().count(), calls.len() * times, "{}", String::from_utf8_lossy(&done.stderr));
+        for (line, number) in told.lines().zip((0..calls.len()).cycle()) {
+            let (call, parts) = (&mut calls[number], line.split(' ').collect::<Vec<_>>());
+            let ["200", seconds, bytes] = parts[..] else { panic!("{}: curl says {line}", call.path) };
+            call.took_ms.push(seconds.parse::<f64>().expect("seconds") * 1_000.0);
+            call.bytes = bytes.parse().expect("bytes");
+        }
+    }
+}
+
+/// How many sessions the console shows as open.
+pub(super) fn open_sessions(site: &Site) -> usize {
+    let done =
+        curl(site, &site.admin_token()).arg(format!("{}/v1/sessions?page_size=1", site.url())).output();
+    let list: serde_json::Value = serde_json::from_slice(&done.expect("curl runs").stdout).expect("JSON");
+    list["total_open"].as_u64().expect("a count") as usize
+}
+
+/// Opens each page in a browser.
+pub(super) fn look(site: &Site, pages: &[(&str, &str)]) {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
+    if !folder.join("node_modules").exists() {
+        println!("no pages: `npm install` has not been run in cluster-tests/console");
+        return;
+    }
+    let mut browser = Command::new("node");
+    browser.arg(folder.join("first_view.mjs")).args([site.url(), site.admin_token()]);
+    browser.args(pages.iter().map(|(name, at)| format!("{name}={at}")));
+    assert!(browser.status().expect("node runs").success(), "the pages are shown");
+}
+
+fn curl(site: &Site, token: &str) -> Command {
+    let mut curl = Command::new("curl");
+    curl.args(["--silent", "--show-error", "--cacert", &site.ca()]);
+    curl.args(["--header", &format!("authorization: Bearer {token}")]);
+    curl
+}

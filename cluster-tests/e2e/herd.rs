@@ -1,0 +1,125 @@
+//! Hundreds of agents in one process: `examples/herd.rs` of the agent's crate.
+
+use std::{
+    env, fs,
+    io::{BufRead, BufReader},
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
+    sync::{Arc, Mutex, PoisonError},
+    thread,
+};
+
+use rustix::process::{Pid, Signal, kill_process};
+
+/// Agents in one process. Each agent needs about a dozen open files.
+const HERD_MAX: usize = 250;
+
+/// The latest report of a herd.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Counts {
+    /// Running agents.
+    pub(crate) agents: u64,
+    /// Agents with at least one verified tunnel.
+    pub(crate) reached: u64,
+    pub(crate) tunnels: u64,
+}
+
+/// One process with many agents. Ends when dropped.
+#[derive(Debug)]
+pub(crate) struct Herd {
+    child: Child,
+    counts: Arc<Mutex<Counts>>,
+}
+
+impl Herd {
+    /// Starts `agents` agents, in as many processes as they need. Their folders are made in `dir`.
+    pub(crate) fn start_all(
+        gateway: &str,
+        ca: &str,
+        (tokens, dir): (&Path, &Path),
+        agents: usize,
+    ) -> Vec<Self> {
+        let herd = |first| Self::start(gateway, ca, tokens, dir, first, HERD_MAX.min(agents - first));
+        (0..agents).step_by(HERD_MAX).map(herd).collect()
+    }
+
+    pub(crate) fn start(
+        gateway: &str,
+        ca: &str,
+        tokens: &Path,
+        dir: &Path,
+        first: usize,
+        count: usize,
+    ) -> Self {
+        let log = fs::File::create(dir.join(format!("herd-{first}.log"))).expect("a log can be written");
+        let mut command = Command::new(binary());
+        command.arg(gateway).arg(ca).arg(tokens).arg(dir).arg(first.to_string()).arg(count.to_string());
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log);
+        let mut child = command.spawn().expect("a herd starts");
+        let counts = Arc::new(Mutex::new(Counts::default()));
+        let (told, lines) = (counts.clone(), BufReader::new(child.stdout.take().expect("it is piped")));
+        thread::spawn(move || {
+            for line in lines.lines().map_while(Result::ok) {
+                *told.lock().unwrap_or_else(PoisonError::into_inner) = Counts::read(&line);
+            }
+        });
+        Self { child, counts }
+    }
+
+    pub(crate) fn id(&self) -> u32 {
+        self.child.id()
+    }
+
+    /// Stops the agents where they are: their tunnels stay open, and nobody answers there.
+    pub(crate) fn freeze(&self) {
+        let pid = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
+        kill_process(pid.expect("a child has a pid"), Signal::STOP).expect("a child can be signalled");
+    }
+
+    pub(crate) fn counts(&mut self) -> Counts {
+        if let Some(status) = self.child.try_wait().expect("a child can be waited for") {
+            panic!("a herd ended with {status}");
+        }
+        *self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for Herd {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+impl Counts {
+    pub(crate) fn plus(self, other: Self) -> Self {
+        Self {
+            agents: self.agents + other.agents,
+            reached: self.reached + other.reached,
+            tunnels: self.tunnels + other.tunnels,
+        }
+    }
+
+    fn read(line: &str) -> Self {
+        let line: serde_json::Value = serde_json::from_str(line).expect("a herd prints JSON");
+        let count = |name: &str| line[name].as_u64().expect("a herd prints counts");
+        Self { agents: count("agents"), reached: count("reached"), tunnels: count("tunnels") }
+    }
+}
+
+/// The herd's program: `WARREN_HERD` if set, otherwise built from this workspace with this program's profile.
+fn binary() -> PathBuf {
+    if let Some(path) = env::var_os("WARREN_HERD") {
+        return path.into();
+    }
+    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let release = !cfg!(debug_assertions);
+    let mut cargo = warren_testkit::cargo();
+    cargo.args(["build", "--quiet", "--package", "warren-agent", "--example", "herd"]);
+    if release {
+        cargo.arg("--release");
+    }
+    assert!(cargo.status().expect("cargo runs").success(), "the herd is built");
+    let target = env::var_os("CARGO_TARGET_DIR").map_or_else(|| workspace.join("target"), PathBuf::from);
+    target.join(if release { "release" } else { "debug" }).join("examples/herd")
+}

@@ -1,0 +1,91 @@
+//! What a session costs once its caller is logged in, beside one of a plain resource.
+
+use std::{
+    process::{Command, Stdio},
+    time::{Duration, Instant},
+};
+
+use warren_testkit::{Site, eventually, hold};
+
+use super::{Way, host};
+use crate::server::text;
+
+const ROUNDS: usize = 3;
+const SECONDS: &str = "5";
+const BULK_MB: u32 = 500;
+const SESSIONS: u32 = 250;
+
+type Measure = fn(&mut Site, &Way) -> f64;
+
+/// Prints both ways side by side; they take turns. Both ends are on this machine, so a session costs what the processors have to do.
+pub(super) fn compare(site: &mut Site, [plain, login]: [&Way; 2]) {
+    client("pgbench", plain, &["-i", "-q"]).output().expect("pgbench is installed");
+    let measures: [(&str, &str, Measure); 3] = [
+        ("pgbench -S -M prepared -c 4", "transactions a second", selects),
+        ("COPY TO STDOUT", "MB/s", copies),
+        ("memory of gateway and agent", "KB a session", memory),
+    ];
+    for (what, unit, measure) in measures {
+        let (mut plains, mut logins) = (Vec::new(), Vec::new());
+        for _ in 0..ROUNDS {
+            plains.push(measure(site, plain));
+            logins.push(measure(site, login));
+        }
+        let (plain, login) = (median(plains), median(logins));
+        println!("{what}: plain resource {plain:.0}, login {login:.0} {unit}: {:.2} x", login / plain);
+    }
+}
+
+fn median(mut all: Vec<f64>) -> f64 {
+    all.sort_by(f64::total_cmp);
+    all[all.len() / 2]
+}
+
+fn selects(_: &mut Site, way: &Way) -> f64 {
+    let args = ["-n", "-S", "-M", "prepared", "-c", "4", "-T", SECONDS];
+    let done = text(&client("pgbench", way, &args).output().expect("pgbench is installed"));
+    let told = done.split("tps = ").nth(1).and_then(|rest| rest.split(' ').next()?.parse().ok());
+    told.unwrap_or_else(|| panic!("no figure: {done}"))
+}
+
+fn copies(_: &mut Site, way: &Way) -> f64 {
+    let rows =
+        format!("COPY (SELECT repeat('x', 1000) FROM generate_series(1, {})) TO STDOUT", BULK_MB * 1_000);
+    let begun = Instant::now();
+    let done = client("psql", way, &["-X", "-q", "-c", &rows]).stdout(Stdio::null()).status();
+    assert!(done.expect("psql is installed").success());
+    f64::from(BULK_MB) / begun.elapsed().as_secs_f64()
+}
+
+/// What gateway and agent hold for many sessions that have said something and are still. Both begin anew: a process keeps memory
+/// that it has used before.
+fn memory(site: &mut Site, way: &Way) -> f64 {
+    site.kill_gateway();
+    site.restart_gateway();
+    site.agents[0].restart();
+    site.agents[0].process.ready();
+    site.wait_for_members(1);
+    let first = || {
+        client("psql", way, &["-X", "-q", "-c", "SELECT 1"]).output().is_ok_and(|done| done.status.success())
+    };
+    eventually("sessions are served again", Duration::from_secs(30), || first().then_some(()));
+    let held = || site.gateway.held_bytes() + site.agents[0].process.held_bytes();
+    let before = held();
+    let sleep = format!("SELECT pg_sleep({SECONDS})");
+    let script = tempfile::NamedTempFile::new().expect("a temporary file");
+    std::fs::write(&script, sleep).expect("a file of our own");
+    let (count, file) = (SESSIONS.to_string(), crate::server::path(script.path()));
+    let args = ["-n", "-f", file, "-t", "1", "-c", &count];
+    let mut sleepers = client("pgbench", way, &args).spawn().expect("pgbench is installed");
+    hold("all of them sleep", Duration::from_secs(4), || true);
+    let each = held().saturating_sub(before) / u64::from(SESSIONS);
+    assert!(sleepers.wait().expect("our own child").success());
+    each as f64 / 1e3
+}
+
+fn client(program: &str, way: &Way, args: &[&str]) -> Command {
+    let mut client = Command::new(program);
+    client.env("PGPASSWORD", &way.password).env("PGSSLMODE", "require").args(args);
+    client.args(host(way, "-p")).args(["-U", way.user, "shop"]).stdout(Stdio::piped()).stderr(Stdio::piped());
+    client
+}

@@ -1,0 +1,113 @@
+//! Callers with random rights try every resource at every gateway: who gets through, and who does not.
+
+use std::{
+    collections::BTreeSet,
+    io::{Read, Write},
+    net::SocketAddr,
+    thread,
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+};
+
+use warren_testkit::{
+    OtherGateway, Place, Postgres, Process, Site, caller, eventually,
+    load::{Random, seed},
+    target,
+};
+
+const RESOURCES: usize = 50;
+const CALLERS: usize = 20;
+const GATEWAYS: u8 = 3;
+const AGENTS: usize = 3;
+const SOON: Duration = Duration::from_secs(30);
+
+struct Caller {
+    token: String,
+    may: BTreeSet<usize>,
+}
+
+pub(crate) fn prove() {
+    let postgres = Postgres::start(&[]).expect("postgresql is installed");
+    let store = postgres.database("warren");
+    let key = postgres.data().with_file_name("operator.key").display().to_string();
+    let shared = ["--store", &store, "--operator-key-file", &key];
+    let mut site = Site::builder().gateway_args(&shared).start();
+    let others: Vec<_> = (2..=GATEWAYS).map(|number| OtherGateway::start(&site, number, &shared)).collect();
+    let more: Vec<&str> = others.iter().flat_map(|other| ["--gateway", &other.url]).collect();
+    for number in 1..=AGENTS {
+        site.add_agent(&format!("agent-{number}"), &more);
+    }
+    site.wait_for_members(AGENTS);
+    let echo = target::echo();
+    for number in 0..RESOURCES {
+        site.resource(&format!("r{number}"), echo);
+    }
+    let seed = seed(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
+    println!("seed {seed}");
+    let mut random = Random::new(seed);
+    let callers: Vec<_> = (0..CALLERS).map(|number| new_caller(&site, number, &mut random)).collect();
+    let urls: Vec<String> =
+        std::iter::once(site.url()).chain(others.iter().map(|other| other.url.clone())).collect();
+    let begun = Instant::now();
+    let let_in: usize = thread::scope(|scope| {
+        let trying: Vec<_> = callers
+            .iter()
+            .map(|caller| scope.spawn(|| urls.iter().map(|url| try_all(&site, url, caller)).sum::<usize>()))
+            .collect();
+        trying.into_iter().map(|one| one.join().expect("a caller")).sum()
+    });
+    println!(
+        "{} sessions tried by {CALLERS} callers at {GATEWAYS} gateways in {:.1?}: {let_in} that should be were there, no other was",
+        CALLERS * RESOURCES * urls.len(),
+        begun.elapsed()
+    );
+}
+
+fn new_caller(site: &Site, number: usize, random: &mut Random) -> Caller {
+    let count = 1 + random.below(RESOURCES as u64 / 2);
+    let may: BTreeSet<usize> = (0..count).map(|_| random.below(RESOURCES as u64) as usize).collect();
+    let rights: Vec<String> = may.iter().map(|resource| format!("site/r{resource}")).collect();
+    let name = format!("caller-{number}");
+    let allow = rights.iter().flat_map(|right| ["--allow", right]);
+    let create: Vec<&str> = ["callers", "create", &name].into_iter().chain(allow).collect();
+    let token = site.json(&create)["token"].as_str().expect("a token").to_owned();
+    Caller { token, may }
+}
+
+/// Tries each resource through one gateway. Panics if the answer is another one than the caller's rights say. Gives how
+/// often it got through.
+fn try_all(site: &Site, url: &str, caller: &Caller) -> usize {
+    let ca = site.ca();
+    let own = ["connect", "--api", url, "--ca", &ca, "--token", &caller.token, "--proxy", "127.0.0.1:0"];
+    let port = url.rsplit(':').next().unwrap_or_default();
+    let dir = site.path(&format!("connect-{port}-{}", &caller.token[caller.token.len() - 8..]));
+    let mut connected = Process::start("connect", &dir, &own.map(str::to_owned), &Place::default());
+    let proxy: SocketAddr = connected.address("proxy");
+    // A gateway that has just begun hears of the last resources within a second.
+    if let Some(last) = caller.may.last() {
+        eventually("the gateway knows them", SOON, || is_let_in(proxy, *last).then_some(()));
+    }
+    for resource in 0..RESOURCES {
+        let expected = caller.may.contains(&resource);
+        assert_eq!(is_let_in(proxy, resource), expected, "r{resource} at {url}: {}", connected.log());
+    }
+    caller.may.len()
+}
+
+fn is_let_in(proxy: SocketAddr, resource: usize) -> bool {
+    let mut socket = caller::connect(proxy).expect("the proxy listens");
+    write!(socket, "CONNECT site.r{resource}:7 HTTP/1.1\r\nhost: site.r{resource}:7\r\n\r\n")
+        .expect("it reads");
+    let mut answer = [0; 12];
+    socket.read_exact(&mut answer).expect("an answer");
+    if !answer.ends_with(b"200") {
+        return false;
+    }
+    // The rest of the answer's head.
+    let mut last = [0; 4];
+    while &last != b"\r\n\r\n" {
+        last.rotate_left(1);
+        socket.read_exact(&mut last[3..]).expect("a whole answer");
+    }
+    caller::round_trip(&mut socket, b"through").expect("an echo");
+    true
+}

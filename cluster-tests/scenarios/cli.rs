@@ -1,0 +1,273 @@
+//! The command line's contract: the shapes of its output, its exit codes, and edits that do not overwrite
+//! each other.
+
+use std::{fs, os::unix::fs::PermissionsExt, time::Duration};
+
+use warren_testkit::{Answer, GROUP, Site, caller, eventually, target, warren, warren_binary};
+
+const SOON: Duration = Duration::from_secs(30);
+
+#[test]
+fn status_and_resources_have_the_promised_fields() {
+    let site = Site::with_agents(1);
+    let target = target::echo().to_string();
+    let created = site.json(&[
+        "resources",
+        "create",
+        "echo",
+        "--group",
+        GROUP,
+        "--target",
+        &target,
+        "--listen",
+        "127.0.0.1:0",
+    ]);
+    for key in ["name", "group", "listen", "revision"] {
+        assert!(!created[key].is_null(), "{key} in {created}");
+    }
+    let status = site.status();
+    for key in ["group", "state", "leader", "revision", "quorum", "members", "resources"] {
+        assert!(!status[key].is_null(), "{key} in {status}");
+    }
+    for key in
+        ["id", "name", "status", "role", "revision", "tunnels", "sessions", "weight", "certificate_expires"]
+    {
+        assert!(!status["members"][0][key].is_null(), "{key} in {status}");
+    }
+    // The agent is ready after its first tunnel. The second one follows.
+    eventually("two tunnels by default", Duration::from_secs(10), || {
+        (site.status()["members"][0]["tunnels"] == 2).then_some(())
+    });
+}
+
+#[test]
+fn a_stale_edit_is_refused_and_nothing_is_lost() {
+    let site = Site::with_agents(1);
+    site.resource("echo", target::echo());
+    let file = site.path("config.yaml");
+    fs::write(&file, "resources: {}\n").unwrap();
+    let file = file.to_str().unwrap();
+    let stale = site.run(&["config", "set", "--group", GROUP, "--file", file, "--expect-revision", "0"]);
+    assert_eq!(stale.code, 3, "{stale:?}");
+    assert!(stale.stderr.contains("expected revision 0, but the current revision is 1"), "{stale:?}");
+    assert_eq!(site.json(&["config", "get", "--group", GROUP])["revision"], 1);
+
+    site.run(&["config", "set", "--group", GROUP, "--file", file, "--expect-revision", "1"]).ok();
+    let history = site.json(&["config", "history", "--group", GROUP]);
+    let history = history.as_array().unwrap();
+    assert_eq!(history.len(), 2, "{history:?}");
+    assert!(history[0]["diff"].to_string().contains("- resource echo"), "newest first: {history:?}");
+    let diff = site.run(&["config", "diff", "--group", GROUP, "1..2"]).ok();
+    assert!(diff.stdout.contains("- resource echo"), "{diff:?}");
+    site.run(&["config", "rollback", "--group", GROUP, "1"]).ok();
+    assert_eq!(site.json(&["config", "get", "--group", GROUP])["revision"], 3);
+    for revision in ["1", "3"] {
+        let again = site.run_text(&["config", "rollback", "--group", GROUP, revision]).ok();
+        assert!(format!("{}{}", again.stdout, again.stderr).contains("No changes made"), "{again:?}");
+    }
+    let first = site.run(&["config", "diff", "--group", GROUP, "0..1"]).ok();
+    assert!(first.stdout.contains("+ resource echo"), "{first:?}");
+
+    fs::write(site.path("bad.yaml"), "resources:\n  X: {target: 1}\n  y: {policy: best}\n").unwrap();
+    let bad = site.path("bad.yaml");
+    let wrong = site.run(&["config", "set", "--group", GROUP, "--file", bad.to_str().unwrap()]);
+    assert_eq!(wrong.code, 2, "{wrong:?}");
+    for mistake in ["resources.X", "resources.y.target", "resources.y.policy"] {
+        assert!(wrong.stderr.contains(mistake), "{mistake}: {wrong:?}");
+    }
+}
+
+#[test]
+fn unknown_things_are_named() {
+    let site = Site::with_agents(1);
+    for (args, word) in [
+        (&["groups", "status", "nowhere"][..], "nowhere"),
+        (&["resources", "show", "nothing", "--group", GROUP], "nothing"),
+        (&["resources", "test", "nothing"], "nothing"),
+        (&["agents", "show", "agt-0000000001"], "agt-0000000001"),
+    ] {
+        let answer = site.run(args);
+        assert_eq!(answer.code, 1, "{args:?}: {answer:?}");
+        assert!(answer.stderr.contains(word), "{args:?}: {answer:?}");
+    }
+    assert_eq!(site.run(&["groups", "statos"]).code, 2);
+    let nested = site.run(&["groups", "create", "acme/site-1"]);
+    assert!(nested.code == 2 && nested.stderr.contains("site-1 --customer acme"), "{nested:?}");
+}
+
+/// The line as somebody types it in a real bash, up to the Tab key.
+const TAB: &str = r#"
+PATH=${WARREN%/*}:$PATH
+source <(warren completion bash)
+COMP_WORDS=($LINE_TYPED "") COMP_TYPE=9
+COMP_CWORD=$((${#COMP_WORDS[@]} - 1))
+_clap_complete_warren warren "" ""
+printf '%s\n' "${COMPREPLY[@]}"
+"#;
+
+#[test]
+fn a_shell_completes_the_names_that_the_gateway_knows() {
+    let mut site = Site::with_agents(1);
+    site.resource("db", target::echo());
+    let typed = |site: &Site, line: &str| {
+        let mut bash = std::process::Command::new("bash");
+        bash.args(["-c", TAB]).env("WARREN", warren_binary()).env("LINE_TYPED", line);
+        bash.env("WARREN_API", site.url())
+            .env("WARREN_CA", site.ca())
+            .env("WARREN_TOKEN", site.admin_token());
+        let done = bash.output().expect("bash is installed");
+        assert!(done.stderr.is_empty(), "{done:?}");
+        String::from_utf8_lossy(&done.stdout).lines().map(str::to_owned).collect::<Vec<_>>()
+    };
+    let agent = site.agents[0].name.clone();
+    for (line, name) in [
+        ("warren groups status", GROUP),
+        ("warren agents drain", &agent),
+        ("warren resources show --group site", "db"),
+        ("warren callers create etl --allow", "site/db"),
+    ] {
+        let offered = typed(&site, line);
+        assert_eq!(offered.first().map(String::as_str), Some(name), "{line}: {offered:?}");
+    }
+    site.kill_gateway();
+    let offered = typed(&site, "warren groups status");
+    assert!(offered.iter().all(|word| word.starts_with('-')), "{offered:?}");
+}
+
+/// Runs the CLI without connection settings in its environment, so that only saved contexts apply.
+fn run_with_contexts(site: &Site, args: &[&str], stdin: &str) -> Answer {
+    let input = site.path("stdin");
+    fs::write(&input, stdin).unwrap();
+    let mut command = warren();
+    command.env("XDG_CONFIG_HOME", site.path("xdg")).args(args).args(["--output", "json"]);
+    Answer::from(command.stdin(fs::File::open(input).unwrap()).output().unwrap())
+}
+
+#[test]
+fn login_saves_a_verified_token_and_logout_removes_it() {
+    let site = Site::builder().start();
+    let run = |args: &[&str]| run_with_contexts(&site, args, "");
+    let file = site.path("xdg/warren/config.yaml");
+    let (url, ca) = (site.url(), site.ca());
+    for (args, stdin, code, message) in [
+        (&["login"][..], "", 2, "missing gateway URL"),
+        (&["login", &url, "--ca", &ca], "", 2, "no token provided"),
+        (&["login", &url, "--ca", &ca], "wrn_wrong", 3, "failed to log in"),
+    ] {
+        let failed = run_with_contexts(&site, args, stdin);
+        assert!(failed.code == code && failed.stderr.contains(message), "{failed:?}");
+        assert!(!file.exists(), "a failed login saves nothing");
+    }
+
+    let user = site.json(&["users", "create", "ann", "--group", GROUP, "--expires", "1h"]);
+    let token = user["token"].as_str().unwrap();
+    let login = run_with_contexts(&site, &["login", &url, "--ca", &ca], &format!("{token}\n")).ok();
+    assert!(!login.stdout.contains(token) && !login.stderr.contains(token), "{login:?}");
+    assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
+    let me = run(&["whoami"]).ok().try_json().unwrap();
+    assert_eq!(
+        [&me["user"], &me["role"], &me["group"], &me["gateway"]["url"]],
+        ["ann", "viewer", GROUP, &url]
+    );
+    assert!(me["token_expires"].is_string() && me["token_expires"] == user["expires"], "{me}");
+
+    // During an overlap, the previous token reports its own expiry.
+    let renewed = site.json(&["users", "renew", user["id"].as_str().unwrap(), "--overlap", "10m"]);
+    let me = run(&["whoami"]).ok().try_json().unwrap();
+    assert_eq!(me["token_expires"], renewed["previous_token_expires"]);
+
+    assert_eq!(run(&["logout"]).ok().try_json().unwrap()["token_removed"], true);
+    assert!(!fs::read_to_string(&file).unwrap().contains(token));
+    assert_eq!(run(&["whoami"]).code, 2);
+    assert_eq!(run(&["logout"]).ok().try_json().unwrap()["token_removed"], false);
+    // The context still has the URL and the CA certificate.
+    let admin = run(&["login", "--token", &site.admin_token()]).ok().try_json().unwrap();
+    assert!(
+        admin["role"] == "admin" && admin["group"].is_null() && admin["token_expires"].is_null(),
+        "{admin}"
+    );
+}
+
+#[test]
+fn version_works_with_and_without_a_gateway() {
+    let mut site = Site::builder().start();
+    let unconfigured = run_with_contexts(&site, &["version"], "").ok().try_json().unwrap();
+    assert!(
+        unconfigured["client"]["version"].is_string() && unconfigured["gateway"].is_null(),
+        "{unconfigured}"
+    );
+    // The command gives up on a slow gateway.
+    eventually("the gateway reports its version", SOON, || {
+        (site.json(&["version"])["gateway"]["version"] == unconfigured["client"]["version"]).then_some(())
+    });
+    site.kill_gateway();
+    let offline = site.json(&["version"]);
+    assert!(offline["gateway"]["version"].is_null() && offline["gateway"]["error"].is_string(), "{offline}");
+}
+
+#[test]
+fn status_and_top_show_groups_with_their_customer() {
+    let mut site = Site::with_agents(1);
+    site.json(&["customers", "create", "acme"]);
+    site.json(&["groups", "create", "plant", "--customer", "acme"]);
+    let token = site.json(&["tokens", "create", "--group", "acme/plant"]);
+    let agent = site.start_agent("plant-1", token["token"].as_str().unwrap(), &[]);
+    site.agents.push(agent);
+    let target = target::echo().to_string();
+    let create = [
+        "resources",
+        "create",
+        "echo",
+        "--group",
+        "acme/plant",
+        "--target",
+        &target,
+        "--listen",
+        "127.0.0.1:0",
+    ];
+    eventually("the resource is created", SOON, || site.run(&create).was_made().then_some(()));
+    let resource = site.json(&["resources", "show", "echo", "--group", "acme/plant"]);
+    let address = resource["listen"].as_str().unwrap().parse().unwrap();
+    let _session = eventually("a session opens", SOON, || caller::open_echo(address).ok());
+
+    let top = site.json(&["top", "--once"]);
+    for (table, name) in
+        [("groups", "acme/plant"), ("agents", "acme/plant/plant-1"), ("resources", "acme/plant/echo")]
+    {
+        let row = top[table].as_array().unwrap().iter().find(|row| row["name"] == name);
+        assert_eq!(row.map(|row| &row["open_sessions"]), Some(&1.into()), "{top}");
+    }
+    assert_eq!(site.json(&["sessions", "list"])[0]["group"], "acme/plant");
+
+    let status = site.json(&["status"]);
+    assert!(status["total_groups"] == 2 && status["gateway"]["version"].is_string(), "{status}");
+    let plant = |site: &Site| site.json(&["status", "acme/plant"])["groups"][0].clone();
+    let online = plant(&site);
+    assert!(online["group"] == "acme/plant" && online["agents_online"] == 1, "{online}");
+    site.agents[1].process.kill();
+    eventually("the agent is reported as offline", SOON, || {
+        let plant = plant(&site);
+        (plant["agents_online"] == 0 && plant["problems"].to_string().contains("Agent plant-1 is offline"))
+            .then_some(())
+    });
+}
+
+#[test]
+fn drain_waits_until_the_agent_has_no_sessions() {
+    let site = Site::with_agents(1);
+    let (session, _) = caller::open_echo(site.resource("echo", target::echo())).unwrap();
+    let drain =
+        |timeout| site.run(&["agents", "drain", "agent-1", "--force", "--wait", "--timeout", timeout]);
+    eventually("the wait times out with a session open", SOON, || {
+        let busy = drain("2s");
+        assert!(busy.code == 1 && busy.stderr.contains("timed out waiting"), "{busy:?}");
+        busy.stderr.contains("1 open session").then_some(())
+    });
+    drop(session);
+    assert_eq!(drain("1m").ok().try_json().unwrap()["drained"], true);
+    assert_eq!(
+        site.run(&["agents", "drain", "agent-1", "--timeout", "1s"]).code,
+        2,
+        "--timeout requires --wait"
+    );
+}

@@ -1,0 +1,27 @@
+//! Clients of the API that others' generators make from its description.
+
+use std::{path::Path, process::Command};
+
+use warren_testkit::{
+    Site,
+    tools::{Need, are_here, skip},
+};
+
+#[test]
+fn generated_clients_compile_and_work() {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients");
+    if !are_here(&["python3", "node", "go", "curl"].map(Need::Program)) {
+        return;
+    }
+    if !folder.join("node_modules").exists() {
+        return skip("cluster-tests/clients/install has not been run");
+    }
+    let site = Site::with_agents(1);
+    let run =
+        Command::new(folder.join("run")).args([site.url(), site.ca(), site.admin_token()]).output().unwrap();
+    let said = String::from_utf8_lossy(&run.stdout);
+    assert!(run.status.success(), "{said}{}", String::from_utf8_lossy(&run.stderr));
+    for language in ["python", "typescript", "go"] {
+        assert!(said.contains(&format!("{language} works")), "{said}");
+    }
+}

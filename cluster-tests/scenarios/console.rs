@@ -1,0 +1,73 @@
+//! The console in a real browser.
+
+use std::{
+    io::{BufRead, BufReader},
+    path::Path,
+    process::{Command, Stdio},
+};
+
+use warren_testkit::{
+    Site, target,
+    tools::{Need, are_here, skip},
+};
+
+#[test]
+fn people_use_the_console_while_a_member_dies_and_returns() {
+    let Some(mut browser) = browser("use.mjs") else { return };
+    let mut site = Site::builder().start();
+    let key = site.site_key();
+    for name in ["agent-1", "agent-2"] {
+        site.add_agent(name, &["--site-key", &key]);
+    }
+    site.wait_for_members(2);
+    site.set_secret("orders-db", "hush", &["--for", "db.corp:5432"]).ok();
+    let gone = site.resource_with("gone", target::refusing(), &["--when-down", "accept"]);
+    let token = site.path("gateway/data/admin.token");
+    let mut person = browser
+        .args([&site.url(), token.to_str().unwrap(), &target::echo().to_string(), &gone.to_string()])
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    for line in BufReader::new(person.stdout.take().unwrap()).lines() {
+        match line.unwrap().as_str() {
+            "kill agent-2" => site.agents[1].process.kill(),
+            "start agent-2" => site.agents[1].restart(),
+            "renew the token" => drop(site.run(&["users", "renew", "admin"]).ok()),
+            // What the page says, but not as a service of this machine.
+            other => {
+                let said = other.strip_prefix("warren agent install ").expect(other);
+                let own = "agent --name by-the-page --peer-listen 127.0.0.1:0 --metrics 127.0.0.1:0";
+                let word = |word| if word == "ca.pem" { site.ca() } else { String::from(word) };
+                let mut args: Vec<_> = own.split(' ').chain(said.split(' ')).map(word).collect();
+                args.push(format!("--data-dir={}", site.path("by-the-page/data").display()));
+                site.agents.push(site.launch_agent("by-the-page", args, &[]));
+            }
+        }
+    }
+    let done = person.wait_with_output().unwrap();
+    assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+}
+
+#[test]
+fn the_console_serves_twelve_tabs_and_keeps_strangers_out() {
+    let Some(mut browser) = browser("others.mjs") else { return };
+    let site = Site::with_agents(1);
+    let done = browser.args([site.url(), site.admin_token()]).output().unwrap();
+    assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+}
+
+/// `None` where something is missing for it.
+pub(super) fn browser(script: &str) -> Option<Command> {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
+    if !are_here(&[Need::Program("node"), Need::Program("chromium")]) {
+        return None;
+    }
+    if !folder.join("node_modules").exists() {
+        skip("`npm install` has not been run in cluster-tests/console");
+        return None;
+    }
+    let mut node = Command::new("node");
+    node.arg(folder.join(script));
+    Some(node)
+}

@@ -1,0 +1,298 @@
+//! Unauthenticated traffic does not affect valid callers or the site, and operators can see what was rejected.
+
+use std::{
+    fs,
+    io::{self, Read, Write},
+    net::{SocketAddr, TcpListener},
+    process::Command,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, crypto::aws_lc_rs};
+use rustls_pki_types::{CertificateDer, pem::PemObject};
+use serde_json::Value;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt, copy, sink},
+    net::{TcpSocket, TcpStream},
+    runtime::{Builder, Runtime},
+    sync::{Mutex, Semaphore},
+    time::interval,
+};
+use tokio_rustls::TlsConnector;
+use warren_testkit::{MariaDb, Postgres, Site, application, caller, eventually, http, is_mysql};
+
+const IDLE_CONNECTIONS: usize = 10_000;
+const IDLE_SOURCES: usize = 20;
+/// Small enough to stay full regardless of the open file limit and the machine's speed.
+const POOL_SIZE: usize = 2_048;
+/// Tying reconnects to the valid callers' progress keeps a slow machine from simply running out of CPU.
+const RECONNECTS_PER_REQUEST: usize = 10;
+const GUESS_INTERVAL: Duration = Duration::from_millis(10);
+/// Enough connections to keep up the rate while the gateway delays its answers to wrong tokens.
+const GUESSERS: usize = 60;
+const PASSWORD: &str = "only-the-site-knows-this";
+const SOON: Duration = Duration::from_secs(180);
+
+struct World {
+    site: Site,
+    postgres: Postgres,
+    mariadb: MariaDb,
+    tls: Arc<ClientConfig>,
+    web_port: SocketAddr,
+    postgres_port: SocketAddr,
+    mysql_port: SocketAddr,
+}
+
+#[test]
+fn valid_callers_succeed_during_a_flood_and_rejections_are_listed() {
+    let Some(mut world) = World::new() else { return };
+    let metrics = world.site.gateway.address("metrics");
+    let rejected = |labels: &str| {
+        let scrape = || http::get(metrics, "/metrics").ok();
+        http::sum(
+            &eventually("metrics are served", SOON, scrape).0.1,
+            "warren_gateway_rejected_total",
+            labels,
+        ) as usize
+    };
+    let started = Instant::now();
+    let attack = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let reconnects = attack.block_on(open_idle_connections(&world));
+    eventually("the gateway has accepted all idle connections", SOON, || {
+        (rejected("") >= IDLE_CONNECTIONS - POOL_SIZE).then_some(())
+    });
+    let evictions_before = rejected("_evicted");
+    assert!(evictions_before > 0, "the pool is full");
+    let guesses = start_guessing(&world, &attack);
+    eventually("wrong tokens arrive", SOON, || (guesses.load(Relaxed) > 100).then_some(()));
+    let repeat = |count: usize, attempt: &dyn Fn() -> Result<(), String>| -> Vec<String> {
+        let attempts = (0..count).inspect(|_| reconnects.add_permits(RECONNECTS_PER_REQUEST));
+        attempts.filter_map(|_| attempt().err()).collect()
+    };
+
+    // The gateway has never seen this token, and has spent its budget for direct lookups.
+    let token = world.site.json(&["callers", "create", "etl", "--allow", "site/*"])["token"].take();
+    let token = token.as_str().unwrap();
+    let (measured, guesses_before) = (Instant::now(), guesses.load(Relaxed));
+    let failures: Vec<String> = thread::scope(|scope| {
+        let clients = [
+            scope.spawn(|| repeat(400, &|| world.get(token))),
+            scope.spawn(|| repeat(400, &|| world.get(token))),
+            scope.spawn(|| repeat(50, &|| world.psql("etl", token))),
+            scope.spawn(|| repeat(50, &|| world.psql("scram.etl", token))),
+            scope.spawn(|| repeat(100, &|| world.mysql(token))),
+        ];
+        clients.into_iter().flat_map(|client| client.join().unwrap()).collect()
+    });
+    println!(
+        "{} of 1000 succeeded in {:?}, during {} wrong tokens and {} evictions",
+        1_000 - failures.len(),
+        measured.elapsed(),
+        guesses.load(Relaxed) - guesses_before,
+        rejected("_evicted") - evictions_before,
+    );
+    assert!(failures.is_empty(), "{} failed, for example: {}", failures.len(), failures[0]);
+    let peak = world.mariadb.sql("SHOW GLOBAL STATUS LIKE 'Max_used_connections'");
+    println!("{peak}");
+    assert!(peak.split_whitespace().last().unwrap().parse::<u32>().unwrap() <= 8, "{peak}");
+    drop(attack);
+
+    let lines = world.site.gateway.log().matches("caller rejected").count() as u64;
+    assert!((1..=21 + started.elapsed().as_secs()).contains(&lines), "{lines} log lines");
+    check_rejections_are_listed(&world, started);
+}
+
+fn check_rejections_are_listed(world: &World, started: Instant) {
+    let site = &world.site;
+    assert!(world.psql("etl", "wrn_wrong").unwrap_err().contains("invalid token"));
+    assert!(world.mysql("wrn_wrong").unwrap_err().contains("invalid token"));
+    site.run(&["groups", "create", "other"]).ok();
+    let foreign = site.json(&["callers", "create", "foreign", "--allow", "other/*"]);
+    assert!(world.get(foreign["token"].as_str().unwrap()).unwrap_err().contains("403"));
+    let failed = || site.json(&["sessions", "list", "--failed"]).as_array().unwrap().clone();
+    let records = failed();
+    for (resource, outcome) in [
+        ("web", "invalid_token"),
+        ("orders", "invalid_token"),
+        ("shop", "invalid_token"),
+        ("web", "resource_not_allowed"),
+    ] {
+        let is_match = |record: &&Value| record["resource"] == resource && record["outcome"] == outcome;
+        let matches: Vec<_> = records.iter().filter(is_match).collect();
+        let limit = 6 + started.elapsed().as_secs() / 10;
+        assert!((1..=limit).contains(&(matches.len() as u64)), "{resource} {outcome}: {records:?}");
+        assert!(matches[0]["caller_address"].as_str().unwrap().starts_with("127.0.0.1:"));
+        assert!(!matches[0].to_string().contains("foreign"), "{}", matches[0]);
+    }
+
+    let user = site.json(&["users", "create", "vera", "--role", "viewer", "--group", "other"]);
+    let list = |token: &str| site.run_as(&["sessions", "list", "--failed"], &[("WARREN_TOKEN", token)]);
+    assert_eq!(list(user["token"].as_str().unwrap()).ok().try_json(), Some(Value::Array(Vec::new())));
+    assert!(list("wrn_wrong").stderr.contains("invalid token"));
+    let audit = site.json(&["audit", "list", "--failed"]).to_string();
+    assert!(audit.contains("users.sign-in") && audit.contains("invalid token"), "{audit}");
+
+    let target = TcpListener::bind("127.0.0.1:0").unwrap();
+    site.resource("down", target.local_addr().unwrap());
+    drop(target);
+    eventually("the closed port is listed", SOON, || {
+        failed().into_iter().find(|record| record["resource"] == "down" && record["outcome"] == "port_closed")
+    });
+}
+
+/// Returns once all idle connections have been opened. A closed one reconnects when it gets a permit.
+async fn open_idle_connections(world: &World) -> Arc<Semaphore> {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
+    let ports = [world.site.listen(), world.web_port, world.postgres_port, world.mysql_port];
+    let reconnects = Arc::new(Semaphore::new(0));
+    for number in 0..IDLE_CONNECTIONS {
+        let (mut socket, reconnects) = (open_idle(ports, number).await.unwrap(), reconnects.clone());
+        tokio::spawn(async move {
+            loop {
+                let _closed = copy(&mut socket, &mut sink()).await;
+                drop(socket);
+                socket = loop {
+                    reconnects.acquire().await.unwrap().forget();
+                    if let Ok(reopened) = open_idle(ports, number).await {
+                        break reopened;
+                    }
+                };
+            }
+        });
+    }
+    reconnects
+}
+
+/// Sends wrong tokens until `runtime` is dropped. Returns the number that were answered.
+fn start_guessing(world: &World, runtime: &Runtime) -> Arc<AtomicUsize> {
+    let _context = runtime.enter();
+    let (attempts, guesses) = (Arc::new(Mutex::new(interval(GUESS_INTERVAL))), Arc::new(AtomicUsize::new(0)));
+    for _ in 0..GUESSERS {
+        let (tls, port) = (TlsConnector::from(world.tls.clone()), world.web_port);
+        let (attempts, guesses) = (attempts.clone(), guesses.clone());
+        runtime.spawn(async move {
+            loop {
+                attempts.lock().await.tick().await;
+                if guess(&tls, port).await.unwrap_or(false) {
+                    guesses.fetch_add(1, Relaxed);
+                }
+            }
+        });
+    }
+    guesses
+}
+
+/// Every source uses every port. Half of the connections send one zero byte, which starts a database login.
+async fn open_idle(ports: [SocketAddr; 4], number: usize) -> io::Result<TcpStream> {
+    let (source, round) = ((number % IDLE_SOURCES) as u8, number / IDLE_SOURCES);
+    let socket = TcpSocket::new_v4()?;
+    socket.bind(([127, 0, 0, 101 + source], 0).into())?;
+    let mut stream = socket.connect(ports[round % ports.len()]).await?;
+    if round % 8 < 4 {
+        let _evicted = stream.write_all(&[0]).await;
+    }
+    Ok(stream)
+}
+
+/// Sends one wrong token, after which the gateway closes the connection. Returns whether the gateway rejected the token.
+async fn guess(tls: &TlsConnector, port: SocketAddr) -> io::Result<bool> {
+    let mut stream = tls.connect(port.ip().into(), TcpStream::connect(port).await?).await?;
+    let token = rand::random::<u64>();
+    let request = format!(
+        "HEAD / HTTP/1.1
+host: {port}
+authorization: Bearer wrn_{token}
+
+"
+    );
+    stream.write_all(request.as_bytes()).await?;
+    let mut status = [0; 12];
+    stream.read_exact(&mut status).await?;
+    Ok(&status == b"HTTP/1.1 401")
+}
+
+impl World {
+    fn new() -> Option<Self> {
+        let postgres = Postgres::start(&["listen_addresses=127.0.0.1", "password_encryption=scram-sha-256"])?;
+        postgres.sql(&format!("CREATE ROLE app LOGIN PASSWORD '{PASSWORD}'"));
+        postgres.speak_tls("host all all 0.0.0.0/0 scram-sha-256");
+        // MySQL's default method would need a verified certificate.
+        let mariadb = if is_mysql() { None } else { MariaDb::start() }?;
+        mariadb.sql(&format!(
+            "CREATE DATABASE shop; CREATE USER app@'%' IDENTIFIED BY '{PASSWORD}'; GRANT ALL ON shop.* TO app@'%'"
+        ));
+        // Pre-opened sessions would add to the database's connection count.
+        let limits = format!("limits: {{unauthenticated_connections: {POOL_SIZE}, preconnect: 0}}\n");
+        let mut site = Site::builder().gateway_file(&limits).start();
+        let [orders, shop] = [postgres.port(), mariadb.port()].map(|port| format!("127.0.0.1:{port}"));
+        add_agent(&mut site, &orders, &shop);
+        let login = |database: &str| format!("user=app,password=secret:db,database={database}");
+        let postgres_port = site.resource_with("orders", orders, &["--postgres", &login("postgres")]);
+        let mysql_port = site.resource_with("shop", shop, &["--mysql", &login("shop")]);
+        let web_port = site.resource_with("web", application::mirror(), &["--http", "on"]);
+        let tls = client_config(&site);
+        Some(Self { site, postgres, mariadb, tls, web_port, postgres_port, mysql_port })
+    }
+
+    /// One request on a new connection.
+    fn get(&self, token: &str) -> Result<(), String> {
+        let (port, mut response) = (self.web_port, String::new());
+        let session =
+            ClientConnection::new(self.tls.clone(), port.ip().into()).map_err(|error| error.to_string())?;
+        let socket = caller::connect(port).map_err(|error| error.to_string())?;
+        socket.set_read_timeout(Some(SOON)).map_err(|error| error.to_string())?;
+        let mut stream = StreamOwned::new(session, socket);
+        let request = format!(
+            "GET / HTTP/1.1\r\nhost: {port}\r\nauthorization: Bearer {token}\r\nconnection: close\r\n\r\n"
+        );
+        let result = stream.write_all(request.as_bytes()).and_then(|()| stream.read_to_string(&mut response));
+        let is_served = response.starts_with("HTTP/1.1 200") && response.contains("Warren-Caller: etl");
+        if is_served { Ok(()) } else { Err(format!("HTTP: {result:?} {response}")) }
+    }
+
+    fn psql(&self, user: &str, token: &str) -> Result<(), String> {
+        let mut psql = Command::new(self.postgres.program("psql"));
+        let port = self.postgres_port.port();
+        psql.env("PGPASSWORD", token).args(["-X", "-At", "-c", "SELECT 1"]);
+        run(psql.arg(format!("host=127.0.0.1 port={port} user={user} dbname=postgres sslmode=require")))
+    }
+
+    fn mysql(&self, token: &str) -> Result<(), String> {
+        let mut mariadb = Command::new("mariadb");
+        mariadb.args(["--no-defaults", "-N", "-B", "-u", "etl", "--host=127.0.0.1", "-e", "SELECT 1"]);
+        mariadb.args([format!("--ssl-ca={}", self.site.ca()), format!("--password={token}")]);
+        run(mariadb.arg(format!("--port={}", self.mysql_port.port())))
+    }
+}
+
+fn add_agent(site: &mut Site, orders: &str, shop: &str) {
+    let (secret, config) = (site.path("secret"), site.path("agent.yaml"));
+    fs::write(&secret, PASSWORD).unwrap();
+    let secrets =
+        format!("secrets: {{db: {{source: 'file:{}', for: ['{orders}', '{shop}']}}}}", secret.display());
+    fs::write(&config, format!("{secrets}\nhealth_check: {{interval: 2s, timeout: 2s}}\n")).unwrap();
+    site.add_agent("agent", &["--config", config.to_str().unwrap()]);
+    site.wait_for_members(1);
+}
+
+fn client_config(site: &Site) -> Arc<ClientConfig> {
+    let mut roots = RootCertStore::empty();
+    for root in CertificateDer::pem_file_iter(site.ca()).unwrap() {
+        roots.add(root.unwrap()).unwrap();
+    }
+    let tls = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
+    let tls = tls.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
+    Arc::new(tls.with_no_client_auth())
+}
+
+fn run(client: &mut Command) -> Result<(), String> {
+    let output = client.output().map_err(|error| error.to_string())?;
+    if output.stdout == b"1\n" { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
+}

@@ -1,0 +1,42 @@
+//! Agents' logs, read through their tunnels.
+
+use std::{fs, time::Duration};
+
+use warren_testkit::{Site, caller, eventually, target};
+
+#[test]
+fn an_agents_log_is_read_from_afar_while_its_site_allows_it() {
+    let mut site = Site::builder().start();
+    let file = site.path("agent.yaml");
+    fs::write(&file, "remote_logs: true\n").unwrap();
+    site.add_agent("agent-1", &["--config", file.to_str().unwrap()]);
+    site.wait_for_members(1);
+    let log = site.json(&["agents", "logs", "agent-1"]);
+    let lines = log["lines"].as_array().unwrap();
+    assert!(lines.iter().any(|line| line.as_str().unwrap().contains("joined the group")), "{log}");
+    assert!(log["last_line"].as_u64() > Some(lines.len() as u64));
+    assert_eq!(
+        site.json(&["agents", "logs", "agent-1", "--lines", "1"])["lines"].as_array().unwrap().len(),
+        1
+    );
+
+    // Who looks for a fault gets more, and the log on site stays as it is.
+    let detailed =
+        || site.json(&["agents", "logs", "agent-1", "--lines", "1000", "--debug"])["lines"].to_string();
+    let echo = site.resource("echo", target::echo());
+    eventually("more is told", Duration::from_secs(15), || {
+        caller::echo_whole(echo, 1).ok()?;
+        detailed().contains("session closed").then_some(())
+    });
+    assert!(!site.agents[0].process.log().contains("session closed"));
+    let short = site.run(&["agents", "logs", "agent-1", "--lines", "1000", "--level", "info"]).ok().stdout;
+    assert!(short.contains(" INFO ") && !short.contains(" DEBUG "), "{short}");
+
+    fs::write(&file, "remote_logs: false\n").unwrap();
+    site.agents[0].process.hang_up();
+    let (refused, _) = eventually("the site keeps it", Duration::from_secs(15), || {
+        let refused = site.run(&["agents", "logs", "agent-1"]);
+        (refused.code != 0).then_some(refused)
+    });
+    assert!(refused.code == 3 && refused.stderr.contains("remote log access is disabled"), "{refused:?}");
+}

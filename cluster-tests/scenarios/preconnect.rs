@@ -1,0 +1,253 @@
+//! Logins that are made before their callers come, and servers that are full, move, or get a late cancel.
+
+use std::{
+    fs,
+    io::{Read, Write},
+    net::{SocketAddr, TcpStream},
+    process::Child,
+    time::{Duration, Instant},
+};
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use warren_testkit::{Place, Postgres, Process, eventually, hold};
+
+use super::logins::{PASSWORD, World, read};
+
+const SOON: Duration = Duration::from_secs(20);
+const PLACES: usize = 7;
+const SETTINGS: [&str; 2] = ["listen_addresses=127.0.0.1", "password_encryption=scram-sha-256"];
+
+impl World {
+    /// As a program of its own, for which no session waits.
+    fn ask_as(&self, program: &str, sql: &str) -> Result<String, String> {
+        let done = self.psql(&self.token, &format!("application_name={program}"), sql).output();
+        read(&done.map_err(|error| error.to_string())?)
+    }
+
+    /// Returns when the program has its place at the server, or was refused.
+    fn sleep_as(&self, program: &str) -> Result<Child, String> {
+        let mut psql = self.psql(&self.token, &format!("application_name={program}"), "SELECT 1");
+        let mut sleeper =
+            psql.args(["-c", "SELECT pg_sleep(60)"]).spawn().map_err(|error| error.to_string())?;
+        match sleeper.stdout.as_mut().ok_or("its output is not piped")?.read_exact(&mut [0]) {
+            Ok(()) => Ok(sleeper),
+            Err(_) => Err(format!("{:?}", sleeper.wait_with_output())),
+        }
+    }
+
+    /// Its server has [`PLACES`] for the site's account.
+    fn narrow(members: usize) -> Option<Self> {
+        let settings = [&SETTINGS[..], &["max_connections=10", "superuser_reserved_connections=3"]].concat();
+        Some(Self::around(Postgres::start(&settings)?, &vec![PASSWORD; members]))
+    }
+
+    fn wake(&self, sleepers: Vec<Child>) {
+        self.database.sql(
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name LIKE 'sleeper%'",
+        );
+        sleepers.into_iter().for_each(|mut sleeper| assert!(!sleeper.wait().unwrap().success()));
+    }
+}
+
+/// The processes at the server that wait for the next `psql`, and have done nothing yet.
+const WAITS: &str = "SELECT pid FROM pg_stat_activity WHERE application_name = 'psql (etl)' AND query = ''";
+
+#[test]
+fn a_program_that_logs_in_again_finds_a_session_that_waits() {
+    let Some(world) = World::new(&[PASSWORD]) else { return };
+    for _ in 0..3 {
+        // A session waits for 3 s only, which a busy machine may miss.
+        eventually("the next caller gets a session that has waited", SOON, || {
+            let waiting = world.ask_as("other", WAITS).unwrap();
+            let own = world.ask("SELECT pg_backend_pid()");
+            waiting.lines().any(|pid| pid == own).then_some(())
+        });
+    }
+    eventually("sessions that wait are not listed", SOON, || {
+        world.ask("SELECT 1");
+        let waiting = world.ask_as("other", WAITS).unwrap();
+        let listed = world.site.json(&["sessions", "list"]);
+        (!waiting.is_empty() && listed.as_array()?.is_empty()).then_some(())
+    });
+
+    // A database can be dropped though somebody was in it a moment ago.
+    for number in 0..3 {
+        world.database.sql(&format!("CREATE DATABASE passing_{number} OWNER app"));
+        let named = format!("dbname=passing_{number}");
+        let ask = || read(&world.psql(&world.token, &named, "SELECT 1").output().unwrap());
+        (0..3).for_each(|_| assert_eq!(ask().unwrap(), "1"));
+        world.database.sql(&format!("DROP DATABASE passing_{number}"));
+    }
+
+    // What a caller sees does not depend on who logged in when.
+    let shown = "SELECT current_user, current_setting('application_name'), current_setting('work_mem')";
+    assert_eq!(world.ask(shown), "app|psql (etl)|4MB");
+    world
+        .site
+        .run(&[
+            "resources",
+            "update",
+            "shop",
+            "--postgres",
+            "user=app,password=secret:shop,database=postgres",
+        ])
+        .ok();
+    assert_eq!(
+        world.ask("SELECT current_database()"),
+        "postgres",
+        "sessions of former settings are given back"
+    );
+}
+
+#[test]
+fn a_password_that_is_set_once_more_is_the_same_password() {
+    let Some(world) = World::new(&[PASSWORD]) else { return };
+    for number in 0..50 {
+        world.database.sql(&format!("ALTER ROLE app PASSWORD '{PASSWORD}'"));
+        assert_eq!(world.ask_as(&format!("program-{number}"), "SELECT 1").unwrap(), "1");
+    }
+    assert!(!world.database.log().contains("password authentication failed"));
+}
+
+#[test]
+fn sessions_that_wait_give_way_to_callers() {
+    let Some(world) = World::narrow(1) else { return };
+    // Each leaves a session that waits. The member's probe needs the last place now and then.
+    let sleepers = (1..PLACES).map(|number| world.sleep_as(&format!("sleeper-{number}")).unwrap());
+    world.wake(sleepers.collect());
+}
+
+#[test]
+fn a_full_server_is_not_down() {
+    let Some(world) = World::narrow(3) else { return };
+    // Three probes may have a place at the same moment.
+    let sleep =
+        |number| eventually("it has a place", SOON, || world.sleep_as(&format!("sleeper-{number}")).ok()).0;
+    let mut sleepers: Vec<_> = (0..PLACES).map(sleep).collect();
+    let begun = Instant::now();
+    let said = world.ask_as("late", "SELECT 1").unwrap_err();
+    assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
+    let full = ["too many clients", "remaining connection slots", "too many connections"];
+    assert!(full.iter().any(|reason| said.contains(reason)), "{said}");
+    for session in world.site.sessions("shop") {
+        assert_eq!(
+            session["attempts"].as_array().map(Vec::len),
+            Some(1),
+            "one login, not one for each member: {session}"
+        );
+    }
+    hold("the resource stays up", Duration::from_secs(4), || {
+        world.site.json(&["resources", "show", "shop"])["healthy_agents"] == 3
+    });
+    assert!(sleepers[0].try_wait().unwrap().is_none(), "open sessions go on");
+    world.wake(sleepers);
+    eventually("there is room again", SOON, || world.ask_as("late", "SELECT 1").ok());
+}
+
+/// A planned change of the primary: the former one still answers, and takes no changes.
+#[test]
+fn sessions_follow_the_name_of_their_server() {
+    let Some(former) = Postgres::start(&SETTINGS) else { return };
+    let next = Postgres::start_at(former.port(), &["listen_addresses=127.0.0.2", SETTINGS[1]]).unwrap();
+    next.sql(&format!("CREATE ROLE app LOGIN PASSWORD '{PASSWORD}'"));
+    next.sql("CREATE DATABASE shop OWNER app");
+    next.speak_tls("host all all 0.0.0.0/0 scram-sha-256");
+    let dir = tempfile::tempdir().unwrap();
+    let hosts = dir.path().join("hosts");
+    let lead_to = |address: &str| {
+        fs::write(&hosts, format!("127.0.0.1 localhost\n{address} db.corp.internal\n")).unwrap();
+    };
+    lead_to("127.0.0.1");
+    let world = World::reached_at("db.corp.internal", former, &[PASSWORD], &Place::with_hosts(&hosts));
+    world.database.sql("ALTER SYSTEM SET default_transaction_read_only = on");
+    world.database.sql("SELECT pg_reload_conf()");
+    let is_read_only = "SHOW default_transaction_read_only";
+    (0..5).for_each(|_| assert_eq!(world.ask(is_read_only), "on"));
+    lead_to("127.0.0.2");
+    hold("sessions made before end", Duration::from_secs(10), || true);
+    (0..50).for_each(|_| assert_eq!(world.ask(is_read_only), "off"));
+}
+
+/// Speaks PostgreSQL's protocol as far as this test needs it.
+struct Client {
+    stream: TcpStream,
+    /// Process number and key, for a cancel.
+    key: Vec<u8>,
+}
+
+impl Client {
+    fn connect(at: SocketAddr) -> Self {
+        let mut stream = TcpStream::connect(at).unwrap();
+        stream.set_read_timeout(Some(SOON)).unwrap();
+        let words = [&196_608_u32.to_be_bytes()[..], b"user\0any\0\0"].concat();
+        stream
+            .write_all(&[&u32::try_from(words.len() + 4).unwrap().to_be_bytes()[..], &words].concat())
+            .unwrap();
+        let mut client = Self { stream, key: Vec::new() };
+        assert_eq!(client.until_ready(), None);
+        client
+    }
+
+    /// Gives the server's error, if there is one.
+    fn until_ready(&mut self) -> Option<String> {
+        let mut error = None;
+        loop {
+            let mut head = [0; 5];
+            self.stream.read_exact(&mut head).unwrap();
+            let length = u32::from_be_bytes(head[1..].try_into().unwrap());
+            let mut body = vec![0; usize::try_from(length).unwrap() - 4];
+            self.stream.read_exact(&mut body).unwrap();
+            match head[0] {
+                b'K' => self.key = body,
+                b'E' => error = Some(String::from_utf8_lossy(&body).replace('\0', " ")),
+                b'Z' => return error,
+                _ => {}
+            }
+        }
+    }
+
+    fn say(&mut self, sql: &str) {
+        let length = u32::try_from(sql.len() + 5).unwrap().to_be_bytes();
+        self.stream.write_all(&[b"Q", &length[..], sql.as_bytes(), &[0]].concat()).unwrap();
+    }
+}
+
+#[test]
+fn a_late_cancel_hits_no_later_statement() {
+    let Some(world) = World::new(&[PASSWORD]) else { return };
+    let ca = world.site.ca();
+    let args = ["connect", "site/shop", "--api", &world.site.url(), "--ca", &ca, "--token", &world.token];
+    let mut connect =
+        Process::start("connect", &world.site.path("connect"), &args.map(str::to_owned), &Place::default());
+    let ready: Value = connect.ready();
+    let at: SocketAddr = ready["endpoints"][0]["listen"].as_str().unwrap().parse().unwrap();
+    let mut client = Client::connect(at);
+    client.say("SELECT pg_sleep(2)");
+    world.wait_for_sleeper();
+
+    let agent = Pid::from_raw(world.site.agents[0].process.id().try_into().unwrap()).unwrap();
+    kill_process(agent, Signal::STOP).unwrap();
+    let mut cancel = TcpStream::connect(at).unwrap();
+    let packet = [&16_u32.to_be_bytes()[..], &80_877_102_u32.to_be_bytes(), &client.key].concat();
+    cancel.write_all(&packet).unwrap();
+    hold("the agent stands still", Duration::from_secs(3), || true);
+    kill_process(agent, Signal::CONT).unwrap();
+    // The sleep itself may or may not be cancelled.
+    let _ = client.until_ready();
+    for _ in 0..200 {
+        client.say("SELECT 1");
+        assert_eq!(client.until_ready(), None);
+    }
+    // A request with a wrong key opens no session, although this address has one.
+    let sessions = world.site.sessions("shop").len();
+    let mut forged = TcpStream::connect(world.at).unwrap();
+    forged.write_all(&[&packet[..15], &[!packet[15]]].concat()).unwrap();
+    assert_eq!(forged.read(&mut [0]).unwrap(), 0);
+    assert_eq!(world.site.sessions("shop").len(), sessions);
+    // A cancel in time does what it should.
+    client.say("SELECT pg_sleep(60)");
+    world.wait_for_sleeper();
+    TcpStream::connect(at).unwrap().write_all(&packet).unwrap();
+    assert!(client.until_ready().unwrap().contains("canceling statement"));
+}

@@ -1,0 +1,46 @@
+//! An agent with only environment variables, as a container starts it.
+
+use std::time::Duration;
+
+use warren_testkit::{GROUP, Site, caller, eventually, target};
+
+#[test]
+fn the_environment_alone_makes_one_application_reachable() {
+    let mut site = Site::builder().start();
+    let echo = target::echo();
+    let env = [
+        ("WARREN_URL", site.url()),
+        ("REGISTRATION_JWT", site.token(&[])),
+        ("WARREN_CA", site.ca()),
+        ("NAME", "Acme SQL Server".to_owned()),
+        ("APP_HOST", echo.ip().to_string()),
+        ("APP_PORT", echo.port().to_string()),
+        // A container has its own volume and network. The test shares the machine, so it needs these two.
+        ("WARREN_DATA_DIR", site.path("env-data").to_str().unwrap().to_owned()),
+        ("WARREN_PEER_LISTEN", "127.0.0.1:0".to_owned()),
+    ];
+    let mut agent = site.launch_agent("env", vec!["agent".to_owned()], &env);
+    agent.process.ready();
+
+    let (resource, _) = eventually("the application is a resource", Duration::from_secs(10), || {
+        // The agent serves a moment before the gateway has heard of its group.
+        let resource = site.run(&["resources", "list", "--group", GROUP]).try_json()?[0].clone();
+        (!resource["listen"].as_str()?.is_empty()).then_some(resource)
+    });
+    assert_eq!(resource["name"], "acme-sql-server");
+    assert_eq!(resource["target"], echo.to_string());
+    let listen = resource["listen"].as_str().unwrap().parse().unwrap();
+    caller::open_echo(listen).unwrap();
+    assert_eq!(site.status()["members"][0]["name"], "acme-sql-server");
+
+    // At its next start, the agent finds its identity and does not create the resource again. Its token is no
+    // longer valid by then.
+    site.run(&["tokens", "rotate", "--group", GROUP]).ok();
+    agent.restart();
+    agent.process.ready();
+    site.agents.push(agent);
+    site.wait_for_members(1);
+    caller::open_echo(listen).unwrap();
+    let history = site.json(&["config", "history", "--group", GROUP]);
+    assert_eq!(history.as_array().map(Vec::len), Some(1), "{history}");
+}

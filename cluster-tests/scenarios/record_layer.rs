@@ -1,0 +1,34 @@
+//! Which TLS record layer protects a tunnel.
+
+use std::{fs, time::Duration};
+
+use warren_testkit::{Site, caller, eventually, target};
+
+/// The record layers that a process selected, according to its debug log.
+fn selected(log: &str) -> Vec<&'static str> {
+    let used = |layer: &&str| {
+        let mut fields = log.split("record_layer").skip(1);
+        fields.any(|value| value.trim_start_matches(['=', ':', '"']).starts_with(layer))
+    };
+    ["rustls", "warren"].into_iter().filter(used).collect()
+}
+
+#[test]
+fn rustls_only_turns_off_the_own_record_layer_and_interoperates() {
+    let config = |rustls_only: bool| {
+        format!("rustls_only: {rustls_only}\nlog: {{filter: 'info,warren_tunnel=debug'}}\n")
+    };
+    for (on_gateway, layers) in [(true, ["rustls", "warren"]), (false, ["warren", "rustls"])] {
+        let mut site = Site::builder().gateway_file(&config(on_gateway)).start();
+        let file = site.path("agent.yaml");
+        fs::write(&file, config(!on_gateway)).unwrap();
+        site.add_agent("agent-1", &["--config", file.to_str().unwrap()]);
+        site.wait_for_members(1);
+        let echo = site.resource("echo", target::echo());
+        eventually("data passes through", Duration::from_secs(15), || caller::echo_whole(echo, 1 << 20).ok());
+        eventually("each side logs its record layer", Duration::from_secs(15), || {
+            let logs = [site.gateway.log(), site.agents[0].process.log()];
+            (logs.map(|log| selected(&log)) == layers.map(|layer| vec![layer])).then_some(())
+        });
+    }
+}

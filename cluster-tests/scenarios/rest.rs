@@ -1,0 +1,35 @@
+//! The admin API as REST, from a program that knows nothing of Warren.
+
+use std::process::Command;
+
+use serde_json::{Value, json};
+use warren_testkit::{Site, caller, target};
+
+/// Status and body.
+fn curl(site: &Site, args: &[&str], path: &str) -> (String, Value) {
+    let ca = site.ca();
+    let token = format!("authorization: Bearer {}", site.admin_token());
+    let mut curl = Command::new("curl");
+    curl.args(["--silent", "--show-error", "--cacert", &ca, "--header", &token]);
+    curl.args(["--header", "content-type: application/json", "--write-out", "\n%{http_code}"]);
+    let done = curl.args(args).arg(format!("{}{path}", site.url())).output().unwrap();
+    assert!(done.status.success(), "{done:?}");
+    let said = String::from_utf8(done.stdout).unwrap();
+    let (body, status) = said.rsplit_once('\n').unwrap();
+    (status.to_owned(), serde_json::from_str(body).unwrap_or_default())
+}
+
+#[test]
+fn a_resource_is_made_used_and_deleted_by_curl() {
+    let site = Site::with_agents(1);
+    let resource = json!({ "name": "echo", "target": target::echo().to_string() }).to_string();
+    let (status, made) = curl(&site, &["--data", &resource], "/v1/groups/site/resources");
+    assert_eq!((status.as_str(), made["healthy_agents"].as_u64()), ("201", Some(1)), "{made}");
+    caller::echo_whole(made["listen"].as_str().unwrap().parse().unwrap(), 100_000).unwrap();
+    let (_, sessions) = curl(&site, &["--http1.1"], "/v1/sessions?include_closed=true&resource=echo");
+    assert_eq!(sessions["sessions"][0]["bytes_to_target"], 100_000, "{sessions}");
+    let path = "/v1/groups/site/resources/echo";
+    assert_eq!(curl(&site, &["--request", "DELETE"], path).0, "200");
+    let (status, gone) = curl(&site, &[], path);
+    assert_eq!((status.as_str(), &gone["reason"]), ("404", &json!("unknown_resource")));
+}

@@ -1,0 +1,78 @@
+//! Keys are replaced while sessions are open.
+
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
+
+use serde_json::Value;
+use warren_testkit::{Site, caller, eventually, target};
+
+/// The shortest lifetime that the gateway accepts.
+const LIFE: Duration = Duration::from_secs(60);
+
+#[test]
+fn the_authoritys_root_is_replaced_and_no_session_is_cut() {
+    let mut site = Site::builder().gateway_file("certificate_lifetime: 1m\n").start();
+    for name in ["agent-1", "agent-2"] {
+        site.add_agent(name, &[]);
+    }
+    site.wait_for_members(2);
+    let echo = site.resource("echo", target::echo());
+    let mut sessions: Vec<_> = (0..4).map(|_| caller::open_echo(echo).unwrap().0).collect();
+    let mut all_speak =
+        || sessions.iter_mut().all(|session| caller::round_trip(session, b"without a break").is_ok());
+
+    let data = site.path("gateway").join("data");
+    let rotate =
+        |step: &str| site.run(&["gateway", "--data-dir", data.to_str().unwrap(), "--rotate-ca", step]);
+    let roots = || fs::read_to_string(site.ca()).unwrap().matches("BEGIN CERTIFICATE").count();
+    let behind = |status: &Value| status["pending_agents"].as_array().map(Vec::len);
+    let begun = rotate("begin").ok().try_json().unwrap();
+    assert_eq!((begun["stage"].as_str(), behind(&begun)), (Some("distributing"), Some(2)), "{begun}");
+    let early = rotate("finish");
+    assert_eq!(early.code, 3, "{early:?}");
+    eventually("agents and people may know both", Duration::from_secs(20), || (roots() == 2).then_some(()));
+    let started = Instant::now();
+    eventually("agents have followed by themselves", 2 * LIFE, || {
+        assert!(all_speak(), "a session broke after {:?}", started.elapsed());
+        let status = rotate("status").ok().try_json()?;
+        (status["stage"] == "signing" && behind(&status) == Some(0)).then_some(())
+    });
+    rotate("finish").ok();
+    eventually("the gateway shows the new root alone", Duration::from_secs(20), || {
+        (roots() == 1 && site.run(&["groups", "list"]).code == 0).then_some(())
+    });
+    assert!(all_speak());
+
+    // After a restart, agent and gateway identify each other by the new root.
+    site.agents[0].restart();
+    site.agents[0].process.ready();
+    site.wait_for_members(2);
+    site.kill_gateway();
+    site.restart_gateway();
+    site.wait_for_members(2);
+    eventually("sessions are opened", Duration::from_secs(10), || caller::open_echo(echo).ok());
+}
+
+#[test]
+fn an_agent_waits_until_people_approve_it() {
+    let mut site = Site::with_agents(1);
+    let token = site.token(&["--require-approval"]);
+    let mut newcomer = site.start_agent("agent-2", &token, &[]);
+    let (id, _) = eventually("it is listed as waiting", Duration::from_secs(30), || {
+        let agents = site.json(&["agents", "list"]);
+        let waits = agents.as_array()?.iter().find(|agent| agent["status"] == "awaiting_approval")?;
+        Some(waits["id"].as_str()?.to_owned())
+    });
+    let command = format!("warren agents approve {id}");
+    eventually("it says what it waits for", Duration::from_secs(10), || {
+        newcomer.process.log().contains(&command).then_some(())
+    });
+    assert_eq!(site.member(&id)["tunnels"], 0);
+    site.run(&["agents", "approve", &id]).ok();
+    assert_eq!(newcomer.process.ready()["id"], *id);
+    newcomer.id = id;
+    site.agents.push(newcomer);
+    site.wait_for_members(2);
+}

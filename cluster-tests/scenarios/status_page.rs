@@ -1,0 +1,53 @@
+//! An agent's own page in a real browser, while the gateway is gone.
+
+use std::{
+    fs,
+    io::{BufRead, BufReader},
+    path::Path,
+    process::{Command, Stdio},
+};
+
+use warren_testkit::{
+    Site, caller, target,
+    tools::{Need, are_here, skip},
+};
+
+#[test]
+fn people_at_the_site_see_their_group_while_the_gateway_is_gone() {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
+    if !are_here(&[Need::Program("node"), Need::Program("chromium")]) {
+        return;
+    }
+    if !folder.join("node_modules").exists() {
+        return skip("`npm install` has not been run in cluster-tests/console");
+    }
+    let mut site = Site::builder().start();
+    let file = site.path("agent.yaml");
+    fs::write(&file, "status_page: local\n").unwrap();
+    for name in ["agent-1", "agent-2"] {
+        site.add_agent(name, &["--config", file.to_str().unwrap()]);
+    }
+    site.wait_for_members(2);
+    let echo = site.resource("echo", target::echo());
+    let gone = site.resource_with("gone", target::refusing(), &["--when-down", "accept"]);
+    assert!(caller::open_echo(gone).is_err());
+    let _held = caller::open_echo(echo).unwrap();
+    let pages = [0, 1].map(|number| format!("http://{}/", site.agents[number].process.address("metrics")));
+    let mut person = Command::new("node")
+        .arg(folder.join("site.mjs"))
+        .args(&pages)
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    for line in BufReader::new(person.stdout.take().unwrap()).lines() {
+        match line.unwrap().as_str() {
+            "kill the gateway" => site.kill_gateway(),
+            "kill agent-2" => site.agents[1].process.kill(),
+            "start the gateway" => site.restart_gateway(),
+            other => panic!("{other}"),
+        }
+    }
+    let done = person.wait_with_output().unwrap();
+    assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+}

@@ -1,0 +1,112 @@
+use std::{
+    env,
+    path::{Path, PathBuf},
+    process::Command,
+    sync::OnceLock,
+};
+
+use crate::Place;
+
+/// Variables that the program reads besides `WARREN_*`.
+const PLAIN_NAMES: [&str; 10] = [
+    "REGISTRATION_JWT",
+    "NAME",
+    "APP_HOST",
+    "APP_PORT",
+    "HTTPS_PROXY",
+    "https_proxy",
+    "ALL_PROXY",
+    "all_proxy",
+    "NO_PROXY",
+    "no_proxy",
+];
+
+/// The binary under test: `WARREN_BIN` if set, otherwise built from this workspace with the tests' profile.
+pub fn warren_binary() -> &'static Path {
+    static BINARY: OnceLock<PathBuf> = OnceLock::new();
+    BINARY.get_or_init(|| env::var_os("WARREN_BIN").map_or_else(build, PathBuf::from))
+}
+
+/// A command that runs the binary, without the variables of the user who runs the tests.
+pub fn warren() -> Command {
+    warren_in(&Place::default())
+}
+
+/// Like [`warren`], in another place.
+pub(crate) fn warren_in(place: &Place) -> Command {
+    let binary = place.binary.as_deref().unwrap_or_else(|| warren_binary());
+    let mut command = match &*place.prefix {
+        [] => Command::new(binary),
+        [program, args @ ..] => {
+            let mut command = Command::new(program);
+            command.args(args).arg(binary);
+            command
+        }
+    };
+    for (name, _) in env::vars_os() {
+        let name = name.to_string_lossy();
+        if name.starts_with("WARREN_") || PLAIN_NAMES.contains(&&*name) {
+            command.env_remove(&*name);
+        }
+    }
+    command.envs(place.env.iter().cloned());
+    command
+}
+
+/// A command that runs cargo in this workspace, as from the user's shell.
+///
+/// Cargo describes the package to each program that it runs, in variables. Some build scripts watch the same
+/// variables, so a cargo that inherited them would rebuild those crates and their dependents.
+pub fn cargo() -> Command {
+    let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    cargo.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../.."));
+    for (name, _) in env::vars_os() {
+        if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|start| name.to_string_lossy().starts_with(start)) {
+            cargo.env_remove(name);
+        }
+    }
+    cargo
+}
+
+/// Builds the binary. `cargo test` builds a package's binary only for the tests of that package, so this
+/// package must do it. The test target `world` makes cargo choose the same features as
+/// `cargo test --workspace`; otherwise all dependent crates would be built twice.
+fn build() -> PathBuf {
+    let release = !cfg!(debug_assertions);
+    let mut cargo = cargo();
+    cargo.args(["build", "--quiet", "--workspace", "--bin", "warren"]);
+    cargo.args(if release { ["--release"; 1].as_slice() } else { &["--profile=test", "--test", "world"] });
+    let status = cargo.status().expect("cargo runs, it runs this test");
+    assert!(status.success(), "cargo build of the warren binary failed");
+    // A test's program is in <target>/<profile>/deps, this package's other programs are in
+    // <target>/<profile>.
+    let executable = env::current_exe().expect("this program has a path");
+    let dir = executable.parent().expect("a program stands in a folder");
+    let profile = if dir.ends_with("deps") { dir.parent().expect("deps stands in a profile") } else { dir };
+    profile.join("warren")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    /// Looks at every build script, so that it also notices the next library that watches such a variable.
+    #[test]
+    fn a_second_cargo_inherits_no_variable_that_makes_it_build_again() {
+        let (executable, cargo) = (env::current_exe().unwrap(), cargo());
+        let scripts = fs::read_dir(executable.ancestors().nth(2).unwrap().join("build")).unwrap();
+        let outputs =
+            scripts.filter_map(|script| fs::read_to_string(script.unwrap().path().join("output")).ok());
+        let outputs: String = outputs.collect();
+        let watched: Vec<_> =
+            outputs.lines().filter_map(|line| line.split_once(":rerun-if-env-changed=")).collect();
+        assert!(!watched.is_empty());
+        for (_, name) in watched {
+            let is_of_cargo = name.starts_with("CARGO_") || name == "OUT_DIR";
+            let is_removed = cargo.get_envs().any(|(removed, _)| removed == name);
+            assert!(!is_of_cargo || is_removed || env::var_os(name).is_none(), "{name} is inherited");
+        }
+    }
+}
