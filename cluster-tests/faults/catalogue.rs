@@ -307,7 +307,7 @@ pub const ROWS: [Row; 43] = [
         fault: "A peer sends malformed frames or a flood of resets",
         made: "Scripted tunnel peers and fuzzers",
         promised: "The peer's tunnel closes with a protocol error, and other tunnels are unaffected.",
-        shown: By("`frames`; `tunnel`: `machine/tests/faults`, `tests/corpus`, the fuzzers"),
+        shown: By("`frames`; `tunnel`: `machine/tests/faults`, the fuzz targets"),
     },
     Row {
         number: 36,

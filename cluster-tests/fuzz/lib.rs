@@ -1,4 +1,5 @@
-//! Fuzz targets for the parsers that read input before authentication, and for the TLS record layer.
+//! Fuzz targets for the parsers that read input before authentication, the TLS record layer and the tunnel
+//! protocol.
 //!
 //! The libFuzzer binary in `libfuzzer/` and this crate's tests run the same [`TARGETS`]. See `README.md`.
 

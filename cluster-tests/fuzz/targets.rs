@@ -16,6 +16,7 @@ mod sealed_secret;
 mod tds;
 mod tls_handshake;
 mod tokens;
+mod tunnel;
 
 /// Every fuzz target.
 pub const TARGETS: &[Target] = &[
@@ -43,4 +44,8 @@ pub const TARGETS: &[Target] = &[
     tokens::CALLER_TOKEN,
     tokens::ID_TOKEN,
     tokens::REGISTRATION_TOKEN,
+    tunnel::FRAMES,
+    tunnel::MACHINE,
+    tunnel::PEER,
+    tunnel::WEBSOCKET,
 ];

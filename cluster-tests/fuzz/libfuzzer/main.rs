@@ -12,6 +12,8 @@ use warren_fuzz::{TARGETS, Target};
 /// An input may use this much heap memory, in bytes, plus [`HEAP_PER_INPUT_BYTE`] times its length. More aborts the process.
 const HEAP_BASE: usize = 768 * 1024;
 const HEAP_PER_INPUT_BYTE: usize = 32;
+/// Replaces [`HEAP_BASE`] for the tunnel's targets, which fill the flow-control windows of many sessions.
+const TUNNEL_HEAP_BASE: usize = 512 * 1024 * 1024;
 
 #[global_allocator]
 static HEAP: Cap<System> = Cap::new(System, usize::MAX);
@@ -24,7 +26,8 @@ static TARGET: LazyLock<&Target> = LazyLock::new(|| {
 libfuzzer_sys::fuzz_target!(
     init: initialize(),
     |input: &[u8]| {
-        let limit = HEAP.allocated() + HEAP_BASE + HEAP_PER_INPUT_BYTE * input.len();
+        let base = if TARGET.name.starts_with("tunnel_") { TUNNEL_HEAP_BASE } else { HEAP_BASE };
+        let limit = HEAP.allocated() + base + HEAP_PER_INPUT_BYTE * input.len();
         HEAP.set_limit(limit).expect("the limit is above current use");
         (TARGET.check)(input);
         HEAP.set_limit(usize::MAX).expect("the limit is above current use");

@@ -1,0 +1,56 @@
+//! Targets for the tunnel protocol: its two decoders and its state machine.
+//!
+//! These targets accept every input. Any byte string is a valid script, and the decoders' seeds include
+//! malformed frames on purpose. To detect a change of format, a test compares the decoders' seeds with the
+//! upgrade baseline.
+
+use crate::Target;
+
+mod ends;
+mod frames;
+mod lines;
+mod lives;
+mod machine;
+mod peer;
+mod pieces;
+mod script;
+mod seeds;
+#[cfg(test)]
+mod tests;
+mod websocket;
+
+/// A seed's name and bytes.
+type Seed = (String, Vec<u8>);
+
+pub(super) const FRAMES: Target = Target {
+    name: "tunnel_frames",
+    check: |input| accept(frames::check, input),
+    seeds: || without_names(seeds::frames()),
+};
+
+pub(super) const WEBSOCKET: Target = Target {
+    name: "tunnel_websocket",
+    check: |input| accept(websocket::check, input),
+    seeds: || without_names(seeds::websocket()),
+};
+
+pub(super) const MACHINE: Target = Target {
+    name: "tunnel_machine",
+    check: |input| accept(machine::check, input),
+    seeds: || without_names(lives::machine()),
+};
+
+pub(super) const PEER: Target = Target {
+    name: "tunnel_peer",
+    check: |input| accept(peer::check, input),
+    seeds: || without_names(lives::peer()),
+};
+
+fn accept(check: fn(&[u8]), input: &[u8]) -> bool {
+    check(input);
+    true
+}
+
+fn without_names(seeds: Vec<Seed>) -> Vec<Vec<u8>> {
+    seeds.into_iter().map(|(_, bytes)| bytes).collect()
+}

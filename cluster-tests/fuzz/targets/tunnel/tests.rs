@@ -1,0 +1,52 @@
+//! Pins the tunnel's wire format, and runs the state machine targets on random scripts.
+
+use std::{collections::BTreeMap, env, fs};
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use proptest::{collection::vec, prelude::*};
+
+use super::{machine, peer, seeds};
+
+/// One line per seed: its name, then its bytes in base64.
+const BASELINE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../upgrade/baseline/tunnel.txt");
+
+/// The seeds contain an encoding of every frame type, and the targets check that decoding reverses encoding.
+/// So if the bytes are unchanged, this version and the baseline understand each other's frames.
+#[test]
+fn frame_encodings_match_upgrade_baseline() {
+    let mut current = BTreeMap::new();
+    for (target, seeds) in [("frames", seeds::frames()), ("websocket", seeds::websocket())] {
+        for (name, bytes) in seeds {
+            let duplicate = current.insert(format!("{target}/{name}"), BASE64_STANDARD.encode(bytes));
+            assert!(duplicate.is_none(), "two {target} seeds are named {name}");
+        }
+    }
+    if env::var_os("WARREN_REPIN").is_some() {
+        let lines: Vec<_> = current.iter().map(|(name, bytes)| format!("{name} {bytes}\n")).collect();
+        fs::write(BASELINE, lines.concat()).unwrap();
+    }
+    let baseline = fs::read_to_string(BASELINE).unwrap();
+    assert!(!baseline.is_empty());
+    for line in baseline.lines() {
+        let (name, bytes) = line.split_once(' ').unwrap();
+        assert_eq!(
+            current.get(name).map(String::as_str),
+            Some(bytes),
+            "the encoding of {name} changed; see cluster-tests/upgrade/README.md"
+        );
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
+
+    #[test]
+    fn random_scripts_deliver_every_byte_once(script in vec(any::<u8>(), 0..700)) {
+        machine::check(&script);
+    }
+
+    #[test]
+    fn random_hostile_peer_causes_no_panic_or_leak(script in vec(any::<u8>(), 0..700)) {
+        peer::check(&script);
+    }
+}
