@@ -27,7 +27,7 @@ use warren_testkit::{
 use super::{Options, ledger::DRAIN, plan::FOUNDERS};
 
 /// Detailed logs, so that a logged secret is found.
-const LOG: &str = "info,warren_admin=debug,warren_gateway=debug,warren_proxy=debug,warren_agent=debug,warren_group=debug,warren_identity=debug";
+const LOG: &str = "info,warren_admin=debug,warren_gateway=debug,warren_proxy=debug,warren_agent=debug,warren_exec=debug,warren_files=debug,warren_secrets=debug,warren_group=debug,warren_identity=debug";
 /// Addresses that are denied: the first by the site's veto, the second by the group's rules.
 const VETOED: &str = "127.0.0.2";
 const RULED_OUT: &str = "127.0.0.3";

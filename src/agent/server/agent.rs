@@ -14,6 +14,7 @@ use warren_core::{
     trace::Tracer,
 };
 use warren_group::Group;
+use warren_secrets::VaultServer;
 
 use crate::{
     Journal,
@@ -26,7 +27,6 @@ use crate::{
     sessions::Sessions,
     sight::Sight,
     uplink::{Tunnels, Uplink, UplinkStatus},
-    vault_server::VaultServer,
     vitals::Vitals,
 };
 

@@ -14,11 +14,11 @@ use warren_core::{
 };
 use warren_net::tls::{self, Judgement, TargetTlsError};
 use warren_protocols::{account::LoginError, http::Preface, target::TargetStream};
+use warren_secrets::{Secret, Secrets};
 
 use crate::{
     logins::LoginFailure,
-    offers::Offers,
-    secrets::{Secret, Secrets},
+    offers::{LocalServiceError, Offers},
     targets::Targets,
 };
 
@@ -82,8 +82,7 @@ impl fmt::Display for Upstream {
 }
 
 impl Applications {
-    pub(crate) fn new(targets: Targets, secrets: Secrets) -> Self {
-        let offers = Offers::new(secrets.live());
+    pub(crate) fn new(targets: Targets, secrets: Secrets, offers: Offers) -> Self {
         Self { targets, secrets, offers, pool: Pool::default(), tokens: Tokens::default() }
     }
 
@@ -143,7 +142,7 @@ impl Applications {
 
     /// Checks that this agent can serve a folder or a command set.
     pub(crate) async fn check_offer(&self, offer: Offer<'_>, within: Duration) -> Result<(), LoginFailure> {
-        self.offers.look(offer, within).await.map_err(LoginFailure::NotOffered)
+        self.offers.look(offer, within).await.map_err(not_offered)
     }
 
     /// `None` for resources that are not served over HTTP.
@@ -192,7 +191,7 @@ impl Applications {
             Upstream::Folder(name) => Offer::Folder(name.as_str()),
             Upstream::Commands(name) => Offer::Commands(name.as_str()),
         };
-        let stream = self.offers.connect(offer, within).await.map_err(LoginFailure::NotOffered)?;
+        let stream = self.offers.connect(offer, within).await.map_err(not_offered)?;
         let line = Line::begin(stream, false).await;
         line.map_err(|error| LoginFailure::NotOffered(format!("failed to open {upstream}: {error}")))
     }
@@ -240,6 +239,10 @@ impl Applications {
         };
         Ok(TargetStream::Tls(Box::new(stream.map_err(failed)?)))
     }
+}
+
+fn not_offered(error: LocalServiceError) -> LoginFailure {
+    LoginFailure::NotOffered(error.to_string())
 }
 
 fn unusable(target: &Target, why: &str) -> LoginFailure {

@@ -14,6 +14,7 @@ use std::{
 };
 
 use thiserror::Error;
+use tokio::sync::watch;
 use warren_core::{
     config::Resource,
     destination::{Pattern, Rules, Target},
@@ -23,14 +24,10 @@ use warren_core::{
     threads::Threads,
     trace::{Otlp, OtlpOverrides},
 };
+use warren_exec::CommandSet;
+use warren_files::Folder;
 use warren_group::Profile;
-use warren_identity::SiteKey;
-
-use crate::{
-    offers::{Folder, Set},
-    secrets::LocalSecret,
-    vault_server::VaultAccess,
-};
+use warren_secrets::SecretsConfig;
 
 mod commands;
 mod dump;
@@ -73,7 +70,7 @@ pub struct AgentConfig {
     pub extra_ca: Vec<PathBuf>,
     /// How the agent reaches gateways, and nothing else. Default: as the environment says, else directly.
     pub way: Way,
-    /// The file from which [`Live::site_key`] was loaded at startup. Default: none.
+    /// The file from which [`SecretsConfig::site_key`] was loaded at startup. Default: none.
     pub site_key: Option<PathBuf>,
     /// Needed by the first start only.
     pub token: Option<Token>,
@@ -135,14 +132,9 @@ pub struct Live {
     /// How long an idle session's target may leave everything unanswered before it counts as gone. Default
     /// [`warren_net::keepalive::GONE_AFTER`].
     pub dead_peer_timeout: Duration,
-    /// Where the secrets are that logins at targets need.
-    pub secrets: BTreeMap<Name, LocalSecret>,
-    /// The key that decrypts the secrets stored in the group. Default: none.
-    pub site_key: Option<Arc<SiteKey>>,
-    /// The server of Vault or OpenBao that `secrets` may name. Default: none.
-    pub vault: Option<Arc<VaultAccess>>,
+    pub secrets: Arc<SecretsConfig>,
     /// Programs that callers may run, by the name of their set.
-    pub commands: BTreeMap<Name, Set>,
+    pub commands: BTreeMap<Name, CommandSet>,
     /// Folders that callers may use.
     pub folders: BTreeMap<Name, Folder>,
     /// Log filter such as `info` or `warren_agent=debug`; the binary applies it.
@@ -151,6 +143,15 @@ pub struct Live {
     pub remote_logs: bool,
     /// Who may see the agent's own page, at the address of its metrics.
     pub status_page: StatusPage,
+}
+
+impl Live {
+    /// Returns a function that reads the current secret settings from `live`.
+    pub(crate) fn secrets_reader(
+        live: watch::Receiver<Arc<Self>>,
+    ) -> impl Fn() -> Arc<SecretsConfig> + Clone + Send + Sync {
+        move || live.borrow().secrets.clone()
+    }
 }
 
 impl Default for Live {
@@ -163,9 +164,7 @@ impl Default for Live {
             probe_interval: Duration::from_secs(10),
             probe_timeout: Duration::from_secs(3),
             dead_peer_timeout: warren_net::keepalive::GONE_AFTER,
-            secrets: BTreeMap::new(),
-            site_key: None,
-            vault: None,
+            secrets: Arc::default(),
             commands: BTreeMap::new(),
             folders: BTreeMap::new(),
             log: None,

@@ -135,8 +135,14 @@ impl Desk {
             ..Default::default()
         };
         let looked = self.looked.borrow().clone();
-        report.site_key =
-            self.live.borrow().site_key.as_ref().map(|key| key.public().to_string()).unwrap_or_default();
+        report.site_key = self
+            .live
+            .borrow()
+            .secrets
+            .site_key
+            .as_ref()
+            .map(|key| key.public().to_string())
+            .unwrap_or_default();
         report.probed_revision = Some(looked.revision);
         report.recovering_resources = looked.answering.iter().map(ToString::to_string).collect();
         convert::tell_vitals(&mut report, &self.vitals.borrow());

@@ -42,7 +42,6 @@ mod probes;
 mod proof;
 mod recover;
 mod renewal;
-pub mod secrets;
 mod sessions;
 mod sight;
 mod spans;
@@ -51,7 +50,6 @@ mod targets;
 #[cfg(test)]
 mod testing;
 mod uplink;
-pub mod vault_server;
 mod vitals;
 
 pub use agent::{Agent, Readiness, Ready, StartError};

@@ -21,13 +21,10 @@ use warren_protocols::{
     sqlserver::Wish,
     target::TargetStream,
 };
+use warren_secrets::{Secret, SecretError, Secrets};
 use warren_tunnel::OpenResult;
 
-use crate::{
-    applications::Applications,
-    secrets::{Secret, SecretError, Secrets},
-    targets::{DialFailure, Targets},
-};
+use crate::targets::{DialFailure, Targets};
 
 mod greeted;
 mod greeting_cache;
@@ -47,7 +44,6 @@ pub(crate) struct Logins {
     secrets: Secrets,
     refusals: Refusals,
     pub(crate) greetings: GreetingCache,
-    pub(crate) applications: Applications,
 }
 
 /// What a login came to.
@@ -115,14 +111,7 @@ impl LoginFailure {
 
 impl Logins {
     pub(crate) fn new(targets: Targets, secrets: Secrets) -> Self {
-        let applications = Applications::new(targets.clone(), secrets.clone());
-        Self {
-            targets,
-            secrets,
-            refusals: Refusals::default(),
-            greetings: GreetingCache::default(),
-            applications,
-        }
+        Self { targets, secrets, refusals: Refusals::default(), greetings: GreetingCache::default() }
     }
 
     /// Logs in on `socket`, as the caller's first packet asks. `caller` is the caller's name.

@@ -1,6 +1,7 @@
 //! The agent's metrics.
 
 use warren_core::catalogue::{Kind, Metric};
+pub use warren_secrets::SECRET_REFUSALS_TOTAL;
 
 pub const INFO: &str = "warren_agent_info";
 pub const TUNNELS: &str = "warren_agent_tunnels";
@@ -12,7 +13,6 @@ pub const RESOURCE_HEALTH: &str = "warren_agent_resource_health";
 pub const RECONNECTS_TOTAL: &str = "warren_agent_reconnects_total";
 pub const CERTIFICATE_EXPIRY: &str = "warren_agent_certificate_expiry_timestamp_seconds";
 pub const EGRESS_DENIED_TOTAL: &str = "warren_agent_egress_denied_total";
-pub const SECRET_REFUSALS_TOTAL: &str = "warren_agent_secret_refusals_total";
 pub const PEER_CONNECTIONS_REJECTED_TOTAL: &str = "warren_agent_peer_connections_rejected_total";
 
 /// All metrics of this crate.

@@ -25,7 +25,10 @@ use warren_core::{
 };
 use warren_group::Group;
 
-use crate::{config::Live, logins::Logins, membership::current_view, metrics, targets::Targets};
+use crate::{
+    applications::Applications, config::Live, logins::Logins, membership::current_view, metrics,
+    targets::Targets,
+};
 
 mod board;
 mod look;
@@ -78,13 +81,15 @@ struct Look {
 impl Probes {
     pub(crate) fn new(
         group: Group,
-        (targets, logins): (Targets, Logins),
+        targets: Targets,
+        logins: Logins,
+        applications: Applications,
         live: watch::Receiver<Arc<Live>>,
     ) -> (Self, Ears) {
         let view = group.watch();
         let ((hears, heard), (looked, seen)) = (mpsc::channel(HEARD_MAX), watch::channel(Looked::default()));
         let (board, looking) = (Board::default(), JoinSet::new());
-        let looker = Looker { targets, logins, live: live.clone(), view: view.clone() };
+        let looker = Looker { targets, logins, applications, live: live.clone(), view: view.clone() };
         let probes = Self { group, live, view, looker, board, looking, heard, looked };
         (probes, Ears { heard: hears, looked: seen })
     }

@@ -32,7 +32,7 @@ use warren_tunnel::{
 };
 
 use crate::{
-    applications::Exchange,
+    applications::{Applications, Exchange},
     cloud::causes,
     config::Live,
     control::Desk,
@@ -68,6 +68,7 @@ pub(crate) struct Sessions(Arc<Inner>);
 struct Inner {
     targets: Targets,
     logins: Logins,
+    applications: Applications,
     view: watch::Receiver<Arc<GroupView>>,
     live: watch::Receiver<Arc<Live>>,
     pending: Arc<Semaphore>,
@@ -89,7 +90,9 @@ struct Meters {
 
 impl Sessions {
     pub(crate) fn new(
-        (targets, logins): (Targets, Logins),
+        targets: Targets,
+        logins: Logins,
+        applications: Applications,
         view: watch::Receiver<Arc<GroupView>>,
         live: watch::Receiver<Arc<Live>>,
         limits: Limits,
@@ -98,6 +101,7 @@ impl Sessions {
         Self(Arc::new(Inner {
             targets,
             logins,
+            applications,
             view,
             live,
             pending: Arc::new(Semaphore::new(limits.pending_dials)),
@@ -306,7 +310,6 @@ impl Sessions {
         let preface = Preface::parse(&preface).ok_or_else(differs)?;
         let upstream = self
             .0
-            .logins
             .applications
             .upstream(&incoming.request().name, &resource.kind, preface.is_http2)
             .ok_or_else(differs)?;
@@ -316,7 +319,7 @@ impl Sessions {
             name.is_ok_and(|name| view.borrow().state.config.resources.get(&name) == Some(&first))
         });
         let named = (&*incoming.request().name, upstream);
-        let opened = self.0.logins.applications.open(named, preface, (within, is_current)).await;
+        let opened = self.0.applications.open(named, preface, (within, is_current)).await;
         opened.map_err(|failure| No::of(&incoming.request().name, &failure))
     }
 

@@ -16,12 +16,12 @@ use warren_core::{
 };
 use warren_group::{Group, Options, Profile};
 use warren_identity::{AgentRequest, Authority};
+use warren_secrets::Vault;
 
 use crate::{
     config::Live,
     identity::{Facts, Folder, Identity, Issued},
     peers::{Dialer, Listener},
-    secrets::Vault,
     targets::Veto,
 };
 

@@ -17,13 +17,15 @@ use warren_core::trace::Tracer;
 use warren_group::{Group, OpenError, Options};
 use warren_identity::{TlsError, Trust, tls};
 use warren_net::dial::Connector;
+use warren_secrets::{Secrets, Vault};
 use warren_tunnel::{Budget, Bundles, Config as TunnelConfig, Role};
 
 use super::{Agent, Parts, Ready, address::advertised, readiness};
 use crate::{
     Journal,
+    applications::Applications,
     cloud::{self, Cloud},
-    config::{AgentConfig, Token},
+    config::{AgentConfig, Live, Token},
     control::Desk,
     departure::Departure,
     enrol::{self, EnrolError},
@@ -32,10 +34,10 @@ use crate::{
     logins::Logins,
     membership::Membership,
     metrics,
+    offers::Offers,
     peers::{Dialer, Listener},
     probes::Probes,
     renewal::{Again, Renewal},
-    secrets::{Secrets, Vault},
     sessions::{Limits, Sessions},
     sight::Sight,
     targets::{Targets, Veto},
@@ -111,12 +113,15 @@ pub(super) async fn build(
     let targets = Targets::new(group.watch(), veto).with_listeners(listeners);
     let limits = Limits { sessions: config.sessions_max, pending_dials: config.pending_dials_max };
     let vault = Vault { group: facts.group, view: group.watch() };
-    let secrets = Secrets::new(live.subscribe(), vault);
+    let secrets = Secrets::new(Live::secrets_reader(live.subscribe()), vault);
     let vault_server = secrets.vault_server.clone();
-    let logins = Logins::new(targets.clone(), secrets);
-    let (probes, ears) = Probes::new(group.clone(), (targets.clone(), logins.clone()), live.subscribe());
+    let logins = Logins::new(targets.clone(), secrets.clone());
+    let applications = Applications::new(targets.clone(), secrets, Offers::new(live.subscribe()));
+    let (probes, ears) =
+        Probes::new(group.clone(), targets.clone(), logins.clone(), applications.clone(), live.subscribe());
     let targets = targets.heard_by(ears.heard);
-    let sessions = Sessions::new((targets, logins), group.watch(), live.subscribe(), limits, tracer);
+    let sessions =
+        Sessions::new(targets, logins, applications, group.watch(), live.subscribe(), limits, tracer);
     let tls = |shown, alpn| GatewayTls::new(identity.gateways.clone(), extra.clone(), shown, alpn);
     let shown = || Some(identity.shown.clone());
     let cloud = Cloud::new(config.gateways.clone(), connector.clone(), tls(shown(), cloud::ALPN)?);

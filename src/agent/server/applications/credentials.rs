@@ -11,13 +11,11 @@ use warren_core::{
 };
 use warren_net::tls::{Judgement, TlsPeer};
 use warren_protocols::{account::SecretNotAllowed, http::is_reserved};
+use warren_secrets::{Channel, Purpose, Secret};
 use zeroize::Zeroizing;
 
 use super::{Application, Applications, Line, ntlm, tokens, unusable};
-use crate::{
-    logins::LoginFailure,
-    secrets::{Channel, Purpose, Secret},
-};
+use crate::logins::LoginFailure;
 
 /// The current values and policies of the secrets that a resource names.
 #[derive(Debug, Clone, Default)]

@@ -17,10 +17,10 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde_json::Value;
 use warren_core::config::OAuth;
+use warren_secrets::Secret;
 use zeroize::Zeroizing;
 
 use super::Line;
-use crate::secrets::Secret;
 
 /// Longest answer of a login server, in bytes.
 const ANSWER_MAX: usize = 64 << 10;

@@ -7,15 +7,13 @@ use warren_core::{
     fields::{Fields, Problems, format_duration, write_size},
     id::Name,
 };
-use warren_protocols::commands::{Command, Limits, MCP};
-
-use crate::offers::{Set, user};
+use warren_exec::{Command, CommandSet, Limits, MCP, find_user};
 
 const WITHIN_MAX: Duration = Duration::from_secs(3_600);
 const AT_ONCE_MAX: u64 = 1_000;
 
 /// Sets, each with its commands.
-pub(super) fn read(section: Fields<'_>) -> BTreeMap<Name, Set> {
+pub(super) fn read(section: Fields<'_>) -> BTreeMap<Name, CommandSet> {
     let problems = section.problems();
     let mut sets = BTreeMap::new();
     for (name, value) in section.entries() {
@@ -51,7 +49,7 @@ fn read_command(path: &str, name: &str, value: Value, problems: &Problems) -> Op
         fields.number("max_concurrency", 1..=AT_ONCE_MAX).and_then(|number| usize::try_from(number).ok());
     let folder = fields.text("working_dir").map_or(usual.folder, PathBuf::from);
     let max_output = fields.size("max_output");
-    let user = fields.text("user").map(|name| user::find(&name));
+    let user = fields.text("user").map(|name| find_user(&name));
     let user = user.and_then(|found| found.map_err(|error| fields.note("user", error)).ok());
     let limits = Limits { within, at_once: at_once.unwrap_or(usual.at_once), folder, max_output, user };
     let run = fields.list("run").unwrap_or_default();
@@ -77,7 +75,7 @@ fn read_command(path: &str, name: &str, value: Value, problems: &Problems) -> Op
 }
 
 /// What [`read`] can read.
-pub(super) fn dump(sets: &BTreeMap<Name, Set>) -> Value {
+pub(super) fn dump(sets: &BTreeMap<Name, CommandSet>) -> Value {
     let command = |(name, command): (&Name, &Command)| {
         let Limits { within, at_once, folder, max_output, user } = &command.limits;
         let told = json!({

@@ -44,8 +44,8 @@ pub(super) fn dump(config: &AgentConfig) -> String {
         ("peer_advertise", config.peer_advertise.as_ref().map(|place| json!(place))),
         ("threads", config.threads.map(|threads| json!(threads.count()))),
         ("metrics", config.metrics.map(|address| json!(address))),
-        ("secrets", (!live.secrets.is_empty()).then(|| super::secrets::dump(&live.secrets))),
-        ("vault", live.vault.as_deref().map(super::vault::dump)),
+        ("secrets", (!live.secrets.local.is_empty()).then(|| super::secrets::dump(&live.secrets.local))),
+        ("vault", live.secrets.vault.as_deref().map(super::vault::dump)),
         ("commands", (!live.commands.is_empty()).then(|| super::commands::dump(&live.commands))),
         ("folders", (!live.folders.is_empty()).then(|| super::folders::dump(&live.folders))),
         (

@@ -7,8 +7,7 @@ use warren_core::{
     fields::{Fields, write_size},
     id::Name,
 };
-
-use crate::offers::{Bounds, Folder};
+use warren_files::{Bounds, Folder};
 
 pub(super) fn read(section: Fields<'_>) -> BTreeMap<Name, Folder> {
     let problems = section.problems();

@@ -3,9 +3,10 @@
 use std::{env, path::Path, sync::mpsc, thread, time::Duration};
 
 use warren_core::fields::Problems;
+use warren_files::ProtectedPath;
+use warren_secrets::Place;
 
 use super::{AgentConfig, Token};
-use crate::{offers::ProtectedPath, secrets::Place};
 
 /// How long the check may take. A network file system can hang.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -60,8 +61,9 @@ fn paths(config: &AgentConfig) -> Vec<ProtectedPath> {
     for header in &config.otlp.headers {
         add("an OTLP header", header.file(), false);
     }
-    let vault = live.vault.as_deref();
-    let secrets = live.secrets.iter().map(|(name, secret)| (format!("secret `{name}`"), &secret.source));
+    let vault = live.secrets.vault.as_deref();
+    let secrets =
+        live.secrets.local.iter().map(|(name, secret)| (format!("secret `{name}`"), &secret.source));
     let credential = vault.and_then(|vault| vault.credential.as_ref());
     for (name, place) in secrets.chain(credential.map(|place| ("the Vault credential".to_owned(), place))) {
         match place {
@@ -74,7 +76,7 @@ fn paths(config: &AgentConfig) -> Vec<ProtectedPath> {
         }
     }
     let vault_ca = vault.and_then(|vault| vault.ca.as_ref());
-    let server_cas = live.secrets.values().filter_map(|secret| secret.server_ca_path.as_ref());
+    let server_cas = live.secrets.local.values().filter_map(|secret| secret.server_ca_path.as_ref());
     for path in
         config.ca.iter().chain(&config.extra_ca).chain(&config.otlp.ca).chain(vault_ca).chain(server_cas)
     {

@@ -18,12 +18,12 @@ use warren_core::{
 use warren_group::Profile;
 use warren_identity::{SiteKey, tls::roots_from_pem};
 use warren_net::keepalive::GONE_AFTER_BOUNDS;
+use warren_secrets::{Place, SecretsConfig, load_site_key};
 
 use super::{
     AgentConfig, App, DATA_DIR_DEFAULT, GatewayUrl, Live, Overrides, PEER_LISTEN_DEFAULT, Source,
     TUNNELS_MAX, Token, commands, folders, kubernetes, protected, proxy, vault,
 };
-use crate::secrets::Place;
 
 /// `running` is the config that the agent started with, if this is a reload.
 pub(super) fn load(source: Source, running: Option<&AgentConfig>) -> Result<AgentConfig, ConfigError> {
@@ -131,9 +131,7 @@ fn read_live(root: &mut Fields<'_>, log: Option<String>, site_key: Option<Arc<Si
         probe_interval,
         probe_timeout,
         dead_peer_timeout,
-        site_key,
-        vault,
-        secrets,
+        secrets: Arc::new(SecretsConfig { local: secrets, site_key, vault }),
         commands: commands::read(root.section("commands")),
         folders: folders::read(root.section("folders")),
         log,
@@ -208,7 +206,7 @@ fn read_extra_ca(root: &mut Fields<'_>) -> Vec<PathBuf> {
 }
 
 fn read_site_key(root: &mut Fields<'_>, path: &Path) -> Option<Arc<SiteKey>> {
-    match crate::secrets::site_key(path) {
+    match load_site_key(path) {
         Ok(key) => Some(Arc::new(key)),
         Err(problem) => {
             root.note("site_key", problem);

@@ -12,8 +12,7 @@ use warren_core::{
     id::Name,
     secret_policy::{PolicyError, SecretPolicy, ValueKind},
 };
-
-use crate::secrets::{LocalSecret, Place};
+use warren_secrets::{LocalSecret, Place};
 
 const NEEDS_POLICY: &str = "a secret needs a source and the servers that may receive it, such as \
     {source: \"file:/etc/warren/orders.password\", for: [\"db.corp:5432\"]}";

@@ -4,11 +4,7 @@ use std::{path::PathBuf, sync::Arc};
 
 use serde_json::{Value, json};
 use warren_core::fields::Fields;
-
-use crate::{
-    secrets::Place,
-    vault_server::{Method, VaultAccess},
-};
+use warren_secrets::{Method, Place, VaultAccess};
 
 /// Where Kubernetes puts the token of a pod's service account.
 const ACCOUNT_TOKEN: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";

@@ -4,16 +4,14 @@ use std::{path::Path, sync::Arc};
 
 use tokio::sync::watch;
 use warren_core::config::Offer;
+use warren_exec::CommandSet;
 
 use super::{
     FOLDER_WITHIN, Sheet,
     check::{Check, Hop},
     verdict,
 };
-use crate::{
-    config::AgentConfig,
-    offers::{Offers, Set},
-};
+use crate::{config::AgentConfig, offers::Offers};
 
 const ADVICE: &str =
     "check that the path in the agent's config file is correct and that the agent can access it";
@@ -31,7 +29,7 @@ pub(super) async fn look(config: &AgentConfig, sheet: &mut Sheet<'_>) {
         let check = match sheet.step(2 * FOLDER_WITHIN, offers.look(offer, FOLDER_WITHIN)).await {
             Ok(timed) => match timed.came {
                 Ok(()) => Check::ok(hop, good).took(timed.took),
-                Err(why) => Check::failed(hop, why, ADVICE),
+                Err(why) => Check::failed(hop, why.to_string(), ADVICE),
             },
             Err(late) => verdict::late(hop, late),
         };
@@ -46,7 +44,7 @@ pub(super) async fn look(config: &AgentConfig, sheet: &mut Sheet<'_>) {
 }
 
 /// Warns about the commands that run as the agent's user or as root.
-fn user_warning(set: &Set, agent_uid: Option<u32>) -> Option<Check> {
+fn user_warning(set: &CommandSet, agent_uid: Option<u32>) -> Option<Check> {
     let privileged = set.iter().filter(|(_, command)| {
         command.limits.user.as_ref().is_none_or(|user| user.id == 0 || Some(user.id) == agent_uid)
     });
@@ -77,7 +75,7 @@ fn agent_uid(_: &Path) -> Option<u32> {
 
 #[cfg(all(test, unix))]
 mod tests {
-    use warren_protocols::commands::{Command, User};
+    use warren_exec::{Command, User};
 
     use super::*;
 
@@ -87,7 +85,7 @@ mod tests {
             let mut command =
                 Command::new(vec!["/bin/true".into()], String::new(), [].into(), false).unwrap();
             command.limits.user = uid.map(|id| User { name: "u".into(), id, group: id, home: "/".into() });
-            user_warning(&Set::from([("a".parse().unwrap(), command)]), Some(990)).is_some()
+            user_warning(&CommandSet::from([("a".parse().unwrap(), command)]), Some(990)).is_some()
         };
         assert_eq!([None, Some(0), Some(990), Some(1_000)].map(warns), [true, true, true, false]);
     }

@@ -1,37 +1,31 @@
 //! The secrets that the agent's file names, each read as the agent would read it.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
-use tokio::sync::watch;
 use warren_core::id::Name;
+use warren_secrets::{Place, VaultServer};
 
 use super::{
     Sheet,
     check::{Check, Hop},
     verdict,
 };
-use crate::{config::AgentConfig, secrets::Place, vault_server::VaultServer};
+use crate::config::AgentConfig;
 
 /// A program may take three seconds, and a login at Vault comes on top.
 const READ_WITHIN: Duration = Duration::from_secs(5);
 
 pub(super) async fn look(config: &AgentConfig, sheet: &mut Sheet<'_>) {
-    let (_live, live) = watch::channel(Arc::new(config.live.clone()));
-    let server = VaultServer::new(live);
-    for (name, secret) in &config.live.secrets {
+    let secrets = config.live.secrets.clone();
+    let server = VaultServer::new(move || secrets.clone());
+    for (name, secret) in &config.live.secrets.local {
         let place = &secret.source;
-        let reading = async {
-            match place {
-                Place::Vault(place) => server.look(place).await,
-                place => place.read().await.map(drop),
-            }
-        };
         let check = match place {
             Place::Env(variable) => {
                 let why = format!("environment variable {variable} is only visible to the running agent");
                 Check::skipped(Hop::Secret, why).of(name)
             }
-            _ => match sheet.step(READ_WITHIN, reading).await {
+            _ => match sheet.step(READ_WITHIN, server.check_readable(place)).await {
                 Ok(timed) => judge(name, place, timed.came).took(timed.took),
                 Err(late) => verdict::late(Hop::Secret, late).of(name),
             },

@@ -18,10 +18,11 @@ use warren_protocols::{
     postgres::Refusal,
     target::TargetStream,
 };
+use warren_secrets::Secret;
 use warren_tunnel::SessionStream;
 
 use super::{DatabasePassword, LoginFailure, Logins, Reached, Terms, failed, user_of};
-use crate::{cloud::causes, secrets::Secret};
+use crate::cloud::causes;
 
 /// How long a caller may take to log in. Servers wait for 10 s.
 const CALLER_WITHIN: Duration = Duration::from_secs(9);

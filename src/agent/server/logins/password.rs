@@ -7,9 +7,9 @@ use warren_core::{
 };
 use warren_net::tls::TlsPeer;
 use warren_protocols::account::{Account, Password, SecretNotAllowed};
+use warren_secrets::{Channel, Purpose, Secret};
 
 use super::user_of;
-use crate::secrets::{Channel, Purpose, Secret};
 
 /// A secret, and the database server that is about to ask for it.
 #[derive(Debug)]

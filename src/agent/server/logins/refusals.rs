@@ -10,8 +10,7 @@ use std::{
 };
 
 use warren_protocols::account::ServerError;
-
-use crate::secrets::Secret;
+use warren_secrets::Secret;
 
 /// How long a refused password rests.
 const REST: Duration = Duration::from_secs(60);

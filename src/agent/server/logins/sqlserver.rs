@@ -12,9 +12,9 @@ use warren_protocols::{
     postgres::StartupError,
     sqlserver::{self, Way, Wish},
 };
+use warren_secrets::Secret;
 
 use super::{DatabasePassword, LoginFailure, Logins, Reached, Terms, user_of};
-use crate::secrets::Secret;
 
 /// As whom, on whose behalf and how long.
 type Asking<'a> = (&'a Login, &'a str, Duration);

@@ -10,6 +10,7 @@ use warren_core::{
 };
 
 use crate::{
+    applications::Applications,
     config::Live,
     logins::{LoginFailure, Logins},
     targets::{DialFailure, Targets},
@@ -20,6 +21,7 @@ use crate::{
 pub(crate) struct Looker {
     pub(super) targets: Targets,
     pub(super) logins: Logins,
+    pub(super) applications: Applications,
     pub(super) live: watch::Receiver<Arc<Live>>,
     pub(super) view: watch::Receiver<Arc<GroupView>>,
 }
@@ -36,7 +38,7 @@ impl Looker {
     }
 
     async fn reach(&self, resource: &Resource, within: Duration) -> Result<(), LoginFailure> {
-        let applications = &self.logins.applications;
+        let applications = &self.applications;
         match &resource.kind {
             ResourceKind::Tcp(target) => Ok(self.targets.look(target, within).await?),
             ResourceKind::Database(database) => self.logins.look(database, &database.login, within).await,

@@ -1,10 +1,11 @@
 use tokio::{net::TcpListener, time::timeout};
 use warren_core::id::AgentId;
+use warren_secrets::Secrets;
 
 use super::*;
 use crate::{
     config::Live,
-    secrets::Secrets,
+    offers::Offers,
     targets::Veto,
     testing::{PATIENCE, Site, gateway::closed_port, live},
 };
@@ -26,8 +27,10 @@ async fn the_group_learns_that_a_resource_went_and_came_back() {
     let (live_tx, live) = watch::channel(Arc::new(often.clone()));
     let targets = Targets::new(member.group.watch(), Veto::new(live.clone()));
     let stop = CancellationToken::new();
-    let logins = Logins::new(targets.clone(), Secrets::new(live.clone(), member.vault()));
-    let (probes, mut ears) = Probes::new(member.group.clone(), (targets, logins), live);
+    let secrets = Secrets::new(Live::secrets_reader(live.clone()), member.vault());
+    let logins = Logins::new(targets.clone(), secrets.clone());
+    let applications = Applications::new(targets.clone(), secrets, Offers::new(live.clone()));
+    let (probes, mut ears) = Probes::new(member.group.clone(), targets, logins, applications, live);
     let running = tokio::spawn(probes.run(stop.clone()));
 
     let address = closed_port().await;

@@ -1,10 +1,11 @@
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use warren_core::trace::{Sample, Sink, Span, SpanId};
+use warren_secrets::Secrets;
 use warren_tunnel::{Budget, Config, Handle, Hello, OpenError, OpenRequest, Role, echo::check_echo, run};
 
 use super::*;
 use crate::{
-    secrets::Secrets,
+    offers::Offers,
     targets::Veto,
     testing::{Member, PATIENCE, Site, echo_target, live},
 };
@@ -35,8 +36,10 @@ async fn traced_agent(site: &Site, limits: Limits, tracer: Tracer) -> Agent {
     crate::membership::joined(member.group.watch(), member.id).await;
     let (live_tx, live) = watch::channel(Arc::new(live()));
     let targets = Targets::new(member.group.watch(), Veto::new(live.clone()));
-    let logins = Logins::new(targets.clone(), Secrets::new(live.clone(), member.vault()));
-    let sessions = Sessions::new((targets, logins), member.group.watch(), live, limits, tracer);
+    let secrets = Secrets::new(Live::secrets_reader(live.clone()), member.vault());
+    let logins = Logins::new(targets.clone(), secrets.clone());
+    let applications = Applications::new(targets.clone(), secrets, Offers::new(live.clone()));
+    let sessions = Sessions::new(targets, logins, applications, member.group.watch(), live, limits, tracer);
     let desk = Desk::new(
         member.group.clone(),
         member.identity.clone(),

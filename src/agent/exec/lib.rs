@@ -1,0 +1,112 @@
+//! Runs the commands that a site exposes to callers, over a JSON API and as Model Context Protocol (MCP) tools.
+//!
+//! ```text
+//! POST /reindex ─┬─▶ validate parameters ─┬─▶ new process ───────▶ output and exit code
+//! POST /mcp ─────┘                        └─▶ persistent worker ─▶ JSON result
+//! ```
+//! Only the agent's config file defines what a [`Command`] runs. Callers supply values for named parameters,
+//! which never pass through a shell. [`Executor::handle`] serves one request, and the gateway has already
+//! authenticated its caller.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use hyper::{Request, body::Incoming};
+use parking_lot::Mutex;
+use thiserror::Error;
+use warren_core::id::Name;
+
+mod command;
+mod handler;
+mod mcp;
+mod output;
+mod output_limit;
+mod process;
+mod user;
+mod worker;
+
+pub use command::{Command, CommandError, Limits, MCP, User};
+pub use user::{UserError, find_user};
+use worker::Residents;
+
+/// The commands that callers reach through one resource, by name.
+pub type CommandSet = BTreeMap<Name, Command>;
+
+/// Runs commands and enforces their concurrency limits. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub struct Executor {
+    /// Number of calls in progress, keyed by `SET/COMMAND`.
+    in_progress: Arc<Mutex<BTreeMap<String, usize>>>,
+    workers: Residents,
+}
+
+/// A command cannot run on this host.
+#[derive(Debug, Error)]
+pub enum NotRunnableError {
+    #[error("command `{name}`: {program} does not exist or is not executable")]
+    NotExecutable { name: Name, program: String },
+    #[error("command `{name}`: {error}")]
+    User { name: Name, error: UserError },
+}
+
+/// Counts one call toward a command's `max_concurrency` until dropped.
+#[derive(Debug)]
+struct ConcurrencyPermit {
+    executor: Executor,
+    key: String,
+}
+
+impl Executor {
+    /// Serves one request to the command set named `set`. Failures are reported in the response.
+    pub async fn handle(
+        &self,
+        set: &Name,
+        commands: &CommandSet,
+        request: Request<Incoming>,
+    ) -> handler::Answer {
+        handler::answer(self, set, commands, request).await
+    }
+
+    /// Returns `None` if `limit` calls are already in progress.
+    fn try_acquire(&self, key: String, limit: usize) -> Option<ConcurrencyPermit> {
+        let mut in_progress = self.in_progress.lock();
+        let count = in_progress.entry(key.clone()).or_default();
+        let is_allowed = *count < limit;
+        *count += usize::from(is_allowed);
+        is_allowed.then(|| ConcurrencyPermit { executor: self.clone(), key })
+    }
+}
+
+impl Drop for ConcurrencyPermit {
+    fn drop(&mut self) {
+        if let Some(count) = self.executor.in_progress.lock().get_mut(&self.key) {
+            *count -= 1;
+        }
+    }
+}
+
+/// Checks that every command in the set could be started, without running any.
+///
+/// # Errors
+///
+/// Fails if an executable is missing, or if the agent cannot switch to a command's user.
+pub fn check_runnable(commands: &CommandSet) -> Result<(), NotRunnableError> {
+    for (name, command) in commands {
+        let program = command.program();
+        if !is_executable(program) {
+            return Err(NotRunnableError::NotExecutable { name: name.clone(), program: program.to_owned() });
+        }
+        if let Some(user) = &command.limits.user {
+            user::may_become(user).map_err(|error| NotRunnableError::User { name: name.clone(), error })?;
+        }
+    }
+    Ok(())
+}
+
+fn is_executable(path: &str) -> bool {
+    let Ok(metadata) = std::fs::metadata(path) else { return false };
+    #[cfg(unix)]
+    if std::os::unix::fs::PermissionsExt::mode(&metadata.permissions()) & 0o111 == 0 {
+        return false;
+    }
+    metadata.is_file()
+}

@@ -1,0 +1,216 @@
+//! Runs one program, and passes its output on.
+
+use std::{
+    fmt, io,
+    process::{ExitStatus, Stdio},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use bytes::{Bytes, BytesMut};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt},
+    process::{Child, Command},
+    sync::mpsc,
+    time::timeout,
+};
+use tokio_util::sync::CancellationToken;
+use warren_core::id::Name;
+
+use crate::{ConcurrencyPermit, command, output_limit::Allowance};
+
+/// How long output is still read after the program's own end. A server that it has started may hold the output for ever.
+const REST_WITHIN: Duration = Duration::from_millis(500);
+/// The most that is read then, bytes: more than a pipe holds.
+const REST_MAX: usize = 2 << 20;
+const PIECE: usize = 16 << 10;
+/// Pieces that wait for a slow caller; then the program waits, too.
+const PIECES_MAX: usize = 16;
+
+#[derive(Debug)]
+pub(crate) enum Event {
+    Output(Bytes),
+    Errors(Bytes),
+    End(End),
+}
+
+/// How a program ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum End {
+    /// `None` if a signal ended it.
+    Exit(Option<i32>),
+    TooLong,
+    /// It said more than it may.
+    TooMuch,
+}
+
+impl End {
+    /// `None` if the program did not end by itself.
+    pub(crate) const fn code(self) -> Option<i32> {
+        match self {
+            Self::Exit(code) => code,
+            Self::TooLong | Self::TooMuch => None,
+        }
+    }
+}
+
+impl fmt::Display for End {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Exit(Some(code)) => write!(f, "exit code {code}"),
+            Self::Exit(None) => f.write_str("terminated by a signal"),
+            Self::TooLong => f.write_str("timed out"),
+            Self::TooMuch => f.write_str("output limit exceeded"),
+        }
+    }
+}
+
+/// Ends the program with all that it has started. On Windows, what it has started goes on.
+pub(crate) struct Group(pub(crate) Option<u32>);
+
+/// Which command runs, and for whom. Holds the command's turn until the program has ended.
+pub(crate) struct Run {
+    pub(crate) set: Name,
+    pub(crate) command: Name,
+    pub(crate) caller: String,
+    pub(crate) turn: ConcurrencyPermit,
+}
+
+/// Starts the program. It ends with the receiver.
+pub(crate) fn start(
+    command: &command::Command,
+    arguments: &[String],
+    run: Run,
+) -> io::Result<mpsc::Receiver<Event>> {
+    let mut program = prepare(command);
+    let child = program.args(arguments).env("WARREN_CALLER", &run.caller).spawn()?;
+    let (events, told) = mpsc::channel(PIECES_MAX);
+    tokio::spawn(follow(child, command.limits.clone(), events, run));
+    Ok(told)
+}
+
+/// The program in its folder and a process group of its own, without arguments.
+pub(crate) fn prepare(command: &command::Command) -> Command {
+    let mut program = Command::new(command.program());
+    // The agent's own environment may hold its token.
+    program.env_clear();
+    for name in ["PATH", "LANG", "HOME", "TZ"] {
+        program.envs(std::env::var_os(name).map(|value| (name, value)));
+    }
+    program.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    program.kill_on_drop(true).current_dir(&command.limits.folder);
+    #[cfg(unix)]
+    program.process_group(0);
+    #[cfg(unix)]
+    if let Some(user) = &command.limits.user {
+        // The agent's further groups are dropped with its user.
+        program.uid(user.id).gid(user.group).env("HOME", &user.home);
+    }
+    program
+}
+
+async fn follow(mut child: Child, limits: command::Limits, events: mpsc::Sender<Event>, run: Run) {
+    let begun = Instant::now();
+    let mut group = Group(child.id());
+    let ended = CancellationToken::new();
+    let allowance = Arc::new(Allowance::new(limits.max_output));
+    let output = tokio::spawn(pass(
+        child.stdout.take(),
+        events.clone(),
+        Event::Output,
+        ended.clone(),
+        allowance.clone(),
+    ));
+    let errors = tokio::spawn(pass(
+        child.stderr.take(),
+        events.clone(),
+        Event::Errors,
+        ended.clone(),
+        allowance.clone(),
+    ));
+    let end = tokio::select! {
+        // First, so that its whole group ends.
+        biased;
+        () = allowance.spent.cancelled() => Some(End::TooMuch),
+        ended = timeout(limits.within, child.wait()) => match ended {
+            Ok(status) => {
+                // What it left in the background goes on.
+                group.0 = None;
+                Some(End::Exit(status.ok().and_then(|status: ExitStatus| status.code())))
+            }
+            Err(_) => Some(End::TooLong),
+        },
+        () = events.closed() => None,
+    };
+    drop(group);
+    ended.cancel();
+    run.tell(end, begun.elapsed());
+    let Some(end) = end else { return };
+    // A slow caller still gets all that was said.
+    let _ = tokio::join!(output, errors);
+    // It may have ended before its last words were read.
+    let end = if allowance.spent.is_cancelled() { End::TooMuch } else { end };
+    // Fails only when nobody wants to know.
+    let _ = events.send(Event::End(end)).await;
+}
+
+impl Run {
+    /// Also gives the turn back.
+    fn tell(self, end: Option<End>, took: Duration) {
+        let Self { set, command, caller, turn } = self;
+        drop(turn);
+        let took_ms = took.as_millis();
+        match end {
+            Some(end) => {
+                tracing::info!(command_set = %set, %command, caller, result = end.to_string(), duration_ms = took_ms, "command finished")
+            }
+            None => {
+                tracing::info!(command_set = %set, %command, caller, duration_ms = took_ms, "caller disconnected, command terminated")
+            }
+        }
+    }
+}
+
+/// Passes output on. After the program's end, only what it has left behind is read.
+async fn pass(
+    from: Option<impl AsyncRead + Unpin>,
+    events: mpsc::Sender<Event>,
+    event: impl Fn(Bytes) -> Event,
+    ended: CancellationToken,
+    allowance: Arc<Allowance>,
+) {
+    let Some(mut from) = from else { return };
+    let (mut patience, mut room) = (REST_WITHIN, REST_MAX);
+    loop {
+        let mut piece = BytesMut::with_capacity(PIECE);
+        let read = tokio::select! {
+            biased;
+            read = from.read_buf(&mut piece) => read,
+            () = ended.cancelled() => {
+                // Waiting for a slow caller does not count.
+                let begun = Instant::now();
+                let read = timeout(patience, from.read_buf(&mut piece)).await;
+                patience = patience.saturating_sub(begun.elapsed());
+                read.unwrap_or(Ok(0))
+            }
+        };
+        if ended.is_cancelled() {
+            room = room.saturating_sub(piece.len());
+        }
+        piece.truncate(allowance.take(piece.len()));
+        let said = read.is_ok() && !piece.is_empty() && room > 0;
+        if !said || events.send(event(piece.freeze())).await.is_err() {
+            return;
+        }
+    }
+}
+
+impl Drop for Group {
+    fn drop(&mut self) {
+        #[cfg(unix)]
+        if let Some(group) = self.0.and_then(|id| rustix::process::Pid::from_raw(id.cast_signed())) {
+            // Fails when it has ended already.
+            let _ = rustix::process::kill_process_group(group, rustix::process::Signal::KILL);
+        }
+    }
+}

@@ -1,0 +1,264 @@
+//! WebDAV `COPY` and `MOVE` (RFC 4918, sections 9.8 and 9.9) that either succeed or change nothing.
+//!
+//! dav-server checks the headers, preconditions and locks, but then deletes the destination before it knows
+//! whether the operation can succeed. So it gets [`Transfer`] as its file system for these requests. The first
+//! call that would change something performs the whole operation, and the remaining calls do nothing.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use cap_std::fs::{Dir, OpenOptions};
+use dav_server::{
+    davpath::DavPath,
+    fs::{
+        DavDirEntry, DavFile, DavFileSystem, DavMetaData, FsError, FsFuture, FsStream,
+        OpenOptions as DavOptions, ReadDirMeta,
+    },
+};
+use hyper::StatusCode;
+use thiserror::Error;
+use tokio::sync::OnceCell;
+
+use super::{Below, Bounds, Found, PART, inside, is_hidden, look, normalize, properties, rights, settle};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Operation {
+    Move,
+    Copy,
+    /// `COPY` with `Depth: 0`, which copies a directory without its contents.
+    ShallowCopy,
+}
+
+#[derive(Debug, Clone, Copy, Error)]
+pub(crate) enum TransferError {
+    #[error("the destination must not be the source, contain it or be inside it")]
+    Overlap,
+    #[error("failed to copy or move the source")]
+    Disk(FsError),
+}
+
+/// The file system for one `COPY` or `MOVE` request.
+#[derive(Debug, Clone)]
+pub(crate) struct Transfer {
+    folder: Below,
+    source: DavPath,
+    operation: Operation,
+    result: Arc<OnceCell<Result<(), TransferError>>>,
+}
+
+impl Transfer {
+    pub(crate) fn new(folder: Below, source: DavPath, operation: Operation) -> Self {
+        Self { folder, source, operation, result: Arc::default() }
+    }
+
+    /// Why the operation failed. `None` if it succeeded or was not attempted.
+    pub(crate) fn error(&self) -> Option<TransferError> {
+        self.result.get()?.err()
+    }
+
+    fn run_once<'a>(&'a self, destination: &'a DavPath, overwrite: bool) -> FsFuture<'a, ()> {
+        Box::pin(async move {
+            let result = self.result.get_or_init(|| self.run(destination, overwrite)).await;
+            // The response is built from `error`, so this value only stops the library.
+            result.map_err(|_| FsError::Forbidden)
+        })
+    }
+
+    async fn run(&self, destination: &DavPath, overwrite: bool) -> Result<(), TransferError> {
+        let (operation, bounds) = (self.operation, self.folder.bounds);
+        let destination = inside(destination).map_err(TransferError::Disk)?;
+        // A copy continues after its caller disconnects, so the number of copies is limited.
+        let permit = match operation {
+            Operation::Move => None,
+            _ => self.folder.common.copying.clone().acquire_owned().await.ok(),
+        };
+        let work = move |dir: &Dir, from: &Path| {
+            let _permit = permit;
+            let to = normalize::on_disk(dir, &destination);
+            if is_within(dir, from, &to) || is_within(dir, &to, from) {
+                return Ok(Err(TransferError::Overlap));
+            }
+            match operation {
+                Operation::Move => rename(dir, from, &to, overwrite),
+                _ => copy(dir, from, &to, overwrite, operation == Operation::Copy, bounds),
+            }
+            .map(Ok)
+        };
+        self.folder.change(&self.source, work).await.map_err(TransferError::Disk)?
+    }
+}
+
+impl TransferError {
+    pub(crate) const fn status(self) -> StatusCode {
+        match self {
+            Self::Overlap | Self::Disk(FsError::Forbidden) => StatusCode::FORBIDDEN,
+            Self::Disk(FsError::NotFound) => StatusCode::NOT_FOUND,
+            Self::Disk(FsError::Exists) => StatusCode::CONFLICT,
+            Self::Disk(FsError::InsufficientStorage) => StatusCode::INSUFFICIENT_STORAGE,
+            Self::Disk(FsError::TooLarge) => StatusCode::PAYLOAD_TOO_LARGE,
+            Self::Disk(FsError::PathTooLong) => StatusCode::URI_TOO_LONG,
+            Self::Disk(_) => StatusCode::INTERNAL_SERVER_ERROR,
+        }
+    }
+}
+
+impl DavFileSystem for Transfer {
+    fn open<'a>(&'a self, _: &'a DavPath, _: DavOptions) -> FsFuture<'a, Box<dyn DavFile>> {
+        Box::pin(std::future::ready(Err(FsError::NotImplemented)))
+    }
+
+    /// Lists nothing, because the contents of the source have been copied already.
+    fn read_dir<'a>(
+        &'a self,
+        _: &'a DavPath,
+        _: ReadDirMeta,
+    ) -> FsFuture<'a, FsStream<Box<dyn DavDirEntry>>> {
+        Box::pin(async { Ok(Box::pin(tokio_stream::iter(Vec::new())) as FsStream<_>) })
+    }
+
+    fn metadata<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, Box<dyn DavMetaData>> {
+        self.folder.metadata(path)
+    }
+
+    /// Reports a directory as a file, so that the library deletes the destination with a single call.
+    fn symlink_metadata<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, Box<dyn DavMetaData>> {
+        Box::pin(async move {
+            let found = Found::of(&self.folder.work(path, look).await?);
+            Ok(Box::new(Found { is_dir: false, ..found }) as Box<dyn DavMetaData>)
+        })
+    }
+
+    fn remove_file<'a>(&'a self, destination: &'a DavPath) -> FsFuture<'a, ()> {
+        self.run_once(destination, true)
+    }
+
+    fn create_dir<'a>(&'a self, destination: &'a DavPath) -> FsFuture<'a, ()> {
+        self.run_once(destination, false)
+    }
+
+    fn rename<'a>(&'a self, _: &'a DavPath, destination: &'a DavPath) -> FsFuture<'a, ()> {
+        self.run_once(destination, false)
+    }
+
+    fn copy<'a>(&'a self, _: &'a DavPath, destination: &'a DavPath) -> FsFuture<'a, ()> {
+        self.run_once(destination, false)
+    }
+}
+
+/// Whether `path` is `ancestor` or is inside it, as written or after resolving symbolic links.
+fn is_within(dir: &Dir, path: &Path, ancestor: &Path) -> bool {
+    let id = file_id(dir, ancestor);
+    // The parent matters if `path` does not exist yet or is a link.
+    let mut resolved = path.ancestors().take(2).filter_map(|path| dir.canonicalize(or_root(path)).ok());
+    path.starts_with(ancestor)
+        || id.is_some() && resolved.any(|path| path.ancestors().any(|path| file_id(dir, or_root(path)) == id))
+}
+
+fn or_root(path: &Path) -> &Path {
+    if path.as_os_str().is_empty() { Path::new(".") } else { path }
+}
+
+/// A value that is equal for all names of a file, even on a case-insensitive file system.
+#[cfg(unix)]
+fn file_id(dir: &Dir, path: &Path) -> Option<(u64, u64)> {
+    use cap_std::fs::MetadataExt;
+    dir.metadata(path).ok().map(|metadata| (metadata.dev(), metadata.ino()))
+}
+
+#[cfg(not(unix))]
+fn file_id(dir: &Dir, path: &Path) -> Option<String> {
+    dir.canonicalize(path).ok().map(|path| path.to_string_lossy().to_lowercase())
+}
+
+/// Renames `from` to `to`. If that fails, an existing destination is kept.
+fn rename(dir: &Dir, from: &Path, to: &Path, overwrite: bool) -> io::Result<()> {
+    if !overwrite || !(dir.is_dir(from) || dir.is_dir(to)) {
+        return dir.rename(from, dir, to);
+    }
+    // The system replaces only files atomically, so the destination is moved aside first. Its parent is held
+    // open, because the path to it may lead through a link inside the destination.
+    let (Some(parent), Some(name)) = (to.parent(), to.file_name().map(Path::new)) else {
+        return Err(io::ErrorKind::PermissionDenied.into());
+    };
+    let parent = dir.open_dir(or_root(parent))?;
+    let scratch = create_scratch_dir(&parent, name)?;
+    let old = scratch.join("old");
+    let result = parent.rename(name, &parent, &old).and_then(|()| dir.rename(from, &parent, name));
+    if result.is_err()
+        && parent.symlink_metadata(&old).is_ok()
+        && let Err(error) = parent.rename(&old, &parent, name)
+    {
+        tracing::error!(%error, path = ?to, kept_in = ?old, "failed to restore the destination of a WebDAV request");
+        return result;
+    }
+    remove_scratch_dir(&parent, &scratch);
+    result
+}
+
+/// Builds the copy under a hidden name, then renames it to `to`.
+fn copy(
+    dir: &Dir,
+    from: &Path,
+    to: &Path,
+    overwrite: bool,
+    recursive: bool,
+    bounds: Bounds,
+) -> io::Result<()> {
+    if !recursive && dir.is_dir(to) {
+        // A shallow copy never deletes the contents of a directory.
+        return if dir.is_dir(from) { Ok(()) } else { Err(io::ErrorKind::IsADirectory.into()) };
+    }
+    let scratch = create_scratch_dir(dir, to)?;
+    let new = scratch.join("new");
+    let result =
+        copy_tree(dir, from, &new, recursive, bounds).and_then(|()| rename(dir, &new, to, overwrite));
+    remove_scratch_dir(dir, &scratch);
+    result.and_then(|()| settle(dir, to))
+}
+
+/// Copies the files and directories that callers can list.
+fn copy_tree(dir: &Dir, from: &Path, to: &Path, recursive: bool, bounds: Bounds) -> io::Result<()> {
+    let mut pending = vec![(from.to_owned(), to.to_owned())];
+    while let Some((from, to)) = pending.pop() {
+        let metadata = look(dir, &from)?;
+        if metadata.is_file() {
+            bounds.admit(dir, metadata.len())?;
+            let mut file = dir.open_with(&to, OpenOptions::new().write(true).create_new(true))?.into_std();
+            dir.set_permissions(&to, rights(&metadata))?;
+            io::copy(&mut dir.open(&from)?.into_std(), &mut file)?;
+            properties::copy(dir, &from, &to);
+            file.sync_all()?;
+        } else {
+            bounds.admit(dir, 0)?;
+            dir.create_dir(&to)?;
+            if !recursive {
+                break;
+            }
+            for entry in dir.read_dir(&from)? {
+                let entry = entry?;
+                let (name, kind) = (entry.file_name(), entry.metadata()?);
+                if (kind.is_dir() || kind.is_file()) && !is_hidden(name.as_encoded_bytes()) {
+                    pending.push((from.join(&name), to.join(&name)));
+                }
+            }
+        }
+        settle(dir, &to)?;
+    }
+    Ok(())
+}
+
+/// Creates a directory next to `sibling` that is hidden from callers.
+fn create_scratch_dir(dir: &Dir, sibling: &Path) -> io::Result<PathBuf> {
+    let path = sibling.with_file_name(format!("{PART}{:016x}", rand::random::<u64>()));
+    dir.create_dir(&path).map(|()| path)
+}
+
+fn remove_scratch_dir(dir: &Dir, path: &Path) {
+    // A directory listing removes leftovers after a day.
+    if let Err(error) = dir.remove_dir_all(path) {
+        tracing::debug!(%error, "failed to remove a temporary directory");
+    }
+}

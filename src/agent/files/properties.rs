@@ -1,0 +1,157 @@
+//! Properties that programs give to files, such as the times and marks of Windows. They are kept beside the file's content, in an
+//! extended attribute, so that every agent that sees the file sees them.
+
+use std::{io, path::Path};
+
+use cap_std::fs::Dir;
+use dav_server::fs::DavProp;
+use hyper::StatusCode;
+use serde::{Deserialize, Serialize};
+
+/// All properties of one file, in bytes. Some file systems take 4 KiB for all attributes.
+const LENGTH_MAX: usize = 64 << 10;
+const NAME: &str = "user.warren.properties";
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Property {
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    namespace: Option<String>,
+    name: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    prefix: Option<String>,
+    /// The whole element.
+    xml: String,
+}
+
+impl Property {
+    fn is(&self, other: &DavProp) -> bool {
+        self.name == other.name && self.namespace == other.namespace
+    }
+
+    fn told(self, with_content: bool) -> DavProp {
+        let Self { namespace, name, prefix, xml } = self;
+        DavProp { name, prefix, namespace, xml: with_content.then(|| xml.into_bytes()) }
+    }
+}
+
+pub(crate) fn all(dir: &Dir, path: &Path, with_content: bool) -> io::Result<Vec<DavProp>> {
+    Ok(read(dir, path)?.into_iter().map(|property| property.told(with_content)).collect())
+}
+
+pub(crate) fn one(dir: &Dir, path: &Path, wanted: &DavProp) -> io::Result<Vec<u8>> {
+    let found = read(dir, path)?.into_iter().find(|property| property.is(wanted));
+    Ok(found.ok_or(io::ErrorKind::NotFound)?.xml.into_bytes())
+}
+
+/// Sets or removes properties: all of them, or none.
+pub(crate) fn change(
+    dir: &Dir,
+    path: &Path,
+    changes: Vec<(bool, DavProp)>,
+) -> io::Result<Vec<(StatusCode, DavProp)>> {
+    let mut properties = read(dir, path)?;
+    let mut done = Vec::new();
+    for (is_set, mut changed) in changes {
+        let xml = changed.xml.take().and_then(|xml| String::from_utf8(xml).ok());
+        properties.retain(|property| !property.is(&changed));
+        if let Some(xml) = xml.filter(|_| is_set) {
+            let DavProp { namespace, name, prefix, .. } = changed.clone();
+            properties.push(Property { namespace, name, prefix, xml });
+        }
+        done.push(changed);
+    }
+    let status = match write(dir, path, &properties) {
+        Ok(()) => StatusCode::OK,
+        Err(error) if error.kind() == io::ErrorKind::StorageFull => StatusCode::INSUFFICIENT_STORAGE,
+        Err(error) => return Err(error),
+    };
+    Ok(done.into_iter().map(|property| (status, property)).collect())
+}
+
+/// Gives one file the properties of another. What cannot be kept there is left out.
+pub(crate) fn copy(dir: &Dir, from: &Path, to: &Path) {
+    if let Ok(properties) = read(dir, from)
+        && !properties.is_empty()
+    {
+        let _ = write(dir, to, &properties);
+    }
+}
+
+fn read(dir: &Dir, path: &Path) -> io::Result<Vec<Property>> {
+    let text = attribute::get(dir, path, NAME)?;
+    // Somebody else's, or none.
+    Ok(serde_json::from_slice(&text).unwrap_or_default())
+}
+
+fn write(dir: &Dir, path: &Path, properties: &[Property]) -> io::Result<()> {
+    let text = if properties.is_empty() { Vec::new() } else { serde_json::to_vec(properties)? };
+    if text.len() > LENGTH_MAX {
+        return Err(io::ErrorKind::StorageFull.into());
+    }
+    attribute::set(dir, path, NAME, &text)
+}
+
+#[cfg(any(target_os = "linux", target_os = "macos"))]
+pub(crate) mod attribute {
+    use std::os::fd::OwnedFd;
+
+    use rustix::{
+        fs::{XattrFlags, fgetxattr, fremovexattr, fsetxattr},
+        io::Errno,
+    };
+
+    use super::{Dir, LENGTH_MAX, Path, io};
+    use crate::look;
+
+    #[cfg(target_os = "linux")]
+    const NONE: Errno = Errno::NODATA;
+    #[cfg(target_os = "macos")]
+    const NONE: Errno = Errno::NOATTR;
+
+    fn open(dir: &Dir, path: &Path) -> io::Result<OwnedFd> {
+        // A pipe would hold its reader for ever.
+        if look(dir, path)?.is_dir() {
+            Ok(dir.open_dir(path)?.into_std_file().into())
+        } else {
+            Ok(dir.open(path)?.into_std().into())
+        }
+    }
+
+    pub(crate) fn get(dir: &Dir, path: &Path, name: &str) -> io::Result<Vec<u8>> {
+        let mut text = vec![0; LENGTH_MAX];
+        match fgetxattr(open(dir, path)?, name, &mut text) {
+            Ok(length) => text.truncate(length),
+            Err(NONE | Errno::NOTSUP) => text.clear(),
+            Err(error) => return Err(error.into()),
+        }
+        Ok(text)
+    }
+
+    /// An empty text removes the attribute.
+    pub(crate) fn set(dir: &Dir, path: &Path, name: &str, text: &[u8]) -> io::Result<()> {
+        let file = open(dir, path)?;
+        let done = match text {
+            [] => fremovexattr(file, name),
+            text => fsetxattr(file, name, text, XattrFlags::empty()),
+        };
+        match done {
+            Ok(()) => Ok(()),
+            Err(NONE | Errno::NOTSUP) if text.is_empty() => Ok(()),
+            Err(Errno::TOOBIG | Errno::RANGE | Errno::NOSPC) => Err(io::ErrorKind::StorageFull.into()),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+#[cfg(not(any(target_os = "linux", target_os = "macos")))]
+pub(crate) mod attribute {
+    use super::{Dir, Path, io};
+
+    pub(crate) fn get(_: &Dir, _: &Path, _: &str) -> io::Result<Vec<u8>> {
+        Ok(Vec::new())
+    }
+
+    pub(crate) fn set(_: &Dir, _: &Path, _: &str, text: &[u8]) -> io::Result<()> {
+        if text.is_empty() { Ok(()) } else { Err(io::ErrorKind::Unsupported.into()) }
+    }
+}

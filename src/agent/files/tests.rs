@@ -1,0 +1,325 @@
+//! Whole requests. Each has a handler that shares only the disk with the others, as if it came by another agent.
+
+use std::{convert::Infallible, fs};
+
+use futures_util::future::join_all;
+use http_body_util::{BodyExt, Full};
+use hyper::{client::conn::http1, server, service::service_fn};
+use hyper_util::rt::TokioIo;
+
+use super::*;
+
+const LOCK: &str = "<lockinfo xmlns='DAV:'><lockscope><exclusive/></lockscope><locktype><write/></locktype>\
+                    <owner>Ann</owner></lockinfo>";
+
+/// Sends a request to a folder, and returns the status and the text of the answer.
+pub(crate) async fn ask(folder: &Folder, method: &str, path: &str, body: &str) -> (StatusCode, String) {
+    ask_with(folder.handler(Arc::default()).unwrap(), method, path, &[], body).await
+}
+
+pub(crate) async fn ask_with(
+    handler: Handler,
+    method: &str,
+    path: &str,
+    headers: &[(&str, &str)],
+    body: &str,
+) -> (StatusCode, String) {
+    let service = service_fn(move |request| {
+        let handler = handler.clone();
+        async move { Ok::<_, Infallible>(handler.answer("drop", request).await) }
+    });
+    let (connection, server_io) = tokio::io::duplex(256 << 10);
+    let serving = server::conn::http1::Builder::new().serve_connection(TokioIo::new(server_io), service);
+    tokio::spawn(async move { drop(serving.await) });
+    let (mut sender, connection) = http1::handshake(TokioIo::new(connection)).await.unwrap();
+    let connection = tokio::spawn(connection);
+    let request = Request::builder().method(method).uri(path).header(BUCKET, "drop");
+    let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+    let request = request.body(Full::new(Bytes::from(body.to_owned()))).unwrap();
+    let answer = sender.send_request(request).await.unwrap();
+    let (status, text) = (answer.status(), answer.into_body().collect().await.unwrap().to_bytes());
+    drop(sender);
+    connection.await.unwrap().unwrap();
+    (status, String::from_utf8(text.to_vec()).unwrap())
+}
+
+pub(crate) fn offered(path: &Path, write: bool) -> Folder {
+    Folder { path: path.to_owned(), write, bounds: Bounds::default(), protected: Vec::new() }
+}
+
+async fn status(folder: &Folder, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> u16 {
+    ask_with(folder.handler(Arc::default()).unwrap(), method, path, headers, body).await.0.as_u16()
+}
+
+fn after<'a>(text: &'a str, begin: &str) -> &'a str {
+    text.split_once(begin).unwrap_or_else(|| panic!("{text}")).1.split('<').next().unwrap()
+}
+
+#[tokio::test]
+async fn a_lock_holds_off_other_callers_other_spellings_and_s3() {
+    let place = tempfile::tempdir().unwrap();
+    let (folder, path) = (offered(place.path(), true), "/%C3%9C");
+    let (made, text) = ask(&folder, "LOCK", path, LOCK).await;
+    assert!(made == StatusCode::CREATED && text.contains(">Ann<") && text.contains("Second-"), "{text}");
+    let token = format!("<opaquelocktoken:{}>", after(&text, "opaquelocktoken:"));
+    let (condition, key) = (format!("({token})"), format!("{PLACE}/drop{path}"));
+    let (shown, own, bob) = (("if", &*condition), ("lock-token", &*token), ("warren-caller", "bob"));
+    for (method, path, headers, expected) in [
+        ("PUT", "/U%CC%88", &[][..], 423),
+        ("PUT", path, &[shown, bob], 423),
+        ("UNLOCK", path, &[own, bob], 403),
+        ("PUT", &key, &[], 409),
+        ("DELETE", &key, &[], 409),
+        ("DELETE", "/.warren-part-locks/table", &[], 404),
+        ("GET", path, &[bob], 200),
+        ("PUT", path, &[shown], 204),
+        ("LOCK", path, &[shown], 200),
+        ("UNLOCK", path, &[own], 204),
+        ("PUT", path, &[shown], 412),
+        ("PUT", &key, &[], 200),
+    ] {
+        assert_eq!(status(&folder, method, path, headers, "").await, expected, "{method} {path} {headers:?}");
+    }
+    assert_eq!(status(&folder, "LOCK", path, &[], &LOCK.replace("Ann", &"n".repeat(2_000))).await, 413);
+}
+
+#[tokio::test]
+async fn of_agents_that_lock_at_once_one_wins() {
+    let place = tempfile::tempdir().unwrap();
+    let folder = offered(place.path(), true);
+    fs::write(place.path().join("a"), "").unwrap();
+    let mut got = join_all((0..6).map(|_| status(&folder, "LOCK", "/a", &[], LOCK))).await;
+    got.sort_unstable();
+    assert_eq!(got, [200, 423, 423, 423, 423, 423]);
+}
+
+#[tokio::test]
+async fn a_lock_holds_off_an_upload_that_began_before_it() {
+    let place = tempfile::tempdir().unwrap();
+    let folder = offered(place.path(), true);
+    let below = folder.handler(Arc::default()).unwrap().below;
+    let options = DavOptions { write: true, truncate: true, ..DavOptions::default() };
+    let mut upload = below.open(&DavPath::new("/a").unwrap(), options).await.unwrap();
+    upload.write_bytes("late".into()).await.unwrap();
+    assert_eq!(status(&folder, "LOCK", "/a", &[], LOCK).await, 201);
+    assert!(upload.flush().await.is_err());
+    assert_eq!(fs::read(place.path().join("a")).unwrap(), b"");
+}
+
+#[cfg(unix)]
+#[tokio::test]
+async fn no_way_to_write_leads_past_the_bounds() {
+    let place = tempfile::tempdir().unwrap();
+    let (free, key) = (offered(place.path(), true), format!("{PLACE}/drop/new"));
+    fs::write(place.path().join("old"), "123456").unwrap();
+    let (_, begun) = ask(&free, "POST", &format!("{key}?uploads"), "").await;
+    let upload = format!("{key}?uploadId={}", after(&begun, "<UploadId>"));
+    let part = |number: usize| format!("{upload}&partNumber={number}");
+    for number in [1, 2] {
+        assert_eq!(status(&free, "PUT", &part(number), &[], "123").await, 200);
+    }
+    let (_, parts) = ask(&free, "GET", &upload, "").await;
+    for (max_file_size, min_free_space, by_dav, by_s3) in
+        [(Some(5), None, 413, 400), (None, Some(u64::MAX), 507, 507)]
+    {
+        let folder = Folder { bounds: Bounds { max_file_size, min_free_space }, ..free.clone() };
+        for (method, path, headers, body, expected) in [
+            ("PUT", "/new", &[][..], "123456", by_dav),
+            ("PUT", "/new", &[("transfer-encoding", "chunked")], "123456", by_dav),
+            ("COPY", "/old", &[("destination", "/new")], "", by_dav),
+            ("PUT", &key, &[], "123456", by_s3),
+            ("PUT", &key, &[("x-amz-copy-source", "/drop/old")], "", by_s3),
+            ("PUT", &part(3), &[], "123456", by_s3),
+            ("PUT", &part(3), &[("x-amz-copy-source", "/drop/old")], "", by_s3),
+            ("POST", &upload, &[], &parts, by_s3),
+        ] {
+            assert_eq!(status(&folder, method, path, headers, body).await, expected, "{path} {headers:?}");
+            assert!(!place.path().join("new").exists());
+        }
+    }
+    let full =
+        Folder { bounds: Bounds { max_file_size: None, min_free_space: Some(u64::MAX) }, ..free.clone() };
+    for (method, path) in [
+        ("MKCOL", "/new".to_owned()),
+        ("PUT", format!("{key}/")),
+        ("PUT", format!("{key}/a")),
+        ("POST", format!("{key}?uploads")),
+    ] {
+        assert_eq!(status(&full, method, &path, &[], "").await, 507, "{path}");
+        assert!(!place.path().join("new").exists());
+    }
+    let enough = Folder { bounds: Bounds { max_file_size: Some(6), min_free_space: Some(1) }, ..free };
+    assert_eq!(status(&enough, "POST", &upload, &[], &parts).await, 200);
+    assert_eq!(status(&enough, "PUT", "/new", &[], "123456").await, 204);
+}
+
+#[tokio::test]
+async fn what_a_killed_agent_left_goes_with_the_next_listing_a_day_later() {
+    let folder = tempfile::tempdir().unwrap();
+    let write = |name: &str, age: u64| {
+        let file = fs::File::create(folder.path().join(name)).unwrap();
+        file.set_modified(SystemTime::now() - Duration::from_secs(age)).unwrap();
+    };
+    write(".warren-part-old", 90_000);
+    write(".warren-part-new", 60);
+    write("bill.pdf", 900_000);
+    let names = || {
+        let names = fs::read_dir(folder.path()).unwrap();
+        let mut names: Vec<_> = names.map(|entry| entry.unwrap().file_name()).collect();
+        names.sort();
+        names
+    };
+    let root = DavPath::new("/").unwrap();
+    for (may_write, left) in [
+        (false, [".warren-part-new", ".warren-part-old", "bill.pdf"].as_slice()),
+        (true, &[".warren-part-new", "bill.pdf"]),
+    ] {
+        let offered = offered(folder.path(), may_write);
+        let below = offered.handler(Arc::default()).unwrap().below;
+        assert!(below.read_dir(&root, ReadDirMeta::Data).await.is_ok());
+        assert_eq!(names(), left);
+    }
+}
+
+/// A Mac's disk cannot hold both.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn either_spelling_finds_a_name_unless_the_disk_has_both() {
+    let place = tempfile::tempdir().unwrap();
+    let (folder, below) = (offered(place.path(), true), place.path().join("\u{dc}"));
+    fs::create_dir(&below).unwrap();
+    fs::write(below.join("\u{dc}"), "old").unwrap();
+    assert_eq!(status(&folder, "PROPFIND", "/U%CC%88/U%CC%88", &[("depth", "0")], "").await, 207);
+    assert_eq!(status(&folder, "PUT", "/U%CC%88/U%CC%88", &[], "one").await, 204);
+    assert_eq!(fs::read_dir(&below).unwrap().count(), 1);
+    fs::write(below.join("U\u{308}"), "two").unwrap();
+    assert_eq!(ask(&folder, "GET", "/U%CC%88/%C3%9C", "").await.1, "one");
+    assert_eq!(ask(&folder, "GET", "/%C3%9C/U%CC%88", "").await.1, "two");
+}
+
+#[cfg(unix)]
+#[tokio::test]
+async fn what_a_caller_writes_never_runs_as_the_agents_user() {
+    use std::os::unix::fs::PermissionsExt;
+    let place = tempfile::tempdir().unwrap();
+    let (folder, files) = (offered(place.path(), true), ["a", "b"].map(|name| place.path().join(name)));
+    fs::write(&files[0], "").unwrap();
+    fs::set_permissions(&files[0], fs::Permissions::from_mode(0o4750)).unwrap();
+    assert_eq!(status(&folder, "COPY", "/a", &[("destination", "/b")], "").await, 201);
+    assert_eq!(status(&folder, "PUT", "/a", &[], "").await, 204);
+    assert_eq!(files.map(|file| file.metadata().unwrap().permissions().mode() & 0o7777), [0o750; 2]);
+}
+
+/// Every entry below `root` as `PATH=CONTENT`, sorted. Directories and symbolic links have no content.
+fn tree(root: &Path) -> Vec<String> {
+    let (mut entries, mut pending) = (Vec::new(), vec![root.to_owned()]);
+    while let Some(directory) = pending.pop() {
+        for entry in fs::read_dir(directory).unwrap().map(Result::unwrap) {
+            let (path, kind) = (entry.path(), entry.file_type().unwrap());
+            let content = if kind.is_file() { fs::read_to_string(&path).unwrap() } else { String::new() };
+            entries.push(format!("{}={content}", path.strip_prefix(root).unwrap().display()));
+            if kind.is_dir() {
+                pending.push(path);
+            }
+        }
+    }
+    entries.sort();
+    entries
+}
+
+fn write_files(root: &Path, files: &[(&str, &str)]) {
+    for (name, content) in files {
+        let path = root.join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, content).unwrap();
+    }
+}
+
+#[cfg(unix)]
+#[tokio::test]
+async fn copy_and_move_refuse_overlapping_paths() {
+    let root = tempfile::tempdir().unwrap();
+    write_files(root.path(), &[("k/f", "1"), ("k/d/g", "2"), ("\u{dc}/f", "3"), ("other", "4")]);
+    for (link, target) in [("to-k", "k"), ("to-d", "k/d"), ("to-f", "k/f"), ("k/out", "../other")] {
+        std::os::unix::fs::symlink(target, root.path().join(link)).unwrap();
+    }
+    let (folder, before) = (offered(root.path(), true), tree(root.path()));
+    for (source, destination) in [
+        ("/k/f", "/k"),
+        ("/k/f", "/"),
+        ("/k/d/g", "http://host//%6b/./"),
+        ("/k/f", "/k/d/.."),
+        ("/k/f", "/k/f"),
+        ("/k", "/k/d"),
+        ("/k", "/k/new"),
+        ("/", "/k"),
+        ("/%C3%9C/f", "/U%CC%88"),
+        ("/%C3%9C/f", "/U%CC%88/f"),
+        ("/k/f", "/to-k"),
+        ("/k/f", "/to-k/f"),
+        ("/to-d/g", "/k"),
+        ("/to-f", "/k/f"),
+        ("/k", "/to-d/new"),
+        ("/to-k/out", "/k"),
+    ] {
+        for method in ["MOVE", "COPY"] {
+            let status = status(&folder, method, source, &[("destination", destination)], "").await;
+            assert_eq!((status, &tree(root.path())), (403, &before), "{method} {source} {destination}");
+        }
+    }
+}
+
+#[cfg(unix)]
+#[tokio::test]
+async fn deleting_a_symbolic_link_keeps_its_target() {
+    let root = tempfile::tempdir().unwrap();
+    write_files(root.path(), &[("data/file", "1")]);
+    let (folder, before) = (offered(root.path(), true), tree(root.path()));
+    for (target, path) in [("data", "/link"), ("data", "/link/"), ("data/file", "/link")] {
+        std::os::unix::fs::symlink(target, root.path().join("link")).unwrap();
+        let status = status(&folder, "DELETE", path, &[], "").await;
+        assert_eq!((status, &tree(root.path())), (204, &before), "{path} -> {target}");
+    }
+}
+
+#[tokio::test]
+async fn failed_copy_or_move_keeps_the_destination() {
+    let root = tempfile::tempdir().unwrap();
+    write_files(root.path(), &[("new/small", "1"), ("new/large", "123456"), ("old/f", "2"), ("locked", "3")]);
+    let bounds = Bounds { max_file_size: Some(5), min_free_space: None };
+    let folder = Folder { bounds, ..offered(root.path(), true) };
+    assert_eq!(status(&folder, "LOCK", "/locked", &[], LOCK).await, 200);
+    let before = tree(root.path());
+    for (method, source, destination, header, expected) in [
+        ("COPY", "/new/large", "/old/f", ("overwrite", "T"), 413),
+        ("COPY", "/new/large", "/old", ("overwrite", "T"), 413),
+        ("COPY", "/new", "/old", ("overwrite", "T"), 413),
+        ("COPY", "/new", "/absent", ("overwrite", "T"), 413),
+        ("COPY", "/new/small", "/old", ("depth", "0"), 403),
+        ("MOVE", "/missing", "/old", ("overwrite", "T"), 404),
+        ("MOVE", "/new", "/old", ("overwrite", "F"), 412),
+        ("MOVE", "/new", "/old", ("if-match", "\"stale\""), 412),
+        ("MOVE", "/locked", "/old", ("overwrite", "T"), 423),
+        ("MOVE", "/new", "/locked", ("overwrite", "T"), 423),
+    ] {
+        let status = status(&folder, method, source, &[("destination", destination), header], "").await;
+        assert_eq!((status, &tree(root.path())), (expected, &before), "{method} {source} {destination}");
+    }
+    let key = format!("{PLACE}/drop/old/f");
+    assert_eq!(status(&folder, "PUT", &key, &[("x-amz-copy-source", "/drop/old/f")], "").await, 200);
+    assert_eq!(tree(root.path()), before, "an S3 copy onto itself keeps the content");
+}
+
+#[cfg(unix)]
+#[tokio::test]
+async fn copy_and_move_replace_files_and_directories() {
+    let root = tempfile::tempdir().unwrap();
+    write_files(root.path(), &[("a/d/f", "1"), ("b/old", "2"), ("c", "3"), ("e/old", "4"), ("g", "5")]);
+    let folder = offered(root.path(), true);
+    for (method, source, destination) in
+        [("COPY", "/a", "/b"), ("MOVE", "/a", "/c"), ("COPY", "/g", "/e"), ("MOVE", "/g", "/c/d/f")]
+    {
+        assert_eq!(status(&folder, method, source, &[("destination", destination)], "").await, 204);
+    }
+    assert_eq!(tree(root.path()), ["b/d/f=1", "b/d=", "b=", "c/d/f=5", "c/d=", "c=", "e=5"]);
+}

@@ -1,0 +1,103 @@
+//! Settings for secrets, as the agent's config file defines them.
+
+use std::{collections::BTreeMap, fmt, path::PathBuf, str::FromStr, sync::Arc};
+
+use thiserror::Error;
+use warren_core::{id::Name, secret_policy::SecretPolicy};
+use warren_identity::SiteKey;
+
+mod vault;
+
+pub use vault::{Method, MethodError, VaultAccess, VaultPlace, VaultPlaceError, VaultUrl, VaultUrlError};
+
+/// Returns the current settings, which a reload may replace at any time.
+pub(crate) type CurrentConfig = Arc<dyn Fn() -> Arc<SecretsConfig> + Send + Sync>;
+
+/// The `secrets`, `site_key` and `vault` settings.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SecretsConfig {
+    /// Secrets defined in the config file. They take precedence over sealed secrets of the same name.
+    pub local: BTreeMap<Name, LocalSecret>,
+    /// The key that decrypts the secrets stored in the group.
+    pub site_key: Option<Arc<SiteKey>>,
+    /// The Vault or OpenBao server that `vault:` sources refer to.
+    pub vault: Option<Arc<VaultAccess>>,
+}
+
+/// A secret that the agent's config file defines.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LocalSecret {
+    pub source: Place,
+    /// If `uses` is empty, the value's kind decides them each time it is read.
+    pub policy: SecretPolicy,
+    /// The file from which the policy's `server_ca` was read.
+    pub server_ca_path: Option<PathBuf>,
+}
+
+/// Where a secret is kept.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Place {
+    File(PathBuf),
+    /// A variable of the agent's environment.
+    Env(String),
+    /// A program and its arguments, run without a shell. It prints the secret.
+    Exec(Vec<String>),
+    /// A server of Vault or OpenBao, which the section `vault` names.
+    Vault(VaultPlace),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[error("invalid secret source: expected file:PATH, env:NAME, exec:COMMAND or vault:PATH#FIELD")]
+pub struct PlaceError;
+
+impl FromStr for Place {
+    type Err = PlaceError;
+
+    fn from_str(text: &str) -> Result<Self, PlaceError> {
+        let source = match text.split_once(':') {
+            Some(("file", path)) if !path.is_empty() => Some(Self::File(path.into())),
+            Some(("env", name)) if !name.is_empty() => Some(Self::Env(name.to_owned())),
+            Some(("vault", place)) => place.parse().ok().map(Self::Vault),
+            Some(("exec", words)) => Some(Self::Exec(words.split_whitespace().map(str::to_owned).collect())),
+            _ => None,
+        };
+        let source = source.filter(|source| !matches!(source, Self::Exec(words) if words.is_empty()));
+        // The text may be the secret itself, so the error does not quote it.
+        source.ok_or(PlaceError)
+    }
+}
+
+impl fmt::Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::File(path) => write!(f, "file:{}", path.display()),
+            Self::Env(name) => write!(f, "env:{name}"),
+            Self::Exec(words) => write!(f, "exec:{}", words.join(" ")),
+            Self::Vault(place) => write!(f, "vault:{place}"),
+        }
+    }
+}
+
+#[cfg(test)]
+impl LocalSecret {
+    /// With a policy that allows nothing.
+    pub(crate) fn for_test(source: Place) -> Self {
+        Self { source, policy: SecretPolicy::default(), server_ca_path: None }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_place_reads_back_what_it_shows_and_a_secret_is_no_place() {
+        for text in ["file:/run/secrets/db", "env:DB", "exec:/usr/bin/pass show db", "vault:kv/data/a#b"] {
+            assert_eq!(text.parse::<Place>().unwrap().to_string(), text);
+        }
+        for text in ["hunter2hunter2", "exec:", "file:", "vault:x"] {
+            let told = text.parse::<Place>().unwrap_err().to_string();
+            assert!(told.contains("expected file:PATH") && !told.contains("hunter2hunter2"), "{told}");
+        }
+    }
+}

@@ -1,0 +1,24 @@
+//! The site's passwords, tokens and certificates, and the policies that restrict their use.
+//!
+//! The agent's config file can define a secret by its source: `file:PATH`, `env:NAME`, `exec:PROGRAM ARG…` or
+//! `vault:PATH#FIELD`. Other secrets are stored in the group, sealed with the site key. The last value read from
+//! each source is cached, so that logins keep working while the source is unavailable.
+//!
+//! [`Secrets::get`] returns an opaque [`Secret`]. **[`Secret::release`] is the only function that returns a
+//! secret's bytes**, and it first checks the intended use against the policy that the site wrote for the secret.
+//! This crate must export no other way to read a value.
+
+mod config;
+mod release;
+mod source;
+mod store;
+mod vault;
+
+pub use config::{
+    LocalSecret, Method, MethodError, Place, PlaceError, SecretsConfig, VaultAccess, VaultPlace,
+    VaultPlaceError, VaultUrl, VaultUrlError,
+};
+pub use release::{Channel, Purpose, SECRET_REFUSALS_TOTAL, Secret, SecretValue, VerifiesServer};
+pub use source::load_site_key;
+pub use store::{SecretError, Secrets, Vault};
+pub use vault::VaultServer;

@@ -1,0 +1,306 @@
+//! The only access to a secret's bytes.
+//!
+//! The fields of [`SecretValue`] and [`Secret`] are private to this module, and [`Secret::release`] is the only
+//! function that returns the bytes. It checks the intended use against the secret's policy first.
+
+use std::{fmt, sync::Arc};
+
+use warren_core::{
+    destination::Target,
+    id::Name,
+    secret_policy::{
+        AuthMethod, IntendedUse, MinTls, PolicyRefusal, Recipient, SecretPolicy, SecretUse, Transport,
+        ValueKind,
+    },
+    state::Sealed,
+};
+use warren_net::tls::{Judgement, OwnCertificate, OwnCertificateError, TlsPeer};
+use warren_protocols::account::SecretNotAllowed;
+use zeroize::Zeroizing;
+
+/// Name of the counter of uses that a policy refused, labeled by `rule`.
+pub const SECRET_REFUSALS_TOTAL: &str = "warren_agent_secret_refusals_total";
+
+/// A value as its source provides it. It has no policy, so it cannot be read. Cheap to clone.
+#[derive(Clone, PartialEq, Eq)]
+pub struct SecretValue {
+    bytes: Arc<Zeroizing<Vec<u8>>>,
+    kind: ValueKind,
+    user: Option<Arc<str>>,
+}
+
+/// A value with its policy. Cheap to clone.
+///
+/// Caches compare secrets for equality. A secret that the gateway sealed never equals one of the site's, even if
+/// the values match. Otherwise a cache hit would confirm a guessed password.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Secret {
+    name: Name,
+    /// `None` for a source in the agent's config file.
+    sealed: Option<Arc<Sealed>>,
+    policy: Arc<SecretPolicy>,
+    value: SecretValue,
+}
+
+/// What the agent is about to do with a secret.
+#[derive(Debug, Clone)]
+pub struct Purpose<'a> {
+    pub recipient: Recipient<'a>,
+    pub usage: SecretUse,
+    /// Every `Host` header and TLS server name that a resource or a request can choose.
+    pub virtual_hosts: &'a [&'a str],
+    pub method: AuthMethod,
+}
+
+/// The connection on which a secret will be sent.
+#[derive(Debug, Clone, Copy)]
+pub enum Channel<'a> {
+    Plain,
+    Tls {
+        peer: &'a TlsPeer,
+        server_name: &'a str,
+    },
+    /// A TLS handshake that verifies the server if the policy requires it.
+    Handshake(VerifiesServer),
+}
+
+/// Only [`Secret::client_certificate`] can construct this, and it arranges the verification.
+#[derive(Debug, Clone, Copy)]
+pub struct VerifiesServer(());
+
+impl<'a> Channel<'a> {
+    /// `peer` is `None` on a connection without TLS.
+    pub fn to(peer: Option<&'a TlsPeer>, server_name: &'a str) -> Self {
+        peer.map_or(Self::Plain, |peer| Self::Tls { peer, server_name })
+    }
+}
+
+impl Secret {
+    /// A policy without uses gets the default uses for this kind of value.
+    pub(crate) fn new(
+        name: Name,
+        value: SecretValue,
+        mut policy: SecretPolicy,
+        sealed: Option<Arc<Sealed>>,
+    ) -> Self {
+        if policy.uses.is_empty() {
+            policy.uses = value.kind.default_uses(policy.token_url.is_some());
+        }
+        Self { name, sealed, policy: Arc::new(policy), value }
+    }
+
+    /// Returns the secret's bytes if its policy allows `purpose` on `channel`.
+    pub fn release(&self, purpose: &Purpose<'_>, channel: Channel<'_>) -> Result<&[u8], SecretNotAllowed> {
+        let is_verified = |peer: &TlsPeer, name: &str| {
+            self.needs_verified_tls(purpose.method) && peer.is_trusted_by(&self.policy, name)
+        };
+        let transport = match channel {
+            Channel::Plain => Transport::Plain,
+            Channel::Tls { peer, server_name } if is_verified(peer, server_name) => Transport::VerifiedTls,
+            Channel::Tls { .. } => Transport::UnverifiedTls,
+            Channel::Handshake(VerifiesServer(())) => Transport::VerifiedTls,
+        };
+        self.check(purpose, transport)?;
+        Ok(self.value.bytes.as_slice())
+    }
+
+    /// Fails if [`Self::release`] would fail whatever the server's certificate, so that no connection is opened
+    /// in vain.
+    pub fn precheck(&self, purpose: &Purpose<'_>, may_use_tls: bool) -> Result<(), SecretNotAllowed> {
+        self.check(purpose, if may_use_tls { Transport::VerifiedTls } else { Transport::Plain })
+    }
+
+    /// The secret as a client certificate for one handshake with `target`.
+    pub fn client_certificate(
+        &self,
+        target: &Target,
+        server_name: &str,
+    ) -> Result<Result<OwnCertificate, OwnCertificateError>, SecretNotAllowed> {
+        let hosts = [server_name];
+        let purpose = Purpose::client_certificate(target, &hosts);
+        let pem = self.release(&purpose, Channel::Handshake(VerifiesServer(())))?;
+        let anchors = self.needs_verified_tls(purpose.method).then(|| self.policy.clone());
+        Ok(OwnCertificate::read(pem, anchors))
+    }
+
+    /// The secret as the CA certificates against which a resource verifies `target`.
+    pub fn ca_bundle(&self, target: &Target) -> Result<Judgement, SecretNotAllowed> {
+        let purpose = Purpose {
+            recipient: Recipient::Server(target),
+            usage: SecretUse::CaBundle,
+            virtual_hosts: &[],
+            method: AuthMethod::ChallengeResponse,
+        };
+        let pem = self.release(&purpose, Channel::Plain)?;
+        Ok(Judgement::Roots(String::from_utf8_lossy(pem).into_owned()))
+    }
+
+    /// Puts a value that was obtained with this secret, such as an access token, under the same policy.
+    pub fn derive(&self, value: SecretValue) -> Self {
+        Self { value, ..self.clone() }
+    }
+
+    /// Whether [`Self::release`] verifies the server against the policy's own CA or pins for `method`.
+    pub fn verifies_with_own_anchors(&self, method: AuthMethod) -> bool {
+        self.needs_verified_tls(method)
+            && (self.policy.server_ca.is_some() || !self.policy.server_pins.is_empty())
+    }
+
+    pub const fn name(&self) -> &Name {
+        &self.name
+    }
+
+    /// The user whom this password belongs to, if its source names one. It overrides the resource's user.
+    pub fn user(&self) -> Option<&str> {
+        self.value.user()
+    }
+
+    /// Counts a refusal and returns its error.
+    pub fn refusal(&self, recipient: Recipient<'_>, rule: PolicyRefusal) -> SecretNotAllowed {
+        metrics::counter!(SECRET_REFUSALS_TOTAL, "rule" => label(rule)).increment(1);
+        let recipient = match recipient {
+            Recipient::Server(target) => target.to_string(),
+            Recipient::TokenEndpoint(url) => url.to_string(),
+        };
+        SecretNotAllowed { secret: self.name.clone(), recipient, rule }
+    }
+
+    fn needs_verified_tls(&self, method: AuthMethod) -> bool {
+        self.policy.required_tls(method) == MinTls::Verify
+    }
+
+    fn check(&self, purpose: &Purpose<'_>, transport: Transport) -> Result<(), SecretNotAllowed> {
+        let intended = IntendedUse {
+            recipient: purpose.recipient,
+            usage: &purpose.usage,
+            virtual_hosts: purpose.virtual_hosts,
+            method: purpose.method,
+            transport,
+        };
+        self.policy.check(&intended, self.value.kind).map_err(|rule| self.refusal(purpose.recipient, rule))
+    }
+}
+
+impl<'a> Purpose<'a> {
+    /// The handshake signature is bound to its connection, so the server cannot replay it.
+    pub const fn client_certificate(target: &'a Target, virtual_hosts: &'a [&'a str]) -> Self {
+        Self {
+            recipient: Recipient::Server(target),
+            usage: SecretUse::ClientCertificate,
+            virtual_hosts,
+            method: AuthMethod::ChallengeResponse,
+        }
+    }
+}
+
+impl SecretValue {
+    pub(crate) fn user(&self) -> Option<&str> {
+        self.user.as_deref()
+    }
+
+    pub(crate) fn of_user(self, user: &str) -> Self {
+        Self { user: Some(user.into()), ..self }
+    }
+}
+
+impl From<Zeroizing<Vec<u8>>> for SecretValue {
+    fn from(bytes: Zeroizing<Vec<u8>>) -> Self {
+        Self { kind: ValueKind::of(&bytes), bytes: Arc::new(bytes), user: None }
+    }
+}
+
+impl fmt::Debug for SecretValue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("SecretValue(…)")
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Secret").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+const fn label(rule: PolicyRefusal) -> &'static str {
+    match rule {
+        PolicyRefusal::Server => "server",
+        PolicyRefusal::Use => "use",
+        PolicyRefusal::PrivateKey => "private_key",
+        PolicyRefusal::VirtualHost => "virtual_host",
+        PolicyRefusal::TokenUrl => "token_url",
+        PolicyRefusal::WeakAuth => "weak_auth",
+        PolicyRefusal::TlsRequired => "tls_required",
+        PolicyRefusal::TlsUnverified => "tls_unverified",
+    }
+}
+
+#[cfg(test)]
+impl std::ops::Deref for SecretValue {
+    type Target = Vec<u8>;
+
+    fn deref(&self) -> &Vec<u8> {
+        &self.bytes
+    }
+}
+
+#[cfg(any(test, feature = "testing"))]
+impl Secret {
+    /// A secret named `test` that only `erp.corp:443` may receive.
+    pub fn for_test(value: &str) -> Self {
+        let server = "erp.corp:443".parse().expect("a valid server");
+        let policy = SecretPolicy { servers: vec![server], ..SecretPolicy::default() };
+        Self::new(
+            "test".parse().expect("a valid name"),
+            Zeroizing::new(value.as_bytes().to_vec()).into(),
+            policy,
+            None,
+        )
+    }
+
+    #[cfg(test)]
+    pub(crate) fn as_slice(&self) -> &[u8] {
+        &self.value
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn target(text: &str) -> Target {
+        text.parse().unwrap()
+    }
+
+    fn release(secret: &Secret, server: &str, method: AuthMethod) -> Result<Vec<u8>, PolicyRefusal> {
+        let target = target(server);
+        let recipient = Recipient::Server(&target);
+        let purpose = Purpose { recipient, usage: SecretUse::Database, virtual_hosts: &[], method };
+        secret.release(&purpose, Channel::Plain).map(<[u8]>::to_vec).map_err(|refused| refused.rule)
+    }
+
+    #[test]
+    fn a_secret_and_what_is_derived_from_it_follow_the_policy() {
+        let secret = Secret::for_test("hunter2");
+        let derived = secret.derive(Zeroizing::new(b"hunter2".to_vec()).into());
+        for secret in [secret, derived] {
+            let challenge = AuthMethod::ChallengeResponse;
+            assert_eq!(release(&secret, "erp.corp:443", challenge).unwrap(), b"hunter2");
+            assert_eq!(release(&secret, "erp.corp:444", challenge), Err(PolicyRefusal::Server));
+            assert_eq!(release(&secret, "erp.corp:443", AuthMethod::Weak), Err(PolicyRefusal::WeakAuth));
+            assert_eq!(
+                release(&secret, "erp.corp:443", AuthMethod::Cleartext),
+                Err(PolicyRefusal::TlsRequired)
+            );
+            assert!(!format!("{secret:?}").contains("hunter2"));
+        }
+    }
+
+    #[test]
+    fn neither_a_password_nor_a_key_is_a_ca_bundle() {
+        let key = "-----BEGIN PRIVATE KEY----- MIGH -----END PRIVATE KEY-----";
+        for (value, rule) in [("hunter2", PolicyRefusal::Use), (key, PolicyRefusal::PrivateKey)] {
+            let refused = Secret::for_test(value).ca_bundle(&"erp.corp:443".parse().unwrap()).unwrap_err();
+            assert_eq!(refused.rule, rule);
+        }
+    }
+}

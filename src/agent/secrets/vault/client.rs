@@ -1,0 +1,307 @@
+//! One request to Vault, and its answer.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::{
+    Method, Request, Response, StatusCode,
+    body::Incoming,
+    client::conn::http1,
+    header::{self, HeaderValue},
+};
+use hyper_util::rt::TokioIo;
+use serde::Deserialize;
+use serde_json::Value;
+use thiserror::Error;
+use tokio::{net::TcpStream, time::timeout};
+use warren_core::{destination::Target, text};
+use warren_net::tls::{self, Judgement};
+use warren_protocols::target::TargetStream;
+use zeroize::Zeroizing;
+
+use crate::config::{VaultAccess, VaultUrl};
+
+/// Longest answer, in bytes.
+const ANSWER_MAX: usize = 1 << 20;
+/// To make a user, Vault logs in at a database, which may take a while.
+const ANSWER_WITHIN: Duration = Duration::from_secs(20);
+/// A standby names the active server, and that one may have changed meanwhile.
+const REDIRECTS_MAX: usize = 3;
+/// A longer message is cut, in characters.
+const TOLD_MAX: usize = 300;
+/// The parts of an auth method's or secrets engine's error that are passed on. Other text may quote a credential:
+/// the database engine, for example, relays SQL errors that contain the new password.
+const KNOWN_ERRORS: [&str; 11] = [
+    "invalid role or secret ID",
+    "invalid role ID",
+    "invalid role name",
+    "invalid secret ID",
+    "missing role_id",
+    "missing secret_id",
+    "missing client token",
+    "unknown role",
+    "lease not found",
+    "failed to execute query",
+    "connection refused",
+];
+
+/// Why there is no answer that can be used.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub(super) enum AskError {
+    #[error("failed to connect to {at}: {why}")]
+    Connect { at: Target, why: String },
+    #[error("TLS handshake with {at} failed: {why}; if Vault uses a private CA, set `vault.ca`")]
+    Tls { at: Target, why: String },
+    #[error("failed to read `vault.ca`: {0}")]
+    Roots(String),
+    #[error("request to {0} timed out after {timeout}", timeout = text::duration(ANSWER_WITHIN))]
+    Late(Target),
+    #[error("connection to {0} closed unexpectedly")]
+    Lost(Target),
+    #[error(
+        "{at} redirected to `{to}`, which either is not a valid Vault address or uses a different URL scheme"
+    )]
+    Elsewhere { at: Target, to: String },
+    #[error("Vault is sealed or unavailable: {0}")]
+    Sealed(String),
+    #[error("permission denied; check that the agent's Vault policy allows this path")]
+    Forbidden,
+    #[error(
+        "permission denied; either the agent's Vault token has expired or the token's policy does not allow access to this path"
+    )]
+    Unknown,
+    /// With what Vault says about the path.
+    #[error("no secret found at this path{0}")]
+    Missing(String),
+    /// Vault knows no such thing, such as a lease that has ended.
+    #[error("Vault rejected the request: {0}")]
+    Invalid(String),
+    #[error("Vault request failed: {0}")]
+    Refused(String),
+    #[error("invalid response from Vault")]
+    Unreadable,
+    /// Why the agent has no token.
+    #[error("{0}")]
+    Login(String),
+}
+
+/// What is asked. Its path begins after `/v1/`.
+#[derive(Debug)]
+pub(super) struct Question<'a> {
+    pub(super) method: Method,
+    pub(super) path: &'a str,
+    pub(super) body: Value,
+}
+
+/// The parts of an answer that matter here.
+#[derive(Default, Deserialize)]
+pub(super) struct Answer {
+    #[serde(default)]
+    pub(super) lease_id: String,
+    /// Seconds.
+    #[serde(default)]
+    pub(super) lease_duration: u64,
+    #[serde(default)]
+    pub(super) renewable: bool,
+    pub(super) data: Option<BTreeMap<String, Value>>,
+    pub(super) auth: Option<Auth>,
+    errors: Option<Vec<String>>,
+    warnings: Option<Vec<String>>,
+}
+
+/// A token that Vault has given.
+#[derive(Deserialize)]
+pub(super) struct Auth {
+    pub(super) client_token: String,
+    /// Seconds. Zero for a token without an end.
+    #[serde(default)]
+    pub(super) lease_duration: u64,
+    #[serde(default)]
+    pub(super) renewable: bool,
+}
+
+impl<'a> Question<'a> {
+    pub(super) const fn read(path: &'a str) -> Self {
+        Self { method: Method::GET, path, body: Value::Null }
+    }
+
+    pub(super) const fn write(path: &'a str, body: Value) -> Self {
+        Self { method: Method::POST, path, body }
+    }
+}
+
+/// Asks Vault, and follows a standby to the active server.
+pub(super) async fn ask(
+    access: &VaultAccess,
+    token: Option<&str>,
+    question: &Question<'_>,
+) -> Result<Answer, AskError> {
+    let mut at = access.address.clone();
+    let asking = async {
+        for _ in 0..=REDIRECTS_MAX {
+            let response = send(access, &at, token, question).await?;
+            if !response.status().is_redirection() {
+                return read(&at.target, response).await;
+            }
+            at = moved(&at, &response)?;
+        }
+        Err(AskError::Refused("too many redirects".to_owned()))
+    };
+    let asked = timeout(ANSWER_WITHIN, asking).await;
+    asked.unwrap_or_else(|_| Err(AskError::Late(access.address.target.clone())))
+}
+
+async fn send(
+    access: &VaultAccess,
+    at: &VaultUrl,
+    token: Option<&str>,
+    question: &Question<'_>,
+) -> Result<Response<Incoming>, AskError> {
+    let lost = |_| AskError::Lost(at.target.clone());
+    let body = match &question.body {
+        Value::Null => Vec::new(),
+        body => body.to_string().into_bytes(),
+    };
+    let mut request = Request::builder()
+        .method(question.method.clone())
+        .uri(format!("{}/v1/{}", at.base, question.path))
+        .header(header::HOST, at.target.to_string())
+        .header(header::CONTENT_TYPE, "application/json")
+        // Vault's own proxies may insist on it.
+        .header("X-Vault-Request", "true");
+    if let Some(namespace) = &access.namespace {
+        request = request.header("X-Vault-Namespace", namespace);
+    }
+    if let Some(token) = token {
+        let unfit = |_| AskError::Refused("the token is not a valid HTTP header value".to_owned());
+        let mut token = HeaderValue::from_str(token).map_err(unfit)?;
+        token.set_sensitive(true);
+        request = request.header("X-Vault-Token", token);
+    }
+    let request = request.body(Full::new(Bytes::from(body)));
+    let request = request.map_err(|error| AskError::Refused(error.to_string()))?;
+    let stream = connect(access, at).await?;
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(lost)?;
+    // Ends with the answer.
+    tokio::spawn(async move { drop(connection.await) });
+    sender.send_request(request).await.map_err(lost)
+}
+
+async fn connect(access: &VaultAccess, at: &VaultUrl) -> Result<TargetStream, AskError> {
+    let host = at.target.host();
+    let socket = TcpStream::connect((host, at.target.port())).await;
+    let socket =
+        socket.map_err(|error| AskError::Connect { at: at.target.clone(), why: error.to_string() })?;
+    if !at.is_tls {
+        return Ok(TargetStream::Plain(socket));
+    }
+    let judgement = match &access.ca {
+        Some(path) => {
+            let pem = tokio::fs::read_to_string(path).await;
+            Judgement::Roots(pem.map_err(|error| AskError::Roots(format!("{}: {error}", path.display())))?)
+        }
+        None => Judgement::Public,
+    };
+    let stream = tls::connect(socket, host, &judgement, Some("http/1.1")).await;
+    let why = |error: tls::TargetTlsError| match &error {
+        tls::TargetTlsError::Handshake(source) => source.to_string(),
+        other => other.to_string(),
+    };
+    let stream = stream.map_err(|error| AskError::Tls { at: at.target.clone(), why: why(error) })?;
+    Ok(TargetStream::Tls(Box::new(stream)))
+}
+
+/// The server that another one names. Only its place counts: what is asked there stays the same.
+fn moved<B>(at: &VaultUrl, response: &Response<B>) -> Result<VaultUrl, AskError> {
+    let to = response.headers().get(header::LOCATION).and_then(|to| to.to_str().ok()).unwrap_or_default();
+    let place = to.split_once("/v1/").map_or(to, |(place, _)| place).parse::<VaultUrl>();
+    let place = place.ok().filter(|place| place.is_tls == at.is_tls);
+    place.ok_or_else(|| AskError::Elsewhere { at: at.target.clone(), to: plain(to) })
+}
+
+async fn read(at: &Target, response: Response<Incoming>) -> Result<Answer, AskError> {
+    let status = response.status();
+    let body = Limited::new(response.into_body(), ANSWER_MAX).collect().await;
+    let body = Zeroizing::new(body.map_err(|_| AskError::Lost(at.clone()))?.to_bytes().to_vec());
+    judge(status, &body)
+}
+
+fn judge(status: StatusCode, body: &[u8]) -> Result<Answer, AskError> {
+    let answer = if body.is_empty() { Ok(Answer::default()) } else { serde_json::from_slice::<Answer>(body) };
+    if status.is_success() {
+        return answer.map_err(|_| AskError::Unreadable);
+    }
+    let answer = answer.unwrap_or_default();
+    let told = |said: Option<Vec<String>>| plain(&said.unwrap_or_default().join("; "));
+    Err(match status {
+        StatusCode::FORBIDDEN => AskError::Forbidden,
+        StatusCode::NOT_FOUND => {
+            let told = told(answer.warnings.or(answer.errors));
+            AskError::Missing(if told.is_empty() { told } else { format!(": {told}") })
+        }
+        StatusCode::BAD_REQUEST => AskError::Invalid(known_error(answer.errors).to_owned()),
+        StatusCode::SERVICE_UNAVAILABLE => AskError::Sealed(told(answer.errors)),
+        _ => AskError::Refused(format!("{status}: {}", known_error(answer.errors))),
+    })
+}
+
+fn known_error(errors: Option<Vec<String>>) -> &'static str {
+    let text = errors.unwrap_or_default().join("; ").to_ascii_lowercase();
+    let known = KNOWN_ERRORS.into_iter().find(|known| text.contains(&known.to_ascii_lowercase()));
+    known.unwrap_or("the message is omitted because it may contain credentials; see Vault's audit log")
+}
+
+/// A text from outside, on one line.
+fn plain(text: &str) -> String {
+    let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
+    words.chars().filter(|letter| !letter.is_control()).take(TOLD_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_standby_names_another_server_and_nothing_else() {
+        let at: VaultUrl = "https://a.corp:8200".parse().unwrap();
+        let moved = |to: &str| {
+            let response = Response::builder().status(307).header(header::LOCATION, to).body(()).unwrap();
+            moved(&at, &response).map(|url| url.to_string())
+        };
+        assert_eq!(moved("https://b.corp:8200/v1/sys/seal").unwrap(), "https://b.corp:8200");
+        for to in ["http://b.corp:8200/v1/kv/a", "http://127.0.0.1:8200/v1/kv/a", "/v1/kv/a", "ftp://b", ""] {
+            assert!(matches!(moved(to), Err(AskError::Elsewhere { .. })), "{to}");
+        }
+    }
+
+    #[test]
+    fn each_refusal_says_what_is_wrong() {
+        let told = |status: u16, body: &str| {
+            let judged = judge(StatusCode::from_u16(status).unwrap(), body.as_bytes());
+            judged.err().unwrap().to_string()
+        };
+        assert!(told(503, r#"{"errors":["Vault is sealed"]}"#).contains("sealed or unavailable"));
+        assert!(told(403, r#"{"errors":["permission denied"]}"#).contains("Vault policy"));
+        assert_eq!(told(404, r#"{"errors":[]}"#), "no secret found at this path");
+        let hint = r#"{"warnings":["Invalid path for a versioned\nK/V secrets engine."]}"#;
+        assert!(told(404, hint).ends_with("path: Invalid path for a versioned K/V secrets engine."));
+        assert!(told(500, "<html>").contains("500 Internal Server Error"));
+        assert!(told(200, "<html>").contains("invalid response"));
+        assert!(judge(StatusCode::NO_CONTENT, b"").is_ok());
+    }
+
+    #[test]
+    fn errors_that_quote_a_credential_are_not_passed_on() {
+        for (status, message, expected) in [
+            (500, "failed to execute query: syntax error at or near 'hunter2'", "failed to execute query"),
+            (400, "invalid secret_id hunter2", "the message is omitted"),
+            (400, "invalid role or secret ID", "invalid role or secret ID"),
+        ] {
+            let body = serde_json::json!({ "errors": [message] }).to_string();
+            let judged = judge(StatusCode::from_u16(status).unwrap(), body.as_bytes());
+            let error = judged.err().unwrap().to_string();
+            assert!(error.contains(expected) && !error.contains("hunter2"), "{error}");
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! The agent's own token at Vault.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use serde_json::{Value, json};
+use zeroize::Zeroizing;
+
+use super::{
+    client::{Answer, AskError, Question, ask},
+    lease::{Due, Life},
+};
+use crate::config::{Method, VaultAccess};
+
+/// How long the agent waits after a login that failed, or whose token was refused at once.
+const LOGIN_RESTS: Duration = Duration::from_secs(10);
+/// How long it waits after a renewal that failed.
+const RENEWAL_RESTS: Duration = Duration::from_secs(10);
+
+#[derive(Clone)]
+pub(super) struct Token {
+    text: Arc<Zeroizing<String>>,
+    /// What Vault lends ends with the token that asked for it, so another number means another user.
+    pub(super) number: u64,
+    pub(super) is_own: bool,
+    /// Whether Vault has said anything about it.
+    is_known: bool,
+    life: Life,
+}
+
+/// The token that is in use, and the last login. Whoever needs a token waits for the one login.
+#[derive(Default)]
+pub(super) struct Desk {
+    token: Option<(Arc<VaultAccess>, Token)>,
+    tried: Option<Instant>,
+    trouble: Option<String>,
+    count: u64,
+    /// When a renewal failed.
+    failed: Option<Instant>,
+    /// The agent stops, and makes nothing anew.
+    is_closed: bool,
+}
+
+impl Desk {
+    /// The current token, or one by a login.
+    pub(super) async fn token(&mut self, access: &Arc<VaultAccess>) -> Result<Token, String> {
+        if self.is_closed {
+            return Err("the agent is shutting down".to_owned());
+        }
+        let given = match access.method {
+            // Somebody else may have renewed it.
+            Method::Token => Some(credential(access).await?.ok_or("`vault.credential` is not set")?),
+            _ => None,
+        };
+        if let Some((of, token)) = &self.token
+            && of == access
+            && given.as_ref().is_none_or(|given| *given == *token.text)
+        {
+            return Ok(token.clone());
+        }
+        let rests = self.tried.is_some_and(|tried| tried.elapsed() < LOGIN_RESTS);
+        if let (true, None, Some(trouble)) = (rests, &given, &self.trouble) {
+            return Err(trouble.clone());
+        }
+        self.tried = Some(Instant::now());
+        self.count += 1;
+        let made = match given {
+            Some(text) => look_up(access, text, self.count).await,
+            None => log_in(access, self.count).await,
+        };
+        match made {
+            Ok(token) => {
+                // Counts if this token is refused at once.
+                self.trouble = Some("Vault rejected a newly issued token".to_owned());
+                self.token = Some((access.clone(), token.clone()));
+                Ok(token)
+            }
+            Err(error) => {
+                let told = format!("Vault {} login failed: {error}", access.method.as_str());
+                self.trouble = Some(told.clone());
+                Err(told)
+            }
+        }
+    }
+
+    /// Forgets a token that Vault refuses. A path that is forbidden does not end a token.
+    pub(super) async fn check(&mut self, access: &VaultAccess, refused: &Token) {
+        let is_refused = || {
+            let asking = Question::read("auth/token/lookup-self");
+            async move { refused.ask(access, &asking).await.err() == Some(AskError::Forbidden) }
+        };
+        let is_current = self.token.as_ref().is_some_and(|(_, token)| token.number == refused.number);
+        if is_current && is_refused().await {
+            tracing::info!("logging in to Vault again because the agent's token was rejected");
+            self.token = None;
+        }
+    }
+
+    /// Renews the token in time. One that comes to its end is given up: the next request logs in.
+    pub(super) async fn keep_up(&mut self) {
+        let Some((access, token)) = &mut self.token else { return };
+        if self.failed.is_some_and(|failed| failed.elapsed() < RENEWAL_RESTS) {
+            return;
+        }
+        match token.life.due(Instant::now()) {
+            Due::Nothing => {}
+            Due::Renewal => {
+                let body = json!({ "increment": format!("{}s", token.life.seconds()) });
+                match token.ask(access, &Question::write("auth/token/renew-self", body)).await {
+                    Ok(Answer { auth: Some(auth), .. }) => {
+                        token.life.renewed(auth.lease_duration, Instant::now());
+                    }
+                    // Some versions call it an error of their own that a token has reached its greatest life.
+                    Ok(_) | Err(AskError::Forbidden | AskError::Invalid(_) | AskError::Refused(_)) => {
+                        (self.token, self.trouble) = (None, None);
+                    }
+                    // It is tried again until the token ends.
+                    Err(error) => {
+                        tracing::warn!(%error, "failed to renew Vault token, retrying");
+                        self.failed = Some(Instant::now());
+                    }
+                }
+            }
+            // Nobody but its giver can replace it.
+            Due::Another if !token.is_own => {}
+            Due::Another => (self.token, self.trouble) = (None, None),
+        }
+    }
+
+    pub(super) fn number(&self) -> Option<u64> {
+        self.token.as_ref().map(|(_, token)| token.number)
+    }
+
+    /// The token, if there is one, for the last request.
+    pub(super) fn close(&mut self) -> Option<(Arc<VaultAccess>, Token)> {
+        self.is_closed = true;
+        self.token.take()
+    }
+}
+
+impl Token {
+    pub(super) async fn ask(
+        &self,
+        access: &VaultAccess,
+        question: &Question<'_>,
+    ) -> Result<Answer, AskError> {
+        match ask(access, Some(&self.text), question).await {
+            Err(AskError::Forbidden) if !self.is_known => Err(AskError::Unknown),
+            asked => asked,
+        }
+    }
+}
+
+impl std::fmt::Debug for Desk {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Desk").finish_non_exhaustive()
+    }
+}
+
+async fn log_in(access: &VaultAccess, number: u64) -> Result<Token, String> {
+    let credential = credential(access).await?;
+    let credential = credential.as_ref().map(|text| text.as_str());
+    let body = match access.method {
+        Method::AppRole => json!({ "role_id": access.role, "secret_id": credential }),
+        Method::Kubernetes | Method::Token => json!({ "role": access.role, "jwt": credential }),
+    };
+    let mount = access.mount.as_deref().unwrap_or(access.method.as_str());
+    let path = format!("auth/{mount}/login");
+    let answer = ask(access, None, &Question::write(&path, body)).await.map_err(|error| error.to_string())?;
+    let auth = answer.auth.ok_or("the response contains no token")?;
+    let life = Life::new(auth.lease_duration, auth.renewable, Instant::now());
+    Ok(Token {
+        text: Arc::new(Zeroizing::new(auth.client_token)),
+        number,
+        is_own: true,
+        is_known: true,
+        life,
+    })
+}
+
+/// How long a token lives that somebody else gave. Its policy may forbid the question.
+async fn look_up(access: &VaultAccess, text: Zeroizing<String>, number: u64) -> Result<Token, String> {
+    let life = Life::new(0, false, Instant::now());
+    let mut token = Token { text: Arc::new(text), number, is_own: false, is_known: true, life };
+    match token.ask(access, &Question::read("auth/token/lookup-self")).await {
+        Ok(answer) => {
+            let data = answer.data.unwrap_or_default();
+            let seconds = data.get("ttl").and_then(Value::as_u64).unwrap_or_default();
+            let is_renewable = data.get("renewable").and_then(Value::as_bool).unwrap_or_default();
+            token.life = Life::new(seconds, is_renewable, Instant::now());
+        }
+        Err(AskError::Forbidden) => token.is_known = false,
+        Err(error) => return Err(error.to_string()),
+    }
+    Ok(token)
+}
+
+async fn credential(access: &VaultAccess) -> Result<Option<Zeroizing<String>>, String> {
+    let Some(place) = &access.credential else { return Ok(None) };
+    let read = place.read().await.map_err(|why| format!("failed to read `vault.credential`: {why}"))?;
+    let text = std::str::from_utf8(&read).map_err(|_| "`vault.credential` is not valid UTF-8")?;
+    Ok(Some(Zeroizing::new(text.to_owned())))
+}
