@@ -43,6 +43,7 @@ mod status_page;
 mod telemetry;
 #[cfg(test)]
 mod tests;
+mod value_parsers;
 mod views;
 
 // glibc's allocator gives tunnel buffers back to the system and soon faults them in again. Under load this

@@ -27,16 +27,12 @@ impl AccessKeys {
 
 /// The access key of the token with this hash: 64 letters and digits, which no program has to escape.
 pub fn access_key_of(token_hash: &[u8; 32]) -> String {
-    token_hash.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(token_hash)
 }
 
 /// The other way round. `None` for what [`access_key_of`] never gives.
 pub fn token_hash_of(access_key: &str) -> Option<[u8; 32]> {
-    let digits: Option<Vec<u8>> =
-        access_key.chars().map(|digit| digit.to_digit(16).map(|digit| digit as u8)).collect();
-    let bytes: Vec<u8> =
-        digits?.chunks(2).map(|pair| pair.iter().fold(0, |all, digit| all << 4 | digit)).collect();
-    (access_key.len() == 64).then(|| bytes.try_into().ok())?
+    hex::FromHex::from_hex(access_key).ok()
 }
 
 #[cfg(test)]

@@ -155,11 +155,7 @@ impl SitePublicKey {
     /// The first 128 bits of the key's SHA-256 digest, as eight groups of four hexadecimal digits.
     pub fn fingerprint(&self) -> String {
         let digest = digest::digest(&digest::SHA256, &self.0);
-        let groups = digest.as_ref().chunks(2).take(8);
-        groups
-            .map(|pair| pair.iter().map(|byte| format!("{byte:02x}")).collect())
-            .collect::<Vec<String>>()
-            .join("-")
+        digest.as_ref().chunks(2).take(8).map(hex::encode).collect::<Vec<_>>().join("-")
     }
 }
 
@@ -244,8 +240,7 @@ mod tests {
             |vector: &serde_json::Value| format!("{}/{}", text(&vectors, "group_id"), text(vector, "name"));
 
         let key = SiteKey::from_text(&text(&vectors, "site_key")).unwrap();
-        let private: String = key.private.secret_bytes().iter().map(|byte| format!("{byte:02x}")).collect();
-        assert_eq!(private, text(&vectors, "private_key"));
+        assert_eq!(hex::encode(key.private.secret_bytes()), text(&vectors, "private_key"));
         assert_eq!(key.public().to_string(), text(&vectors, "public_key"));
         assert_eq!(key.public().fingerprint(), text(&vectors, "fingerprint"));
         let [valid, invalid] = ["valid", "invalid"].map(|list| vectors[list].as_array().unwrap());

@@ -183,8 +183,7 @@ pub fn agent_uri(group: GroupId, agent: AgentId) -> String {
 
 /// Lower-case hex without leading zeros.
 pub(crate) fn hex_serial(bytes: &[u8]) -> String {
-    let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-    hex.trim_start_matches('0').to_owned()
+    hex::encode(bytes).trim_start_matches('0').to_owned()
 }
 
 fn parse(der: &[u8]) -> Result<X509Certificate<'_>, IdentityError> {

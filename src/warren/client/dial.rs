@@ -1,12 +1,9 @@
 //! TCP and TLS to the gateway. Errors tell what was tried and what the user can check.
 
-use std::{
-    fs, io,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{fs, io, sync::Arc, time::Duration};
 
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::{TlsConnector, client::TlsStream};
@@ -76,7 +73,7 @@ impl Dialer {
     pub(super) async fn connector(self) -> Result<Connector, Failure> {
         let first = Arc::new(Mutex::new(Some(self.dial().await?)));
         let service = tower::service_fn(move |_: Uri| {
-            let dialled = first.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let dialled = first.lock().take();
             let dialer = self.clone();
             async move {
                 match dialled {

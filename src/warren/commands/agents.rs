@@ -8,11 +8,12 @@ use tokio::time::sleep;
 use tracing::Level;
 use warren_api::v1;
 
-use super::{Noun, tokens::lifetime};
+use super::Noun;
 use crate::{
     client::{Api, answer},
     exit::Failure,
     output::{Format, List, Part, confirmed, print, talk},
+    value_parsers::parse_lifetime,
     views::{Agent, Changed},
 };
 
@@ -86,7 +87,7 @@ pub(crate) enum Verb {
         #[arg(long)]
         wait: bool,
         /// Stop waiting after this long and exit with code 1; the agent keeps draining [default: no timeout]
-        #[arg(long, value_name = "DURATION", requires = "wait", value_parser = lifetime)]
+        #[arg(long, value_name = "DURATION", requires = "wait", value_parser = parse_lifetime)]
         timeout: Option<Duration>,
     },
     /// Set an agent's share of new sessions

@@ -1,15 +1,15 @@
 //! `warren audit`
 
 use clap::{Args, Subcommand};
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use warren_api::time;
 use warren_api::v1;
-use warren_core::fields::parse_duration;
 
 use super::Noun;
 use crate::{
     client::answer,
     output::{Format, List, talk},
+    value_parsers::parse_since,
     views::AuditEntry,
 };
 
@@ -31,7 +31,7 @@ pub(crate) struct ListArgs {
     #[arg(long, value_name = "ID")]
     before: Option<u64>,
     /// Show only entries since this time, such as 7d (7 days ago) or 2027-01-31T08:00:00Z
-    #[arg(long, value_name = "TIME", value_parser = since)]
+    #[arg(long, value_name = "TIME", value_parser = parse_since)]
     since: Option<Timestamp>,
     /// Show only actions by this actor: a username, or the ID of a user, agent or token
     #[arg(long = "actor", value_name = "ACTOR")]
@@ -66,33 +66,7 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
     format.show(&found.entries.into_iter().map(AuditEntry::from).collect::<List<_>>())
 }
 
-/// Parses a time, or a duration before now.
-pub(super) fn since(text: &str) -> Result<Timestamp, String> {
-    let wrong =
-        || "expected a duration such as 12h or 7d, or a timestamp such as 2027-01-31T08:00:00Z".to_owned();
-    match parse_duration(text) {
-        Some(ago) => {
-            let ago = SignedDuration::try_from(ago).map_err(|_| wrong())?;
-            Timestamp::now().checked_sub(ago).map_err(|_| wrong())
-        }
-        None => text.parse().map_err(|_| wrong()),
-    }
-}
-
 /// Converts a time for the API. A time before 1970 becomes `None`, which filters out nothing.
 pub(super) fn timestamp(at: Timestamp) -> Option<time::Timestamp> {
     time::from_millis(at.as_millisecond().try_into().ok()?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn since_when_is_a_moment_or_a_distance() {
-        assert_eq!(since("1970-01-01T00:01:00Z").unwrap(), Timestamp::from_second(60).unwrap());
-        let hours = Timestamp::now().duration_since(since("2h").unwrap()).as_secs().div_euclid(3_600);
-        assert!((1..=2).contains(&hours), "{hours}");
-        assert!(since("yesterday").is_err() && since("99999999999999d").is_err());
-    }
 }

@@ -5,13 +5,11 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use warren_api::v1;
 
-use super::{
-    Noun,
-    tokens::{lifetime, whole_seconds},
-};
+use super::{Noun, tokens::whole_seconds};
 use crate::{
     client::answer,
     output::{Format, List, print, talk},
+    value_parsers::parse_lifetime,
     views::{Caller, Gone, NewCaller},
 };
 
@@ -45,7 +43,7 @@ pub(crate) enum Verb {
         /// Caller name or ID; use CUSTOMER/CALLER if the caller belongs to a customer
         caller: String,
         /// Token lifetime, such as 15m or 1h [default: the previous token's lifetime]
-        #[arg(long, value_name = "DURATION", value_parser = lifetime)]
+        #[arg(long, value_name = "DURATION", value_parser = parse_lifetime)]
         expires: Option<Duration>,
     },
     /// Delete a caller and close its sessions
@@ -63,7 +61,7 @@ pub(crate) struct CreateArgs {
     #[arg(long, required = true, value_name = "GROUP/RESOURCE")]
     allow: Vec<String>,
     /// Token lifetime, such as 15m, 1h or 90d [default: the gateway's maximum, or no expiry]
-    #[arg(long, value_name = "DURATION", value_parser = lifetime)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_lifetime)]
     expires: Option<Duration>,
     /// Customer that owns the caller (name or ID)
     #[arg(long, value_name = "CUSTOMER")]

@@ -15,7 +15,6 @@ use std::{
 use clap::Args;
 use serde::Serialize;
 use tokio::time::timeout;
-use warren_core::fields::parse_duration;
 
 use crate::{
     client::ApiArgs,
@@ -23,6 +22,7 @@ use crate::{
     output::{Format, talk},
     ready,
     signals::Signals,
+    value_parsers::{InvalidValue, parse_timeout},
 };
 
 pub(super) mod link;
@@ -61,7 +61,7 @@ pub(crate) struct ConnectArgs {
     #[arg(long, value_name = "FILE")]
     ready_file: Option<PathBuf>,
     /// How long to keep accepting connections after SIGTERM; useful when running as a sidecar [default: 0s]
-    #[arg(long, value_name = "DURATION", value_parser = time)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
     linger: Option<Duration>,
     /// Run a command with the local addresses set as environment variables, and exit when the command finishes
     #[arg(long, num_args = 1.., allow_hyphen_values = true, value_name = "COMMAND")]
@@ -194,14 +194,10 @@ fn exposure_warning(address: SocketAddr) -> Option<String> {
     })
 }
 
-fn time(text: &str) -> Result<Duration, String> {
-    parse_duration(text).ok_or_else(|| "expected a duration such as 10s".to_owned())
-}
-
 /// Parses `ADDRESS:PORT`, or a port of this machine.
-fn address(text: &str) -> Result<SocketAddr, String> {
+fn address(text: &str) -> Result<SocketAddr, InvalidValue> {
     let port = text.parse().map(|port: u16| (Ipv4Addr::LOCALHOST, port).into());
-    port.or_else(|_| text.parse()).map_err(|_| "expected IP:PORT or PORT, such as 127.0.0.1:5432".to_owned())
+    port.or_else(|_| text.parse()).map_err(|_| InvalidValue("IP:PORT or PORT, such as 127.0.0.1:5432"))
 }
 
 #[cfg(test)]

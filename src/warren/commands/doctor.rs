@@ -11,12 +11,12 @@ use warren_agent::{
     AgentConfig,
     examine::{Check, Hop, Outcome, Report, Status, examine, wrong_settings},
 };
-use warren_core::fields::parse_duration;
 
 use crate::{
     exit::{Exit, Failure},
     output::{self, Format, Page, View, talk},
     serve::{SiteArgs, overrides_beside},
+    value_parsers::parse_nonzero_timeout,
 };
 
 /// Where `warren agent install` writes the settings.
@@ -42,13 +42,8 @@ pub(crate) struct DoctorArgs {
     #[command(flatten)]
     site: SiteArgs,
     /// Timeout for all checks combined [default: 30s]
-    #[arg(long, value_name = "DURATION", default_value = "30s", hide_default_value = true, value_parser = time)]
+    #[arg(long, value_name = "DURATION", default_value = "30s", hide_default_value = true, value_parser = parse_nonzero_timeout)]
     timeout: Duration,
-}
-
-fn time(text: &str) -> Result<Duration, String> {
-    let time = parse_duration(text).filter(|time| !time.is_zero());
-    time.ok_or_else(|| "expected a duration such as 30s or 5m".to_owned())
 }
 
 pub(crate) async fn run(args: DoctorArgs, format: Format) -> anyhow::Result<()> {

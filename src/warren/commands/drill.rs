@@ -20,6 +20,7 @@ use crate::{
     exit_mapping::exit_code_of,
     output::{Format, talk},
     signals::Signals,
+    value_parsers::InvalidValue,
 };
 
 mod felt;
@@ -231,12 +232,10 @@ impl Drill<'_> {
     }
 }
 
-fn time(text: &str) -> Result<u32, String> {
+fn time(text: &str) -> Result<u32, InvalidValue> {
     let seconds =
         parse_duration(text).map(|time| time.as_secs()).filter(|seconds| (1..=300).contains(seconds));
-    seconds
-        .and_then(|seconds| seconds.try_into().ok())
-        .ok_or_else(|| "expected a duration between 1s and 5m".to_owned())
+    seconds.and_then(|seconds| seconds.try_into().ok()).ok_or(InvalidValue("a duration between 1s and 5m"))
 }
 
 #[cfg(test)]

@@ -5,13 +5,11 @@ use jiff::Timestamp;
 use serde::Serialize;
 use warren_api::v1;
 
-use super::{
-    Noun,
-    audit::{since, timestamp},
-};
+use super::{Noun, audit::timestamp};
 use crate::{
     client::answer,
     output::{Format, List, talk},
+    value_parsers::parse_since,
     views::Session,
 };
 
@@ -40,7 +38,7 @@ pub(crate) enum Verb {
         #[arg(long)]
         failed: bool,
         /// Show only sessions opened since this time, such as 10m (10 minutes ago) or 2027-01-31T08:00:00Z
-        #[arg(long, value_name = "TIME", value_parser = since)]
+        #[arg(long, value_name = "TIME", value_parser = parse_since)]
         since: Option<Timestamp>,
         /// Include recently closed sessions
         #[arg(long)]

@@ -6,12 +6,12 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 use warren_api::time;
 use warren_api::v1;
-use warren_core::fields::parse_duration;
 
 use super::Noun;
 use crate::{
     client::{Api, answer},
     output::{Format, List, print, talk},
+    value_parsers::parse_lifetime,
     views::{NewToken, Token},
 };
 
@@ -53,7 +53,7 @@ pub(crate) struct CreateArgs {
     #[arg(long)]
     org_only: bool,
     /// Token lifetime, such as 30m, 1h or 7d [default: 1h]
-    #[arg(long, value_name = "DURATION", value_parser = lifetime)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_lifetime)]
     expires: Option<Duration>,
     /// Maximum number of agents that can enroll with the token [default: unlimited]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
@@ -129,12 +129,6 @@ async fn create(api: &Api, args: CreateArgs, format: Format) -> anyhow::Result<(
         );
     }
     print(&new.token)
-}
-
-pub(super) fn lifetime(text: &str) -> Result<Duration, String> {
-    parse_duration(text)
-        .filter(|time| time.as_secs() > 0)
-        .ok_or_else(|| "expected a duration of at least 1s, such as 30m, 1h or 7d".into())
 }
 
 /// Converts a lifetime for the API, which accepts only whole seconds.

@@ -6,13 +6,11 @@ use clap::{Subcommand, ValueEnum};
 use serde::Serialize;
 use warren_api::v1;
 
-use super::{
-    Noun,
-    tokens::{lifetime, whole_seconds},
-};
+use super::{Noun, tokens::whole_seconds};
 use crate::{
     client::answer,
     output::{Format, List, print, talk},
+    value_parsers::parse_lifetime,
     views::{NewUser, User},
 };
 
@@ -32,7 +30,7 @@ pub(crate) enum Verb {
         #[arg(long, value_name = "GROUP")]
         group: Option<String>,
         /// Token lifetime, such as 90d [default: no expiry]
-        #[arg(long, value_name = "DURATION", value_parser = lifetime)]
+        #[arg(long, value_name = "DURATION", value_parser = parse_lifetime)]
         expires: Option<Duration>,
     },
     /// List users and when their tokens expire
@@ -42,10 +40,10 @@ pub(crate) enum Verb {
         /// User name or ID; use CUSTOMER/USER for a customer's user
         user: String,
         /// Lifetime of the new token [default: the previous token's lifetime]
-        #[arg(long, value_name = "DURATION", value_parser = lifetime)]
+        #[arg(long, value_name = "DURATION", value_parser = parse_lifetime)]
         expires: Option<Duration>,
         /// How long the previous token stays valid, up to 30d [default: revoked immediately]
-        #[arg(long, value_name = "DURATION", value_parser = lifetime)]
+        #[arg(long, value_name = "DURATION", value_parser = parse_lifetime)]
         overlap: Option<Duration>,
     },
     /// Delete a user and revoke their token immediately

@@ -1,13 +1,9 @@
 //! Counts the sessions that callers saw, and which member carried each one according to the gateway.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Instant,
-};
+use std::{collections::BTreeMap, time::Instant};
 
-use warren_api::time;
-use warren_api::v1;
+use parking_lot::Mutex;
+use warren_api::{time, v1};
 
 use super::{
     caller::Failed,
@@ -66,24 +62,24 @@ pub(super) struct Totals {
 
 impl Ledger {
     pub(super) fn opened(&self) {
-        self.books().opened += 1;
+        self.0.lock().opened += 1;
     }
 
     /// The number of sessions that were opened or failed to open so far.
     pub(super) fn attempts(&self) -> u64 {
-        let books = self.books();
+        let books = self.0.lock();
         books.opened + books.failures.iter().filter(|failure| !failure.was_open).count() as u64
     }
 
     /// Records a session that could not be opened, or one that broke after it `was_open`.
     pub(super) fn failed(&self, began: Instant, failed: Failed, was_open: bool) {
         let began_ms = unix_ms().saturating_sub(millis(began.elapsed()));
-        self.books().failures.push(Failure { began, began_ms, failed, was_open });
+        self.0.lock().failures.push(Failure { began, began_ms, failed, was_open });
     }
 
     /// Stores the gateway's records of its sessions.
     pub(super) fn record(&self, sessions: Vec<v1::Session>) {
-        let mut books = self.books();
+        let mut books = self.0.lock();
         for session in sessions {
             let v1::Session { id, caller_address: caller, agent_id: tried, start_time, attempts, .. } =
                 session;
@@ -99,7 +95,7 @@ impl Ledger {
     /// How many sessions each member has carried.
     pub(super) fn spread(&self) -> BTreeMap<String, u64> {
         let mut spread = BTreeMap::new();
-        for record in self.books().records.values().filter(|record| !record.member.is_empty()) {
+        for record in self.0.lock().records.values().filter(|record| !record.member.is_empty()) {
             *spread.entry(record.member.clone()).or_default() += 1;
         }
         spread
@@ -107,7 +103,7 @@ impl Ledger {
 
     /// When, by the gateway's clock, `member` first took a session at or after `since_ms`.
     pub(super) fn first_of(&self, member: &str, since_ms: u64) -> Option<u64> {
-        let books = self.books();
+        let books = self.0.lock();
         let later =
             books.records.values().filter(|record| record.member == member && record.opened_ms >= since_ms);
         later.map(|record| record.opened_ms).min()
@@ -117,7 +113,7 @@ impl Ledger {
     /// gateway's record names the killed member as carrying the session or as tried last. Every other failure
     /// counts as a failed open, even if the session broke later.
     pub(super) fn totals(&self, kill: Option<&Kill>, agent_name: impl Fn(&str) -> String) -> Totals {
-        let books = self.books();
+        let books = self.0.lock();
         let mut totals = Totals { opened: books.opened, ..Totals::default() };
         for failure in &books.failures {
             if kill.is_some_and(|kill| books.excuses(kill, failure)) {
@@ -128,10 +124,6 @@ impl Ledger {
             }
         }
         totals
-    }
-
-    fn books(&self) -> MutexGuard<'_, Books> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -4,9 +4,9 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand, ValueEnum};
-use warren_core::{destination::Pattern, fields::parse_duration, id::Name};
+use warren_core::{destination::Pattern, id::Name};
 
-use crate::serve::SiteArgs;
+use crate::{serve::SiteArgs, value_parsers::parse_timeout};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ServiceVerb {
@@ -51,7 +51,7 @@ pub(crate) struct InstallArgs {
     #[arg(long)]
     pub(super) no_start: bool,
     /// How long to wait for the service to become ready [default: 60s]
-    #[arg(long, value_name = "DURATION", default_value = "60s", hide_default_value = true, value_parser = time)]
+    #[arg(long, value_name = "DURATION", default_value = "60s", hide_default_value = true, value_parser = parse_timeout)]
     pub(super) wait: Duration,
     /// Overwrite a conflicting installation; settings that you do not specify are kept
     #[arg(long)]
@@ -109,16 +109,12 @@ pub(crate) enum Manager {
     Launchd,
 }
 
-fn time(text: &str) -> Result<Duration, String> {
-    parse_duration(text).ok_or_else(|| "expected a duration such as 30s or 5m".to_owned())
-}
-
 /// A part of the unit's name, where a dot would begin the unit's type, and of its user's name.
-fn instance(text: &str) -> Result<Name, String> {
+fn instance(text: &str) -> anyhow::Result<Name> {
     // Together with its prefix, this gives the longest allowed user name.
     const LENGTH_MAX: usize = 24;
     if text.contains('.') || text.len() > LENGTH_MAX {
-        return Err(format!("must be at most {LENGTH_MAX} characters and must not contain a period"));
+        anyhow::bail!("must be at most {LENGTH_MAX} characters and must not contain a period");
     }
-    text.parse::<Name>().map_err(|error| error.to_string())
+    Ok(text.parse()?)
 }

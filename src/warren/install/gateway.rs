@@ -10,7 +10,6 @@ use anyhow::Context;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::{Map, Value};
-use warren_core::fields::parse_duration;
 use warren_gateway::{
     GatewayConfig,
     config::{Overrides, StoreLocation},
@@ -30,6 +29,7 @@ use crate::{
     exit::Failure,
     output::{self, Format, talk},
     serve::{GatewaySettings, gateway_overrides},
+    value_parsers::parse_timeout,
 };
 
 #[derive(Debug, Subcommand)]
@@ -69,7 +69,7 @@ pub(crate) struct InstallArgs {
     #[arg(long)]
     no_start: bool,
     /// How long to wait for the service to become ready [default: 60s]
-    #[arg(long, value_name = "DURATION", default_value = "60s", hide_default_value = true, value_parser = time)]
+    #[arg(long, value_name = "DURATION", default_value = "60s", hide_default_value = true, value_parser = parse_timeout)]
     wait: Duration,
     /// Overwrite a conflicting installation; settings that you do not specify are kept
     #[arg(long)]
@@ -231,7 +231,7 @@ pub(super) fn settle(
         GatewayConfig::parse("gateway configuration", &yaml, &Overrides::default()).map_err(|error| {
             let flag_paths: Vec<_> =
                 flags(overrides).keys().map(|path| path[1..].replace('/', ".")).collect();
-            settings::locate(error, file, (&origin, there), &flag_paths)
+            settings::locate(error, file, &origin, there, &flag_paths)
         })?;
     let (changes, conflicts) = if old.is_empty() { Default::default() } else { changes(&old, &merged) };
     let text = match there {
@@ -335,10 +335,6 @@ fn nested(flat: Flat) -> Map<String, Value> {
         }
     }
     settings
-}
-
-fn time(text: &str) -> Result<Duration, String> {
-    parse_duration(text).ok_or_else(|| "expected a duration such as 30s or 5m".to_owned())
 }
 
 #[cfg(test)]

@@ -58,7 +58,7 @@ pub(super) fn settle(place: &Place, args: &InstallArgs, there: Option<&str>) -> 
         ("site_key", args.site.site_key.as_deref()),
     ];
     let checked = check(&merged, originals)?
-        .map_err(|error| locate(error, file.as_ref(), (&origin, there), &flag_paths(args)))?;
+        .map_err(|error| locate(error, file.as_ref(), &origin, there, &flag_paths(args)))?;
     if args.site.token.as_ref().is_some_and(|token| !token.is_empty()) {
         merged.insert("token".to_owned(), format!("@{}", place.token().display()).into());
     }
@@ -86,7 +86,8 @@ pub(super) fn read_config(path: &Path) -> anyhow::Result<(String, String)> {
 pub(super) fn locate(
     error: ConfigError,
     given: Option<&(String, String)>,
-    (installed_name, installed_text): (&str, Option<&str>),
+    installed_name: &str,
+    installed_text: Option<&str>,
     flag_paths: &[String],
 ) -> ConfigError {
     let given = given.map(|(name, text)| (name.as_str(), text.as_str()));

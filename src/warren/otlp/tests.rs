@@ -1,15 +1,10 @@
-use std::{
-    fs, io,
-    net::SocketAddr,
-    path::Path,
-    sync::{Arc, Mutex, PoisonError},
-    time::SystemTime,
-};
+use std::{fs, io, net::SocketAddr, path::Path, sync::Arc, time::SystemTime};
 
 use opentelemetry_proto::tonic::collector::trace::v1::{
     ExportTraceServiceRequest, ExportTraceServiceResponse,
     trace_service_server::{TraceService, TraceServiceServer},
 };
+use parking_lot::Mutex;
 use tokio::{
     net::{TcpListener, TcpStream},
     time::{sleep, timeout},
@@ -43,11 +38,11 @@ impl TraceService for Collector {
         request: Request<ExportTraceServiceRequest>,
     ) -> Result<Response<ExportTraceServiceResponse>, Status> {
         let token = request.metadata().get("authorization").map(|token| token.to_str().unwrap().to_owned());
-        self.tokens.lock().unwrap().extend(token);
-        if let Some(status) = self.refuses.lock().unwrap().clone() {
+        self.tokens.lock().extend(token);
+        if let Some(status) = self.refuses.lock().clone() {
             return Err(status);
         }
-        self.got.lock().unwrap().push(request.into_inner());
+        self.got.lock().push(request.into_inner());
         Ok(Response::new(ExportTraceServiceResponse::default()))
     }
 }
@@ -86,11 +81,11 @@ impl Collector {
     }
 
     fn last_token(&self) -> Option<String> {
-        self.tokens.lock().unwrap().last().cloned()
+        self.tokens.lock().last().cloned()
     }
 
     fn spans(&self) -> usize {
-        let got = self.got.lock().unwrap();
+        let got = self.got.lock();
         got.iter().flat_map(|request| &request.resource_spans[0].scope_spans).map(|all| all.spans.len()).sum()
     }
 
@@ -155,7 +150,7 @@ impl Log {
     }
 
     fn text(&self) -> String {
-        String::from_utf8(self.0.lock().unwrap().clone()).unwrap()
+        String::from_utf8(self.0.lock().clone()).unwrap()
     }
 
     async fn has(&self, line: &str) {
@@ -170,7 +165,7 @@ impl Log {
 
 impl io::Write for Log {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).extend(bytes);
+        self.0.lock().extend(bytes);
         Ok(bytes.len())
     }
 
@@ -230,11 +225,11 @@ async fn while_the_collector_is_away_no_more_waits_than_there_is_room_for() {
 async fn what_is_refused_for_good_makes_room_for_the_next() {
     let collector = Collector::default();
     let (address, _serving) = collector.serve("127.0.0.1:0".parse().unwrap()).await;
-    *collector.refuses.lock().unwrap() = Some(Status::invalid_argument("no such thing"));
+    *collector.refuses.lock() = Some(Status::invalid_argument("no such thing"));
     let (tracer, exporting) = started(address);
     tell(&tracer, 1);
     sleep(FILL_WITHIN + Duration::from_millis(500)).await;
-    *collector.refuses.lock().unwrap() = None;
+    *collector.refuses.lock() = None;
     tell(&tracer, 2);
     collector.has(2).await;
     exporting.finish(&CancellationToken::new()).await;
@@ -282,13 +277,13 @@ async fn a_collector_of_a_root_of_its_own_gets_spans_with_the_token_of_the_hour(
     fs::remove_file(&token).unwrap();
     tell(&tracer, 1);
     log.has(&format!("failed to read the value of header `authorization` from `{}`", token.display())).await;
-    assert_eq!(collector.tokens.lock().unwrap().len(), 2);
+    assert_eq!(collector.tokens.lock().len(), 2);
     fs::write(&token, "Bearer hush-3").unwrap();
     collector.has(3).await;
     log.has("trace export recovered").await;
 
     // A token that the collector quotes is not logged.
-    *collector.refuses.lock().unwrap() = Some(Status::unauthenticated("nobody knows hush-3"));
+    *collector.refuses.lock() = Some(Status::unauthenticated("nobody knows hush-3"));
     tell(&tracer, 1);
     log.has("nobody knows …").await;
     exporting.finish(&CancellationToken::new()).await;

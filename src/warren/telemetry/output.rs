@@ -4,8 +4,10 @@ use std::{
     fs::{self, File, OpenOptions},
     io::{self, Write},
     path::{Path, PathBuf},
-    sync::{Mutex, OnceLock, PoisonError},
+    sync::OnceLock,
 };
+
+use parking_lot::Mutex;
 
 /// At this size the log becomes the former log, and the previous former log is deleted. Both take twice this
 /// size at most.
@@ -50,7 +52,7 @@ impl Write for Lines {
 
 impl Log {
     fn write(&self, line: &[u8]) -> io::Result<usize> {
-        let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut file = self.file.lock();
         if file.1 >= LOG_BYTES_MAX {
             let mut former = self.path.clone().into_os_string();
             former.push(".1");

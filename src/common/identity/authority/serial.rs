@@ -15,8 +15,7 @@ const NAMED: usize = BYTES / 2;
 /// Whether the certificate with this serial was issued for `before`: a serial, or another value that
 /// [`AgentRequest::after`](super::AgentRequest::after) was given.
 pub fn follows(serial: &str, before: &str) -> bool {
-    let named: String = name(before).iter().map(|byte| format!("{byte:02x}")).collect();
-    serial.len() == 2 * BYTES && serial.ends_with(&named)
+    serial.len() == 2 * BYTES && serial.ends_with(&hex::encode(name(before)))
 }
 
 /// Random except for what identifies `before`: at least 62 bits. The first two bits are 0 and 1, so the

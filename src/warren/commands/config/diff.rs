@@ -23,11 +23,15 @@ pub(crate) struct Range {
     to: Option<u64>,
 }
 
-impl FromStr for Range {
-    type Err = String;
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid revision range `{0}`; expected a range such as 3..7, 3.. or ..7")]
+pub(crate) struct ParseRangeError(String);
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("invalid revision range `{text}`; expected a range such as 3..7, 3.. or ..7");
+impl FromStr for Range {
+    type Err = ParseRangeError;
+
+    fn from_str(text: &str) -> Result<Self, ParseRangeError> {
+        let wrong = || ParseRangeError(text.to_owned());
         let (from, to) = text.split_once("..").ok_or_else(wrong)?;
         let end = |text: &str| match text {
             "" => Ok(None),

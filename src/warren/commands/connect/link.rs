@@ -145,10 +145,9 @@ impl Link {
 
     /// Opens a session to a resource, or to a server by its private `HOST:PORT`. Bytes written before the
     /// answer travel with the open.
-    pub(crate) async fn open(&self, name: &str) -> Result<(SessionStream, OpenAnswer), String> {
+    pub(crate) async fn open(&self, name: &str) -> Result<(SessionStream, OpenAnswer), Failure> {
         let request = OpenRequest { deadline: OPEN_WITHIN, ..OpenRequest::resource(name) };
-        let tunnel = self.up().await.map_err(|failure| failure.to_string())?;
-        tunnel.open_early(request).await.map_err(|error| words(&error))
+        self.up().await?.open_early(request).await.map_err(|error| Failure::unreachable(words(&error)))
     }
 
     /// Waits until the tunnel is down for good.

@@ -117,7 +117,7 @@ async fn carry(link: Link, resource: String, socket: TcpStream) {
 /// waits for that.
 pub(super) async fn stdio(link: &Link, resource: &str) -> anyhow::Result<()> {
     let refused = |why: String| Failure::unreachable(format!("{resource}: {why}"));
-    let (session, answer) = link.open(resource).await.map_err(refused)?;
+    let (session, answer) = link.open(resource).await.map_err(|failure| refused(failure.to_string()))?;
     answer.await.map_err(|error| refused(words(&error)))?;
     let (mut from, mut to) = split(session);
     let said = async {

@@ -44,7 +44,7 @@ async fn carry(link: Link, mut socket: TcpStream) {
     let place = undotted(&place);
     let opened = match link.open(&place).await {
         Ok((session, answer)) => answer.await.map(|()| session).map_err(|error| words(&error)),
-        Err(why) => Err(why),
+        Err(failure) => Err(failure.to_string()),
     };
     match opened {
         Ok(session) => {

@@ -1,10 +1,12 @@
 //! Sessions that are opened through the gateway at a steady rate, as callers do.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use anyhow::anyhow;
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     time::{MissedTickBehavior, interval, timeout},
@@ -64,7 +66,7 @@ impl Load {
                     cut = session.cut() => {
                         // Some targets send idle callers away.
                         if cut.reason != ResetReason::TargetReset {
-                            lock(&felt).cut(cut.to_string());
+                            felt.lock().cut(cut.to_string());
                         }
                     }
                     () = over.cancelled() => part(session).await,
@@ -75,16 +77,16 @@ impl Load {
 
     /// Counts from now on. Returns what was felt before.
     pub(super) fn begin(&self) -> Felt {
-        std::mem::replace(&mut *lock(&self.crowd.felt), Felt::new(Instant::now()))
+        std::mem::replace(&mut *self.crowd.felt.lock(), Felt::new(Instant::now()))
     }
 
     /// Opens no more, waits for those that are being opened, and returns what was felt.
     pub(super) async fn end(self) -> Felt {
         self.over.cancel();
         self.callers.close();
-        lock(&self.crowd.felt).end(Instant::now());
+        self.crowd.felt.lock().end(Instant::now());
         self.callers.wait().await;
-        lock(&self.crowd.felt).clone()
+        self.crowd.felt.lock().clone()
     }
 }
 
@@ -106,42 +108,35 @@ impl Crowd {
             if way.is_http {
                 ask(&mut session).await?;
             }
-            Ok::<_, String>(session)
+            anyhow::Ok(session)
         };
-        let late = |_| Err(format!("no response within {}s", ANSWER_WITHIN.as_secs()));
+        let late = |_| Err(anyhow!("no response within {}s", ANSWER_WITHIN.as_secs()));
         match timeout(ANSWER_WITHIN, answered).await.unwrap_or_else(late) {
             Ok(session) => {
-                lock(&self.felt).opened(began, Instant::now());
+                self.felt.lock().opened(began, Instant::now());
                 part(session).await;
             }
-            Err(why) => lock(&self.felt).failed(format!("{}: {why}", way.name)),
+            Err(why) => self.felt.lock().failed(format!("{}: {why}", way.name)),
         }
     }
 
-    async fn open(&self, way: &Way) -> Result<SessionStream, String> {
+    async fn open(&self, way: &Way) -> anyhow::Result<SessionStream> {
         let (session, answer) = self.link.open(&way.path).await?;
-        answer.await.map_err(|error| words(&error))?;
+        answer.await.map_err(|error| anyhow!(words(&error)))?;
         Ok(session)
     }
 }
 
-async fn ask(session: &mut SessionStream) -> Result<(), String> {
+async fn ask(session: &mut SessionStream) -> anyhow::Result<()> {
     let mut head = [0; "HTTP/1.1 200".len()];
-    let answered = async {
-        session.write_all(ASK).await?;
-        session.read_exact(&mut head).await
-    };
-    answered.await.map_err(|error| error.to_string())?;
+    session.write_all(ASK).await?;
+    session.read_exact(&mut head).await?;
     let status = String::from_utf8_lossy(&head[head.len() - 3..]);
-    if NO_ANSWER.contains(&&*status) { Err(format!("received HTTP {status}")) } else { Ok(()) }
+    if NO_ANSWER.contains(&&*status) { Err(anyhow!("received HTTP {status}")) } else { Ok(()) }
 }
 
 /// Hangs up, and lets the target do so, too.
 async fn part(session: SessionStream) {
     // A session that is dropped earlier is cut.
     let _ = timeout(PART_WITHIN, session.part()).await;
-}
-
-fn lock(felt: &Mutex<Felt>) -> MutexGuard<'_, Felt> {
-    felt.lock().unwrap_or_else(PoisonError::into_inner)
 }
