@@ -44,7 +44,7 @@ mod view;
 mod warrant;
 
 #[cfg(test)]
-mod trials;
+mod tests;
 
 pub use door::Door;
 pub use error::{JoinError, OpenError, ProposeError};

@@ -30,9 +30,9 @@ use std::{
 use openraft::{AnyError, ErrorSubject, ErrorVerb, StorageIOError};
 use warren_core::id::{AgentId, GroupId};
 
-#[cfg(test)]
-pub(crate) use self::crash::Fragile;
 use self::disk::Disk;
+#[cfg(test)]
+pub(crate) use self::tests::crash::Fragile;
 pub(crate) use self::{
     log::LogStore,
     machine::{Current, Machine},
@@ -105,15 +105,5 @@ fn failed(subject: ErrorSubject<u64>, verb: ErrorVerb, error: &Arc<disk::DiskErr
     StorageIOError::new(subject, verb, AnyError::new(error.as_ref())).into()
 }
 
-#[cfg(test)]
-mod ahead;
-#[cfg(test)]
-mod bounded;
-#[cfg(test)]
-mod crash;
-#[cfg(test)]
-mod damage;
-#[cfg(test)]
-mod newer;
 #[cfg(test)]
 mod tests;

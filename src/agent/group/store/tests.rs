@@ -1,3 +1,11 @@
+//! Tests of the Raft store, including the storage test suite of openraft.
+
+mod ahead;
+mod bounded;
+pub(super) mod crash;
+mod damage;
+mod newer;
+
 use openraft::{
     CommittedLeaderId, EntryPayload, RaftLogReader, RaftSnapshotBuilder, Vote,
     storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine},
@@ -9,8 +17,8 @@ use warren_core::state::{Command, Proposal, RequestId};
 use super::*;
 use crate::raft::{Entry, LogId, Types};
 
-pub(super) const GROUP: GroupId = GroupId::from_random(1);
-pub(super) const ME: AgentId = AgentId::from_random(2);
+const GROUP: GroupId = GroupId::from_random(1);
+const ME: AgentId = AgentId::from_random(2);
 
 /// The suite purges without a snapshot. This store acts as if a snapshot covered everything.
 struct OnDisk;
@@ -32,11 +40,11 @@ fn the_suite_of_the_raft_library_is_content() {
     Suite::test_all(OnDisk).unwrap();
 }
 
-pub(super) fn at(index: u64) -> LogId {
+fn at(index: u64) -> LogId {
     LogId::new(CommittedLeaderId::new(1, ME.number()), index)
 }
 
-pub(super) fn entry(index: u64) -> Entry {
+fn entry(index: u64) -> Entry {
     let command = Command::Join {
         member: AgentId::from_random(index + 1),
         name: format!("agent-{index}"),

@@ -25,7 +25,7 @@ use crate::{
     options::Tuning,
     raft::Metrics,
     store::{self, Fragile},
-    trials::harness::{caller_of, put, voters},
+    tests::harness::{caller_of, put, voters},
 };
 
 const GROUP: GroupId = GroupId::from_random(1);

@@ -9,11 +9,12 @@ use warren_core::{
     state::{Change, Command, Proposal, RequestId},
 };
 
-use super::{
-    FILE, open,
-    tests::{GROUP, ME, at},
+use super::{GROUP, ME, at};
+use crate::{
+    options::Tuning,
+    raft::Entry,
+    store::{FILE, open},
 };
-use crate::{options::Tuning, raft::Entry};
 
 const CHANGES: u64 = 100_000;
 const BATCH: u64 = 500;

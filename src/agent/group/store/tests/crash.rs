@@ -16,12 +16,12 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 use redb::StorageBackend;
 use warren_core::state::GroupState;
 
-use super::{
+use super::{GROUP, ME, at, entry};
+use crate::store::{
     disk::{Disk, Loaded, Owner, Step},
     log::LogStore,
     machine::Machine,
     snapshot::{Checked, Saved},
-    tests::{GROUP, ME, at, entry},
     writer::Writer,
 };
 
@@ -79,7 +79,7 @@ impl Fragile {
     }
 
     /// The disk after its program was killed: the operating system still has all writes.
-    pub(super) fn after_kill(&self) -> Vec<u8> {
+    fn after_kill(&self) -> Vec<u8> {
         self.image().now.clone()
     }
 

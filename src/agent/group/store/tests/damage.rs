@@ -5,10 +5,8 @@ use openraft::{
     storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine},
 };
 
-use super::{
-    FILE, OpenError, open,
-    tests::{GROUP, ME, at, entry},
-};
+use super::{GROUP, ME, at, entry};
+use crate::store::{FILE, OpenError, open};
 
 /// A file with everything that a member keeps, closed normally.
 async fn written() -> (tempfile::TempDir, Vec<u8>) {

@@ -3,11 +3,11 @@
 use openraft::storage::RaftLogStorageExt;
 use warren_core::state::Level;
 
-use super::{
+use super::{GROUP, ME, entry};
+use crate::store::{
     FILE, OpenError,
     disk::{Disk, Step},
     open,
-    tests::{GROUP, ME, entry},
 };
 
 #[tokio::test]

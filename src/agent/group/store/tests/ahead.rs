@@ -9,11 +9,11 @@ use openraft::{
 };
 use warren_core::state::GroupState;
 
-use super::{
+use super::{GROUP, ME, at, entry};
+use crate::store::{
     FILE, Offline, OpenError, Store,
     disk::{Disk, Step, json},
     open,
-    tests::{GROUP, ME, at, entry},
 };
 
 const END: u64 = 20;
