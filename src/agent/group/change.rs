@@ -18,10 +18,11 @@ use warren_core::{
 };
 
 use crate::{
+    commit::{denied, while_leading, write, write_own},
     error::ProposeError,
     member::Member,
-    propose::{Denied, denied, while_leading, write, write_own},
     raft::{Roster, Seat},
+    request::Denied,
 };
 
 /// How long a change of voters may take.

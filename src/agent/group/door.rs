@@ -19,7 +19,7 @@ use tonic::{
 };
 use warren_api::v1::peer_server::PeerServer;
 
-use crate::{member::Member, options::Caller, service::PeerService};
+use crate::{leader_eligibility::may_lead, member::Member, options::Caller, service::PeerService};
 
 /// Most bytes in one call by an agent without a seat.
 const STRANGERS_MAX: usize = 64 << 10;
@@ -46,7 +46,7 @@ impl Door {
             (true, _) => None,
             (false, true) => Some(MEMBERS_MAX),
             // A member that was away, or has just joined, may not know its leader.
-            (false, false) if crate::trust::may_lead(&self.member, *agent) => None,
+            (false, false) if may_lead(&self.member, *agent) => None,
             (false, false) => Some(STRANGERS_MAX),
         }
     }

@@ -11,10 +11,11 @@ use warren_core::{
 
 use crate::{
     change::{self, CHANGE_DEADLINE, Newcomer},
+    commit::write_own,
     member::Member,
     options::Profile,
-    propose::{Denied, write_own},
     raft::Roster,
+    request::Denied,
 };
 
 /// Most voters in a group. More voters would make every edit wait for more disks.

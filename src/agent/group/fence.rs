@@ -15,13 +15,9 @@
 //! Zero means that the other side does not send the value. Epoch 0 comes from an agent without a log, or from
 //! a program that is older than epochs and counts as epoch 1. Log 0 is a member that such a program seated.
 
-use std::sync::Arc;
-
 use thiserror::Error;
 use tonic::{Code, Status, metadata::MetadataValue};
 use warren_core::id::AgentId;
-
-use crate::member::Member;
 
 /// Metadata key that tells a refused caller the group's epoch.
 const EPOCH: &str = "warren-epoch";
@@ -139,23 +135,6 @@ impl From<Fenced> for Status {
 pub(crate) fn later_epoch(status: &Status, own: u64) -> Option<u64> {
     let told: u64 = status.metadata().get(EPOCH)?.to_str().ok()?.parse().ok()?;
     (told > own && own > 0).then_some(told)
-}
-
-/// Stops this member once it is certain that the group was recovered without it. The disk records this first,
-/// so that the member does not take part again after a restart.
-pub(crate) async fn run(member: Arc<Member>) {
-    let outlived = member.trust.outlived(&member);
-    let Some(later) = member.stop.run_until_cancelled(outlived).await else { return };
-    member.log.supersede(later);
-    if let Some(fenced) = member.fenced() {
-        tracing::error!(error = %fenced, "this agent has been fenced from its group");
-    }
-    if let Err(error) = member.log.keep_superseded().await {
-        tracing::error!(%error, "failed to record on disk that this agent is fenced");
-    }
-    if let Err(error) = member.raft.shutdown().await {
-        tracing::error!(%error, "failed to stop Raft");
-    }
 }
 
 #[cfg(test)]

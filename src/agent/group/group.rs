@@ -29,19 +29,21 @@ use crate::{
     door::Door,
     duties,
     error::{JoinError, OpenError, ProposeError},
-    fence, join, level, mandate,
+    join, level, mandate,
     member::{Heard, Member, PROPOSALS_MAX},
     metrics::GROUP_PROPOSALS_TOTAL,
     network::Network,
     options::{Options, PeerDialer, Timing, Tuning},
-    peers::{self, Watched},
+    peer_table::Watched,
+    peers,
     pool::{MESSAGE_MAX, Pool},
-    propose::{self, Ask, Told},
+    propose,
     raft::Raft,
-    resign,
+    request::{Ask, Told},
+    resign, self_fence,
     service::PeerService,
     store::{self, Store, Writer},
-    trust::{self, Notice, Trust},
+    trust::{Notice, Trust},
     view::{self, Ended},
     warrant::Warrant,
 };
@@ -129,7 +131,7 @@ impl Group {
         tasks.spawn(ballot::run(member.clone()));
         tasks.spawn(peers::run(member.clone()));
         tasks.spawn(duties::run(member.clone()));
-        tasks.spawn(fence::run(member.clone()));
+        tasks.spawn(self_fence::run(member.clone()));
         tasks.spawn(level::run(member.clone()));
         Ok(Self { member, view: views, ended: end, writer: store.writer, tasks })
     }
@@ -207,7 +209,10 @@ impl Group {
     /// Accepts a gateway's notice about the group. The notice applies at once and needs no majority. When
     /// this returns, the revoked agents are on disk, and they stay there.
     pub async fn inform(&self, notice: &Notice) -> Result<(), ProposeError> {
-        trust::inform(&self.member, notice).await
+        let Member { trust, log, .. } = &*self.member;
+        let seats = self.member.roster().seats;
+        trust.update(notice, self.member.me(), |agent| seats.contains_key(agent));
+        log.keep_said(|| trust.persisted()).await.map_err(|error| ProposeError::Stopped(error.to_string()))
     }
 
     /// Deletes the log of a member that left permanently. No process may have the log open. Does nothing if

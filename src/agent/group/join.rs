@@ -12,7 +12,7 @@ use crate::{
     change::{self, Newcomer},
     error::JoinError,
     member::{Member, Standing},
-    propose::Denied,
+    request::Denied,
 };
 
 /// How long founding may take: it writes one entry to this member's disk.

@@ -11,7 +11,7 @@ use warren_core::{
     state::{Change, Command, GroupState, Level, Proposal, Refusal, Revision},
 };
 
-use crate::propose::{Ask, Asker};
+use crate::request::{Ask, Asker};
 
 /// Prefix of an author that is a member.
 const OWN: &str = "agent ";

@@ -23,7 +23,7 @@ use crate::{
     fence::Fenced,
     options::{Options, Timing, Tuning},
     pace,
-    peers::Watched,
+    peer_table::Watched,
     pool::Pool,
     raft::{Metrics, Raft, Roster, Seat, agent},
     store::{Current, LogStore},

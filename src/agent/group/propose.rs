@@ -7,27 +7,24 @@
 //! ```
 //! A failed attempt is repeated with the same request id. The state machine applies each id once.
 
-use std::{
-    sync::Arc,
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::{sync::Arc, time::Duration};
 
-use openraft::error::{ClientWriteError, RaftError};
-use serde::{Deserialize, Serialize};
+use openraft::error::RaftError;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Request;
 use warren_api::v1::{PeerProposal, peer_proposal_response::Outcome};
 use warren_core::{
     id::AgentId,
-    state::{Accepted, Answer, Command, Proposal, Refusal, RequestId},
+    state::{Accepted, Answer, Refusal},
 };
 
 use crate::{
     change,
+    commit::{while_leading, write},
     error::ProposeError,
     mandate,
     member::{Member, Standing},
-    raft::Applied,
+    request::{Ask, Asker, Denied, Told, read_denied},
     warrant::Warrant,
 };
 
@@ -36,58 +33,6 @@ const RETRY: Duration = Duration::from_millis(20);
 /// A follower gives the leader this much less time than it has itself, so that the leader's error arrives in
 /// time.
 const WAY_BACK: Duration = Duration::from_millis(20);
-
-/// A request from a member to the leader. Sent as JSON.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Ask {
-    Propose(Proposal),
-    /// Removes a member permanently from the records, the voters and the learners.
-    Remove {
-        request: RequestId,
-        author: String,
-        member: AgentId,
-    },
-    /// Asks for the log index that a member must have applied to know everything decided so far.
-    Barrier,
-}
-
-/// The leader's answer. Sent as JSON.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Told {
-    Answer(Answer),
-    Barrier { index: u64 },
-}
-
-/// Why there is no answer (yet).
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Denied {
-    /// Not the leader, or no longer.
-    NotLeader {
-        sent: bool,
-    },
-    /// The leader did not answer, but may have received the request.
-    Unreached(ProposeError),
-    Final(ProposeError),
-}
-
-impl std::fmt::Display for Denied {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::NotLeader { .. } => f.write_str("this agent is not the leader"),
-            Self::Unreached(error) | Self::Final(error) => write!(f, "{error}"),
-        }
-    }
-}
-
-/// Who sent a request to the leader.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Asker {
-    pub(crate) agent: AgentId,
-    /// Whether the request comes from a gateway, as proved by its signature or by the leader's own tunnel.
-    pub(crate) for_gateway: bool,
-}
 
 /// Asks the current leader, and retries until the deadline. Without a quorum, gives up earlier. `warrant` is
 /// set for a gateway's request.
@@ -198,74 +143,6 @@ pub(crate) async fn decide(
     }
 }
 
-/// Writes a proposal as the leader. When this returns, this member has applied the proposal.
-pub(crate) async fn write(
-    member: &Arc<Member>,
-    mut proposal: Proposal,
-    deadline: Instant,
-) -> Result<Answer, Denied> {
-    proposal.at_ms = now_ms();
-    let writing = member.write(member.raft.client_write(proposal));
-    let written = while_leading(member, deadline, writing).await?;
-    match written {
-        Ok(response) => match response.data {
-            Applied(Some(answer)) => Ok(answer),
-            // Only Raft's internal entries have no answer, and this is not one.
-            Applied(None) => Err(Denied::NotLeader { sent: true }),
-        },
-        Err(error) => Err(denied(error)),
-    }
-}
-
-/// Writes a command that the leader decided on itself, without a request.
-pub(crate) async fn write_own(
-    member: &Arc<Member>,
-    command: Command,
-    deadline: Instant,
-) -> Result<Answer, Denied> {
-    let author = mandate::sign(member.me());
-    let proposal = Proposal { request: RequestId(rand::random()), author, through: None, at_ms: 0, command };
-    write(member, proposal, deadline).await
-}
-
-/// Waits for a Raft future while this member leads. Such a future may never finish if the leader loses its
-/// lead or its quorum.
-pub(crate) async fn while_leading<T>(
-    member: &Member,
-    deadline: Instant,
-    work: impl Future<Output = T>,
-) -> Result<T, Denied> {
-    let lost = async {
-        loop {
-            sleep(RETRY).await;
-            match member.standing() {
-                Standing::Leads => {}
-                Standing::Cut => return Denied::Final(member.cut(true)),
-                Standing::Stopped(cause) => return Denied::Final(ProposeError::Stopped(cause)),
-                Standing::NotReady | Standing::Follows(_) | Standing::Leaderless => {
-                    return Denied::NotLeader { sent: true };
-                }
-            }
-        }
-    };
-    tokio::select! {
-        biased;
-        done = timeout_at(deadline, work) => done.map_err(|_| Denied::Final(ProposeError::Timeout)),
-        denied = lost => Err(denied),
-    }
-}
-
-pub(crate) fn denied<N: openraft::Node>(error: RaftError<u64, ClientWriteError<u64, N>>) -> Denied {
-    match error {
-        RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => Denied::NotLeader { sent: true },
-        RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => {
-            tracing::warn!(%error, "membership change rejected");
-            Denied::Final(ProposeError::Busy)
-        }
-        RaftError::Fatal(fatal) => Denied::Final(ProposeError::Stopped(fatal.to_string())),
-    }
-}
-
 /// Proves that this member still leads, and returns the last log index at that time.
 async fn barrier(member: &Arc<Member>, deadline: Instant) -> Result<u64, Denied> {
     let proof = while_leading(member, deadline, member.raft.ensure_linearizable()).await?;
@@ -330,85 +207,11 @@ async fn forward(
     }
 }
 
-/// Encodes a denial as one word, and for a missing quorum also how many of the voters are in touch.
-pub(crate) fn write_denied(denied: &Denied) -> String {
-    match denied {
-        Denied::NotLeader { .. } | Denied::Unreached(_) => "not_leader".to_owned(),
-        Denied::Final(error) => match error {
-            ProposeError::NoQuorum { voters, in_touch, sent } => {
-                format!("no_quorum {in_touch}/{voters}{}", if *sent { " sent" } else { "" })
-            }
-            ProposeError::WouldLoseQuorum { voters, in_touch } => {
-                format!("would_lose_quorum {in_touch}/{voters}")
-            }
-            other => other.reason().to_owned(),
-        },
-    }
-}
-
-fn read_denied(text: &str) -> Denied {
-    let mut words = text.split(' ');
-    let reason = words.next().unwrap_or_default();
-    let counts = words.next().and_then(|counts| counts.split_once('/'));
-    let (in_touch, voters) = counts
-        .map_or((0, 0), |(in_touch, voters)| (in_touch.parse().unwrap_or(0), voters.parse().unwrap_or(0)));
-    let sent = words.next() == Some("sent");
-    match reason {
-        "no_quorum" => Denied::Final(ProposeError::NoQuorum { voters, in_touch, sent }),
-        "would_lose_quorum" => Denied::Final(ProposeError::WouldLoseQuorum { voters, in_touch }),
-        "timeout" => Denied::Final(ProposeError::Timeout),
-        "busy" => Denied::Final(ProposeError::Busy),
-        // A leader that stops no longer leads. An unknown word comes from a newer program, and is worth a
-        // retry.
-        _ => Denied::NotLeader { sent: true },
-    }
-}
-
 /// The result as a metric label.
 pub(crate) fn result_word(result: &Result<Answer, ProposeError>) -> &'static str {
     match result {
         Ok(Ok(Accepted { .. })) => "applied",
         Ok(Err(_)) => "refused",
         Err(error) => error.reason(),
-    }
-}
-
-/// By this member's clock. The leader writes this time into the log.
-fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn denials_read_back() {
-        let errors = [
-            ProposeError::NoQuorum { voters: 5, in_touch: 2, sent: true },
-            ProposeError::NoQuorum { voters: 3, in_touch: 1, sent: false },
-            ProposeError::WouldLoseQuorum { voters: 2, in_touch: 1 },
-            ProposeError::Timeout,
-            ProposeError::Busy,
-        ];
-        for error in errors {
-            let denied = Denied::Final(error);
-            assert_eq!(read_denied(&write_denied(&denied)), denied);
-        }
-        let denied = Denied::NotLeader { sent: true };
-        assert_eq!(read_denied(&write_denied(&denied)), denied);
-        assert_eq!(read_denied("something newer"), Denied::NotLeader { sent: true });
-    }
-
-    #[test]
-    fn what_is_asked_reads_back() {
-        let command = Command::Leave { member: AgentId::from_random(3) };
-        let proposal =
-            Proposal { request: RequestId(1), author: "ann".into(), through: None, at_ms: 2, command };
-        let json = serde_json::to_string(&Ask::Propose(proposal.clone())).unwrap();
-        assert!(matches!(serde_json::from_str(&json).unwrap(), Ask::Propose(read) if read == proposal));
-        let json = serde_json::to_string(&Ask::Barrier).unwrap();
-        assert_eq!(json, "\"barrier\"");
     }
 }

@@ -24,15 +24,17 @@ use crate::{
     change::{self, Newcomer},
     error::ProposeError,
     fence::{self, Call, Fenced, Mark},
+    leader_eligibility,
     member::{Member, Standing},
     metrics::GROUP_PEER_REQUESTS_REJECTED_TOTAL,
     network::{CHUNK, SnapshotHead},
     options::Caller,
-    propose::{self, Ask, Asker, Denied, Told, write_denied},
+    propose,
     raft::{Seat, Snapshot, Types, Vote},
+    request::{Ask, Asker, Denied, Told, write_denied},
     resign,
     store::sha256,
-    terms, trust,
+    terms,
     warrant::{self, Warrant},
 };
 
@@ -107,7 +109,9 @@ impl PeerService {
     /// Refuses callers that do not belong to the group.
     fn of_the_group(&self, caller: AgentId) -> Result<(), Status> {
         self.takes_part()?;
-        if self.member.roster().seats.contains_key(&caller) || trust::may_lead(&self.member, caller) {
+        if self.member.roster().seats.contains_key(&caller)
+            || leader_eligibility::may_lead(&self.member, caller)
+        {
             return Ok(());
         }
         Err(refused("not_a_member", format!("agent {caller} is not a member of this group")))
@@ -116,7 +120,7 @@ impl PeerService {
     /// Raft lets the member with the highest term write the log. So only voters may reach Raft.
     fn leads(&self, caller: AgentId) -> Result<(), Status> {
         self.takes_part()?;
-        if trust::may_lead(&self.member, caller) {
+        if leader_eligibility::may_lead(&self.member, caller) {
             return Ok(());
         }
         Err(refused("not_a_voter", format!("agent {caller} is not a known voter in this group")))

@@ -12,7 +12,7 @@ use tonic::Status;
 use warren_core::id::AgentId;
 use warren_identity::ask::is_signed;
 
-use crate::{claims::Claims, error::ProposeError, fence::later_epoch, member::Member, said::Said};
+use crate::{claims::Claims, fence::later_epoch, said::Said};
 
 /// An agent can repeat claims at no cost, so at most one per this time is logged.
 const TELL_EVERY: Duration = Duration::from_secs(10);
@@ -58,6 +58,35 @@ impl Trust {
         }
     }
 
+    /// Applies an update from a gateway, in memory only. This member never revokes itself (`me`).
+    pub(crate) fn update(&self, notice: &Notice, me: AgentId, is_member: impl Fn(&AgentId) -> bool) {
+        let others: Vec<_> = notice.revoked.iter().copied().filter(|agent| *agent != me).collect();
+        let mut added = Vec::new();
+        self.known.send_modify(|known| {
+            added = known.said.revoked.learn(&others, is_member);
+            known.claims.confirm(notice.epoch);
+            if !notice.voters.is_empty() {
+                known.voters.clone_from(&notice.voters);
+            }
+            if !notice.signers.is_empty() {
+                known.said.signers.clone_from(&notice.signers);
+            }
+        });
+        if !added.is_empty() {
+            let named: Vec<_> = added.iter().take(NAMED_MAX).map(ToString::to_string).collect();
+            tracing::info!(
+                count = added.len(),
+                agents = named.join(" "),
+                "added agents to the revocation list"
+            );
+        }
+    }
+
+    /// Returns the part of this state that must survive a restart.
+    pub(crate) fn persisted(&self) -> Said {
+        self.known.borrow().said.clone()
+    }
+
     pub(crate) fn is_revoked(&self, agent: AgentId) -> bool {
         self.known.borrow().said.revoked.contains(agent)
     }
@@ -80,7 +109,7 @@ impl Trust {
     }
 
     /// Whether `agent` is a voter in the gateway's view; `None` if no gateway has sent one.
-    fn votes(&self, agent: AgentId) -> Option<bool> {
+    pub(crate) fn votes(&self, agent: AgentId) -> Option<bool> {
         let known = self.known.borrow();
         (!known.voters.is_empty()).then(|| known.voters.contains(&agent))
     }
@@ -110,14 +139,18 @@ impl Trust {
     }
 
     /// Waits until it is certain that the group was recovered without this member. Returns the group's epoch.
-    pub(crate) async fn outlived(&self, member: &Member) -> u64 {
+    pub(crate) async fn outlived(
+        &self,
+        voters: impl Fn() -> BTreeSet<AgentId>,
+        own_epoch: impl Fn() -> u64,
+    ) -> u64 {
         let mut news = self.known.subscribe();
         loop {
-            let voters = member.roster().voters;
+            let voters = voters();
             let proven = {
                 let known = news.borrow_and_update();
                 let counts = |by| voters.contains(&by) && !known.said.revoked.contains(by);
-                known.claims.proven(member.log.mark().epoch, counts)
+                known.claims.proven(own_epoch(), counts)
             };
             if let Some(epoch) = proven {
                 return epoch;
@@ -125,108 +158,6 @@ impl Trust {
             if news.changed().await.is_err() {
                 std::future::pending::<()>().await;
             }
-        }
-    }
-}
-
-/// Accepts a gateway's notice. It applies at once. When this returns, the revoked agents are on disk.
-pub(crate) async fn inform(member: &Member, notice: &Notice) -> Result<(), ProposeError> {
-    let (me, seats) = (member.me(), member.roster().seats);
-    let others: Vec<_> = notice.revoked.iter().copied().filter(|agent| *agent != me).collect();
-    let mut news = Vec::new();
-    member.trust.known.send_modify(|known| {
-        news = known.said.revoked.learn(&others, |agent| seats.contains_key(agent));
-        known.claims.confirm(notice.epoch);
-        if !notice.voters.is_empty() {
-            known.voters.clone_from(&notice.voters);
-        }
-        if !notice.signers.is_empty() {
-            known.said.signers.clone_from(&notice.signers);
-        }
-    });
-    if !news.is_empty() {
-        let named: Vec<_> = news.iter().take(NAMED_MAX).map(ToString::to_string).collect();
-        tracing::info!(count = news.len(), agents = named.join(" "), "added agents to the revocation list");
-    }
-    let kept = member.log.keep_said(|| member.trust.known.borrow().said.clone()).await;
-    kept.map_err(|error| ProposeError::Stopped(error.to_string()))
-}
-
-/// What a member knows of an agent that has no vote in the member's log, but wants to lead it or get its
-/// vote.
-#[derive(Debug, Clone, Copy, Default)]
-struct Claimant {
-    seated: bool,
-    left: bool,
-    /// This member last followed the claimant, or voted for it.
-    chosen: bool,
-    /// This member leads or is in touch with its leader, so its log is not out of date.
-    in_touch: bool,
-    /// This member has no log yet, and takes that of the group that it joins.
-    new: bool,
-    /// Whether the claimant has a vote in the gateway's view.
-    votes: Option<bool>,
-    /// A known voter follows the claimant.
-    followed: bool,
-}
-
-impl Claimant {
-    /// A member that was away may not know the current voters. It believes the gateway or a known voter,
-    /// never the claimant itself.
-    fn may_lead(self) -> bool {
-        match self {
-            Self { seated: false, left: true, .. } => false,
-            Self { chosen: true, .. } => true,
-            Self { in_touch: true, .. } => false,
-            Self { new: true, votes, .. } => votes != Some(false),
-            Self { votes, followed, .. } => votes == Some(true) || followed,
-        }
-    }
-}
-
-/// Whether `caller` may lead this member, or ask for its vote.
-pub(crate) fn may_lead(member: &Member, caller: AgentId) -> bool {
-    let roster = member.roster();
-    if roster.voters.contains(&caller) {
-        return true;
-    }
-    let claimant = Claimant {
-        seated: roster.seats.contains_key(&caller),
-        left: member.state().departed.contains(&caller),
-        chosen: member.log.chosen() == Some(caller),
-        in_touch: member.is_in_touch(),
-        new: roster.seats.is_empty(),
-        votes: member.trust.votes(caller),
-        followed: member.watched.follow(caller, &roster.voters),
-    };
-    claimant.may_lead()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn who_has_no_vote_leads_only_by_the_word_of_others() {
-        let away = Claimant::default();
-        let table = [
-            (away, false),
-            (Claimant { seated: true, ..away }, false),
-            (Claimant { votes: Some(true), ..away }, true),
-            (Claimant { votes: Some(false), ..away }, false),
-            (Claimant { followed: true, ..away }, true),
-            (Claimant { followed: true, votes: Some(false), ..away }, true),
-            (Claimant { followed: true, votes: Some(true), in_touch: true, ..away }, false),
-            (Claimant { followed: true, votes: Some(true), left: true, ..away }, false),
-            (Claimant { chosen: true, in_touch: true, ..away }, true),
-            (Claimant { chosen: true, left: true, ..away }, false),
-            (Claimant { chosen: true, left: true, seated: true, ..away }, true),
-            (Claimant { new: true, ..away }, true),
-            (Claimant { new: true, votes: Some(true), ..away }, true),
-            (Claimant { new: true, votes: Some(false), ..away }, false),
-        ];
-        for (claimant, expected) in table {
-            assert_eq!(claimant.may_lead(), expected, "{claimant:?}");
         }
     }
 }

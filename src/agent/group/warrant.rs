@@ -9,7 +9,7 @@ use bytes::Bytes;
 use warren_api::convert::{Asked, ConvertError, Request, read_ask};
 use warren_core::state::{Proposal, REQUESTS_MAX, Refusal};
 
-use crate::{mandate, member::Member, propose::Ask};
+use crate::{mandate, member::Member, request::Ask};
 
 /// Longer names of authors are cut.
 const AUTHOR_BYTES_MAX: usize = 128;

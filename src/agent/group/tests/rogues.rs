@@ -19,8 +19,8 @@ use super::{
 };
 use crate::{
     Notice, PeerDialer, Warrant,
-    propose::{Ask, Told},
     raft::LogId,
+    request::{Ask, Told},
 };
 
 fn client(site: &Site, caller: u64, to: u64) -> PeerClient<Channel> {
