@@ -24,7 +24,7 @@ use crate::{
     error::ProposeError,
     mandate,
     member::{Member, Standing},
-    request::{Ask, Asker, Denied, Told, read_denied},
+    request::{Ask, Asker, Denied, Told},
     warrant::Warrant,
 };
 
@@ -202,7 +202,7 @@ async fn forward(
         .outcome;
     match outcome {
         Some(Outcome::Answer(answer)) => serde_json::from_slice(&answer).map_err(|e| reason(e.to_string())),
-        Some(Outcome::Failed(word)) => Err(read_denied(&word)),
+        Some(Outcome::Failure(failure)) => Err(failure.into()),
         None => Err(reason("empty response".to_owned())),
     }
 }

@@ -1,6 +1,7 @@
 //! The requests that members send to the leader, and the leader's responses.
 
 use serde::{Deserialize, Serialize};
+use warren_api::v1::{ProposalFailure, proposal_failure::Reason};
 use warren_core::{
     id::AgentId,
     state::{Answer, Proposal, RequestId},
@@ -60,37 +61,41 @@ pub(crate) struct Asker {
     pub(crate) for_gateway: bool,
 }
 
-/// Encodes a denial as one word, and for a missing quorum also how many of the voters are in touch.
-pub(crate) fn write_denied(denied: &Denied) -> String {
-    match denied {
-        Denied::NotLeader { .. } | Denied::Unreached(_) => "not_leader".to_owned(),
-        Denied::Final(error) => match error {
-            ProposeError::NoQuorum { voters, in_touch, sent } => {
-                format!("no_quorum {in_touch}/{voters}{}", if *sent { " sent" } else { "" })
+impl From<&Denied> for ProposalFailure {
+    fn from(error: &Denied) -> Self {
+        let (reason, voters, reachable, maybe_applied) = match *error {
+            Denied::Final(ProposeError::NoQuorum { voters, in_touch, sent }) => {
+                (Reason::NoQuorum, voters, in_touch, sent)
             }
-            ProposeError::WouldLoseQuorum { voters, in_touch } => {
-                format!("would_lose_quorum {in_touch}/{voters}")
+            Denied::Final(ProposeError::WouldLoseQuorum { voters, in_touch }) => {
+                (Reason::WouldLoseQuorum, voters, in_touch, false)
             }
-            other => other.reason().to_owned(),
-        },
+            Denied::Final(ProposeError::Timeout) => (Reason::Timeout, 0, 0, false),
+            Denied::Final(ProposeError::Busy) => (Reason::Busy, 0, 0, false),
+            // A leader that is stopping is about to be replaced.
+            _ => (Reason::NotLeader, 0, 0, false),
+        };
+        let count = |count| u32::try_from(count).unwrap_or(u32::MAX);
+        Self {
+            reason: reason.into(),
+            voters: count(voters),
+            reachable_voters: count(reachable),
+            maybe_applied,
+        }
     }
 }
 
-pub(crate) fn read_denied(text: &str) -> Denied {
-    let mut words = text.split(' ');
-    let reason = words.next().unwrap_or_default();
-    let counts = words.next().and_then(|counts| counts.split_once('/'));
-    let (in_touch, voters) = counts
-        .map_or((0, 0), |(in_touch, voters)| (in_touch.parse().unwrap_or(0), voters.parse().unwrap_or(0)));
-    let sent = words.next() == Some("sent");
-    match reason {
-        "no_quorum" => Denied::Final(ProposeError::NoQuorum { voters, in_touch, sent }),
-        "would_lose_quorum" => Denied::Final(ProposeError::WouldLoseQuorum { voters, in_touch }),
-        "timeout" => Denied::Final(ProposeError::Timeout),
-        "busy" => Denied::Final(ProposeError::Busy),
-        // A leader that stops no longer leads. An unknown word comes from a newer program, and is worth a
-        // retry.
-        _ => Denied::NotLeader { sent: true },
+impl From<ProposalFailure> for Denied {
+    fn from(failure: ProposalFailure) -> Self {
+        let (voters, in_touch) = (failure.voters as usize, failure.reachable_voters as usize);
+        Self::Final(match failure.reason() {
+            Reason::NoQuorum => ProposeError::NoQuorum { voters, in_touch, sent: failure.maybe_applied },
+            Reason::WouldLoseQuorum => ProposeError::WouldLoseQuorum { voters, in_touch },
+            Reason::Timeout => ProposeError::Timeout,
+            Reason::Busy => ProposeError::Busy,
+            // An unknown reason comes from a newer version, and is worth a retry.
+            Reason::NotLeader | Reason::Unspecified => return Self::NotLeader { sent: true },
+        })
     }
 }
 
@@ -111,11 +116,12 @@ mod tests {
         ];
         for error in errors {
             let denied = Denied::Final(error);
-            assert_eq!(read_denied(&write_denied(&denied)), denied);
+            assert_eq!(Denied::from(ProposalFailure::from(&denied)), denied);
         }
         let denied = Denied::NotLeader { sent: true };
-        assert_eq!(read_denied(&write_denied(&denied)), denied);
-        assert_eq!(read_denied("something newer"), Denied::NotLeader { sent: true });
+        assert_eq!(Denied::from(ProposalFailure::from(&denied)), denied);
+        let unknown = ProposalFailure { reason: 99, ..Default::default() };
+        assert_eq!(Denied::from(unknown), Denied::NotLeader { sent: true });
     }
 
     #[test]

@@ -31,7 +31,7 @@ use crate::{
     options::Caller,
     propose,
     raft::{Seat, Snapshot, Types, Vote},
-    request::{Ask, Asker, Denied, Told, write_denied},
+    request::{Ask, Asker, Denied, Told},
     resign,
     store::sha256,
     terms,
@@ -312,7 +312,7 @@ impl Peer for PeerService {
         };
         let outcome = match told {
             Ok(told) => Outcome::Answer(write(&told)?),
-            Err(denied) => Outcome::Failed(write_denied(&denied)),
+            Err(denied) => Outcome::Failure((&denied).into()),
         };
         Ok(Response::new(v1::PeerProposalResponse { outcome: Some(outcome) }))
     }

@@ -1739,11 +1739,80 @@ pub mod peer_proposal_response {
         /// The JSON-encoded result of the proposal, or the log index.
         #[prost(bytes, tag = "1")]
         Answer(::prost::bytes::Bytes),
-        /// Why the leader could not reach a decision, such as `no_quorum`, `would_lose_quorum`, `not_leader` or `timeout`.
-        /// The first two are followed by the number of reachable and total voters, as in `no_quorum 1/3`, and by `sent` if
-        /// the proposal may still be applied.
-        #[prost(string, tag = "2")]
-        Failed(::prost::alloc::string::String),
+        #[prost(message, tag = "2")]
+        Failure(super::ProposalFailure),
+    }
+}
+/// Why the leader could not decide on a proposal.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProposalFailure {
+    #[prost(enumeration = "proposal_failure::Reason", tag = "1")]
+    pub reason: i32,
+    /// Number of voters, for the two quorum reasons.
+    #[prost(uint32, tag = "2")]
+    pub voters: u32,
+    /// Number of voters that the leader can reach, for the two quorum reasons.
+    #[prost(uint32, tag = "3")]
+    pub reachable_voters: u32,
+    /// For `REASON_NO_QUORUM`, whether the proposal reached the leader's log and may still be applied.
+    #[prost(bool, tag = "4")]
+    pub maybe_applied: bool,
+}
+/// Nested message and enum types in `ProposalFailure`.
+pub mod proposal_failure {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Reason {
+        /// Treated like `REASON_NOT_LEADER`, as is any reason that the receiver does not know.
+        Unspecified = 0,
+        /// The recipient is not the leader, or is stopping. The proposal may still be applied, and the sender retries.
+        NotLeader = 1,
+        /// The leader cannot reach a majority of the voters.
+        NoQuorum = 2,
+        /// Removing the member would leave the group without a reachable majority.
+        WouldLoseQuorum = 3,
+        /// The proposal was not committed in time, and may still be applied.
+        Timeout = 4,
+        /// Too many changes are in progress.
+        Busy = 5,
+    }
+    impl Reason {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "REASON_UNSPECIFIED",
+                Self::NotLeader => "REASON_NOT_LEADER",
+                Self::NoQuorum => "REASON_NO_QUORUM",
+                Self::WouldLoseQuorum => "REASON_WOULD_LOSE_QUORUM",
+                Self::Timeout => "REASON_TIMEOUT",
+                Self::Busy => "REASON_BUSY",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "REASON_UNSPECIFIED" => Some(Self::Unspecified),
+                "REASON_NOT_LEADER" => Some(Self::NotLeader),
+                "REASON_NO_QUORUM" => Some(Self::NoQuorum),
+                "REASON_WOULD_LOSE_QUORUM" => Some(Self::WouldLoseQuorum),
+                "REASON_TIMEOUT" => Some(Self::Timeout),
+                "REASON_BUSY" => Some(Self::Busy),
+                _ => None,
+            }
+        }
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
