@@ -159,7 +159,7 @@ pub(crate) async fn run(member: Arc<Member>) {
         if leads || !majority || visible_leader(&member).is_some() {
             idle_since = Instant::now();
         }
-        let pause = match next(&member, &metrics, roster, (wait, attempts.patience()), last_leader) {
+        let pause = match next(&member, &metrics, roster, wait, attempts.patience(), last_leader) {
             Next::Look(pause) => pause,
             Next::Stand => {
                 stand(&member).await;
@@ -205,7 +205,8 @@ fn next(
     member: &Member,
     metrics: &Metrics,
     roster: Roster,
-    (wait, patience): (Wait, u32),
+    wait: Wait,
+    patience: u32,
     last_leader: Option<AgentId>,
 ) -> Next {
     let stopped = matches!(member.standing(), Standing::Stopped(_));

@@ -68,7 +68,8 @@ fn due(
     state: &GroupState,
     level: Level,
     steady: &[AgentId],
-    (gone, live): (&[AgentId], usize),
+    gone: &[AgentId],
+    live: usize,
 ) -> Option<Duty> {
     if roster.joint {
         return Some(Duty::EndJoint);
@@ -162,7 +163,7 @@ pub(crate) async fn run(member: Arc<Member>) {
         let steady = steady.note(&keeping_up(&member), now, long);
         let down = down_voters(&member);
         let gone = gone.note(&down, now, member.tuning.replace_after);
-        if let Err(denied) = act(&member, &steady, (&gone, &down)).await {
+        if let Err(denied) = act(&member, &steady, &gone, &down).await {
             tracing::debug!(error = %denied, "group maintenance failed, retrying");
         }
     }
@@ -205,14 +206,15 @@ fn down_voters(member: &Member) -> Vec<AgentId> {
 async fn act(
     member: &Arc<Member>,
     steady: &[AgentId],
-    (gone, down): (&[AgentId], &[AgentId]),
+    gone: &[AgentId],
+    down: &[AgentId],
 ) -> Result<(), Denied> {
     // Another task is changing the membership, so it is not clear yet what is due.
     let Ok(_changing) = member.changing.try_lock() else { return Ok(()) };
     let roster = member.roster();
     let level = common_level(&roster, member.me(), member.tuning.level, &member.watched.levels());
     let live = roster.voters.iter().filter(|voter| !down.contains(voter)).count();
-    let Some(duty) = due(&roster, &member.state(), level, steady, (gone, live)) else { return Ok(()) };
+    let Some(duty) = due(&roster, &member.state(), level, steady, gone, live) else { return Ok(()) };
     tracing::debug!(task = duty.as_str(), "running group maintenance");
     let deadline = Instant::now() + CHANGE_DEADLINE;
     match duty {
@@ -277,7 +279,7 @@ mod tests {
 
     fn duty(roster: &Roster, state: &GroupState, steady: &[AgentId], gone: &[AgentId]) -> Option<Duty> {
         let live = roster.voters.iter().filter(|voter| !gone.contains(voter)).count();
-        due(roster, state, Level::OLDEST, steady, (gone, live))
+        due(roster, state, Level::OLDEST, steady, gone, live)
     }
 
     #[test]
@@ -289,10 +291,10 @@ mod tests {
         assert_eq!(level(&[(2, newest)]), newest);
         assert_eq!(level(&[(2, Level::OLDEST)]), Level::OLDEST);
         assert_eq!(level(&[]), Level::OLDEST, "it does not answer");
-        assert_eq!(due(&two, &state(&[1, 2]), newest, &[], (&[], 2)), Some(Duty::Raise(newest)));
+        assert_eq!(due(&two, &state(&[1, 2]), newest, &[], &[], 2), Some(Duty::Raise(newest)));
         let mut raised = state(&[1, 2]);
         raised.level = newest;
-        assert_eq!(due(&two, &raised, newest, &[], (&[], 2)), None);
+        assert_eq!(due(&two, &raised, newest, &[], &[], 2), None);
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::{
     io,
     path::Path,
     sync::{
-        Arc, Mutex as Plain, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicU64},
     },
     time::Duration,
@@ -105,7 +105,7 @@ impl Group {
         // After this answer the Raft core runs, and its metrics describe this log.
         raft.is_initialized().await.map_err(|source| OpenError::Start { source: source.into() })?;
         let member = Arc::new(Member {
-            address: Plain::new(options.peer_address.clone()),
+            address: parking_lot::Mutex::new(options.peer_address.clone()),
             options,
             timing,
             tuning,
@@ -152,7 +152,7 @@ impl Group {
 
     /// Sets the address where other members reach this one. [`Self::join`] announces it to them.
     pub fn moved(&self, address: &str) {
-        address.clone_into(&mut self.member.address.lock().unwrap_or_else(PoisonError::into_inner));
+        address.clone_into(&mut self.member.address.lock());
     }
 
     /// Becomes a member through `peers`, or announces a returning member's address again. Returns when this

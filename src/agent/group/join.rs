@@ -115,12 +115,12 @@ async fn round(member: &Arc<Member>, peers: &[(AgentId, String)], deadline: Inst
         }
         match ask(member, peer, &address, deadline).await {
             Said::In => return Round::In,
-            Said::Leader(leader) => {
-                last = format!("{peer} redirected to leader {}", leader.0);
+            Said::Leader { id, address } => {
+                last = format!("{peer} redirected to leader {id}");
                 // Each peer names at most one, so the round ends.
-                if leader.0 != member.me() {
-                    asking.retain(|(other, _)| *other != leader.0);
-                    asking.push_front(leader);
+                if id != member.me() {
+                    asking.retain(|(other, _)| *other != id);
+                    asking.push_front((id, address));
                 }
             }
             Said::No(reason) => last = format!("{peer}: {reason}"),
@@ -166,7 +166,7 @@ fn candidates(member: &Member, peers: &[(AgentId, String)]) -> VecDeque<(AgentId
 /// One member's answer to a join request.
 enum Said {
     In,
-    Leader((AgentId, String)),
+    Leader { id: AgentId, address: String },
     No(String),
     Never(String),
 }
@@ -204,7 +204,7 @@ async fn ask(member: &Member, peer: AgentId, address: &str, deadline: Instant) -
         Some(Outcome::Joined(_)) => Said::In,
         Some(Outcome::NotLeader(hint)) => match hint.leader {
             Some(leader) => match leader.id.parse() {
-                Ok(id) => Said::Leader((id, leader.address)),
+                Ok(id) => Said::Leader { id, address: leader.address },
                 Err(_) => Said::No(format!("invalid leader ID `{}`", leader.id)),
             },
             None => Said::No("no known leader".to_owned()),

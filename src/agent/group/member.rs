@@ -4,13 +4,14 @@ use std::{
     collections::BTreeSet,
     fmt,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
 
 use openraft::ServerState;
+use parking_lot::Mutex;
 use tokio::{
     sync::{RwLock, Semaphore, watch},
     time::Instant,
@@ -96,19 +97,19 @@ impl Heard {
     }
 
     pub(crate) fn leader(&self, now: Instant) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Times { leader: Some(now), calm: now };
+        *self.0.lock() = Times { leader: Some(now), calm: now };
     }
 
     pub(crate) fn calm(&self, now: Instant) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).calm = now;
+        self.0.lock().calm = now;
     }
 
     pub(crate) fn last_leader(&self) -> Option<Instant> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).leader
+        self.0.lock().leader
     }
 
     pub(crate) fn last_calm(&self) -> Instant {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).calm
+        self.0.lock().calm
     }
 }
 
@@ -123,7 +124,7 @@ impl Member {
 
     /// The address that this member announces to the others.
     pub(crate) fn address(&self) -> String {
-        self.address.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.address.lock().clone()
     }
 
     /// Why this member is excluded from its group, if it is.

@@ -2,10 +2,10 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use warren_api::v1;
 use warren_core::{
@@ -68,7 +68,7 @@ impl Watched {
     /// Watches exactly `others`, and returns those to ping now. The caller must report each as answered or
     /// missed.
     pub(crate) fn due(&self, others: &BTreeSet<AgentId>, now: Instant) -> Vec<AgentId> {
-        let mut table = self.table();
+        let mut table = self.0.lock();
         table.retain(|peer, _| others.contains(peer));
         let due = others.iter().filter(|peer| {
             let seen = table.entry(**peer).or_insert_with(|| Seen::new(now));
@@ -78,7 +78,7 @@ impl Watched {
     }
 
     pub(crate) fn answered(&self, peer: AgentId, said: Said, now: Instant) {
-        if let Some(seen) = self.table().get_mut(&peer) {
+        if let Some(seen) = self.0.lock().get_mut(&peer) {
             seen.judge.answered(now);
             seen.heard = Some(now);
             seen.said = said;
@@ -87,7 +87,7 @@ impl Watched {
     }
 
     pub(crate) fn missed(&self, peer: AgentId, now: Instant) {
-        if let Some(seen) = self.table().get_mut(&peer) {
+        if let Some(seen) = self.0.lock().get_mut(&peer) {
             seen.judge.missed(now);
             seen.said.hears.clear();
             seen.said.leader = None;
@@ -99,7 +99,7 @@ impl Watched {
 
     /// The member called this one.
     pub(crate) fn called(&self, peer: AgentId, now: Instant) {
-        if let Some(seen) = self.table().get_mut(&peer) {
+        if let Some(seen) = self.0.lock().get_mut(&peer) {
             seen.heard = Some(now);
             seen.refused = false;
         }
@@ -107,7 +107,7 @@ impl Watched {
 
     /// The peer's machine reported that no process listens at the port.
     pub(crate) fn refused(&self, peer: AgentId) {
-        if let Some(seen) = self.table().get_mut(&peer) {
+        if let Some(seen) = self.0.lock().get_mut(&peer) {
             seen.refused = true;
         }
     }
@@ -115,7 +115,7 @@ impl Watched {
     /// Members whose process has ended: this member has heard them before, their port now refuses
     /// connections, and they no longer call. Members that are merely unreachable are not included.
     pub(crate) fn ended(&self, now: Instant) -> BTreeSet<AgentId> {
-        let table = self.table();
+        let table = self.0.lock();
         let silent = |seen: &Seen| seen.heard.is_some_and(|heard| now.duration_since(heard) > ENDED_AFTER);
         let ended = table.iter().filter(|(_, seen)| seen.refused && silent(seen));
         ended.map(|(peer, _)| *peer).collect()
@@ -123,7 +123,7 @@ impl Watched {
 
     /// Members that this one has heard recently.
     pub(crate) fn hears(&self, now: Instant) -> Vec<AgentId> {
-        let table = self.table();
+        let table = self.0.lock();
         let lately = table
             .iter()
             .filter(|(_, seen)| seen.heard.is_some_and(|heard| now.duration_since(heard) <= HEARD_FOR));
@@ -132,7 +132,7 @@ impl Watched {
 
     /// How many of `voters` are in touch, this member among them.
     pub(crate) fn in_touch(&self, voters: &BTreeSet<AgentId>, me: AgentId) -> usize {
-        let table = self.table();
+        let table = self.0.lock();
         let in_touch =
             |voter: &&AgentId| **voter == me || table.get(*voter).is_some_and(|seen| seen.judge.in_touch());
         voters.iter().filter(in_touch).count()
@@ -143,18 +143,18 @@ impl Watched {
         let follows = |(peer, seen): (&AgentId, &Seen)| {
             *peer != leader && voters.contains(peer) && seen.said.leader == Some(leader)
         };
-        self.table().iter().any(follows)
+        self.0.lock().iter().any(follows)
     }
 
     /// Whether `leader` has a majority, by its own last report. A follower hears the leader, but not the
     /// other voters.
     pub(crate) fn has_majority(&self, leader: AgentId) -> bool {
-        self.table().get(&leader).and_then(|seen| seen.said.leads).unwrap_or(true)
+        self.0.lock().get(&leader).and_then(|seen| seen.said.leads).unwrap_or(true)
     }
 
     /// This member's verdict on each other member, with witnesses considered.
     pub(crate) fn judged(&self) -> BTreeMap<AgentId, (Verdict, &'static str)> {
-        let table = self.table();
+        let table = self.0.lock();
         let judge = |(peer, seen): (&AgentId, &Seen)| {
             let witnesses = table.values().filter(|other| other.said.hears.contains(peer)).count();
             (*peer, weigh(seen.judge.verdict(), witnesses))
@@ -164,20 +164,16 @@ impl Watched {
 
     /// Members that answer and are not about to stop.
     pub(crate) fn stay(&self) -> BTreeSet<AgentId> {
-        let table = self.table();
+        let table = self.0.lock();
         let stay = table.iter().filter(|(_, seen)| seen.judge.verdict() == Verdict::Up && !seen.said.leaving);
         stay.map(|(peer, _)| *peer).collect()
     }
 
     /// The feature levels of the members that answer.
     pub(crate) fn levels(&self) -> BTreeMap<AgentId, Level> {
-        let table = self.table();
+        let table = self.0.lock();
         let up = table.iter().filter(|(_, seen)| seen.judge.verdict() == Verdict::Up);
         up.map(|(peer, seen)| (*peer, seen.said.level)).collect()
-    }
-
-    fn table(&self) -> MutexGuard<'_, BTreeMap<AgentId, Seen>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -2,10 +2,11 @@
 
 use std::{
     collections::{BTreeMap, btree_map},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use tonic::transport::Channel;
 use warren_api::v1::{Envelope, peer_client::PeerClient};
 use warren_core::id::{AgentId, GroupId};
@@ -64,7 +65,7 @@ impl Pool {
 
     /// The connection to a member that the replicated membership lists at `address`.
     pub(crate) fn client(&self, peer: AgentId, address: &str) -> PeerClient<Channel> {
-        let mut peers = self.peers();
+        let mut peers = self.peers.lock();
         let known = match peers.entry(peer) {
             btree_map::Entry::Vacant(entry) => entry.insert(Peer::default()),
             btree_map::Entry::Occupied(entry) => entry.into_mut(),
@@ -88,7 +89,7 @@ impl Pool {
 
     /// Records a verified address of a member.
     pub(crate) fn learn(&self, peer: AgentId, address: &str) {
-        let mut peers = self.peers();
+        let mut peers = self.peers.lock();
         let known = peers.entry(peer).or_default();
         if known.told.as_deref().or(known.seat.as_deref()) != Some(address) {
             tracing::info!(%peer, address, "peer address changed");
@@ -99,14 +100,14 @@ impl Pool {
 
     /// How long a call that may wait for the member's disk may take.
     pub(crate) fn patience(&self, peer: AgentId) -> Duration {
-        let peers = self.peers();
+        let peers = self.peers.lock();
         let longest = peers.get(&peer).map(|known| known.pace.slow(Instant::now()).max(known.waited));
         (longest.unwrap_or_default() * 2).min(PATIENCE_MAX)
     }
 
     /// The member took this long to write entries, or did not answer within it.
     pub(crate) fn wrote(&self, peer: AgentId, took: Duration, answered: bool) {
-        if let Some(known) = self.peers().get_mut(&peer) {
+        if let Some(known) = self.peers.lock().get_mut(&peer) {
             known.waited = if answered { Duration::ZERO } else { took };
             if answered {
                 known.pace.wrote(took, Instant::now());
@@ -116,12 +117,12 @@ impl Pool {
 
     /// How long the member takes to write entries; zero if this member never sent any.
     pub(crate) fn pace(&self, peer: AgentId) -> Duration {
-        self.peers().get(&peer).map(|known| known.pace.slow(Instant::now())).unwrap_or_default()
+        self.peers.lock().get(&peer).map(|known| known.pace.slow(Instant::now())).unwrap_or_default()
     }
 
     /// Records whether a call reached the member.
     pub(crate) fn outcome(&self, peer: AgentId, reached: bool) {
-        let mut peers = self.peers();
+        let mut peers = self.peers.lock();
         let Some(known) = peers.get_mut(&peer) else { return };
         known.misses = if reached { 0 } else { known.misses + 1 };
         if known.misses >= MISSES_MAX {
@@ -129,10 +130,6 @@ impl Pool {
             known.misses = 0;
             known.channel = None;
         }
-    }
-
-    fn peers(&self) -> MutexGuard<'_, BTreeMap<AgentId, Peer>> {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -156,7 +153,7 @@ mod tests {
 
     impl PeerDialer for Arc<Counting> {
         fn channel(&self, _: AgentId, address: &str) -> Channel {
-            self.dialled.lock().unwrap().push(address.to_owned());
+            self.dialled.lock().push(address.to_owned());
             self.count.fetch_add(1, Ordering::Relaxed);
             Endpoint::from_static("http://127.0.0.1:1").connect_lazy()
         }
@@ -184,6 +181,6 @@ mod tests {
         pool.client(peer, "a:1");
         pool.client(peer, "b:1");
         pool.client(peer, "c:1");
-        assert_eq!(*dialer.dialled.lock().unwrap(), ["a:1", "a:1", "b:1", "b:1", "c:1"]);
+        assert_eq!(*dialer.dialled.lock(), ["a:1", "a:1", "b:1", "b:1", "c:1"]);
     }
 }

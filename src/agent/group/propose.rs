@@ -54,7 +54,7 @@ pub(crate) async fn ask(
                 Ok(told) => return Ok(told),
                 Err(denied) => denied,
             },
-            Standing::Follows(leader) => match forward(member, leader, (&ask, warrant), deadline).await {
+            Standing::Follows(leader) => match forward(member, leader, &ask, warrant, deadline).await {
                 Ok(told) => return Ok(told),
                 Err(denied) => denied,
             },
@@ -157,7 +157,8 @@ async fn barrier(member: &Arc<Member>, deadline: Instant) -> Result<u64, Denied>
 async fn forward(
     member: &Member,
     leader: AgentId,
-    (ask, warrant): (&Ask, Option<&Warrant>),
+    ask: &Ask,
+    warrant: Option<&Warrant>,
     deadline: Instant,
 ) -> Result<Told, Denied> {
     let reason = |reason: String| Denied::Unreached(ProposeError::Transport { leader, reason });

@@ -1,12 +1,9 @@
 //! Which agents a member listens to, beyond what its log says: which ones a gateway revoked, which have a
 //! vote in the gateway's view, and which claim a later epoch of the group. None of this needs a majority.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeSet, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
 use tonic::Status;
 use warren_core::id::AgentId;
@@ -101,11 +98,11 @@ impl Trust {
 
     /// Notes the voters in this member's own log.
     pub(crate) fn elect(&self, voters: BTreeSet<AgentId>) {
-        *self.electorate.lock().unwrap_or_else(PoisonError::into_inner) = voters;
+        *self.electorate.lock() = voters;
     }
 
     pub(crate) fn has_vote(&self, agent: AgentId) -> bool {
-        self.electorate.lock().unwrap_or_else(PoisonError::into_inner).contains(&agent)
+        self.electorate.lock().contains(&agent)
     }
 
     /// Whether `agent` is a voter in the gateway's view; `None` if no gateway has sent one.
@@ -121,7 +118,7 @@ impl Trust {
             self.known.send_if_modified(|known| known.claims.claim(by, epoch));
         }
         let now = Instant::now();
-        let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut told = self.told.lock();
         if told.is_none_or(|told| now.duration_since(told) >= TELL_EVERY) {
             *told = Some(now);
             tracing::warn!(

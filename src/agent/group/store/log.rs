@@ -1,17 +1,12 @@
 //! Raft's log: in memory for reading, on disk through the writer.
 
-use std::{
-    collections::BTreeMap,
-    fmt::Debug,
-    ops::RangeBounds,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, fmt::Debug, ops::RangeBounds, sync::Arc, time::Duration};
 
 use openraft::{
     ErrorSubject, ErrorVerb, LogState, OptionalSend, RaftLogReader,
     storage::{LogFlushed, RaftLogStorage},
 };
+use parking_lot::Mutex;
 
 use warren_core::{id::AgentId, state::Level};
 
@@ -68,12 +63,12 @@ impl LogStore {
 
     /// Whether this member has ever been part of a group.
     pub(crate) fn is_used(&self) -> bool {
-        self.memory().is_used()
+        self.memory.lock().is_used()
     }
 
     /// The log's number and epoch. The epoch is 0 while the log is empty.
     pub(crate) fn mark(&self) -> Mark {
-        let memory = self.memory();
+        let memory = self.memory.lock();
         let epoch = match memory.owner.epoch {
             0 => u64::from(memory.is_used()),
             recovered => recovered,
@@ -93,7 +88,7 @@ impl LogStore {
 
     /// Stores the group's feature level, so that programs that do not know this level refuse to open the log.
     pub(crate) async fn keep_level(&self, level: Level) -> Result<(), Arc<DiskError>> {
-        if self.memory().owner.level >= level {
+        if self.memory.lock().owner.level >= level {
             return Ok(());
         }
         self.own(|owner| Owner { level, ..owner }).await
@@ -101,9 +96,9 @@ impl LogStore {
 
     async fn own(&self, change: impl FnOnce(Owner) -> Owner) -> Result<(), Arc<DiskError>> {
         let _owning = self.owning.lock().await;
-        let owner = change(self.memory().owner.clone());
+        let owner = change(self.memory.lock().owner.clone());
         self.writer.durable(Step::Owner(owner.bytes().map_err(Arc::new)?)).await?;
-        self.memory().owner = owner;
+        self.memory.lock().owner = owner;
         Ok(())
     }
 
@@ -116,7 +111,7 @@ impl LogStore {
 
     /// The gateways' data, as on disk.
     pub(crate) fn said(&self) -> Said {
-        self.memory().said.clone()
+        self.memory.lock().said.clone()
     }
 
     /// Stores the gateways' data, unless it is on disk already. It is durable when this returns. `read` gives
@@ -124,32 +119,32 @@ impl LogStore {
     pub(crate) async fn keep_said(&self, read: impl FnOnce() -> Said) -> Result<(), Arc<DiskError>> {
         let _owning = self.owning.lock().await;
         let said = read();
-        if self.memory().said == said {
+        if self.memory.lock().said == said {
             return Ok(());
         }
         let bytes = json("said", &said).map_err(Arc::new)?;
         self.writer.durable(Step::Said(bytes)).await?;
-        self.memory().said = said;
+        self.memory.lock().said = said;
         Ok(())
     }
 
     /// The last term that this member has stored.
     pub(crate) fn term(&self) -> u64 {
-        self.memory().vote.as_ref().map_or(0, term)
+        self.memory.lock().vote.as_ref().map_or(0, term)
     }
 
     /// The agent that this member last followed or voted for.
     pub(crate) fn chosen(&self) -> Option<AgentId> {
-        self.memory().vote.and_then(|vote| vote.leader_id().voted_for()).and_then(agent)
+        self.memory.lock().vote.and_then(|vote| vote.leader_id().voted_for()).and_then(agent)
     }
 
     /// Marks this member as out; `later` is the group's epoch.
     pub(crate) fn supersede(&self, later: u64) {
-        self.memory().superseded = Some(later);
+        self.memory.lock().superseded = Some(later);
     }
 
     pub(crate) fn superseded(&self) -> Option<u64> {
-        self.memory().superseded
+        self.memory.lock().superseded
     }
 
     /// Stores that this member is out, so that it stays out after a restart.
@@ -160,13 +155,13 @@ impl LogStore {
 
     /// The last entry, in the log or only in a snapshot.
     pub(crate) fn last(&self) -> Option<LogId> {
-        let memory = self.memory();
+        let memory = self.memory.lock();
         memory.entries.last_key_value().map(|(_, (entry, _))| entry.log_id).or(memory.purged)
     }
 
     /// Index of the last entry that is known to be committed.
     pub(crate) fn committed(&self) -> u64 {
-        self.memory().committed.map_or(0, |id| id.index)
+        self.memory.lock().committed.map_or(0, |id| id.index)
     }
 
     /// How long the current write has taken so far.
@@ -183,10 +178,6 @@ impl LogStore {
     pub(crate) fn trouble(&self) -> Option<Arc<str>> {
         self.writer.trouble()
     }
-
-    fn memory(&self) -> MutexGuard<'_, Memory> {
-        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl RaftLogReader<Types> for LogStore {
@@ -194,12 +185,12 @@ impl RaftLogReader<Types> for LogStore {
         &mut self,
         range: R,
     ) -> Result<Vec<Entry>, StorageError> {
-        Ok(self.memory().entries.range(range).map(|(_, (entry, _))| entry.clone()).collect())
+        Ok(self.memory.lock().entries.range(range).map(|(_, (entry, _))| entry.clone()).collect())
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, StorageError> {
         let (mut bytes, mut entries) = (0, Vec::new());
-        for (_, (entry, length)) in self.memory().entries.range(start..end) {
+        for (_, (entry, length)) in self.memory.lock().entries.range(start..end) {
             bytes += length;
             if bytes > MESSAGE_BYTES && !entries.is_empty() {
                 break;
@@ -215,7 +206,7 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, StorageError> {
         let last_log_id = self.last();
-        Ok(LogState { last_purged_log_id: self.memory().purged, last_log_id })
+        Ok(LogState { last_purged_log_id: self.memory.lock().purged, last_log_id })
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -226,16 +217,16 @@ impl RaftLogStorage<Types> for LogStore {
         let told = |error| failed(ErrorSubject::Vote, ErrorVerb::Write, &error);
         let bytes = json("vote", vote).map_err(|e| told(Arc::new(e)))?;
         self.writer.durable(Step::Vote(bytes)).await.map_err(told)?;
-        self.memory().vote = Some(*vote);
+        self.memory.lock().vote = Some(*vote);
         Ok(())
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        Ok(self.memory().vote)
+        Ok(self.memory.lock().vote)
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
-        self.memory().committed = committed;
+        self.memory.lock().committed = committed;
         let Some(log_id) = committed else { return Ok(()) };
         let told = |error| failed(ErrorSubject::Store, ErrorVerb::Write, &error);
         let bytes = json("committed", &log_id).map_err(|e| told(Arc::new(e)))?;
@@ -243,7 +234,7 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
-        Ok(self.memory().committed)
+        Ok(self.memory.lock().committed)
     }
 
     async fn append<I>(&mut self, entries: I, callback: LogFlushed<Types>) -> Result<(), StorageError>
@@ -260,12 +251,12 @@ impl RaftLogStorage<Types> for LogStore {
             bytes.push(encoded);
         }
         let written = read.iter().map(|(index, _)| *index).zip(bytes).collect();
-        self.memory().entries.extend(read);
+        self.memory.lock().entries.extend(read);
         self.writer.append(Step::Append(written), callback).await.map_err(told)
     }
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        self.memory().entries.split_off(&log_id.index);
+        self.memory.lock().entries.split_off(&log_id.index);
         let told = |error: Arc<DiskError>| failed(ErrorSubject::Log(log_id), ErrorVerb::Delete, &error);
         self.writer.durable(Step::Truncate(log_id.index)).await.map_err(told)
     }
@@ -276,7 +267,7 @@ impl RaftLogStorage<Types> for LogStore {
         let told = |error| failed(ErrorSubject::Log(log_id), ErrorVerb::Delete, &error);
         self.writer.covered(log_id.index).await.map_err(told)?;
         {
-            let mut memory = self.memory();
+            let mut memory = self.memory.lock();
             memory.purged = Some(log_id);
             memory.entries = memory.entries.split_off(&(log_id.index + 1));
         }

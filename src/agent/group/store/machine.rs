@@ -1,11 +1,12 @@
 //! The state machine: the group's state in memory, rebuilt from the last snapshot and the log at each start.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use openraft::{
     EntryPayload, ErrorSubject, ErrorVerb, OptionalSend, RaftSnapshotBuilder, storage::RaftStateMachine,
 };
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use warren_core::state::GroupState;
 
@@ -53,7 +54,7 @@ impl Machine {
     async fn keep(&self, taken: Checked) -> Result<(), Arc<DiskError>> {
         let saved = taken.saved().map_err(Arc::new)?;
         self.writer.durable(Step::Snapshot(saved, taken.index())).await?;
-        let mut kept = self.snapshot.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.snapshot.lock();
         if kept.as_ref().is_none_or(|kept| kept.index() <= taken.index()) {
             *kept = Some(taken);
         }
@@ -123,7 +124,7 @@ impl RaftStateMachine<Types> for Machine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, StorageError> {
-        let kept = self.snapshot.lock().unwrap_or_else(PoisonError::into_inner);
+        let kept = self.snapshot.lock();
         Ok(kept.as_ref().map(Checked::offer))
     }
 }

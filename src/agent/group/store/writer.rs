@@ -4,7 +4,7 @@
 use std::{
     io,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         mpsc::{self, Receiver, RecvTimeoutError, Sender},
     },
     thread,
@@ -12,6 +12,7 @@ use std::{
 };
 
 use openraft::storage::LogFlushed;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
 use super::disk::{Disk, DiskError, Step};
@@ -124,13 +125,13 @@ impl Writer {
 
     /// How long the current write has taken so far.
     pub(crate) fn busy_for(&self) -> Duration {
-        let since = self.busy.lock().unwrap_or_else(PoisonError::into_inner).since;
+        let since = self.busy.lock().since;
         since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// How long writes take.
     pub(crate) fn pace(&self) -> Duration {
-        self.busy.lock().unwrap_or_else(PoisonError::into_inner).pace.slow(Instant::now())
+        self.busy.lock().pace.slow(Instant::now())
     }
 
     /// Queues an append; `flushed` is called when it is durable.
@@ -180,7 +181,7 @@ impl Writer {
             Queue::Thread(queue) => queue.send(job).map_err(|_| Arc::new(DiskError::Closed)),
             #[cfg(test)]
             Queue::Here(desk) => {
-                let mut place = desk.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut place = desk.lock();
                 let Some(desk) = place.as_mut() else { return Err(Arc::new(DiskError::Closed)) };
                 if let Some(closed) = desk.serve(vec![job]) {
                     *place = None;
@@ -275,10 +276,10 @@ impl Desk {
             return Ok(());
         }
         let started = Instant::now();
-        self.busy().since = Some(started);
+        self.busy.lock().since = Some(started);
         let written = self.persist(&steps);
         let took = started.elapsed();
-        let mut busy = self.busy();
+        let mut busy = self.busy.lock();
         busy.since = None;
         busy.pace.wrote(took, Instant::now());
         drop(busy);
@@ -308,10 +309,6 @@ impl Desk {
         tracing::error!(error = told, "stopping Raft because the Raft log could not be written");
         self.trouble.send_replace(Some(told.into()));
         drop(self.kept.send_replace(Err(error)));
-    }
-
-    fn busy(&self) -> MutexGuard<'_, Busy> {
-        self.busy.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Writes, and waits for space when there is none.

@@ -5,10 +5,11 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     path::PathBuf,
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::{net::TcpListener, task::JoinHandle, time};
 use tonic::{
@@ -102,8 +103,8 @@ impl Site {
         let (cut, cut_ways, id) = (self.cut.clone(), self.cut_ways.clone(), self.id);
         let admit = move |mut request: Request<()>| {
             let caller = caller_of(&request, id).ok_or_else(|| Status::unauthenticated("nobody"))?;
-            let cut = cut.lock().unwrap();
-            let way = cut_ways.lock().unwrap().contains(&(caller.agent, agent(number)));
+            let cut = cut.lock();
+            let way = cut_ways.lock().contains(&(caller.agent, agent(number)));
             if way || cut.contains(&caller.agent) || cut.contains(&agent(number)) {
                 return Err(Status::unavailable("cut off"));
             }
@@ -115,7 +116,7 @@ impl Site {
         let server = tokio::spawn(async move {
             Server::builder().add_service(service).serve_with_incoming(incoming).await.unwrap();
         });
-        self.cut.lock().unwrap().remove(&agent(number));
+        self.cut.lock().remove(&agent(number));
         self.running.insert(number, Running { group: group.clone(), address, server });
         group
     }
@@ -147,16 +148,16 @@ impl Site {
     }
 
     pub(super) fn cut(&self, number: u64) {
-        self.cut.lock().unwrap().insert(agent(number));
+        self.cut.lock().insert(agent(number));
     }
 
     pub(super) fn mend(&self, number: u64) {
-        self.cut.lock().unwrap().remove(&agent(number));
+        self.cut.lock().remove(&agent(number));
     }
 
     /// Blocks calls from `from` to `to`. Calls from `to` still reach `from`.
     pub(super) fn cut_way(&self, from: u64, to: u64) {
-        self.cut_ways.lock().unwrap().insert((agent(from), agent(to)));
+        self.cut_ways.lock().insert((agent(from), agent(to)));
     }
 
     /// Stops a member and closes all its connections. Returns the address where it listened.

@@ -1,17 +1,14 @@
 //! Crashes at every point. The disk may lose any part of what was not synced, but must keep everything that
 //! was acknowledged.
 
-use std::{
-    io,
-    sync::{Arc, Mutex, MutexGuard},
-    time::Duration,
-};
+use std::{io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use openraft::{
     Vote,
     storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine},
 };
+use parking_lot::Mutex;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use redb::StorageBackend;
 use warren_core::state::GroupState;
@@ -64,7 +61,7 @@ impl Fragile {
 
     /// The image of the last sync, with a random choice of the sectors written since.
     pub(crate) fn after_power_cut(&self, rng: &mut impl Rng) -> Vec<u8> {
-        let image = self.image();
+        let image = self.0.lock();
         let mut left = image.synced.clone();
         left.resize(image.now.len().max(left.len()), 0);
         for (start, data) in &image.written {
@@ -80,22 +77,18 @@ impl Fragile {
 
     /// The disk after its program was killed: the operating system still has all writes.
     fn after_kill(&self) -> Vec<u8> {
-        self.image().now.clone()
-    }
-
-    fn image(&self) -> MutexGuard<'_, Image> {
-        self.0.lock().unwrap()
+        self.0.lock().now.clone()
     }
 }
 
 #[expect(clippy::unwrap_in_result, reason = "a test's own mistakes are panics, not errors of its disk")]
 impl StorageBackend for Fragile {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.image().now.len() as u64)
+        Ok(self.0.lock().now.len() as u64)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let image = self.image();
+        let image = self.0.lock();
         let start = usize::try_from(offset).unwrap();
         let found = image.now.get(start..start + out.len());
         out.copy_from_slice(found.ok_or(io::ErrorKind::UnexpectedEof)?);
@@ -104,7 +97,7 @@ impl StorageBackend for Fragile {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let len = usize::try_from(len).unwrap();
-        let mut image = self.image();
+        let mut image = self.0.lock();
         if len > image.len_max {
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -114,7 +107,7 @@ impl StorageBackend for Fragile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let mut image = self.image();
+        let mut image = self.0.lock();
         if image.syncs_left == 0 {
             return Err(image.fails_as.into());
         }
@@ -132,7 +125,7 @@ impl StorageBackend for Fragile {
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let start = usize::try_from(offset).unwrap();
-        let mut image = self.image();
+        let mut image = self.0.lock();
         image.now[start..start + data.len()].copy_from_slice(data);
         image.written.push((start, data.to_vec()));
         Ok(())
@@ -235,7 +228,7 @@ fn a_transaction_is_whole_or_not_there() {
     for syncs in 0..20 {
         let backend = Fragile::new(Vec::new(), usize::MAX);
         let mut disk = Disk::on(backend.clone()).unwrap();
-        backend.image().syncs_left = syncs;
+        backend.0.lock().syncs_left = syncs;
         let written = disk.write(steps.iter());
         let left = Fragile::new(backend.after_kill(), usize::MAX);
         drop(disk);
@@ -254,8 +247,8 @@ async fn a_full_disk_makes_wait_and_goes_on_when_there_is_space() {
     let writer = Writer::spawn(Disk::on(backend.clone()).unwrap(), None).unwrap();
     let mut log = log_store(writer.clone());
     log.blocking_append([entry(0)]).await.unwrap();
-    let len = backend.image().now.len();
-    backend.image().len_max = len;
+    let len = backend.0.lock().now.len();
+    backend.0.lock().len_max = len;
     let filling = tokio::spawn(async move {
         for index in 1..3_000 {
             log.blocking_append([entry(index)]).await.unwrap();
@@ -265,7 +258,7 @@ async fn a_full_disk_makes_wait_and_goes_on_when_there_is_space() {
     let told = writer.trouble().unwrap();
     assert!(told.contains("no disk space left for the Raft log"), "{told}");
     assert!(!filling.is_finished());
-    backend.image().len_max = usize::MAX;
+    backend.0.lock().len_max = usize::MAX;
     filling.await.unwrap();
     assert_eq!(writer.trouble(), None);
     writer.close().await;
@@ -277,7 +270,7 @@ async fn a_full_disk_makes_wait_and_goes_on_when_there_is_space() {
 async fn a_stop_does_not_wait_for_space() {
     let backend = Fragile::new(Vec::new(), usize::MAX);
     let writer = Writer::spawn(Disk::on(backend.clone()).unwrap(), None).unwrap();
-    backend.image().len_max = 0;
+    backend.0.lock().len_max = 0;
     let mut log = log_store(writer.clone());
     let filling = tokio::spawn(async move {
         for index in 0..3_000 {
@@ -296,9 +289,9 @@ async fn a_failed_sync_ends_all_writing_even_if_it_says_that_the_disk_is_full() 
     let writer = Writer::spawn(Disk::on(backend.clone()).unwrap(), None).unwrap();
     let mut log = log_store(writer.clone());
     log.blocking_append([entry(0)]).await.unwrap();
-    (backend.image().fails_as, backend.image().syncs_left) = (io::ErrorKind::StorageFull, 0);
+    (backend.0.lock().fails_as, backend.0.lock().syncs_left) = (io::ErrorKind::StorageFull, 0);
     assert!(log.blocking_append([entry(1)]).await.is_err());
-    backend.image().syncs_left = usize::MAX;
+    backend.0.lock().syncs_left = usize::MAX;
     assert!(log.blocking_append([entry(2)]).await.is_err(), "no later sync proves anything");
     assert!(writer.trouble().is_some());
 }

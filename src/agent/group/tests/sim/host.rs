@@ -1,12 +1,9 @@
 //! One host: a member, a disk that outlives the member, and a client that edits and reads through the member.
 
-use std::{
-    path::PathBuf,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use openraft::ServerState;
+use parking_lot::Mutex;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tokio::{sync::watch, time::sleep};
 use tonic::{Request, Status, service::interceptor::InterceptedService, transport::Server};
@@ -69,13 +66,13 @@ impl Host {
     }
 
     pub(super) fn runs(&self) -> bool {
-        self.shows.lock().unwrap().is_some()
+        self.shows.lock().is_some()
     }
 
     /// The power is cut: what was not synced may be gone.
     pub(super) fn lose_power(&self, rng: &mut impl Rng) {
-        *self.shows.lock().unwrap() = None;
-        let mut disk = self.disk.lock().unwrap();
+        *self.shows.lock() = None;
+        let mut disk = self.disk.lock();
         let left = disk.after_power_cut(rng);
         *disk = Fragile::new(left, usize::MAX);
     }
@@ -83,11 +80,11 @@ impl Host {
     /// Everything that a host does from its start on.
     pub(super) async fn run(self: Arc<Self>) -> turmoil::Result {
         let starts = {
-            let mut starts = self.starts.lock().unwrap();
+            let mut starts = self.starts.lock();
             *starts += 1;
             *starts
         };
-        let disk = self.disk.lock().unwrap().clone();
+        let disk = self.disk.lock().clone();
         let store = store::in_memory(disk, GROUP, self.agent())?;
         let options = Options {
             group: GROUP,
@@ -102,7 +99,7 @@ impl Host {
         let tuning = Tuning { snapshot_every: 40, log_keep: 10, ..Tuning::default() };
         let group = Group::on(options, Arc::new(Dialer(self.agent())), tuning, store).await?;
         let (raft, view) = (group.raft().metrics(), group.watch());
-        *self.shows.lock().unwrap() = Some(Shows { raft, view });
+        *self.shows.lock() = Some(Shows { raft, view });
         let admit = |mut request: Request<()>| {
             let caller = caller_of(&request, GROUP).ok_or_else(|| Status::unauthenticated("nobody"))?;
             request.extensions_mut().insert(caller);
@@ -178,7 +175,7 @@ impl Host {
 
     /// Tells the oracle what this member shows.
     pub(super) fn observe(&self) {
-        let mut shows = self.shows.lock().unwrap();
+        let mut shows = self.shows.lock();
         let Some(Shows { raft, view }) = shows.as_mut() else { return };
         if raft.has_changed().unwrap_or(false) {
             let metrics = raft.borrow_and_update();
@@ -209,7 +206,7 @@ impl Host {
     }
 
     fn look<T>(&self, look: impl FnOnce(&GroupView) -> T) -> Option<T> {
-        self.shows.lock().unwrap().as_ref().map(|shows| look(&shows.view.borrow()))
+        self.shows.lock().as_ref().map(|shows| look(&shows.view.borrow()))
     }
 }
 

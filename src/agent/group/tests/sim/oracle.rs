@@ -1,10 +1,8 @@
 //! What must hold despite all faults.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard},
-};
+use std::collections::BTreeMap;
 
+use parking_lot::Mutex;
 use warren_core::{
     id::AgentId,
     state::{GroupState, Revision},
@@ -54,7 +52,7 @@ impl Book {
 impl Oracle {
     /// Number of a new edit; every one sets something that was never set before.
     pub(super) fn begin(&self) -> u64 {
-        let mut book = self.book();
+        let mut book = self.0.lock();
         let edit = book.edits.len() as u64 + 1;
         book.edits.insert(edit, Outcome::Open);
         edit
@@ -66,20 +64,20 @@ impl Oracle {
             Err(error) if error.may_still_be_applied() => Outcome::Unknown,
             Err(_) => Outcome::Refused,
         };
-        self.book().edits.insert(edit, outcome);
+        self.0.lock().edits.insert(edit, outcome);
     }
 
     pub(super) fn refused(&self, edit: u64, why: &str) {
-        self.book().wrong(format!("edit {edit} was refused: {why}"));
+        self.0.lock().wrong(format!("edit {edit} was refused: {why}"));
     }
 
     /// The lowest revision that a read may show if it begins now.
     pub(super) fn floor(&self) -> Revision {
-        self.book().acknowledged().map(|(_, revision)| revision).max().unwrap_or(0)
+        self.0.lock().acknowledged().map(|(_, revision)| revision).max().unwrap_or(0)
     }
 
     pub(super) fn read(&self, floor: Revision, found: Revision) {
-        let mut book = self.book();
+        let mut book = self.0.lock();
         book.reads += 1;
         if found < floor {
             book.wrong(format!("a read found revision {found}, and {floor} had been acknowledged before it"));
@@ -87,7 +85,7 @@ impl Oracle {
     }
 
     pub(super) fn leads(&self, term: u64, leader: AgentId) {
-        let mut book = self.book();
+        let mut book = self.0.lock();
         let first = *book.leaders.entry(term).or_insert(leader);
         if first != leader {
             book.wrong(format!("{first} and {leader} lead in term {term}"));
@@ -97,7 +95,7 @@ impl Oracle {
     /// Checks a state that a member shows. All members' states must be prefixes of one history that contains
     /// each edit once.
     pub(super) fn shows(&self, member: AgentId, state: &GroupState) {
-        let mut book = self.book();
+        let mut book = self.0.lock();
         for entry in &state.history {
             let Ok(edit) = entry.author.parse() else { continue };
             let revision = entry.revision;
@@ -120,12 +118,12 @@ impl Oracle {
 
     /// From now on edits must succeed.
     pub(super) fn end_of_storm(&self) {
-        self.book().stormy = Some(true);
+        self.0.lock().stormy = Some(true);
     }
 
     /// An edit that was made after the storm is acknowledged.
     pub(super) fn recovered(&self) {
-        let mut book = self.book();
+        let mut book = self.0.lock();
         if book.stormy == Some(true) {
             book.stormy = Some(false);
         }
@@ -133,12 +131,12 @@ impl Oracle {
 
     /// Whether the storm is over.
     pub(super) fn is_calm(&self) -> bool {
-        self.book().stormy.is_some()
+        self.0.lock().stormy.is_some()
     }
 
     /// Whether new edits should still be made.
     pub(super) fn wants_edits(&self) -> bool {
-        self.book().stormy != Some(false)
+        self.0.lock().stormy != Some(false)
     }
 
     pub(super) fn settled(&self) -> bool {
@@ -146,11 +144,11 @@ impl Oracle {
     }
 
     pub(super) fn violation(&self) -> Option<String> {
-        self.book().violation.clone()
+        self.0.lock().violation.clone()
     }
 
     pub(super) fn shown(&self) -> String {
-        let book = self.book();
+        let book = self.0.lock();
         format!(
             "{} edits, {} revisions, terms {:?}",
             book.edits.len(),
@@ -161,7 +159,7 @@ impl Oracle {
 
     /// The final check, with the state that all members have.
     pub(super) fn judge(&self, state: &GroupState) -> Result<String, String> {
-        let book = self.book();
+        let book = self.0.lock();
         let made: BTreeMap<u64, Revision> =
             book.history.iter().map(|(revision, edit)| (*edit, *revision)).collect();
         for (edit, revision) in book.acknowledged() {
@@ -185,9 +183,5 @@ impl Oracle {
             book.reads,
             book.leaders.len()
         ))
-    }
-
-    fn book(&self) -> MutexGuard<'_, Book> {
-        self.0.lock().unwrap()
     }
 }
