@@ -60,14 +60,9 @@ pub(crate) async fn admit(
     if known.is_none() && count >= MEMBERS_MAX {
         return Ok(Err(Refusal::TooManyMembers(count)));
     }
-    let mut seat = seat.clone();
-    if let (0, Some(known)) = (seat.log, &known) {
-        // An older program does not send this number.
-        seat.log = known.log;
-    }
     let seats = [(agent.number(), seat.clone())].into();
     match known {
-        Some(known) if known == seat => {}
+        Some(known) if known == *seat => {}
         Some(_) => {
             tracing::info!(%agent, address = seat.address, "updating member address");
             commit(member, ChangeMembers::SetNodes(seats), deadline).await?;

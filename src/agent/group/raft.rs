@@ -43,7 +43,6 @@ pub(crate) struct Seat {
     pub(crate) address: String,
     pub(crate) name: String,
     /// Number of the member's log; 0 if an older program added the member.
-    #[serde(default)]
     pub(crate) log: u64,
 }
 

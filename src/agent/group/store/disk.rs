@@ -35,7 +35,9 @@ const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 /// The log is read from memory; the cache only has to hold what one transaction touches.
 const CACHE_BYTES: usize = 2 << 20;
 /// The newest format that this program reads: that of a group at the newest level.
-const FORMAT: u32 = 2 + Level::NEWEST.number();
+const FORMAT: u32 = BASE_FORMAT + Level::NEWEST.number();
+/// File format at the oldest feature level. Each later level adds one.
+const BASE_FORMAT: u32 = 2;
 
 /// Name of the file that is locked for as long as the log is in use.
 const LOCK: &str = "group.lock";
@@ -138,10 +140,8 @@ pub(super) struct Owner {
     pub(super) group: GroupId,
     pub(super) agent: AgentId,
     /// Number of this log, drawn when the file was made.
-    #[serde(default)]
     pub(super) log: u64,
     /// As of the last recovery; 0 when there was none.
-    #[serde(default)]
     pub(super) epoch: u64,
     /// The group's later epoch, which excludes this member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -153,17 +153,13 @@ pub(super) struct Owner {
 
 impl Owner {
     pub(super) fn new(group: GroupId, agent: AgentId, log: u64) -> Self {
-        Self { format: 1, group, agent, log, epoch: 0, superseded: None, level: Level::OLDEST }
+        Self { format: BASE_FORMAT, group, agent, log, epoch: 0, superseded: None, level: Level::OLDEST }
     }
 
     /// The owner as stored. Each format keeps out programs that would do harm: format 2 those that would take
     /// part in an epoch that has ended, each later format those that do not know a feature level.
     pub(super) fn bytes(&self) -> Result<Vec<u8>, DiskError> {
-        let epochs = self.epoch > 1 || self.superseded.is_some();
-        let format = match self.level {
-            Level::OLDEST => 1 + u32::from(epochs),
-            level => 2 + level.number(),
-        };
+        let format = BASE_FORMAT + self.level.number();
         json(OWNER, &Self { format, ..self.clone() })
     }
 }
@@ -206,9 +202,8 @@ impl Disk {
     /// Stores the owner of a new log, or checks that the log belongs to the caller.
     pub(super) fn claim(&mut self, path: &Path, mine: GroupId, me: AgentId) -> Result<Owner, OpenError> {
         let unreadable = |error| unreadable(path, error);
-        let found = self.meta::<Owner>(OWNER).map_err(unreadable)?;
-        if let Some(owner) = &found {
-            if !(1..=FORMAT).contains(&owner.format) {
+        if let Some(owner) = self.meta::<Owner>(OWNER).map_err(unreadable)? {
+            if !(BASE_FORMAT..=FORMAT).contains(&owner.format) {
                 let (path, found) = (path.to_owned(), owner.format);
                 return Err(OpenError::Format { path, found, known: FORMAT });
             }
@@ -216,18 +211,12 @@ impl Disk {
                 let (agent, group) = (owner.agent, owner.group);
                 return Err(OpenError::Foreign { path: path.to_owned(), agent, group, me, mine });
             }
+            return Ok(owner);
         }
-        match found {
-            Some(owner) if owner.log != 0 => Ok(owner),
-            // New, or made by a program that did not number logs.
-            found => {
-                let fresh = Owner::new(mine, me, rand::random_range(1..=u64::MAX));
-                let owner = Owner { log: fresh.log, ..found.unwrap_or(fresh) };
-                let bytes = owner.bytes().map_err(unreadable)?;
-                self.write([Step::Owner(bytes)].iter()).map_err(unreadable)?;
-                Ok(owner)
-            }
-        }
+        let owner = Owner::new(mine, me, rand::random_range(1..=u64::MAX));
+        let bytes = owner.bytes().map_err(unreadable)?;
+        self.write([Step::Owner(bytes)].iter()).map_err(unreadable)?;
+        Ok(owner)
     }
 
     pub(super) fn load(&self) -> Result<Loaded, DiskError> {

@@ -28,7 +28,7 @@ async fn a_log_with_an_unknown_entry_is_not_taken_for_damaged() {
 async fn programs_that_do_not_know_the_level_do_not_open_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let newest = 2 + Level::NEWEST.number();
-    for (level, format) in [(Level::OLDEST, 1), (Level::NEWEST, newest), (Level::OLDEST, newest)] {
+    for (level, format) in [(Level::OLDEST, 2), (Level::NEWEST, newest), (Level::OLDEST, newest)] {
         let store = open(dir.path(), GROUP, ME).unwrap();
         store.log.keep_level(level).await.unwrap();
         store.writer.close().await;
