@@ -191,7 +191,10 @@ fn begin(
     };
     let arguments = command.arguments(values).map_err(|error| Refused::Values(error.to_string()))?;
     let at_once = command.limits.at_once;
-    let turn = executor.try_acquire(format!("{set}/{name}"), at_once).ok_or(Refused::Busy(at_once))?;
+    let turn = executor
+        .in_progress
+        .try_acquire_up_to(format!("{set}/{name}"), at_once)
+        .map_err(|_| Refused::Busy(at_once))?;
     let begun = Instant::now();
     let run = Run { set: set.clone(), command: name.clone(), caller: caller.to_owned(), turn };
     let started = start(command, &arguments, run);
@@ -211,7 +214,8 @@ async fn ask(
     let command = &commands[name];
     let parameters = command.check(values).map_err(|error| Refused::Values(error.to_string()))?;
     let (of, at_once) = (format!("{set}/{name}"), command.limits.at_once);
-    let _turn = executor.try_acquire(of.clone(), at_once).ok_or(Refused::Busy(at_once))?;
+    let _turn =
+        executor.in_progress.try_acquire_up_to(of.clone(), at_once).map_err(|_| Refused::Busy(at_once))?;
     let call = json!({ "command": name, "caller": caller, "parameters": parameters });
     let begun = Instant::now();
     let result = executor.workers.ask(&of, command, call).await;

@@ -8,12 +8,12 @@
 //! which never pass through a shell. [`Executor::handle`] serves one request, and the gateway has already
 //! authenticated its caller.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
 
 use hyper::{Request, body::Incoming};
-use parking_lot::Mutex;
 use thiserror::Error;
 use warren_core::id::Name;
+use warren_net::limiter::KeyedLimiter;
 
 mod command;
 mod handler;
@@ -34,8 +34,8 @@ pub type CommandSet = BTreeMap<Name, Command>;
 /// Runs commands and enforces their concurrency limits. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Executor {
-    /// Number of calls in progress, keyed by `SET/COMMAND`.
-    in_progress: Arc<Mutex<BTreeMap<String, usize>>>,
+    /// Calls in progress, keyed by `SET/COMMAND`.
+    in_progress: KeyedLimiter<String>,
     workers: Residents,
 }
 
@@ -48,13 +48,6 @@ pub enum NotRunnableError {
     User { name: Name, error: UserError },
 }
 
-/// Counts one call toward a command's `max_concurrency` until dropped.
-#[derive(Debug)]
-struct ConcurrencyPermit {
-    executor: Executor,
-    key: String,
-}
-
 impl Executor {
     /// Serves one request to the command set named `set`. Failures are reported in the response.
     pub async fn handle(
@@ -64,23 +57,6 @@ impl Executor {
         request: Request<Incoming>,
     ) -> handler::Answer {
         handler::answer(self, set, commands, request).await
-    }
-
-    /// Returns `None` if `limit` calls are already in progress.
-    fn try_acquire(&self, key: String, limit: usize) -> Option<ConcurrencyPermit> {
-        let mut in_progress = self.in_progress.lock();
-        let count = in_progress.entry(key.clone()).or_default();
-        let is_allowed = *count < limit;
-        *count += usize::from(is_allowed);
-        is_allowed.then(|| ConcurrencyPermit { executor: self.clone(), key })
-    }
-}
-
-impl Drop for ConcurrencyPermit {
-    fn drop(&mut self) {
-        if let Some(count) = self.executor.in_progress.lock().get_mut(&self.key) {
-            *count -= 1;
-        }
     }
 }
 

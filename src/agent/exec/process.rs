@@ -16,8 +16,9 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use warren_core::id::Name;
+use warren_net::limiter::Permit;
 
-use crate::{ConcurrencyPermit, command, output_limit::Allowance};
+use crate::{command, output_limit::Allowance};
 
 /// How long output is still read after the program's own end. A server that it has started may hold the output for ever.
 const REST_WITHIN: Duration = Duration::from_millis(500);
@@ -73,7 +74,7 @@ pub(crate) struct Run {
     pub(crate) set: Name,
     pub(crate) command: Name,
     pub(crate) caller: String,
-    pub(crate) turn: ConcurrencyPermit,
+    pub(crate) turn: Permit<String>,
 }
 
 /// Starts the program. It ends with the receiver.

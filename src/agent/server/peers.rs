@@ -3,7 +3,6 @@
 mod attempts;
 mod dialer;
 mod listener;
-mod places;
 
 pub(crate) use dialer::Dialer;
 pub(crate) use listener::Listener;

@@ -5,5 +5,6 @@
 pub mod admission;
 pub mod dial;
 pub mod keepalive;
+pub mod limiter;
 pub mod log_sampling;
 pub mod tls;

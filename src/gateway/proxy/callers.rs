@@ -30,13 +30,14 @@ use tokio::{sync::Semaphore, time::timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use warren_core::{domain::Domain, rate_limit::RateLimit};
 use warren_identity::{AccessKeys, CookieKey, access_key::access_key_of};
-use warren_net::admission::{Pool, Ticket};
+use warren_net::{
+    admission::{Pool, Ticket},
+    limiter::KeyedLimiter,
+};
 use warren_store::{Store, clock::now_ms};
 use warren_tunnel::{Budget, Bundles, Config, Handle, Role, websocket::Side};
 
-use crate::{
-    dispatch::Dispatcher, ends, registry::Registry, requester::Requester, shares::Shares, tokens::TokenLookup,
-};
+use crate::{dispatch::Dispatcher, ends, registry::Registry, requester::Requester, tokens::TokenLookup};
 
 mod connect;
 mod logins;
@@ -96,7 +97,7 @@ struct Shared {
     answers: logins::Answers,
     cancels: Mutex<RateLimit<IpAddr>>,
     /// Connections to HTTP applications. One address gets four fifths of the places.
-    visitors: Shares<IpAddr>,
+    visitors: KeyedLimiter<IpAddr>,
     kept: web::Kept,
     /// `None` where nobody can log in.
     tls: Option<CallerTls>,
@@ -145,7 +146,7 @@ impl Callers {
             answers: logins::Answers::default(),
             cancels: Mutex::new(RateLimit::per_second(logins::CANCELS_PER_SECOND)),
             // Unauthenticated connections hold these slots too, and must not use up those of valid callers.
-            visitors: Shares::new(web::VISITORS_MAX + unauthenticated.capacity(), 4),
+            visitors: KeyedLimiter::fair_share(web::VISITORS_MAX + unauthenticated.capacity(), 4),
             unauthenticated,
             kept: web::Kept::default(),
             tls: tls.map(CallerTls::new),

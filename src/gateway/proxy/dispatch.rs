@@ -34,7 +34,7 @@ use warren_core::{
     state::Revision,
     trace::TraceId,
 };
-use warren_net::sampled;
+use warren_net::{limiter::Permit, sampled};
 use warren_tunnel::{
     OpenRequest, OpenResult, ResetReason, SessionStream,
     splice::{SpliceEnd, splice},
@@ -45,7 +45,6 @@ use crate::{
     neighbours::Neighbours,
     registry::{Asked, Chosen, Lease, Registry},
     sessions::{Attempt, Entry, Failure, Outcome, SessionLog, Wanted},
-    shares::Share,
 };
 
 mod attempt;
@@ -154,7 +153,7 @@ enum Held {
     /// A place on a member.
     Lease { lease: Lease },
     /// A share of the tunnel to another gateway.
-    Share { _share: Share<GroupId> },
+    Share { _share: Permit<GroupId> },
 }
 
 /// Options for opening one session.

@@ -23,7 +23,6 @@ pub mod neighbours;
 pub mod registry;
 pub mod requester;
 pub mod sessions;
-mod shares;
 pub mod spans;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;

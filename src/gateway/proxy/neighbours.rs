@@ -24,9 +24,10 @@ use tokio::{
     time::Instant,
 };
 use warren_core::id::{GatewayId, GroupId, Name};
+use warren_net::limiter::KeyedLimiter;
 use warren_tunnel::{Bundles, Config, Handle, Liveness, Status};
 
-use crate::{metrics, shares::Shares};
+use crate::metrics;
 
 pub mod calls;
 mod guests;
@@ -91,14 +92,17 @@ pub struct Neighbour {
 #[derive(Debug, Clone)]
 pub(crate) struct Room {
     /// Opens that wait for an answer.
-    pub(crate) opens: Shares<GroupId>,
-    pub(crate) sessions: Shares<GroupId>,
+    pub(crate) opens: KeyedLimiter<GroupId>,
+    pub(crate) sessions: KeyedLimiter<GroupId>,
 }
 
 impl Default for Room {
     fn default() -> Self {
         let Config { sessions_max, pending_opens_max, .. } = Config::default();
-        Self { opens: Shares::new(pending_opens_max, 1), sessions: Shares::new(sessions_max, 1) }
+        Self {
+            opens: KeyedLimiter::fair_share(pending_opens_max, 1),
+            sessions: KeyedLimiter::fair_share(sessions_max, 1),
+        }
     }
 }
 

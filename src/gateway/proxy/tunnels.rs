@@ -17,6 +17,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{debug, info, warn};
 use warren_core::id::{AgentId, GatewayId, GroupId};
 use warren_identity::{IdentityError, PeerIdentity};
+use warren_net::limiter::KeyedLimiter;
 use warren_store::{AgentRecord, Store, StoreError, clock::now_s};
 use warren_tunnel::{
     Budget, Bundles, CloseReason, Closed, Config, Handle, Hello, Role,
@@ -30,7 +31,6 @@ use crate::{
     holders,
     metrics::{Rejected, rejected},
     registry::{Fate, NotAdmitted, Registry, Tunnel},
-    shares::Shares,
 };
 
 mod known;
@@ -64,7 +64,7 @@ struct Shared {
     resume_timeout: Duration,
     echo_every: Duration,
     hello: Hello,
-    room: Shares<GroupId>,
+    room: KeyedLimiter<GroupId>,
     tasks: TaskTracker,
     draining: CancellationToken,
 }
@@ -121,7 +121,7 @@ impl Tunnels {
             bundles: Bundles::new(Role::Gateway, limits.machine, limits.budget),
             echo_every: limits.echo_every,
             hello,
-            room: Shares::new(limits.tunnels_max, GREED),
+            room: KeyedLimiter::fair_share(limits.tunnels_max, GREED),
             tasks: TaskTracker::new(),
             draining,
         };
@@ -187,7 +187,7 @@ impl Tunnels {
         if let Some(left) = self.shared.registry.cut_for(identity.group, identity.agent) {
             return Err(Refused::Drill(left));
         }
-        let room = self.shared.room.take(identity.group).map_err(|held| Refused::Full { held })?;
+        let room = self.shared.room.try_acquire(identity.group).map_err(|held| Refused::Full { held })?;
         let (response, upgrading) = upgrade::upgrade(request)?;
         let (shared, identity) = (self.shared.clone(), identity.clone());
         self.shared.tasks.spawn(async move {

@@ -20,15 +20,16 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Server, server::Connected};
-use warren_core::id::GroupId;
+use warren_core::id::{AgentId, GroupId};
 use warren_group::{Caller, Group};
 use warren_identity::{PeerIdentity, TlsError, tls};
-use warren_net::{admission::Pool, sampled};
-
-use super::{
-    ALPN,
-    places::{Place, Places},
+use warren_net::{
+    admission::Pool,
+    limiter::{KeyedLimiter, Permit},
+    sampled,
 };
+
+use super::ALPN;
 use crate::{cloud::causes, identity::Identity, metrics};
 
 /// How long a caller may take to prove that it is a member.
@@ -37,6 +38,8 @@ const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
 const HANDSHAKES_MAX: usize = 256;
 /// How often a quiet connection is checked.
 const KEEPALIVE: Duration = Duration::from_secs(10);
+/// A peer keeps one connection, and opens another while an old one is closing.
+const MAX_CONNECTIONS_PER_AGENT: usize = 8;
 /// A connection is replaced after this time, so that certificates are checked again.
 const CONNECTION_AGE_MAX: Duration = Duration::from_secs(3_600);
 /// Most calls at once on one connection: all that a member may have in progress.
@@ -53,7 +56,7 @@ pub(crate) struct Listener {
     socket: TcpListener,
     tls: Arc<ServerConfig>,
     group_id: GroupId,
-    places: Places,
+    places: KeyedLimiter<AgentId>,
 }
 
 impl Listener {
@@ -74,7 +77,7 @@ impl Listener {
     pub(crate) fn new(socket: TcpListener, identity: &Identity) -> Result<Self, TlsError> {
         let group_id = identity.facts.group;
         let tls = tls::peer_server(identity.shown.clone(), identity.peers.clone(), group_id, ALPN)?;
-        Ok(Self { socket, tls, group_id, places: Places::default() })
+        Ok(Self { socket, tls, group_id, places: KeyedLimiter::default() })
     }
 
     /// Serves until `stop`, then cuts the connections.
@@ -135,7 +138,7 @@ impl Listener {
 async fn shake(
     acceptor: TlsAcceptor,
     socket: TcpStream,
-    (group, places): (GroupId, Places),
+    (group, places): (GroupId, KeyedLimiter<AgentId>),
     stop: CancellationToken,
 ) -> io::Result<PeerStream> {
     socket.set_nodelay(true)?;
@@ -144,9 +147,8 @@ async fn shake(
     let peer = PeerIdentity::from_chain(chain, SystemTime::now()).map_err(io::Error::other)?;
     peer.expect_group(group).map_err(io::Error::other)?;
     let caller = Caller { group: peer.group, agent: peer.agent };
-    let place = places.take(peer.agent);
-    let _place =
-        place.ok_or_else(|| io::Error::other(format!("too many connections from {}", peer.agent)))?;
+    let place = places.try_acquire_up_to(peer.agent, MAX_CONNECTIONS_PER_AGENT);
+    let _place = place.map_err(|_| io::Error::other(format!("too many connections from {}", peer.agent)))?;
     Ok(PeerStream { stream, caller, _place, stopped: Box::pin(stop.cancelled_owned()) })
 }
 
@@ -159,7 +161,7 @@ fn refused(reason: &'static str, from: SocketAddr, detail: &str) {
 struct PeerStream {
     stream: TlsStream<TcpStream>,
     caller: Caller,
-    _place: Place,
+    _place: Permit<AgentId>,
     stopped: Pin<Box<tokio_util::sync::WaitForCancellationFutureOwned>>,
 }
 

@@ -136,7 +136,7 @@ impl Shared {
         wanted: Wanted,
         mut ticket: Ticket,
     ) {
-        let Ok(stays) = self.visitors.take(source_of(from.ip())) else {
+        let Ok(stays) = self.visitors.try_acquire(source_of(from.ip())) else {
             return refused_call("http_connection_limit");
         };
         let Ok(local) = socket.local_addr() else { return refused_call("handshake_failed") };
@@ -174,7 +174,7 @@ impl Shared {
         named: Named,
         ticket: Ticket,
     ) {
-        let Ok(stays) = self.visitors.take(source_of(from.ip())) else {
+        let Ok(stays) = self.visitors.try_acquire(source_of(from.ip())) else {
             return refused_call("http_connection_limit");
         };
         limit_unsent(stream.socket());

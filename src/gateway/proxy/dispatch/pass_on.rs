@@ -15,6 +15,7 @@ use warren_core::{
     id::{GatewayId, GroupId},
     trace::TraceId,
 };
+use warren_net::limiter::Permit;
 use warren_tunnel::{Liveness, OpenRequest, OpenResult, SessionStream};
 
 use super::{Lost, Shared, attempt::Failed, early::Early, length_of};
@@ -22,7 +23,6 @@ use crate::{
     metrics,
     neighbours::{self, Neighbour},
     sessions::{Entry, Wanted},
-    shares::Share,
     spans::PassedOn,
 };
 
@@ -51,7 +51,7 @@ pub(super) enum Asked {
 pub(super) struct Taken {
     pub(super) session: SessionStream,
     pub(super) gateway: GatewayId,
-    pub(super) share: Share<GroupId>,
+    pub(super) share: Permit<GroupId>,
 }
 
 /// Another gateway's refusal, after which the next gateway may be asked.
@@ -132,10 +132,10 @@ impl PassOn<'_> {
         to: &Neighbour,
         within: Duration,
         number: &mut Option<u64>,
-    ) -> Result<(SessionStream, Share<GroupId>), Failed> {
+    ) -> Result<(SessionStream, Permit<GroupId>), Failed> {
         let Neighbour { tunnel, room, .. } = to;
         let group = self.wanted.group;
-        let (Ok(_open), Ok(share)) = (room.opens.take(group), room.sessions.take(group)) else {
+        let (Ok(_open), Ok(share)) = (room.opens.try_acquire(group), room.sessions.try_acquire(group)) else {
             let detail = "the group has reached its limit of forwarded sessions".to_owned();
             return Err(Failed::Answered { result: OpenResult::Busy, detail });
         };

@@ -3,29 +3,32 @@
 use std::net::IpAddr;
 
 use warren_core::{admission::source_of, id::GroupId};
-
-use crate::shares::{Share, Shares};
+use warren_net::limiter::{KeyedLimiter, Permit};
 
 /// A single group or address gets four fifths of all places.
 const GREED: usize = 4;
 
 #[derive(Debug)]
 pub(super) struct Room {
-    groups: Shares<GroupId>,
-    callers: Shares<IpAddr>,
+    groups: KeyedLimiter<GroupId>,
+    callers: KeyedLimiter<IpAddr>,
     places: usize,
 }
 
 /// Held for as long as the caller is served.
 #[derive(Debug)]
 pub(super) struct Place {
-    _group: Share<GroupId>,
-    _caller: Share<IpAddr>,
+    _group: Permit<GroupId>,
+    _caller: Permit<IpAddr>,
 }
 
 impl Room {
     pub(super) fn new(places: usize) -> Self {
-        Self { groups: Shares::new(places, GREED), callers: Shares::new(places, GREED), places }
+        Self {
+            groups: KeyedLimiter::fair_share(places, GREED),
+            callers: KeyedLimiter::fair_share(places, GREED),
+            places,
+        }
     }
 
     /// Takes a place, or returns a sentence that says who holds too many.
@@ -38,8 +41,8 @@ impl Room {
             )
         };
         let caller =
-            self.callers.take(source_of(caller)).map_err(|held| full("this source address", held))?;
-        let group = self.groups.take(group).map_err(|held| full("this group", held))?;
+            self.callers.try_acquire(source_of(caller)).map_err(|held| full("this source address", held))?;
+        let group = self.groups.try_acquire(group).map_err(|held| full("this group", held))?;
         Ok(Place { _group: group, _caller: caller })
     }
 }

@@ -100,7 +100,7 @@ async fn one_group_leaves_tunnels_to_others() {
     };
     let room = &tunnels.shared.room;
     assert_eq!(reason().await, "invalid_upgrade", "there is room, and the request asks for no tunnel");
-    let held: Vec<_> = std::iter::from_fn(|| room.take(group()).ok()).collect();
+    let held: Vec<_> = std::iter::from_fn(|| room.try_acquire(group()).ok()).collect();
     assert_eq!((held.len(), reason().await), (5, "tunnel_limit".into()));
-    room.take(GroupId::from_random(2)).unwrap();
+    room.try_acquire(GroupId::from_random(2)).unwrap();
 }

@@ -7,16 +7,18 @@ use std::{
     collections::BTreeMap,
     future::poll_fn,
     pin::pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::{
     sync::Mutex as Queue,
     time::{Instant, sleep_until, timeout},
 };
 use tonic::Code;
 use warren_core::id::{CustomerId, GroupId, UserId};
+use warren_net::limiter::{KeyedLimiter, Permit};
 use warren_store::{Scope, audit::ids};
 
 use crate::error::Problem;
@@ -36,46 +38,40 @@ type Party = (Option<CustomerId>, Option<GroupId>);
 
 #[derive(Debug, Default)]
 pub(super) struct Seats {
-    taken: Mutex<BTreeMap<Party, Row>>,
+    by_party: KeyedLimiter<Party>,
+    by_user: KeyedLimiter<(Party, UserId)>,
+    party_queues: Mutex<BTreeMap<Party, Weak<Queue<()>>>>,
     turn: Queue<()>,
     paid_at: Mutex<Option<Instant>>,
-}
-
-#[derive(Debug, Default)]
-struct Row {
-    /// One for each stream.
-    users: Vec<UserId>,
-    turn: Arc<Queue<()>>,
 }
 
 /// The place of one stream.
 #[derive(Debug)]
 pub(super) struct Seat {
     seats: Arc<Seats>,
-    party: Party,
-    user: UserId,
     turn: Arc<Queue<()>>,
+    _permits: (Permit<Party>, Permit<(Party, UserId)>),
 }
 
 impl Seats {
     pub(super) fn take(self: &Arc<Self>, user: UserId, scope: &Scope) -> Result<Seat, Problem> {
         let (customer, group) = ids(Some(scope));
         let party = (customer, group.filter(|_| customer.is_none()));
-        let mut taken = lock(&self.taken);
-        let is_full = |row: &Row| {
-            row.users.len() >= OF_PARTY_MAX
-                || row.users.iter().filter(|other| **other == user).count() >= OF_USER_MAX
-        };
-        if taken.get(&party).is_some_and(is_full)
-            // Customers cannot keep those out who run the gateway.
-            || party != (None, None) && taken.values().map(|row| row.users.len()).sum::<usize>() >= STREAMS_MAX
-        {
+        // Holding this lock also makes the three checks atomic.
+        let mut queues = self.party_queues.lock();
+        // The overall limit exempts the gateway's operators, so customers cannot lock them out.
+        let (true, Ok(party_permit), Ok(user_permit)) = (
+            party == (None, None) || self.by_party.in_use() < STREAMS_MAX,
+            self.by_party.try_acquire_up_to(party, OF_PARTY_MAX),
+            self.by_user.try_acquire_up_to((party, user), OF_USER_MAX),
+        ) else {
             let message = "too many open event streams; close one, or poll the API instead";
             return Err(Problem::new(Code::ResourceExhausted, "rate_limited", message));
-        }
-        let row = taken.entry(party).or_default();
-        row.users.push(user);
-        Ok(Seat { seats: self.clone(), party, user, turn: row.turn.clone() })
+        };
+        queues.retain(|_, queue| queue.strong_count() > 0);
+        let turn = queues.get(&party).and_then(Weak::upgrade).unwrap_or_default();
+        queues.insert(party, Arc::downgrade(&turn));
+        Ok(Seat { seats: self.clone(), turn, _permits: (party_permit, user_permit) })
     }
 }
 
@@ -83,7 +79,7 @@ impl Seat {
     /// Runs `look` when it is its turn.
     pub(super) async fn in_turn<T>(&self, look: impl Future<Output = T>) -> T {
         let turn = (self.turn.lock().await, self.seats.turn.lock().await);
-        let paid_at = *lock(&self.seats.paid_at);
+        let paid_at = *self.seats.paid_at.lock();
         if let Some(paid_at) = paid_at {
             sleep_until(paid_at).await;
         }
@@ -91,7 +87,7 @@ impl Seat {
         let mut counted = poll_fn(|context| {
             let begun = Instant::now();
             let step = look.as_mut().poll(context);
-            let mut paid_at = lock(&self.seats.paid_at);
+            let mut paid_at = self.seats.paid_at.lock();
             *paid_at = Some(paid_at.unwrap_or(begun).max(begun) + begun.elapsed().min(STEP_MAX) * SHARE);
             step
         });
@@ -101,22 +97,6 @@ impl Seat {
         drop(turn);
         counted.await
     }
-}
-
-impl Drop for Seat {
-    fn drop(&mut self) {
-        let mut taken = lock(&self.seats.taken);
-        if let Some(row) = taken.get_mut(&self.party)
-            && let Some(own) = row.users.iter().position(|user| *user == self.user)
-        {
-            row.users.swap_remove(own);
-        }
-        taken.retain(|_, row| !row.users.is_empty());
-    }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -142,7 +122,7 @@ mod tests {
             [most(|_| (1, 1)), most(|n| (1, n)), most(|n| (n, n))],
             [OF_USER_MAX, OF_PARTY_MAX, STREAMS_MAX]
         );
-        assert!(lock(&seats.taken).is_empty());
+        assert_eq!((seats.by_party.in_use(), seats.by_user.in_use()), (0, 0));
         let _all: Vec<_> = (0..999).filter_map(|n| take(&seats, n, n)).collect();
         assert!(seats.take(UserId::from_random(1), &Scope::All).is_ok());
     }
