@@ -197,13 +197,12 @@ impl Trial {
 }
 
 impl Run {
-    /// Judges the run as a scenario of the test suite. Panics if it failed, and with `WARREN_TEST_ALL` also
-    /// if it was skipped.
+    /// Judges the run as a scenario of the test suite. Panics if it failed or lacked a requirement.
     pub fn judge(self) {
         match self.end {
             End::Fine => {}
             End::Failed(panic) => resume_unwind(panic),
-            End::Skipped(missing) => tools::skip(&missing),
+            End::Skipped(missing) => panic!("this test cannot run: {missing}"),
         }
     }
 }

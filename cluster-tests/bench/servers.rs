@@ -116,8 +116,7 @@ impl Server {
     }
 
     fn postgres() -> Result<Self> {
-        let postgres =
-            Postgres::start(&["listen_addresses=127.0.0.1"]).context("PostgreSQL is not installed")?;
+        let postgres = Postgres::start(&["listen_addresses=127.0.0.1"]);
         postgres.sql(&format!("CREATE ROLE bench LOGIN PASSWORD '{PASSWORD}'"));
         postgres.speak_tls("hostssl all all 127.0.0.1/32 scram-sha-256");
         Ok(Self {

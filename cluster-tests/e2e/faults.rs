@@ -13,7 +13,6 @@ use std::{
 
 use clap::Parser;
 use warren_cluster_tests::faults::{self, End, Figures, ROWS, Run, Shown};
-use warren_testkit::tools;
 
 /// Runs rows of the catalogue of faults many times, and tells the worst value of each figure.
 #[derive(Debug, Parser)]
@@ -69,7 +68,7 @@ pub(crate) fn prove(args: impl Iterator<Item = String>) -> ExitCode {
         }
     }
     println!("{tally}");
-    if tally.is_fine(tools::is_all_wanted()) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if tally.is_fine() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// The results of the rows.
@@ -102,8 +101,8 @@ impl Tally {
         lines
     }
 
-    fn is_fine(&self, all_wanted: bool) -> bool {
-        self.failed.is_empty() && self.missed.is_empty() && (self.skipped.is_empty() || !all_wanted)
+    fn is_fine(&self) -> bool {
+        self.failed.is_empty() && self.missed.is_empty() && self.skipped.is_empty()
     }
 }
 

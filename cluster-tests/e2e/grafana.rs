@@ -99,7 +99,7 @@ struct Run {
 impl Run {
     fn start() -> Self {
         let firewall = Firewall::install();
-        let postgres = Postgres::start(&[]).expect("postgresql is installed");
+        let postgres = Postgres::start(&[]);
         let key = postgres.data().with_file_name("operator.key");
         let shared = ["--store", &postgres.database("warren"), "--operator-key-file", server::path(&key)];
         let shared = [&shared[..], &NO_COLLECTOR].concat().into_iter().map(str::to_owned).collect::<Vec<_>>();

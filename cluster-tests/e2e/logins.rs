@@ -42,9 +42,8 @@ pub(crate) fn prove() {
         let mut lan = Lan::new();
         let mut there = lan.host();
         let settings = ["listen_addresses=*", "password_encryption=scram-sha-256"];
-        let postgres = there.runs(|| Postgres::start(&settings)).expect("PostgreSQL is installed");
+        let postgres = there.runs(|| Postgres::start(&settings));
         let mariadb = there.runs(|| MariaDb::start_with(&["--bind-address=0.0.0.0"]));
-        let mariadb = mariadb.expect("MariaDB is installed");
         make_accounts(&postgres, &mariadb);
 
         let mut site = Site::builder().start();

@@ -26,7 +26,7 @@ struct Caller {
 }
 
 pub(crate) fn prove() {
-    let postgres = Postgres::start(&[]).expect("postgresql is installed");
+    let postgres = Postgres::start(&[]);
     let store = postgres.database("warren");
     let key = postgres.data().with_file_name("operator.key").display().to_string();
     let shared = ["--store", &store, "--operator-key-file", &key];

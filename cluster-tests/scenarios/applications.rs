@@ -11,7 +11,7 @@ use std::{
 
 use warren_testkit::{
     Place, Process, Site, application, caller, eventually, hold, http,
-    tools::{Need, are_here},
+    tools::{Need, require},
 };
 
 const SOON: Duration = Duration::from_secs(20);
@@ -31,10 +31,9 @@ pub(super) fn new_token(site: &Site, name: &str, resource: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn an_application_sees_its_own_name_whatever_http_its_caller_speaks() {
-    if !are_here(&NEEDS) {
-        return;
-    }
+    require(&NEEDS);
     let site = Site::with_agents(1);
     let target = application::mirror();
     let at = site.resource_with("shop", target, &["--http", "on"]);
@@ -80,10 +79,9 @@ fn an_application_sees_its_own_name_whatever_http_its_caller_speaks() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn an_application_gets_the_sites_secret_and_no_token() {
-    if !are_here(&NEEDS) {
-        return;
-    }
+    require(&NEEDS);
     let mut site = Site::builder().start();
     let (key, secret) = (site.path("site.key"), site.path("secret"));
     fs::write(&key, site.json(&["site-key", "new"])["key"].as_str().unwrap()).unwrap();
@@ -130,10 +128,9 @@ fn an_application_gets_the_sites_secret_and_no_token() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn an_application_gets_tokens_of_the_sites_login_server() {
-    if !are_here(&[Need::Program("curl")]) {
-        return;
-    }
+    require(&[Need::Program("curl")]);
     let mut site = Site::builder().start();
     let (secret, file) = (site.path("secret"), site.path("agent.yaml"));
     fs::write(&secret, "hun ter2\n").unwrap();
@@ -174,10 +171,9 @@ fn an_application_gets_tokens_of_the_sites_login_server() {
 
 /// An agent answers one request after the other in a session. What has changed counts from the next one on.
 #[test]
+#[ignore = "needs curl"]
 fn requests_share_sessions_and_follow_what_changes() {
-    if !are_here(&[Need::Program("curl")]) {
-        return;
-    }
+    require(&[Need::Program("curl")]);
     let mut site = Site::builder().start();
     let (secret, file) = (site.path("secret"), site.path("agent.yaml"));
     fs::write(&secret, "first").unwrap();
@@ -214,10 +210,9 @@ fn requests_share_sessions_and_follow_what_changes() {
 
 /// A deleted token ends what waits for an answer, too.
 #[test]
+#[ignore = "needs curl"]
 fn a_known_caller_reads_whole_answers_and_leaves_with_its_token() {
-    if !are_here(&NEEDS) {
-        return;
-    }
+    require(&NEEDS);
     let site = Site::with_agents(1);
     let at = site.resource_with("shop", application::mirror(), &["--http", "on", "--callers", "token"]);
     let token = new_token(&site, "etl", "site/shop");

@@ -16,16 +16,15 @@ use rustls::{
 };
 use warren_testkit::{
     Site, eventually,
-    tools::{Need, are_here},
+    tools::{Need, require},
 };
 
 use super::applications::{curl, new_token};
 
 #[test]
+#[ignore = "needs curl"]
 fn the_sites_certificate_is_shown_where_its_secret_says_and_for_its_resource_only() {
-    if !are_here(&[Need::Program("curl")]) {
-        return;
-    }
+    require(&[Need::Program("curl")]);
     let mut site = Site::builder().start();
     let key = site.site_key();
     site.add_agent("agent-1", &["--site-key", &key]);

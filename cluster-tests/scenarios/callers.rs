@@ -164,6 +164,7 @@ fn a_token_that_is_rotated_in_its_file_is_taken_up() {
 }
 
 #[test]
+#[ignore = "needs IPv6 loopback"]
 fn a_local_port_outlives_rude_callers_and_shares_its_number_with_nobody() {
     let site = Site::with_agents(1);
     site.resource("echo", target::echo());

@@ -4,18 +4,15 @@ use std::{path::Path, process::Command};
 
 use warren_testkit::{
     Site,
-    tools::{Need, are_here, skip},
+    tools::{Need, require},
 };
 
 #[test]
+#[ignore = "needs Python, Node.js, Go and curl"]
 fn generated_clients_compile_and_work() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients");
-    if !are_here(&["python3", "node", "go", "curl"].map(Need::Program)) {
-        return;
-    }
-    if !folder.join("node_modules").exists() {
-        return skip("cluster-tests/clients/install has not been run");
-    }
+    require(&["python3", "node", "go", "curl"].map(Need::Program));
+    assert!(folder.join("node_modules").exists(), "cluster-tests/clients/install has not been run");
     let site = Site::with_agents(1);
     let run =
         Command::new(folder.join("run")).args([site.url(), site.ca(), site.admin_token()]).output().unwrap();

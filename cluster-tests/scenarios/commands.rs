@@ -11,7 +11,7 @@ use std::{
 use serde_json::{Value, json};
 use warren_testkit::{
     Site, eventually,
-    tools::{Need, are_here},
+    tools::{Need, require},
 };
 
 const SOON: Duration = Duration::from_secs(20);
@@ -23,12 +23,9 @@ pub(super) struct World {
 }
 
 impl World {
-    /// `None` where curl is not installed. Each agent has a file of its own.
-    pub(super) fn new(files: &[&str]) -> Option<Self> {
-        are_here(&[Need::Program("curl")]).then(|| Self::with(files))
-    }
-
-    fn with(files: &[&str]) -> Self {
+    /// Each agent has a file of its own.
+    pub(super) fn new(files: &[&str]) -> Self {
+        require(&[Need::Program("curl")]);
         let mut site = Site::builder().start();
         for (number, text) in files.iter().enumerate() {
             let file = site.path(&format!("agent-{number}.yaml"));
@@ -63,6 +60,7 @@ impl World {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn a_caller_runs_what_the_agents_file_offers_and_nothing_else() {
     let file = r#"
 commands:
@@ -73,7 +71,7 @@ commands:
     hangs: {run: [/bin/sh, -c, "sleep 61 & echo $! ; wait"], timeout: 1s, max_concurrency: 1}
   other:
     hidden: {run: [/bin/true]}"#;
-    let Some(world) = World::new(&[file]) else { return };
+    let world = World::new(&[file]);
     let (status, answer) = world.post("greet", &json!({ "whom": "$(id) world" }));
     assert_eq!(
         (status, &answer["stdout"], &answer["exit_code"]),
@@ -121,6 +119,7 @@ commands:
 
 /// An extension of the site: it starts once, and keeps what it has.
 #[test]
+#[ignore = "needs Python and curl"]
 fn a_program_that_stays_answers_one_call_after_the_other() {
     // In any order: the first call is answered after the second one.
     let program = r#"import sys, json, os
@@ -137,9 +136,7 @@ for line in sys.stdin:
         print(json.dumps({"id": call["id"], "result": [os.getpid(), call["caller"], call["parameters"]["what"]]}), flush=True)
     kept = []
 "#;
-    if !are_here(&[Need::Program("python3")]) {
-        return;
-    }
+    require(&[Need::Program("python3")]);
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("program.py");
     fs::write(&path, program).unwrap();
@@ -147,7 +144,7 @@ for line in sys.stdin:
         "commands: {{tools: {{ask: {{run: [/usr/bin/python3, '{}'], persistent: true, timeout: 5s, parameters: {{what: '[a-z]+'}}}}}}}}",
         path.display()
     );
-    let Some(world) = World::new(&[&file]) else { return };
+    let world = World::new(&[&file]);
     let ask = |what: &str| world.post("ask", &json!({ "what": what }));
     let (status, first) = ask("one");
     assert_eq!(
@@ -187,10 +184,11 @@ pub(super) fn is_alive(process: i32) -> bool {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn a_member_without_the_program_leaves_it_to_the_others() {
     let good = "commands: {tools: {where: {run: [/bin/echo, here]}}}";
     let missing = "commands: {tools: {where: {run: [/no/such/program]}}}";
-    let Some(world) = World::new(&["", good, missing]) else { return };
+    let world = World::new(&["", good, missing]);
     for _ in 0..6 {
         assert_eq!(world.post("where", &Value::Null).1["stdout"], "here\n");
     }
@@ -206,10 +204,9 @@ fn a_member_without_the_program_leaves_it_to_the_others() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn a_folder_is_read_and_written_and_nothing_beside_it() {
-    if !are_here(&[Need::Program("curl")]) {
-        return;
-    }
+    require(&[Need::Program("curl")]);
     let mut site = Site::builder().start();
     let folder = site.path("drop");
     fs::create_dir(&folder).unwrap();
@@ -305,6 +302,7 @@ fn a_folder_is_read_and_written_and_nothing_beside_it() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn a_programs_words_come_while_it_runs_and_it_ends_with_its_caller() {
     let file = r#"
 commands:
@@ -312,7 +310,7 @@ commands:
     works: {run: [/bin/sh, -c, "echo begun; echo odd >&2; sleep 0.3; exit 3"]}
     talks: {run: [/bin/sh, -c, "head -c 4000000 /dev/zero | tr '\\0' x"]}
     goes-on: {run: [/bin/sh, -c, "echo $$; sleep 60"]}"#;
-    let Some(world) = World::new(&[file]) else { return };
+    let world = World::new(&[file]);
     let follow = |path: &str| {
         let mut curl = world.curl(path);
         // Slower than a program talks: nothing may be lost at its end.

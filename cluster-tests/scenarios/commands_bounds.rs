@@ -15,11 +15,9 @@ fn call(tool: &str) -> Value {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn the_answer_names_its_session_whose_record_has_command_and_exit_code() {
-    let Some(world) = World::new(&["commands: {tools: {fails: {run: [/bin/sh, -c, 'echo no; exit 3']}}}"])
-    else {
-        return;
-    };
+    let world = World::new(&["commands: {tools: {fails: {run: [/bin/sh, -c, 'echo no; exit 3']}}}"]);
     for (path, more, status) in [
         ("fails", &[][..], 500),
         ("fails", &["--http1.1", "-H", "Accept: application/x-ndjson"], 200),
@@ -38,6 +36,7 @@ fn the_answer_names_its_session_whose_record_has_command_and_exit_code() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn a_flood_is_ended_and_a_server_in_the_background_is_not() {
     let file = "
 commands:
@@ -45,7 +44,7 @@ commands:
     floods: {run: [/bin/sh, -c, 'sleep 60 & echo $!; yes; wait'], max_output: 1KiB}
     fits: {run: [/bin/echo, abc], max_output: 4B}
     leaves: {run: [/bin/sh, -c, 'sleep 60 & echo $!']}";
-    let Some(world) = World::new(&[file]) else { return };
+    let world = World::new(&[file]);
     let child = |said: &Value| said.as_str().unwrap().lines().next().unwrap().parse().unwrap();
     let (status, answer) = world.post("floods", &Value::Null);
     assert_eq!(
@@ -63,9 +62,10 @@ commands:
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn a_program_runs_as_its_user_or_not_at_all() {
     let file = "commands: {tools: {who: {run: [/usr/bin/id], user: nobody}}}";
-    let Some(world) = World::new(&[file]) else { return };
+    let world = World::new(&[file]);
     let (status, answer) = world.post("who", &Value::Null);
     let said = answer["stdout"].as_str().unwrap_or_default();
     match geteuid().is_root() {

@@ -9,18 +9,18 @@ use std::{
 
 use warren_testkit::{
     Site,
-    tools::{Need, are_here, skip},
+    tools::{Need, require},
 };
 
 #[test]
+#[ignore = "needs Node.js and Chromium"]
 fn people_sign_in_with_their_companys_login() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
-    if !are_here(&[Need::Program("node"), Need::Program("chromium")]) {
-        return;
-    }
-    if !folder.join("node_modules/oidc-provider").exists() {
-        return skip("`npm install` has not been run in cluster-tests/console");
-    }
+    require(&[Need::Program("node"), Need::Program("chromium")]);
+    assert!(
+        folder.join("node_modules/oidc-provider").exists(),
+        "`npm install` has not been run in cluster-tests/console"
+    );
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str, text: &str| {
         let path = dir.path().join(name);

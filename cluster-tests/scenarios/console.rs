@@ -8,12 +8,13 @@ use std::{
 
 use warren_testkit::{
     Site, target,
-    tools::{Need, are_here, skip},
+    tools::{Need, require},
 };
 
 #[test]
+#[ignore = "needs Node.js and Chromium"]
 fn people_use_the_console_while_a_member_dies_and_returns() {
-    let Some(mut browser) = browser("use.mjs") else { return };
+    let mut browser = browser("use.mjs");
     let mut site = Site::builder().start();
     let key = site.site_key();
     for name in ["agent-1", "agent-2"] {
@@ -50,24 +51,20 @@ fn people_use_the_console_while_a_member_dies_and_returns() {
 }
 
 #[test]
+#[ignore = "needs Node.js and Chromium"]
 fn the_console_serves_twelve_tabs_and_keeps_strangers_out() {
-    let Some(mut browser) = browser("others.mjs") else { return };
+    let mut browser = browser("others.mjs");
     let site = Site::with_agents(1);
     let done = browser.args([site.url(), site.admin_token()]).output().unwrap();
     assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
 }
 
-/// `None` where something is missing for it.
-pub(super) fn browser(script: &str) -> Option<Command> {
+/// Returns a command that runs `script`, a browser test in `console/`.
+pub(super) fn browser(script: &str) -> Command {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
-    if !are_here(&[Need::Program("node"), Need::Program("chromium")]) {
-        return None;
-    }
-    if !folder.join("node_modules").exists() {
-        skip("`npm install` has not been run in cluster-tests/console");
-        return None;
-    }
+    require(&[Need::Program("node"), Need::Program("chromium")]);
+    assert!(folder.join("node_modules").exists(), "`npm install` has not been run in cluster-tests/console");
     let mut node = Command::new("node");
     node.arg(folder.join(script));
-    Some(node)
+    node
 }

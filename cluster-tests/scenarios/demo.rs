@@ -17,7 +17,7 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
-use warren_testkit::{caller, eventually, hold, target, tools::pass_over, warren};
+use warren_testkit::{caller, eventually, hold, target, warren};
 
 use super::console::browser;
 
@@ -81,8 +81,9 @@ fn the_demo_publishes_a_target_and_restarts_a_killed_agent() {
 }
 
 #[test]
+#[ignore = "needs Node.js and Chromium"]
 fn the_demos_console_link_signs_in() {
-    let Some(mut browser) = browser("demo.mjs") else { return };
+    let mut browser = browser("demo.mjs");
     let mut demo = Demo::start(&["--json", "--target", &target::echo().to_string()]);
     let link = demo.report()["console_url"].as_str().unwrap().to_owned();
     assert!(demo.read("stderr").contains(&link));
@@ -92,10 +93,9 @@ fn the_demos_console_link_signs_in() {
 }
 
 #[test]
+#[ignore = "needs IPv6 loopback"]
 fn the_demo_checks_an_ipv6_target_once() {
-    let Ok(listener) = TcpListener::bind("[::1]:0") else {
-        return pass_over("IPv6 loopback is not available");
-    };
+    let listener = TcpListener::bind("[::1]:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let mut demo = Demo::start(&["--once", "--json", "--target", &address]);
     assert_eq!(demo.wait(), Some(0), "{}", demo.read("stderr"));

@@ -50,8 +50,9 @@ struct World {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL and MariaDB"]
 fn valid_callers_succeed_during_a_flood_and_rejections_are_listed() {
-    let Some(mut world) = World::new() else { return };
+    let mut world = World::new();
     let metrics = world.site.gateway.address("metrics");
     let rejected = |labels: &str| {
         let scrape = || http::get(metrics, "/metrics").ok();
@@ -219,12 +220,13 @@ authorization: Bearer wrn_{token}
 }
 
 impl World {
-    fn new() -> Option<Self> {
-        let postgres = Postgres::start(&["listen_addresses=127.0.0.1", "password_encryption=scram-sha-256"])?;
+    fn new() -> Self {
+        let postgres = Postgres::start(&["listen_addresses=127.0.0.1", "password_encryption=scram-sha-256"]);
         postgres.sql(&format!("CREATE ROLE app LOGIN PASSWORD '{PASSWORD}'"));
         postgres.speak_tls("host all all 0.0.0.0/0 scram-sha-256");
         // MySQL's default method would need a verified certificate.
-        let mariadb = if is_mysql() { None } else { MariaDb::start() }?;
+        assert!(!is_mysql(), "this test needs MariaDB; unset WARREN_MYSQLD");
+        let mariadb = MariaDb::start();
         mariadb.sql(&format!(
             "CREATE DATABASE shop; CREATE USER app@'%' IDENTIFIED BY '{PASSWORD}'; GRANT ALL ON shop.* TO app@'%'"
         ));
@@ -238,7 +240,7 @@ impl World {
         let mysql_port = site.resource_with("shop", shop, &["--mysql", &login("shop")]);
         let web_port = site.resource_with("web", application::mirror(), &["--http", "on"]);
         let tls = client_config(&site);
-        Some(Self { site, postgres, mariadb, tls, web_port, postgres_port, mysql_port })
+        Self { site, postgres, mariadb, tls, web_port, postgres_port, mysql_port }
     }
 
     /// One request on a new connection.

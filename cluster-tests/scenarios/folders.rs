@@ -10,7 +10,7 @@ use std::{
 
 use warren_testkit::{
     Place, Process, Site, eventually,
-    tools::{Need, are_here},
+    tools::{Need, require},
 };
 
 use super::applications::{curl, new_token};
@@ -25,12 +25,8 @@ struct Share {
 }
 
 impl Share {
-    /// `None` where curl is not installed.
-    fn new(agents: usize) -> Option<Self> {
-        are_here(&[Need::Program("curl")]).then(|| Self::with_agents(agents))
-    }
-
-    fn with_agents(agents: usize) -> Self {
+    fn new(agents: usize) -> Self {
+        require(&[Need::Program("curl")]);
         let mut site = Site::builder().start();
         let (folder, file) = (site.path("drop"), site.path("agent.yaml"));
         fs::create_dir(&folder).unwrap();
@@ -60,8 +56,10 @@ fn header<'a>(answer: &'a str, name: &str) -> Option<&'a str> {
 }
 
 #[test]
+#[ignore = "needs litmus and curl"]
 fn litmus_passes_over_two_agents() {
-    let Some(share) = are_here(&[Need::Program("litmus")]).then(|| Share::new(2)).flatten() else { return };
+    require(&[Need::Program("litmus")]);
+    let share = Share::new(2);
     let (api, ca, home) = (share.site.url(), share.site.ca(), share.site.path("connect"));
     let args = [
         "connect",
@@ -83,8 +81,9 @@ fn litmus_passes_over_two_agents() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn a_lock_outlives_the_agent_that_granted_it() {
-    let Some(mut share) = Share::new(2) else { return };
+    let mut share = Share::new(2);
     let wanted =
         "<lockinfo xmlns='DAV:'><lockscope><exclusive/></lockscope><locktype><write/></locktype></lockinfo>";
     let granted = share.ask("LOCK", "a", &["-d", wanted]);
@@ -103,8 +102,9 @@ fn a_lock_outlives_the_agent_that_granted_it() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn an_upload_that_breaks_off_leaves_the_old_file_whoever_dies() {
-    let Some(mut share) = Share::new(1) else { return };
+    let mut share = Share::new(1);
     let tag = header(&share.ask("PUT", "a", &["-d", "old"]), "etag").unwrap().to_owned();
     let keys = share.site.json(&["s3-keys", "--token", &share.token]);
     let keys = ["AccessKeyId", "SecretAccessKey"].map(|name| keys[name].as_str().unwrap()).join(":");
@@ -154,8 +154,9 @@ fn an_upload_that_breaks_off_leaves_the_old_file_whoever_dies() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn folder_that_contains_the_data_directory_is_refused_on_reload_and_at_start() {
-    let Some(mut share) = Share::new(1) else { return };
+    let mut share = Share::new(1);
     fs::write(share.folder.join("a"), "shared").unwrap();
     let link = share.site.path("link");
     std::os::unix::fs::symlink(share.site.agents[0].data(), &link).unwrap();

@@ -15,7 +15,7 @@ use tokio::{runtime::Runtime, time::timeout};
 use warren_testkit::{
     AgentProcess, GROUP, OpenBao, Site, eventually, http,
     rpc::signer::Signer,
-    tools::{Need, are_here},
+    tools::{Need, require},
 };
 
 mod attack;
@@ -57,11 +57,10 @@ struct Plan {
 type Outputs = Vec<(String, Vec<u8>)>;
 
 #[test]
+#[ignore = "needs curl and OpenBao"]
 fn hostile_gateway_obtains_no_secret_outside_its_policy() {
-    if !are_here(&[Need::Program("curl")]) {
-        return;
-    }
-    let Some(vault) = OpenBao::start() else { return };
+    require(&[Need::Program("curl")]);
+    let vault = OpenBao::start();
     let stride = env::var("WARREN_HOSTILE_STRIDE").map_or(STRIDE, |stride| stride.parse().unwrap());
     let plan = Arc::new(Plan::new(cases::generate(stride)));
     let runtime = Runtime::new().unwrap();

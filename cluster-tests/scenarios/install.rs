@@ -13,7 +13,7 @@ use std::{
 use serde_json::Value;
 use warren_testkit::{
     Answer, Site,
-    tools::{Need, are_here},
+    tools::{Need, require},
     warren,
 };
 
@@ -222,10 +222,9 @@ fn without_systemd_nothing_is_touched() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn the_job_for_launchd_is_a_property_list() {
-    if !are_here(&[Need::Program("python3")]) {
-        return;
-    }
+    require(&[Need::Program("python3")]);
     let root = tempfile::tempdir().unwrap();
     let sheet = launchd_sheet(root.path());
     let plist = &sheet[sheet.find("<?xml").unwrap()..sheet.find("</plist>").unwrap() + "</plist>\n".len()];

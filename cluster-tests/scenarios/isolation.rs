@@ -4,7 +4,7 @@ use std::{fs, time::Duration};
 
 use warren_testkit::{
     AgentProcess, OtherGateway, Postgres, Site, application, eventually,
-    tools::{Need, are_here},
+    tools::{Need, require},
     warren,
 };
 
@@ -36,11 +36,9 @@ fn add_customer(site: &Site, customer: &str, group: &str) -> AgentProcess {
 }
 
 #[test]
+#[ignore = "needs Node.js and Chromium"]
 fn pages_cannot_use_a_browser_session_of_another_resource() {
-    let (Some(one_customer), Some(two_customers)) = (browser("isolation.mjs"), browser("isolation.mjs"))
-    else {
-        return;
-    };
+    let (one_customer, two_customers) = (browser("isolation.mjs"), browser("isolation.mjs"));
     let site = Site::builder().gateway_args(&["--domain", DOMAIN]).start();
     site.run(&["groups", "delete", "site"]).ok();
     let attack = |mut script: std::process::Command, attacker: &str| {
@@ -64,10 +62,9 @@ fn pages_cannot_use_a_browser_session_of_another_resource() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn customer_cannot_claim_or_disable_a_host_name() {
-    if !are_here(&[Need::Program("curl")]) {
-        return;
-    }
+    require(&[Need::Program("curl")]);
     let site = Site::builder().gateway_args(&["--domain", DOMAIN]).start();
     let _agents = [add_customer(&site, "acme", "plant"), add_customer(&site, "other", "acme")];
     let (port, target) = (site.listen().port(), application::mirror().to_string());
@@ -117,11 +114,10 @@ fn customer_cannot_claim_or_disable_a_host_name() {
 }
 
 #[test]
+#[ignore = "needs curl and PostgreSQL"]
 fn session_cookie_is_bound_to_its_origin_client_and_token_on_every_gateway() {
-    if !are_here(&[Need::Program("curl")]) {
-        return;
-    }
-    let Some(postgres) = Postgres::start(&[]) else { return };
+    require(&[Need::Program("curl")]);
+    let postgres = Postgres::start(&[]);
     let (store, key) = (postgres.database("warren"), postgres.data().with_file_name("operator.key"));
     let shared = ["--store", &store, "--operator-key-file", key.to_str().unwrap(), "--domain", DOMAIN];
     let mut site = Site::builder().gateway_args(&shared).start();

@@ -26,10 +26,10 @@ pub(super) struct World {
 }
 
 impl World {
-    /// `None` where PostgreSQL is not installed. Each agent has its own file with one of the passwords.
-    pub(super) fn new(passwords: &[&str]) -> Option<Self> {
-        let database = Postgres::start(&["listen_addresses=127.0.0.1", "password_encryption=scram-sha-256"])?;
-        Some(Self::around(database, passwords))
+    /// Each agent has its own file with one of the passwords.
+    pub(super) fn new(passwords: &[&str]) -> Self {
+        let database = Postgres::start(&["listen_addresses=127.0.0.1", "password_encryption=scram-sha-256"]);
+        Self::around(database, passwords)
     }
 
     pub(super) fn around(database: Postgres, passwords: &[&str]) -> Self {
@@ -123,8 +123,9 @@ fn interrupt(child: &Child) {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_caller_logs_in_with_its_token_and_the_site_with_its_own_account() {
-    let Some(mut world) = World::new(&[PASSWORD, PASSWORD]) else { return };
+    let mut world = World::new(&[PASSWORD, PASSWORD]);
     let who = "SELECT usename || ' ' || datname || ' ' || application_name || ' ' || ssl FROM pg_stat_activity \
                JOIN pg_stat_ssl USING (pid) WHERE pid = pg_backend_pid()";
     assert_eq!(world.ask(who), "app shop psql (etl) true");
@@ -158,9 +159,10 @@ fn a_caller_logs_in_with_its_token_and_the_site_with_its_own_account() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_private_key_is_no_password() {
     let key = rcgen::KeyPair::generate().unwrap().serialize_pem();
-    let Some(world) = World::new(&[&key]) else { return };
+    let world = World::new(&[&key]);
     let trials = world.site.run(&["resources", "test", "shop"]);
     assert!(
         trials.stdout.contains("contains a private key, which can only be used as a client certificate"),
@@ -169,8 +171,9 @@ fn a_private_key_is_no_password() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_member_with_a_wrong_password_takes_itself_out() {
-    let Some(world) = World::new(&[PASSWORD, "wrong"]) else { return };
+    let world = World::new(&[PASSWORD, "wrong"]);
     let bad = world.site.agents[1].id.clone();
     // Until its probes have noticed, a refused login goes on to the other member.
     (0..6).for_each(|_| assert_eq!(world.ask("SELECT 1"), "1"));
@@ -189,8 +192,9 @@ fn a_member_with_a_wrong_password_takes_itself_out() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn callers_are_told_why_no_member_can_log_in_and_the_account_is_not_locked() {
-    let Some(world) = World::new(&["wrong"]) else { return };
+    let world = World::new(&["wrong"]);
     eventually("the member takes itself out", SOON, || {
         (world.site.json(&["resources", "show", "shop"])["healthy_agents"] == 0).then_some(())
     });
@@ -208,8 +212,9 @@ fn callers_are_told_why_no_member_can_log_in_and_the_account_is_not_locked() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn the_gateways_own_port_takes_logins_too() {
-    let Some(world) = World::new(&[PASSWORD]) else { return };
+    let world = World::new(&[PASSWORD]);
     let at = world.site.listen();
     let ask = |token: &str, database: &str| {
         read(&world.psql_at(at, token, database, "SELECT current_database()").output().unwrap())
@@ -230,8 +235,9 @@ fn the_gateways_own_port_takes_logins_too() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_database_has_a_host_name_of_its_own() {
-    let Some(world) = World::new(&[PASSWORD]) else { return };
+    let world = World::new(&[PASSWORD]);
     let login = "user=app,password=secret:shop,database=postgres";
     let target = format!("127.0.0.1:{}", world.database.port());
     world.site.resource_with("other", target, &["--postgres", login]);
@@ -266,8 +272,9 @@ fn a_database_has_a_host_name_of_its_own() {
 
 /// What the gateway has in memory, on disk and in its log while the password is in use.
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn the_password_is_nowhere_at_the_gateway() {
-    let Some(world) = World::new(&[PASSWORD]) else { return };
+    let world = World::new(&[PASSWORD]);
     let mut session = world.psql(&world.token, "", "SELECT pg_sleep(30)").spawn().unwrap();
     world.wait_for_sleeper();
     let memory = world.site.gateway.memory();
@@ -291,8 +298,9 @@ fn the_password_is_nowhere_at_the_gateway() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_secret_that_the_group_keeps_is_for_agents_with_the_sites_key() {
-    let Some(mut world) = World::new(&[PASSWORD]) else { return };
+    let mut world = World::new(&[PASSWORD]);
     let key = world.site.path("site.key");
     let made = world.site.json(&["site-key", "new"]);
     fs::write(&key, made["key"].as_str().unwrap()).unwrap();
@@ -342,9 +350,10 @@ fn a_secret_that_the_group_keeps_is_for_agents_with_the_sites_key() {
 
 /// Each query has a connection of its own, as with programs that have no pool.
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn members_die_and_only_logins_under_way_fail() {
     const CALLERS: usize = 4;
-    let Some(mut world) = World::new(&[PASSWORD; 3]) else { return };
+    let mut world = World::new(&[PASSWORD; 3]);
     let until = Instant::now() + Duration::from_secs(8);
     let logins: Vec<_> = (0..CALLERS).map(|_| world.psql(&world.token, "", "SELECT 1")).collect();
     let callers: Vec<_> = logins

@@ -47,8 +47,9 @@ fn ends(crowd: Vec<TcpStream>) -> Vec<Vec<u8>> {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_thousand_silent_callers_keep_nobody_out_of_postgresql() {
-    let Some(mut world) = World::new(&[PASSWORD]) else { return };
+    let mut world = World::new(&[PASSWORD]);
     let metrics = world.site.gateway.address("metrics");
     let refused = |reason: &str| {
         let label = format!("reason=\"{reason}\"");
@@ -80,8 +81,9 @@ fn holds(told: &[u8], words: &str) -> bool {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_caller_that_shows_no_token_is_told_that_it_is_late() {
-    let Some(world) = World::new(&[PASSWORD]) else { return };
+    let world = World::new(&[PASSWORD]);
     let mut roots = RootCertStore::empty();
     for root in CertificateDer::pem_file_iter(world.site.ca()).unwrap() {
         roots.add(root.unwrap()).unwrap();
@@ -103,8 +105,9 @@ fn a_caller_that_shows_no_token_is_told_that_it_is_late() {
 }
 
 #[test]
+#[ignore = "needs MariaDB"]
 fn a_thousand_silent_callers_keep_nobody_out_of_mariadb() {
-    let Some(mut world) = logins_mysql::World::new(&[PASSWORD]) else { return };
+    let mut world = logins_mysql::World::new(&[PASSWORD]);
     let metrics = world.site.gateway.address("metrics");
     let status = |name: &str| -> u64 {
         let shown = world.database.sql(&format!("SHOW GLOBAL STATUS LIKE '{name}'"));

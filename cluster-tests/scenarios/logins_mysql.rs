@@ -21,9 +21,10 @@ pub(super) struct World {
 }
 
 impl World {
-    /// `None` where MariaDB is not installed. Each agent has its own file with one of the passwords.
-    pub(super) fn new(passwords: &[&str]) -> Option<Self> {
-        MariaDb::start().map(|database| Self::on_site(Site::builder().start(), database, passwords, "1s"))
+    /// Each agent has its own file with one of the passwords.
+    pub(super) fn new(passwords: &[&str]) -> Self {
+        let database = MariaDb::start();
+        Self::on_site(Site::builder().start(), database, passwords, "1s")
     }
 
     /// Adds the agents to `site`. `interval` is the time between their health checks.
@@ -77,8 +78,9 @@ fn read(output: &Output) -> Result<String, String> {
 }
 
 #[test]
+#[ignore = "needs curl and MariaDB"]
 fn a_caller_logs_in_to_mariadb_with_its_token() {
-    let Some(mut world) = World::new(&[PASSWORD]) else { return };
+    let mut world = World::new(&[PASSWORD]);
     let page = format!("http://{}/group", world.site.agents[0].process.address("metrics"));
     let who = "SELECT CONCAT_WS(' ', SUBSTRING_INDEX(CURRENT_USER(), '@', 1), DATABASE())";
     assert_eq!(world.ask(&world.token, &[], who).unwrap(), "app shop");
@@ -121,11 +123,10 @@ fn a_caller_logs_in_to_mariadb_with_its_token() {
 }
 
 #[test]
+#[ignore = "needs MariaDB"]
 fn the_site_logs_in_by_ed25519() {
-    if is_mysql() {
-        return;
-    }
-    let Some(world) = World::new(&[PASSWORD]) else { return };
+    assert!(!is_mysql(), "only MariaDB has this method; unset WARREN_MYSQLD");
+    let world = World::new(&[PASSWORD]);
     world.database.sql(&format!(
         "INSTALL SONAME 'auth_ed25519'; ALTER USER app@'%' IDENTIFIED VIA ed25519 USING PASSWORD('{PASSWORD}')"
     ));
@@ -135,8 +136,9 @@ fn the_site_logs_in_by_ed25519() {
 }
 
 #[test]
+#[ignore = "needs MariaDB"]
 fn a_member_with_a_wrong_password_leaves_mariadb_to_the_others() {
-    let Some(world) = World::new(&[PASSWORD, "wrong"]) else { return };
+    let world = World::new(&[PASSWORD, "wrong"]);
     eventually("its verdict is told", SOON, || {
         let shown = world.site.json(&["resources", "show", "shop"]);
         (shown["healthy_agents"] == 1
@@ -147,8 +149,9 @@ fn a_member_with_a_wrong_password_leaves_mariadb_to_the_others() {
 }
 
 #[test]
+#[ignore = "needs MariaDB"]
 fn warren_connect_serves_mariadb_without_a_password() {
-    let Some(world) = World::new(&[PASSWORD]) else { return };
+    let world = World::new(&[PASSWORD]);
     for password in ["--skip-password", "--password=any"] {
         let program = format!("mariadb --no-defaults --skip-ssl {password} -N -B -e 'SELECT DATABASE()'");
         let connect = ["connect", "site/shop", "--exec", "sh", "-c", &program];

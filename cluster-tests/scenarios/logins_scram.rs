@@ -5,8 +5,9 @@ use super::logins::{PASSWORD, World, read};
 const WHO: &str = "SELECT usename, application_name FROM pg_stat_activity WHERE pid = pg_backend_pid()";
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_caller_proves_that_it_has_its_token() {
-    let Some(world) = World::new(&[PASSWORD]) else { return };
+    let world = World::new(&[PASSWORD]);
     let ask = |token: &str, more: &str| read(&world.psql(token, more, WHO).output().unwrap());
     let strict = "user=scram.etl channel_binding=require";
     assert_eq!(ask(&world.token, strict).unwrap(), "app|psql (etl)");
@@ -37,8 +38,9 @@ fn a_caller_proves_that_it_has_its_token() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn wrong_proofs_do_not_lock_out_a_valid_one() {
-    let Some(world) = World::new(&[PASSWORD]) else { return };
+    let world = World::new(&[PASSWORD]);
     let ask = |token: &str| {
         read(&world.psql(token, "user=scram.etl channel_binding=require", WHO).output().unwrap())
     };

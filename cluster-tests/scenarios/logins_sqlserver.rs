@@ -11,7 +11,7 @@ use std::{
 
 use warren_testkit::{
     Site, SqlClient, SqlServer, SqlServerOptions, eventually,
-    tools::{Need, are_here},
+    tools::{Need, require},
 };
 
 const PASSWORD: &str = "only-the-site-knows-this";
@@ -28,12 +28,9 @@ struct World {
 }
 
 impl World {
-    /// `None` where FreeTDS is not installed. Each agent has its own file with one of the passwords.
-    fn new(server: SqlServer, passwords: &[&str]) -> Option<Self> {
-        are_here(&[Need::Program("tsql")]).then(|| Self::around(server, passwords))
-    }
-
-    fn around(server: SqlServer, passwords: &[&str]) -> Self {
+    /// Each agent has its own file with one of the passwords.
+    fn new(server: SqlServer, passwords: &[&str]) -> Self {
+        require(&[Need::Program("tsql")]);
         let mut site = Site::builder().gateway_args(&["--domain", "db.example.com"]).start();
         for (number, password) in passwords.iter().enumerate() {
             let secret = site.path(&format!("secret-{number}"));
@@ -96,8 +93,9 @@ fn end(mut tsql: Child, sql: &str) -> Result<String, String> {
 const WHO: &str = "SELECT SUSER_SNAME(), DB_NAME(), PROGRAM_NAME()";
 
 #[test]
+#[ignore = "needs FreeTDS"]
 fn a_caller_logs_in_to_sql_server_with_its_token() {
-    let Some(world) = World::new(SqlServer::start("app", PASSWORD), &[PASSWORD]) else { return };
+    let world = World::new(SqlServer::start("app", PASSWORD), &[PASSWORD]);
     assert_eq!(world.ask(&world.token, "", WHO).unwrap(), "app\tshop\tTSQL (etl)");
     assert_eq!(world.ask(&world.token, "master", WHO).unwrap(), "app\tmaster\tTSQL (etl)");
 
@@ -119,8 +117,9 @@ fn a_caller_logs_in_to_sql_server_with_its_token() {
 }
 
 #[test]
+#[ignore = "needs FreeTDS"]
 fn a_sql_server_has_a_host_name_and_takes_windows_accounts_from_nobody() {
-    let Some(world) = World::new(SqlServer::start("app", PASSWORD), &[PASSWORD]) else { return };
+    let world = World::new(SqlServer::start("app", PASSWORD), &[PASSWORD]);
     let client = world.by_name();
     assert_eq!(client.ask(WHO).unwrap(), ["app", "shop", "test (etl)"]);
     let told = SqlClient { password: "wrn_unknown", ..client }.ask(WHO).unwrap_err();
@@ -132,8 +131,9 @@ fn a_sql_server_has_a_host_name_and_takes_windows_accounts_from_nobody() {
 }
 
 #[test]
+#[ignore = "needs FreeTDS"]
 fn a_member_with_a_wrong_password_leaves_sql_server_to_the_others() {
-    let Some(world) = World::new(SqlServer::start("app", PASSWORD), &[PASSWORD, "wrong"]) else { return };
+    let world = World::new(SqlServer::start("app", PASSWORD), &[PASSWORD, "wrong"]);
     eventually("its verdict is told", SOON, || {
         let shown = world.site.json(&["resources", "show", "shop"]);
         let troubles = shown["problems"].to_string();
@@ -143,8 +143,9 @@ fn a_member_with_a_wrong_password_leaves_sql_server_to_the_others() {
 }
 
 #[test]
+#[ignore = "needs FreeTDS"]
 fn a_member_dies_and_the_next_login_goes_through_another() {
-    let Some(mut world) = World::new(SqlServer::start("app", PASSWORD), &[PASSWORD; 3]) else { return };
+    let mut world = World::new(SqlServer::start("app", PASSWORD), &[PASSWORD; 3]);
     let client = SqlClient { at: world.at, ..world.by_name() };
     let mut session = client.log_in().unwrap();
     assert_eq!(session.ask("SELECT 'x'").unwrap(), ["x"]);
@@ -161,12 +162,13 @@ fn a_member_dies_and_the_next_login_goes_through_another() {
 }
 
 #[test]
+#[ignore = "needs FreeTDS"]
 fn a_server_that_wants_tls_first_or_sends_its_clients_on_is_reached() {
     let strict = SqlServerOptions { is_strict: true, ..Default::default() };
     let strict = SqlServer::start_with("app", PASSWORD, strict);
     let sends_to = Some(strict.address());
     let first = SqlServer::start_with("app", PASSWORD, SqlServerOptions { sends_to, ..Default::default() });
-    let Some(world) = World::new(first, &[PASSWORD]) else { return };
+    let world = World::new(first, &[PASSWORD]);
     assert_eq!(world.ask(&world.token, "", WHO).unwrap(), "app\tshop\tTSQL (etl)");
     assert!(strict.logins().iter().any(|login| login.program == "TSQL (etl)" && login.is_in));
 

@@ -16,8 +16,9 @@ const IDLE_CLIENTS: usize = 200;
 
 /// Three agents are connected to the first gateway, and the second gateway forwards its sessions.
 #[test]
+#[ignore = "needs PostgreSQL and MariaDB"]
 fn mysql_is_contacted_only_for_valid_tokens_and_cancellation_works_across_gateways() {
-    let (Some(store), Some(database)) = (Postgres::start(&[]), MariaDb::start()) else { return };
+    let (store, database) = (Postgres::start(&[]), MariaDb::start());
     let (url, key) = (store.database("warren"), store.data().with_file_name("operator.key"));
     let shared = ["--store", &url, "--operator-key-file", key.to_str().unwrap()];
     let site = Site::builder().gateway_args(&shared).start();

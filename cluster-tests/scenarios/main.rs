@@ -46,7 +46,6 @@ mod logins_scram;
 mod logins_sqlserver;
 mod logins_unauthenticated;
 mod main_job;
-mod mixed_versions;
 mod moved;
 mod names;
 mod notifications;
@@ -75,3 +74,8 @@ mod strangers;
 mod targets;
 mod traces;
 mod vault;
+
+/// Tests that `.ci/run` skips by this module's name. The scheduled workflow runs them.
+mod manual {
+    mod mixed_versions;
+}

@@ -20,6 +20,7 @@ fn in_touch(site: &Site) -> usize {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn a_group_follows_its_machines_to_other_addresses() {
     netns::within(|| {
         let mut lan = Lan::new();

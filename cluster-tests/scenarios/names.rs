@@ -9,7 +9,7 @@ use std::{
 use warren_testkit::{
     Site, application, caller, eventually, target,
     tls::Credentials,
-    tools::{Need, are_here},
+    tools::{Need, require},
 };
 
 const DOMAIN: &str = "apps.example.com";
@@ -23,10 +23,9 @@ fn site(settings: &str) -> Site {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn applications_share_the_gateways_port_by_name() {
-    if !are_here(&[Need::Program("curl")]) {
-        return;
-    }
+    require(&[Need::Program("curl")]);
     let site = site("");
     let port = site.listen().port();
     for name in ["shop", "wiki"] {

@@ -118,8 +118,9 @@ fn a_killed_agent_is_told_once_by_webhook_and_mail_and_so_is_its_return() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn of_two_gateways_one_tells_and_the_other_goes_on_after_it() {
-    let Some(postgres) = Postgres::start(&[]) else { return };
+    let postgres = Postgres::start(&[]);
     let hook = Hook::start(&[]);
     let (store, key) = (postgres.database("warren"), postgres.data().with_file_name("operator.key"));
     let file = postgres.data().with_file_name("notify.yaml");

@@ -37,9 +37,9 @@ impl World {
     }
 
     /// Its server has [`PLACES`] for the site's account.
-    fn narrow(members: usize) -> Option<Self> {
+    fn narrow(members: usize) -> Self {
         let settings = [&SETTINGS[..], &["max_connections=10", "superuser_reserved_connections=3"]].concat();
-        Some(Self::around(Postgres::start(&settings)?, &vec![PASSWORD; members]))
+        Self::around(Postgres::start(&settings), &vec![PASSWORD; members])
     }
 
     fn wake(&self, sleepers: Vec<Child>) {
@@ -54,8 +54,9 @@ impl World {
 const WAITS: &str = "SELECT pid FROM pg_stat_activity WHERE application_name = 'psql (etl)' AND query = ''";
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_program_that_logs_in_again_finds_a_session_that_waits() {
-    let Some(world) = World::new(&[PASSWORD]) else { return };
+    let world = World::new(&[PASSWORD]);
     for _ in 0..3 {
         // A session waits for 3 s only, which a busy machine may miss.
         eventually("the next caller gets a session that has waited", SOON, || {
@@ -101,8 +102,9 @@ fn a_program_that_logs_in_again_finds_a_session_that_waits() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_password_that_is_set_once_more_is_the_same_password() {
-    let Some(world) = World::new(&[PASSWORD]) else { return };
+    let world = World::new(&[PASSWORD]);
     for number in 0..50 {
         world.database.sql(&format!("ALTER ROLE app PASSWORD '{PASSWORD}'"));
         assert_eq!(world.ask_as(&format!("program-{number}"), "SELECT 1").unwrap(), "1");
@@ -111,16 +113,18 @@ fn a_password_that_is_set_once_more_is_the_same_password() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn sessions_that_wait_give_way_to_callers() {
-    let Some(world) = World::narrow(1) else { return };
+    let world = World::narrow(1);
     // Each leaves a session that waits. The member's probe needs the last place now and then.
     let sleepers = (1..PLACES).map(|number| world.sleep_as(&format!("sleeper-{number}")).unwrap());
     world.wake(sleepers.collect());
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_full_server_is_not_down() {
-    let Some(world) = World::narrow(3) else { return };
+    let world = World::narrow(3);
     // Three probes may have a place at the same moment.
     let sleep =
         |number| eventually("it has a place", SOON, || world.sleep_as(&format!("sleeper-{number}")).ok()).0;
@@ -147,9 +151,10 @@ fn a_full_server_is_not_down() {
 
 /// A planned change of the primary: the former one still answers, and takes no changes.
 #[test]
+#[ignore = "needs PostgreSQL and root"]
 fn sessions_follow_the_name_of_their_server() {
-    let Some(former) = Postgres::start(&SETTINGS) else { return };
-    let next = Postgres::start_at(former.port(), &["listen_addresses=127.0.0.2", SETTINGS[1]]).unwrap();
+    let former = Postgres::start(&SETTINGS);
+    let next = Postgres::start_at(former.port(), &["listen_addresses=127.0.0.2", SETTINGS[1]]);
     next.sql(&format!("CREATE ROLE app LOGIN PASSWORD '{PASSWORD}'"));
     next.sql("CREATE DATABASE shop OWNER app");
     next.speak_tls("host all all 0.0.0.0/0 scram-sha-256");
@@ -214,8 +219,9 @@ impl Client {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_late_cancel_hits_no_later_statement() {
-    let Some(world) = World::new(&[PASSWORD]) else { return };
+    let world = World::new(&[PASSWORD]);
     let ca = world.site.ca();
     let args = ["connect", "site/shop", "--api", &world.site.url(), "--ca", &ca, "--token", &world.token];
     let mut connect =

@@ -34,9 +34,6 @@ fn wait_for_log(agent: &AgentProcess, text: &str) {
 
 /// Enrols an agent through the proxy, which `launched` configures, and carries bytes in both directions.
 fn passes(kind: Kind, launched: impl FnOnce(&Site, &Proxy) -> AgentProcess, from: &str) {
-    if !kind.is_here() {
-        return;
-    }
     let site = Site::builder().start();
     let mut proxy = Proxy::start(kind);
     let mut agent = launched(&site, &proxy);
@@ -67,6 +64,7 @@ fn passes(kind: Kind, launched: impl FnOnce(&Site, &Proxy) -> AgentProcess, from
 }
 
 #[test]
+#[ignore = "needs Squid"]
 fn an_agent_enrols_and_serves_through_squid() {
     passes(
         Kind::Squid,
@@ -76,6 +74,7 @@ fn an_agent_enrols_and_serves_through_squid() {
 }
 
 #[test]
+#[ignore = "needs Tinyproxy"]
 fn an_agent_enrols_and_serves_through_tinyproxy() {
     passes(
         Kind::Tinyproxy,
@@ -88,6 +87,7 @@ fn an_agent_enrols_and_serves_through_tinyproxy() {
 }
 
 #[test]
+#[ignore = "needs Dante and root"]
 fn an_agent_enrols_and_serves_through_dante() {
     passes(
         Kind::Dante,
@@ -108,12 +108,10 @@ fn an_agent_enrols_and_serves_through_dante() {
 }
 
 #[test]
+#[ignore = "needs Squid, Tinyproxy, Dante and root"]
 fn a_wrong_password_is_told_with_the_proxys_name() {
     let site = Site::builder().start();
     for (kind, how) in [(Kind::Squid, "407"), (Kind::Tinyproxy, "401"), (Kind::Dante, "SOCKS5")] {
-        if !kind.is_here() {
-            continue;
-        }
         let proxy = Proxy::start(kind);
         let wrong = proxy.url_with(&format!("{USER}:{WRONG}"));
         let name = format!("{kind:?}");
@@ -123,19 +121,14 @@ fn a_wrong_password_is_told_with_the_proxys_name() {
         assert!(!log.contains(WRONG), "no password in a log: {log}");
         assert!(!agent.process.is_ready());
     }
-    if !Kind::Squid.is_here() {
-        return;
-    }
     let none = Proxy::start(Kind::Squid);
     let agent = launch(&site, "nobody", &["--gateway", &site.url(), "--proxy", &none.url()], &[]);
     wait_for_log(&agent, &format!("proxy {} requires authentication", none.url()));
 }
 
 #[test]
+#[ignore = "needs Squid"]
 fn a_password_that_changes_counts_without_a_restart() {
-    if !Kind::Squid.is_here() {
-        return;
-    }
     let site = Site::builder().start();
     let mut proxy = Proxy::start(Kind::Squid);
     let (file, password) = (site.path("agent.yaml"), site.path("password"));
@@ -197,9 +190,6 @@ fn a_dead_and_a_silent_gateway_are_passed_over() {
 
 /// Restarts the proxy of all tunnels while bulk and interactive sessions are open.
 fn restart_keeps_sessions(kind: Kind) {
-    if !kind.is_here() {
-        return;
-    }
     let site = Site::builder().start();
     let mut proxy = Proxy::start(kind);
     let mut agent = launch(&site, "a", &["--gateway", &site.url(), "--proxy", &proxy.good_url()], &[]);
@@ -230,16 +220,19 @@ fn restart_keeps_sessions(kind: Kind) {
 }
 
 #[test]
+#[ignore = "needs Squid"]
 fn a_restart_of_squid_keeps_sessions() {
     restart_keeps_sessions(Kind::Squid);
 }
 
 #[test]
+#[ignore = "needs Tinyproxy"]
 fn a_restart_of_tinyproxy_keeps_sessions() {
     restart_keeps_sessions(Kind::Tinyproxy);
 }
 
 #[test]
+#[ignore = "needs Dante and root"]
 fn a_restart_of_dante_keeps_sessions() {
     restart_keeps_sessions(Kind::Dante);
 }

@@ -20,6 +20,7 @@ fn curl(site: &Site, args: &[&str], path: &str) -> (String, Value) {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn a_resource_is_made_used_and_deleted_by_curl() {
     let site = Site::with_agents(1);
     let resource = json!({ "name": "echo", "target": target::echo().to_string() }).to_string();

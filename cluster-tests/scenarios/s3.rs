@@ -4,7 +4,7 @@ use std::{fs, process::Command};
 
 use warren_testkit::{
     Place, Process, Site,
-    tools::{Need, are_here},
+    tools::{Need, require},
 };
 
 const CLIENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios/s3/client.py");
@@ -28,10 +28,9 @@ fn client(site: &Site, address: &str, token: &str, args: &[&str]) -> String {
 }
 
 #[test]
+#[ignore = "needs boto3"]
 fn programs_of_s3_use_a_folder_and_lose_nothing_with_an_agent() {
-    if !are_here(&[Need::Python("boto3")]) {
-        return;
-    }
+    require(&[Need::Python("boto3")]);
     let mut site = Site::builder().start();
     let folder = site.path("drop");
     fs::create_dir(&folder).unwrap();

@@ -16,7 +16,7 @@ use warren_testkit::{
     GROUP, Site, eventually,
     rpc::{Failure, Rpc, peer, signer::Signer},
     tls::Credentials,
-    tools::{Need, are_here},
+    tools::{Need, require},
 };
 
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -24,10 +24,9 @@ const PLAINTEXT: &str = "plaintext-marker";
 const POLICY: [&str; 2] = ["--for", "db.corp:5432"];
 
 #[test]
+#[ignore = "needs curl and script"]
 fn only_values_sealed_for_a_confirmed_site_key_are_stored() {
-    if !are_here(&[Need::Program("curl"), Need::Program("script")]) {
-        return;
-    }
+    require(&[Need::Program("curl"), Need::Program("script")]);
     let mut site = Site::builder().start();
     let config = site.path("agent.yaml").display().to_string();
     fs::write(&config, "{}").unwrap();

@@ -11,7 +11,7 @@ use std::{
 
 use warren_testkit::{
     Site, application, eventually, http,
-    tools::{Need, are_here},
+    tools::{Need, require},
 };
 
 use super::applications::{curl, new_token};
@@ -20,10 +20,9 @@ const CANARY: &str = "canary-5f0c1e";
 const SOON: Duration = Duration::from_secs(20);
 
 #[test]
+#[ignore = "needs curl"]
 fn secrets_are_used_only_as_their_policies_allow() {
-    if !are_here(&[Need::Program("curl")]) {
-        return;
-    }
+    require(&[Need::Program("curl")]);
     let mut site = Site::builder().start();
     let app = application::mirror();
     let (cleartext, cleartext_received) = postgres(b"\0\0\0\x03");

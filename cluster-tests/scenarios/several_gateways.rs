@@ -88,8 +88,9 @@ fn there(here: SocketAddr) -> SocketAddr {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn what_is_done_at_one_gateway_counts_at_the_other_within_a_second() {
-    let Some(postgres) = Postgres::start(&[]) else { return };
+    let postgres = Postgres::start(&[]);
     let mut world = World::new(postgres, 2, 2);
     world.other_has(2);
     let echo = world.site.resource("echo", target::echo());
@@ -140,9 +141,10 @@ fn what_is_done_at_one_gateway_counts_at_the_other_within_a_second() {
 
 /// As programs do that keep a record of what they have made, and take a missing thing for a deleted one.
 #[test]
+#[ignore = "needs curl and PostgreSQL"]
 fn what_one_gateway_has_answered_shows_in_the_next_read_at_another() {
     const ROUNDS: usize = 50;
-    let Some(postgres) = Postgres::start(&[]) else { return };
+    let postgres = Postgres::start(&[]);
     let world = World::new(postgres, 2, 2);
     world.other_has(2);
     let (ca, token) = (world.site.ca(), format!("authorization: Bearer {}", world.site.admin_token()));
@@ -169,8 +171,9 @@ fn what_one_gateway_has_answered_shows_in_the_next_read_at_another() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_database_that_is_away_ends_no_session_and_keeps_no_new_one_out() {
-    let Some(postgres) = Postgres::start(&[]) else { return };
+    let postgres = Postgres::start(&[]);
     let mut world = World::new(postgres, 2, 1);
     world.other_has(1);
     let echo = world.site.resource("echo", target::echo());
@@ -197,8 +200,9 @@ fn a_database_that_is_away_ends_no_session_and_keeps_no_new_one_out() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn an_agent_that_knows_one_gateway_is_reached_through_every_one() {
-    let Some(postgres) = Postgres::start(&[]) else { return };
+    let postgres = Postgres::start(&[]);
     let mut world = World::without_agents(postgres, 3);
     world.site.add_agent("agent-1", &[]);
     world.site.wait_for_members(1);
@@ -222,8 +226,9 @@ fn an_agent_that_knows_one_gateway_is_reached_through_every_one() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn any_gateway_answers_for_a_group_whose_agents_have_tunnels_to_another_one() {
-    let Some(postgres) = Postgres::start(&[]) else { return };
+    let postgres = Postgres::start(&[]);
     let mut world = World::without_agents(postgres, 2);
     for name in ["agent-1", "agent-2"] {
         world.site.add_agent(name, &[]);
@@ -263,8 +268,9 @@ fn any_gateway_answers_for_a_group_whose_agents_have_tunnels_to_another_one() {
 /// Each agent has two tunnels, so one of the three gateways has no tunnel to it. The next gateway restarts as
 /// soon as the previous one is ready, long before agents have reconnected to that one.
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn three_gateways_are_restarted_one_after_the_other_and_no_caller_of_several_addresses_fails() {
-    let Some(postgres) = Postgres::start(&[]) else { return };
+    let postgres = Postgres::start(&[]);
     let mut world = World::new(postgres, 3, 2);
     let echo = world.site.resource("echo", target::echo());
     let addresses = [1, 2, 3].map(|number| at(number, echo));

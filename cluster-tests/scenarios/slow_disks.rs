@@ -7,7 +7,7 @@ use warren_testkit::{
     Site,
     disk::Syncs,
     eventually, http,
-    tools::{Need, are_here},
+    tools::{Need, require},
 };
 
 /// Each write of the log takes two syncs.
@@ -15,10 +15,9 @@ const SYNC: Duration = Duration::from_millis(150);
 const WITHIN: Duration = Duration::from_secs(30);
 
 #[test]
+#[ignore = "needs root and strace"]
 fn a_group_on_slow_disks_keeps_its_leader_and_takes_edits() {
-    if !are_here(&[Need::Root, Need::Program("strace")]) {
-        return;
-    }
+    require(&[Need::Root, Need::Program("strace")]);
     let mut site = Site::with_agents(3);
     let metrics: Vec<_> = site.agents.iter_mut().map(|agent| agent.process.address("metrics")).collect();
     let terms = || -> Vec<_> {

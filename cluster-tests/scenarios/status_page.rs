@@ -9,18 +9,15 @@ use std::{
 
 use warren_testkit::{
     Site, caller, target,
-    tools::{Need, are_here, skip},
+    tools::{Need, require},
 };
 
 #[test]
+#[ignore = "needs Node.js and Chromium"]
 fn people_at_the_site_see_their_group_while_the_gateway_is_gone() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
-    if !are_here(&[Need::Program("node"), Need::Program("chromium")]) {
-        return;
-    }
-    if !folder.join("node_modules").exists() {
-        return skip("`npm install` has not been run in cluster-tests/console");
-    }
+    require(&[Need::Program("node"), Need::Program("chromium")]);
+    assert!(folder.join("node_modules").exists(), "`npm install` has not been run in cluster-tests/console");
     let mut site = Site::builder().start();
     let file = site.path("agent.yaml");
     fs::write(&file, "status_page: local\n").unwrap();

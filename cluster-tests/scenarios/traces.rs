@@ -243,8 +243,9 @@ fn a_collector_with_a_root_and_a_token_of_its_own_gets_spans_of_those_who_have_b
 
 /// Needs postgresql. Without it, the test is skipped, except in CI.
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn a_caller_that_is_passed_on_is_one_trace() {
-    let Some(postgres) = Postgres::start(&[]) else { return };
+    let postgres = Postgres::start(&[]);
     let (collector, store) = (Collector::start(), postgres.database("warren"));
     let key = postgres.data().with_file_name("operator.key");
     let url = collector.url();

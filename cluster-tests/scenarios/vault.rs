@@ -24,11 +24,11 @@ struct World {
 
 impl World {
     /// Two agents, with a database whose password is at this place of OpenBao. What OpenBao lends ends after the first of
-    /// `times` unless it is renewed, and after the second in any case. `None` where a server is not installed.
-    fn new(place: &str, times: [&str; 2]) -> Option<Self> {
-        let store = OpenBao::start()?;
-        let database = Postgres::start(&["listen_addresses=127.0.0.1", "log_statement=ddl"])?;
-        Some(Self::around(store, database, place, times))
+    /// `times` unless it is renewed, and after the second in any case.
+    fn new(place: &str, times: [&str; 2]) -> Self {
+        let store = OpenBao::start();
+        let database = Postgres::start(&["listen_addresses=127.0.0.1", "log_statement=ddl"]);
+        Self::around(store, database, place, times)
     }
 
     fn around(store: OpenBao, database: Postgres, place: &str, times: [&str; 2]) -> Self {
@@ -141,8 +141,9 @@ fn lend_users(store: &OpenBao, database: &Postgres, times: [&str; 2]) {
 }
 
 #[test]
+#[ignore = "needs OpenBao and PostgreSQL"]
 fn a_stored_password_may_change_and_outlives_its_store() {
-    let Some(world) = World::new("kv/data/shop#password", ["9s", "1h"]) else { return };
+    let world = World::new("kv/data/shop#password", ["9s", "1h"]);
     world.wait_for_members(2);
     assert_eq!(world.ask("SELECT current_user").unwrap(), "app");
 
@@ -165,8 +166,9 @@ fn a_stored_password_may_change_and_outlives_its_store() {
 }
 
 #[test]
+#[ignore = "needs OpenBao and PostgreSQL"]
 fn each_agent_has_one_user_made_and_gives_it_back() {
-    let Some(world) = World::new("database/creds/app", ["9s", "1h"]) else { return };
+    let world = World::new("database/creds/app", ["9s", "1h"]);
     world.wait_for_members(2);
     let made = |world: &World| world.database.log().matches("CREATE ROLE \"v-").count();
     // Each lease is renewed after 6 s of its 9 s, and so is each token.
@@ -181,8 +183,9 @@ fn each_agent_has_one_user_made_and_gives_it_back() {
 }
 
 #[test]
+#[ignore = "needs OpenBao and PostgreSQL"]
 fn a_stopping_agent_gives_its_user_back() {
-    let Some(world) = World::new("database/creds/app", ["1h", "1h"]) else { return };
+    let world = World::new("database/creds/app", ["1h", "1h"]);
     world.wait_for_members(2);
     let left = || world.ask("SELECT count(*) FROM pg_roles WHERE rolname LIKE 'v-%'").ok();
     assert_eq!(left().unwrap(), "2");
@@ -191,8 +194,9 @@ fn a_stopping_agent_gives_its_user_back() {
 }
 
 #[test]
+#[ignore = "needs OpenBao and PostgreSQL"]
 fn another_user_is_made_before_the_last_one_ends() {
-    let Some(world) = World::new("database/creds/app", ["9s", "20s"]) else { return };
+    let world = World::new("database/creds/app", ["9s", "20s"]);
     world.wait_for_members(2);
     let mut users = BTreeSet::new();
     eventually("each agent has its third user", Duration::from_secs(60), || {
@@ -202,9 +206,10 @@ fn another_user_is_made_before_the_last_one_ends() {
 }
 
 #[test]
+#[ignore = "needs MariaDB and OpenBao"]
 fn users_are_made_at_mariadb_as_well() {
-    let Some(store) = OpenBao::start() else { return };
-    let Some(database) = MariaDb::start() else { return };
+    let store = OpenBao::start();
+    let database = MariaDb::start();
     database.sql("CREATE DATABASE shop; CREATE USER keeper@'%' IDENTIFIED BY 'keeps'");
     database.sql("GRANT ALL ON *.* TO keeper@'%' WITH GRANT OPTION");
     let vault = enrol(&store, ["1h", "1h"]);
@@ -227,8 +232,9 @@ fn users_are_made_at_mariadb_as_well() {
 }
 
 #[test]
+#[ignore = "needs OpenBao"]
 fn the_doctor_names_each_secret_that_cannot_be_read() {
-    let Some(store) = OpenBao::start() else { return };
+    let store = OpenBao::start();
     let vault = enrol(&store, ["1h", "1h"]);
     store.run(&["kv", "put", "kv/shop", "password=first"]);
     let places = [

@@ -27,22 +27,14 @@ pub struct MariaDb {
 }
 
 impl MariaDb {
-    /// Starts a server. Without an installed MariaDB, prints this and returns `None`; with `WARREN_TEST_ALL`, as in CI,
-    /// panics.
-    pub fn start() -> Option<Self> {
+    /// Starts a server. Panics if MariaDB is not installed.
+    pub fn start() -> Self {
         Self::start_with(&[])
     }
 
     /// The same with further options, such as `--bind-address=0.0.0.0`.
-    pub fn start_with(options: &[&str]) -> Option<Self> {
-        if !program().exists() {
-            assert!(env::var_os("WARREN_TEST_ALL").is_none(), "mariadb-server is not installed");
-            #[expect(clippy::print_stderr, reason = "for whoever runs the tests")]
-            {
-                eprintln!("skipped: mariadb-server is not installed");
-            }
-            return None;
-        }
+    pub fn start_with(options: &[&str]) -> Self {
+        assert!(program().exists(), "MariaDB is not installed");
         let dir = tempfile::Builder::new().prefix("warren-my-").tempdir().expect("a temporary directory");
         let port = TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr());
         let mut server = Self { dir, port: port.expect("a free port").port(), child: None };
@@ -64,7 +56,7 @@ impl MariaDb {
         fs::write(server.path("cert"), certified.cert.pem()).expect("a file of our own");
         fs::write(server.path("key"), certified.signing_key.serialize_pem()).expect("a file of our own");
         server.begin(options);
-        Some(server)
+        server
     }
 
     fn begin(&mut self, options: &[&str]) {

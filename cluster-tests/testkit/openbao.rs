@@ -29,11 +29,9 @@ pub struct OpenBao {
 }
 
 impl OpenBao {
-    /// Starts a server. Without `bao` on the path, prints this and returns `None`; with `WARREN_TEST_ALL`, as in CI, panics.
-    pub fn start() -> Option<Self> {
-        if !tools::are_here(&[Need::Program("bao")]) {
-            return None;
-        }
+    /// Starts a server. Panics if `bao` is not installed.
+    pub fn start() -> Self {
+        tools::require(&[Need::Program("bao")]);
         let dir = tempfile::Builder::new().prefix("warren-bao-").tempdir().expect("a temporary directory");
         let port = TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr());
         let port = port.expect("a free port").port();
@@ -48,7 +46,7 @@ impl OpenBao {
         let server = Self { child: serve.spawn().expect("bao starts"), dir, port };
         let answers = || server.bao(&["status"]).status.success().then_some(());
         eventually("OpenBao answers", STARTS_WITHIN, answers);
-        Some(server)
+        server
     }
 
     /// Runs `bao` as the administrator, and gives what it prints.

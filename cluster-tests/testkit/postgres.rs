@@ -32,25 +32,19 @@ pub struct Postgres {
 }
 
 impl Postgres {
-    /// Starts a server. Without an installed PostgreSQL, prints this and returns `None`; with
-    /// `WARREN_TEST_ALL`, as in CI, panics. `settings` are such as `listen_addresses=127.0.0.1`.
-    pub fn start(settings: &[&str]) -> Option<Self> {
+    /// Starts a server. Panics if PostgreSQL is not installed.
+    /// `settings` are such as `listen_addresses=127.0.0.1`.
+    pub fn start(settings: &[&str]) -> Self {
         let port = TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr());
         Self::start_at(port.expect("a free port").port(), settings)
     }
 
     /// The same at a port that is free at the server's address.
-    pub fn start_at(port: u16, settings: &[&str]) -> Option<Self> {
+    pub fn start_at(port: u16, settings: &[&str]) -> Self {
         let mut folders =
             VERSIONS.rev().map(|version| PathBuf::from(format!("/usr/lib/postgresql/{version}/bin")));
-        let Some(bin) = folders.find(|folder| folder.join("postgres").exists()) else {
-            assert!(std::env::var_os("WARREN_TEST_ALL").is_none(), "postgresql is not installed");
-            #[expect(clippy::print_stderr, reason = "for whoever runs the tests")]
-            {
-                eprintln!("skipped: postgresql is not installed");
-            }
-            return None;
-        };
+        let bin =
+            folders.find(|folder| folder.join("postgres").exists()).expect("PostgreSQL is not installed");
         let dir = tempfile::Builder::new().prefix("warren-pg-").tempdir().expect("a temporary directory");
         // The server runs as another user.
         fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).expect("a directory of our own");
@@ -66,7 +60,7 @@ impl Postgres {
         let made = make.output().expect("initdb runs");
         assert!(made.status.success(), "{made:?}");
         server.begin();
-        Some(server)
+        server
     }
 
     /// Starts the server, the first time or again, and waits until it answers.

@@ -43,13 +43,12 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Whether this proxy can run on this machine; see [`tools::are_here`].
-    pub fn is_here(self) -> bool {
+    fn requirements(self) -> &'static [Need] {
         match self {
-            Self::Squid => tools::are_here(&[Need::Program("squid")]),
-            Self::Tinyproxy => tools::are_here(&[Need::Program("tinyproxy")]),
+            Self::Squid => &[Need::Program("squid")],
+            Self::Tinyproxy => &[Need::Program("tinyproxy")],
             // Dante's accounts need a mount namespace.
-            Self::Dante => tools::are_here(&[Need::Program("danted"), Need::Root]),
+            Self::Dante => &[Need::Program("danted"), Need::Root],
         }
     }
 }
@@ -66,6 +65,7 @@ pub struct Proxy {
 impl Proxy {
     /// Starts a proxy and waits until it listens. Panics if it is not installed.
     pub fn start(kind: Kind) -> Self {
+        tools::require(kind.requirements());
         let dir = tempfile::Builder::new().prefix("warren-proxy-").tempdir().expect("a temporary directory");
         // Squid and dante switch to users of their own.
         fs::set_permissions(dir.path(), Permissions::from_mode(0o777)).expect("a directory of our own");

@@ -1,4 +1,7 @@
-//! Checks what a scenario needs on the machine, and skips the scenario if something is missing.
+//! Checks that the machine has the programs and privileges that a test needs.
+//!
+//! A test with such a requirement is marked `#[ignore = "needs ..."]`. When it runs without the requirement,
+//! it fails. It never returns early.
 
 use std::{
     env,
@@ -20,11 +23,16 @@ pub enum Need {
     FakeTime,
 }
 
-/// Whether the machine has everything. If not, the scenario must be skipped; see [`skip`].
-pub fn are_here(needs: &[Need]) -> bool {
-    let missing = missing(needs);
-    missing.iter().for_each(|missing| skip(missing));
-    missing.is_none()
+/// Checks that the machine meets all requirements.
+///
+/// # Panics
+///
+/// Panics with a list of the missing requirements.
+#[track_caller]
+pub fn require(needs: &[Need]) {
+    if let Some(missing) = missing(needs) {
+        panic!("this test cannot run: {missing}");
+    }
 }
 
 /// The missing requirements, in words.
@@ -33,34 +41,14 @@ pub fn missing(needs: &[Need]) -> Option<String> {
     (!missing.is_empty()).then(|| missing.join(", "))
 }
 
-/// Prints why a scenario is skipped. Panics with `WARREN_TEST_ALL`, as in CI, where no scenario may be
-/// skipped.
-pub fn skip(why: &str) {
-    assert!(!is_all_wanted(), "skipped, though WARREN_TEST_ALL is set: {why}");
-    pass_over(why);
-}
-
-/// Like [`skip`], but also in CI without a panic.
-pub fn pass_over(why: &str) {
-    #[expect(clippy::print_stderr, reason = "for whoever reads why a scenario was passed over")]
-    {
-        eprintln!("skipped: {why}");
-    }
-}
-
-/// Whether no scenario may be skipped.
-pub fn is_all_wanted() -> bool {
-    env::var_os("WARREN_TEST_ALL").is_some()
-}
-
 impl Need {
     /// What is missing, in words.
     fn missing(self) -> Option<String> {
         let (is_here, what) = match self {
             Self::Program(name) => (find(name).is_some(), format!("{name} is not installed")),
-            Self::Python(module) => (imports(module), format!("Python has no {module}")),
-            Self::Root => (rustix::process::geteuid().is_root(), "only root may".to_owned()),
-            Self::Namespaces => (namespaces(), "no namespaces of our own can be had".to_owned()),
+            Self::Python(module) => (imports(module), format!("Python module {module} is not installed")),
+            Self::Root => (rustix::process::geteuid().is_root(), "root privileges are required".to_owned()),
+            Self::Namespaces => (namespaces(), "cannot create network and mount namespaces".to_owned()),
             Self::FakeTime => (fake_time().is_some(), "libfaketime is not installed".to_owned()),
         };
         (!is_here).then_some(what)

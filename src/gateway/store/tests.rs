@@ -35,11 +35,10 @@ impl Opened {
         Self::at(location, Ground::Folder { _kept: folder }).await
     }
 
-    /// `None` where PostgreSQL is not installed.
-    async fn postgres() -> Option<Self> {
-        let server = shared_server()?;
+    async fn postgres() -> Self {
+        let server = shared_server();
         let location = database(&server);
-        Some(Self::at(location, Ground::Server { _kept: server }).await)
+        Self::at(location, Ground::Server { _kept: server }).await
     }
 
     async fn at(location: StoreLocation, ground: Ground) -> Self {
@@ -48,16 +47,16 @@ impl Opened {
     }
 }
 
-/// One server for all tests that run at the same time; `None` where PostgreSQL is not installed.
-fn shared_server() -> Option<Arc<Postgres>> {
+/// One server for all tests that run at the same time.
+fn shared_server() -> Arc<Postgres> {
     static SHARED: Mutex<Weak<Postgres>> = Mutex::new(Weak::new());
     let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(server) = shared.upgrade() {
-        return Some(server);
+        return server;
     }
-    let server = Arc::new(Postgres::start(&[])?);
+    let server = Arc::new(Postgres::start(&[]));
     *shared = Arc::downgrade(&server);
-    Some(server)
+    server
 }
 
 /// A new database for one test.
@@ -77,10 +76,9 @@ macro_rules! on_each_store {
         }
         mod postgres {
             $(#[tokio::test]
+            #[ignore = "needs PostgreSQL"]
             async fn $test() {
-                if let Some(opened) = super::Opened::postgres().await {
-                    super::$test(opened).await;
-                }
+                super::$test(super::Opened::postgres().await).await;
             })+
         }
     };
@@ -751,8 +749,9 @@ async fn what_gateways_see_goes_with_them(opened: Opened) {
 }
 
 #[tokio::test]
+#[ignore = "needs PostgreSQL"]
 async fn another_gateways_news_are_heard_at_once() {
-    let Some(opened) = Opened::postgres().await else { return };
+    let opened = Opened::postgres().await;
     let other = SqlStore::open(&opened.location).await.unwrap();
     let mut bell = other.bell();
     // The bell rings once at the start.

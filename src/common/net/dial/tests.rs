@@ -32,6 +32,7 @@ fn the_families_take_turns() {
 }
 
 #[tokio::test]
+#[ignore = "needs IPv6 loopback"]
 async fn a_gateway_that_has_ipv6_only_is_reached() {
     let listener = TcpListener::bind("[::1]:0").await.unwrap();
     let there = listener.local_addr().unwrap();

@@ -151,8 +151,9 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs PostgreSQL"]
     async fn a_connection_that_has_fallen_silent_is_given_up_for_a_fresh_one() {
-        let Some(server) = Postgres::start(&["listen_addresses=127.0.0.1"]) else { return };
+        let server = Postgres::start(&["listen_addresses=127.0.0.1"]);
         server.database("bell");
         let (freeze, frozen) = watch::channel(false);
         let (port, connections) = relay(server.port(), frozen).await;

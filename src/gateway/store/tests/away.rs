@@ -5,8 +5,9 @@ use sqlx::{Connection, Executor, PgConnection};
 use super::*;
 
 #[tokio::test]
+#[ignore = "needs PostgreSQL"]
 async fn a_database_that_is_away_is_told_and_found_again() {
-    let Some(server) = Postgres::start(&[]) else { return };
+    let server = Postgres::start(&[]);
     let location = database(&server);
     let store = SqlStore::open(&location).await.unwrap();
     store.settle("k", "one").await.unwrap();
@@ -25,8 +26,9 @@ async fn a_database_that_is_away_is_told_and_found_again() {
 }
 
 #[tokio::test]
+#[ignore = "needs PostgreSQL"]
 async fn a_change_that_nobody_waits_for_any_more_holds_up_no_other() {
-    let Some(opened) = Opened::postgres().await else { return };
+    let opened = Opened::postgres().await;
     let given_up = async {
         // Dropped halfway, as when a caller disconnects.
         tokio::select! {
@@ -40,8 +42,9 @@ async fn a_change_that_nobody_waits_for_any_more_holds_up_no_other() {
 }
 
 #[tokio::test]
+#[ignore = "needs PostgreSQL"]
 async fn a_database_that_takes_too_long_is_as_good_as_away() {
-    let Some(server) = shared_server() else { return };
+    let server = shared_server();
     let location = database(&server);
     let store = SqlStore::open(&location).await.unwrap();
     let mut other = PgConnection::connect(&location.to_string()).await.unwrap();

@@ -10,11 +10,9 @@ use warren_identity::Authority;
 use super::*;
 
 #[tokio::test]
+#[ignore = "needs PostgreSQL"]
 async fn a_password_travels_over_tls_that_is_checked() {
-    let Some(server) = Postgres::start(&["listen_addresses=127.0.0.1", "password_encryption=scram-sha-256"])
-    else {
-        return;
-    };
+    let server = Postgres::start(&["listen_addresses=127.0.0.1", "password_encryption=scram-sha-256"]);
     let folder = tempfile::tempdir().unwrap();
     let (authority, root) = (Authority::generate(SystemTime::now()).unwrap(), folder.path().join("root.pem"));
     fs::write(&root, authority.bundle_pem()).unwrap();

@@ -82,18 +82,21 @@ async fn from_file_to_file() {
 }
 
 #[tokio::test]
+#[ignore = "needs PostgreSQL"]
 async fn from_file_to_server() {
-    let Some(to) = Opened::postgres().await else { return };
+    let to = Opened::postgres().await;
     carry(Opened::sqlite().await, to).await;
 }
 
 #[tokio::test]
+#[ignore = "needs PostgreSQL"]
 async fn from_server_to_file() {
-    let Some(from) = Opened::postgres().await else { return };
+    let from = Opened::postgres().await;
     carry(from, Opened::sqlite().await).await;
 }
 
 #[tokio::test]
+#[ignore = "needs PostgreSQL"]
 async fn a_store_that_is_not_there_is_not_made_by_looking() {
     let folder = tempfile::tempdir().unwrap();
     let location = StoreLocation::Sqlite(folder.path().join("mistyped.db"));

@@ -51,35 +51,40 @@ fn a_gateway_that_was_away_for_long_is_not_stormed() {
     assert!(back.busiest < 1_000, "{} of 4000 tunnels were dialled within one second", back.busiest);
 }
 
-/// Checks the table in `docs/performance.md`; `UPDATE=1` rewrites it.
-#[test]
-#[ignore = "a minute; run it when the uplink's waits or the measured costs change"]
-fn the_page_tells_what_the_play_shows() {
-    let mut rows = String::new();
-    for (agents, cores) in [(1_000, 2), (10_000, 2), (10_000, 8), (100_000, 8), (100_000, 32)] {
-        for away in [0, 60] {
-            let back = Storm { agents, cores, away: away * SECOND }.play();
-            rows += &format!(
-                "| {agents} | {cores} | {away} s | {} | {} | {} | {} | {} | {} |\n",
-                seconds(back.half),
-                seconds(back.most),
-                seconds(back.all),
-                back.busiest,
-                back.wasted,
-                back.evicted
-            );
+/// Tests that `.ci/run` skips by this module's name. The scheduled workflow runs them.
+mod manual {
+    use super::*;
+
+    /// Checks the table in `docs/performance.md`; `UPDATE=1` rewrites it.
+    #[test]
+    #[ignore = "takes a minute; run `just test-slow` when the reconnect delays or the measured costs change"]
+    fn the_page_tells_what_the_play_shows() {
+        let mut rows = String::new();
+        for (agents, cores) in [(1_000, 2), (10_000, 2), (10_000, 8), (100_000, 8), (100_000, 32)] {
+            for away in [0, 60] {
+                let back = Storm { agents, cores, away: away * SECOND }.play();
+                rows += &format!(
+                    "| {agents} | {cores} | {away} s | {} | {} | {} | {} | {} | {} |\n",
+                    seconds(back.half),
+                    seconds(back.most),
+                    seconds(back.all),
+                    back.busiest,
+                    back.wasted,
+                    back.evicted
+                );
+            }
         }
-    }
-    let page = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/performance.md");
-    let text = std::fs::read_to_string(&page).unwrap();
-    let (before, rest) = text.split_once("<!-- begin: storms -->\n").unwrap();
-    let (_, after) = rest.split_once("<!-- end: storms -->").unwrap();
-    let head = "| Agents | Cores | Outage | 50% reconnected | 99% reconnected | All reconnected | Peak dials/s | Wasted handshakes | Evicted handshakes |\n|---|---|---|---|---|---|---|---|---|\n";
-    let expected = format!("{before}<!-- begin: storms -->\n{head}{rows}<!-- end: storms -->{after}");
-    if std::env::var_os("UPDATE").is_some() {
-        std::fs::write(&page, expected).unwrap();
-    } else {
-        assert_eq!(text, expected, "run with UPDATE=1 to regenerate the table");
+        let page = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/performance.md");
+        let text = std::fs::read_to_string(&page).unwrap();
+        let (before, rest) = text.split_once("<!-- begin: storms -->\n").unwrap();
+        let (_, after) = rest.split_once("<!-- end: storms -->").unwrap();
+        let head = "| Agents | Cores | Outage | 50% reconnected | 99% reconnected | All reconnected | Peak dials/s | Wasted handshakes | Evicted handshakes |\n|---|---|---|---|---|---|---|---|---|\n";
+        let expected = format!("{before}<!-- begin: storms -->\n{head}{rows}<!-- end: storms -->{after}");
+        if std::env::var_os("UPDATE").is_some() {
+            std::fs::write(&page, expected).unwrap();
+        } else {
+            assert_eq!(text, expected, "run with UPDATE=1 to regenerate the table");
+        }
     }
 }
 

@@ -1,12 +1,12 @@
 //! Two versions at the same time: a site is upgraded step by step while callers use it, and one agent is
 //! downgraded in between.
 //!
-//! `WARREN_OLD_BIN` names the program of the earlier version. Without it, the test is skipped.
+//! `WARREN_OLD_BIN` names the binary of the earlier version.
 //! `cluster-tests/e2e/versions` builds such a program and runs this test.
 
 use std::{env, time::Duration};
 
-use warren_testkit::{GROUP, Place, Site, caller, eventually, opens::Opens, target, tools};
+use warren_testkit::{GROUP, Place, Site, caller, eventually, opens::Opens, target};
 
 const SOON: Duration = Duration::from_secs(30);
 /// Longer than an agent needs to drain and end.
@@ -34,10 +34,9 @@ fn change(site: &mut Site, index: usize, place: &Place, edits: &mut Vec<String>)
 }
 
 #[test]
+#[ignore = "needs an earlier binary; run `just test-mixed-versions COMMIT`"]
 fn a_site_is_upgraded_piece_by_piece_and_one_agent_goes_back() {
-    let Some(old) = env::var_os("WARREN_OLD_BIN") else {
-        return tools::pass_over("WARREN_OLD_BIN names no earlier version");
-    };
+    let old = env::var_os("WARREN_OLD_BIN").expect("WARREN_OLD_BIN must name an earlier binary");
     let (old, new) = (Place::running(old), Place::default());
     let mut site = Site::builder().gateway_in(old.clone()).start();
     for name in ["agent-1", "agent-2", "agent-3"] {
