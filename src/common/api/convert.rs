@@ -24,7 +24,8 @@ mod vitals;
 pub use command::{Asked, Request, read_ask};
 pub use difference::{ReportedConfig, SentConfig};
 pub use resources::{
-    ResourceMessage, auth, callers, policy, read_resource, resource, resource_type, tls_mode, when_down,
+    ResourceMessage, auth, callers, policy, read_resource, read_type, resource, resource_type, tls_mode,
+    when_down,
 };
 pub use secret::secret_policy;
 pub use snapshot::{

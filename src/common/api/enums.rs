@@ -42,11 +42,11 @@ api_enums!(
     AdminState,
     AgentStatus,
     Auth,
-    EndpointProtocol,
     GroupState,
     HealthStatus,
     MemberRole,
     ReceiverType,
+    ResourceType,
     TokenState,
     UsageKind,
     UserRole

@@ -12,13 +12,6 @@ pub struct Health {
     #[prost(string, tag = "3")]
     pub message: ::prost::alloc::string::String,
 }
-/// A reference to a secret. Secret values are never stored in the config.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SecretRef {
-    /// The name of the secret.
-    #[prost(string, tag = "1")]
-    pub secret: ::prost::alloc::string::String,
-}
 /// The usage policy that a secret is sealed with. Agents enforce it, and it cannot be changed without the secret's value.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SecretPolicy {
@@ -48,202 +41,6 @@ pub struct SecretPolicy {
     /// Whether weak challenge-response methods, such as PostgreSQL's MD5, are allowed.
     #[prost(bool, tag = "8")]
     pub allow_weak_auth: bool,
-}
-/// TLS between agents and the target.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TlsSettings {
-    /// Defaults to `verify` when `ca` or `pin` is set. `prefer` and `require` apply only to databases and do not verify the
-    /// certificate. With `verify`, databases need `ca` or `pin`, and HTTP falls back to the agent's system CA certificates.
-    #[prost(enumeration = "TlsMode", optional, tag = "1")]
-    pub mode: ::core::option::Option<i32>,
-    /// The secret that holds the trusted CA certificates, in PEM format.
-    #[prost(message, optional, tag = "2")]
-    pub ca: ::core::option::Option<SecretRef>,
-    /// The SHA-256 fingerprint of the server's certificate, in hexadecimal. Cannot be combined with `ca`.
-    #[prost(string, optional, tag = "3")]
-    pub pin: ::core::option::Option<::prost::alloc::string::String>,
-}
-/// The account that agents use to log in to a database.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DatabaseSettings {
-    /// The database user.
-    #[prost(string, tag = "1")]
-    pub user: ::prost::alloc::string::String,
-    /// The secret that holds the user's password. Required.
-    #[prost(message, optional, tag = "2")]
-    pub password: ::core::option::Option<SecretRef>,
-    /// The database to use when the caller does not specify one.
-    #[prost(string, optional, tag = "3")]
-    pub database: ::core::option::Option<::prost::alloc::string::String>,
-    /// Defaults to mode `prefer`.
-    #[prost(message, optional, tag = "4")]
-    pub tls: ::core::option::Option<TlsSettings>,
-}
-/// How agents connect to an HTTP application.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HttpSettings {
-    /// Defaults to mode `verify` on ports 443 and 8443, and to `disable` on other ports.
-    #[prost(message, optional, tag = "1")]
-    pub tls: ::core::option::Option<TlsSettings>,
-    /// The Host header and TLS server name to send. Defaults to the target's host.
-    #[prost(string, optional, tag = "2")]
-    pub host: ::core::option::Option<::prost::alloc::string::String>,
-    /// Forward the caller's Host header unchanged. Cannot be combined with `host`.
-    #[prost(bool, optional, tag = "3")]
-    pub preserve_host: ::core::option::Option<bool>,
-    /// The secret that holds the client certificate and private key for mTLS, in PEM format.
-    #[prost(message, optional, tag = "4")]
-    pub client_certificate: ::core::option::Option<SecretRef>,
-    /// The credentials that agents add to each request. Set exactly one method.
-    #[prost(message, optional, tag = "5")]
-    pub auth: ::core::option::Option<HttpAuth>,
-}
-/// How agents authenticate to an HTTP application.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HttpAuth {
-    #[prost(oneof = "http_auth::Method", tags = "1, 2, 3, 4, 5")]
-    pub method: ::core::option::Option<http_auth::Method>,
-}
-/// Nested message and enum types in `HttpAuth`.
-pub mod http_auth {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Method {
-        /// HTTP Basic authentication.
-        #[prost(message, tag = "1")]
-        Basic(super::PasswordAuth),
-        /// A static bearer token.
-        #[prost(message, tag = "2")]
-        Bearer(super::BearerAuth),
-        /// NTLM authentication.
-        #[prost(message, tag = "3")]
-        Ntlm(super::PasswordAuth),
-        /// A custom header, such as an API key.
-        #[prost(message, tag = "4")]
-        Header(super::HeaderAuth),
-        /// An access token obtained with the OAuth 2.0 client credentials grant.
-        #[prost(message, tag = "5")]
-        Oauth(super::OAuthClientCredentials),
-    }
-}
-/// A user name and password.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PasswordAuth {
-    /// The user name. For NTLM, it can include a domain.
-    #[prost(string, tag = "1")]
-    pub user: ::prost::alloc::string::String,
-    /// The secret that holds the password. Required.
-    #[prost(message, optional, tag = "2")]
-    pub password: ::core::option::Option<SecretRef>,
-}
-/// A static bearer token.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct BearerAuth {
-    /// The secret that holds the token. Required.
-    #[prost(message, optional, tag = "1")]
-    pub token: ::core::option::Option<SecretRef>,
-}
-/// A custom authentication header.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HeaderAuth {
-    /// The header name, such as `x-api-key`.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// The secret that holds the header value. Required.
-    #[prost(message, optional, tag = "2")]
-    pub value: ::core::option::Option<SecretRef>,
-}
-/// The OAuth 2.0 client credentials grant (RFC 6749, section 4.4).
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct OAuthClientCredentials {
-    /// The URL of the token endpoint.
-    #[prost(string, tag = "1")]
-    pub token_url: ::prost::alloc::string::String,
-    /// The client ID.
-    #[prost(string, tag = "2")]
-    pub client_id: ::prost::alloc::string::String,
-    /// The secret that holds the client secret. Required.
-    #[prost(message, optional, tag = "3")]
-    pub client_secret: ::core::option::Option<SecretRef>,
-    /// The scopes to request.
-    #[prost(string, repeated, tag = "4")]
-    pub scopes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-/// A directory that agents serve.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FolderSettings {
-    /// The name of an entry under `folders` in the agents' config files.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-}
-/// A set of commands that agents run.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CommandsSettings {
-    /// The name of an entry under `commands` in the agents' config files.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-}
-/// How often agents check that the target is reachable.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HealthCheck {
-    /// Turn off health checks. Health is then based on the outcome of sessions.
-    #[prost(bool, optional, tag = "1")]
-    pub disabled: ::core::option::Option<bool>,
-    /// The time between checks, in whole seconds from 1 second to 1 day. Defaults to the interval in each agent's config file.
-    #[prost(message, optional, tag = "2")]
-    pub interval: ::core::option::Option<::prost_types::Duration>,
-}
-/// A service in the site's network that callers can reach through the gateway. The fields are documented in ResourceView.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Resource {
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    #[prost(string, tag = "2")]
-    pub target: ::prost::alloc::string::String,
-    #[prost(enumeration = "ResourceType", tag = "3")]
-    pub r#type: i32,
-    #[prost(string, tag = "4")]
-    pub description: ::prost::alloc::string::String,
-    /// The config revision in which the resource last changed.
-    #[prost(uint64, tag = "5")]
-    pub revision: u64,
-    #[prost(enumeration = "BalancingPolicy", tag = "6")]
-    pub policy: i32,
-    #[prost(message, optional, tag = "7")]
-    pub health_check: ::core::option::Option<HealthCheck>,
-    #[prost(enumeration = "WhenDown", tag = "8")]
-    pub when_down: i32,
-    #[prost(bool, tag = "9")]
-    pub proxy_protocol: bool,
-    #[prost(enumeration = "CallerAccess", tag = "10")]
-    pub callers: i32,
-    #[prost(string, repeated, tag = "11")]
-    pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    #[prost(oneof = "resource::Settings", tags = "12, 13, 14, 15, 16, 17")]
-    pub settings: ::core::option::Option<resource::Settings>,
-}
-/// Nested message and enum types in `Resource`.
-pub mod resource {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Settings {
-        /// Settings for type `postgres`.
-        #[prost(message, tag = "12")]
-        Postgres(super::DatabaseSettings),
-        /// Settings for type `mysql`.
-        #[prost(message, tag = "13")]
-        Mysql(super::DatabaseSettings),
-        /// Settings for type `sqlserver`.
-        #[prost(message, tag = "14")]
-        Sqlserver(super::DatabaseSettings),
-        /// Settings for type `http`.
-        #[prost(message, tag = "15")]
-        Http(super::HttpSettings),
-        /// Settings for type `folder`.
-        #[prost(message, tag = "16")]
-        Folder(super::FolderSettings),
-        /// Settings for type `commands`.
-        #[prost(message, tag = "17")]
-        Commands(super::CommandsSettings),
-    }
 }
 /// An agent's entry in its group's replicated state.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -424,6 +221,484 @@ impl RaftRole {
         }
     }
 }
+/// The authentication that the gateway requires from callers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Auth {
+    Unspecified = 0,
+    /// Clients can connect to the port without a token.
+    None = 1,
+    /// A caller token is required.
+    Token = 2,
+}
+impl Auth {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "AUTH_UNSPECIFIED",
+            Self::None => "AUTH_NONE",
+            Self::Token => "AUTH_TOKEN",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "AUTH_UNSPECIFIED" => Some(Self::Unspecified),
+            "AUTH_NONE" => Some(Self::None),
+            "AUTH_TOKEN" => Some(Self::Token),
+            _ => None,
+        }
+    }
+}
+/// A reference to a secret. Secret values are never stored in the config.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SecretRef {
+    /// The name of the secret.
+    #[prost(string, tag = "1")]
+    pub secret: ::prost::alloc::string::String,
+}
+/// TLS between agents and the target.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TlsSettings {
+    /// Defaults to `verify` when `ca` or `pin` is set. `prefer` and `require` apply only to databases and do not verify the
+    /// certificate. With `verify`, databases need `ca` or `pin`, and HTTP falls back to the agent's system CA certificates.
+    #[prost(enumeration = "TlsMode", optional, tag = "1")]
+    pub mode: ::core::option::Option<i32>,
+    /// The secret that holds the trusted CA certificates, in PEM format.
+    #[prost(message, optional, tag = "2")]
+    pub ca: ::core::option::Option<SecretRef>,
+    /// The SHA-256 fingerprint of the server's certificate, in hexadecimal. Cannot be combined with `ca`.
+    #[prost(string, optional, tag = "3")]
+    pub pin: ::core::option::Option<::prost::alloc::string::String>,
+}
+/// The account that agents use to log in to the target.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LoginSettings {
+    /// The user name.
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// The secret that holds the user's password. Required.
+    #[prost(message, optional, tag = "2")]
+    pub password: ::core::option::Option<SecretRef>,
+    /// The database to use when the caller does not specify one.
+    #[prost(string, optional, tag = "3")]
+    pub database: ::core::option::Option<::prost::alloc::string::String>,
+    /// Defaults to mode `prefer`.
+    #[prost(message, optional, tag = "4")]
+    pub tls: ::core::option::Option<TlsSettings>,
+    /// Whether agents start with a TLS handshake instead of negotiating TLS within the protocol. Only for protocols that
+    /// have separate ports for the two. By default, the target's port decides.
+    #[prost(bool, optional, tag = "5")]
+    pub implicit_tls: ::core::option::Option<bool>,
+}
+/// How agents connect to an HTTP application.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HttpSettings {
+    /// Defaults to mode `verify` on ports 443 and 8443, and to `disable` on other ports.
+    #[prost(message, optional, tag = "1")]
+    pub tls: ::core::option::Option<TlsSettings>,
+    /// The Host header and TLS server name to send. Defaults to the target's host.
+    #[prost(string, optional, tag = "2")]
+    pub host: ::core::option::Option<::prost::alloc::string::String>,
+    /// Forward the caller's Host header unchanged. Cannot be combined with `host`.
+    #[prost(bool, optional, tag = "3")]
+    pub preserve_host: ::core::option::Option<bool>,
+    /// The secret that holds the client certificate and private key for mTLS, in PEM format.
+    #[prost(message, optional, tag = "4")]
+    pub client_certificate: ::core::option::Option<SecretRef>,
+    /// The credentials that agents add to each request. Set exactly one method.
+    #[prost(message, optional, tag = "5")]
+    pub auth: ::core::option::Option<HttpAuth>,
+}
+/// How agents authenticate to an HTTP application.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HttpAuth {
+    #[prost(oneof = "http_auth::Method", tags = "1, 2, 3, 4, 5")]
+    pub method: ::core::option::Option<http_auth::Method>,
+}
+/// Nested message and enum types in `HttpAuth`.
+pub mod http_auth {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Method {
+        /// HTTP Basic authentication.
+        #[prost(message, tag = "1")]
+        Basic(super::PasswordAuth),
+        /// A static bearer token.
+        #[prost(message, tag = "2")]
+        Bearer(super::BearerAuth),
+        /// NTLM authentication.
+        #[prost(message, tag = "3")]
+        Ntlm(super::PasswordAuth),
+        /// A custom header, such as an API key.
+        #[prost(message, tag = "4")]
+        Header(super::HeaderAuth),
+        /// An access token obtained with the OAuth 2.0 client credentials grant.
+        #[prost(message, tag = "5")]
+        Oauth(super::OAuthClientCredentials),
+    }
+}
+/// A user name and password.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PasswordAuth {
+    /// The user name. For NTLM, it can include a domain.
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// The secret that holds the password. Required.
+    #[prost(message, optional, tag = "2")]
+    pub password: ::core::option::Option<SecretRef>,
+}
+/// A static bearer token.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BearerAuth {
+    /// The secret that holds the token. Required.
+    #[prost(message, optional, tag = "1")]
+    pub token: ::core::option::Option<SecretRef>,
+}
+/// A custom authentication header.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HeaderAuth {
+    /// The header name, such as `x-api-key`.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The secret that holds the header value. Required.
+    #[prost(message, optional, tag = "2")]
+    pub value: ::core::option::Option<SecretRef>,
+}
+/// The OAuth 2.0 client credentials grant (RFC 6749, section 4.4).
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OAuthClientCredentials {
+    /// The URL of the token endpoint.
+    #[prost(string, tag = "1")]
+    pub token_url: ::prost::alloc::string::String,
+    /// The client ID.
+    #[prost(string, tag = "2")]
+    pub client_id: ::prost::alloc::string::String,
+    /// The secret that holds the client secret. Required.
+    #[prost(message, optional, tag = "3")]
+    pub client_secret: ::core::option::Option<SecretRef>,
+    /// The scopes to request.
+    #[prost(string, repeated, tag = "4")]
+    pub scopes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// A directory that agents serve.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FolderSettings {
+    /// The name of an entry under `folders` in the agents' config files.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+/// A set of commands that agents run.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CommandsSettings {
+    /// The name of an entry under `commands` in the agents' config files.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+/// How often agents check that the target is reachable.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HealthCheck {
+    /// Turn off health checks. Health is then based on the outcome of sessions.
+    #[prost(bool, optional, tag = "1")]
+    pub disabled: ::core::option::Option<bool>,
+    /// The time between checks, in whole seconds from 1 second to 1 day. Defaults to the interval in each agent's config file.
+    #[prost(message, optional, tag = "2")]
+    pub interval: ::core::option::Option<::prost_types::Duration>,
+}
+/// A service in the site's network that callers can reach through the gateway. The fields are documented in ResourceView.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Resource {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub target: ::prost::alloc::string::String,
+    #[prost(enumeration = "ResourceType", tag = "3")]
+    pub r#type: i32,
+    #[prost(string, tag = "4")]
+    pub description: ::prost::alloc::string::String,
+    /// The config revision in which the resource last changed.
+    #[prost(uint64, tag = "5")]
+    pub revision: u64,
+    #[prost(enumeration = "BalancingPolicy", tag = "6")]
+    pub policy: i32,
+    #[prost(message, optional, tag = "7")]
+    pub health_check: ::core::option::Option<HealthCheck>,
+    #[prost(enumeration = "WhenDown", tag = "8")]
+    pub when_down: i32,
+    #[prost(bool, tag = "9")]
+    pub proxy_protocol: bool,
+    #[prost(enumeration = "CallerAccess", tag = "10")]
+    pub callers: i32,
+    #[prost(string, repeated, tag = "11")]
+    pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(oneof = "resource::Settings", tags = "12, 13, 14, 15, 16, 17")]
+    pub settings: ::core::option::Option<resource::Settings>,
+}
+/// Nested message and enum types in `Resource`.
+pub mod resource {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Settings {
+        /// Settings for type `postgres`.
+        #[prost(message, tag = "12")]
+        Postgres(super::LoginSettings),
+        /// Settings for type `mysql`.
+        #[prost(message, tag = "13")]
+        Mysql(super::LoginSettings),
+        /// Settings for type `sqlserver`.
+        #[prost(message, tag = "14")]
+        Sqlserver(super::LoginSettings),
+        /// Settings for type `http`.
+        #[prost(message, tag = "15")]
+        Http(super::HttpSettings),
+        /// Settings for type `folder`.
+        #[prost(message, tag = "16")]
+        Folder(super::FolderSettings),
+        /// Settings for type `commands`.
+        #[prost(message, tag = "17")]
+        Commands(super::CommandsSettings),
+    }
+}
+/// A resource's settings and current health.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ResourceView {
+    /// The resource name, unique within its group.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The resource's group, as `GROUP` or `CUSTOMER/GROUP`.
+    #[prost(string, tag = "2")]
+    pub group: ::prost::alloc::string::String,
+    /// The kind of service that the resource exposes.
+    #[prost(enumeration = "ResourceType", tag = "3")]
+    pub r#type: i32,
+    /// The HOST:PORT that agents connect to. Empty for folders and commands.
+    #[prost(string, tag = "4")]
+    pub target: ::prost::alloc::string::String,
+    /// A free-form description.
+    #[prost(string, tag = "5")]
+    pub description: ::prost::alloc::string::String,
+    /// The address of the resource's port on the gateway.
+    #[prost(string, tag = "6")]
+    pub listen: ::prost::alloc::string::String,
+    /// The public HOST:PORT of the resource. Empty if the gateway has no domain or cannot route this resource by host name.
+    #[prost(string, tag = "7")]
+    pub host: ::prost::alloc::string::String,
+    /// Whether the gateway requires a caller token. Databases, folders, commands, and HTTP applications with stored credentials
+    /// always require one. Other resources require one only if `callers` is `token`.
+    #[prost(enumeration = "Auth", tag = "8")]
+    pub auth: i32,
+    /// Who can connect to the resource's port: any address (`open`), callers with a token (`token`), or addresses in
+    /// `allowed_networks` (`networks`).
+    #[prost(enumeration = "CallerAccess", tag = "9")]
+    pub callers: i32,
+    /// The CIDR ranges that can connect to the resource's port. Empty if there is no restriction.
+    #[prost(string, repeated, tag = "10")]
+    pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The load balancing policy.
+    #[prost(enumeration = "BalancingPolicy", tag = "11")]
+    pub policy: i32,
+    /// Health check settings. Omitted when the defaults apply.
+    #[prost(message, optional, tag = "12")]
+    pub health_check: ::core::option::Option<HealthCheck>,
+    /// Whether the port of a TCP resource refuses or accepts connections while no agent can reach the target.
+    #[prost(enumeration = "WhenDown", tag = "13")]
+    pub when_down: i32,
+    /// Whether agents send the client address to the target in a PROXY protocol v2 header.
+    #[prost(bool, tag = "14")]
+    pub proxy_protocol: bool,
+    /// The number of serving agents that can reach the resource.
+    #[prost(uint32, tag = "15")]
+    pub healthy_agents: u32,
+    /// The number of agents in the group.
+    #[prost(uint32, tag = "16")]
+    pub total_agents: u32,
+    /// The number of serving agents that have not checked the resource since it last changed.
+    #[prost(uint32, tag = "17")]
+    pub pending_agents: u32,
+    /// One message for each agent that cannot reach the resource, such as `agent-2: connection refused`.
+    #[prost(string, repeated, tag = "18")]
+    pub problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The config revision in which the resource last changed.
+    #[prost(uint64, tag = "19")]
+    pub revision: u64,
+    /// The current revision of the group's config, for use as `expected_revision`.
+    #[prost(uint64, tag = "20")]
+    pub config_revision: u64,
+    #[prost(oneof = "resource_view::Settings", tags = "21, 22, 23, 24, 25, 26")]
+    pub settings: ::core::option::Option<resource_view::Settings>,
+}
+/// Nested message and enum types in `ResourceView`.
+pub mod resource_view {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Settings {
+        /// Settings for type `postgres`.
+        #[prost(message, tag = "21")]
+        Postgres(super::LoginSettings),
+        /// Settings for type `mysql`.
+        #[prost(message, tag = "22")]
+        Mysql(super::LoginSettings),
+        /// Settings for type `sqlserver`.
+        #[prost(message, tag = "23")]
+        Sqlserver(super::LoginSettings),
+        /// Settings for type `http`.
+        #[prost(message, tag = "24")]
+        Http(super::HttpSettings),
+        /// Settings for type `folder`.
+        #[prost(message, tag = "25")]
+        Folder(super::FolderSettings),
+        /// Settings for type `commands`.
+        #[prost(message, tag = "26")]
+        Commands(super::CommandsSettings),
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CreateResourceRequest {
+    /// The ID or name of the group.
+    #[prost(string, tag = "1")]
+    pub group: ::prost::alloc::string::String,
+    /// The resource name: 1 to 63 lowercase letters, digits, hyphens, underscores or periods, starting with a letter or digit.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// The HOST:PORT that agents connect to. Not allowed for folders and commands, and required for all other types.
+    #[prost(string, tag = "3")]
+    pub target: ::prost::alloc::string::String,
+    /// The kind of service to expose. Defaults to the type of the settings provided, or to `tcp` if there are none.
+    #[prost(enumeration = "ResourceType", tag = "4")]
+    pub r#type: i32,
+    /// A free-form description.
+    #[prost(string, tag = "5")]
+    pub description: ::prost::alloc::string::String,
+    /// The address to listen on at the gateway, as PORT or IP:PORT. If it is omitted or the port is 0, the gateway assigns a
+    /// free port and keeps it.
+    #[prost(string, tag = "6")]
+    pub listen: ::prost::alloc::string::String,
+    /// Reject the request unless the group's config is at this revision.
+    #[prost(uint64, optional, tag = "7")]
+    pub expected_revision: ::core::option::Option<u64>,
+    /// The load balancing policy. Defaults to `p2c`.
+    #[prost(enumeration = "BalancingPolicy", tag = "8")]
+    pub policy: i32,
+    /// Health check settings. By default, each agent uses the interval in its config file.
+    #[prost(message, optional, tag = "9")]
+    pub health_check: ::core::option::Option<HealthCheck>,
+    /// Whether the port of a TCP resource refuses or accepts connections while no agent can reach the target. Defaults to `refuse`.
+    #[prost(enumeration = "WhenDown", tag = "10")]
+    pub when_down: i32,
+    /// Send the client address to the target in a PROXY protocol v2 header. The target must be configured to expect it.
+    #[prost(bool, tag = "11")]
+    pub proxy_protocol: bool,
+    /// Who can connect to the resource's port. Defaults to `networks` if `allowed_networks` is set, and to `open` otherwise.
+    /// For a TCP resource, `token` closes the port, and callers connect through the gateway's main port instead.
+    #[prost(enumeration = "CallerAccess", tag = "12")]
+    pub callers: i32,
+    /// The IP addresses or CIDR ranges that can connect to the resource's port. Over REST, an empty list is an error unless
+    /// `callers` is set. Over gRPC, an empty list is the same as none, so set `callers` to `networks` to rule out an open port.
+    #[prost(string, repeated, tag = "13")]
+    pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(
+        oneof = "create_resource_request::Settings",
+        tags = "14, 15, 16, 17, 18, 19"
+    )]
+    pub settings: ::core::option::Option<create_resource_request::Settings>,
+}
+/// Nested message and enum types in `CreateResourceRequest`.
+pub mod create_resource_request {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Settings {
+        /// Settings for type `postgres`.
+        #[prost(message, tag = "14")]
+        Postgres(super::LoginSettings),
+        /// Settings for type `mysql`.
+        #[prost(message, tag = "15")]
+        Mysql(super::LoginSettings),
+        /// Settings for type `sqlserver`.
+        #[prost(message, tag = "16")]
+        Sqlserver(super::LoginSettings),
+        /// Settings for type `http`.
+        #[prost(message, tag = "17")]
+        Http(super::HttpSettings),
+        /// Settings for type `folder`.
+        #[prost(message, tag = "18")]
+        Folder(super::FolderSettings),
+        /// Settings for type `commands`.
+        #[prost(message, tag = "19")]
+        Commands(super::CommandsSettings),
+    }
+}
+/// Omitted fields keep their values. A settings object replaces all previous settings and sets the type.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpdateResourceRequest {
+    /// The ID or name of the group.
+    #[prost(string, tag = "1")]
+    pub group: ::prost::alloc::string::String,
+    /// The resource name.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// The HOST:PORT that agents connect to.
+    #[prost(string, optional, tag = "3")]
+    pub target: ::core::option::Option<::prost::alloc::string::String>,
+    /// Changing the type discards the settings of the previous type. Changing it to `folder` or `commands` also discards the target.
+    #[prost(enumeration = "ResourceType", tag = "4")]
+    pub r#type: i32,
+    /// A free-form description.
+    #[prost(string, optional, tag = "5")]
+    pub description: ::core::option::Option<::prost::alloc::string::String>,
+    /// The new address to listen on at the gateway, as PORT or IP:PORT. Open sessions are not interrupted.
+    #[prost(string, optional, tag = "6")]
+    pub listen: ::core::option::Option<::prost::alloc::string::String>,
+    /// Reject the request unless the group's config is at this revision.
+    #[prost(uint64, optional, tag = "7")]
+    pub expected_revision: ::core::option::Option<u64>,
+    /// The load balancing policy.
+    #[prost(enumeration = "BalancingPolicy", tag = "8")]
+    pub policy: i32,
+    /// Health check settings. An empty object restores the defaults.
+    #[prost(message, optional, tag = "9")]
+    pub health_check: ::core::option::Option<HealthCheck>,
+    /// Whether the port of a TCP resource refuses or accepts connections while no agent can reach the target.
+    #[prost(enumeration = "WhenDown", tag = "10")]
+    pub when_down: i32,
+    /// Send the client address to the target in a PROXY protocol v2 header.
+    #[prost(bool, optional, tag = "11")]
+    pub proxy_protocol: ::core::option::Option<bool>,
+    /// Who can connect to the resource's port. Setting `open` or `token` clears `allowed_networks`.
+    #[prost(enumeration = "CallerAccess", tag = "12")]
+    pub callers: i32,
+    /// Replaces the allowed networks and sets `callers` to `networks`. Over REST, an empty list is an error unless
+    /// `callers` is set. Over gRPC, it changes nothing.
+    #[prost(string, repeated, tag = "13")]
+    pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(
+        oneof = "update_resource_request::Settings",
+        tags = "14, 15, 16, 17, 18, 19"
+    )]
+    pub settings: ::core::option::Option<update_resource_request::Settings>,
+}
+/// Nested message and enum types in `UpdateResourceRequest`.
+pub mod update_resource_request {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Settings {
+        /// Settings for type `postgres`.
+        #[prost(message, tag = "14")]
+        Postgres(super::LoginSettings),
+        /// Settings for type `mysql`.
+        #[prost(message, tag = "15")]
+        Mysql(super::LoginSettings),
+        /// Settings for type `sqlserver`.
+        #[prost(message, tag = "16")]
+        Sqlserver(super::LoginSettings),
+        /// Settings for type `http`.
+        #[prost(message, tag = "17")]
+        Http(super::HttpSettings),
+        /// Settings for type `folder`.
+        #[prost(message, tag = "18")]
+        Folder(super::FolderSettings),
+        /// Settings for type `commands`.
+        #[prost(message, tag = "19")]
+        Commands(super::CommandsSettings),
+    }
+}
 /// The kind of service that a resource exposes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -472,38 +747,6 @@ impl ResourceType {
             "RESOURCE_TYPE_HTTP" => Some(Self::Http),
             "RESOURCE_TYPE_FOLDER" => Some(Self::Folder),
             "RESOURCE_TYPE_COMMANDS" => Some(Self::Commands),
-            _ => None,
-        }
-    }
-}
-/// The authentication that the gateway requires from callers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum Auth {
-    Unspecified = 0,
-    /// Clients can connect to the port without a token.
-    None = 1,
-    /// A caller token is required.
-    Token = 2,
-}
-impl Auth {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "AUTH_UNSPECIFIED",
-            Self::None => "AUTH_NONE",
-            Self::Token => "AUTH_TOKEN",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "AUTH_UNSPECIFIED" => Some(Self::Unspecified),
-            "AUTH_NONE" => Some(Self::None),
-            "AUTH_TOKEN" => Some(Self::Token),
             _ => None,
         }
     }
@@ -3739,172 +3982,6 @@ pub struct ChangeResponse {
     #[prost(uint64, tag = "1")]
     pub revision: u64,
 }
-/// A resource's settings and current health.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ResourceView {
-    /// The resource name, unique within its group.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// The resource's group, as `GROUP` or `CUSTOMER/GROUP`.
-    #[prost(string, tag = "2")]
-    pub group: ::prost::alloc::string::String,
-    /// The kind of service that the resource exposes.
-    #[prost(enumeration = "ResourceType", tag = "3")]
-    pub r#type: i32,
-    /// The HOST:PORT that agents connect to. Empty for folders and commands.
-    #[prost(string, tag = "4")]
-    pub target: ::prost::alloc::string::String,
-    /// A free-form description.
-    #[prost(string, tag = "5")]
-    pub description: ::prost::alloc::string::String,
-    /// The address of the resource's port on the gateway.
-    #[prost(string, tag = "6")]
-    pub listen: ::prost::alloc::string::String,
-    /// The public HOST:PORT of the resource. Empty if the gateway has no domain or cannot route this resource by host name.
-    #[prost(string, tag = "7")]
-    pub host: ::prost::alloc::string::String,
-    /// Whether the gateway requires a caller token. Databases, folders, commands, and HTTP applications with stored credentials
-    /// always require one. Other resources require one only if `callers` is `token`.
-    #[prost(enumeration = "Auth", tag = "8")]
-    pub auth: i32,
-    /// Who can connect to the resource's port: any address (`open`), callers with a token (`token`), or addresses in
-    /// `allowed_networks` (`networks`).
-    #[prost(enumeration = "CallerAccess", tag = "9")]
-    pub callers: i32,
-    /// The CIDR ranges that can connect to the resource's port. Empty if there is no restriction.
-    #[prost(string, repeated, tag = "10")]
-    pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The load balancing policy.
-    #[prost(enumeration = "BalancingPolicy", tag = "11")]
-    pub policy: i32,
-    /// Health check settings. Omitted when the defaults apply.
-    #[prost(message, optional, tag = "12")]
-    pub health_check: ::core::option::Option<HealthCheck>,
-    /// Whether the port of a TCP resource refuses or accepts connections while no agent can reach the target.
-    #[prost(enumeration = "WhenDown", tag = "13")]
-    pub when_down: i32,
-    /// Whether agents send the client address to the target in a PROXY protocol v2 header.
-    #[prost(bool, tag = "14")]
-    pub proxy_protocol: bool,
-    /// The number of serving agents that can reach the resource.
-    #[prost(uint32, tag = "15")]
-    pub healthy_agents: u32,
-    /// The number of agents in the group.
-    #[prost(uint32, tag = "16")]
-    pub total_agents: u32,
-    /// The number of serving agents that have not checked the resource since it last changed.
-    #[prost(uint32, tag = "17")]
-    pub pending_agents: u32,
-    /// One message for each agent that cannot reach the resource, such as `agent-2: connection refused`.
-    #[prost(string, repeated, tag = "18")]
-    pub problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The config revision in which the resource last changed.
-    #[prost(uint64, tag = "19")]
-    pub revision: u64,
-    /// The current revision of the group's config, for use as `expected_revision`.
-    #[prost(uint64, tag = "20")]
-    pub config_revision: u64,
-    #[prost(oneof = "resource_view::Settings", tags = "21, 22, 23, 24, 25, 26")]
-    pub settings: ::core::option::Option<resource_view::Settings>,
-}
-/// Nested message and enum types in `ResourceView`.
-pub mod resource_view {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Settings {
-        /// Settings for type `postgres`.
-        #[prost(message, tag = "21")]
-        Postgres(super::DatabaseSettings),
-        /// Settings for type `mysql`.
-        #[prost(message, tag = "22")]
-        Mysql(super::DatabaseSettings),
-        /// Settings for type `sqlserver`.
-        #[prost(message, tag = "23")]
-        Sqlserver(super::DatabaseSettings),
-        /// Settings for type `http`.
-        #[prost(message, tag = "24")]
-        Http(super::HttpSettings),
-        /// Settings for type `folder`.
-        #[prost(message, tag = "25")]
-        Folder(super::FolderSettings),
-        /// Settings for type `commands`.
-        #[prost(message, tag = "26")]
-        Commands(super::CommandsSettings),
-    }
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CreateResourceRequest {
-    /// The ID or name of the group.
-    #[prost(string, tag = "1")]
-    pub group: ::prost::alloc::string::String,
-    /// The resource name: 1 to 63 lowercase letters, digits, hyphens, underscores or periods, starting with a letter or digit.
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    /// The HOST:PORT that agents connect to. Not allowed for folders and commands, and required for all other types.
-    #[prost(string, tag = "3")]
-    pub target: ::prost::alloc::string::String,
-    /// The kind of service to expose. Defaults to the type of the settings provided, or to `tcp` if there are none.
-    #[prost(enumeration = "ResourceType", tag = "4")]
-    pub r#type: i32,
-    /// A free-form description.
-    #[prost(string, tag = "5")]
-    pub description: ::prost::alloc::string::String,
-    /// The address to listen on at the gateway, as PORT or IP:PORT. If it is omitted or the port is 0, the gateway assigns a
-    /// free port and keeps it.
-    #[prost(string, tag = "6")]
-    pub listen: ::prost::alloc::string::String,
-    /// Reject the request unless the group's config is at this revision.
-    #[prost(uint64, optional, tag = "7")]
-    pub expected_revision: ::core::option::Option<u64>,
-    /// The load balancing policy. Defaults to `p2c`.
-    #[prost(enumeration = "BalancingPolicy", tag = "8")]
-    pub policy: i32,
-    /// Health check settings. By default, each agent uses the interval in its config file.
-    #[prost(message, optional, tag = "9")]
-    pub health_check: ::core::option::Option<HealthCheck>,
-    /// Whether the port of a TCP resource refuses or accepts connections while no agent can reach the target. Defaults to `refuse`.
-    #[prost(enumeration = "WhenDown", tag = "10")]
-    pub when_down: i32,
-    /// Send the client address to the target in a PROXY protocol v2 header. The target must be configured to expect it.
-    #[prost(bool, tag = "11")]
-    pub proxy_protocol: bool,
-    /// Who can connect to the resource's port. Defaults to `networks` if `allowed_networks` is set, and to `open` otherwise.
-    /// For a TCP resource, `token` closes the port, and callers connect through the gateway's main port instead.
-    #[prost(enumeration = "CallerAccess", tag = "12")]
-    pub callers: i32,
-    /// The IP addresses or CIDR ranges that can connect to the resource's port. Over REST, an empty list is an error unless
-    /// `callers` is set. Over gRPC, an empty list is the same as none, so set `callers` to `networks` to rule out an open port.
-    #[prost(string, repeated, tag = "13")]
-    pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    #[prost(
-        oneof = "create_resource_request::Settings",
-        tags = "14, 15, 16, 17, 18, 19"
-    )]
-    pub settings: ::core::option::Option<create_resource_request::Settings>,
-}
-/// Nested message and enum types in `CreateResourceRequest`.
-pub mod create_resource_request {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Settings {
-        /// Settings for type `postgres`.
-        #[prost(message, tag = "14")]
-        Postgres(super::DatabaseSettings),
-        /// Settings for type `mysql`.
-        #[prost(message, tag = "15")]
-        Mysql(super::DatabaseSettings),
-        /// Settings for type `sqlserver`.
-        #[prost(message, tag = "16")]
-        Sqlserver(super::DatabaseSettings),
-        /// Settings for type `http`.
-        #[prost(message, tag = "17")]
-        Http(super::HttpSettings),
-        /// Settings for type `folder`.
-        #[prost(message, tag = "18")]
-        Folder(super::FolderSettings),
-        /// Settings for type `commands`.
-        #[prost(message, tag = "19")]
-        Commands(super::CommandsSettings),
-    }
-}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListResourcesRequest {
     /// Return only the resources of this group (name or ID).
@@ -3940,79 +4017,6 @@ pub struct GetResourceRequest {
     /// Resource name.
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
-}
-/// Omitted fields keep their values. A settings object replaces all previous settings and sets the type.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct UpdateResourceRequest {
-    /// The ID or name of the group.
-    #[prost(string, tag = "1")]
-    pub group: ::prost::alloc::string::String,
-    /// The resource name.
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    /// The HOST:PORT that agents connect to.
-    #[prost(string, optional, tag = "3")]
-    pub target: ::core::option::Option<::prost::alloc::string::String>,
-    /// Changing the type discards the settings of the previous type. Changing it to `folder` or `commands` also discards the target.
-    #[prost(enumeration = "ResourceType", tag = "4")]
-    pub r#type: i32,
-    /// A free-form description.
-    #[prost(string, optional, tag = "5")]
-    pub description: ::core::option::Option<::prost::alloc::string::String>,
-    /// The new address to listen on at the gateway, as PORT or IP:PORT. Open sessions are not interrupted.
-    #[prost(string, optional, tag = "6")]
-    pub listen: ::core::option::Option<::prost::alloc::string::String>,
-    /// Reject the request unless the group's config is at this revision.
-    #[prost(uint64, optional, tag = "7")]
-    pub expected_revision: ::core::option::Option<u64>,
-    /// The load balancing policy.
-    #[prost(enumeration = "BalancingPolicy", tag = "8")]
-    pub policy: i32,
-    /// Health check settings. An empty object restores the defaults.
-    #[prost(message, optional, tag = "9")]
-    pub health_check: ::core::option::Option<HealthCheck>,
-    /// Whether the port of a TCP resource refuses or accepts connections while no agent can reach the target.
-    #[prost(enumeration = "WhenDown", tag = "10")]
-    pub when_down: i32,
-    /// Send the client address to the target in a PROXY protocol v2 header.
-    #[prost(bool, optional, tag = "11")]
-    pub proxy_protocol: ::core::option::Option<bool>,
-    /// Who can connect to the resource's port. Setting `open` or `token` clears `allowed_networks`.
-    #[prost(enumeration = "CallerAccess", tag = "12")]
-    pub callers: i32,
-    /// Replaces the allowed networks and sets `callers` to `networks`. Over REST, an empty list is an error unless
-    /// `callers` is set. Over gRPC, it changes nothing.
-    #[prost(string, repeated, tag = "13")]
-    pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    #[prost(
-        oneof = "update_resource_request::Settings",
-        tags = "14, 15, 16, 17, 18, 19"
-    )]
-    pub settings: ::core::option::Option<update_resource_request::Settings>,
-}
-/// Nested message and enum types in `UpdateResourceRequest`.
-pub mod update_resource_request {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Settings {
-        /// Settings for type `postgres`.
-        #[prost(message, tag = "14")]
-        Postgres(super::DatabaseSettings),
-        /// Settings for type `mysql`.
-        #[prost(message, tag = "15")]
-        Mysql(super::DatabaseSettings),
-        /// Settings for type `sqlserver`.
-        #[prost(message, tag = "16")]
-        Sqlserver(super::DatabaseSettings),
-        /// Settings for type `http`.
-        #[prost(message, tag = "17")]
-        Http(super::HttpSettings),
-        /// Settings for type `folder`.
-        #[prost(message, tag = "18")]
-        Folder(super::FolderSettings),
-        /// Settings for type `commands`.
-        #[prost(message, tag = "19")]
-        Commands(super::CommandsSettings),
-    }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteResourceRequest {
@@ -4602,8 +4606,8 @@ pub struct Endpoint {
     /// Port to connect to. 0 if `host` is empty.
     #[prost(uint32, tag = "3")]
     pub port: u32,
-    /// The protocol that the gateway speaks on this port.
-    #[prost(enumeration = "EndpointProtocol", tag = "4")]
+    /// The protocol that the gateway speaks on this port. It is `http` for folder and command resources.
+    #[prost(enumeration = "ResourceType", tag = "4")]
     pub protocol: i32,
     /// `token` if connections must present a caller token. `none` if the port also accepts connections without one, in
     /// which case deleting the caller does not block access.
@@ -5127,50 +5131,6 @@ impl UserRole {
             "USER_ROLE_VIEWER" => Some(Self::Viewer),
             "USER_ROLE_OPERATOR" => Some(Self::Operator),
             "USER_ROLE_ADMIN" => Some(Self::Admin),
-            _ => None,
-        }
-    }
-}
-/// The protocol that the gateway speaks at an endpoint.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum EndpointProtocol {
-    Unspecified = 0,
-    /// Bytes are forwarded to the target unchanged.
-    Tcp = 1,
-    /// The PostgreSQL wire protocol.
-    Postgres = 2,
-    /// The MySQL wire protocol.
-    Mysql = 3,
-    /// TDS, the SQL Server wire protocol.
-    Sqlserver = 4,
-    /// HTTP, which is also used for folder and command resources.
-    Http = 5,
-}
-impl EndpointProtocol {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "ENDPOINT_PROTOCOL_UNSPECIFIED",
-            Self::Tcp => "ENDPOINT_PROTOCOL_TCP",
-            Self::Postgres => "ENDPOINT_PROTOCOL_POSTGRES",
-            Self::Mysql => "ENDPOINT_PROTOCOL_MYSQL",
-            Self::Sqlserver => "ENDPOINT_PROTOCOL_SQLSERVER",
-            Self::Http => "ENDPOINT_PROTOCOL_HTTP",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "ENDPOINT_PROTOCOL_UNSPECIFIED" => Some(Self::Unspecified),
-            "ENDPOINT_PROTOCOL_TCP" => Some(Self::Tcp),
-            "ENDPOINT_PROTOCOL_POSTGRES" => Some(Self::Postgres),
-            "ENDPOINT_PROTOCOL_MYSQL" => Some(Self::Mysql),
-            "ENDPOINT_PROTOCOL_SQLSERVER" => Some(Self::Sqlserver),
-            "ENDPOINT_PROTOCOL_HTTP" => Some(Self::Http),
             _ => None,
         }
     }

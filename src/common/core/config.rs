@@ -20,6 +20,7 @@ mod kind;
 mod login;
 mod oauth;
 mod options;
+mod protocol;
 pub mod spec;
 
 pub use admits::{Admits, AdmitsError};
@@ -29,11 +30,12 @@ pub(crate) use http::header_name;
 pub use http::{Credentials, Host, Http, HttpTls};
 pub use keyword::KeywordError;
 use keyword::keywords;
-pub use kind::{Database, Engine, Offer, ResourceKind, ResourceType};
+pub use kind::{Database, Offer, ResourceKind, ResourceType};
 pub(crate) use login::read_digest;
-pub use login::{Login, SecretRef, Speaks, TargetTls};
+pub use login::{Login, SecretRef, TargetTls};
 pub use oauth::{OAuth, TokenUrl, TokenUrlError};
 pub use options::{Probe, ProbeError, WhenDown};
+pub use protocol::{DatabaseUse, Engine, ProtocolInfo, Speaks};
 use spec::{ResourceSpec, SpecError};
 
 /// The most resources in one group. The whole state fits in one snapshot, and each gateway watches it.
@@ -142,7 +144,7 @@ impl Resource {
         self.kind.target()
     }
 
-    /// The database server and the site's account, for the three database types.
+    /// The target and the site's account, if the resource uses a login protocol.
     pub fn database(&self) -> Option<&Database> {
         match &self.kind {
             ResourceKind::Database(database) => Some(database),

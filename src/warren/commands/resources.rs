@@ -3,15 +3,17 @@
 use clap::{ArgGroup, Args, Subcommand};
 use warren_api::{convert::ResourceMessage, v1};
 use warren_core::{
-    config::{Admits, Http, Login, Policy, Probe, ResourceType, WhenDown, spec::ResourceSpec},
+    config::{Admits, Http, Policy, Probe, ResourceType, WhenDown, spec::ResourceSpec},
     destination::Target,
     id::Name,
 };
 
 mod announces;
 mod hosts;
+mod login_flags;
 mod named;
 
+use login_flags::LoginFlags;
 use named::{group_of, is_given_up};
 
 use super::Noun;
@@ -75,7 +77,7 @@ pub(crate) enum Verb {
     },
     /// Update a resource
     ///
-    /// Settings that you omit stay unchanged. If you pass a type option (--postgres, --mysql, --sqlserver, --http, --folder or --commands), it sets the resource type and replaces all previous settings for that type. Use --type tcp to change a resource back to plain TCP.
+    /// Settings that you omit stay unchanged. If you pass a type option (such as --postgres, --http or --folder), it sets the resource type and replaces all previous settings for that type. Use --type tcp to change a resource back to plain TCP.
     Update(Box<UpdateArgs>),
     /// Delete a resource and close its port
     Delete {
@@ -103,6 +105,8 @@ pub(crate) struct CreateArgs {
     group: String,
     #[command(flatten)]
     options: Options,
+    #[command(flatten)]
+    logins: LoginFlags,
     /// Fail unless the group's config is at this revision
     #[arg(long, value_name = "N")]
     expect_revision: Option<u64>,
@@ -117,6 +121,8 @@ pub(crate) struct UpdateArgs {
     group: Option<String>,
     #[command(flatten)]
     options: Options,
+    #[command(flatten)]
+    logins: LoginFlags,
     /// Fail unless the group's config is at this revision
     #[arg(long, value_name = "N")]
     expect_revision: Option<u64>,
@@ -124,26 +130,14 @@ pub(crate) struct UpdateArgs {
 
 // The options that `create` and `update` share.
 #[derive(Debug, Args)]
-#[group(required = true, multiple = true)]
-#[command(group = ArgGroup::new("settings").args(["postgres", "mysql", "sqlserver", "http", "folder", "commands"]))]
+#[group(id = "changes", required = true, multiple = true)]
+#[command(group = ArgGroup::new("settings").args(["http", "folder", "commands"]))]
 struct Options {
     /// Address that agents connect to
     #[arg(long, value_name = "HOST:PORT", conflicts_with_all = ["folder", "commands"])]
     target: Option<Target>,
-    /// Resource type: tcp, postgres, mysql, sqlserver, http, folder or commands; usually implied by the options below
-    #[arg(long = "type", value_name = "TYPE")]
+    #[arg(long = "type", value_name = "TYPE", help = type_help())]
     resource_type: Option<ResourceType>,
-    /// PostgreSQL account that agents log in with on behalf of callers, such as user=app,password=secret:orders-db
-    ///
-    /// Keys: user, password=secret:NAME, database, tls=prefer|require|off|ca:SECRET|pin:SHA256.
-    #[arg(long, value_name = "SETTINGS")]
-    postgres: Option<Login>,
-    /// MySQL or MariaDB account that agents log in with; takes the same settings as --postgres
-    #[arg(long, value_name = "SETTINGS")]
-    mysql: Option<Login>,
-    /// SQL Server account that agents log in with; takes the same settings as --postgres
-    #[arg(long, value_name = "SETTINGS")]
-    sqlserver: Option<Login>,
     /// Proxy HTTP requests: `on`, or settings such as tls=ca:corp-ca,bearer=secret:erp
     ///
     /// Connection settings: tls=on|off|ca:SECRET|pin:SHA256, host=NAME, preserve_host=on, client_certificate=secret:NAME.
@@ -182,14 +176,17 @@ struct Options {
     description: Option<String>,
 }
 
+fn type_help() -> String {
+    let types: Vec<_> = ResourceType::all().map(ResourceType::as_str).collect();
+    format!("Resource type: {}; usually implied by the options below", types.join(", "))
+}
+
 impl Options {
-    fn to_spec(&self) -> ResourceSpec {
+    fn to_spec(&self, logins: LoginFlags) -> ResourceSpec {
         let spec = ResourceSpec {
             r#type: self.resource_type,
             target: self.target.as_ref().map(ToString::to_string),
-            postgres: self.postgres.as_ref().map(Into::into),
-            mysql: self.mysql.as_ref().map(Into::into),
-            sqlserver: self.sqlserver.as_ref().map(Into::into),
+            logins: logins.0,
             http: self.http.as_ref().map(Into::into),
             folder: self.folder.as_ref().map(Into::into),
             commands: self.commands.as_ref().map(Into::into),
@@ -220,7 +217,7 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
     let mut resources = api.resources();
     match noun.verb {
         Verb::Create(args) => {
-            let spec = args.options.to_spec();
+            let spec = args.options.to_spec(args.logins);
             let request = v1::CreateResourceRequest {
                 group: args.group,
                 name: args.name,
@@ -268,7 +265,7 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
             Ok(())
         }
         Verb::Update(args) => {
-            let spec = args.options.to_spec();
+            let spec = args.options.to_spec(args.logins);
             let request = v1::UpdateResourceRequest {
                 group: group_of(&api, args.group, &args.name).await?,
                 name: args.name,

@@ -92,11 +92,12 @@ impl Resource {
         let spec = &*self.spec;
         page.field("target", text(&spec.target));
         page.field(if spec.folder.is_some() { "folder" } else { "command set" }, text(&self.served()));
-        if let Some(database) = spec.postgres.as_ref().or(spec.mysql.as_ref()).or(spec.sqlserver.as_ref()) {
-            page.field("user", text(&database.user));
-            page.field("password", secret(&database.password));
-            page.field("database", text(&database.database));
-            page.field("target TLS", database.tls.as_ref().map_or_else(|| "prefer".to_owned(), tls));
+        for login in spec.logins.values() {
+            page.field("user", text(&login.user));
+            page.field("password", secret(&login.password));
+            page.field("database", text(&login.database));
+            page.field("target TLS", login.tls.as_ref().map_or_else(|| "prefer".to_owned(), tls));
+            page.field("implicit TLS", text(&login.implicit_tls));
         }
         if let Some(http) = &spec.http {
             page.field("target TLS", text(&http.tls.as_ref().map(tls)));

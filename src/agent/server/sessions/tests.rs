@@ -102,7 +102,13 @@ async fn database_is_not_contacted_without_an_authenticated_caller() {
     let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = server.local_addr().unwrap().to_string();
     let password = SecretRef { secret: "shop".parse().unwrap() };
-    let login = Login { user: "app".parse().unwrap(), password, database: None, tls: TargetTls::Off };
+    let login = Login {
+        user: "app".parse().unwrap(),
+        password,
+        database: None,
+        tls: TargetTls::Off,
+        implicit_tls: None,
+    };
     let database = Database { engine: Engine::Mysql, target: address.parse().unwrap(), login };
     let kind = ResourceKind::Database(Box::new(database));
     agent.member.put_resource("shop", Resource { kind, ..Resource::new(address.parse().unwrap()) }).await;

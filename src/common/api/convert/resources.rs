@@ -2,13 +2,14 @@
 
 use warren_core::{
     config::{
-        Policy, Resource, ResourceType, WhenDown,
+        Engine, Policy, Resource, ResourceType, WhenDown,
         spec::{
-            AuthSpec, BearerSpec, CallerAccess, DatabaseSpec, HeaderSpec, HealthCheckSpec, HttpSpec,
-            Interval, NameSpec, OAuthSpec, PasswordSpec, ResourceSpec, SecretSpec, TlsMode, TlsSpec,
+            AuthSpec, BearerSpec, CallerAccess, HeaderSpec, HealthCheckSpec, HttpSpec, Interval, LoginSpec,
+            NameSpec, OAuthSpec, PasswordSpec, ResourceSpec, SecretSpec, TlsMode, TlsSpec,
         },
     },
     id::Name,
+    with_login_protocols,
 };
 
 use super::ConvertError;
@@ -61,14 +62,36 @@ macro_rules! enumeration {
     };
 }
 
-enumeration!(
-    resource_type,
-    read_type,
-    ResourceType,
-    ResourceType,
-    "type",
-    [Tcp, Postgres, Mysql, Sqlserver, Http, Folder, Commands]
-);
+/// Defines the conversions of the resource type.
+macro_rules! type_conversions {
+    ($protocol:ident { $($variant:ident = $name:literal,)+ }) => {
+        pub const fn resource_type(value: ResourceType) -> v1::ResourceType {
+            match value {
+                ResourceType::Tcp => v1::ResourceType::Tcp,
+                $(ResourceType::Login($protocol::$variant) => v1::ResourceType::$variant,)+
+                ResourceType::Http => v1::ResourceType::Http,
+                ResourceType::Folder => v1::ResourceType::Folder,
+                ResourceType::Commands => v1::ResourceType::Commands,
+            }
+        }
+    };
+}
+
+with_login_protocols!(type_conversions! { Engine });
+
+/// Reads a resource type. The unspecified value reads as `None`.
+///
+/// # Errors
+///
+/// Fails if the value is unknown.
+pub fn read_type(value: i32) -> Result<Option<ResourceType>, ConvertError> {
+    let found = ResourceType::all().find(|kind| i32::from(resource_type(*kind)) == value);
+    if found.is_none() && value != i32::from(v1::ResourceType::Unspecified) {
+        return Err(ConvertError::Unknown { field: "type", value });
+    }
+    Ok(found)
+}
+
 enumeration!(
     policy,
     read_policy,
@@ -100,7 +123,7 @@ impl<T> Scalar<T> for Option<T> {
 
 /// Protobuf cannot share a `oneof` between messages, so each has its own `Settings` enum with the same variants.
 macro_rules! resource_message {
-    ($message:ident, $module:ident) => {
+    ($message:ident, $module:ident, $protocol:ident { $($variant:ident = $name:literal,)+ }) => {
         impl ResourceMessage for v1::$message {
             fn to_spec(&self) -> Result<ResourceSpec, ConvertError> {
                 use v1::$module::Settings;
@@ -119,9 +142,9 @@ macro_rules! resource_message {
                 };
                 match self.settings.clone() {
                     None => {}
-                    Some(Settings::Postgres(settings)) => spec.postgres = Some(read_database(settings)?),
-                    Some(Settings::Mysql(settings)) => spec.mysql = Some(read_database(settings)?),
-                    Some(Settings::Sqlserver(settings)) => spec.sqlserver = Some(read_database(settings)?),
+                    $(Some(Settings::$variant(settings)) => {
+                        spec.logins.insert($protocol::$variant, read_login(settings)?);
+                    })+
                     Some(Settings::Http(settings)) => spec.http = Some(read_http(settings)?),
                     Some(Settings::Folder(folder)) => {
                         spec.folder = Some(NameSpec { name: text(folder.name) })
@@ -134,9 +157,10 @@ macro_rules! resource_message {
             fn with_spec(self, spec: ResourceSpec) -> Self {
                 use v1::$module::Settings;
                 let name = |spec: NameSpec| spec.name.unwrap_or_default();
-                let settings = (spec.postgres.map(database).map(Settings::Postgres))
-                    .or_else(|| spec.mysql.map(database).map(Settings::Mysql))
-                    .or_else(|| spec.sqlserver.map(database).map(Settings::Sqlserver))
+                let settings = (spec.logins.into_iter().next())
+                    .map(|(protocol, spec)| match protocol {
+                        $($protocol::$variant => Settings::$variant(login(spec)),)+
+                    })
                     .or_else(|| spec.http.map(http).map(Settings::Http))
                     .or_else(|| {
                         spec.folder.map(name).map(|name| Settings::Folder(v1::FolderSettings { name }))
@@ -162,10 +186,10 @@ macro_rules! resource_message {
     };
 }
 
-resource_message!(Resource, resource);
-resource_message!(ResourceView, resource_view);
-resource_message!(CreateResourceRequest, create_resource_request);
-resource_message!(UpdateResourceRequest, update_resource_request);
+with_login_protocols!(resource_message! { Resource, resource, Engine });
+with_login_protocols!(resource_message! { ResourceView, resource_view, Engine });
+with_login_protocols!(resource_message! { CreateResourceRequest, create_resource_request, Engine });
+with_login_protocols!(resource_message! { UpdateResourceRequest, update_resource_request, Engine });
 
 /// A required string is missing when it is empty.
 fn text(text: String) -> Option<String> {
@@ -201,21 +225,23 @@ fn tls(spec: TlsSpec) -> v1::TlsSettings {
     v1::TlsSettings { mode: spec.mode.map(|mode| tls_mode(mode).into()), ca: secret(spec.ca), pin: spec.pin }
 }
 
-fn read_database(settings: v1::DatabaseSettings) -> Result<DatabaseSpec, ConvertError> {
-    Ok(DatabaseSpec {
+fn read_login(settings: v1::LoginSettings) -> Result<LoginSpec, ConvertError> {
+    Ok(LoginSpec {
         user: text(settings.user),
         password: read_secret(settings.password),
         database: settings.database,
         tls: settings.tls.map(read_tls).transpose()?,
+        implicit_tls: settings.implicit_tls,
     })
 }
 
-fn database(spec: DatabaseSpec) -> v1::DatabaseSettings {
-    v1::DatabaseSettings {
+fn login(spec: LoginSpec) -> v1::LoginSettings {
+    v1::LoginSettings {
         user: spec.user.unwrap_or_default(),
         password: secret(spec.password),
         database: spec.database,
         tls: spec.tls.map(tls),
+        implicit_tls: spec.implicit_tls,
     }
 }
 
@@ -289,6 +315,7 @@ mod tests {
     use warren_core::config::GroupConfig;
 
     use super::*;
+    use crate::enums::ApiEnum;
 
     const CONFIG: &str = "
 resources:
@@ -317,6 +344,15 @@ resources:
     }
 
     #[test]
+    fn every_type_has_the_same_name_in_yaml_and_the_api() {
+        for kind in ResourceType::all() {
+            assert_eq!(resource_type(kind).json_name(), kind.as_str());
+            assert_eq!(read_type(resource_type(kind).into()).unwrap(), Some(kind));
+        }
+        assert!(read_type(0).unwrap().is_none() && read_type(-1).is_err());
+    }
+
+    #[test]
     fn an_empty_update_sets_nothing() {
         assert_eq!(v1::UpdateResourceRequest::default().to_spec().unwrap(), ResourceSpec::default());
         assert_eq!(
@@ -327,7 +363,7 @@ resources:
 
     #[test]
     fn errors_name_the_field() {
-        let settings = Some(v1::resource::Settings::Postgres(v1::DatabaseSettings::default()));
+        let settings = Some(v1::resource::Settings::Postgres(v1::LoginSettings::default()));
         let message = v1::Resource { target: "a:1".into(), settings, ..Default::default() };
         let error = read_resource(&message).unwrap_err().to_string();
         assert_eq!(error, "postgres.user: required; postgres.password: required");

@@ -1,4 +1,4 @@
-//! The `key=value,...` syntax of the `--postgres`, `--mysql`, `--sqlserver` and `--http` flags.
+//! The `key=value,...` syntax of `--http` and the login protocols' flags, such as `--postgres`.
 //!
 //! Only the command line uses this syntax. It is parsed into the same specs as YAML and the API.
 
@@ -7,11 +7,10 @@ use std::str::FromStr;
 use thiserror::Error;
 
 use super::{
-    Http, Login,
-    spec::{AuthSpec, DatabaseSpec, HttpSpec, OAuthSpec, SecretSpec, SpecError, TlsMode, TlsSpec},
+    DatabaseUse, Engine, Http, Login,
+    spec::{AuthSpec, HttpSpec, LoginSpec, OAuthSpec, SecretSpec, SpecError, TlsMode, TlsSpec},
 };
 
-const DATABASE_KEYS: &str = "user, password, database, tls";
 const HTTP_KEYS: &str = "tls, host, preserve_host, client_certificate, user, password, ntlm, bearer, header, value, \
                          token_url, client_id, client_secret, scope";
 
@@ -21,7 +20,7 @@ pub enum SettingsError {
     #[error("expected comma-separated KEY=VALUE pairs, such as user=app,password=secret:orders-db")]
     Syntax,
     #[error("unknown key `{key}`, expected one of: {expected}")]
-    Key { key: String, expected: &'static str },
+    Key { key: String, expected: String },
     #[error("invalid value `{value}` for `{key}`, expected {expected}")]
     Value { key: String, value: String, expected: &'static str },
     #[error("expected {0}=secret:NAME; secret values are never stored in the config")]
@@ -30,16 +29,33 @@ pub enum SettingsError {
     Spec(#[from] SpecError),
 }
 
-impl FromStr for Login {
-    type Err = SettingsError;
+impl Login {
+    /// The keys that the flag of `protocol` accepts, separated by commas.
+    pub fn flag_keys(protocol: Engine) -> String {
+        let info = protocol.info();
+        let database = if info.database == DatabaseUse::Unsupported { "" } else { ", database" };
+        let implicit_tls = if info.implicit_tls_ports.is_empty() { "" } else { ", implicit_tls" };
+        format!("user, password{database}, tls{implicit_tls}")
+    }
 
     /// Parses settings such as `user=app,password=secret:orders-db`.
-    fn from_str(text: &str) -> Result<Self, SettingsError> {
-        let mut spec = DatabaseSpec::default();
-        for pair in text.split(',') {
+    ///
+    /// # Errors
+    ///
+    /// Fails if the syntax is wrong, or a setting is missing, unknown or invalid for `protocol`.
+    pub fn parse_flag(protocol: Engine, text: &str) -> Result<Self, SettingsError> {
+        let mut spec = LoginSpec::default();
+        let mut segments = text.split(',').peekable();
+        while let Some(pair) = segments.next() {
             let pair = Pair::parse(pair)?;
             match pair.key {
-                "user" => spec.user = pair.text(),
+                "user" => {
+                    let mut user = pair.value.to_owned();
+                    while let Some(next) = segments.next_if(|next| continues_user(protocol, &user, next)) {
+                        user = format!("{user},{next}");
+                    }
+                    spec.user = Some(user);
+                }
                 "password" => spec.password = Some(pair.secret()?),
                 "database" => spec.database = pair.text(),
                 "tls" => {
@@ -50,11 +66,19 @@ impl FromStr for Login {
                     ];
                     spec.tls = Some(pair.tls(&modes, "prefer, require, off, ca:SECRET or pin:SHA256")?);
                 }
-                _ => return Err(pair.unknown(DATABASE_KEYS)),
+                "implicit_tls" => spec.implicit_tls = Some(pair.switch()?),
+                _ => return Err(pair.unknown(&Self::flag_keys(protocol))),
             }
         }
-        Ok(spec.try_into()?)
+        Ok(spec.validate(protocol)?)
     }
+}
+
+/// Whether the comma between `user` and `next` is part of the user name: it is escaped, or an attribute follows.
+fn continues_user(protocol: Engine, user: &str, next: &str) -> bool {
+    let attributes = protocol.info().user_attributes;
+    let is_attribute = |pair: Pair<'_>| attributes.iter().any(|name| pair.key.eq_ignore_ascii_case(name));
+    !attributes.is_empty() && (user.ends_with('\\') || Pair::parse(next).is_ok_and(is_attribute))
 }
 
 impl FromStr for Http {
@@ -146,8 +170,8 @@ impl<'a> Pair<'a> {
         SettingsError::Value { key: self.key.to_owned(), value: self.value.to_owned(), expected }
     }
 
-    fn unknown(&self, expected: &'static str) -> SettingsError {
-        SettingsError::Key { key: self.key.to_owned(), expected }
+    fn unknown(&self, expected: &str) -> SettingsError {
+        SettingsError::Key { key: self.key.to_owned(), expected: expected.to_owned() }
     }
 }
 
@@ -171,13 +195,13 @@ mod tests {
             (&format!(",tls=pin:{pin}"), json!({ "mode": "verify", "pin": pin })),
             (&colons, json!({ "mode": "verify", "pin": pin })),
         ] {
-            let login: Login =
-                format!("user=app,password=secret:orders-db,database=shop{flag}").parse().unwrap();
-            let spec = DatabaseSpec::from(&login);
+            let flag = format!("user=app,password=secret:orders-db,database=shop{flag}");
+            let login = Login::parse_flag(Engine::Postgres, &flag).unwrap();
+            let spec = LoginSpec::from(&login);
             let json = serde_json::to_value(&spec).unwrap();
             assert_eq!((&json["user"], &json["database"]), (&json!("app"), &json!("shop")));
             assert_eq!((&json["password"], &json["tls"]), (&json!({ "secret": "orders-db" }), &tls));
-            assert_eq!(Login::try_from(spec), Ok(login));
+            assert_eq!(spec.validate(Engine::Postgres), Ok(login));
         }
     }
 
@@ -222,9 +246,11 @@ mod tests {
             ("user=app", "password: required"),
             ("app:hunter2", "such as user=app"),
             ("user=,password=secret:a", "1 to 128 bytes"),
+            ("user=a,dc=b,password=secret:a", "expected one of: user, password, database, tls"),
+            ("user=a,password=secret:a,implicit_tls=on", "implicit_tls: not supported for type postgres"),
             ("user=a,password=secret:a,tls=yes", "expected prefer"),
         ] {
-            check(flag.parse::<Login>().unwrap_err(), part);
+            check(Login::parse_flag(Engine::Postgres, flag).unwrap_err(), part);
         }
         for (flag, part) in [
             ("bearer=hunter2", "never stored in the config"),

@@ -7,7 +7,7 @@ use thiserror::Error;
 #[error("invalid value `{found}`, expected one of: {}", expected.join(", "))]
 pub struct KeywordError {
     pub(super) found: String,
-    pub(super) expected: &'static [&'static str],
+    pub(super) expected: Vec<&'static str>,
 }
 
 /// Defines an enum with `ALL`, `as_str`, `Display`, `FromStr` and serde support.
@@ -42,7 +42,7 @@ macro_rules! keywords {
             fn from_str(text: &str) -> Result<Self, Self::Err> {
                 match text.replace('-', "_").as_str() {
                     $($word => Ok(Self::$variant),)+
-                    _ => Err($crate::config::KeywordError { found: text.to_owned(), expected: &[$($word),+] }),
+                    _ => Err($crate::config::KeywordError { found: text.to_owned(), expected: vec![$($word),+] }),
                 }
             }
         }

@@ -1,21 +1,20 @@
 //! The type of a resource, together with the settings of that type.
 
-use std::fmt;
+use std::{fmt, str::FromStr};
 
-use super::{Http, Login, Speaks, keyword::keywords};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::{DatabaseUse, Engine, Http, KeywordError, Login, Speaks};
 use crate::{destination::Target, id::Name};
 
-keywords! {
-    /// The type of a resource, without its settings.
-    ResourceType {
-        Tcp = "tcp",
-        Postgres = "postgres",
-        Mysql = "mysql",
-        Sqlserver = "sqlserver",
-        Http = "http",
-        Folder = "folder",
-        Commands = "commands",
-    }
+/// The type of a resource, without its settings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ResourceType {
+    Tcp,
+    Login(Engine),
+    Http,
+    Folder,
+    Commands,
 }
 
 /// What a resource connects its callers to.
@@ -41,13 +40,18 @@ pub struct Database {
     pub login: Login,
 }
 
-/// The wire protocol of a database server.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Engine {
-    Postgres,
-    /// MySQL or MariaDB.
-    Mysql,
-    Sqlserver,
+impl Database {
+    /// The database of callers that name none.
+    pub fn default_database(&self) -> Option<&str> {
+        let user = (self.engine.info().database == DatabaseUse::DefaultsToUser).then_some(&self.login.user);
+        self.login.database.as_ref().or(user).map(|name| name.as_str())
+    }
+
+    /// Whether agents start with a TLS handshake, instead of negotiating TLS within the protocol.
+    pub fn uses_implicit_tls(&self) -> bool {
+        let is_implicit_tls_port = self.engine.info().implicit_tls_ports.contains(&self.target.port());
+        self.login.implicit_tls.unwrap_or(is_implicit_tls_port)
+    }
 }
 
 /// Something that agents serve themselves, by its name in their config files.
@@ -61,11 +65,7 @@ impl ResourceKind {
     pub fn resource_type(&self) -> ResourceType {
         match self {
             Self::Tcp(_) => ResourceType::Tcp,
-            Self::Database(database) => match database.engine {
-                Engine::Postgres => ResourceType::Postgres,
-                Engine::Mysql => ResourceType::Mysql,
-                Engine::Sqlserver => ResourceType::Sqlserver,
-            },
+            Self::Database(database) => ResourceType::Login(database.engine),
             Self::Http(..) => ResourceType::Http,
             Self::Folder(_) => ResourceType::Folder,
             Self::Commands(_) => ResourceType::Commands,
@@ -116,21 +116,54 @@ impl fmt::Display for ResourceKind {
 }
 
 impl ResourceType {
+    /// Every type, in the order used in help and error messages.
+    pub fn all() -> impl Iterator<Item = Self> {
+        let logins = Engine::ALL.map(Self::Login);
+        [Self::Tcp].into_iter().chain(logins).chain([Self::Http, Self::Folder, Self::Commands])
+    }
+
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Tcp => "tcp",
+            Self::Login(protocol) => protocol.as_str(),
+            Self::Http => "http",
+            Self::Folder => "folder",
+            Self::Commands => "commands",
+        }
+    }
+
     /// The protocol between callers and the gateway. `None` if bytes are forwarded without inspection.
     pub const fn protocol(self) -> Option<Speaks> {
         match self {
             Self::Tcp => None,
-            Self::Postgres => Some(Speaks::Postgres),
-            Self::Mysql => Some(Speaks::Mysql),
-            Self::Sqlserver => Some(Speaks::Sqlserver),
+            Self::Login(protocol) => Some(Speaks::Login(protocol)),
             Self::Http | Self::Folder | Self::Commands => Some(Speaks::Http),
         }
     }
 
     pub const fn has_target(self) -> bool {
         match self {
-            Self::Tcp | Self::Postgres | Self::Mysql | Self::Sqlserver | Self::Http => true,
+            Self::Tcp | Self::Login(_) | Self::Http => true,
             Self::Folder | Self::Commands => false,
         }
     }
 }
+
+impl fmt::Display for ResourceType {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+impl FromStr for ResourceType {
+    type Err = KeywordError;
+
+    fn from_str(text: &str) -> Result<Self, KeywordError> {
+        Self::all().find(|kind| kind.as_str() == text).ok_or_else(|| KeywordError {
+            found: text.to_owned(),
+            expected: Self::all().map(Self::as_str).collect(),
+        })
+    }
+}
+
+crate::destination::serde_as_text!(ResourceType);

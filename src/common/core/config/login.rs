@@ -7,31 +7,13 @@ use std::str::FromStr;
 
 use thiserror::Error;
 
+use super::Engine;
 use crate::id::Name;
 
 /// Longest user or database name, bytes; the limit of PostgreSQL and MySQL is lower.
 const TEXT_MAX: usize = 128;
-
-/// The protocol in which callers log in.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Speaks {
-    Postgres,
-    /// MariaDB, too.
-    Mysql,
-    Sqlserver,
-    Http,
-}
-
-impl Speaks {
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Postgres => "postgres",
-            Self::Mysql => "mysql",
-            Self::Sqlserver => "sqlserver",
-            Self::Http => "http",
-        }
-    }
-}
+/// Maximum length in bytes of a user name that is a list of attributes.
+const MAX_ATTRIBUTE_LIST_LEN: usize = 512;
 
 /// An account at a target.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -41,9 +23,11 @@ pub struct Login {
     /// For callers that name no database. Absent for one with the user's name.
     pub database: Option<Text>,
     pub tls: TargetTls,
+    /// Whether connections start with a TLS handshake. `None` decides by the target's port.
+    pub implicit_tls: Option<bool>,
 }
 
-/// A user or a database: 1 to 128 bytes without control characters and commas.
+/// A user or database name. It is not empty and has no control characters.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Text(String);
 
@@ -68,11 +52,25 @@ pub enum TargetTls {
     Ca(Name),
 }
 
+/// Why a user or database name is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("must be 1 to {TEXT_MAX} bytes long, with no commas or control characters")]
-pub struct TextError;
+pub enum TextError {
+    #[error("must be 1 to {TEXT_MAX} bytes long, with no commas or control characters")]
+    Name,
+    #[error("must be 1 to {MAX_ATTRIBUTE_LIST_LEN} bytes long, with no control characters")]
+    AttributeList,
+}
 
 impl Text {
+    /// Parses a user name by the rules of `protocol`.
+    pub(super) fn parse_user(protocol: Engine, text: &str) -> Result<Self, TextError> {
+        if protocol.info().user_attributes.is_empty() {
+            return text.parse();
+        }
+        let is_valid = (1..=MAX_ATTRIBUTE_LIST_LEN).contains(&text.len()) && !text.contains(char::is_control);
+        if is_valid { Ok(Self(text.to_owned())) } else { Err(TextError::AttributeList) }
+    }
+
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -84,7 +82,7 @@ impl FromStr for Text {
     fn from_str(text: &str) -> Result<Self, TextError> {
         let is_good =
             (1..=TEXT_MAX).contains(&text.len()) && !text.contains(|c: char| c == ',' || c.is_control());
-        if is_good { Ok(Self(text.to_owned())) } else { Err(TextError) }
+        if is_good { Ok(Self(text.to_owned())) } else { Err(TextError::Name) }
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Every format is converted to a [`ResourceSpec`] first, so all of them share one set of rules and field names.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
@@ -50,31 +50,47 @@ macro_rules! specs {
     )+};
 }
 
+/// The fields of a resource. At most one settings block may be set.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ResourceSpec {
+    #[serde(skip_serializing_if = "is_default")]
+    pub r#type: Option<ResourceType>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub target: Option<String>,
+    /// The settings block of each login protocol. Unknown keys end up here, and fail to deserialize.
+    #[serde(flatten)]
+    pub logins: BTreeMap<Engine, LoginSpec>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub http: Option<HttpSpec>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub folder: Option<NameSpec>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub commands: Option<NameSpec>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub policy: Option<Policy>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub health_check: Option<HealthCheckSpec>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub when_down: Option<WhenDown>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub proxy_protocol: Option<bool>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub callers: Option<CallerAccess>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub allowed_networks: Vec<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub description: Option<String>,
+}
+
 specs! {
-    /// The fields of a resource. At most one of the six settings blocks may be set.
-    ResourceSpec {
-        r#type: Option<ResourceType>,
-        target: Option<String>,
-        postgres: Option<DatabaseSpec>,
-        mysql: Option<DatabaseSpec>,
-        sqlserver: Option<DatabaseSpec>,
-        http: Option<HttpSpec>,
-        folder: Option<NameSpec>,
-        commands: Option<NameSpec>,
-        policy: Option<Policy>,
-        health_check: Option<HealthCheckSpec>,
-        when_down: Option<WhenDown>,
-        proxy_protocol: Option<bool>,
-        callers: Option<CallerAccess>,
-        allowed_networks: Vec<String>,
-        description: Option<String>,
-    }
-    /// The settings of `postgres`, `mysql` and `sqlserver`.
-    DatabaseSpec {
+    /// The settings of a login protocol, such as `postgres`.
+    LoginSpec {
         user: Option<String>,
         password: Option<SecretSpec>,
         database: Option<String>,
         tls: Option<TlsSpec>,
+        implicit_tls: Option<bool>,
     }
     /// The settings of `http`.
     HttpSpec {
@@ -160,11 +176,9 @@ impl TryFrom<String> for Interval {
 impl ResourceSpec {
     /// The types whose settings blocks are set.
     fn blocks(&self) -> impl Iterator<Item = ResourceType> {
-        ResourceType::ALL.into_iter().filter(|kind| match kind {
+        ResourceType::all().filter(|kind| match kind {
             ResourceType::Tcp => false,
-            ResourceType::Postgres => self.postgres.is_some(),
-            ResourceType::Mysql => self.mysql.is_some(),
-            ResourceType::Sqlserver => self.sqlserver.is_some(),
+            ResourceType::Login(protocol) => self.logins.contains_key(protocol),
             ResourceType::Http => self.http.is_some(),
             ResourceType::Folder => self.folder.is_some(),
             ResourceType::Commands => self.commands.is_some(),
@@ -225,12 +239,7 @@ impl From<&Resource> for ResourceSpec {
         match &resource.kind {
             ResourceKind::Tcp(_) => {}
             ResourceKind::Database(database) => {
-                let block = match database.engine {
-                    Engine::Postgres => &mut spec.postgres,
-                    Engine::Mysql => &mut spec.mysql,
-                    Engine::Sqlserver => &mut spec.sqlserver,
-                };
-                *block = Some((&database.login).into());
+                spec.logins.insert(database.engine, (&database.login).into());
             }
             ResourceKind::Http(_, http) => {
                 spec.http = Some(HttpSpec::from(&**http)).filter(|http| !is_default(http));
@@ -264,7 +273,7 @@ impl From<&SecretRef> for SecretSpec {
     }
 }
 
-impl From<&Login> for DatabaseSpec {
+impl From<&Login> for LoginSpec {
     fn from(login: &Login) -> Self {
         Self {
             user: Some(login.user.as_str().to_owned()),
@@ -277,6 +286,7 @@ impl From<&Login> for DatabaseSpec {
                 TargetTls::Ca(secret) => Some(TlsSpec::with_ca(secret)),
                 TargetTls::Pin(digest) => Some(TlsSpec::with_pin(digest)),
             },
+            implicit_tls: login.implicit_tls,
         }
     }
 }

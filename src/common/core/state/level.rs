@@ -20,6 +20,8 @@
 //! | 9 | applications with `ntlm` |
 //! | 10 | applications with `client_certificate` |
 //!
+//! A new login protocol declares its level in [`Engine::info`] instead.
+//!
 //! Data of a level is never written below that level (fields with default values are left out): a program
 //! that does not know a field refuses to read the whole entry.
 
@@ -47,11 +49,20 @@ impl Level {
     pub(super) const LOGINS: Self = Self(5);
     pub(super) const HTTP: Self = Self(6);
     pub(super) const OAUTH: Self = Self(7);
-    pub(super) const SQLSERVER: Self = Self(8);
     pub(super) const NTLM: Self = Self(9);
     pub(super) const CERTIFICATE: Self = Self(10);
-    /// The level of this program.
-    pub const NEWEST: Self = Self(10);
+    /// The level of this binary: the highest of the levels above and those of the login protocols.
+    pub const NEWEST: Self = {
+        let (mut newest, mut index) = (Self::CERTIFICATE.0, 0);
+        while index < Engine::ALL.len() {
+            let level = Engine::ALL[index].info().feature_level;
+            if level > newest {
+                newest = level;
+            }
+            index += 1;
+        }
+        Self(newest)
+    };
 
     /// The level that a member reports, at most the one of this program.
     pub fn known_to(told: u32) -> Self {
@@ -114,10 +125,7 @@ impl Change {
             ResourceKind::Http(_, http) if http.has_ntlm() => Level::NTLM,
             ResourceKind::Http(_, http) if http.has_oauth() => Level::OAUTH,
             ResourceKind::Http(..) | ResourceKind::Folder(_) | ResourceKind::Commands(_) => Level::HTTP,
-            ResourceKind::Database(database) => match database.engine {
-                Engine::Postgres | Engine::Mysql => Level::LOGINS,
-                Engine::Sqlserver => Level::SQLSERVER,
-            },
+            ResourceKind::Database(database) => Level(database.engine.info().feature_level),
             ResourceKind::Tcp(_) if !resource.callers.is_open() => Level::CALLERS,
             ResourceKind::Tcp(_) if resource.has_options() => Level::OPTIONS,
             ResourceKind::Tcp(_) if resource.policy == Policy::Sticky => Level::TIERS,
@@ -180,13 +188,12 @@ mod tests {
 
     #[test]
     fn what_a_newer_program_wrote_is_not_read() {
-        let newer = command(json!({ "level": { "level": 11 } })).unwrap_err().to_string();
-        assert!(
-            newer.contains(
-                "level 11 requires a newer version of Warren; this version supports up to level 10"
-            ),
-            "{newer}"
+        let (newest, next) = (Level::NEWEST, Level::NEWEST.0 + 1);
+        let newer = command(json!({ "level": { "level": next } })).unwrap_err().to_string();
+        let expected = format!(
+            "level {next} requires a newer version of Warren; this version supports up to level {newest}"
         );
+        assert!(newer.contains(&expected), "{newer}");
         let unknown = command(json!({ "colour": { "member": "agt-0000000001" } })).unwrap_err();
         assert!(unknown.is_data());
         let weight = |more: &str| json!({ "weight": { "member": "agt-0000000001", "weight": 5, more: 1 } });

@@ -4,15 +4,15 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use rand::Rng;
 use tonic::{Code, Request, Response, Status};
 use warren_api::{
-    time,
+    convert, time,
     v1::{
         Auth, Caller, CallerToken, CreateCallerRequest, DeleteCallerRequest, DeleteCallerResponse, Endpoint,
-        EndpointProtocol, GetCallerRequest, ListCallersRequest, ListCallersResponse, RotateCallerRequest,
-        UpdateCallerRequest, callers_server::Callers,
+        GetCallerRequest, ListCallersRequest, ListCallersResponse, RotateCallerRequest, UpdateCallerRequest,
+        callers_server::Callers,
     },
 };
 use warren_core::{
-    config::{Admits, Resource, Speaks},
+    config::{Admits, Database, Resource, ResourceType, Speaks},
     fields::format_duration,
     id::{CallerId, Name},
 };
@@ -233,7 +233,7 @@ impl Api {
     ) -> Option<(String, u16)> {
         let config = &self.context.config;
         let host = config.domain.as_ref()?.host(group.id, &group.label(), name);
-        let has_one = matches!(resource.speaks(), Some(Speaks::Postgres | Speaks::Sqlserver | Speaks::Http))
+        let has_one = resource.speaks().is_some_and(Speaks::routes_by_host_name)
             || config.trust_source_networks
                 && matches!(resource.callers, Admits::Networks(_))
                 && resource.speaks().is_none();
@@ -265,33 +265,24 @@ impl Api {
                         !resource.wants_token() && (named.is_none() || is_trusted(resource))
                     });
                 let at = named.or(at);
-                let login = resource.and_then(|resource| resource.database()).map(|database| &database.login);
+                let database = resource.and_then(Resource::database).and_then(Database::default_database);
                 let mut endpoint = Endpoint {
                     resource: format!("{}/{name}", group.label()),
                     port: at.as_ref().map_or(0, |(_, port)| u32::from(*port)),
                     host: at.map(|(host, _)| host).unwrap_or_default(),
-                    protocol: match speaks {
-                        None => EndpointProtocol::Tcp,
-                        Some(Speaks::Postgres) => EndpointProtocol::Postgres,
-                        Some(Speaks::Mysql) => EndpointProtocol::Mysql,
-                        Some(Speaks::Sqlserver) => EndpointProtocol::Sqlserver,
-                        Some(Speaks::Http) => EndpointProtocol::Http,
-                    }
+                    protocol: convert::resource_type(match speaks {
+                        None => ResourceType::Tcp,
+                        Some(Speaks::Login(protocol)) => ResourceType::Login(protocol),
+                        Some(Speaks::Http) => ResourceType::Http,
+                    })
                     .into(),
                     auth: if is_open { Auth::None } else { Auth::Token }.into(),
                     // Drivers require a user name, although the token alone identifies the caller.
                     user: speaks.map(|_| caller.name.to_string()).unwrap_or_default(),
                     url: String::new(),
-                    database: login
-                        .and_then(|login| {
-                            // With PostgreSQL, a session always has a database.
-                            let user = (speaks == Some(Speaks::Postgres)).then_some(&login.user);
-                            login.database.as_ref().or(user)
-                        })
-                        .map(|database| database.as_str().to_owned())
-                        .unwrap_or_default(),
+                    database: database.unwrap_or_default().to_owned(),
                 };
-                endpoint.url = url(&endpoint, token);
+                endpoint.url = url(&endpoint, speaks, token);
                 endpoints.push(endpoint);
             }
         }
@@ -309,23 +300,21 @@ fn cap_expiry(expires_s: Option<u64>, max: Option<Duration>, now_s: u64) -> Opti
 }
 
 /// The URL that a client library needs to connect to an endpoint.
-fn url(endpoint: &Endpoint, token: &str) -> String {
+fn url(endpoint: &Endpoint, protocol: Option<Speaks>, token: &str) -> String {
     let Endpoint { host, port, user, database, .. } = endpoint;
     let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
-    let database = utf8_percent_encode(database, NON_ALPHANUMERIC);
-    match endpoint.protocol() {
-        _ if host.is_empty() => String::new(),
-        EndpointProtocol::Tcp | EndpointProtocol::Unspecified => format!("tcp://{address}"),
-        EndpointProtocol::Http => format!("https://{user}:{token}@{address}/"),
-        EndpointProtocol::Postgres => {
-            format!("postgresql://{user}:{token}@{address}/{database}?sslmode=verify-full")
-        }
-        EndpointProtocol::Sqlserver => {
-            format!("sqlserver://{user}:{token}@{address}?database={database}&encrypt=true")
-        }
-        // MySQL drivers have no common parameter for TLS.
-        EndpointProtocol::Mysql => format!("mysql://{user}:{token}@{address}/{database}"),
-    }
+    let template = match protocol {
+        _ if host.is_empty() => "",
+        None => "tcp://{address}",
+        Some(Speaks::Http) => "https://{user}:{token}@{address}/",
+        Some(Speaks::Login(protocol)) => protocol.info().url_template,
+    };
+    // None of the values can contain a brace.
+    template
+        .replace("{user}", user)
+        .replace("{token}", token)
+        .replace("{address}", &address)
+        .replace("{database}", &utf8_percent_encode(database, NON_ALPHANUMERIC).to_string())
 }
 
 fn told_end(caller: &CallerRecord) -> String {

@@ -14,7 +14,10 @@ use tokio::{
     time::timeout,
 };
 use tracing::debug;
-use warren_core::{admission::source_of, config::Speaks};
+use warren_core::{
+    admission::source_of,
+    config::{Engine, Speaks},
+};
 use warren_net::{
     admission::Ticket,
     tls::{TlsStream, end_point},
@@ -102,16 +105,16 @@ impl Callers {
                 return Box::pin(shared.serve_sqlserver((socket, from), None, ticket)).await;
             }
             match wanted.as_ref().and_then(|wanted| Some((wanted, shared.dispatcher.speaks(wanted)?))) {
-                Some((wanted, Speaks::Mysql)) => {
+                Some((wanted, Speaks::Login(Engine::Mysql))) => {
                     return Box::pin(shared.serve_mysql((socket, from), wanted, ticket)).await;
                 }
                 Some((wanted, Speaks::Http)) => {
                     return Box::pin(shared.serve_web((socket, from), wanted.clone(), ticket)).await;
                 }
-                Some((_, Speaks::Sqlserver)) => {
+                Some((_, Speaks::Login(Engine::Sqlserver))) => {
                     return Box::pin(shared.serve_sqlserver((socket, from), wanted, ticket)).await;
                 }
-                Some((_, Speaks::Postgres)) | None => {}
+                Some((_, Speaks::Login(Engine::Postgres))) | None => {}
             }
             shared.serve_greeted(Box::pin(shared.greet(socket, from, wanted)), from, ticket).await;
         });
@@ -126,7 +129,7 @@ impl Shared {
         wanted: Wanted,
         ticket: Ticket,
     ) {
-        if self.dispatcher.speaks(&wanted) == Some(Speaks::Sqlserver) {
+        if self.dispatcher.speaks(&wanted) == Some(Speaks::Login(Engine::Sqlserver)) {
             return Box::pin(self.serve_sqlserver_by_name((stream, from), wanted, ticket)).await;
         }
         self.serve_greeted(Box::pin(self.hear(stream, from, At::Resource(wanted))), from, ticket).await;
@@ -222,19 +225,23 @@ impl Shared {
         let known = match identified {
             Ok(who) => match at {
                 At::Resource(wanted) if !self.covers(&who, wanted) => Err(self.no_right(&who, wanted)),
-                At::Resource(wanted) if self.dispatcher.speaks(wanted) != Some(Speaks::Postgres) => {
+                At::Resource(wanted)
+                    if self.dispatcher.speaks(wanted) != Some(Speaks::Login(Engine::Postgres)) =>
+                {
                     Err(self.no_login(wanted))
                 }
                 At::Resource(wanted) => Ok((who, wanted.clone())),
                 At::Nowhere(host) => Err(Refused::NoHost { host: host.clone() }),
                 At::Gateway => {
                     let database = startup.get("database").unwrap_or_default().to_owned();
-                    self.resource_of(&who, &database, Speaks::Postgres).map(|(wanted, is_named)| {
-                        if is_named {
-                            startup.set("database", "");
-                        }
-                        (who, wanted)
-                    })
+                    self.resource_of(&who, &database, Speaks::Login(Engine::Postgres)).map(
+                        |(wanted, is_named)| {
+                            if is_named {
+                                startup.set("database", "");
+                            }
+                            (who, wanted)
+                        },
+                    )
                 }
             },
             Err(refused) => Err(refused),
@@ -338,8 +345,12 @@ impl Shared {
         wanted: Wanted,
     ) -> Option<Call> {
         match self.dispatcher.speaks(&wanted) {
-            Some(Speaks::Mysql) => return self.converse_mysql(stream, (who, from), wanted).await,
-            Some(Speaks::Sqlserver) => return self.converse_sqlserver(stream, (who, from), wanted).await,
+            Some(Speaks::Login(Engine::Mysql)) => {
+                return self.converse_mysql(stream, (who, from), wanted).await;
+            }
+            Some(Speaks::Login(Engine::Sqlserver)) => {
+                return self.converse_sqlserver(stream, (who, from), wanted).await;
+            }
             _ => {}
         }
         let Ok(first) = timeout(LOGIN_WITHIN, wish(stream)).await else {

@@ -16,7 +16,7 @@ use axum::{
 use bytes::Bytes;
 use rustls::{ServerConfig, server::ClientHello};
 use warren_core::{
-    config::{Resource, Speaks},
+    config::{Engine, Resource, Speaks},
     domain::HostLabel,
 };
 use warren_identity::tls;
@@ -63,10 +63,10 @@ impl CallerTls {
 
     fn of(&self, speaks: Option<Speaks>) -> Arc<ServerConfig> {
         match speaks {
-            Some(Speaks::Postgres) => &self.login,
+            Some(Speaks::Login(Engine::Postgres)) => &self.login,
             Some(Speaks::Http) => &self.web,
-            Some(Speaks::Sqlserver) => &self.sqlserver,
-            Some(Speaks::Mysql) | None => &self.plain,
+            Some(Speaks::Login(Engine::Sqlserver)) => &self.sqlserver,
+            Some(Speaks::Login(Engine::Mysql)) | None => &self.plain,
         }
         .clone()
     }
@@ -106,7 +106,7 @@ impl Callers {
         let may_come = |resource: &Resource| self.shared.admits_networks && resource.name_lets_in(from);
         let usable = |resource: &Resource| match resource.speaks() {
             // Its server speaks first, and its clients begin without TLS.
-            Some(Speaks::Mysql) => None,
+            Some(Speaks::Login(Engine::Mysql)) => None,
             None => may_come(resource).then_some(None),
             speaks => Some(speaks),
         };

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use warren_api::v1::{self, ResourceType};
+use warren_api::{convert::read_type, v1};
+use warren_core::config::{ResourceType, Speaks};
 
 use crate::exit::Failure;
 
@@ -38,10 +39,7 @@ impl Ways {
                 None => used.push(Way {
                     name: resource.name.clone(),
                     path: format!("{}/{}", status.group_id, resource.name),
-                    is_http: matches!(
-                        resource.r#type(),
-                        ResourceType::Http | ResourceType::Folder | ResourceType::Commands
-                    ),
+                    is_http: protocol_of(resource) == Some(Speaks::Http),
                 }),
             }
         }
@@ -55,8 +53,12 @@ impl Ways {
     }
 }
 
+fn protocol_of(resource: &v1::ResourceView) -> Option<Speaks> {
+    read_type(resource.r#type).ok().flatten().and_then(ResourceType::protocol)
+}
+
 fn unfit(resource: &v1::ResourceView, is_named: bool) -> Option<&'static str> {
-    if matches!(resource.r#type(), ResourceType::Postgres | ResourceType::Mysql | ResourceType::Sqlserver) {
+    if matches!(protocol_of(resource), Some(Speaks::Login(_))) {
         Some("requires a database login")
     } else if resource.healthy_agents == 0 {
         Some("not reachable from any agent")
@@ -81,7 +83,7 @@ mod tests {
             ..Default::default()
         };
         let login =
-            v1::ResourceView { r#type: ResourceType::Postgres.into(), ..resource("orders", "db:5432") };
+            v1::ResourceView { r#type: v1::ResourceType::Postgres.into(), ..resource("orders", "db:5432") };
         let away = v1::ResourceView { healthy_agents: 0, ..resource("old", "x:1") };
         let resources = vec![resource("files", "nas:22"), resource("shop", "db:3306"), login, away];
         let status = v1::GroupStatus { group: "site".into(), resources, ..Default::default() };

@@ -3,23 +3,24 @@
 use serde_json::Value;
 
 use super::{
-    AuthSpec, BearerSpec, DatabaseSpec, HeaderSpec, HealthCheckSpec, HttpSpec, Interval, NameSpec, OAuthSpec,
+    AuthSpec, BearerSpec, HeaderSpec, HealthCheckSpec, HttpSpec, Interval, LoginSpec, NameSpec, OAuthSpec,
     PasswordSpec, ResourceSpec, SecretSpec, TlsSpec,
 };
-use crate::fields::Fields;
+use crate::{config::Engine, fields::Fields};
 
 /// Takes the keys of a resource from `fields`. The caller finishes the section.
 pub(in crate::config) fn read_spec(fields: &mut Fields<'_>) -> ResourceSpec {
     // Treating these as absent would leave the port open, for example after their contents are commented out.
-    for key in ["postgres", "mysql", "sqlserver", "callers", "allowed_networks"] {
+    for key in Engine::ALL.map(Engine::as_str).into_iter().chain(["callers", "allowed_networks"]) {
         fields.reject_null(key);
     }
     ResourceSpec {
         r#type: fields.parse("type"),
         target: fields.text("target"),
-        postgres: block(fields, "postgres", database),
-        mysql: block(fields, "mysql", database),
-        sqlserver: block(fields, "sqlserver", database),
+        logins: Engine::ALL
+            .into_iter()
+            .filter_map(|protocol| Some((protocol, block(fields, protocol.as_str(), login)?)))
+            .collect(),
         http: block(fields, "http", http),
         folder: named(fields, "folder"),
         commands: named(fields, "commands"),
@@ -61,12 +62,13 @@ fn within<T>(fields: &Fields<'_>, key: &str, value: Value, read: impl FnOnce(&mu
     spec
 }
 
-fn database(fields: &mut Fields<'_>) -> DatabaseSpec {
-    DatabaseSpec {
+fn login(fields: &mut Fields<'_>) -> LoginSpec {
+    LoginSpec {
         user: fields.text("user"),
         password: secret(fields, "password"),
         database: fields.text("database"),
         tls: tls(fields),
+        implicit_tls: fields.flag("implicit_tls"),
     }
 }
 

@@ -19,9 +19,12 @@ fn every_type_round_trips_through_yaml_and_json() {
             "{target: 'a:1', health_check: {interval: 5m}, description: 'a, \"b\": c'}".to_owned(),
             ResourceType::Tcp,
         ),
-        (format!("{{target: 'a:1', postgres: {ACCOUNT}}}"), ResourceType::Postgres),
-        (format!("{{type: mysql, target: 'a:1', mysql: {ACCOUNT}}}"), ResourceType::Mysql),
-        (format!("{{target: 'a:1', sqlserver: {ACCOUNT}, callers: token}}"), ResourceType::Sqlserver),
+        (format!("{{target: 'a:1', postgres: {ACCOUNT}}}"), ResourceType::Login(Engine::Postgres)),
+        (format!("{{type: mysql, target: 'a:1', mysql: {ACCOUNT}}}"), ResourceType::Login(Engine::Mysql)),
+        (
+            format!("{{target: 'a:1', sqlserver: {ACCOUNT}, callers: token}}"),
+            ResourceType::Login(Engine::Sqlserver),
+        ),
         ("{type: http, target: 'a:1'}".to_owned(), ResourceType::Http),
         (http("{tls: disable, preserve_host: true}"), ResourceType::Http),
         (http(&format!("{{tls: {{pin: '{}'}}}}", "12".repeat(32))), ResourceType::Http),
@@ -42,6 +45,25 @@ fn every_type_round_trips_through_yaml_and_json() {
         let yaml = config.to_yaml();
         assert!(yaml.contains(&format!("type: {expected}")), "{yaml}");
         assert_eq!(GroupConfig::parse("t", &yaml).unwrap(), config, "{yaml}");
+    }
+}
+
+#[test]
+fn every_login_protocol_has_a_settings_block() {
+    for protocol in Engine::ALL {
+        let resource = parse(&format!("{{target: 'a:1', {protocol}: {ACCOUNT}}}")).unwrap();
+        assert_eq!(resource.resource_type(), ResourceType::Login(protocol));
+        let json = serde_json::to_value(&resource).unwrap();
+        assert_eq!(json[protocol.as_str()]["user"], "app");
+        assert_eq!(serde_json::from_value::<Resource>(json).unwrap(), resource);
+    }
+}
+
+#[test]
+fn stored_resource_with_unknown_key_is_rejected() {
+    for value in [r#"{"user": "a", "password": {"secret": "b"}}"#, "1", "null"] {
+        let json = format!(r#"{{"target": "a:1", "newer": {value}}}"#);
+        assert!(serde_json::from_str::<Resource>(&json).unwrap_err().is_data(), "{json}");
     }
 }
 

@@ -5,13 +5,13 @@ use std::{fmt, str::FromStr};
 use thiserror::Error;
 
 use super::{
-    AuthSpec, CallerAccess, DatabaseSpec, HealthCheckSpec, HttpSpec, Interval, NameSpec, OAuthSpec,
+    AuthSpec, CallerAccess, HealthCheckSpec, HttpSpec, Interval, LoginSpec, NameSpec, OAuthSpec,
     PasswordSpec, ResourceSpec, SecretSpec, TlsMode, TlsSpec,
 };
 use crate::{
     config::{
-        Admits, Credentials, Database, Engine, Host, Http, HttpTls, Login, OAuth, Probe, Resource,
-        ResourceKind, ResourceType, SecretRef, Speaks, TargetTls,
+        Admits, Credentials, Database, DatabaseUse, Engine, Host, Http, HttpTls, Login, OAuth, Probe,
+        Resource, ResourceKind, ResourceType, SecretRef, Speaks, TargetTls,
         admits::parse_network,
         http::{header_name, host_name},
         login::{Text, read_digest},
@@ -42,11 +42,9 @@ impl TryFrom<ResourceSpec> for Resource {
     }
 }
 
-impl TryFrom<DatabaseSpec> for Login {
-    type Error = SpecError;
-
-    fn try_from(spec: DatabaseSpec) -> Result<Self, SpecError> {
-        Validator::run(|validator| validator.login(spec))
+impl LoginSpec {
+    pub(in crate::config) fn validate(self, protocol: Engine) -> Result<Login, SpecError> {
+        Validator::run(|validator| validator.login(protocol, self))
     }
 }
 
@@ -156,17 +154,14 @@ impl Validator {
             }
             (false, None) => None,
         };
-        let database = |this: &mut Self, engine, spec: Option<DatabaseSpec>| {
-            let login = this.login(spec.unwrap_or_default())?;
-            Some(ResourceKind::Database(Box::new(Database { engine, target: target.clone()?, login })))
-        };
         let name =
             |this: &mut Self, spec: Option<NameSpec>| this.required("name", spec.and_then(|spec| spec.name));
         self.within(kind.as_str(), |this| match kind {
             ResourceType::Tcp => target.clone().map(ResourceKind::Tcp),
-            ResourceType::Postgres => database(this, Engine::Postgres, spec.postgres.take()),
-            ResourceType::Mysql => database(this, Engine::Mysql, spec.mysql.take()),
-            ResourceType::Sqlserver => database(this, Engine::Sqlserver, spec.sqlserver.take()),
+            ResourceType::Login(engine) => {
+                let login = this.login(engine, spec.logins.remove(&engine).unwrap_or_default())?;
+                Some(ResourceKind::Database(Box::new(Database { engine, target: target.clone()?, login })))
+            }
             ResourceType::Http => {
                 let (http, target) = (this.http(spec.http.take().unwrap_or_default()), target.clone()?);
                 this.reject_if(
@@ -213,8 +208,16 @@ impl Validator {
         }
     }
 
-    fn login(&mut self, spec: DatabaseSpec) -> Option<Login> {
-        let user = self.required("user", spec.user);
+    fn login(&mut self, protocol: Engine, spec: LoginSpec) -> Option<Login> {
+        let info = protocol.info();
+        for (key, is_unsupported) in [
+            ("database", spec.database.is_some() && info.database == DatabaseUse::Unsupported),
+            ("implicit_tls", spec.implicit_tls.is_some() && info.implicit_tls_ports.is_empty()),
+        ] {
+            self.reject_if(is_unsupported, key, format_args!("not supported for type {protocol}"));
+        }
+        let user = self.present("user", spec.user);
+        let user = user.and_then(|user| self.check("user", Text::parse_user(protocol, &user)));
         let password = self.secret("password", spec.password);
         let database = spec.database.and_then(|name| self.check("database", name.parse()));
         let tls = match self.within("tls", |this| this.tls(spec.tls?)) {
@@ -225,7 +228,13 @@ impl Validator {
             Some(Tls::Ca(secret)) => TargetTls::Ca(secret),
             Some(Tls::Pin(digest)) => TargetTls::Pin(digest),
         };
-        Some(Login { user: user?, password: password?, database, tls })
+        let implicit_tls = spec.implicit_tls;
+        self.reject_if(
+            implicit_tls == Some(true) && tls == TargetTls::Off,
+            "implicit_tls",
+            "not allowed when TLS is disabled",
+        );
+        Some(Login { user: user?, password: password?, database, tls, implicit_tls })
     }
 
     /// `None` if no field is set, or after an error.

@@ -9,7 +9,7 @@ use tokio::{
     time::timeout,
 };
 use tracing::debug;
-use warren_core::config::Speaks;
+use warren_core::config::{Engine, Speaks};
 use warren_net::{admission::Ticket, tls::TlsStream};
 use warren_protocols::{
     postgres::Refusal,
@@ -148,18 +148,18 @@ impl Shared {
         let admitted = match self.identify_token(&token).await {
             Ok(who) => match wanted.clone() {
                 Some(wanted) if !self.covers(&who, &wanted) => Err(self.no_right(&who, &wanted)),
-                Some(wanted) if self.dispatcher.speaks(&wanted) != Some(Speaks::Sqlserver) => {
+                Some(wanted) if self.dispatcher.speaks(&wanted) != Some(Speaks::Login(Engine::Sqlserver)) => {
                     Err(self.no_login(&wanted))
                 }
                 Some(wanted) => Ok((who, wanted)),
-                None => {
-                    self.resource_of(&who, &login.database(), Speaks::Sqlserver).map(|(wanted, is_named)| {
+                None => self.resource_of(&who, &login.database(), Speaks::Login(Engine::Sqlserver)).map(
+                    |(wanted, is_named)| {
                         if is_named {
                             login.forget_database();
                         }
                         (who, wanted)
-                    })
-                }
+                    },
+                ),
             },
             Err(refused) => Err(refused),
         };

@@ -1,0 +1,51 @@
+//! One flag for each login protocol: `--postgres SETTINGS`, `--mysql SETTINGS` and so on.
+
+use std::collections::BTreeMap;
+
+use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
+use warren_core::config::{Engine, Login, spec::LoginSpec};
+
+/// The login settings on the command line. The `settings` group allows at most one entry.
+///
+/// This must be flattened after `Options`, whose argument groups it joins.
+#[derive(Debug)]
+pub(super) struct LoginFlags(pub(super) BTreeMap<Engine, LoginSpec>);
+
+impl Args for LoginFlags {
+    fn augment_args(command: Command) -> Command {
+        let http = command.get_arguments().find(|arg| arg.get_id() == "http");
+        let position = http.map(Arg::get_display_order).unwrap_or_default();
+        command.args(Engine::ALL.map(|protocol| {
+            let (help, keys) = (protocol.info().flag_help, Login::flag_keys(protocol));
+            Arg::new(protocol.as_str())
+                .long(protocol.as_str())
+                .value_name("SETTINGS")
+                .value_parser(move |text: &str| Login::parse_flag(protocol, text))
+                .groups(["changes", "settings"])
+                .display_order(position)
+                .help(help)
+                .long_help(format!(
+                    "{help}\n\nKeys: {keys}. Use password=secret:NAME and \
+                     tls=prefer|require|off|ca:SECRET|pin:SHA256."
+                ))
+        }))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl FromArgMatches for LoginFlags {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let logins = Engine::ALL.into_iter().filter_map(|protocol| {
+            matches.get_one::<Login>(protocol.as_str()).map(|login| (protocol, LoginSpec::from(login)))
+        });
+        Ok(Self(logins.collect()))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
