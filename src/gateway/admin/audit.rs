@@ -38,7 +38,7 @@ impl Door {
             source: user.id.to_string(),
             ..audit::entry(&user.label(), action, subject, outcome.err().unwrap_or("ok"))
         };
-        audit::add(&*self.context.store, entry).await;
+        audit::add(&self.context.store, entry).await;
     }
 
     /// Records a sign-in that identified no user, within a rate limit. Only users without a scope see the entry.
@@ -55,6 +55,6 @@ impl Door {
             source: ANONYMOUS.to_owned(),
             ..audit::entry(ANONYMOUS, "users.sign-in", method, &outcome)
         };
-        audit::add(&*self.context.store, entry).await;
+        audit::add(&self.context.store, entry).await;
     }
 }

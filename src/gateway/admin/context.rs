@@ -13,7 +13,7 @@ use warren_store::Store;
 /// Everything that the services use.
 #[derive(Debug, Clone)]
 pub struct Context {
-    pub store: Arc<dyn Store>,
+    pub store: Store,
     pub registry: Registry,
     pub ingress: Ingress,
     pub sessions: SessionLog,

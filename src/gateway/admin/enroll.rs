@@ -58,7 +58,7 @@ const ADDRESS_BYTES_MAX: usize = 270;
 /// Implements `Enrollment`.
 #[derive(Debug)]
 pub(crate) struct EnrollmentService {
-    store: Arc<dyn Store>,
+    store: Store,
     registry: Registry,
     authority: Ca,
     tokens: Arc<TokenKey>,
@@ -99,7 +99,7 @@ impl EnrollmentService {
         };
         // Only the holder of a token that gateways signed gets an entry; others could flood the audit.
         let who = format!("token {}", claims.id);
-        let enrolled = match (self.store.enrol(&newcomer, claims.id, now_s()).await?, expired) {
+        let enrolled = match (self.store.agents().enroll(&newcomer, claims.id, now_s()).await?, expired) {
             (Ok(enrolled), _) => enrolled,
             (Err(_), Some(expired)) => return Err(expired),
             (Err(refusal), None) => {
@@ -112,7 +112,7 @@ impl EnrollmentService {
             let subject = format!("{} {} from {}", enrolled.agent, newcomer.name, from.ip());
             if !enrolled.again {
                 info!(agent = %enrolled.agent, group = enrolled.group.label(), name = %newcomer.name, remote_addr = %from, "agent is awaiting approval");
-                audit::write(&*self.store, &who, "agents.enroll", &subject, "awaiting approval").await;
+                audit::write(&self.store, &who, "agents.enroll", &subject, "awaiting approval").await;
             }
             return Err(awaiting(enrolled.agent, &enrolled.group));
         }
@@ -120,7 +120,7 @@ impl EnrollmentService {
         let (issued, bundle) = self.issue(&request, enrolled.group.id, enrolled.agent).await?;
         let (agent, group) = (enrolled.agent, enrolled.group);
         info!(%agent, group = group.label(), name = %newcomer.name, remote_addr = %from, repeated = enrolled.again, "agent enrolled");
-        audit::write(&*self.store, &who, "agents.enroll", &format!("{agent} {}", newcomer.name), "ok").await;
+        audit::write(&self.store, &who, "agents.enroll", &format!("{agent} {}", newcomer.name), "ok").await;
         Ok(EnrollResponse {
             agent_id: agent.to_string(),
             group_id: group.id.to_string(),
@@ -172,33 +172,33 @@ impl EnrollmentService {
     ) -> Result<DiscoverResponse, Problem> {
         check_address(&asked.peer_address)?;
         let (agent, _) = self.known(caller).await?;
-        self.store.set_peer_address(agent.id, &asked.peer_address).await?;
+        self.store.agents().set_peer_address(agent.id, &asked.peer_address).await?;
         if !asked.name.is_empty() {
             let name = agent_name(&asked.name)?;
             if name != agent.name {
                 info!(agent = %agent.id, old_name = %agent.name, %name, "agent renamed");
-                self.store.rename_agent(agent.id, &name).await?;
+                self.store.agents().rename(agent.id, &name).await?;
             }
         }
         let found = if asked.has_log {
             // Also for a group that began on site, without a gateway: no agent may found it a second time.
-            self.store.mark_founded(agent.group, agent.id).await?;
+            self.store.bootstrap().mark_bootstrapped(agent.group, agent.id).await?;
             false
         } else {
-            self.store.claim_founder(agent.group, agent.id).await?
-                || rebootstrap::succeed(&*self.store, &agent).await?
+            self.store.bootstrap().claim(agent.group, agent.id).await?
+                || rebootstrap::succeed(&self.store, &agent).await?
         };
         if self.registry.electorate(agent.group).voters.is_empty() {
             // The founder's first reports should not wait for the next regular read of the store.
-            views::read(&self.registry, &*self.store).await?;
+            views::read(&self.registry, &self.store).await?;
         }
         if found {
             info!(agent = %agent.id, group = %agent.group, "selected this agent as the first member of its group");
             let subject = format!("{} {}", agent.group, agent.id);
-            audit::write(&*self.store, &format!("agent {}", agent.id), "groups.bootstrap", &subject, "ok")
+            audit::write(&self.store, &format!("agent {}", agent.id), "groups.bootstrap", &subject, "ok")
                 .await;
         }
-        let others = self.store.agents(Some(agent.group)).await?.into_iter().filter(|other| {
+        let others = self.store.agents().list_in_group(agent.group).await?.into_iter().filter(|other| {
             other.id != agent.id && other.revoked_s.is_none() && !other.peer_address.is_empty()
         });
         let peers = others.map(|other| Peer { id: other.id.to_string(), address: other.peer_address });
@@ -209,11 +209,11 @@ impl EnrollmentService {
     /// revoked agent.
     async fn leave(&self, caller: &Requester) -> Result<LeaveResponse, Problem> {
         let (agent, _) = self.known(caller).await?;
-        self.store.revoke_agent(agent.id, now_s()).await?;
+        self.store.agents().revoke(agent.id, now_s()).await?;
         self.registry.cut_agent(agent.group, agent.id, CloseReason::Revoked);
         info!(agent = %agent.id, group = %agent.group, name = %agent.name, "agent left its group and was revoked");
         let subject = format!("{} {}", agent.id, agent.name);
-        audit::write(&*self.store, &format!("agent {}", agent.id), "agents.leave", &subject, "ok").await;
+        audit::write(&self.store, &format!("agent {}", agent.id), "agents.leave", &subject, "ok").await;
         Ok(LeaveResponse {})
     }
 
@@ -223,7 +223,8 @@ impl EnrollmentService {
         let identity = caller.identity.as_ref().map_err(|error| unidentified(error.clone()))?;
         identity.check(SystemTime::now()).map_err(unidentified)?;
         self.count_call(identity.agent.to_string(), caller.address)?;
-        let agent = self.store.agent(identity.agent).await?.filter(|agent| agent.group == identity.group);
+        let agent =
+            self.store.agents().get(identity.agent).await?.filter(|agent| agent.group == identity.group);
         let Some(agent) = agent else {
             let message = format!(
                 "agent {} is not registered with this gateway and must be re-enrolled",
@@ -234,7 +235,7 @@ impl EnrollmentService {
         if agent.revoked_s.is_some() {
             return Err(revoked(agent.id));
         }
-        Ok((holders::note(&*self.store, agent, &identity.serial, now_s()).await?, identity))
+        Ok((holders::note(&self.store, agent, &identity.serial, now_s()).await?, identity))
     }
 
     /// Counts the result of a call. The refusal of an agent with a certificate gets an entry in the audit.
@@ -265,7 +266,7 @@ impl EnrollmentService {
         };
         if is_news {
             let action = format!("agents.{call}");
-            audit::write(&*self.store, who, &action, subject, &problem.message).await;
+            audit::write(&self.store, who, &action, subject, &problem.message).await;
         }
     }
 
@@ -281,7 +282,8 @@ impl EnrollmentService {
             .issue_agent(request, group, agent, SystemTime::now(), self.certificate_lifetime)
             .map_err(request_problem)?;
         let (ends, generation) = (seconds(issued.validity.not_after), authority.generation());
-        let recorded = self.store.renew_agent(agent, &issued.serial, ends, generation).await?;
+        let recorded =
+            self.store.agents().record_certificate(agent, &issued.serial, ends, generation).await?;
         // Revoked meanwhile: the certificate is not handed out.
         if recorded { Ok((issued, authority.bundle_pem())) } else { Err(revoked(agent)) }
     }

@@ -173,7 +173,7 @@ impl Login {
         let expires_s = Some(created_s + config.session_ttl.as_secs());
         let hash = secret::hash_secret(&token);
         let user = person.user(rule.role, self.scope(rule).await?, UserToken { hash, created_s, expires_s });
-        self.door.context.store.sign_in(&user, created_s).await?;
+        self.door.context.store.users().sign_in(&user, created_s).await?;
         self.write_down(&user, Ok(())).await;
         Ok(token)
     }
@@ -185,12 +185,12 @@ impl Login {
     async fn scope(&self, rule: &RoleRule) -> Result<Scope, LoginError> {
         let store = &self.door.context.store;
         if let Some(label) = &rule.group {
-            let groups = store.groups().await?;
+            let groups = store.groups().list().await?;
             let group = groups.iter().find(|group| group.label() == *label);
             return group.map(Scope::from).ok_or_else(|| LoginError::Nowhere(format!("group `{label}`")));
         }
         let Some(name) = &rule.customer else { return Ok(Scope::All) };
-        let customers = store.customers().await?;
+        let customers = store.customers().list().await?;
         let customer = customers.into_iter().find(|customer| customer.name.as_str() == name);
         let customer = customer.ok_or_else(|| LoginError::Nowhere(format!("customer `{name}`")))?;
         Ok(Scope::Customer(CustomerRef { id: customer.id, name: customer.name }))

@@ -273,7 +273,7 @@ async fn a_resource_lives_from_create_to_delete() {
     assert_eq!(reason(&refused), (Code::Aborted, "revision_conflict"));
     admin.resources().delete(DeleteResourceRequest { expected_revision: Some(2), ..stale }).await.unwrap();
     assert!(admin.resources().list(list).await.unwrap().into_inner().resources.is_empty());
-    assert!(world.context.store.listeners().await.unwrap().is_empty());
+    assert!(world.context.store.listeners().list().await.unwrap().is_empty());
     assert_eq!(site.authors(), ["admin"; 3]);
 }
 
@@ -312,7 +312,7 @@ async fn what_the_group_refuses_leaves_no_port_behind() {
     let failed = admin.resources().create(create("")).await.unwrap_err();
     assert_eq!(reason(&failed), (Code::FailedPrecondition, "no_quorum"));
     assert!(failed.message().contains("quorum"), "{}", failed.message());
-    assert!(world.context.store.listeners().await.unwrap().is_empty());
+    assert!(world.context.store.listeners().list().await.unwrap().is_empty());
     let name = "db".parse().unwrap();
     assert_eq!(world.context.ingress.address(site.group, &name), None);
     for bad in [
@@ -573,7 +573,7 @@ async fn a_group_with_agents_is_deleted_by_force_only_and_takes_everything_along
     admin.groups().delete(delete(true)).await.unwrap();
     site.closed().await;
     assert!(admin.groups().list(ListGroupsRequest::default()).await.unwrap().into_inner().groups.is_empty());
-    assert!(world.context.store.listeners().await.unwrap().is_empty());
+    assert!(world.context.store.listeners().list().await.unwrap().is_empty());
     let waited = tokio::time::timeout(std::time::Duration::from_secs(5), async {
         while tokio::net::TcpStream::connect(&listen).await.is_ok() {
             tokio::task::yield_now().await;

@@ -41,7 +41,7 @@ pub(crate) type OwnTroubles = Box<dyn Fn() -> Vec<Trouble> + Send + Sync>;
 #[allow(missing_debug_implementations, reason = "holds a closure")]
 pub struct Desk {
     registry: Registry,
-    store: Arc<dyn Store>,
+    store: Store,
     gateway: GatewayId,
     receivers: Receivers,
     own: OwnTroubles,
@@ -77,7 +77,7 @@ struct Look {
 
 impl Desk {
     pub fn new(
-        (registry, store): (Registry, Arc<dyn Store>),
+        (registry, store): (Registry, Store),
         gateway: GatewayId,
         receivers: Receivers,
         certificate_lifetime: Duration,
@@ -122,7 +122,7 @@ impl Desk {
             failed = looked.is_err();
         }
         if self.turn.is_some() && self.store.is_shared() {
-            drop(timeout(STOP_WITHIN, self.store.end_turn_to_tell(self.gateway)).await);
+            drop(timeout(STOP_WITHIN, self.store.notifier().release_lease(self.gateway)).await);
         }
     }
 
@@ -168,7 +168,7 @@ impl Desk {
     async fn show(&mut self, sight: &Sight, now_ms: u64) -> Result<(), StoreError> {
         let text = serde_json::to_string(sight).unwrap_or_default();
         if text != self.shown {
-            self.store.keep_sight(self.gateway, now_ms, &text).await?;
+            self.store.observations().save(self.gateway, now_ms, &text).await?;
             self.shown = text;
         }
         Ok(())
@@ -186,12 +186,12 @@ impl Desk {
             self.lose_turn();
         }
         let before = Instant::now();
-        if !self.store.take_turn_to_tell(self.gateway, TURN_S).await? {
+        if !self.store.notifier().acquire_lease(self.gateway, TURN_S).await? {
             self.lose_turn();
             return Ok(false);
         }
         if self.turn.is_none() {
-            let kept = self.store.notices().await?;
+            let kept = self.store.notifier().load_state().await?;
             info!("notifier lease acquired; this gateway now sends notifications");
             self.turn = Some(Turn::resume(&kept, &self.receivers));
         }
@@ -211,7 +211,7 @@ impl Desk {
     /// Reads what other gateways see. `false` while one of them has not said it yet: an agent that seems lost
     /// may be there.
     async fn read_others(&mut self) -> Result<bool, StoreError> {
-        let serving = self.store.sights().await?;
+        let serving = self.store.observations().list().await?;
         self.others.retain(|id, _| serving.iter().any(|sight| sight.gateway == *id));
         let mut is_whole = true;
         for sight in serving.into_iter().filter(|sight| sight.gateway != self.gateway) {
@@ -223,7 +223,7 @@ impl Desk {
             if self.others.get(&sight.gateway).is_some_and(|(known, _)| *known == made_ms) {
                 continue;
             }
-            let text = self.store.sight(sight.gateway).await?.unwrap_or_default();
+            let text = self.store.observations().get(sight.gateway).await?.unwrap_or_default();
             match serde_json::from_str(&text) {
                 Ok(seen) => drop(self.others.insert(sight.gateway, (made_ms, seen))),
                 // A later version may have other words.
@@ -289,7 +289,7 @@ impl Desk {
             return Ok(true);
         }
         let changes: Vec<_> = turn.unkept.clone().into_iter().collect();
-        if self.store.keep_notices(self.gateway, &changes).await? {
+        if self.store.notifier().save_state(self.gateway, &changes).await? {
             turn.unkept.clear();
             return Ok(true);
         }

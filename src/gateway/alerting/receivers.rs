@@ -71,8 +71,8 @@ impl Receivers {
     }
 
     /// Reads from the store, so that every gateway gives the same answer.
-    pub async fn list(&self, store: &dyn Store) -> Result<Vec<State>> {
-        let kept = outboxes(&store.notices().await?);
+    pub async fn list(&self, store: &Store) -> Result<Vec<State>> {
+        let kept = outboxes(&store.notifier().load_state().await?);
         let state = |receiver: &Receiver| {
             let outbox = kept.get(receiver.name.as_str());
             let (way, place) = match &receiver.way {

@@ -19,7 +19,7 @@ use warren_identity::{
     AuthorityError, OperatorKey, SealError, SwappableKey, TlsError, TokenError, TokenKey, Trust, authority,
     keyfile, leaf::issuer_of, owner,
 };
-use warren_store::{SqlStore, Store, StoreError};
+use warren_store::{Store, StoreError};
 
 use crate::config::{Alias, GatewayConfig, OperatorKeySource, PublicUrl};
 
@@ -97,7 +97,7 @@ fn early(stage: Stage, behind: usize) -> String {
 #[derive(Debug, Clone)]
 pub struct Foundation {
     pub gateway: GatewayId,
-    pub store: Arc<dyn Store>,
+    pub store: Store,
     pub authority: Ca,
     pub tokens: Arc<TokenKey>,
     /// The roots for checking agents' certificates.
@@ -112,13 +112,13 @@ impl Foundation {
     /// Opens everything, and creates what is missing.
     pub async fn open(config: &GatewayConfig, now: SystemTime) -> Result<Self, SetupError> {
         make_folder(&config.data_dir)?;
-        let store: Arc<dyn Store> = Arc::new(SqlStore::open(&config.store).await?);
-        let operator = operator_key(&config.operator_key, store.setting(AUTHORITY).await?.is_some())?;
+        let store = Store::open(&config.store).await?;
+        let operator = operator_key(&config.operator_key, store.settings().get(AUTHORITY).await?.is_some())?;
         let (ca_path, token_path) = (config.data_dir.join("ca.pem"), config.data_dir.join(TOKEN_FILE));
-        let tokens = open_token_key(&*store, &operator).await?;
-        let authority = Ca::open(&*store, operator, &ca_path, now).await?;
-        let gateway = own_id(&*store, &config.data_dir.join(GATEWAY_ID)).await?;
-        first_admin(&*store, &token_path).await?;
+        let tokens = open_token_key(&store, &operator).await?;
+        let authority = Ca::open(&store, operator, &ca_path, now).await?;
+        let gateway = own_id(&store, &config.data_dir.join(GATEWAY_ID)).await?;
+        first_admin(&store, &token_path).await?;
         Ok(Self {
             gateway,
             store,
@@ -176,17 +176,17 @@ impl ServerCertificate {
     }
 }
 
-async fn open_token_key(store: &dyn Store, operator: &OperatorKey) -> Result<TokenKey, SetupError> {
-    let kept = match store.setting(TOKEN_KEY).await? {
+async fn open_token_key(store: &Store, operator: &OperatorKey) -> Result<TokenKey, SetupError> {
+    let kept = match store.settings().get(TOKEN_KEY).await? {
         Some(kept) => kept,
-        None => store.settle(TOKEN_KEY, &TokenKey::generate()?.export(operator)?).await?,
+        None => store.settings().get_or_insert(TOKEN_KEY, &TokenKey::generate()?.export(operator)?).await?,
     };
     Ok(TokenKey::import(&kept, operator)?)
 }
 
 /// The gateway's id, kept in its data directory. Earlier versions kept it in the store, so a store that is
 /// not shared may still have it.
-async fn own_id(store: &dyn Store, path: &Path) -> Result<GatewayId, SetupError> {
+async fn own_id(store: &Store, path: &Path) -> Result<GatewayId, SetupError> {
     let unreadable = |_| SetupError::Setting { key: GATEWAY_ID };
     let failed = |act| move |source| SetupError::Folder { act, path: path.to_owned(), source };
     match fs::read_to_string(path) {
@@ -197,7 +197,12 @@ async fn own_id(store: &dyn Store, path: &Path) -> Result<GatewayId, SetupError>
     let fresh = GatewayId::from_random(rand::rng().random());
     let id = match store.is_shared() {
         true => fresh,
-        false => store.settle(GATEWAY_ID, &fresh.to_string()).await?.parse().map_err(unreadable)?,
+        false => store
+            .settings()
+            .get_or_insert(GATEWAY_ID, &fresh.to_string())
+            .await?
+            .parse()
+            .map_err(unreadable)?,
     };
     // If two processes start at once, the first one's id counts.
     keyfile::create_private(path, format!("{id}\n").as_bytes()).map_err(SetupError::OwnId)?;

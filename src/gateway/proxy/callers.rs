@@ -74,7 +74,7 @@ pub struct Callers {
 
 #[derive(Debug)]
 struct Shared {
-    store: Arc<dyn Store>,
+    store: Store,
     registry: Registry,
     dispatcher: Dispatcher,
     passes: Passes,
@@ -118,7 +118,7 @@ impl Callers {
     /// `machine` and `budget` are for the callers' tunnels. `tls` is for logins. Resources have host names below `domain`, where
     /// callers from their networks need no token if the flag beside it says so. After `draining`, no caller is let in.
     pub fn new(
-        (store, access_keys, cookie_key): (Arc<dyn Store>, AccessKeys, CookieKey),
+        (store, access_keys, cookie_key): (Store, AccessKeys, CookieKey),
         registry: Registry,
         dispatcher: Dispatcher,
         (machine, budget): (Config, Budget),
@@ -177,7 +177,7 @@ impl Callers {
 
     /// Ends the sessions of callers whose tokens are no longer valid. Never ends by itself.
     pub async fn watch(&self) {
-        self.shared.passes.watch(&*self.shared.store).await;
+        self.shared.passes.watch(&self.shared.store).await;
     }
 
     /// Takes no new sessions, and lets open ones end until `deadline`. Returns how many were cut.

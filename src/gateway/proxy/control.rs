@@ -70,13 +70,13 @@ impl From<tonic::Status> for ControlError {
 }
 
 /// Watches the group through `tunnel` whenever it is this tunnel's turn. Never ends by itself: the tunnel's end ends it.
-pub(crate) async fn keep(registry: Registry, store: Arc<dyn Store>, tunnel: Arc<Tunnel>) {
+pub(crate) async fn keep(registry: Registry, store: Store, tunnel: Arc<Tunnel>) {
     let group = registry.entry(tunnel.group);
     loop {
         let Some(turn) = group.control_turn(tunnel.agent) else { return };
         // The semaphore is never closed.
         let Ok(_turn) = turn.acquire().await else { return };
-        let ended = watch(&registry, &*store, &tunnel).await;
+        let ended = watch(&registry, &store, &tunnel).await;
         group.clear_control(&tunnel);
         match ended {
             Ok(()) => debug!(agent = %tunnel.agent, "control session closed"),
@@ -91,7 +91,7 @@ pub(crate) async fn keep(registry: Registry, store: Arc<dyn Store>, tunnel: Arc<
     }
 }
 
-async fn watch(registry: &Registry, store: &dyn Store, tunnel: &Tunnel) -> Result<(), ControlError> {
+async fn watch(registry: &Registry, store: &Store, tunnel: &Tunnel) -> Result<(), ControlError> {
     let mut client = connect(tunnel).await?;
     let first = async {
         Words::begin(client.watch(v1::WatchRequest { accept_deltas: true }).await?.into_inner()).await
@@ -109,7 +109,7 @@ async fn watch(registry: &Registry, store: &dyn Store, tunnel: &Tunnel) -> Resul
 }
 
 /// Tells the member which agents to refuse, and again after each change. Never ends by itself.
-async fn inform(registry: &Registry, store: &dyn Store, tunnel: &Tunnel, mut client: ControlClient<Channel>) {
+async fn inform(registry: &Registry, store: &Store, tunnel: &Tunnel, mut client: ControlClient<Channel>) {
     let group = registry.entry(tunnel.group);
     let mut changes = group.changes();
     let (mut read, mut agents, mut told) = (None, Vec::new(), None);
@@ -117,7 +117,7 @@ async fn inform(registry: &Registry, store: &dyn Store, tunnel: &Tunnel, mut cli
         changes.mark_unchanged();
         let revocations = group.revocations();
         if read != Some(revocations) {
-            match store.agents(Some(tunnel.group)).await {
+            match store.agents().list_in_group(tunnel.group).await {
                 Ok(found) => {
                     (read, agents) = (Some(revocations), found);
                     agents.retain(|agent| agent.revoked_s.is_some());

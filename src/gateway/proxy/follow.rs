@@ -4,7 +4,7 @@
 //! (revocations, groups' names, resources' addresses) is read again when the store has changed. Some stores
 //! report a change at once; otherwise this gateway reads one number twice a second.
 
-use std::{error::Error, sync::Arc, time::Duration};
+use std::{error::Error, time::Duration};
 
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::{info, warn};
@@ -17,7 +17,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 pub struct Follower {
-    store: Arc<dyn Store>,
+    store: Store,
     registry: Registry,
     ingress: Ingress,
     known: Known,
@@ -30,7 +30,7 @@ pub struct Follower {
 }
 
 impl Follower {
-    pub fn new(store: Arc<dyn Store>, registry: Registry, ingress: Ingress, known: Known) -> Self {
+    pub fn new(store: Store, registry: Registry, ingress: Ingress, known: Known) -> Self {
         Self {
             store,
             registry,
@@ -45,7 +45,7 @@ impl Follower {
 
     /// Never ends by itself.
     pub async fn run(mut self) {
-        let mut bell = self.store.bell();
+        let mut bell = self.store.changes().subscribe();
         let mut looks = interval(LOOK_EVERY);
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -75,19 +75,19 @@ impl Follower {
     /// Reads again what may have changed in the store.
     pub async fn look(&mut self) -> Result<(), StoreError> {
         // Read first, so that changes during the other reads are found the next time.
-        let news = self.store.news().await?;
+        let news = self.store.changes().counter().await?;
         if self.news == Some(news) {
             self.known.answered(tokio::time::Instant::now());
             return Ok(());
         }
         // One group's edits must not have every gateway read the ports of all groups.
-        let others = self.store.news_beside_views().await?;
+        let others = self.store.changes().counter_without_snapshots().await?;
         let only_views = self.news_beside_views == Some(others);
         if !only_views {
             self.refuse_revoked().await?;
             self.follow_groups().await?;
         }
-        views::read(&self.registry, &*self.store).await?;
+        views::read(&self.registry, &self.store).await?;
         let followed = only_views || self.ingress.follow().await?;
         self.known.answered(tokio::time::Instant::now());
         (self.news, self.news_beside_views) = followed.then_some((news, others)).unzip();
@@ -95,7 +95,9 @@ impl Follower {
     }
 
     async fn refuse_revoked(&mut self) -> Result<(), StoreError> {
-        for Revocation { number, group, agent } in self.store.revocations(self.revocation).await? {
+        for Revocation { number, group, agent } in
+            self.store.agents().revocations_after(self.revocation).await?
+        {
             let cut = self.registry.cut_agent(group, agent, CloseReason::Revoked);
             if cut > 0 {
                 info!(%group, %agent, tunnels = cut, "agent was revoked; closing its tunnels");
@@ -108,7 +110,7 @@ impl Follower {
     async fn follow_groups(&mut self) -> Result<(), StoreError> {
         // Groups known before the read, so that a group made meanwhile is not taken for one that is gone.
         let before = self.registry.named();
-        let groups = self.store.groups().await?;
+        let groups = self.store.groups().list().await?;
         for group in &groups {
             self.registry.name_group(group);
         }

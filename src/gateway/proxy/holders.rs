@@ -52,22 +52,21 @@ pub(crate) fn is_news(agent: &AgentRecord, serial: &str, now_s: u64) -> bool {
 }
 
 /// Records which certificate `agent` has shown, and returns the agent's record after that.
-pub async fn note(
-    store: &dyn Store,
-    mut agent: AgentRecord,
-    serial: &str,
-    now_s: u64,
-) -> Result<AgentRecord> {
+pub async fn note(store: &Store, mut agent: AgentRecord, serial: &str, now_s: u64) -> Result<AgentRecord> {
     for _ in 0..TRIES {
         match judge(&agent, serial, now_s) {
             Shown::Held | Shown::Late => break,
-            Shown::Next if store.hold(agent.id, &agent.held, serial, now_s).await? => break,
-            Shown::Next => match store.agent(agent.id).await? {
+            Shown::Next
+                if store.agents().swap_last_credential(agent.id, &agent.held, serial, now_s).await? =>
+            {
+                break;
+            }
+            Shown::Next => match store.agents().get(agent.id).await? {
                 Some(again) => agent = again,
                 None => break,
             },
             Shown::Copy => {
-                if agent.copied_s.is_none() && store.mark_copied(agent.id, now_s).await? {
+                if agent.copied_s.is_none() && store.agents().mark_cloned(agent.id, now_s).await? {
                     warn!(agent = %agent.id, group = %agent.group, name = %agent.name, serial, current_serial = agent.held, "{}", advice(agent.id));
                     let subject = format!("{} {}", agent.id, agent.name);
                     audit::write(store, "gateway", "agents.clone-detected", &subject, &advice(agent.id))
@@ -111,7 +110,7 @@ mod tests {
         authority.issue_agent(&request, testing::group(), testing::agent(1), now, day).unwrap().serial
     }
 
-    async fn enrolled(store: &dyn Store) -> (AgentId, String) {
+    async fn enrolled(store: &Store) -> (AgentId, String) {
         let agent = testing::agent(1);
         (agent, testing::enrol(store, &[agent]).await.to_string())
     }
@@ -120,10 +119,10 @@ mod tests {
     async fn an_agent_whose_answers_get_lost_is_no_copy() {
         let folder = tempfile::tempdir().unwrap();
         let store = testing::store(&folder).await;
-        let (id, token) = enrolled(&*store).await;
+        let (id, token) = enrolled(&store).await;
         let come = async |serial: &str, now_s| {
-            let agent = store.agent(id).await.unwrap().unwrap();
-            note(&*store, agent, serial, now_s).await.unwrap().copied_s
+            let agent = store.agents().get(id).await.unwrap().unwrap();
+            note(&store, agent, serial, now_s).await.unwrap().copied_s
         };
         // Two of every three answers get lost.
         let mut shown = after(&token);
@@ -140,8 +139,8 @@ mod tests {
         let next = after(&shown);
         assert_eq!(come(&next, NOW + 6 * WEEK).await, None);
         assert_eq!(come(&shown, NOW + 6 * WEEK + 35).await, None);
-        assert_eq!(store.agent(id).await.unwrap().unwrap().held, next);
-        assert!(store.audit(&AuditFilter::newest(9)).await.unwrap().is_empty());
+        assert_eq!(store.agents().get(id).await.unwrap().unwrap().held, next);
+        assert!(store.audit_log().query(&AuditFilter::newest(9)).await.unwrap().is_empty());
     }
 
     #[tokio::test]
@@ -149,10 +148,10 @@ mod tests {
         for thief_first in [false, true] {
             let folder = tempfile::tempdir().unwrap();
             let store = testing::store(&folder).await;
-            let (id, token) = enrolled(&*store).await;
+            let (id, token) = enrolled(&store).await;
             let come = async |serial: &str, now_s| {
-                let agent = store.agent(id).await.unwrap().unwrap();
-                note(&*store, agent, serial, now_s).await.unwrap().copied_s
+                let agent = store.agents().get(id).await.unwrap().unwrap();
+                note(&store, agent, serial, now_s).await.unwrap().copied_s
             };
             let first = after(&token);
             assert_eq!(come(&first, NOW).await, None);
@@ -165,7 +164,7 @@ mod tests {
             assert_eq!(come(&other, NOW + WEEK + 3_600).await, noticed);
             assert_eq!(come(&one, NOW + WEEK + 7_200).await, noticed, "it is so for both");
             assert_eq!(come(&other, NOW + WEEK + 7_200).await, noticed);
-            let audit = store.audit(&AuditFilter::newest(9)).await.unwrap();
+            let audit = store.audit_log().query(&AuditFilter::newest(9)).await.unwrap();
             let [told] = &audit[..] else { panic!("told {} times", audit.len()) };
             assert_eq!(told.action, "agents.clone-detected");
             assert!(
@@ -180,12 +179,15 @@ mod tests {
     async fn an_agent_from_before_this_was_noted_is_taken_as_it_comes() {
         let folder = tempfile::tempdir().unwrap();
         let store = testing::store(&folder).await;
-        let (id, token) = enrolled(&*store).await;
-        assert!(store.hold(id, &token, "", NOW).await.unwrap());
-        let agent = store.agent(id).await.unwrap().unwrap();
+        let (id, token) = enrolled(&store).await;
+        assert!(store.agents().swap_last_credential(id, &token, "", NOW).await.unwrap());
+        let agent = store.agents().get(id).await.unwrap().unwrap();
         assert!(is_news(&agent, "ab", NOW + WEEK));
-        assert_eq!(note(&*store, agent, "ab", NOW + WEEK).await.unwrap().copied_s, None);
-        assert_eq!(store.agent(id).await.unwrap().unwrap().held, "ab");
-        assert!(!store.hold(id, &token, "cd", NOW).await.unwrap(), "another gateway was faster");
+        assert_eq!(note(&store, agent, "ab", NOW + WEEK).await.unwrap().copied_s, None);
+        assert_eq!(store.agents().get(id).await.unwrap().unwrap().held, "ab");
+        assert!(
+            !store.agents().swap_last_credential(id, &token, "cd", NOW).await.unwrap(),
+            "another gateway was faster"
+        );
     }
 }

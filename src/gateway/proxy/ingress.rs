@@ -122,7 +122,7 @@ struct Shared {
     range: PortRange,
     dead_peer_timeout: Duration,
     ports: Mutex<Ports>,
-    store: Arc<dyn Store>,
+    store: Store,
     registry: Registry,
     dispatcher: Dispatcher,
     /// Takes callers that log in.
@@ -152,7 +152,7 @@ impl Ingress {
     /// `stop` ends all accepting.
     pub fn new(
         config: &IngressConfig,
-        store: Arc<dyn Store>,
+        store: Store,
         registry: Registry,
         dispatcher: Dispatcher,
         stop: CancellationToken,
@@ -245,7 +245,7 @@ impl Ingress {
     /// that is in use until it is free. Returns false when it skipped a resource that is being made right now
     /// and has another address in the store. Then call this again.
     pub async fn follow(&self) -> Result<bool, StoreError> {
-        let kept = self.shared.store.listeners().await?;
+        let kept = self.shared.store.listeners().list().await?;
         Ok(self.shared.follow(kept))
     }
 
@@ -336,7 +336,7 @@ impl Shared {
 
     async fn forget(&self, key: &Key) {
         let (group, resource) = key;
-        if let Err(error) = self.store.delete_listener(*group, resource).await {
+        if let Err(error) = self.store.listeners().delete(*group, resource).await {
             warn!(%group, %resource, error = &error as &dyn Error, "failed to delete listener from the store");
         }
     }

@@ -48,7 +48,7 @@ pub struct TokenLookup(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    store: Arc<dyn Store>,
+    store: Store,
     state: Mutex<State>,
     /// The earliest time for the next snapshot. Locked while one is read.
     not_before: tokio::sync::Mutex<Instant>,
@@ -70,7 +70,7 @@ struct Snapshot {
 
 impl TokenLookup {
     /// Starts with an empty snapshot, and reads nothing until a lookup needs it.
-    pub fn new(store: Arc<dyn Store>) -> Self {
+    pub fn new(store: Store) -> Self {
         let budget = RateLimit::per_second(DIRECT_LOOKUPS_PER_SECOND);
         let state = Mutex::new(State { snapshot: Snapshot::default(), budget, next_reload: None });
         Self(Arc::new(Shared { store, state, not_before: tokio::sync::Mutex::new(Instant::now()) }))
@@ -84,10 +84,10 @@ impl TokenLookup {
     pub async fn find(&self, hash: &[u8; 32]) -> Result<Option<TokenOwner>, StoreError> {
         let store = &self.0.store;
         let in_store = async {
-            if let Some(caller) = store.caller_by_token(hash).await? {
+            if let Some(caller) = store.callers().get_by_token(hash).await? {
                 return Ok(Some(TokenOwner::Caller(caller)));
             }
-            store.user_by_token(hash).await.map(|user| user.map(TokenOwner::User))
+            store.users().get_by_token(hash).await.map(|user| user.map(TokenOwner::User))
         };
         self.look_up(|_| Some(*hash), in_store).await
     }
@@ -108,7 +108,7 @@ impl TokenLookup {
             })
         };
         let in_store = async {
-            let callers = self.0.store.callers_by_name(name).await;
+            let callers = self.0.store.callers().list_by_name(name).await;
             callers.map(|callers| callers.into_iter().find(&is_proven).map(TokenOwner::Caller))
         };
         Ok(match self.look_up(in_snapshot, in_store).await? {
@@ -167,7 +167,7 @@ impl TokenLookup {
             sleep_until(*not_before).await;
             shared.lock().next_reload = None;
             let started = Instant::now();
-            let result = Snapshot::read(&*shared.store).await.map(|snapshot| {
+            let result = Snapshot::read(&shared.store).await.map(|snapshot| {
                 let previous = std::mem::replace(&mut shared.lock().snapshot, snapshot);
                 drop(previous);
             });
@@ -195,15 +195,15 @@ impl TokenOwner {
 }
 
 impl Snapshot {
-    async fn read(store: &dyn Store) -> Result<Self, StoreError> {
+    async fn read(store: &Store) -> Result<Self, StoreError> {
         let mut snapshot = Self::default();
-        for user in store.users().await? {
+        for user in store.users().list().await? {
             if let Some(former) = user.former {
                 snapshot.by_hash.insert(former.hash, TokenOwner::User(user.clone()));
             }
             snapshot.by_hash.insert(user.token.hash, TokenOwner::User(user));
         }
-        for caller in store.callers().await? {
+        for caller in store.callers().list().await? {
             snapshot.by_caller_name.entry(caller.name.clone()).or_default().push(caller.token_hash);
             snapshot.by_hash.insert(caller.token_hash, TokenOwner::Caller(caller));
         }
@@ -240,7 +240,7 @@ mod tests {
             creator: None,
             expires_s,
         };
-        lookup.0.store.create_caller(&caller).await.unwrap();
+        lookup.0.store.callers().create(&caller).await.unwrap();
         caller
     }
 
@@ -275,7 +275,7 @@ mod tests {
         create_caller(&lookup, 2, None).await;
         create_caller(&lookup, 3, Some(2)).await;
         assert!(lookup.find(&[3; 32]).await.unwrap().is_some(), "an expired token keeps its owner");
-        lookup.0.store.delete_caller(revoked.id).await.unwrap();
+        lookup.0.store.callers().delete(revoked.id).await.unwrap();
         assert!(lookup.find(&[1; 32]).await.unwrap().is_none(), "revocation is immediate");
         assert_eq!([1, 2, 3, 4].map(|number| is_direct(&lookup, [number; 32])), [false, true, false, false]);
     }

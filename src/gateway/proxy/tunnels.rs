@@ -57,7 +57,7 @@ pub struct Tunnels {
 #[derive(Debug)]
 struct Shared {
     registry: Registry,
-    store: Arc<dyn Store>,
+    store: Store,
     known: Known,
     bundles: Bundles,
     /// How long sessions wait for a new tunnel.
@@ -105,12 +105,7 @@ enum Refused {
 }
 
 impl Tunnels {
-    pub fn new(
-        registry: Registry,
-        store: Arc<dyn Store>,
-        limits: TunnelLimits,
-        draining: CancellationToken,
-    ) -> Self {
+    pub fn new(registry: Registry, store: Store, limits: TunnelLimits, draining: CancellationToken) -> Self {
         // The boot number is random for each start, so that agents notice a restart.
         let hello = Hello { place: limits.gateway.number(), ..Hello::new(rand::random(), 0, 0) };
         let shared = Shared {
@@ -206,7 +201,7 @@ impl Shared {
         if self.registry.is_revoked(identity.agent) {
             return Err(Refused::Revoked(identity.agent));
         }
-        match self.store.agent(identity.agent).await {
+        match self.store.agents().get(identity.agent).await {
             Ok(Some(record)) if record.revoked_s.is_some() => Err(Refused::Revoked(identity.agent)),
             Ok(Some(record)) if record.group == identity.group => {
                 self.known.saw(identity.agent, Instant::now());
@@ -233,7 +228,7 @@ impl Shared {
         let store = self.store.clone();
         self.tasks.spawn(async move {
             let member = record.id;
-            if let Err(error) = holders::note(&*store, record, &serial, now_s).await {
+            if let Err(error) = holders::note(&store, record, &serial, now_s).await {
                 debug!(agent = %member, error = &error as &dyn Error, "failed to record the agent's current certificate");
             }
         });
@@ -359,7 +354,7 @@ impl Shared {
         if identity.check(SystemTime::now()).is_ok() {
             return None;
         }
-        match self.store.agent(identity.agent).await {
+        match self.store.agents().get(identity.agent).await {
             Ok(Some(record)) if now_s() > record.not_after_s + EXPIRY_GRACE_S => {
                 Some("the agent's certificate has expired".to_owned())
             }

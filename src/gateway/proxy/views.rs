@@ -4,7 +4,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     error::Error,
-    sync::Arc,
     time::Duration,
 };
 
@@ -47,7 +46,7 @@ impl Kept {
 }
 
 /// Saves each view that has changed. Never ends by itself.
-pub async fn keep(registry: Registry, store: Arc<dyn Store>) {
+pub async fn keep(registry: Registry, store: Store) {
     let mut changes = registry.changes();
     let mut kept: BTreeMap<GroupId, Kept> = BTreeMap::new();
     loop {
@@ -63,7 +62,7 @@ pub async fn keep(registry: Registry, store: Arc<dyn Store>) {
                 }
                 _ => {}
             }
-            match store.keep_view(&record(group, &settled)).await {
+            match store.snapshots().save(&record(group, &settled)).await {
                 Ok(news) => {
                     if news && !kept.contains_key(&group) {
                         info!(%group, voters = settled.electorate.voters.len(), "saved the group's initial state");
@@ -84,17 +83,17 @@ pub async fn keep(registry: Registry, store: Arc<dyn Store>) {
 }
 
 /// Saves the group's view before somebody is told of a change in it, so that [`catch_up`] knows of the change.
-pub async fn keep_now(registry: &Registry, store: &dyn Store, group: GroupId) -> Result<()> {
+pub async fn keep_now(registry: &Registry, store: &Store, group: GroupId) -> Result<()> {
     if let Some((_, settled)) = registry.settled().into_iter().find(|(known, _)| *known == group) {
-        store.keep_view(&record(group, &settled)).await?;
+        store.snapshots().save(&record(group, &settled)).await?;
     }
     Ok(())
 }
 
 /// Waits until this gateway knows of the group what another one has told somebody already. Gives up after a second: its agents here
 /// may be behind.
-pub async fn catch_up(registry: &Registry, store: &dyn Store, group: GroupId) -> Result<()> {
-    let (told, mut changes) = (store.view_age(group).await?, registry.changes_of(group));
+pub async fn catch_up(registry: &Registry, store: &Store, group: GroupId) -> Result<()> {
+    let (told, mut changes) = (store.snapshots().version(group).await?, registry.changes_of(group));
     let caught_up = async {
         loop {
             let Electorate { epoch, applied, .. } = registry.electorate(group);
@@ -114,13 +113,13 @@ fn record(group: GroupId, settled: &Settled) -> ViewRecord {
 }
 
 /// Tells the registry which agents to believe, and what was settled last, where the store has newer data.
-pub async fn read(registry: &Registry, store: &dyn Store) -> Result<()> {
-    for VoterRecord { group, founder, founded, epoch, applied } in store.voters().await? {
+pub async fn read(registry: &Registry, store: &Store) -> Result<()> {
+    for VoterRecord { group, founder, founded, epoch, applied } in store.snapshots().list_summaries().await? {
         let known = registry.electorate(group);
         if !known.voters.is_empty() && (known.epoch, known.applied) >= (epoch, applied) {
             continue;
         }
-        let (voters, view) = match store.view(group).await? {
+        let (voters, view) = match store.snapshots().get(group).await? {
             Some(view) => {
                 let snapshot = GroupSnapshot::decode(view.snapshot.as_slice()).ok();
                 let Some(snapshot) = snapshot.and_then(|wire| convert::read_snapshot(&wire).ok()) else {
@@ -140,8 +139,8 @@ pub async fn read(registry: &Registry, store: &dyn Store) -> Result<()> {
     Ok(())
 }
 
-async fn enrolled(store: &dyn Store, group: GroupId) -> Result<BTreeSet<AgentId>> {
-    let agents = store.agents(Some(group)).await?;
+async fn enrolled(store: &Store, group: GroupId) -> Result<BTreeSet<AgentId>> {
+    let agents = store.agents().list_in_group(group).await?;
     Ok(agents.into_iter().filter(AgentRecord::is_in).map(|agent| agent.id).collect())
 }
 

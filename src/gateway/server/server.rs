@@ -199,7 +199,7 @@ impl Gateway {
         let mut follower = parts.follower();
         follower.look().await?;
         if parts.foundation.store.is_shared() {
-            parts.foundation.store.beat(&parts.record).await?;
+            parts.foundation.store.gateways().heartbeat(&parts.record).await?;
         }
         let front = parts.front(&config)?;
         let links = parts.links(&config)?;
@@ -413,7 +413,7 @@ impl Parts {
     /// Refuses to start beside a gateway with the same id: agents would take both for one, and lose their
     /// sessions.
     async fn check_id(&self) -> Result<(), StartError> {
-        let gateways = self.foundation.store.gateways().await?;
+        let gateways = self.foundation.store.gateways().list().await?;
         let other = gateways
             .into_iter()
             .find(|other| other.id == self.record.id && other.is_alive() && other.url != self.record.url);
@@ -424,7 +424,7 @@ impl Parts {
     async fn leave(&self) {
         let store = &self.foundation.store;
         if store.is_shared()
-            && let Ok(Err(error)) = timeout(CUT_WITHIN, store.leave(self.record.id)).await
+            && let Ok(Err(error)) = timeout(CUT_WITHIN, store.gateways().deregister(self.record.id)).await
         {
             warn!(error = &error as &dyn Error, "failed to deregister gateway from the store");
         }

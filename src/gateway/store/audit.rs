@@ -11,9 +11,9 @@ use warren_core::{
 
 use crate::{AuditRecord, Scope, Store, clock::now_ms};
 
-mod keep;
+mod retention;
 
-pub use keep::keep;
+pub use retention::keep;
 
 /// Counts entries missing from the audit.
 pub const AUDIT_ENTRIES_DROPPED_TOTAL: &str = "warren_gateway_audit_entries_dropped_total";
@@ -53,20 +53,23 @@ pub async fn called_from<T>(address: SocketAddr, work: impl Future<Output = T>) 
 /// Adds an entry for an action without a user: `who` is `token tok-…`, `agent agt-…` or the gateway. The
 /// entry belongs to the group of the first id in `who` and `subject`. If the audit cannot be written, the
 /// entry goes to the log; the action has happened all the same.
-pub async fn write(store: &dyn Store, who: &str, action: &str, subject: &str, outcome: &str) {
-    write_changes(store, (who, action, subject, outcome), Vec::new()).await;
+pub async fn write(store: &Store, who: &str, action: &str, subject: &str, outcome: &str) {
+    write_changes(store, who, action, subject, outcome, Vec::new()).await;
 }
 
 /// Like `write`, with old and new values, one line each.
 pub async fn write_changes(
-    store: &dyn Store,
-    (who, action, subject, outcome): (&str, &str, &str, &str),
+    store: &Store,
+    who: &str,
+    action: &str,
+    subject: &str,
+    outcome: &str,
     changes: Vec<String>,
 ) {
     let group = group_of(store, who.split(' ').chain(subject.split(' '))).await;
     let scope = match group {
         // The customer of a deleted group is no longer known.
-        Some(id) => store.group(id).await.ok().flatten().map(|group| Scope::from(&group)),
+        Some(id) => store.groups().get(id).await.ok().flatten().map(|group| Scope::from(&group)),
         None => None,
     };
     let (customer, _) = ids(scope.as_ref());
@@ -86,12 +89,12 @@ pub async fn write_changes(
     add(store, entry).await;
 }
 
-async fn group_of<'a>(store: &dyn Store, words: impl Iterator<Item = &'a str> + Send) -> Option<GroupId> {
+async fn group_of<'a>(store: &Store, words: impl Iterator<Item = &'a str> + Send) -> Option<GroupId> {
     for word in words {
         let group = if let Ok(agent) = word.parse::<AgentId>() {
-            store.agent(agent).await.ok().flatten().map(|agent| agent.group)
+            store.agents().get(agent).await.ok().flatten().map(|agent| agent.group)
         } else if let Ok(token) = word.parse::<TokenId>() {
-            store.token(token).await.ok().flatten().map(|token| token.group)
+            store.tokens().get(token).await.ok().flatten().map(|token| token.group)
         } else {
             word.parse().ok()
         };
@@ -113,8 +116,8 @@ pub fn cut(changes: &[String]) -> Vec<String> {
     cut_short(&changes.join("\n"), CHANGES_BYTES_MAX).lines().map(str::to_owned).collect()
 }
 
-pub async fn add(store: &dyn Store, entry: AuditRecord) {
-    if let Err(error) = store.add_audit(&entry).await {
+pub async fn add(store: &Store, entry: AuditRecord) {
+    if let Err(error) = store.audit_log().append(&entry).await {
         audit_lost(AuditLost::Store, 1);
         error!(
             error = causes(&error),

@@ -4,7 +4,10 @@ use std::{fmt, path::PathBuf, str::FromStr};
 
 use thiserror::Error;
 
-use crate::PostgresUrl;
+mod postgres_url;
+
+pub use postgres_url::PostgresUrl;
+pub(crate) use postgres_url::Secret;
 
 /// Why a text is not a store location. No variant repeats a password.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]

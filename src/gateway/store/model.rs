@@ -9,6 +9,18 @@ use std::{
 use thiserror::Error;
 use warren_core::id::{AgentId, CustomerId, GatewayId, GroupId, Name, TokenId};
 
+mod audit_entry;
+mod caller;
+mod idempotency;
+mod scope;
+mod user;
+
+pub use audit_entry::{AuditFilter, AuditRecord};
+pub use caller::{CallerRecord, Right};
+pub use idempotency::{Repeat, Repeatable};
+pub use scope::{Extent, GroupRef, Scope};
+pub use user::{Creator, FormerToken, UserRecord, UserRole, UserRoleError, UserToken};
+
 /// An owner of groups.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CustomerRecord {
@@ -124,7 +136,7 @@ pub struct NewAgent {
     pub key_hash: [u8; 32],
 }
 
-/// The result of an enrolment. The agent has no certificate yet: [`super::Store::renew_agent`] records that.
+/// The result of an enrolment. The agent has no certificate yet: `record_certificate` records that.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Enrolled {
     pub agent: AgentId,
@@ -189,7 +201,7 @@ pub struct TokenRecord {
     pub revoked_s: Option<u64>,
     /// Agents that enrol with it must wait for approval.
     pub approve: bool,
-    pub creator: Option<crate::Creator>,
+    pub creator: Option<Creator>,
 }
 
 /// Whether a token can enrol agents.

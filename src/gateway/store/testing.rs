@@ -1,11 +1,9 @@
 //! For tests: names, and a store with a group and agents.
 #![allow(clippy::unwrap_used, missing_debug_implementations, reason = "only tests use it")]
 
-use std::sync::Arc;
-
 use warren_core::id::{AgentId, GroupId, Name, TokenId};
 
-use crate::{GroupRecord, NewAgent, SqlStore, Store, StoreLocation, TokenRecord};
+use crate::{GroupRecord, NewAgent, Store, StoreLocation, TokenRecord};
 
 pub fn group() -> GroupId {
     GroupId::from_random(1)
@@ -20,21 +18,21 @@ pub fn name(text: &str) -> Name {
 }
 
 /// A store that knows the group.
-pub async fn store(folder: &tempfile::TempDir) -> Arc<dyn Store> {
+pub async fn store(folder: &tempfile::TempDir) -> Store {
     let place = StoreLocation::Sqlite(folder.path().join("gateway.db"));
-    let store = SqlStore::open(&place).await.unwrap();
+    let store = Store::open(&place).await.unwrap();
     let record = GroupRecord { id: group(), name: name("site"), customer: None, created_s: 1, generation: 1 };
-    if store.group(group()).await.unwrap().is_none() {
-        store.create_group(&record).await.unwrap();
+    if store.groups().get(group()).await.unwrap().is_none() {
+        store.groups().create(&record).await.unwrap();
     }
-    Arc::new(store)
+    store
 }
 
 /// Enrols agents in the group, without certificates. Creates the group if needed. Returns their token.
-pub async fn enrol(store: &dyn Store, agents: &[AgentId]) -> TokenId {
+pub async fn enrol(store: &Store, agents: &[AgentId]) -> TokenId {
     let record = GroupRecord { id: group(), name: name("site"), customer: None, created_s: 1, generation: 1 };
-    if store.group(group()).await.unwrap().is_none() {
-        store.create_group(&record).await.unwrap();
+    if store.groups().get(group()).await.unwrap().is_none() {
+        store.groups().create(&record).await.unwrap();
     }
     let token = TokenRecord {
         id: TokenId::from_random(1),
@@ -49,7 +47,7 @@ pub async fn enrol(store: &dyn Store, agents: &[AgentId]) -> TokenId {
         approve: false,
         creator: None,
     };
-    store.create_token(&token).await.unwrap();
+    store.tokens().create(&token).await.unwrap();
     for (number, id) in (1..).zip(agents) {
         let newcomer = NewAgent {
             id: *id,
@@ -58,7 +56,7 @@ pub async fn enrol(store: &dyn Store, agents: &[AgentId]) -> TokenId {
             version: String::new(),
             key_hash: [number; 32],
         };
-        store.enrol(&newcomer, token.id, 1).await.unwrap().unwrap();
+        store.agents().enroll(&newcomer, token.id, 1).await.unwrap().unwrap();
     }
     token.id
 }

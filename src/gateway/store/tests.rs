@@ -1,14 +1,18 @@
-//! What every store must do, tested through the trait on SQLite and on a real PostgreSQL server.
+//! Tests of every repository, run on SQLite and on a real PostgreSQL server.
 
-use std::sync::{
-    Arc, Mutex, PoisonError, Weak,
-    atomic::{AtomicU32, Ordering::Relaxed},
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex, PoisonError, Weak,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
 };
 
 use warren_testkit::Postgres;
 
+use warren_core::id::{AgentId, CallerId, CustomerId, GatewayId, GroupId, Name, TokenId, UserId};
+
 use super::*;
-use crate::StoreLocation;
 
 mod away;
 mod tls;
@@ -18,7 +22,7 @@ const NOW: u64 = 1_800_000_000;
 
 /// An empty store, and the folder or server below it.
 struct Opened {
-    store: Arc<dyn Store>,
+    store: Store,
     location: StoreLocation,
     _ground: Ground,
 }
@@ -42,7 +46,7 @@ impl Opened {
     }
 
     async fn at(location: StoreLocation, ground: Ground) -> Self {
-        let store = Arc::new(SqlStore::open(&location).await.unwrap());
+        let store = Store::open(&location).await.unwrap();
         Self { store, location, _ground: ground }
     }
 }
@@ -113,9 +117,9 @@ fn name(text: &str) -> Name {
     text.parse().unwrap()
 }
 
-async fn customer(store: &dyn Store, number: u64, text: &str) -> CustomerRecord {
+async fn customer(store: &Store, number: u64, text: &str) -> CustomerRecord {
     let customer = CustomerRecord { id: CustomerId::from_random(number), name: name(text), created_s: NOW };
-    store.create_customer(&customer).await.unwrap();
+    store.customers().create(&customer).await.unwrap();
     customer
 }
 
@@ -130,13 +134,13 @@ fn a_group(number: u64, text: &str, customer: Option<&CustomerRecord>) -> GroupR
     }
 }
 
-async fn group(store: &dyn Store, number: u64) -> GroupRecord {
+async fn group(store: &Store, number: u64) -> GroupRecord {
     let group = a_group(number, &format!("site{number}"), None);
-    store.create_group(&group).await.unwrap();
+    store.groups().create(&group).await.unwrap();
     group
 }
 
-async fn token(store: &dyn Store, number: u64, group: &GroupRecord, max_uses: Option<u32>) -> TokenId {
+async fn token(store: &Store, number: u64, group: &GroupRecord, max_uses: Option<u32>) -> TokenId {
     let token = TokenRecord {
         id: TokenId::from_random(number),
         group: group.id,
@@ -150,7 +154,7 @@ async fn token(store: &dyn Store, number: u64, group: &GroupRecord, max_uses: Op
         approve: false,
         creator: None,
     };
-    store.create_token(&token).await.unwrap();
+    store.tokens().create(&token).await.unwrap();
     token.id
 }
 
@@ -184,54 +188,58 @@ fn entry(at_ms: u64) -> AuditRecord {
     AuditRecord { at_ms, who, action, subject: text("site"), outcome: text("ok"), ..Default::default() }
 }
 
-async fn enrolled(store: &dyn Store, number: u8, group: &GroupRecord, by: TokenId) -> AgentId {
-    store.enrol(&newcomer(number, group), by, NOW).await.unwrap().unwrap().agent
+async fn enrolled(store: &Store, number: u8, group: &GroupRecord, by: TokenId) -> AgentId {
+    store.agents().enroll(&newcomer(number, group), by, NOW).await.unwrap().unwrap().agent
 }
 
 async fn a_setting_keeps_its_first_value(opened: Opened) {
     let store = &opened.store;
-    assert_eq!(store.setting("k").await.unwrap(), None);
-    assert_eq!(store.settle("k", "one").await.unwrap(), "one");
-    assert_eq!(store.settle("k", "two").await.unwrap(), "one");
-    assert_eq!(store.setting("k").await.unwrap().as_deref(), Some("one"));
-    let before = store.news().await.unwrap();
-    assert!(!store.replace_setting("k", "two", "three").await.unwrap(), "somebody else was faster");
-    assert_eq!(store.news().await.unwrap(), before);
-    assert!(store.replace_setting("k", "one", "two").await.unwrap());
-    assert_eq!(store.setting("k").await.unwrap().as_deref(), Some("two"));
-    assert_ne!(store.news().await.unwrap(), before);
+    assert_eq!(store.settings().get("k").await.unwrap(), None);
+    assert_eq!(store.settings().get_or_insert("k", "one").await.unwrap(), "one");
+    assert_eq!(store.settings().get_or_insert("k", "two").await.unwrap(), "one");
+    assert_eq!(store.settings().get("k").await.unwrap().as_deref(), Some("one"));
+    let before = store.changes().counter().await.unwrap();
+    assert!(
+        !store.settings().compare_and_swap("k", "two", "three").await.unwrap(),
+        "somebody else was faster"
+    );
+    assert_eq!(store.changes().counter().await.unwrap(), before);
+    assert!(store.settings().compare_and_swap("k", "one", "two").await.unwrap());
+    assert_eq!(store.settings().get("k").await.unwrap().as_deref(), Some("two"));
+    assert_ne!(store.changes().counter().await.unwrap(), before);
 }
 
 async fn names_are_unique_where_they_must_be_and_free_again_after_deletion(opened: Opened) {
     let store = &opened.store;
-    let (acme, other) = (customer(&**store, 1, "acme").await, customer(&**store, 2, "other").await);
-    store.create_group(&a_group(1, "prod", Some(&acme))).await.unwrap();
-    store.create_group(&a_group(2, "prod", Some(&other))).await.unwrap();
-    store.create_group(&a_group(3, "prod", None)).await.unwrap();
+    let (acme, other) = (customer(store, 1, "acme").await, customer(store, 2, "other").await);
+    store.groups().create(&a_group(1, "prod", Some(&acme))).await.unwrap();
+    store.groups().create(&a_group(2, "prod", Some(&other))).await.unwrap();
+    store.groups().create(&a_group(3, "prod", None)).await.unwrap();
     for taken in [a_group(4, "prod", Some(&acme)), a_group(5, "prod", None)] {
-        assert!(matches!(store.create_group(&taken).await, Err(StoreError::Taken { .. })));
+        assert!(matches!(store.groups().create(&taken).await, Err(StoreError::Taken { .. })));
     }
-    let labels: Vec<_> = store.groups().await.unwrap().iter().map(GroupRecord::label).collect();
+    let labels: Vec<_> = store.groups().list().await.unwrap().iter().map(GroupRecord::label).collect();
     assert_eq!(labels, ["prod", "acme/prod", "other/prod"]);
-    assert!(matches!(store.delete_customer(acme.id, NOW).await, Err(StoreError::CustomerInUse { .. })));
-    store.delete_group(GroupId::from_random(1), NOW).await.unwrap();
-    store.delete_customer(acme.id, NOW).await.unwrap();
-    assert!(matches!(store.delete_customer(acme.id, NOW).await, Err(StoreError::Unknown { .. })));
+    assert!(matches!(store.customers().delete(acme.id, NOW).await, Err(StoreError::CustomerInUse { .. })));
+    store.groups().delete(GroupId::from_random(1), NOW).await.unwrap();
+    store.customers().delete(acme.id, NOW).await.unwrap();
+    assert!(matches!(store.customers().delete(acme.id, NOW).await, Err(StoreError::Unknown { .. })));
     let orphan = a_group(6, "prod", Some(&acme));
-    assert!(matches!(store.create_group(&orphan).await, Err(StoreError::Unknown { .. })));
-    customer(&**store, 3, "acme").await;
-    let names: Vec<_> = store.customers().await.unwrap().into_iter().map(|customer| customer.name).collect();
+    assert!(matches!(store.groups().create(&orphan).await, Err(StoreError::Unknown { .. })));
+    customer(store, 3, "acme").await;
+    let names: Vec<_> =
+        store.customers().list().await.unwrap().into_iter().map(|customer| customer.name).collect();
     assert_eq!(names, [name("acme"), name("other")]);
-    assert_eq!(store.customer(acme.id).await.unwrap(), None);
+    assert_eq!(store.customers().get(acme.id).await.unwrap(), None);
 }
 
 async fn a_token_is_used_as_often_as_it_may_and_no_more_even_all_at_once(opened: Opened) {
     let store = &opened.store;
-    let site = group(&**store, 1).await;
-    let by = token(&**store, 1, &site, Some(3)).await;
+    let site = group(store, 1).await;
+    let by = token(store, 1, &site, Some(3)).await;
     let tries = (1..=12_u8).map(|number| {
         let (store, agent) = (store.clone(), newcomer(number, &site));
-        tokio::spawn(async move { store.enrol(&agent, by, NOW).await.unwrap() })
+        tokio::spawn(async move { store.agents().enroll(&agent, by, NOW).await.unwrap() })
     });
     let mut let_in = 0;
     for attempt in tries.collect::<Vec<_>>() {
@@ -241,30 +249,30 @@ async fn a_token_is_used_as_often_as_it_may_and_no_more_even_all_at_once(opened:
         }
     }
     assert_eq!(let_in, 3);
-    assert_eq!(store.agents(Some(site.id)).await.unwrap().len(), 3);
-    assert_eq!(store.token(by).await.unwrap().unwrap().uses, 3);
+    assert_eq!(store.agents().list_in_group(site.id).await.unwrap().len(), 3);
+    assert_eq!(store.tokens().get(by).await.unwrap().unwrap().uses, 3);
 }
 
 async fn the_same_key_is_the_same_agent_whichever_token_it_comes_with(opened: Opened) {
     let store = &opened.store;
-    let site = group(&**store, 1).await;
-    let by = token(&**store, 1, &site, Some(1)).await;
-    let first = enrolled(&**store, 1, &site, by).await;
+    let site = group(store, 1).await;
+    let by = token(store, 1, &site, Some(1)).await;
+    let first = enrolled(store, 1, &site, by).await;
     let again = NewAgent { id: AgentId::from_random(99), ..newcomer(1, &site) };
-    let repeated = store.enrol(&again, by, NOW).await.unwrap().unwrap();
+    let repeated = store.agents().enroll(&again, by, NOW).await.unwrap().unwrap();
     assert_eq!((repeated.agent, repeated.again), (first, true));
-    assert_eq!(store.token(by).await.unwrap().unwrap().uses, 1);
-    let fresh = token(&**store, 2, &site, Some(1)).await;
-    let returned = store.enrol(&again, fresh, NOW).await.unwrap().unwrap();
+    assert_eq!(store.tokens().get(by).await.unwrap().unwrap().uses, 1);
+    let fresh = token(store, 2, &site, Some(1)).await;
+    let returned = store.agents().enroll(&again, fresh, NOW).await.unwrap().unwrap();
     assert_eq!((returned.agent, returned.again), (first, true));
-    assert_eq!(store.token(fresh).await.unwrap().unwrap().uses, 0);
-    store.revoke_agent(first, NOW).await.unwrap();
-    assert_eq!(store.enrol(&again, by, NOW).await.unwrap(), Err(EnrolRefusal::AgentRevoked));
+    assert_eq!(store.tokens().get(fresh).await.unwrap().unwrap().uses, 0);
+    store.agents().revoke(first, NOW).await.unwrap();
+    assert_eq!(store.agents().enroll(&again, by, NOW).await.unwrap(), Err(EnrolRefusal::AgentRevoked));
 }
 
 async fn an_agent_waits_until_people_approve_it(opened: Opened) {
     let store = &opened.store;
-    let site = group(&**store, 1).await;
+    let site = group(store, 1).await;
     let approving = async |number, expires_s| {
         let id = TokenId::from_random(number);
         let record = TokenRecord {
@@ -280,74 +288,79 @@ async fn an_agent_waits_until_people_approve_it(opened: Opened) {
             approve: true,
             creator: None,
         };
-        store.create_token(&record).await.unwrap();
-        assert_eq!(store.token(id).await.unwrap(), Some(record));
+        store.tokens().create(&record).await.unwrap();
+        assert_eq!(store.tokens().get(id).await.unwrap(), Some(record));
         id
     };
     let by = approving(1, NOW + 60).await;
-    let enrol = async |number, by, now_s| store.enrol(&newcomer(number, &site), by, now_s).await.unwrap();
+    let enrol =
+        async |number, by, now_s| store.agents().enroll(&newcomer(number, &site), by, now_s).await.unwrap();
     let first = enrol(1, by, NOW).await.unwrap();
     assert!(first.awaits_approval && !first.again);
     let (one, late) = (first.agent, NOW + 3_600);
     let asked = enrol(1, by, late).await.unwrap();
     assert!(asked.awaits_approval && asked.again, "its token was good when it came");
     assert_eq!(enrol(2, by, late).await, Err(EnrolRefusal::Expired), "a newcomer's is not");
-    assert!(!store.renew_agent(one, "ab", late, 1).await.unwrap(), "no certificate before that");
+    assert!(
+        !store.agents().record_certificate(one, "ab", late, 1).await.unwrap(),
+        "no certificate before that"
+    );
     // A token that needs no approval does not replace the approval.
-    let other = token(&**store, 2, &site, None).await;
+    let other = token(store, 2, &site, None).await;
     assert!(enrol(1, other, NOW).await.unwrap().awaits_approval);
-    assert!(store.approve_agent(one, late).await.unwrap());
-    assert!(!store.approve_agent(one, late + 1).await.unwrap());
-    assert_eq!(store.agent(one).await.unwrap().unwrap().approved_s, Some(late));
+    assert!(store.agents().approve(one, late).await.unwrap());
+    assert!(!store.agents().approve(one, late + 1).await.unwrap());
+    assert_eq!(store.agents().get(one).await.unwrap().unwrap().approved_s, Some(late));
     // This key was approved: until it has its certificate, the state of the token does not matter.
-    store.revoke_token(by, late).await.unwrap();
+    store.tokens().revoke(by, late).await.unwrap();
     assert!(!enrol(1, by, late).await.unwrap().awaits_approval);
-    assert!(store.renew_agent(one, "ab", late + 60, 1).await.unwrap());
+    assert!(store.agents().record_certificate(one, "ab", late + 60, 1).await.unwrap());
     assert!(!enrol(1, by, late).await.unwrap().awaits_approval, "the answer may have been lost");
-    assert!(store.hold(one, &by.to_string(), "ab", late).await.unwrap());
-    assert_eq!(store.agent(one).await.unwrap().unwrap().generation, 1, "it has come with the newest");
+    assert!(store.agents().swap_last_credential(one, &by.to_string(), "ab", late).await.unwrap());
+    assert_eq!(store.agents().get(one).await.unwrap().unwrap().generation, 1, "it has come with the newest");
     assert_eq!(enrol(1, by, late).await, Err(EnrolRefusal::Revoked));
 
     let [by, rotated] = [approving(3, NOW + 60).await, approving(4, NOW + 60).await];
     let (two, three) = (enrol(2, by, NOW).await.unwrap().agent, enrol(3, rotated, NOW).await.unwrap().agent);
-    store.revoke_token(by, NOW).await.unwrap();
-    let waits = async |id| store.agent(id).await.unwrap().unwrap().awaits_approval();
+    store.tokens().revoke(by, NOW).await.unwrap();
+    let waits = async |id| store.agents().get(id).await.unwrap().unwrap().awaits_approval();
     assert!(!waits(two).await && waits(three).await, "who waits goes with its token");
-    store.rotate_tokens(site.id).await.unwrap();
+    store.tokens().rotate(site.id).await.unwrap();
     assert!(!waits(three).await);
-    assert!(!store.approve_agent(three, NOW).await.unwrap());
+    assert!(!store.agents().approve(three, NOW).await.unwrap());
 }
 
 async fn every_reason_against_a_token_is_told_apart(opened: Opened) {
     let store = &opened.store;
-    let (site, other) = (group(&**store, 1).await, group(&**store, 2).await);
-    let by = token(&**store, 1, &site, None).await;
-    let refusal =
-        async |agent: NewAgent, token, now_s| store.enrol(&agent, token, now_s).await.unwrap().unwrap_err();
+    let (site, other) = (group(store, 1).await, group(store, 2).await);
+    let by = token(store, 1, &site, None).await;
+    let refusal = async |agent: NewAgent, token, now_s| {
+        store.agents().enroll(&agent, token, now_s).await.unwrap().unwrap_err()
+    };
     assert_eq!(refusal(newcomer(1, &site), TokenId::from_random(9), NOW).await, EnrolRefusal::UnknownToken);
     assert_eq!(refusal(newcomer(1, &other), by, NOW).await, EnrolRefusal::UnknownToken);
     assert_eq!(refusal(newcomer(1, &site), by, NOW + 60).await, EnrolRefusal::Expired);
-    assert_eq!(store.rotate_tokens(site.id).await.unwrap(), 2);
+    assert_eq!(store.tokens().rotate(site.id).await.unwrap(), 2);
     assert_eq!(refusal(newcomer(1, &site), by, NOW).await, EnrolRefusal::Rotated);
-    let revoked = token(&**store, 2, &other, None).await;
-    assert!(store.revoke_token(revoked, NOW).await.unwrap());
-    assert!(!store.revoke_token(revoked, NOW).await.unwrap());
+    let revoked = token(store, 2, &other, None).await;
+    assert!(store.tokens().revoke(revoked, NOW).await.unwrap());
+    assert!(!store.tokens().revoke(revoked, NOW).await.unwrap());
     assert_eq!(refusal(newcomer(1, &other), revoked, NOW).await, EnrolRefusal::Revoked);
-    store.delete_group(site.id, NOW).await.unwrap();
+    store.groups().delete(site.id, NOW).await.unwrap();
     assert_eq!(refusal(newcomer(1, &site), by, NOW).await, EnrolRefusal::GroupGone);
 }
 
 async fn exactly_one_agent_founds_a_group(opened: Opened) {
     let store = &opened.store;
-    let site = group(&**store, 1).await;
-    let by = token(&**store, 1, &site, None).await;
+    let site = group(store, 1).await;
+    let by = token(store, 1, &site, None).await;
     let mut agents = Vec::new();
     for number in 1..=8 {
-        agents.push(enrolled(&**store, number, &site, by).await);
+        agents.push(enrolled(store, number, &site, by).await);
     }
     let claims = agents.iter().map(|&agent| {
         let (store, group) = (store.clone(), site.id);
-        tokio::spawn(async move { (agent, store.claim_founder(group, agent).await.unwrap()) })
+        tokio::spawn(async move { (agent, store.bootstrap().claim(group, agent).await.unwrap()) })
     });
     let mut founders = Vec::new();
     for claim in claims.collect::<Vec<_>>() {
@@ -355,26 +368,28 @@ async fn exactly_one_agent_founds_a_group(opened: Opened) {
         founders.extend(granted.then_some(agent));
     }
     let [founder] = founders[..] else { panic!("{founders:?}") };
-    assert!(store.claim_founder(site.id, founder).await.unwrap(), "it may ask again");
-    store.revoke_agent(founder, NOW).await.unwrap();
-    assert!(!store.claim_founder(site.id, founder).await.unwrap(), "not after it was revoked");
+    assert!(store.bootstrap().claim(site.id, founder).await.unwrap(), "it may ask again");
+    store.agents().revoke(founder, NOW).await.unwrap();
+    assert!(!store.bootstrap().claim(site.id, founder).await.unwrap(), "not after it was revoked");
     let heir = *agents.iter().find(|&&agent| agent != founder).unwrap();
-    assert!(store.claim_founder(site.id, heir).await.unwrap(), "a revoked founder makes room");
+    assert!(store.bootstrap().claim(site.id, heir).await.unwrap(), "a revoked founder makes room");
     let view = |applied, text: &str| ViewRecord { group: site.id, epoch: 1, applied, snapshot: text.into() };
-    let news = async || (store.news().await.unwrap(), store.news_beside_views().await.unwrap());
+    let news = async || {
+        (store.changes().counter().await.unwrap(), store.changes().counter_without_snapshots().await.unwrap())
+    };
     let (all, others) = news().await;
-    assert!(store.keep_view(&view(5, "five")).await.unwrap());
+    assert!(store.snapshots().save(&view(5, "five")).await.unwrap());
     assert_eq!(news().await, (all + 1, others), "a view is news of its own kind");
-    assert_eq!(store.view_age(view(5, "five").group).await.unwrap().1, 5);
-    assert!(!store.keep_view(&view(5, "other")).await.unwrap(), "the first one stays");
-    assert!(!store.keep_view(&view(4, "four")).await.unwrap(), "and nothing goes back");
-    assert_eq!(store.view(site.id).await.unwrap(), Some(view(5, "five")));
+    assert_eq!(store.snapshots().version(view(5, "five").group).await.unwrap().1, 5);
+    assert!(!store.snapshots().save(&view(5, "other")).await.unwrap(), "the first one stays");
+    assert!(!store.snapshots().save(&view(4, "four")).await.unwrap(), "and nothing goes back");
+    assert_eq!(store.snapshots().get(site.id).await.unwrap(), Some(view(5, "five")));
     let known = VoterRecord { group: site.id, founder: Some(heir), founded: true, epoch: 1, applied: 5 };
-    assert_eq!(store.voters().await.unwrap(), [known]);
-    store.revoke_agent(heir, NOW).await.unwrap();
+    assert_eq!(store.snapshots().list_summaries().await.unwrap(), [known]);
+    store.agents().revoke(heir, NOW).await.unwrap();
     for agent in agents {
         assert!(
-            !store.claim_founder(site.id, agent).await.unwrap(),
+            !store.bootstrap().claim(site.id, agent).await.unwrap(),
             "a founded group is never founded again"
         );
     }
@@ -382,65 +397,68 @@ async fn exactly_one_agent_founds_a_group(opened: Opened) {
 
 async fn revocation_is_for_good_and_in_order(opened: Opened) {
     let store = &opened.store;
-    let site = group(&**store, 1).await;
-    let by = token(&**store, 1, &site, None).await;
-    let (one, two) = (enrolled(&**store, 1, &site, by).await, enrolled(&**store, 2, &site, by).await);
-    assert!(store.renew_agent(one, "ab", NOW + 9, 1).await.unwrap());
-    assert!(store.revoke_agent(one, NOW).await.unwrap());
-    assert!(!store.revoke_agent(one, NOW + 1).await.unwrap());
-    assert!(!store.renew_agent(one, "cd", NOW + 99, 1).await.unwrap());
-    let kept = store.agent(one).await.unwrap().unwrap();
+    let site = group(store, 1).await;
+    let by = token(store, 1, &site, None).await;
+    let (one, two) = (enrolled(store, 1, &site, by).await, enrolled(store, 2, &site, by).await);
+    assert!(store.agents().record_certificate(one, "ab", NOW + 9, 1).await.unwrap());
+    assert!(store.agents().revoke(one, NOW).await.unwrap());
+    assert!(!store.agents().revoke(one, NOW + 1).await.unwrap());
+    assert!(!store.agents().record_certificate(one, "cd", NOW + 99, 1).await.unwrap());
+    let kept = store.agents().get(one).await.unwrap().unwrap();
     assert_eq!((kept.serial.as_str(), kept.not_after_s, kept.revoked_s), ("ab", NOW + 9, Some(NOW)));
-    let first = store.revocations(0).await.unwrap();
+    let first = store.agents().revocations_after(0).await.unwrap();
     assert_eq!(first.iter().map(|told| (told.group, told.agent)).collect::<Vec<_>>(), [(site.id, one)]);
-    assert_eq!(store.delete_group(site.id, NOW).await.unwrap(), [two]);
-    let news = store.revocations(first[0].number).await.unwrap();
+    assert_eq!(store.groups().delete(site.id, NOW).await.unwrap(), [two]);
+    let news = store.agents().revocations_after(first[0].number).await.unwrap();
     assert_eq!(news.iter().map(|revocation| revocation.agent).collect::<Vec<_>>(), [two]);
     let stranger = AgentId::from_random(77);
-    assert!(matches!(store.revoke_agent(stranger, NOW).await, Err(StoreError::Unknown { .. })));
+    assert!(matches!(store.agents().revoke(stranger, NOW).await, Err(StoreError::Unknown { .. })));
 }
 
 async fn listeners_keep_their_address_across_a_restart(opened: Opened) {
     let store = &opened.store;
-    let site = group(&**store, 1).await;
+    let site = group(store, 1).await;
     let listener = |resource: &str, port| ListenerRecord {
         group: site.id,
         resource: name(resource),
         at: ListenAt { host: None, port },
     };
-    assert_eq!(store.keep_listener(&listener("db", 5002)).await.unwrap(), listener("db", 5002));
-    store.keep_listener(&listener("web", 5001)).await.unwrap();
-    assert!(matches!(store.keep_listener(&listener("ssh", 5002)).await, Err(StoreError::Taken { .. })));
-    let kept = store.keep_listener(&listener("db", 5000)).await.unwrap();
+    assert_eq!(store.listeners().get_or_insert(&listener("db", 5002)).await.unwrap(), listener("db", 5002));
+    store.listeners().get_or_insert(&listener("web", 5001)).await.unwrap();
+    assert!(matches!(
+        store.listeners().get_or_insert(&listener("ssh", 5002)).await,
+        Err(StoreError::Taken { .. })
+    ));
+    let kept = store.listeners().get_or_insert(&listener("db", 5000)).await.unwrap();
     assert_eq!(kept, listener("db", 5002), "of two gateways that choose, the first has chosen for both");
     store.close().await;
-    let again = SqlStore::open(&opened.location).await.unwrap();
-    assert_eq!(again.listeners().await.unwrap(), [listener("db", 5002), listener("web", 5001)]);
-    assert_eq!(again.delete_listener(site.id, &name("db")).await.unwrap().map(|at| at.port), Some(5002));
-    assert_eq!(again.delete_listener(site.id, &name("db")).await.unwrap(), None);
+    let again = Store::open(&opened.location).await.unwrap();
+    assert_eq!(again.listeners().list().await.unwrap(), [listener("db", 5002), listener("web", 5001)]);
+    assert_eq!(again.listeners().delete(site.id, &name("db")).await.unwrap().map(|at| at.port), Some(5002));
+    assert_eq!(again.listeners().delete(site.id, &name("db")).await.unwrap(), None);
 }
 
 async fn the_last_admin_stays(opened: Opened) {
     let store = &opened.store;
     let (admin, viewer) = (user(1, UserRole::Admin), user(2, UserRole::Viewer));
-    store.create_user(&admin).await.unwrap();
-    store.create_user(&viewer).await.unwrap();
-    assert!(matches!(store.create_user(&user(2, UserRole::Viewer)).await, Err(StoreError::Taken { .. })));
-    assert_eq!(store.user_by_token(&[2; 32]).await.unwrap(), Some(viewer.clone()));
-    assert_eq!(store.user_by_token(&[3; 32]).await.unwrap(), None);
-    assert!(matches!(store.delete_user(admin.id, NOW).await, Err(StoreError::LastAdmin { .. })));
-    store.delete_user(viewer.id, NOW).await.unwrap();
-    store.create_user(&user(3, UserRole::Admin)).await.unwrap();
-    store.delete_user(admin.id, NOW).await.unwrap();
-    assert!(matches!(store.delete_user(admin.id, NOW).await, Err(StoreError::Unknown { .. })));
+    store.users().create(&admin).await.unwrap();
+    store.users().create(&viewer).await.unwrap();
+    assert!(matches!(store.users().create(&user(2, UserRole::Viewer)).await, Err(StoreError::Taken { .. })));
+    assert_eq!(store.users().get_by_token(&[2; 32]).await.unwrap(), Some(viewer.clone()));
+    assert_eq!(store.users().get_by_token(&[3; 32]).await.unwrap(), None);
+    assert!(matches!(store.users().delete(admin.id, NOW).await, Err(StoreError::LastAdmin { .. })));
+    store.users().delete(viewer.id, NOW).await.unwrap();
+    store.users().create(&user(3, UserRole::Admin)).await.unwrap();
+    store.users().delete(admin.id, NOW).await.unwrap();
+    assert!(matches!(store.users().delete(admin.id, NOW).await, Err(StoreError::Unknown { .. })));
 }
 
 async fn users_have_names_of_their_own_in_each_scope_and_go_with_it(opened: Opened) {
     let store = &opened.store;
-    let acme = customer(&**store, 1, "acme").await;
+    let acme = customer(store, 1, "acme").await;
     let (site, own) = (a_group(1, "site", Some(&acme)), a_group(2, "site", None));
-    store.create_group(&site).await.unwrap();
-    store.create_group(&own).await.unwrap();
+    store.groups().create(&site).await.unwrap();
+    store.groups().create(&own).await.unwrap();
     let of = CustomerRef { id: acme.id, name: acme.name.clone() };
     let scopes = [Scope::All, Scope::from(&own), Scope::Customer(of), Scope::from(&site)];
     let user = |number: u8, scope: &Scope| UserRecord {
@@ -449,32 +467,33 @@ async fn users_have_names_of_their_own_in_each_scope_and_go_with_it(opened: Open
         ..user(number, UserRole::Admin)
     };
     for (number, scope) in (1..).zip(&scopes) {
-        store.create_user(&user(number, scope)).await.unwrap();
-        let taken = store.create_user(&user(number + 10, scope)).await;
+        store.users().create(&user(number, scope)).await.unwrap();
+        let taken = store.users().create(&user(number + 10, scope)).await;
         assert!(matches!(taken, Err(StoreError::Taken { .. })), "{scope:?}");
-        assert_eq!(store.user_by_token(&[number; 32]).await.unwrap(), Some(user(number, scope)));
+        assert_eq!(store.users().get_by_token(&[number; 32]).await.unwrap(), Some(user(number, scope)));
     }
-    let labels = async || store.users().await.unwrap().iter().map(UserRecord::label).collect::<Vec<_>>();
+    let labels =
+        async || store.users().list().await.unwrap().iter().map(UserRecord::label).collect::<Vec<_>>();
     assert_eq!(labels().await, ["ann", "site/ann", "acme/ann", "acme/site/ann"]);
-    let last = store.delete_user(UserId::from_random(1), NOW).await;
+    let last = store.users().delete(UserId::from_random(1), NOW).await;
     assert!(matches!(last, Err(StoreError::LastAdmin { .. })), "the others cannot make one like it");
-    store.replace_user(&user(9, &Scope::All)).await.unwrap();
-    assert_eq!(store.user_by_token(&[9; 32]).await.unwrap().unwrap().id, UserId::from_random(1));
+    store.users().upsert(&user(9, &Scope::All)).await.unwrap();
+    assert_eq!(store.users().get_by_token(&[9; 32]).await.unwrap().unwrap().id, UserId::from_random(1));
 
-    store.delete_group(site.id, NOW).await.unwrap();
-    store.delete_customer(acme.id, NOW).await.unwrap();
+    store.groups().delete(site.id, NOW).await.unwrap();
+    store.customers().delete(acme.id, NOW).await.unwrap();
     assert_eq!(labels().await, ["ann", "site/ann"]);
     for gone in [&scopes[2], &scopes[3]] {
-        let late = store.create_user(&user(20, gone)).await;
+        let late = store.users().create(&user(20, gone)).await;
         assert!(matches!(late, Err(StoreError::Unknown { .. })), "{gone:?}");
     }
 }
 
 async fn callers_go_by_their_token_until_they_end(opened: Opened) {
     let store = &opened.store;
-    let acme = customer(&**store, 1, "acme").await;
+    let acme = customer(store, 1, "acme").await;
     let site = a_group(1, "site", Some(&acme));
-    store.create_group(&site).await.unwrap();
+    store.groups().create(&site).await.unwrap();
     let scope = Scope::from(&site);
     let caller = |number: u8, text: &str, expires_s| CallerRecord {
         id: CallerId::from_random(number.into()),
@@ -492,30 +511,38 @@ async fn callers_go_by_their_token_until_they_end(opened: Opened) {
     };
     let (lease, lasting) = (caller(1, "run", Some(NOW + 60)), caller(2, "etl", None));
     for caller in [&lease, &lasting] {
-        store.create_caller(caller).await.unwrap();
-        assert_eq!(store.caller_by_token(&caller.token_hash).await.unwrap().as_ref(), Some(caller));
+        store.callers().create(caller).await.unwrap();
+        assert_eq!(store.callers().get_by_token(&caller.token_hash).await.unwrap().as_ref(), Some(caller));
     }
-    assert!(matches!(store.create_caller(&caller(3, "run", None)).await, Err(StoreError::Taken { .. })));
-    store.create_user(&user(9, UserRole::Admin)).await.unwrap();
+    assert!(matches!(store.callers().create(&caller(3, "run", None)).await, Err(StoreError::Taken { .. })));
+    store.users().create(&user(9, UserRole::Admin)).await.unwrap();
     let hashes: Vec<_> = (0..200_u8).map(|byte| [byte; 32]).cycle().take(1_100).collect();
     let good = async |now_s| {
-        store.good_tokens(&hashes, now_s).await.unwrap().into_keys().map(|hash| hash[0]).collect::<Vec<_>>()
+        store
+            .callers()
+            .filter_valid_tokens(&hashes, now_s)
+            .await
+            .unwrap()
+            .into_keys()
+            .map(|hash| hash[0])
+            .collect::<Vec<_>>()
     };
     assert_eq!(good(NOW).await, [1, 2, 9]);
     assert_eq!(good(NOW + 60).await, [2, 9]);
 
     let less = CallerRecord { allow: lasting.allow[1..].to_vec(), ..lasting.clone() };
-    store.update_caller(&less).await.unwrap();
-    assert_eq!(store.caller_by_token(&[2; 32]).await.unwrap().as_ref(), Some(&less));
-    let good_now = store.good_tokens(&hashes, NOW).await.unwrap();
+    store.callers().update(&less).await.unwrap();
+    assert_eq!(store.callers().get_by_token(&[2; 32]).await.unwrap().as_ref(), Some(&less));
+    let good_now = store.callers().filter_valid_tokens(&hashes, NOW).await.unwrap();
     assert_eq!((&good_now[&[2; 32]], good_now[&[9; 32]].len()), (&less.allow, 0));
-    store.update_caller(&lasting).await.unwrap();
+    store.callers().update(&lasting).await.unwrap();
 
     // The name of an expired caller is free, and a replaced token is invalid.
     let later = CallerRecord { created_s: NOW + 60, ..caller(3, "run", None) };
-    store.create_caller(&later).await.unwrap();
+    store.callers().create(&later).await.unwrap();
     store
-        .rotate_caller(&CallerRecord {
+        .callers()
+        .rotate_token(&CallerRecord {
             token_hash: [4; 32],
             verifier: Some("of 4".to_owned()),
             expires_s: Some(NOW + 99),
@@ -523,64 +550,68 @@ async fn callers_go_by_their_token_until_they_end(opened: Opened) {
         })
         .await
         .unwrap();
-    let named = store.callers_by_name(&name("etl")).await.unwrap();
+    let named = store.callers().list_by_name(&name("etl")).await.unwrap();
     assert_eq!(named.iter().map(|caller| caller.verifier.as_deref()).collect::<Vec<_>>(), [Some("of 4")]);
     assert_eq!(good(NOW + 61).await, [3, 4, 9]);
-    assert_eq!(store.forget_callers(NOW + 100).await.unwrap(), 1);
-    let names = async || store.callers().await.unwrap().iter().map(CallerRecord::label).collect::<Vec<_>>();
+    assert_eq!(store.callers().delete_expired(NOW + 100).await.unwrap(), 1);
+    let names =
+        async || store.callers().list().await.unwrap().iter().map(CallerRecord::label).collect::<Vec<_>>();
     assert_eq!(names().await, ["acme/site/run"]);
-    assert!(matches!(store.delete_caller(lasting.id).await, Err(StoreError::Unknown { .. })));
-    store.delete_group(site.id, NOW).await.unwrap();
+    assert!(matches!(store.callers().delete(lasting.id).await, Err(StoreError::Unknown { .. })));
+    store.groups().delete(site.id, NOW).await.unwrap();
     assert!(names().await.is_empty());
-    assert!(matches!(store.create_caller(&caller(5, "late", None)).await, Err(StoreError::Unknown { .. })));
+    assert!(matches!(
+        store.callers().create(&caller(5, "late", None)).await,
+        Err(StoreError::Unknown { .. })
+    ));
 }
 
 async fn the_token_before_a_renewed_one_is_still_known(opened: Opened) {
     let store = &opened.store;
     let mut admin = user(1, UserRole::Admin);
-    store.create_user(&admin).await.unwrap();
+    store.users().create(&admin).await.unwrap();
     let token = |byte| UserToken { hash: [byte; 32], created_s: NOW, expires_s: Some(NOW + 60) };
     for byte in [2, 3] {
         admin.renew(token(byte), 5);
-        store.renew_user(&admin).await.unwrap();
+        store.users().update_token(&admin).await.unwrap();
     }
     for byte in [2, 3] {
-        assert_eq!(store.user_by_token(&[byte; 32]).await.unwrap().as_ref(), Some(&admin));
+        assert_eq!(store.users().get_by_token(&[byte; 32]).await.unwrap().as_ref(), Some(&admin));
     }
-    assert_eq!(store.user_by_token(&[1; 32]).await.unwrap(), None);
-    let stranger = store.renew_user(&user(7, UserRole::Admin)).await;
+    assert_eq!(store.users().get_by_token(&[1; 32]).await.unwrap(), None);
+    let stranger = store.users().update_token(&user(7, UserRole::Admin)).await;
     assert!(matches!(stranger, Err(StoreError::Unknown { .. })));
     // An admin with an expired token could not create users.
-    store.create_user(&UserRecord { token: token(4), ..user(4, UserRole::Admin) }).await.unwrap();
-    assert!(matches!(store.delete_user(admin.id, NOW + 60).await, Ok(())));
+    store.users().create(&UserRecord { token: token(4), ..user(4, UserRole::Admin) }).await.unwrap();
+    assert!(matches!(store.users().delete(admin.id, NOW + 60).await, Ok(())));
 }
 
 async fn people_have_two_sessions_at_most_and_are_gone_after_them(opened: Opened) {
     let store = &opened.store;
     let admin = user(1, UserRole::Admin);
-    store.create_user(&admin).await.unwrap();
+    store.users().create(&admin).await.unwrap();
     let ann = |byte: u8, created_s: u64| UserRecord {
         person: Some("login.example:ann@example".into()),
         token: UserToken { hash: [byte; 32], created_s, expires_s: Some(created_s + 60) },
         ..user(2, UserRole::Admin)
     };
-    let is_in = async |byte: u8| store.user_by_token(&[byte; 32]).await.unwrap().is_some();
+    let is_in = async |byte: u8| store.users().get_by_token(&[byte; 32]).await.unwrap().is_some();
     for (byte, now_s) in [(2, NOW), (3, NOW + 10), (4, NOW + 20)] {
-        store.sign_in(&ann(byte, now_s), now_s).await.unwrap();
+        store.users().sign_in(&ann(byte, now_s), now_s).await.unwrap();
     }
     assert_eq!([is_in(2).await, is_in(3).await, is_in(4).await], [false, true, true]);
-    let last = store.delete_user(admin.id, NOW).await;
+    let last = store.users().delete(admin.id, NOW).await;
     assert!(matches!(last, Err(StoreError::LastAdmin { .. })), "the login may be down");
     // Whoever signs out leaves the other session alone, and nobody else loses a token.
     for (byte, left) in [(4, [true, false]), (1, [true, false]), (3, [false, false])] {
-        store.sign_out(&[byte; 32], NOW + 20).await.unwrap();
+        store.users().sign_out(&[byte; 32], NOW + 20).await.unwrap();
         assert_eq!([is_in(3).await, is_in(4).await], left);
     }
     assert!(is_in(1).await);
     let (bob, later) =
         (UserRecord { id: UserId::from_random(3), name: name("u3"), ..ann(5, NOW + 80) }, NOW + 80);
-    store.sign_in(&bob, later).await.unwrap();
-    assert_eq!(store.users().await.unwrap(), [admin, bob]);
+    store.users().sign_in(&bob, later).await.unwrap();
+    assert_eq!(store.users().list().await.unwrap(), [admin, bob]);
 }
 
 async fn audit_is_told_by_page_and_by_what_is_asked_for(opened: Opened) {
@@ -597,13 +628,13 @@ async fn audit_is_told_by_page_and_by_what_is_asked_for(opened: Opened) {
         AuditRecord { who: text("bob"), who_id: text("usr-1"), ..entry(4) },
     ];
     for entry in &all {
-        store.add_audit(entry).await.unwrap();
+        store.audit_log().append(entry).await.unwrap();
     }
     let told = async |filter: AuditFilter| {
-        store.audit(&filter).await.unwrap().iter().map(|entry| entry.at_ms).collect::<Vec<_>>()
+        store.audit_log().query(&filter).await.unwrap().iter().map(|entry| entry.at_ms).collect::<Vec<_>>()
     };
     let newest = || AuditFilter::newest(9);
-    let page = store.audit(&AuditFilter::newest(2)).await.unwrap();
+    let page = store.audit_log().query(&AuditFilter::newest(2)).await.unwrap();
     assert_eq!((page[1].changes.clone(), page[1].customer, page[1].group), (changes, customer, group));
     assert_eq!(told(AuditFilter { before: Some(page[1].number), ..newest() }).await, [2, 1]);
     for (filter, expected) in [
@@ -626,44 +657,50 @@ async fn audit_is_told_by_page_and_by_what_is_asked_for(opened: Opened) {
 async fn audit_goes_by_age_and_then_from_whom_has_most(opened: Opened) {
     let store = &opened.store;
     for (at_ms, source) in (1..).zip(["bob", "ann", "bob", "ann", "ann", "ann"]) {
-        store.add_audit(&AuditRecord { source: source.to_owned(), ..entry(at_ms) }).await.unwrap();
+        store.audit_log().append(&AuditRecord { source: source.to_owned(), ..entry(at_ms) }).await.unwrap();
     }
     let left = async || {
-        let left = store.audit(&AuditFilter::newest(9)).await.unwrap();
+        let left = store.audit_log().query(&AuditFilter::newest(9)).await.unwrap();
         left.iter().map(|entry| entry.at_ms).collect::<Vec<_>>()
     };
-    assert_eq!((store.forget_audit(2).await.unwrap(), store.forget_audit(2).await.unwrap()), (1, 0));
+    assert_eq!(
+        (
+            store.audit_log().delete_expired(2).await.unwrap(),
+            store.audit_log().delete_expired(2).await.unwrap()
+        ),
+        (1, 0)
+    );
     assert_eq!(left().await, [6, 5, 4, 3, 2]);
-    let deleted = (store.make_room_in_audit(3).await.unwrap(), store.make_room_in_audit(3).await.unwrap());
+    let deleted = (store.audit_log().evict(3).await.unwrap(), store.audit_log().evict(3).await.unwrap());
     assert_eq!((deleted, left().await), ((2, 0), vec![6, 5, 3]));
 }
 
 async fn what_gateways_keep_in_memory_is_news(opened: Opened) {
     let store = &opened.store;
-    let mut last = store.news().await.unwrap();
+    let mut last = store.changes().counter().await.unwrap();
     let mut news = async || {
-        let now = store.news().await.unwrap();
+        let now = store.changes().counter().await.unwrap();
         std::mem::replace(&mut last, now) != now
     };
-    let site = group(&**store, 1).await;
+    let site = group(store, 1).await;
     assert!(news().await, "a group");
-    let by = token(&**store, 1, &site, None).await;
-    let agent = enrolled(&**store, 1, &site, by).await;
-    store.add_audit(&entry(1)).await.unwrap();
+    let by = token(store, 1, &site, None).await;
+    let agent = enrolled(store, 1, &site, by).await;
+    store.audit_log().append(&entry(1)).await.unwrap();
     assert!(!news().await, "nobody keeps these in memory");
-    store.revoke_agent(agent, NOW).await.unwrap();
+    store.agents().revoke(agent, NOW).await.unwrap();
     assert!(news().await, "a revocation");
-    store.revoke_agent(agent, NOW).await.unwrap();
+    store.agents().revoke(agent, NOW).await.unwrap();
     assert!(!news().await, "it was revoked before");
     let at = ListenAt { host: None, port: 5000 };
     let listener = ListenerRecord { group: site.id, resource: name("db"), at };
-    store.keep_listener(&listener).await.unwrap();
+    store.listeners().get_or_insert(&listener).await.unwrap();
     assert!(news().await, "a listener");
-    store.keep_listener(&listener).await.unwrap();
+    store.listeners().get_or_insert(&listener).await.unwrap();
     assert!(!news().await, "it was kept before");
-    store.delete_listener(site.id, &name("db")).await.unwrap();
+    store.listeners().delete(site.id, &name("db")).await.unwrap();
     assert!(news().await, "a listener less");
-    store.delete_group(site.id, NOW).await.unwrap();
+    store.groups().delete(site.id, NOW).await.unwrap();
     assert!(news().await, "a group less");
 }
 
@@ -676,22 +713,22 @@ async fn gateways_that_serve_are_listed_and_those_that_stopped_are_not(opened: O
         version: "1".to_owned(),
         silent_s: 0,
     };
-    let first = store.news().await.unwrap();
-    store.beat(&gateway(1, "https://a")).await.unwrap();
-    store.beat(&gateway(2, "https://b")).await.unwrap();
-    store.beat(&gateway(1, "https://c")).await.unwrap();
-    let told = store.news().await.unwrap();
+    let first = store.changes().counter().await.unwrap();
+    store.gateways().heartbeat(&gateway(1, "https://a")).await.unwrap();
+    store.gateways().heartbeat(&gateway(2, "https://b")).await.unwrap();
+    store.gateways().heartbeat(&gateway(1, "https://c")).await.unwrap();
+    let told = store.changes().counter().await.unwrap();
     assert_eq!(told, first + 3);
-    store.beat(&gateway(1, "https://c")).await.unwrap();
-    assert_eq!(store.news().await.unwrap(), told, "it serves as before");
-    let listed = store.gateways().await.unwrap();
+    store.gateways().heartbeat(&gateway(1, "https://c")).await.unwrap();
+    assert_eq!(store.changes().counter().await.unwrap(), told, "it serves as before");
+    let listed = store.gateways().list().await.unwrap();
     assert!(listed.iter().all(GatewayRecord::is_alive));
     let mut urls: Vec<_> = listed.into_iter().map(|gateway| gateway.url).collect();
     urls.sort();
     assert_eq!(urls, ["https://b", "https://c"]);
-    store.leave(GatewayId::from_random(1)).await.unwrap();
-    assert_eq!(store.gateways().await.unwrap().len(), 1);
-    assert_eq!(store.news().await.unwrap(), told + 1);
+    store.gateways().deregister(GatewayId::from_random(1)).await.unwrap();
+    assert_eq!(store.gateways().list().await.unwrap().len(), 1);
+    assert_eq!(store.changes().counter().await.unwrap(), told + 1);
     assert!(!GatewayRecord { silent_s: 11, ..gateway(3, "") }.is_alive());
 }
 
@@ -699,27 +736,31 @@ async fn one_gateway_at_a_time_tells_people(opened: Opened) {
     let store = &opened.store;
     let [one, two] = [1, 2].map(GatewayId::from_random);
     let put = |key: &str, value: &str| (key.to_owned(), Some(value.to_owned()));
-    assert!(store.take_turn_to_tell(one, 60).await.unwrap());
-    assert!(store.take_turn_to_tell(one, 60).await.unwrap(), "it keeps the turn");
-    assert!(store.keep_notices(one, &[put("a", "1"), put("b", "1")]).await.unwrap());
-    assert!(store.keep_notices(one, &[put("a", "2"), ("b".to_owned(), None)]).await.unwrap());
-    assert_eq!(store.notices().await.unwrap(), BTreeMap::from([("a".to_owned(), "2".to_owned())]));
+    assert!(store.notifier().acquire_lease(one, 60).await.unwrap());
+    assert!(store.notifier().acquire_lease(one, 60).await.unwrap(), "it keeps the turn");
+    assert!(store.notifier().save_state(one, &[put("a", "1"), put("b", "1")]).await.unwrap());
+    assert!(store.notifier().save_state(one, &[put("a", "2"), ("b".to_owned(), None)]).await.unwrap());
+    assert_eq!(
+        store.notifier().load_state().await.unwrap(),
+        BTreeMap::from([("a".to_owned(), "2".to_owned())])
+    );
     if !store.is_shared() {
         return;
     }
-    assert!(!store.take_turn_to_tell(two, 60).await.unwrap());
-    assert!(!store.keep_notices(two, &[put("a", "3")]).await.unwrap());
+    assert!(!store.notifier().acquire_lease(two, 60).await.unwrap());
+    assert!(!store.notifier().save_state(two, &[put("a", "3")]).await.unwrap());
     // The first one stops, or was silent for as long as its turn lasted.
-    store.end_turn_to_tell(two).await.unwrap();
-    assert!(!store.take_turn_to_tell(two, 60).await.unwrap(), "only the holder ends its turn");
-    store.end_turn_to_tell(one).await.unwrap();
-    let taken = tokio::join!(store.take_turn_to_tell(one, 60), store.take_turn_to_tell(two, 60));
+    store.notifier().release_lease(two).await.unwrap();
+    assert!(!store.notifier().acquire_lease(two, 60).await.unwrap(), "only the holder ends its turn");
+    store.notifier().release_lease(one).await.unwrap();
+    let taken =
+        tokio::join!(store.notifier().acquire_lease(one, 60), store.notifier().acquire_lease(two, 60));
     let taken = (taken.0.unwrap(), taken.1.unwrap());
     assert!(taken.0 != taken.1, "{taken:?}");
     let (holder, other) = if taken.0 { (one, two) } else { (two, one) };
-    assert!(!store.keep_notices(other, &[put("a", "3")]).await.unwrap(), "its turn is over");
-    assert!(store.keep_notices(holder, &[put("a", "4")]).await.unwrap());
-    assert_eq!(store.notices().await.unwrap()["a"], "4");
+    assert!(!store.notifier().save_state(other, &[put("a", "3")]).await.unwrap(), "its turn is over");
+    assert!(store.notifier().save_state(holder, &[put("a", "4")]).await.unwrap());
+    assert_eq!(store.notifier().load_state().await.unwrap()["a"], "4");
 }
 
 async fn what_gateways_see_goes_with_them(opened: Opened) {
@@ -732,63 +773,64 @@ async fn what_gateways_see_goes_with_them(opened: Opened) {
         silent_s: 0,
     };
     let (one, two) = (gateway(1), gateway(2));
-    store.beat(&one).await.unwrap();
-    store.beat(&two).await.unwrap();
-    store.keep_sight(one.id, 1, "old").await.unwrap();
-    store.keep_sight(one.id, 2, "new").await.unwrap();
+    store.gateways().heartbeat(&one).await.unwrap();
+    store.gateways().heartbeat(&two).await.unwrap();
+    store.observations().save(one.id, 1, "old").await.unwrap();
+    store.observations().save(one.id, 2, "new").await.unwrap();
     let mut expected = vec![
         SightRecord { gateway: one.id, made_ms: Some(2) },
         SightRecord { gateway: two.id, made_ms: None },
     ];
     expected.sort_by_key(|sight| sight.gateway.to_string());
-    assert_eq!(store.sights().await.unwrap(), expected);
-    assert_eq!(store.sight(one.id).await.unwrap().as_deref(), Some("new"));
-    store.leave(one.id).await.unwrap();
-    assert_eq!(store.sights().await.unwrap().len(), 1);
-    assert_eq!(store.sight(one.id).await.unwrap(), None);
+    assert_eq!(store.observations().list().await.unwrap(), expected);
+    assert_eq!(store.observations().get(one.id).await.unwrap().as_deref(), Some("new"));
+    store.gateways().deregister(one.id).await.unwrap();
+    assert_eq!(store.observations().list().await.unwrap().len(), 1);
+    assert_eq!(store.observations().get(one.id).await.unwrap(), None);
 }
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
 async fn another_gateways_news_are_heard_at_once() {
     let opened = Opened::postgres().await;
-    let other = SqlStore::open(&opened.location).await.unwrap();
-    let mut bell = other.bell();
+    let other = Store::open(&opened.location).await.unwrap();
+    let mut bell = other.changes().subscribe();
     // The bell rings once at the start.
     bell.changed().await.unwrap();
     bell.mark_unchanged();
     let before = std::time::Instant::now();
-    group(&*opened.store, 1).await;
+    group(&opened.store, 1).await;
     tokio::time::timeout(std::time::Duration::from_secs(5), bell.changed()).await.unwrap().unwrap();
     assert!(before.elapsed() < std::time::Duration::from_secs(1), "{:?}", before.elapsed());
 }
 
 async fn lists_show_what_another_process_has_changed(opened: Opened) {
-    let (store, other) = (&opened.store, SqlStore::open(&opened.location).await.unwrap());
+    let (store, other) = (&opened.store, Store::open(&opened.location).await.unwrap());
     let id = GroupId::from_random(1);
     let group =
         GroupRecord { id, name: "site".parse().unwrap(), customer: None, created_s: NOW, generation: 1 };
-    assert!(store.groups().await.unwrap().is_empty());
-    other.create_group(&group).await.unwrap();
+    assert!(store.groups().list().await.unwrap().is_empty());
+    other.groups().create(&group).await.unwrap();
     for _ in 0..2 {
-        assert_eq!(store.groups().await.unwrap()[0].id, id);
+        assert_eq!(store.groups().list().await.unwrap()[0].id, id);
     }
-    other.delete_group(id, NOW).await.unwrap();
-    assert!(store.groups().await.unwrap().is_empty());
+    other.groups().delete(id, NOW).await.unwrap();
+    assert!(store.groups().list().await.unwrap().is_empty());
 }
 
 async fn a_key_begins_one_change_in_a_day(opened: Opened) {
     let store = &opened.store;
     let change = Repeatable { user: UserId::from_random(1), key: [1; 32], request: [2; 32] };
-    let begin =
-        async |change, hours: u64| store.begin_once(&change, (NOW + hours * 3_600) * 1_000).await.unwrap();
+    let begin = async |change, hours: u64| {
+        store.idempotency_keys().claim(&change, (NOW + hours * 3_600) * 1_000).await.unwrap()
+    };
     let both = <[_; 2]>::from(tokio::join!(begin(change, 0), begin(change, 0)));
     assert!(both.contains(&Repeat::First) && both.contains(&Repeat::Begun), "{both:?}");
     assert_eq!(begin(Repeatable { request: [3; 32], ..change }, 0).await, Repeat::Other);
     assert_eq!(begin(Repeatable { user: UserId::from_random(2), ..change }, 0).await, Repeat::First);
-    store.end_once(&change, None).await.unwrap();
+    store.idempotency_keys().finish(&change, None).await.unwrap();
     assert_eq!(begin(change, 0).await, Repeat::First);
-    store.end_once(&change, Some("done")).await.unwrap();
+    store.idempotency_keys().finish(&change, Some("done")).await.unwrap();
     assert_eq!(begin(change, 23).await, Repeat::Answered("done".into()));
     assert_eq!(begin(change, 25).await, Repeat::First);
 }

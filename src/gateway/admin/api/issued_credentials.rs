@@ -56,7 +56,7 @@ impl Api {
         for caller in self.records.callers().await? {
             if is_issued(caller.creator.as_ref()) && !caller.has_ended(now_s) {
                 if revoke {
-                    self.records.within(&caller.scope)?.delete_caller(caller.id).await?;
+                    self.records.within(&caller.scope)?.callers().delete(caller.id).await?;
                     self.notes.was(format_args!("caller {}", caller.id));
                 }
                 response.callers.push(caller.label());
@@ -69,7 +69,7 @@ impl Api {
                 && token.state(group.generation, now_s) == TokenState::Active
             {
                 if revoke {
-                    self.records.within(&Scope::from(group))?.revoke_token(token.id, now_s).await?;
+                    self.records.within(&Scope::from(group))?.tokens().revoke(token.id, now_s).await?;
                     self.notes.was(format_args!("token {}", token.id));
                 }
                 response.registration_tokens.push(token.id.to_string());

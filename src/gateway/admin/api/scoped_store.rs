@@ -20,7 +20,7 @@ use crate::{context::Context, error::Problem};
 
 #[derive(Debug, Clone)]
 pub(crate) struct Records {
-    store: Arc<dyn Store>,
+    store: Store,
     sessions: SessionLog,
     scope: Scope,
 }
@@ -36,45 +36,45 @@ impl Records {
     }
 
     /// The whole store, to read or change what is in the scope `whose`.
-    pub(crate) fn within(&self, whose: &Scope) -> Result<&dyn Store, Problem> {
+    pub(crate) fn within(&self, whose: &Scope) -> Result<&Store, Problem> {
         if self.scope.has(whose) {
-            return Ok(&*self.store);
+            return Ok(&self.store);
         }
         // Calls that find their records here never get this far.
         Err(Problem::unknown("scope", &whose.label().unwrap_or_default()))
     }
 
     pub(crate) async fn customers(&self) -> Result<Vec<CustomerRecord>> {
-        let mut customers = self.store.customers().await?;
+        let mut customers = self.store.customers().list().await?;
         customers.retain(|customer| self.scope.has_customer(customer.id));
         Ok(customers)
     }
 
     pub(crate) async fn groups(&self) -> Result<Vec<GroupRecord>> {
-        let mut groups = self.store.groups().await?;
+        let mut groups = self.store.groups().list().await?;
         groups.retain(|group| self.scope.has_group(group));
         Ok(groups)
     }
 
     pub(crate) async fn group(&self, id: GroupId) -> Result<Option<GroupRecord>> {
-        Ok(self.store.group(id).await?.filter(|group| self.scope.has_group(group)))
+        Ok(self.store.groups().get(id).await?.filter(|group| self.scope.has_group(group)))
     }
 
     /// The agents of all groups in the scope.
     pub(crate) async fn agents(&self) -> Result<Arc<[AgentRecord]>> {
-        let agents = self.store.all_agents().await?;
+        let agents = self.store.agents().list().await?;
         let Some(groups) = self.bounds().await? else { return Ok(agents) };
         Ok(agents.iter().filter(|agent| groups.contains(&agent.group)).cloned().collect())
     }
 
     pub(crate) async fn agent(&self, id: AgentId) -> Result<Option<AgentRecord>> {
-        let Some(agent) = self.store.agent(id).await? else { return Ok(None) };
+        let Some(agent) = self.store.agents().get(id).await? else { return Ok(None) };
         Ok(self.has(agent.group).await?.then_some(agent))
     }
 
     /// The tokens of all groups in the scope.
     pub(crate) async fn tokens(&self) -> Result<Vec<TokenRecord>> {
-        let mut tokens = self.store.tokens(None).await?;
+        let mut tokens = self.store.tokens().list().await?;
         if let Some(groups) = self.bounds().await? {
             tokens.retain(|token| groups.contains(&token.group));
         }
@@ -82,25 +82,26 @@ impl Records {
     }
 
     pub(crate) async fn token(&self, id: TokenId) -> Result<Option<TokenRecord>> {
-        let Some(token) = self.store.token(id).await? else { return Ok(None) };
+        let Some(token) = self.store.tokens().get(id).await? else { return Ok(None) };
         Ok(self.has(token.group).await?.then_some(token))
     }
 
     pub(crate) async fn users(&self) -> Result<Vec<UserRecord>> {
-        let mut users = self.store.users().await?;
+        let mut users = self.store.users().list().await?;
         users.retain(|user| self.scope.has(&user.scope));
         Ok(users)
     }
 
     pub(crate) async fn callers(&self) -> Result<Vec<CallerRecord>> {
-        let mut callers = self.store.callers().await?;
+        let mut callers = self.store.callers().list().await?;
         callers.retain(|caller| self.scope.has(&caller.scope));
         Ok(callers)
     }
 
     /// Shows what users outside of the scope did to things in it, but not their ids and addresses.
     pub(crate) async fn audit(&self, filter: AuditFilter) -> Result<Vec<AuditRecord>> {
-        let mut entries = self.store.audit(&AuditFilter { within: self.scope.clone(), ..filter }).await?;
+        let mut entries =
+            self.store.audit_log().query(&AuditFilter { within: self.scope.clone(), ..filter }).await?;
         if let Some(own) = self.scope.label() {
             let is_own = |who: &str| {
                 who.starts_with(&format!("{own}/"))
@@ -116,7 +117,7 @@ impl Records {
 
     /// Other gateways are visible in every scope.
     pub(crate) async fn gateways(&self) -> Result<Vec<GatewayRecord>> {
-        self.store.gateways().await
+        self.store.gateways().list().await
     }
 
     /// Sessions of this gateway, and how many of its callers have one open.

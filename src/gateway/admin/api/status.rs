@@ -73,7 +73,7 @@ impl Api {
     }
 
     pub(crate) async fn gather(&self, group: GroupRecord) -> Result<Gathered, Problem> {
-        let agents = self.records.within(&Scope::from(&group))?.agents(Some(group.id)).await?;
+        let agents = self.records.within(&Scope::from(&group))?.agents().list_in_group(group.id).await?;
         Ok(self.gather_with(group, agents))
     }
 
@@ -101,7 +101,7 @@ impl Api {
             return problem;
         }
         let agents = match self.records.within(&Scope::from(group)) {
-            Ok(store) => store.agents(Some(group.id)).await,
+            Ok(store) => store.agents().list_in_group(group.id).await,
             Err(_) => return problem,
         };
         if !agents.is_ok_and(|agents| !agents.iter().any(AgentRecord::is_in)) {

@@ -47,7 +47,7 @@ async fn a_token_becomes_an_identity_of_its_group_for_a_week() {
     assert_eq!(answer.bundle, world.context.authority.current().bundle_pem());
     let left = Duration::from_secs(answer.not_after_s - now_s());
     assert!(left > Duration::from_secs(6 * 86_400) && left <= Duration::from_secs(7 * 86_400), "{left:?}");
-    let record = world.context.store.agent(identity.agent).await.unwrap().unwrap();
+    let record = world.context.store.agents().get(identity.agent).await.unwrap().unwrap();
     assert_eq!((record.name.as_str(), record.serial), ("host-a.corp", identity.serial));
 }
 
@@ -121,7 +121,7 @@ async fn renewal_needs_a_certificate_that_still_counts() {
     let known = identity(&world.enrol_with(&token, "a", &key()).await.unwrap());
     let csr = || RenewRequest { csr: key().csr_der().unwrap().into() };
     let renewed = world.agent(known.clone()).renew(csr()).await.unwrap().into_inner();
-    let record = world.context.store.agent(known.agent).await.unwrap().unwrap();
+    let record = world.context.store.agents().get(known.agent).await.unwrap().unwrap();
     assert_ne!(record.serial, known.serial);
     assert_eq!(record.not_after_s, renewed.not_after_s);
     let stranger = PeerIdentity { agent: AgentId::from_random(3), ..known.clone() };
@@ -131,7 +131,7 @@ async fn renewal_needs_a_certificate_that_still_counts() {
     late.validity.not_after = SystemTime::now() - Duration::from_secs(5);
     let status = world.agent(late).renew(csr()).await.unwrap_err();
     assert_eq!(reason(&status), (Code::Unauthenticated, "cert_expired"));
-    world.context.store.revoke_agent(known.agent, now_s()).await.unwrap();
+    world.context.store.agents().revoke(known.agent, now_s()).await.unwrap();
     for status in [
         world.agent(known.clone()).renew(csr()).await.unwrap_err(),
         world
@@ -160,7 +160,9 @@ async fn a_copied_identity_gets_no_other_certificate_and_people_see_it() {
     renew(&thief).await.unwrap();
     let (store, agent) = (&world.context.store, owner.agent);
     let long_ago = now_s() - 600;
-    assert!(store.hold(agent, &owner.serial, &owner.serial, long_ago).await.unwrap());
+    assert!(
+        store.agents().swap_last_credential(agent, &owner.serial, &owner.serial, long_ago).await.unwrap()
+    );
     for holder in [&thief, &owner, &thief] {
         let refused = renew(holder).await.unwrap_err();
         assert_eq!(reason(&refused), (Code::PermissionDenied, "identity_cloned"));
@@ -170,7 +172,7 @@ async fn a_copied_identity_gets_no_other_certificate_and_people_see_it() {
     assert_eq!(reason(&again), (Code::PermissionDenied, "identity_cloned"), "the key is in other hands");
     let asked = GetAgentRequest { agent: agent.to_string() };
     assert!(world.admin().agents().get(asked).await.unwrap().into_inner().clone_detect_time.is_some());
-    let audit = store.audit(&AuditFilter::newest(100)).await.unwrap();
+    let audit = store.audit_log().query(&AuditFilter::newest(100)).await.unwrap();
     let count = |action: &str| audit.iter().filter(|entry| entry.action == action).count();
     assert_eq!((count("agents.clone-detected"), count("agents.renew")), (1, 1), "{audit:?}");
 }
@@ -219,7 +221,7 @@ async fn an_agent_gets_nothing_before_people_have_approved_it() {
         list().await.into_iter().map(|agent| warren_api::enums::ApiEnum::label(agent.status())).collect();
     states.sort();
     assert_eq!(states, ["Awaiting setup", "Awaiting setup", "Revoked"]);
-    let audit = world.context.store.audit(&AuditFilter::newest(100)).await.unwrap();
+    let audit = world.context.store.audit_log().query(&AuditFilter::newest(100)).await.unwrap();
     let waits = audit.iter().filter(|entry| entry.outcome == "awaiting approval");
     assert_eq!(waits.count(), 2, "asking again is no news");
 }
@@ -230,7 +232,7 @@ async fn one_that_leaves_is_revoked_by_its_own_word_and_comes_back_as_another() 
     let (token, own) = (world.token("site", 0).await, key());
     let gone = identity(&world.enrol_with(&token, "a", &own).await.unwrap());
     world.agent(gone.clone()).leave(LeaveRequest {}).await.unwrap();
-    let record = world.context.store.agent(gone.agent).await.unwrap().unwrap();
+    let record = world.context.store.agents().get(gone.agent).await.unwrap().unwrap();
     assert!(record.revoked_s.is_some());
     assert!(world.context.registry.is_revoked(gone.agent), "also of its tunnels, at once");
     let again = world.agent(gone.clone()).leave(LeaveRequest {}).await.unwrap_err();

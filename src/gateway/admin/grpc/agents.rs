@@ -152,7 +152,7 @@ impl Agents for Services {
         let work = |api: Api, actor: Actor, asked: ApproveAgentRequest| async move {
             let agent = api.find_agent(&asked.agent).await?;
             let group = api.group_of(&agent).await?;
-            if api.records.within(&Scope::from(&group))?.approve_agent(agent.id, now_s()).await? {
+            if api.records.within(&Scope::from(&group))?.agents().approve(agent.id, now_s()).await? {
                 info!(agent = %agent.id, name = %agent.name, actor = actor.0.label(), "agent approved");
                 return Ok(ApproveAgentResponse {});
             }
@@ -196,7 +196,7 @@ impl Api {
     /// which may fail for lack of a quorum. A second revocation asks the group again.
     async fn revoke_agent(&self, actor: &Actor, agent: AgentRecord) -> Result<RevokeAgentResponse, Problem> {
         let group = self.group_of(&agent).await?;
-        self.records.within(&Scope::from(&group))?.revoke_agent(agent.id, now_s()).await?;
+        self.records.within(&Scope::from(&group))?.agents().revoke(agent.id, now_s()).await?;
         let cut = self.context.registry.cut_agent(group.id, agent.id, CloseReason::Revoked);
         info!(agent = %agent.id, group = group.label(), actor = actor.0.label(), closed_tunnels = cut, "agent revoked");
         // Also for an agent that has not joined yet: while its certificate is valid it still could, through a

@@ -63,7 +63,7 @@ impl Callers for Services {
                 expires_s: api.caller_expiry(asked.ttl, None, created_s)?,
                 creator: Some(Creator::from(&actor.0)),
             };
-            let created = api.records.within(&caller.scope)?.create_caller(&caller).await;
+            let created = api.records.within(&caller.scope)?.callers().create(&caller).await;
             created.map_err(|error| {
                 let name = caller.label();
                 let mut problem = Problem::from(error);
@@ -96,7 +96,7 @@ impl Callers for Services {
                 caller.expires_s = expires_s;
                 api.notes.is(told_end(&caller));
             }
-            api.records.within(&caller.scope)?.update_caller(&caller).await?;
+            api.records.within(&caller.scope)?.callers().update(&caller).await?;
             let caller = shown(&caller, &groups);
             caller.allow.iter().for_each(|right| api.notes.is(format_args!("allow {right}")));
             Ok(caller)
@@ -114,7 +114,7 @@ impl Callers for Services {
             caller.creator = Some(Creator::from(&actor.0));
             (caller.token_hash, caller.created_s) = (secret::hash_secret(&token), now_s);
             caller.verifier = Some(Verifier::of(&token).to_text());
-            api.records.within(&caller.scope)?.rotate_caller(&caller).await?;
+            api.records.within(&caller.scope)?.callers().rotate_token(&caller).await?;
             api.notes.is(told_end(&caller));
             api.told(caller, token).await
         };
@@ -150,7 +150,7 @@ impl Callers for Services {
     ) -> Result<Response<DeleteCallerResponse>, Status> {
         let work = |api: Api, _, asked: DeleteCallerRequest| async move {
             let caller = api.find_caller(&asked.caller).await?;
-            api.records.within(&caller.scope)?.delete_caller(caller.id).await?;
+            api.records.within(&caller.scope)?.callers().delete(caller.id).await?;
             api.notes.was(format_args!("caller {}", caller.id));
             Ok(DeleteCallerResponse {})
         };

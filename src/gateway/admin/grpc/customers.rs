@@ -24,7 +24,7 @@ impl Customers for Services {
             let id = CustomerId::from_random(rand::rng().random());
             let customer =
                 CustomerRecord { id, name: validate::parse("name", &asked.name)?, created_s: now_s() };
-            api.records.within(&Scope::All)?.create_customer(&customer).await?;
+            api.records.within(&Scope::All)?.customers().create(&customer).await?;
             api.notes.is(format_args!("customer {}", customer.id));
             Ok(shown(customer, &[]))
         };
@@ -59,7 +59,7 @@ impl Customers for Services {
     ) -> Result<Response<DeleteCustomerResponse>, Status> {
         let work = |api: Api, _, asked: DeleteCustomerRequest| async move {
             let customer = api.find_customer(&asked.customer).await?;
-            api.records.within(&Scope::All)?.delete_customer(customer.id, now_s()).await?;
+            api.records.within(&Scope::All)?.customers().delete(customer.id, now_s()).await?;
             api.notes.was(format_args!("customer {}", customer.id));
             Ok(DeleteCustomerResponse {})
         };

@@ -43,7 +43,7 @@ impl Groups for Services {
                 created_s: now_s(),
                 generation: FIRST_GENERATION,
             };
-            api.records.within(&Scope::from(&group))?.create_group(&group).await?;
+            api.records.within(&Scope::from(&group))?.groups().create(&group).await?;
             api.notes.about(Scope::from(&group));
             api.notes.is(format_args!("group {}", group.id));
             api.context.registry.name_group(&group);
@@ -91,7 +91,7 @@ impl Api {
     async fn delete_group(&self, asked: DeleteGroupRequest) -> Result<DeleteGroupResponse, Problem> {
         let group = self.find_group_strictly(&asked.group).await?;
         let store = self.records.within(&Scope::from(&group))?;
-        let agents = store.agents(Some(group.id)).await?;
+        let agents = store.agents().list_in_group(group.id).await?;
         let live = agents.iter().filter(|agent| agent.revoked_s.is_none()).count();
         if live > 0 && !asked.force {
             let message = format!(
@@ -101,7 +101,7 @@ impl Api {
             return Err(Problem::new(Code::FailedPrecondition, "group_has_agents", message));
         }
         // The store first: from here on no agent of the group is let in, even if this process dies.
-        let revoked = store.delete_group(group.id, now_s()).await?;
+        let revoked = store.groups().delete(group.id, now_s()).await?;
         self.notes.was(format_args!("group {}, agents {live}", group.id));
         for agent in revoked {
             self.context.registry.cut_agent(group.id, agent, CloseReason::Revoked);

@@ -68,7 +68,7 @@ impl Tokens for Services {
     ) -> Result<Response<RotateTokensResponse>, Status> {
         let work = |api: Api, _, asked: RotateTokensRequest| async move {
             let group = api.find_group(&asked.group).await?;
-            let generation = api.records.within(&Scope::from(&group))?.rotate_tokens(group.id).await?;
+            let generation = api.records.within(&Scope::from(&group))?.tokens().rotate(group.id).await?;
             api.notes.was(format_args!("generation {}", group.generation));
             api.notes.is(format_args!("generation {generation}"));
             Ok(RotateTokensResponse { generation })
@@ -82,7 +82,7 @@ impl Tokens for Services {
     ) -> Result<Response<RevokeTokenResponse>, Status> {
         let work = |api: Api, _, asked: RevokeTokenRequest| async move {
             let (token, group) = api.find_token(&asked.id).await?;
-            api.records.within(&Scope::from(&group))?.revoke_token(token.id, now_s()).await?;
+            api.records.within(&Scope::from(&group))?.tokens().revoke(token.id, now_s()).await?;
             Ok(RevokeTokenResponse {})
         };
         self.change(request, "tokens.revoke", work, |asked| asked.id.clone()).await
@@ -130,7 +130,7 @@ impl Api {
             error!(error = causes(&failed), "failed to sign registration token");
             Problem::new(Code::Internal, failed.reason(), failed.to_string())
         })?;
-        self.records.within(&Scope::from(&group))?.create_token(&record).await?;
+        self.records.within(&Scope::from(&group))?.tokens().create(&record).await?;
         let uses = record.max_uses.map_or_else(|| "unlimited".to_owned(), |uses| uses.to_string());
         self.notes.is(format_args!(
             "token {}, max uses {uses}, expires {}",

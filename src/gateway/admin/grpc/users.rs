@@ -58,7 +58,7 @@ impl Users for Services {
                 former: None,
                 creator: Some(Creator::from(&actor.0)),
             };
-            api.records.within(&user.scope)?.create_user(&user).await?;
+            api.records.within(&user.scope)?.users().create(&user).await?;
             api.notes.about(user.scope.clone());
             api.notes.is(format_args!("user {}, token {}", user.id, end(&user)));
             Ok(CreateUserResponse { user: Some(shown(&user, now_s())), token: secret })
@@ -105,7 +105,7 @@ impl Users for Services {
             if actor.0.id != user.id {
                 user.creator = Some(Creator::from(&actor.0));
             }
-            api.records.within(&user.scope)?.renew_user(&user).await?;
+            api.records.within(&user.scope)?.users().update_token(&user).await?;
             api.notes.is(format_args!("token {}", end(&user)));
             Ok(RenewUserResponse { user: Some(shown(&user, now_s())), token: secret })
         };
@@ -119,7 +119,7 @@ impl Users for Services {
         let work = |api: Api, _, asked: DeleteUserRequest| async move {
             let id = match api.find_user(&asked.user).await {
                 Ok(user) => {
-                    api.records.within(&user.scope)?.delete_user(user.id, now_s()).await?;
+                    api.records.within(&user.scope)?.users().delete(user.id, now_s()).await?;
                     api.notes.was(format_args!("user {}, {}", user.id, user.role));
                     user.id
                 }
@@ -158,7 +158,7 @@ impl Users for Services {
             return Ok(Response::new(SignOutResponse {}));
         }
         let work = |api: Api, _, _| async move {
-            api.records.within(&user.scope)?.sign_out(&hash, now_s()).await?;
+            api.records.within(&user.scope)?.users().sign_out(&hash, now_s()).await?;
             Ok(SignOutResponse {})
         };
         self.change(request, "users.sign-out", work, |_| String::new()).await

@@ -67,7 +67,7 @@ async fn once(
     let (store, request) = (door.context.store.clone(), Request::from_parts(head, body.into()));
     // This goes on when the program hangs up: it will ask again.
     let work = tokio::spawn(async move {
-        match store.begin_once(&change, now_ms()).await? {
+        match store.idempotency_keys().claim(&change, now_ms()).await? {
             Repeat::First => {}
             Repeat::Answered(sealed) => return replay(&seal, &sealed),
             Repeat::Other => {
@@ -86,7 +86,9 @@ async fn once(
         if answer.body.len() <= KEPT_BYTES_MAX || !answer.may_have_changed() {
             let sealed =
                 seal.seal(PURPOSE, &serde_json::to_vec(&answer).map_err(internal)?).map_err(internal)?;
-            if let Err(error) = store.end_once(&change, answer.may_have_changed().then_some(&sealed)).await {
+            if let Err(error) =
+                store.idempotency_keys().finish(&change, answer.may_have_changed().then_some(&sealed)).await
+            {
                 warn!(error = &error as &dyn Error, "failed to save the response for an idempotency key");
             }
         }

@@ -36,11 +36,11 @@ const WHO: &str = "gateway";
 const RESTORE: &str = "config.restore";
 
 /// Makes `agent`, which has no log, the new founder of its group if every agent that had the log was revoked.
-pub(crate) async fn succeed(store: &dyn Store, agent: &AgentRecord) -> Result<bool> {
+pub(crate) async fn succeed(store: &Store, agent: &AgentRecord) -> Result<bool> {
     let group = agent.group;
-    let view = store.view(group).await?;
+    let view = store.snapshots().get(group).await?;
     let view = view.and_then(|view| GroupSnapshot::decode(view.snapshot.as_slice()).ok());
-    let founder = store.voters().await?.into_iter().find(|known| known.group == group);
+    let founder = store.snapshots().list_summaries().await?.into_iter().find(|known| known.group == group);
     let had_it: Vec<AgentId> = match &view {
         Some(view) => view.members.iter().filter_map(|member| member.id.parse().ok()).collect(),
         None => founder.and_then(|known| known.founder).into_iter().collect(),
@@ -50,21 +50,21 @@ pub(crate) async fn succeed(store: &dyn Store, agent: &AgentRecord) -> Result<bo
         let named = had_it.contains(&other.id) || view.is_none() && other.id != agent.id;
         named && other.revoked_s.is_none()
     };
-    if had_it.is_empty() || store.agents(Some(group)).await?.iter().any(may_have_it) {
+    if had_it.is_empty() || store.agents().list_in_group(group).await?.iter().any(may_have_it) {
         return Ok(false);
     }
     let document = view.map(|view| view.document).unwrap_or_default();
-    store.found_again(group, agent.id, &document).await
+    store.bootstrap().rebootstrap(group, agent.id, &document).await
 }
 
 /// Puts back the config of groups that were founded again, through whichever gateway. Never ends by itself.
-pub async fn run(registry: Registry, store: Arc<dyn Store>) {
+pub async fn run(registry: Registry, store: Store) {
     loop {
-        match store.heirs().await {
+        match store.bootstrap().pending_restores().await {
             Ok(heirs) => {
                 registry.keep_ports_of(heirs.iter().copied().collect());
                 for group in heirs {
-                    restore(&registry, &*store, group).await;
+                    restore(&registry, &store, group).await;
                 }
             }
             Err(error) => {
@@ -79,7 +79,7 @@ pub async fn run(registry: Registry, store: Arc<dyn Store>) {
 }
 
 /// Puts a group's former config back, if the group serves here by now.
-async fn restore(registry: &Registry, store: &dyn Store, group: GroupId) {
+async fn restore(registry: &Registry, store: &Store, group: GroupId) {
     let view = registry.group(group).and_then(|observed| observed.view.clone());
     // The former members' view stays until the founder has reported.
     let serves = |view: &Arc<Snapshot>| {
@@ -87,7 +87,7 @@ async fn restore(registry: &Registry, store: &dyn Store, group: GroupId) {
         lives && registry.is_settled(group) && registry.has_tunnels(group)
     };
     let Some(view) = view.filter(serves) else { return };
-    let inherited = match store.inheritance(group).await {
+    let inherited = match store.bootstrap().saved_config(group).await {
         Ok(Some(inherited)) => inherited,
         Ok(None) => return,
         Err(error) => {
@@ -104,8 +104,8 @@ async fn restore(registry: &Registry, store: &dyn Store, group: GroupId) {
         Ok(revision) => {
             info!(%group, revision, "restored the group's config after the group was bootstrapped again");
             let (subject, made) = (format!("{group} revision {revision}"), audit::made(revision));
-            audit::write_changes(store, (WHO, RESTORE, &subject, "ok"), vec![made]).await;
-            if let Err(error) = store.forget_inheritance(group).await {
+            audit::write_changes(store, WHO, RESTORE, &subject, "ok", vec![made]).await;
+            if let Err(error) = store.bootstrap().delete_saved_config(group).await {
                 warn!(%group, error = &error as &dyn Error, "failed to mark group config as restored");
             }
         }

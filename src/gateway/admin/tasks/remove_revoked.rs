@@ -6,7 +6,6 @@
 
 use std::{
     collections::BTreeMap,
-    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -29,13 +28,13 @@ const AUTHOR: &str = "gateway";
 #[derive(Debug)]
 pub struct Leavers {
     registry: Registry,
-    store: Arc<dyn Store>,
+    store: Store,
     /// Members that a group has not removed, and when to ask again.
     later: BTreeMap<AgentId, Instant>,
 }
 
 impl Leavers {
-    pub fn new(registry: Registry, store: Arc<dyn Store>) -> Self {
+    pub fn new(registry: Registry, store: Store) -> Self {
         Self { registry, store, later: BTreeMap::new() }
     }
 
@@ -69,7 +68,7 @@ impl Leavers {
         match propose(&self.registry, group, AUTHOR, command).await {
             Ok(_) => {
                 info!(%group, agent = %member, "removed the revoked agent from its group");
-                audit::write(&*self.store, AUTHOR, "agents.remove", &member.to_string(), "ok").await;
+                audit::write(&self.store, AUTHOR, "agents.remove", &member.to_string(), "ok").await;
                 true
             }
             Err(problem) if problem.reason == "agent_not_in_group" => true,

@@ -4,7 +4,7 @@
 //! that a gateway asked for is in the audit, with the revision that it made. So each new revision is looked
 //! up there. A missing one gets an entry, with the member that made it.
 
-use std::{collections::BTreeMap, error::Error, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, error::Error, time::Duration};
 
 use thiserror::Error;
 use tokio::time::sleep;
@@ -36,7 +36,7 @@ enum LookError {
 }
 
 /// Checks the view that most voters of each group report. Never ends by itself.
-pub async fn run(registry: Registry, store: Arc<dyn Store>) {
+pub async fn run(registry: Registry, store: Store) {
     let (mut seen, mut looked) = (BTreeMap::new(), BTreeMap::new());
     loop {
         sleep(LOOK_EVERY).await;
@@ -46,7 +46,7 @@ pub async fn run(registry: Registry, store: Arc<dyn Store>) {
             if looked.get(&group).is_some_and(|looked| *looked >= revision) {
                 continue;
             }
-            match look(&registry, &*store, group, revision).await {
+            match look(&registry, &store, group, revision).await {
                 Ok(()) => drop(looked.insert(group, revision)),
                 Err(error) => {
                     warn!(%group, error = &error as &dyn Error, "failed to compare config changes with the audit log, retrying");
@@ -57,27 +57,27 @@ pub async fn run(registry: Registry, store: Arc<dyn Store>) {
     }
 }
 
-async fn look(registry: &Registry, store: &dyn Store, group: GroupId, to: u64) -> Result<(), LookError> {
-    let from = store.accounted(group).await?;
+async fn look(registry: &Registry, store: &Store, group: GroupId, to: u64) -> Result<(), LookError> {
+    let from = store.snapshots().audited_revision(group).await?;
     if from >= to {
         return Ok(());
     }
     let since_ms = now_ms().saturating_sub(LOOK_BACK_MS);
-    if from == 0 && store.group(group).await?.is_none_or(|group| group.created_s * 1_000 < since_ms) {
+    if from == 0 && store.groups().get(group).await?.is_none_or(|group| group.created_s * 1_000 < since_ms) {
         // Changes before the first check are not in the audit in this form, or not any more.
-        store.account(group, from, to).await?;
+        store.snapshots().advance_audited_revision(group, from, to).await?;
         return Ok(());
     }
     // The revision is the members' own claim, so the number of entries is limited.
     let revisions = from.max(to.saturating_sub(HISTORY_MAX as u64)) + 1..=to;
     let asked = Asked::read(store, group, since_ms, revisions.clone()).await?;
     if asked.has_all() {
-        store.account(group, from, to).await?;
+        store.snapshots().advance_audited_revision(group, from, to).await?;
         return Ok(());
     }
     let history = registry.history(group, 0).await?;
     // Only one of several gateways writes the entries.
-    if !store.account(group, from, to).await? {
+    if !store.snapshots().advance_audited_revision(group, from, to).await? {
         return Ok(());
     }
     for revision in revisions {
@@ -88,7 +88,7 @@ async fn look(registry: &Registry, store: &dyn Store, group: GroupId, to: u64) -
             }
             let changes = made.map(|made| made.diff.clone()).unwrap_or_default();
             let subject = format!("{group} revision {revision}");
-            audit::write_changes(store, (&who, "config.write", &subject, &outcome), changes).await;
+            audit::write_changes(store, &who, "config.write", &subject, &outcome, changes).await;
         }
     }
     Ok(())

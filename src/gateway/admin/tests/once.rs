@@ -25,7 +25,7 @@ async fn a_repeat_gets_the_first_answer_at_any_gateway() {
     let (status, is_replay, first) = token(&world, admin, "site").await;
     assert_eq!((status, is_replay), (201, false));
     assert_eq!(token(&other, admin, "site").await, (201, true, first.clone()));
-    assert_eq!(world.context.store.tokens(None).await.unwrap().len(), 1);
+    assert_eq!(world.context.store.tokens().list().await.unwrap().len(), 1);
     assert_eq!(token(&world, admin, "annex").await.2["reason"], "idempotency_key_reused");
 
     // The key gives nobody else the answer, and neither does the store.

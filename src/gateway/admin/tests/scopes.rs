@@ -116,15 +116,16 @@ impl Estate {
     }
 
     /// All that the store and the group have about this group.
-    async fn kept(&self, store: &dyn Store) -> String {
-        let group = Some(self.site.group);
-        let own = (store.agents(group).await.unwrap(), store.tokens(group).await.unwrap());
+    async fn kept(&self, store: &Store) -> String {
+        let mut tokens = store.tokens().list().await.unwrap();
+        tokens.retain(|token| token.group == self.site.group);
+        let own = (store.agents().list_in_group(self.site.group).await.unwrap(), tokens);
         let all = (
-            store.customers().await.unwrap(),
-            store.groups().await.unwrap(),
-            store.listeners().await.unwrap(),
+            store.customers().list().await.unwrap(),
+            store.groups().list().await.unwrap(),
+            store.listeners().list().await.unwrap(),
         );
-        let people = (store.users().await.unwrap(), store.callers().await.unwrap());
+        let people = (store.users().list().await.unwrap(), store.callers().list().await.unwrap());
         format!("{own:?}{all:?}{people:?}{:?}", self.site.authors())
     }
 }
@@ -294,7 +295,7 @@ async fn what_is_outside_of_a_scope_does_not_exist_for_its_users(by: By) {
             assert_eq!(by.call(world, token, "Groups/List", Vec::new()).await.reason, "");
         }
     }
-    let before = [sibling.kept(&*there.context.store).await, stranger.kept(&*there.context.store).await];
+    let before = [sibling.kept(&there.context.store).await, stranger.kept(&there.context.store).await];
 
     // Runs before the names were used in calls, since the audit would then contain them.
     for world in [&there, &here] {
@@ -322,7 +323,7 @@ async fn what_is_outside_of_a_scope_does_not_exist_for_its_users(by: By) {
             }
         }
     }
-    let after = [sibling.kept(&*there.context.store).await, stranger.kept(&*there.context.store).await];
+    let after = [sibling.kept(&there.context.store).await, stranger.kept(&there.context.store).await];
     assert_eq!(after, before, "nothing was changed");
 
     // With the same requests, a user without a scope can do everything.

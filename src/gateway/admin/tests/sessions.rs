@@ -50,7 +50,7 @@ async fn sessions_of_all_gateways_are_told_by_each() {
         silent_s: 0,
     };
     here.context.neighbours.up(silent.id, gone);
-    here.context.store.beat(&silent).await.unwrap();
+    here.context.store.gateways().heartbeat(&silent).await.unwrap();
     let listed = sessions.clone().list(list(true, 0)).await.unwrap().into_inner();
     let missing: Vec<_> = listed.unreachable.iter().map(|one| (&*one.gateway, &*one.message)).collect();
     assert_eq!((listed.sessions.len(), missing), (3, vec![(&*silent.id.to_string(), "not connected")]));

@@ -149,7 +149,7 @@ async fn a_person_who_signed_in_has_a_session_that_ends_and_no_other_token() {
             former: None,
             creator: None,
         };
-        world.context.store.sign_in(&person, now_s).await.unwrap();
+        world.context.store.users().sign_in(&person, now_s).await.unwrap();
         world.client(&token)
     };
     let (inside, ended) = (sign_in(1, now_s + 3_600).await, sign_in(2, now_s).await);

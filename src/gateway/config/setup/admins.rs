@@ -10,7 +10,7 @@ use tracing::info;
 use warren_core::id::{Name, UserId};
 use warren_identity::{keyfile, secret};
 use warren_store::{
-    Scope, SqlStore, Store, StoreError, StoreLocation, UserRecord, UserRole, UserToken, audit, clock::now_s,
+    Scope, Store, StoreError, StoreLocation, UserRecord, UserRole, UserToken, audit, clock::now_s,
 };
 
 use super::{SetupError, rotation::HOLDER};
@@ -21,13 +21,13 @@ pub(super) const TOKEN_FILE: &str = "admin.token";
 const NAME: &str = "admin";
 
 /// Creates the first admin if there is no user yet.
-pub(super) async fn first_admin(store: &dyn Store, token_path: &Path) -> Result<(), SetupError> {
-    if !store.users().await?.is_empty() {
+pub(super) async fn first_admin(store: &Store, token_path: &Path) -> Result<(), SetupError> {
+    if !store.users().list().await?.is_empty() {
         return Ok(());
     }
     // Write the file first: a crash in between must not leave a user with an unknown token.
     let hash = write_token(token_path)?;
-    match store.create_user(&admin(hash)).await {
+    match store.users().create(&admin(hash)).await {
         Ok(()) => info!(path = %token_path.display(), "created the admin user and wrote its token file"),
         // Another gateway on the same store was faster, so this file's token is useless.
         Err(StoreError::Taken { .. }) => {
@@ -53,10 +53,10 @@ pub async fn new_admin_token(config: &GatewayConfig) -> Result<PathBuf, SetupErr
     {
         return Err(SetupError::NoGateway { path: path.clone() });
     }
-    let store = SqlStore::open_as_it_is(&config.store).await?;
+    let store = Store::open_existing(&config.store).await?;
     let token_path = config.data_dir.join(TOKEN_FILE);
     let user = admin(write_token(&token_path)?);
-    store.replace_user(&user).await?;
+    store.users().upsert(&user).await?;
     audit::write(&store, HOLDER, "users.reset-token", NAME, "ok").await;
     store.close().await;
     Ok(token_path)

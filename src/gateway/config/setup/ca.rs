@@ -130,14 +130,19 @@ pub struct Current {
 impl Ca {
     /// Opens the authority in the store, or creates it; writes the roots to `path`.
     pub(super) async fn open(
-        store: &dyn Store,
+        store: &Store,
         operator: OperatorKey,
         path: &Path,
         now: SystemTime,
     ) -> Result<Self, SetupError> {
-        let text = match store.setting(AUTHORITY).await? {
+        let text = match store.settings().get(AUTHORITY).await? {
             Some(text) => text,
-            None => store.settle(AUTHORITY, &Kept::new(Root::generate(&operator, now)?).to_text()?).await?,
+            None => {
+                store
+                    .settings()
+                    .get_or_insert(AUTHORITY, &Kept::new(Root::generate(&operator, now)?).to_text()?)
+                    .await?
+            }
         };
         let current = Current::open(Kept::read(&text)?, &operator)?;
         let trust = Trust::from_pem(&current.bundle_pem())?;
@@ -147,8 +152,8 @@ impl Ca {
     }
 
     /// Takes over changes that another process made in the store. Returns whether there were any.
-    pub async fn follow(&self, store: &dyn Store) -> Result<bool, SetupError> {
-        let text = store.setting(AUTHORITY).await?.ok_or(SetupError::Setting { key: AUTHORITY })?;
+    pub async fn follow(&self, store: &Store) -> Result<bool, SetupError> {
+        let text = store.settings().get(AUTHORITY).await?.ok_or(SetupError::Setting { key: AUTHORITY })?;
         let kept = Kept::read(&text)?;
         // The secrets may have been sealed again, which changes nothing here.
         if kept.generation == self.current().generation {

@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use warren_identity::{OperatorKey, TokenKey};
-use warren_store::{SqlStore, Store, audit};
+use warren_store::{Store, audit};
 
 use super::{
     SetupError, TOKEN_KEY,
@@ -65,9 +65,9 @@ async fn change(
     change_root: impl Fn(Root) -> Result<Root, SetupError>,
     change_token_key: impl Fn(&str) -> Result<String, SetupError>,
 ) -> Result<(), SetupError> {
-    let store = SqlStore::open_as_it_is(&config.store).await?;
+    let store = Store::open_existing(&config.store).await?;
     let read = async |name| {
-        let text = store.setting(name).await?;
+        let text = store.settings().get(name).await?;
         text.ok_or_else(|| SetupError::NoGateway { path: config.data_dir.clone() })
     };
     let (authority, token_key) = (read(AUTHORITY).await?, read(TOKEN_KEY).await?);
@@ -81,7 +81,7 @@ async fn change(
         (TOKEN_KEY, token_key.clone(), change_token_key(&token_key)?),
     ];
     for (name, before, after) in changed {
-        if before != after && !store.replace_setting(name, &before, &after).await? {
+        if before != after && !store.settings().compare_and_swap(name, &before, &after).await? {
             return Err(SetupError::Overtaken);
         }
     }

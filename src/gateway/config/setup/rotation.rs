@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use tracing::info;
 use warren_core::id::{AgentId, GroupId, Name};
-use warren_store::{AgentRecord, SqlStore, Store, audit, clock::now_s};
+use warren_store::{AgentRecord, Store, audit, clock::now_s};
 
 use super::{
     SetupError,
@@ -60,19 +60,20 @@ pub struct Behind {
 }
 
 impl Rotation {
-    async fn of(store: &dyn Store, kept: &Kept) -> Result<Self, SetupError> {
+    async fn of(store: &Store, kept: &Kept) -> Result<Self, SetupError> {
         let stage = match &kept.next {
             None => return Ok(Self { stage: Stage::Settled, behind: Vec::new() }),
             Some(next) if next.signs => Stage::Signing,
             Some(_) => Stage::Spreading,
         };
         let now_s = now_s();
-        let is_behind = |agent: &AgentRecord| {
+        let is_behind = |agent: &&AgentRecord| {
             agent.is_in() && agent.not_after_s > now_s && agent.generation < kept.generation
         };
-        let behind = store.agents(None).await?.into_iter().filter(is_behind).map(|agent| Behind {
+        let agents = store.agents().list().await?;
+        let behind = agents.iter().filter(is_behind).map(|agent| Behind {
             agent: agent.id,
-            name: agent.name,
+            name: agent.name.clone(),
             group: agent.group,
             certificate_expires_s: agent.not_after_s,
         });
@@ -84,15 +85,15 @@ impl Rotation {
 ///
 /// This needs no token: a person who can write the store and has the operator key can do anything.
 pub async fn rotate_ca(config: &GatewayConfig, step: Step) -> Result<Rotation, SetupError> {
-    let store = SqlStore::open_as_it_is(&config.store).await?;
+    let store = Store::open_existing(&config.store).await?;
     let done = step_on(&store, config, step).await;
     store.close().await;
     done
 }
 
-async fn step_on(store: &SqlStore, config: &GatewayConfig, step: Step) -> Result<Rotation, SetupError> {
+async fn step_on(store: &Store, config: &GatewayConfig, step: Step) -> Result<Rotation, SetupError> {
     let no_gateway = || SetupError::NoGateway { path: config.data_dir.clone() };
-    let text = store.setting(AUTHORITY).await?.ok_or_else(no_gateway)?;
+    let text = store.settings().get(AUTHORITY).await?.ok_or_else(no_gateway)?;
     let kept = Kept::read(&text)?;
     let (action, fresh) = match step {
         Step::Status => return Rotation::of(store, &kept).await,
@@ -116,7 +117,7 @@ async fn step_on(store: &SqlStore, config: &GatewayConfig, step: Step) -> Result
             ("ca.finish-rotation", fresh)
         }
     };
-    if !store.replace_setting(AUTHORITY, &text, &fresh.to_text()?).await? {
+    if !store.settings().compare_and_swap(AUTHORITY, &text, &fresh.to_text()?).await? {
         return Err(SetupError::Overtaken);
     }
     let by_force = if step == (Step::Finish { force: true }) { "forced" } else { "" };
@@ -125,15 +126,15 @@ async fn step_on(store: &SqlStore, config: &GatewayConfig, step: Step) -> Result
 }
 
 /// Lets the next root sign as soon as all agents know it. Any gateway may do this, once for all of them.
-pub async fn advance(store: &dyn Store, ca: &Ca) -> Result<(), SetupError> {
+pub async fn advance(store: &Store, ca: &Ca) -> Result<(), SetupError> {
     if !ca.current().is_spreading() {
         return Ok(());
     }
-    let text = store.setting(AUTHORITY).await?.ok_or(SetupError::Setting { key: AUTHORITY })?;
+    let text = store.settings().get(AUTHORITY).await?.ok_or(SetupError::Setting { key: AUTHORITY })?;
     let kept = Kept::read(&text)?;
     let Some(fresh) = kept.clone().sign_with_next() else { return Ok(()) };
     if Rotation::of(store, &kept).await?.behind.is_empty()
-        && store.replace_setting(AUTHORITY, &text, &fresh.to_text()?).await?
+        && store.settings().compare_and_swap(AUTHORITY, &text, &fresh.to_text()?).await?
     {
         info!("all agents trust the new CA, which now issues agent certificates");
         ca.follow(store).await?;

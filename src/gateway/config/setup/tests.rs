@@ -34,9 +34,9 @@ async fn a_second_start_finds_what_the_first_made() {
     assert_eq!(roots(&first), roots(&second));
     assert_eq!(first.tokens.verifier(), second.tokens.verifier());
     assert_eq!(fs::read_to_string(&second.ca_path).unwrap(), roots(&second));
-    let user = second.store.user_by_token(&secret::hash_secret(token.trim())).await.unwrap().unwrap();
+    let user = second.store.users().get_by_token(&secret::hash_secret(token.trim())).await.unwrap().unwrap();
     assert_eq!((user.name.as_str(), user.role), ("admin", UserRole::Admin));
-    assert_eq!(second.store.users().await.unwrap().len(), 1);
+    assert_eq!(second.store.users().list().await.unwrap().len(), 1);
     for (name, expected) in
         [("", 0o700), ("operator.key", 0o600), ("gateway.db", 0o600), ("admin.token", 0o600)]
     {
@@ -53,22 +53,23 @@ async fn a_lost_admin_token_is_replaced_beside_a_gateway_that_runs() {
     assert!(!config.data_dir.exists(), "nothing is made in a folder that was mistyped");
     let running = Foundation::open(&config, SystemTime::now()).await.unwrap();
     let read = || fs::read_to_string(&running.token_path).unwrap().trim().to_owned();
-    let who = async |token: &str| running.store.user_by_token(&secret::hash_secret(token)).await.unwrap();
-    let (lost, was) = (read(), running.store.users().await.unwrap());
+    let who =
+        async |token: &str| running.store.users().get_by_token(&secret::hash_secret(token)).await.unwrap();
+    let (lost, was) = (read(), running.store.users().list().await.unwrap());
     fs::remove_file(&running.token_path).unwrap();
     assert_eq!(new_admin_token(&config).await.unwrap(), running.token_path);
     assert_eq!(mode(&running.token_path), 0o600);
     assert!(who(&lost).await.is_none());
     let user = who(&read()).await.unwrap();
     assert_eq!(UserRecord { token: was[0].token, ..user }, was[0]);
-    let entry = running.store.audit(&AuditFilter::newest(1)).await.unwrap().remove(0);
+    let entry = running.store.audit_log().query(&AuditFilter::newest(1)).await.unwrap().remove(0);
     assert_eq!((entry.action.as_str(), entry.subject.as_str()), ("users.reset-token", "admin"));
     // This also works after the user was deleted.
     let other = UserRecord { name: "ann".parse().unwrap(), ..was[0].clone() };
     let token = UserToken { hash: [9; 32], ..other.token };
     let other = UserRecord { id: warren_core::id::UserId::from_random(9), token, ..other };
-    running.store.create_user(&other).await.unwrap();
-    running.store.delete_user(was[0].id, now_s()).await.unwrap();
+    running.store.users().create(&other).await.unwrap();
+    running.store.users().delete(was[0].id, now_s()).await.unwrap();
     new_admin_token(&config).await.unwrap();
     assert_eq!(who(&read()).await.unwrap().role, UserRole::Admin);
 }
@@ -91,13 +92,15 @@ async fn a_wrong_or_missing_operator_key_is_told() {
 /// Gives an agent a new certificate, and records that the agent uses it.
 async fn renew(foundation: &Foundation, agent: AgentId) -> String {
     let (store, authority) = (&foundation.store, foundation.authority.current());
-    let known = store.agent(agent).await.unwrap().unwrap();
+    let known = store.agents().get(agent).await.unwrap().unwrap();
     let request = AgentRequest::parse(&PrivateKey::generate().unwrap().csr_der().unwrap()).unwrap();
     let (now, day) = (SystemTime::now(), Duration::from_secs(86_400));
     let issued = authority.issue_agent(&request, known.group, agent, now, day).unwrap();
     let ends = now_s() + day.as_secs();
-    assert!(store.renew_agent(agent, &issued.serial, ends, authority.generation()).await.unwrap());
-    assert!(store.hold(agent, &known.held, &issued.serial, now_s()).await.unwrap());
+    assert!(
+        store.agents().record_certificate(agent, &issued.serial, ends, authority.generation()).await.unwrap()
+    );
+    assert!(store.agents().swap_last_credential(agent, &known.held, &issued.serial, now_s()).await.unwrap());
     issuer_of(&issued.der).unwrap()
 }
 
@@ -114,15 +117,15 @@ async fn a_root_is_replaced_under_agents_that_follow_by_themselves() {
     let gateways_root = || issuer_of(&certificate.key.leaf()).unwrap();
     let old = gateways_root();
     let agents = [1, 2].map(warren_store::testing::agent);
-    warren_store::testing::enrol(&*here.store, &agents).await;
+    warren_store::testing::enrol(&here.store, &agents).await;
     for agent in agents {
         assert_eq!(renew(&here, agent).await, old);
     }
     let do_it = async |step| rotate_ca(&config, step).await;
     let behind = async || do_it(Step::Status).await.unwrap().behind.len();
     let follow = async |gateway: &Foundation| {
-        gateway.authority.follow(&*gateway.store).await.unwrap();
-        advance(&*gateway.store, &gateway.authority).await.unwrap();
+        gateway.authority.follow(&gateway.store).await.unwrap();
+        advance(&gateway.store, &gateway.authority).await.unwrap();
         certificate.renew_if_due(now).unwrap();
     };
     assert!(matches!(do_it(Step::Finish { force: true }).await, Err(SetupError::NoRotation)));
@@ -149,7 +152,7 @@ async fn a_root_is_replaced_under_agents_that_follow_by_themselves() {
     let new = renew(&here, agents[0]).await;
     assert_ne!(new, old);
     // The rotation does not wait for revoked agents.
-    here.store.revoke_agent(agents[1], now_s()).await.unwrap();
+    here.store.agents().revoke(agents[1], now_s()).await.unwrap();
     assert_eq!(do_it(Step::Finish { force: false }).await.unwrap().stage, Stage::Settled);
     follow(&here).await;
     assert_eq!(gateways_root(), new);

@@ -63,7 +63,7 @@ impl Passes {
             .map(|inside| inside.who.clone())
     }
 
-    pub(super) async fn watch(&self, store: &dyn Store) {
+    pub(super) async fn watch(&self, store: &Store) {
         let (mut looks, mut forgets) = (interval(LOOK_EVERY), interval(FORGET_EVERY));
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         forgets.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -71,7 +71,7 @@ impl Passes {
             tokio::select! {
                 _ = looks.tick() => self.look(store).await,
                 _ = forgets.tick() => {
-                    if let Err(error) = store.forget_callers(now_s().saturating_sub(SHOWN_S)).await {
+                    if let Err(error) = store.callers().delete_expired(now_s().saturating_sub(SHOWN_S)).await {
                         debug!(error = &error as &dyn Error, "failed to delete expired callers");
                     }
                 }
@@ -80,7 +80,7 @@ impl Passes {
     }
 
     /// While the store does not answer, connected callers stay.
-    async fn look(&self, store: &dyn Store) {
+    async fn look(&self, store: &Store) {
         let hashes: Vec<_> = {
             let mut inside = self.lock();
             inside.retain(|_, inside| inside.pass.strong_count() > 0);
@@ -99,7 +99,7 @@ impl Passes {
         if hashes.is_empty() {
             return;
         }
-        let good = match store.good_tokens(&hashes, now_s).await {
+        let good = match store.callers().filter_valid_tokens(&hashes, now_s).await {
             Ok(good) => good,
             Err(error) => return debug!(error = &error as &dyn Error, "failed to revalidate caller tokens"),
         };

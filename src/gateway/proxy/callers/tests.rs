@@ -16,9 +16,9 @@ const RESOURCES: usize = 50;
 
 async fn callers(folder: &tempfile::TempDir) -> Callers {
     let (registry, store) = (Registry::default(), store(folder).await);
-    let record = store.group(group()).await.unwrap().unwrap();
+    let record = store.groups().get(group()).await.unwrap().unwrap();
     registry.name_group(&record);
-    enrol(&*store, &[crate::testing::agent(1)]).await;
+    enrol(&store, &[crate::testing::agent(1)]).await;
     let member = connect(&registry, 1, echoing).await;
     let names: Vec<_> = (0..RESOURCES).map(|number| format!("r{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
@@ -56,7 +56,7 @@ async fn enter(callers: &Callers, number: u64, allow: Vec<Right>, expires_s: Opt
         expires_s,
         creator: None,
     };
-    callers.shared.store.create_caller(&caller).await.unwrap();
+    callers.shared.store.callers().create(&caller).await.unwrap();
     bearer(&token)
 }
 

@@ -170,12 +170,12 @@ impl Facts {
 /// Saves changed facts, at most once a minute, through whichever tunnels they arrive. Ends when the sender of
 /// `told` is dropped.
 pub(super) async fn keep_facts(
-    store: &dyn Store,
+    store: &Store,
     group: &Group,
     tunnel: &Tunnel,
     mut told: watch::Receiver<Facts>,
 ) {
-    let known = store.agent(tunnel.agent).await.ok().flatten();
+    let known = store.agents().get(tunnel.agent).await.ok().flatten();
     let mut kept = known.map(|record| record.version);
     while told.changed().await.is_ok() {
         let is_news = |facts: &Facts| facts.version.is_some() && facts.version != kept;
@@ -187,7 +187,7 @@ pub(super) async fn keep_facts(
         }
         // The agent may have reported another version meanwhile.
         let Some(version) = told.borrow_and_update().version.clone() else { continue };
-        match store.set_version(tunnel.agent, &version).await {
+        match store.agents().set_version(tunnel.agent, &version).await {
             Ok(()) => kept = Some(version),
             Err(error) => {
                 let error: &(dyn std::error::Error + 'static) = &error;
@@ -236,11 +236,11 @@ mod tests {
     async fn a_version_that_changes_all_the_time_is_written_once() {
         let folder = tempfile::tempdir().unwrap();
         let (registry, store) = (Registry::default(), store(&folder).await);
-        enrol(&*store, &[agent(1)]).await;
+        enrol(&store, &[agent(1)]).await;
         let member = connect(&registry, 1, echoing).await;
         let group = registry.entry(member.tunnel.group);
         let (tell, told) = watch::channel(Facts::default());
-        let kept = async || store.agent(agent(1)).await.unwrap().unwrap().version;
+        let kept = async || store.agents().get(agent(1)).await.unwrap().unwrap().version;
         let work = async {
             for version in ["1", "2", "3"] {
                 let mut said = snapshot(1, &[1], &[]);
@@ -249,13 +249,13 @@ mod tests {
                 while kept().await.is_empty() {}
                 // By the end of these writes, the next version would be saved too.
                 for address in ["a:1", "a:2", "a:3", "a:4"] {
-                    store.set_peer_address(agent(1), address).await.unwrap();
+                    store.agents().set_peer_address(agent(1), address).await.unwrap();
                 }
             }
         };
         tokio::select! {
             () = work => {}
-            () = keep_facts(&*store, &group, &member.tunnel, told) => panic!("it ends last"),
+            () = keep_facts(&store, &group, &member.tunnel, told) => panic!("it ends last"),
         }
         assert_eq!(kept().await, "1");
         assert!(group.hearing.note(agent(1), tokio::time::Instant::now()).is_some());

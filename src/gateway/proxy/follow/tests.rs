@@ -12,7 +12,7 @@ use crate::{
     testing::*,
 };
 
-fn gateway(store: Arc<dyn Store>) -> (Follower, Registry, Ingress) {
+fn gateway(store: Store) -> (Follower, Registry, Ingress) {
     let (registry, stop) = (Registry::default(), CancellationToken::new());
     let limits = DispatchLimits::default();
     let dispatcher = Dispatcher::new(
@@ -39,12 +39,16 @@ async fn what_another_gateway_changed_is_followed() {
     let port = socket.local_addr().unwrap().port();
     drop(socket);
     let at = ListenAt { host: None, port };
-    store.keep_listener(&ListenerRecord { group: group(), resource: name("db"), at }).await.unwrap();
+    store
+        .listeners()
+        .get_or_insert(&ListenerRecord { group: group(), resource: name("db"), at })
+        .await
+        .unwrap();
     follower.look().await.unwrap();
     assert_eq!(ingress.address(group(), &name("db")).map(|address| address.port()), Some(port));
 
     let member = connect(&registry, 1, echoing).await;
-    store.delete_group(group(), 1).await.unwrap();
+    store.groups().delete(group(), 1).await.unwrap();
     follower.look().await.unwrap();
     member.far.closed().await;
     assert_eq!(ingress.address(group(), &name("db")), None);

@@ -57,7 +57,7 @@ impl Move {
         let Self { shared, key, held, listener, address, .. } = self;
         let (group, resource) = key.clone();
         let record = ListenerRecord { group, resource, at: ListenAt::of(address, shared.host) };
-        shared.store.move_listener(&record).await.map_err(|error| match error {
+        shared.store.listeners().upsert(&record).await.map_err(|error| match error {
             StoreError::Taken { .. } => IngressError::InUse { address },
             error => error.into(),
         })?;

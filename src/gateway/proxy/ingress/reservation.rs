@@ -52,11 +52,12 @@ impl Reservation {
         let (group, resource) = self.key.clone();
         let at = ListenAt::of(self.address, self.shared.host);
         let record = ListenerRecord { group, resource, at };
-        let kept = self.shared.store.keep_listener(&record).await.map_err(|error| match error {
-            // A resource waits for this address to be free.
-            StoreError::Taken { .. } => IngressError::InUse { address: self.address },
-            error => error.into(),
-        })?;
+        let kept =
+            self.shared.store.listeners().get_or_insert(&record).await.map_err(|error| match error {
+                // A resource waits for this address to be free.
+                StoreError::Taken { .. } => IngressError::InUse { address: self.address },
+                error => error.into(),
+            })?;
         if kept != record {
             // Another gateway was faster.
             let address = kept.at.on(self.shared.host);

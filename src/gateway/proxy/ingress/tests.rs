@@ -18,7 +18,7 @@ const WIDE: PortRange = PortRange { low: 20_000, high: 29_999 };
 struct Bench {
     ingress: Ingress,
     registry: Registry,
-    store: Arc<dyn Store>,
+    store: Store,
     stop: CancellationToken,
 }
 
@@ -93,7 +93,7 @@ async fn another_try_takes_up_the_address_that_the_first_has_left() {
     assert!(TcpStream::connect(address).await.is_ok());
     let elsewhere = format!("127.0.0.1:{}", if address.port() == 20_000 { 20_001 } else { 20_000 });
     assert_eq!(reserve(Some(&elsewhere)).unwrap_err().reason(), "listening");
-    assert_eq!(bench.store.listeners().await.unwrap().len(), 1);
+    assert_eq!(bench.store.listeners().list().await.unwrap().len(), 1);
     bench.end().await;
 }
 
@@ -113,7 +113,7 @@ async fn an_address_is_kept_before_its_resource_is_made_and_forgotten_when_it_is
     let bench = Bench::on(&folder, WIDE).await;
     bench.ingress.follow().await.unwrap();
     assert_eq!(bench.ingress.address(group(), &name("db")), Some(address));
-    assert_eq!(bench.store.listeners().await.unwrap().len(), 1);
+    assert_eq!(bench.store.listeners().list().await.unwrap().len(), 1);
 }
 
 #[tokio::test]
@@ -170,7 +170,7 @@ async fn a_resource_made_elsewhere_gets_an_address_that_stays() {
     let address = bench.ingress.address(group(), &name("db")).unwrap();
     until("it is kept", || true).await;
     assert!(answers(address).await);
-    let kept = bench.store.listeners().await.unwrap();
+    let kept = bench.store.listeners().list().await.unwrap();
     assert_eq!((kept.len(), kept[0].at.on(LOOPBACK)), (1, address));
 }
 
@@ -180,7 +180,7 @@ async fn a_resource_that_is_gone_gives_its_address_back() {
     let bench = Bench::on(&folder, WIDE).await;
     let address = bench.commit("db", None).await;
     bench.ingress.close(group(), &name("db")).await;
-    assert!(bench.store.listeners().await.unwrap().is_empty());
+    assert!(bench.store.listeners().list().await.unwrap().is_empty());
     let mut again = bind::bind(address);
     for _ in 0..100 {
         if again.is_ok() {
@@ -213,7 +213,7 @@ async fn a_resource_that_is_missing_for_a_moment_keeps_its_address() {
     assert_eq!(listens(), Some(address));
     keeper.look(&bench.ingress.shared, true, later(21)).await;
     assert_eq!(listens(), None);
-    assert!(bench.store.listeners().await.unwrap().is_empty());
+    assert!(bench.store.listeners().list().await.unwrap().is_empty());
 }
 
 #[tokio::test]
@@ -264,7 +264,7 @@ async fn one_group_leaves_ports_to_the_others() {
     bench.registry.observe(&member.tunnel, snapshot(1, &[1], &names));
     let mut keeper = keep::Keeper::default();
     while keeper.look(&bench.ingress.shared, true, tokio::time::Instant::now()).await {}
-    let held = bench.store.listeners().await.unwrap().len();
+    let held = bench.store.listeners().list().await.unwrap().len();
     assert!((20..=24).contains(&held), "{held} of 30");
     // An explicit request gets a port as long as one is free.
     bench.commit("asked-for", None).await;
@@ -333,7 +333,7 @@ async fn a_resource_listens_on_every_gateway_until_one_closes_it() {
     two.ingress.follow().await.unwrap();
     keep::Keeper::default().look(&two.ingress.shared, true, tokio::time::Instant::now()).await;
     assert_eq!(two.ingress.address(group(), &name("db")), None);
-    assert!(one.store.listeners().await.unwrap().is_empty(), "it is not made again");
+    assert!(one.store.listeners().list().await.unwrap().is_empty(), "it is not made again");
 }
 
 #[tokio::test]

@@ -72,7 +72,7 @@ pub struct Guests {
 #[derive(Debug)]
 struct Shared {
     own: GatewayId,
-    store: Arc<dyn Store>,
+    store: Store,
     /// Gateways that the store confirmed.
     known: Mutex<BTreeSet<GatewayId>>,
     registry: Registry,
@@ -89,7 +89,7 @@ struct Shared {
 
 impl Guests {
     pub fn new(
-        store: Arc<dyn Store>,
+        store: Store,
         registry: Registry,
         dispatcher: Dispatcher,
         (own, machine, budget): (GatewayId, Config, Budget),
@@ -193,7 +193,7 @@ impl Shared {
             return Err(Refused::Expired(gateway));
         }
         let known = || self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        match self.store.gateways().await {
+        match self.store.gateways().list().await {
             Ok(all) if all.iter().any(|record| record.id == gateway) => {
                 let mut known = known();
                 known.retain(|known| all.iter().any(|record| record.id == *known));

@@ -37,7 +37,7 @@ const ECHO_WITHIN: Duration = Duration::from_secs(5);
 /// Keeps the tunnels up, see [`Links::run`].
 #[derive(Debug)]
 pub struct Links {
-    store: Arc<dyn Store>,
+    store: Store,
     dialer: Dialer,
     /// By id and address: a gateway that has moved may be listed twice for a while.
     known: BTreeMap<Place, Known>,
@@ -66,7 +66,7 @@ impl Links {
     /// `tls` shows this gateway's certificate; `budget` bounds the memory of sessions.
     pub fn new(
         neighbours: Neighbours,
-        store: Arc<dyn Store>,
+        store: Store,
         tls: Arc<ClientConfig>,
         (own, machine, budget): (GatewayId, Config, Budget),
     ) -> Self {
@@ -79,7 +79,7 @@ impl Links {
     /// Dials every gateway that serves, until `stop`. Tunnels that are up by then are left to
     /// [`Neighbours::drain`].
     pub async fn run(mut self, stop: CancellationToken) {
-        let mut bell = self.store.bell();
+        let mut bell = self.store.changes().subscribe();
         let mut looks = interval(LOOK_EVERY);
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -107,7 +107,7 @@ impl Links {
 
     async fn look(&mut self) -> Result<(), StoreError> {
         let own = self.dialer.hello.place;
-        let all = self.store.gateways().await?;
+        let all = self.store.gateways().list().await?;
         self.dialer.neighbours.keep_rooms(&all.iter().map(|gateway| gateway.id).collect());
         let serving: BTreeSet<Place> = all
             .into_iter()

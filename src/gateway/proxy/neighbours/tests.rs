@@ -24,7 +24,7 @@ use crate::{
 
 struct Gateway {
     id: GatewayId,
-    store: Arc<dyn Store>,
+    store: Store,
     registry: Registry,
     sessions: SessionLog,
     neighbours: Neighbours,
@@ -302,14 +302,14 @@ async fn whoever_is_no_gateway_on_this_store_is_refused() {
         version: "1".into(),
         silent_s: 0,
     };
-    here.store.beat(&record).await.unwrap();
+    here.store.gateways().heartbeat(&record).await.unwrap();
     assert_eq!(here.guests.lets_in(&identity(2, 60)).await, Ok(()));
     assert_eq!(here.guests.lets_in(&identity(2, -60)).await, Err("cert_expired"));
     assert_eq!(here.guests.lets_in(&identity(1, 60)).await, Err("unknown_gateway"), "its own id");
-    here.store.leave(record.id).await.unwrap();
+    here.store.gateways().deregister(record.id).await.unwrap();
     assert_eq!(here.guests.lets_in(&identity(2, 60)).await, Err("unknown_gateway"));
 
-    here.store.beat(&record).await.unwrap();
+    here.store.gateways().heartbeat(&record).await.unwrap();
     here.guests.lets_in(&identity(2, 60)).await.unwrap();
     here.store.close().await;
     assert_eq!(

@@ -93,7 +93,7 @@ async fn an_agent_that_nobody_knows_is_refused_with_the_reason() {
 async fn one_group_leaves_tunnels_to_others() {
     let folder = tempfile::tempdir().unwrap();
     let tunnels = tunnels(&folder).await;
-    enrol(&*tunnels.shared.store, &[agent(1)]).await;
+    enrol(&tunnels.shared.store, &[agent(1)]).await;
     let reason = async || {
         let response = tunnels.answer(&mut Request::new(()), Ok(&identity(agent(1)))).await;
         response.headers()["warren-reason"].to_str().unwrap().to_owned()

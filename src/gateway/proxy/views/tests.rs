@@ -1,4 +1,4 @@
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use warren_tunnel::CloseReason;
 
@@ -14,7 +14,7 @@ async fn a_restarted_gateway_believes_whom_it_believed_before() {
     registry.observe(&one.tunnel, snapshot(1, &[1, 2, 3], &["db"]));
     let keeping = tokio::spawn(keep(registry.clone(), store.clone()));
     let kept = async {
-        while store.view(group()).await.unwrap().is_none() {
+        while store.snapshots().get(group()).await.unwrap().is_none() {
             sleep(Duration::from_millis(5)).await;
         }
     };
@@ -23,7 +23,7 @@ async fn a_restarted_gateway_believes_whom_it_believed_before() {
 
     let registry = Registry::default();
     registry.cut_agent(group(), agent(3), CloseReason::Revoked);
-    read(&registry, &*store).await.unwrap();
+    read(&registry, &store).await.unwrap();
     assert_eq!(
         registry.electorate(group()).voters,
         BTreeSet::from([agent(1), agent(2)]),

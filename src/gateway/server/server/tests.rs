@@ -136,7 +136,13 @@ impl Running {
     /// Reports a resource to the gateway, and returns the address that it got.
     async fn resource(&self, enrolled: &Enrolled, resource: &str) -> SocketAddr {
         let registry = &self.parts.registry;
-        self.parts.foundation.store.mark_founded(enrolled.group, enrolled.agent).await.unwrap();
+        self.parts
+            .foundation
+            .store
+            .bootstrap()
+            .mark_bootstrapped(enrolled.group, enrolled.agent)
+            .await
+            .unwrap();
         until("the founder is known", || !registry.electorate(enrolled.group).voters.is_empty()).await;
         let tunnel = registry.tunnels().remove(0);
         let mut view = snapshot(1, &[1], &[resource]);
@@ -167,7 +173,7 @@ async fn an_agent_enrols_carries_sessions_and_is_revoked() {
     gateway.connected(enrolled.group).await;
     let address = gateway.resource(&enrolled, "db").await;
     let mut caller = echoes(address).await;
-    gateway.parts.foundation.store.revoke_agent(enrolled.agent, 1).await.unwrap();
+    gateway.parts.foundation.store.agents().revoke(enrolled.agent, 1).await.unwrap();
     // This gateway gets no message: it reads the store's changes by itself.
     let closed = timeout(Duration::from_secs(5), handle.closed()).await.unwrap();
     assert_eq!(closed.reason, CloseReason::Revoked);

@@ -15,7 +15,7 @@ use tracing::{debug, info, warn};
 use warren_core::id::{AgentId, GroupId, Name};
 use warren_gateway_config::setup::{self, CallerCertificate, SetupError};
 use warren_proxy::metrics;
-use warren_store::{AgentRecord, Store, StoreError, clock::now_ms};
+use warren_store::{Store, StoreError, clock::now_ms};
 
 use super::Parts;
 
@@ -57,8 +57,8 @@ pub(super) async fn run(parts: Parts) {
 
 /// Follows changes of the certificate authority, also through other gateways. Never ends by itself.
 pub(super) async fn follow_authority(parts: Parts) {
-    let (store, authority) = (&*parts.foundation.store, &parts.foundation.authority);
-    let (mut bell, mut looks, mut failed) = (store.bell(), ticks(AUTHORITY_EVERY), false);
+    let (store, authority) = (&parts.foundation.store, &parts.foundation.authority);
+    let (mut bell, mut looks, mut failed) = (store.changes().subscribe(), ticks(AUTHORITY_EVERY), false);
     loop {
         tokio::select! {
             // Without its sender the store is being closed, and this gateway too.
@@ -115,7 +115,7 @@ pub(super) async fn beat(parts: Parts) {
         let mut beats = ticks(BEAT_EVERY);
         loop {
             beats.tick().await;
-            if let Err(error) = store.beat(&parts.record).await {
+            if let Err(error) = store.gateways().heartbeat(&parts.record).await {
                 debug!(error = &error as &dyn Error, "failed to write gateway heartbeat to the store");
             }
         }
@@ -132,7 +132,7 @@ pub(super) async fn follow_enrolled(parts: Parts) {
     let (mut looks, mut copied) = (ticks(ENROLLED_EVERY), Vec::new());
     loop {
         looks.tick().await;
-        match read_enrolled(&parts, &*parts.foundation.store).await {
+        match read_enrolled(&parts, &parts.foundation.store).await {
             Ok(found) => copied = found,
             Err(error) => warn!(error = &error as &dyn Error, "failed to list enrolled agents"),
         }
@@ -148,12 +148,12 @@ fn ticks(every: Duration) -> Interval {
 }
 
 /// Returns how many agents of each group have a copied identity.
-async fn read_enrolled(parts: &Parts, store: &dyn Store) -> Result<Vec<(Arc<str>, usize)>, StoreError> {
+async fn read_enrolled(parts: &Parts, store: &Store) -> Result<Vec<(Arc<str>, usize)>, StoreError> {
     let mut groups: BTreeMap<GroupId, (BTreeMap<AgentId, Name>, usize)> = BTreeMap::new();
-    for agent in store.agents(None).await?.into_iter().filter(AgentRecord::is_in) {
+    for agent in store.agents().list().await?.iter().filter(|agent| agent.is_in()) {
         let (enrolled, copied) = groups.entry(agent.group).or_default();
         *copied += usize::from(agent.copied_s.is_some());
-        enrolled.insert(agent.id, agent.name);
+        enrolled.insert(agent.id, agent.name.clone());
     }
     let copied = parts.registry.named_groups().into_iter().map(|group| {
         let (enrolled, copied) = groups.remove(&group.group).unwrap_or_default();

@@ -9,20 +9,20 @@ use super::*;
 async fn a_database_that_is_away_is_told_and_found_again() {
     let server = Postgres::start(&[]);
     let location = database(&server);
-    let store = SqlStore::open(&location).await.unwrap();
-    store.settle("k", "one").await.unwrap();
+    let store = Store::open(&location).await.unwrap();
+    store.settings().get_or_insert("k", "one").await.unwrap();
 
     server.end();
-    let away = store.setting("k").await.unwrap_err();
+    let away = store.settings().get("k").await.unwrap_err();
     assert!(matches!(away, StoreError::Away { .. }), "{away:?}");
-    let away = store.settle("k", "two").await.unwrap_err();
+    let away = store.settings().get_or_insert("k", "two").await.unwrap_err();
     assert!(matches!(away, StoreError::Away { .. }), "{away:?}");
-    let at_start = SqlStore::open(&location).await.unwrap_err();
+    let at_start = Store::open(&location).await.unwrap_err();
     assert!(matches!(at_start, StoreError::OpenAway { .. }), "{at_start:?}");
 
     server.begin();
-    assert_eq!(store.settle("k", "two").await.unwrap(), "one");
-    assert_eq!(store.setting("k").await.unwrap().as_deref(), Some("one"));
+    assert_eq!(store.settings().get_or_insert("k", "two").await.unwrap(), "one");
+    assert_eq!(store.settings().get("k").await.unwrap().as_deref(), Some("one"));
 }
 
 #[tokio::test]
@@ -33,12 +33,12 @@ async fn a_change_that_nobody_waits_for_any_more_holds_up_no_other() {
         // Dropped halfway, as when a caller disconnects.
         tokio::select! {
             biased;
-            done = opened.store.settle("a", "1") => drop(done),
+            done = opened.store.settings().get_or_insert("a", "1") => drop(done),
             () = tokio::task::yield_now() => {}
         }
     };
     given_up.await;
-    assert_eq!(opened.store.settle("b", "2").await.unwrap(), "2");
+    assert_eq!(opened.store.settings().get_or_insert("b", "2").await.unwrap(), "2");
 }
 
 #[tokio::test]
@@ -46,10 +46,10 @@ async fn a_change_that_nobody_waits_for_any_more_holds_up_no_other() {
 async fn a_database_that_takes_too_long_is_as_good_as_away() {
     let server = shared_server();
     let location = database(&server);
-    let store = SqlStore::open(&location).await.unwrap();
+    let store = Store::open(&location).await.unwrap();
     let mut other = PgConnection::connect(&location.to_string()).await.unwrap();
     other.execute("BEGIN").await.unwrap();
     other.execute("LOCK TABLE settings").await.unwrap();
-    let late = store.setting("k").await.unwrap_err();
+    let late = store.settings().get("k").await.unwrap_err();
     assert!(matches!(late, StoreError::Away { .. }), "{late:?}");
 }

@@ -39,7 +39,7 @@ async fn a_password_travels_over_tls_that_is_checked() {
             Some(password) => url.with_password(password.to_owned()),
             None => url,
         };
-        SqlStore::open(&StoreLocation::Postgres(url)).await
+        Store::open(&StoreLocation::Postgres(url)).await
     };
     let checked = format!("sslmode=verify-full&sslrootcert={}", root.display());
     let good = Some("open sesame");
@@ -52,7 +52,7 @@ async fn a_password_travels_over_tls_that_is_checked() {
         tokio::time::sleep(Duration::from_millis(20)).await;
         opened = open(url("localhost", &checked), good).await;
     }
-    opened.unwrap().settle("k", "one").await.unwrap();
+    opened.unwrap().settings().get_or_insert("k", "one").await.unwrap();
 
     let refused = open(url("localhost", &checked), Some("shut sesame")).await.unwrap_err();
     assert!(matches!(refused, StoreError::Open { .. }), "{refused:?}");

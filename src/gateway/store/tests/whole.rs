@@ -5,21 +5,25 @@ use std::fmt::Debug;
 use super::*;
 
 /// Adds data to every table.
-async fn fill(store: &dyn Store) {
-    store.settle("authority", "sealed").await.unwrap();
+async fn fill(store: &Store) {
+    store.settings().get_or_insert("authority", "sealed").await.unwrap();
     let acme = customer(store, 1, "acme").await;
     let site = a_group(1, "prod", Some(&acme));
-    store.create_group(&site).await.unwrap();
+    store.groups().create(&site).await.unwrap();
     let gone = group(store, 2).await;
     let by = token(store, 1, &site, Some(9)).await;
     let (one, two) = (enrolled(store, 1, &site, by).await, enrolled(store, 2, &site, by).await);
-    assert!(store.claim_founder(site.id, one).await.unwrap());
-    store.renew_agent(one, "ab", NOW + 9, 1).await.unwrap();
-    store.revoke_agent(two, NOW).await.unwrap();
-    store.delete_group(gone.id, NOW).await.unwrap();
+    assert!(store.bootstrap().claim(site.id, one).await.unwrap());
+    store.agents().record_certificate(one, "ab", NOW + 9, 1).await.unwrap();
+    store.agents().revoke(two, NOW).await.unwrap();
+    store.groups().delete(gone.id, NOW).await.unwrap();
     let at = ListenAt { host: None, port: 5000 };
-    store.keep_listener(&ListenerRecord { group: site.id, resource: name("db"), at }).await.unwrap();
-    store.create_user(&user(1, UserRole::Admin)).await.unwrap();
+    store
+        .listeners()
+        .get_or_insert(&ListenerRecord { group: site.id, resource: name("db"), at })
+        .await
+        .unwrap();
+    store.users().create(&user(1, UserRole::Admin)).await.unwrap();
     let caller = CallerRecord {
         id: CallerId::from_random(1),
         name: name("etl"),
@@ -31,49 +35,49 @@ async fn fill(store: &dyn Store) {
         expires_s: None,
         creator: None,
     };
-    store.create_caller(&caller).await.unwrap();
-    store.add_audit(&entry(7)).await.unwrap();
+    store.callers().create(&caller).await.unwrap();
+    store.audit_log().append(&entry(7)).await.unwrap();
     let told = [("group".to_owned(), Some("told".to_owned()))];
-    assert!(store.take_turn_to_tell(GatewayId::from_random(1), 60).await.unwrap());
-    assert!(store.keep_notices(GatewayId::from_random(1), &told).await.unwrap());
+    assert!(store.notifier().acquire_lease(GatewayId::from_random(1), 60).await.unwrap());
+    assert!(store.notifier().save_state(GatewayId::from_random(1), &told).await.unwrap());
 }
 
 /// The data that people and gateways read from it.
-async fn seen(store: &dyn Store) -> impl PartialEq + Debug {
-    let settled = store.setting("authority").await.unwrap();
-    let owners = (store.customers().await.unwrap(), store.groups().await.unwrap());
-    let enrolled = (store.agents(None).await.unwrap(), store.revocations(0).await.unwrap());
-    let rest = (store.tokens(None).await.unwrap(), store.listeners().await.unwrap());
+async fn seen(store: &Store) -> impl PartialEq + Debug {
+    let settled = store.settings().get("authority").await.unwrap();
+    let owners = (store.customers().list().await.unwrap(), store.groups().list().await.unwrap());
+    let enrolled = (store.agents().list().await.unwrap(), store.agents().revocations_after(0).await.unwrap());
+    let rest = (store.tokens().list().await.unwrap(), store.listeners().list().await.unwrap());
     (
         settled,
         owners,
         enrolled,
         rest,
-        store.users().await.unwrap(),
-        store.callers().await.unwrap(),
-        store.notices().await.unwrap(),
-        store.audit(&AuditFilter::newest(9)).await.unwrap(),
+        store.users().list().await.unwrap(),
+        store.callers().list().await.unwrap(),
+        store.notifier().load_state().await.unwrap(),
+        store.audit_log().query(&AuditFilter::newest(9)).await.unwrap(),
     )
 }
 
 async fn carry(from: Opened, to: Opened) {
-    fill(&*from.store).await;
-    let text = SqlStore::open_as_it_is(&from.location).await.unwrap().export().await.unwrap().to_text(NOW);
+    fill(&from.store).await;
+    let text = Store::open_existing(&from.location).await.unwrap().export().await.unwrap().to_text(NOW);
     let whole = Whole::from_text(&text).unwrap();
-    let target = SqlStore::open(&to.location).await.unwrap();
+    let target = Store::open(&to.location).await.unwrap();
     target.import(&whole).await.unwrap();
-    assert_eq!(seen(&*to.store).await, seen(&*from.store).await);
+    assert_eq!(seen(&to.store).await, seen(&from.store).await);
     assert_eq!(target.export().await.unwrap(), whole);
     assert!(matches!(target.import(&whole).await, Err(StoreError::NotEmpty { .. })), "never twice");
 
     // The copy works like any other store: numbers continue, the founder is known.
     let one = AgentId::from_random(1);
-    let before = to.store.revocations(0).await.unwrap();
-    to.store.revoke_agent(one, NOW).await.unwrap();
-    let news = to.store.revocations(before[0].number).await.unwrap();
+    let before = to.store.agents().revocations_after(0).await.unwrap();
+    to.store.agents().revoke(one, NOW).await.unwrap();
+    let news = to.store.agents().revocations_after(before[0].number).await.unwrap();
     assert_eq!(news.iter().map(|revocation| revocation.agent).collect::<Vec<_>>(), [one]);
-    to.store.add_audit(&entry(8)).await.unwrap();
-    assert_eq!(to.store.audit(&AuditFilter::newest(9)).await.unwrap().len(), 2);
+    to.store.audit_log().append(&entry(8)).await.unwrap();
+    assert_eq!(to.store.audit_log().query(&AuditFilter::newest(9)).await.unwrap().len(), 2);
 }
 
 #[tokio::test]
@@ -100,11 +104,11 @@ async fn from_server_to_file() {
 async fn a_store_that_is_not_there_is_not_made_by_looking() {
     let folder = tempfile::tempdir().unwrap();
     let location = StoreLocation::Sqlite(folder.path().join("mistyped.db"));
-    let refused = SqlStore::open_as_it_is(&location).await;
+    let refused = Store::open_existing(&location).await;
     assert!(matches!(refused, Err(StoreError::NoTables { .. })));
     assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
     if let Some(server) = shared_server() {
-        let refused = SqlStore::open_as_it_is(&database(&server)).await;
+        let refused = Store::open_existing(&database(&server)).await;
         assert!(matches!(refused, Err(StoreError::NoTables { .. })));
     }
 }

@@ -10,7 +10,7 @@ use anyhow::Context;
 use serde::Serialize;
 use warren_gateway::{
     config::StoreLocation,
-    store::{Counts, SqlStore, Store, Whole},
+    store::{Counts, Store, Whole},
 };
 use warren_identity::{keyfile, owner};
 
@@ -30,7 +30,7 @@ struct Carried {
 }
 
 pub(super) async fn export(location: &StoreLocation, file: &Path, format: Format) -> anyhow::Result<()> {
-    let store = SqlStore::open_as_it_is(location).await?;
+    let store = Store::open_existing(location).await?;
     let whole = store.export().await?;
     store.close().await;
     let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
@@ -61,7 +61,7 @@ pub(super) async fn import(location: &StoreLocation, file: &Path, format: Format
         let unusable = || format!("failed to create directory `{}`", folder.display());
         owner::make_folder(folder).with_context(unusable)?;
     }
-    let store = SqlStore::open(location).await?;
+    let store = Store::open(location).await?;
     store.import(&whole).await?;
     store.close().await;
     let carried = Carried::new(location, file, &whole);

@@ -26,7 +26,8 @@ impl Api {
             "" => (self.records.groups().await?, self.records.agents().await?),
             text => {
                 let group = self.find_group(text).await?;
-                let agents = self.records.within(&Scope::from(&group))?.agents(Some(group.id)).await?;
+                let agents =
+                    self.records.within(&Scope::from(&group))?.agents().list_in_group(group.id).await?;
                 (vec![group], agents.into())
             }
         };

@@ -28,7 +28,7 @@ impl Asked {
 
     /// Reads the group's entries from the newest on, as far as they can be about these revisions.
     pub(super) async fn read(
-        store: &dyn Store,
+        store: &Store,
         group: GroupId,
         since_ms: u64,
         revisions: RangeInclusive<u64>,
@@ -36,7 +36,7 @@ impl Asked {
         let mut asked = Self::new(revisions);
         let mut filter = AuditFilter { group: Some(group), since_ms, ..AuditFilter::newest(PAGE) };
         for _ in 0..PAGES_MAX {
-            let page = store.audit(&filter).await?;
+            let page = store.audit_log().query(&filter).await?;
             page.iter().for_each(|entry| asked.note(entry));
             let Some(last) = page.last().filter(|last| asked.needs_older_than(last)) else { break };
             filter.before = Some(last.number);

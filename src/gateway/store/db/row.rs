@@ -1,0 +1,91 @@
+//! Rows of either database, and how to read their columns.
+
+use std::{fmt, str::FromStr};
+
+use sqlx::{Decode, Postgres, Row as _, Sqlite, Type, postgres::PgRow, sqlite::SqliteRow};
+
+use super::failed;
+use crate::{Result, StoreError};
+
+pub(crate) enum Row {
+    Sqlite(SqliteRow),
+    Postgres(PgRow),
+}
+
+impl Row {
+    pub(crate) fn text(&self, column: &'static str) -> Result<String> {
+        self.get(column)
+    }
+
+    pub(crate) fn parse<T: FromStr>(&self, column: &'static str) -> Result<T> {
+        let text = self.text(column)?;
+        text.parse().map_err(|_| StoreError::Corrupt { what: column, found: text })
+    }
+
+    pub(crate) fn parse_optional<T: FromStr>(&self, column: &'static str) -> Result<Option<T>> {
+        let Some(text) = self.get::<Option<String>>(column)? else { return Ok(None) };
+        text.parse().map(Some).map_err(|_| StoreError::Corrupt { what: column, found: text })
+    }
+
+    pub(crate) fn number<T: TryFrom<i64>>(&self, column: &'static str) -> Result<T> {
+        let number: i64 = self.get(column)?;
+        number.try_into().map_err(|_| StoreError::Corrupt { what: column, found: number.to_string() })
+    }
+
+    pub(crate) fn number_optional<T: TryFrom<i64>>(&self, column: &'static str) -> Result<Option<T>> {
+        let Some(number) = self.get::<Option<i64>>(column)? else { return Ok(None) };
+        let corrupt = |_| StoreError::Corrupt { what: column, found: number.to_string() };
+        number.try_into().map(Some).map_err(corrupt)
+    }
+
+    pub(crate) fn hash(&self, column: &'static str) -> Result<[u8; 32]> {
+        let bytes: Vec<u8> = self.get(column)?;
+        let length = bytes.len();
+        bytes.try_into().map_err(|_| StoreError::Corrupt { what: column, found: format!("{length} bytes") })
+    }
+
+    pub(crate) fn get<T>(&self, column: &'static str) -> Result<T>
+    where
+        T: for<'r> Decode<'r, Sqlite> + Type<Sqlite> + for<'r> Decode<'r, Postgres> + Type<Postgres>,
+    {
+        match self {
+            Self::Sqlite(row) => row.try_get(column),
+            Self::Postgres(row) => row.try_get(column),
+        }
+        .map_err(|error| failed("read a row", error))
+    }
+}
+
+impl From<SqliteRow> for Row {
+    fn from(row: SqliteRow) -> Self {
+        Self::Sqlite(row)
+    }
+}
+
+impl From<PgRow> for Row {
+    fn from(row: PgRow) -> Self {
+        Self::Postgres(row)
+    }
+}
+
+impl fmt::Debug for Row {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Row(…)")
+    }
+}
+
+/// Turns the error for a name in use into [`StoreError::Taken`].
+pub(crate) fn taken(error: StoreError, what: &'static str, name: impl fmt::Display) -> StoreError {
+    match &error {
+        StoreError::Database { source: sqlx::Error::Database(refused), .. }
+            if refused.is_unique_violation() =>
+        {
+            StoreError::Taken { what, name: name.to_string() }
+        }
+        _ => error,
+    }
+}
+
+pub(crate) fn unknown(what: &'static str, name: impl fmt::Display) -> StoreError {
+    StoreError::Unknown { what, name: name.to_string() }
+}

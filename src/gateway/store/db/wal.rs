@@ -1,0 +1,133 @@
+//! Syncs SQLite's log to disk once for all changes that wait for it.
+//!
+//! SQLite would sync after each commit, and only one change can commit at a time: at 3 ms a sync, no more than 300
+//! changes a second. Here it writes without a sync, and each change then waits until its bytes are on disk. One sync
+//! serves all changes that were written before it began.
+//!
+//! SQLite takes its locks in another file (`-shm`), so opening and closing the log here releases none of them.
+
+use std::{
+    fs::File,
+    io,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::SeqCst},
+    },
+};
+
+use tokio::{sync::Mutex, task::spawn_blocking};
+
+/// Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct Wal(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    log: PathBuf,
+    /// Changes written so far.
+    written: AtomicU64,
+    /// Its holder syncs.
+    synced: Mutex<Synced>,
+}
+
+#[derive(Debug, Default)]
+struct Synced {
+    /// Changes on disk so far.
+    changes: u64,
+    /// The log whose name is on disk, too. SQLite begins a new one when all connections were closed.
+    log: Option<u64>,
+}
+
+impl Wal {
+    /// Of the database in this file.
+    pub(crate) fn of(database: &Path) -> Self {
+        let mut log = database.as_os_str().to_owned();
+        log.push("-wal");
+        Self(Arc::new(Shared { log: log.into(), written: AtomicU64::new(0), synced: Mutex::default() }))
+    }
+
+    /// Returns when everything that was committed before the call is on disk.
+    pub(crate) async fn sync(&self) -> io::Result<()> {
+        let mine = self.0.written.fetch_add(1, SeqCst) + 1;
+        let mut synced = self.0.synced.lock().await;
+        if synced.changes >= mine {
+            return Ok(());
+        }
+        let all = self.0.written.load(SeqCst);
+        let (log, known) = (self.0.log.clone(), synced.log);
+        let log = spawn_blocking(move || sync(&log, known)).await.map_err(io::Error::other)??;
+        *synced = Synced { changes: all, log };
+        Ok(())
+    }
+}
+
+/// Returns the log's identity.
+fn sync(log: &Path, known: Option<u64>) -> io::Result<Option<u64>> {
+    let file = match File::options().write(true).open(log) {
+        Ok(file) => file,
+        // SQLite has moved everything into the database, and synced that.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    file.sync_data()?;
+    let identity = identity(&file)?;
+    if identity != known {
+        sync_name(log)?;
+    }
+    Ok(identity)
+}
+
+#[cfg(unix)]
+fn identity(file: &File) -> io::Result<Option<u64>> {
+    Ok(Some(std::os::unix::fs::MetadataExt::ino(&file.metadata()?)))
+}
+
+/// The log must be found again after a power cut.
+#[cfg(unix)]
+fn sync_name(log: &Path) -> io::Result<()> {
+    log.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
+}
+
+/// Windows has no call to sync a name.
+#[cfg(not(unix))]
+#[expect(clippy::unnecessary_wraps, reason = "as on Unix")]
+fn identity(_: &File) -> io::Result<Option<u64>> {
+    Ok(None)
+}
+
+#[cfg(not(unix))]
+#[expect(clippy::unnecessary_wraps, reason = "as on Unix")]
+fn sync_name(_: &Path) -> io::Result<()> {
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn one_sync_serves_all_that_wait() {
+        let folder = tempfile::tempdir().unwrap();
+        let wal = Wal::of(&folder.path().join("t.db"));
+        wal.sync().await.unwrap();
+        std::fs::write(folder.path().join("t.db-wal"), "log").unwrap();
+        let turn = wal.0.synced.lock().await;
+        let waiting: Vec<_> = (0..9)
+            .map(|_| {
+                tokio::spawn({
+                    let wal = wal.clone();
+                    async move { wal.sync().await }
+                })
+            })
+            .collect();
+        while wal.0.written.load(SeqCst) < 10 {
+            tokio::task::yield_now().await;
+        }
+        drop(turn);
+        for one in waiting {
+            one.await.unwrap().unwrap();
+        }
+        assert_eq!(wal.0.synced.lock().await.changes, 10);
+    }
+}

@@ -1,0 +1,56 @@
+//! The store's error type.
+
+use thiserror::Error;
+
+/// Why the store refused or failed. Nothing was changed, except perhaps with `Away`.
+#[derive(Debug, Error)]
+pub enum StoreError {
+    #[error("{what} `{name}` already exists")]
+    Taken { what: &'static str, name: String },
+    #[error("{what} `{name}` not found")]
+    Unknown { what: &'static str, name: String },
+    #[error("customer `{name}` still has groups; delete them first")]
+    CustomerInUse { name: String },
+    #[error("`{name}` is the last admin; create another admin first")]
+    LastAdmin { name: String },
+    /// The database was not reached, or did not answer in time. The request may still have been carried out.
+    #[error("failed to {act}: the store's database is unavailable")]
+    Away {
+        act: &'static str,
+        #[source]
+        source: Box<dyn std::error::Error + Send + Sync>,
+    },
+    #[error("failed to {act}: database error")]
+    Database {
+        act: &'static str,
+        #[source]
+        source: sqlx::Error,
+    },
+    #[error("the store contains an invalid value for {what}: {found}")]
+    Corrupt { what: &'static str, found: String },
+    #[error(
+        "the store is not empty (table `{what}` has rows); import into an empty store that no gateway has \
+         used yet"
+    )]
+    NotEmpty { what: &'static str },
+    #[error("store `{path}` has not been initialized by a gateway")]
+    NoTables { path: String },
+    #[error(
+        "store `{path}` has a different schema version; run this version of the gateway against the store first, then try again"
+    )]
+    OtherTables { path: String },
+    #[error("store `{path}` is unavailable")]
+    OpenAway {
+        path: String,
+        #[source]
+        source: sqlx::Error,
+    },
+    #[error("failed to open store `{path}`")]
+    Open {
+        path: String,
+        #[source]
+        source: Box<dyn std::error::Error + Send + Sync>,
+    },
+}
+
+pub type Result<T, E = StoreError> = std::result::Result<T, E>;

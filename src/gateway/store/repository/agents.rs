@@ -1,0 +1,269 @@
+//! Enrolled agents and their revocations.
+
+use std::sync::Arc;
+
+use warren_core::id::{AgentId, GroupId, Name};
+
+use crate::{
+    AgentRecord, Result, Revocation,
+    db::{Database, Kept, Row, Work, sql, unknown},
+};
+
+/// Selects the agents of groups that have not been deleted.
+const SELECT: &str = "SELECT a.* FROM agents a JOIN groups g ON g.id = a.group_id AND g.deleted_s IS NULL";
+const REVOKE: &str = "revoke an agent";
+
+/// Repository returned by [`Store::agents`](crate::Store::agents).
+#[derive(Debug, Clone, Copy)]
+pub struct Agents<'a> {
+    pub(crate) db: &'a Database,
+    pub(crate) cache: &'a Kept<AgentRecord>,
+}
+
+impl Agents<'_> {
+    /// Returns an agent, even a revoked one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn get(self, id: AgentId) -> Result<Option<AgentRecord>> {
+        sql("read an agent record", "SELECT * FROM agents WHERE id = $1")
+            .bind(id.to_string())
+            .one(self.db, read)
+            .await
+    }
+
+    /// Lists the agents of all existing groups in order of enrollment, including revoked agents.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn list(self) -> Result<Arc<[AgentRecord]>> {
+        let query = sql("list agents", format!("{SELECT} ORDER BY a.enrolled_s, a.id"));
+        self.cache.or_read(self.db, query.all(self.db, read)).await
+    }
+
+    /// Lists one group's agents in order of enrollment, including revoked agents.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn list_in_group(self, group: GroupId) -> Result<Vec<AgentRecord>> {
+        let text = format!("{SELECT} WHERE a.group_id = $1 ORDER BY a.enrolled_s, a.id");
+        sql("list agents", text).bind(group.to_string()).all(self.db, read).await
+    }
+
+    /// Records a certificate issued by the given CA `generation`. Returns `false` if the agent is revoked,
+    /// awaiting approval or unknown.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn record_certificate(
+        self,
+        id: AgentId,
+        serial: &str,
+        not_after_s: u64,
+        generation: u64,
+    ) -> Result<bool> {
+        let renewed = sql(
+            "record a certificate",
+            "UPDATE agents SET serial = $1, not_after_s = $2, issued_generation = $4 WHERE id = $3 AND revoked_s IS NULL \
+             AND (approved_s IS NULL OR approved_s > 0)",
+        )
+        .bind(serial)
+        .bind(not_after_s)
+        .bind(id.to_string())
+        .bind(generation)
+        .execute(self.db)
+        .await?;
+        Ok(renewed > 0)
+    }
+
+    /// Approves an agent. Returns `false` if it is not awaiting approval.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn approve(self, id: AgentId, now_s: u64) -> Result<bool> {
+        let approved = sql(
+            "approve an agent",
+            "UPDATE agents SET approved_s = $1 WHERE id = $2 AND approved_s = 0 AND revoked_s IS NULL",
+        )
+        .bind(now_s)
+        .bind(id.to_string())
+        .execute(self.db)
+        .await?;
+        Ok(approved > 0)
+    }
+
+    /// Records that the agent now connects with certificate `serial` instead of `before`. Returns `false`
+    /// if `before` is not the recorded credential, because another gateway was faster.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn swap_last_credential(
+        self,
+        id: AgentId,
+        before: &str,
+        serial: &str,
+        now_s: u64,
+    ) -> Result<bool> {
+        let held = sql(
+            "record an agent's current certificate",
+            "UPDATE agents SET last_credential = $1, last_credential_s = $2, \
+             confirmed_generation = CASE WHEN serial = $1 THEN issued_generation ELSE confirmed_generation END \
+             WHERE id = $3 AND last_credential = $4",
+        )
+        .bind(serial)
+        .bind(now_s)
+        .bind(id.to_string())
+        .bind(before)
+        .execute(self.db)
+        .await?;
+        Ok(held > 0)
+    }
+
+    /// Records that the agent's identity was cloned. Returns `false` if that was already known.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn mark_cloned(self, id: AgentId, now_s: u64) -> Result<bool> {
+        let marked = sql(
+            "mark an agent as cloned",
+            "UPDATE agents SET cloned_s = $1 WHERE id = $2 AND cloned_s IS NULL",
+        )
+        .bind(now_s)
+        .bind(id.to_string())
+        .execute(self.db)
+        .await?;
+        Ok(marked > 0)
+    }
+
+    /// Sets an agent's display name.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn rename(self, id: AgentId, name: &Name) -> Result<()> {
+        sql("rename an agent", "UPDATE agents SET name = $2 WHERE id = $1")
+            .bind(id.to_string())
+            .bind(name.as_str())
+            .execute(self.db)
+            .await
+            .map(drop)
+    }
+
+    /// Sets the address at which the other agents of the group reach this one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn set_peer_address(self, id: AgentId, peer_address: &str) -> Result<()> {
+        sql(
+            "record a peer address",
+            "UPDATE agents SET peer_address = $2 WHERE id = $1 AND peer_address <> $2",
+        )
+        .bind(id.to_string())
+        .bind(peer_address)
+        .execute(self.db)
+        .await
+        .map(drop)
+    }
+
+    /// Sets the Warren version that an agent reported when its tunnel connected.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn set_version(self, id: AgentId, version: &str) -> Result<()> {
+        sql("record an agent's version", "UPDATE agents SET version = $2 WHERE id = $1 AND version <> $2")
+            .bind(id.to_string())
+            .bind(version)
+            .execute(self.db)
+            .await
+            .map(drop)
+    }
+
+    /// Revokes an agent permanently, and releases its unused claim to bootstrap its group. Returns `false`
+    /// if it was already revoked.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Unknown`](crate::StoreError::Unknown) if the agent does not exist, or a database error.
+    pub async fn revoke(self, id: AgentId, now_s: u64) -> Result<bool> {
+        let mut work = self.db.begin(REVOKE).await?;
+        let revoked = revoke_on(&mut work, id, now_s).await?;
+        let known =
+            sql(REVOKE, "SELECT id FROM agents WHERE id = $1").bind(id.to_string()).row(&mut work).await?;
+        match revoked {
+            true => work.commit_and_notify().await?,
+            false => work.undo().await?,
+        }
+        known.map(|_| revoked).ok_or_else(|| unknown("agent", id))
+    }
+
+    /// Lists the revocations whose sequence number is greater than `after` (0 for all), in order.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn revocations_after(self, after: u64) -> Result<Vec<Revocation>> {
+        let read = |row: &Row| {
+            let (number, group, agent) = (row.number("number")?, row.parse("group_id")?, row.parse("agent")?);
+            Ok(Revocation { number, group, agent })
+        };
+        sql(
+            "list revocations",
+            "SELECT r.number, r.agent, a.group_id FROM revocations r JOIN agents a ON a.id = r.agent \
+             WHERE r.number > $1 ORDER BY r.number",
+        )
+        .bind(after)
+        .all(self.db, read)
+        .await
+    }
+}
+
+/// Part of a transaction: `false` when there was nothing to revoke.
+pub(super) async fn revoke_on(work: &mut Work, id: AgentId, now_s: u64) -> Result<bool> {
+    let revoked = sql(REVOKE, "UPDATE agents SET revoked_s = $1 WHERE id = $2 AND revoked_s IS NULL")
+        .bind(now_s)
+        .bind(id.to_string())
+        .execute(&mut *work)
+        .await?;
+    if revoked == 0 {
+        return Ok(false);
+    }
+    sql(REVOKE, "INSERT INTO revocations (agent, at_s) VALUES ($1, $2)")
+        .bind(id.to_string())
+        .bind(now_s)
+        .execute(&mut *work)
+        .await?;
+    // A founder that was revoked before it founded its group must not block that group.
+    sql(REVOKE, "UPDATE groups SET bootstrap_agent = NULL WHERE bootstrap_agent = $1 AND bootstrapped = 0")
+        .bind(id.to_string())
+        .execute(&mut *work)
+        .await?;
+    Ok(true)
+}
+
+fn read(row: &Row) -> Result<AgentRecord> {
+    Ok(AgentRecord {
+        id: row.parse("id")?,
+        group: row.parse("group_id")?,
+        name: row.parse("name")?,
+        serial: row.text("serial")?,
+        not_after_s: row.number("not_after_s")?,
+        peer_address: row.text("peer_address")?,
+        version: row.text("version")?,
+        enrolled_s: row.number("enrolled_s")?,
+        revoked_s: row.number_optional("revoked_s")?,
+        held: row.text("last_credential")?,
+        held_s: row.number("last_credential_s")?,
+        copied_s: row.number_optional("cloned_s")?,
+        approved_s: row.number_optional("approved_s")?,
+        generation: row.number("confirmed_generation")?,
+    })
+}

@@ -1,0 +1,145 @@
+//! The audit log.
+
+use crate::{
+    AuditFilter, AuditRecord, Result, Scope,
+    db::{Database, Row, Value, sql},
+};
+
+/// Entries deleted in one statement, so that others wait only milliseconds.
+const BATCH: u64 = 1_000;
+
+/// Repository returned by [`Store::audit_log`](crate::Store::audit_log).
+#[derive(Debug, Clone, Copy)]
+pub struct AuditLog<'a> {
+    pub(crate) db: &'a Database,
+}
+
+impl AuditLog<'_> {
+    /// Appends an entry.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn append(self, entry: &AuditRecord) -> Result<()> {
+        sql(
+            "write an audit log entry",
+            "INSERT INTO audit (at_ms, actor, actor_id, address, action, subject, outcome, changes, customer, group_id, source) \
+             VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)",
+        )
+        .bind(entry.at_ms)
+        .bind(entry.who.as_str())
+        .bind(entry.who_id.as_str())
+        .bind(entry.address.as_str())
+        .bind(entry.action.as_str())
+        .bind(entry.subject.as_str())
+        .bind(entry.outcome.as_str())
+        .bind(entry.changes.join("\n"))
+        .bind(entry.customer.map(|customer| customer.to_string()))
+        .bind(entry.group.map(|group| group.to_string()))
+        .bind(entry.source.as_str())
+        .execute(self.db)
+        .await
+        .map(drop)
+    }
+
+    /// Returns the entries that match `filter`, newest first.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn query(self, filter: &AuditFilter) -> Result<Vec<AuditRecord>> {
+        let (mut wanted, mut values) = (vec!["1 = 1".to_owned()], Vec::<Value>::new());
+        let mut only = |condition: &str, value: Value| {
+            values.push(value);
+            wanted.push(condition.replace('?', &format!("${}", values.len())));
+        };
+        match &filter.within {
+            Scope::All => {}
+            Scope::Customer(customer) => only("customer = ?", customer.id.to_string().into()),
+            Scope::Group(group) => only("group_id = ?", group.id.to_string().into()),
+        }
+        if filter.since_ms > 0 {
+            only("at_ms >= ?", filter.since_ms.into());
+        }
+        if let Some(group) = filter.group {
+            only("group_id = ?", group.to_string().into());
+        }
+        if let Some(before) = filter.before {
+            only("number < ?", before.into());
+        }
+        if let Some(who) = &filter.who {
+            only("(actor = ? OR actor_id = ?)", who.as_str().into());
+        }
+        if let Some(action) = &filter.action {
+            only("action || '.' LIKE ?", format!("{action}.%").into());
+        }
+        if filter.failed {
+            only("outcome <> ?", "ok".into());
+        }
+        only("?", filter.limit.into());
+        let limit = wanted.pop().unwrap_or_default();
+        let text =
+            format!("SELECT * FROM audit WHERE {} ORDER BY number DESC LIMIT {limit}", wanted.join(" AND "));
+        let statement = values
+            .into_iter()
+            .fold(sql("list audit log entries", text), |statement, value| statement.bind(value));
+        statement.all(self.db, read).await
+    }
+
+    /// Deletes one batch of entries older than `before_ms`, and returns how many. Call it until it returns
+    /// 0.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn delete_expired(self, before_ms: u64) -> Result<u64> {
+        let oldest = "SELECT number FROM audit WHERE at_ms < $1 ORDER BY at_ms LIMIT $2";
+        sql("delete expired audit log entries", format!("DELETE FROM audit WHERE number IN ({oldest})"))
+            .bind(before_ms)
+            .bind(BATCH)
+            .execute(self.db)
+            .await
+    }
+
+    /// If the log has more than `entries_max` entries, deletes one batch of the oldest entries of the
+    /// source that has the most, so that no source displaces the others. Returns how many. Call it until it
+    /// returns 0.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn evict(self, entries_max: u64) -> Result<u64> {
+        let act = "evict audit log entries";
+        let count = sql(act, "SELECT count(*) AS entries FROM audit")
+            .one(self.db, |row| row.number::<u64>("entries"));
+        let excess = count.await?.unwrap_or_default().saturating_sub(entries_max);
+        if excess == 0 {
+            return Ok(0);
+        }
+        let most = "SELECT source, count(*) AS entries FROM audit GROUP BY source ORDER BY entries DESC, source LIMIT 1";
+        let source = sql(act, most).one(self.db, |row| row.text("source")).await?.unwrap_or_default();
+        let oldest = "SELECT number FROM audit WHERE source = $1 ORDER BY number LIMIT $2";
+        sql(act, format!("DELETE FROM audit WHERE number IN ({oldest})"))
+            .bind(source)
+            .bind(excess.min(BATCH))
+            .execute(self.db)
+            .await
+    }
+}
+
+fn read(row: &Row) -> Result<AuditRecord> {
+    Ok(AuditRecord {
+        number: row.number("number")?,
+        at_ms: row.number("at_ms")?,
+        who: row.text("actor")?,
+        who_id: row.text("actor_id")?,
+        address: row.text("address")?,
+        action: row.text("action")?,
+        subject: row.text("subject")?,
+        outcome: row.text("outcome")?,
+        changes: row.text("changes")?.lines().map(str::to_owned).collect(),
+        customer: row.parse_optional("customer")?,
+        group: row.parse_optional("group_id")?,
+        source: row.text("source")?,
+    })
+}

@@ -1,0 +1,146 @@
+//! Records which agent may create a group's Raft log, and the config to restore after the log was lost.
+
+use warren_core::id::{AgentId, GroupId};
+
+use super::settings::Settings;
+use crate::{
+    Result,
+    db::{Database, sql},
+};
+
+/// Repository returned by [`Store::bootstrap`](crate::Store::bootstrap).
+#[derive(Debug, Clone, Copy)]
+pub struct Bootstrap<'a> {
+    pub(crate) db: &'a Database,
+}
+
+impl Bootstrap<'_> {
+    /// Returns whether `agent` may create the group's Raft log. Only one agent per group gets `true`, and
+    /// gets it on every call until the log is known to exist.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn claim(self, group: GroupId, agent: AgentId) -> Result<bool> {
+        let act = "choose an agent to bootstrap the group";
+        let mut work = self.db.begin(act).await?;
+        let claimed = sql(
+            act,
+            "UPDATE groups SET bootstrap_agent = $2 WHERE id = $1 AND deleted_s IS NULL AND bootstrapped = 0 \
+             AND (bootstrap_agent IS NULL OR bootstrap_agent = $2) \
+             AND EXISTS (SELECT 1 FROM agents WHERE id = $2 AND group_id = $1 AND revoked_s IS NULL)",
+        )
+        .bind(group.to_string())
+        .bind(agent.to_string())
+        .execute(&mut work)
+        .await?;
+        match claimed {
+            0 => work.undo().await?,
+            // The other gateways must know which agent to believe.
+            _ => work.commit_and_notify().await?,
+        }
+        Ok(claimed > 0)
+    }
+
+    /// Records that `agent` already has the group's Raft log, so that no other agent may create one. Does
+    /// nothing if another agent has claimed the bootstrap.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn mark_bootstrapped(self, group: GroupId, agent: AgentId) -> Result<()> {
+        let act = "mark a group as bootstrapped";
+        let mut work = self.db.begin(act).await?;
+        let marked = sql(
+            act,
+            "UPDATE groups SET bootstrapped = 1, bootstrap_agent = $2 WHERE id = $1 AND bootstrapped = 0 \
+             AND (bootstrap_agent IS NULL OR bootstrap_agent = $2)",
+        )
+        .bind(group.to_string())
+        .bind(agent.to_string())
+        .execute(&mut work)
+        .await?;
+        match marked {
+            0 => work.undo().await,
+            _ => work.commit_and_notify().await,
+        }
+    }
+
+    /// Lets `agent` create a new Raft log for a group that lost its own, and saves `document` as the config
+    /// to restore. Returns `false` if another agent was faster or this one is revoked.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn rebootstrap(self, group: GroupId, agent: AgentId, document: &str) -> Result<bool> {
+        let act = "re-bootstrap a group";
+        let mut work = self.db.begin(act).await?;
+        let claimed = sql(
+            act,
+            "UPDATE groups SET bootstrap_agent = $2, bootstrapped = 0 WHERE id = $1 AND deleted_s IS NULL AND bootstrapped = 1 \
+             AND EXISTS (SELECT 1 FROM agents WHERE id = $2 AND group_id = $1 AND revoked_s IS NULL)",
+        )
+        .bind(group.to_string())
+        .bind(agent.to_string())
+        .execute(&mut work)
+        .await?;
+        if claimed == 0 {
+            work.undo().await?;
+            return Ok(false);
+        }
+        sql(act, "DELETE FROM group_snapshots WHERE group_id = $1")
+            .bind(group.to_string())
+            .execute(&mut work)
+            .await?;
+        // If a founder is lost before the config was restored, the next founder gets that config.
+        sql(act, "INSERT INTO settings (key, value) VALUES ($1, $2) ON CONFLICT (key) DO NOTHING")
+            .bind(key(group))
+            .bind(document)
+            .execute(&mut work)
+            .await?;
+        work.commit_and_notify().await?;
+        Ok(true)
+    }
+
+    /// Lists the re-bootstrapped groups whose config has not been restored yet.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn pending_restores(self) -> Result<Vec<GroupId>> {
+        let keys: Vec<String> = sql(
+            "list groups whose config needs to be restored",
+            "SELECT key FROM settings WHERE key LIKE 'inheritance %'",
+        )
+        .all(self.db, |row| row.text("key"))
+        .await?;
+        Ok(keys.iter().filter_map(|key| key.split_once(' ')?.1.parse().ok()).collect())
+    }
+
+    /// Returns the config that is waiting to be restored to a re-bootstrapped group.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn saved_config(self, group: GroupId) -> Result<Option<String>> {
+        Settings { db: self.db }.get(&key(group)).await
+    }
+
+    /// Deletes a group's saved config after it has been restored.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn delete_saved_config(self, group: GroupId) -> Result<()> {
+        sql("delete a group's saved config", "DELETE FROM settings WHERE key = $1")
+            .bind(key(group))
+            .execute(self.db)
+            .await?;
+        Ok(())
+    }
+}
+
+/// The key of the setting that holds the config until the group has it back.
+fn key(group: GroupId) -> String {
+    format!("inheritance {group}")
+}

@@ -1,0 +1,47 @@
+//! Detects changes to the data that gateways cache: revocations, groups, snapshots, listeners, settings
+//! and the list of gateways.
+
+use tokio::sync::watch;
+
+use crate::{
+    Result,
+    db::{Bell, Database, sql},
+};
+
+/// Repository returned by [`Store::changes`](crate::Store::changes).
+#[derive(Debug, Clone, Copy)]
+pub struct Changes<'a> {
+    pub(crate) db: &'a Database,
+    pub(crate) listener: &'a Bell,
+}
+
+impl Changes<'_> {
+    /// Returns a counter that increases with every change.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn counter(self) -> Result<u64> {
+        let number = sql("check the store for changes", "SELECT number FROM change_counter")
+            .one(self.db, |row| row.number("number"))
+            .await?;
+        Ok(number.unwrap_or_default())
+    }
+
+    /// Like [`Self::counter`], but ignores group snapshots, which change most often.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn counter_without_snapshots(self) -> Result<u64> {
+        let asked =
+            sql("check the store for changes", "SELECT number - view_changes AS number FROM change_counter");
+        Ok(asked.one(self.db, |row| row.number("number")).await?.unwrap_or_default())
+    }
+
+    /// Subscribes to change notifications from other gateways. Notifications can be lost, so poll
+    /// [`Self::counter`] as well.
+    pub fn subscribe(self) -> watch::Receiver<u64> {
+        self.listener.rings()
+    }
+}

@@ -1,0 +1,142 @@
+//! Agent groups.
+
+use warren_core::id::{AgentId, GroupId};
+
+use super::agents;
+use crate::{
+    CustomerRef, GroupRecord, Result,
+    db::{Database, Kept, On, Row, sql, taken, unknown},
+};
+
+/// Repository returned by [`Store::groups`](crate::Store::groups).
+#[derive(Debug, Clone, Copy)]
+pub struct Groups<'a> {
+    pub(crate) db: &'a Database,
+    pub(crate) cache: &'a Kept<GroupRecord>,
+}
+
+impl Groups<'_> {
+    /// Creates a group. Names are unique per customer, and among the groups without a customer.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name is in use, the customer does not exist or the database operation fails.
+    pub async fn create(self, group: &GroupRecord) -> Result<()> {
+        let act = "create a group";
+        let mut work = self.db.begin(act).await?;
+        // The customer may have been deleted a moment ago, which a foreign key alone would not see.
+        let created = sql(
+            act,
+            "INSERT INTO groups (id, name, customer, created_s, generation) SELECT $1, $2, $3, $4, $5 \
+             WHERE $3 IS NULL OR EXISTS (SELECT 1 FROM customers WHERE id = $3 AND deleted_s IS NULL)",
+        )
+        .bind(group.id.to_string())
+        .bind(group.name.as_str())
+        .bind(group.customer.as_ref().map(|customer| customer.id.to_string()))
+        .bind(group.created_s)
+        .bind(group.generation)
+        .execute(&mut work)
+        .await
+        .map_err(|error| taken(error, "group", group.label()))?;
+        match (created, &group.customer) {
+            (0, Some(customer)) => {
+                work.undo().await?;
+                Err(unknown("customer", &customer.name))
+            }
+            _ => work.commit_and_notify().await,
+        }
+    }
+
+    /// Returns a group, unless it has been deleted.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn get(self, id: GroupId) -> Result<Option<GroupRecord>> {
+        fetch(self.db, id).await
+    }
+
+    /// Lists groups by customer and name.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn list(self) -> Result<Vec<GroupRecord>> {
+        let query = sql(
+            "list groups",
+            "SELECT g.id, g.name, g.created_s, g.generation, c.id AS customer, c.name AS customer_name \
+             FROM groups g LEFT JOIN customers c ON c.id = g.customer WHERE g.deleted_s IS NULL \
+             ORDER BY coalesce(c.name, ''), g.name",
+        );
+        Ok(self.cache.or_read(self.db, query.all(self.db, read)).await?.to_vec())
+    }
+
+    /// Deletes a group with its users, callers and listeners, and revokes its agents and tokens. Returns
+    /// the newly revoked agents.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Unknown`](crate::StoreError::Unknown) if the group does not exist, or a database error.
+    pub async fn delete(self, id: GroupId, now_s: u64) -> Result<Vec<AgentId>> {
+        let act = "delete a group";
+        let mut work = self.db.begin(act).await?;
+        let deleted = sql(act, "UPDATE groups SET deleted_s = $1 WHERE id = $2 AND deleted_s IS NULL")
+            .bind(now_s)
+            .bind(id.to_string())
+            .execute(&mut work)
+            .await?;
+        if deleted == 0 {
+            work.undo().await?;
+            return Err(unknown("group", id));
+        }
+        let agents: Vec<AgentId> = sql(
+            act,
+            "SELECT id FROM agents WHERE group_id = $1 AND revoked_s IS NULL ORDER BY enrolled_s, id",
+        )
+        .bind(id.to_string())
+        .all(&mut work, |row| row.parse("id"))
+        .await?;
+        for &agent in &agents {
+            agents::revoke_on(&mut work, agent, now_s).await?;
+        }
+        sql(act, "UPDATE tokens SET revoked_s = $1 WHERE group_id = $2 AND revoked_s IS NULL")
+            .bind(now_s)
+            .bind(id.to_string())
+            .execute(&mut work)
+            .await?;
+        sql(act, "DELETE FROM listeners WHERE group_id = $1").bind(id.to_string()).execute(&mut work).await?;
+        sql(act, "DELETE FROM group_snapshots WHERE group_id = $1")
+            .bind(id.to_string())
+            .execute(&mut work)
+            .await?;
+        sql(act, "DELETE FROM users WHERE group_id = $1").bind(id.to_string()).execute(&mut work).await?;
+        sql(act, "DELETE FROM callers WHERE group_id = $1").bind(id.to_string()).execute(&mut work).await?;
+        work.commit_and_notify().await?;
+        Ok(agents)
+    }
+}
+
+pub(super) async fn fetch(on: impl Into<On<'_>>, id: GroupId) -> Result<Option<GroupRecord>> {
+    sql(
+        "read a group",
+        "SELECT g.id, g.name, g.created_s, g.generation, c.id AS customer, c.name AS customer_name \
+         FROM groups g LEFT JOIN customers c ON c.id = g.customer WHERE g.id = $1 AND g.deleted_s IS NULL",
+    )
+    .bind(id.to_string())
+    .one(on, read)
+    .await
+}
+
+fn read(row: &Row) -> Result<GroupRecord> {
+    let customer = match row.parse_optional("customer")? {
+        Some(id) => Some(CustomerRef { id, name: row.parse("customer_name")? }),
+        None => None,
+    };
+    Ok(GroupRecord {
+        id: row.parse("id")?,
+        name: row.parse("name")?,
+        customer,
+        created_s: row.number("created_s")?,
+        generation: row.number("generation")?,
+    })
+}

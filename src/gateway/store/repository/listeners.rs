@@ -1,0 +1,111 @@
+//! The listen address of each resource, so that all gateways bind the same port, also after a restart.
+
+use warren_core::id::{GroupId, Name};
+
+use crate::{
+    ListenAt, ListenerRecord, Result,
+    db::{Database, Row, sql, taken, unknown},
+};
+
+/// Repository returned by [`Store::listeners`](crate::Store::listeners).
+#[derive(Debug, Clone, Copy)]
+pub struct Listeners<'a> {
+    pub(crate) db: &'a Database,
+}
+
+impl Listeners<'_> {
+    /// Lists listeners by group and resource.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn list(self) -> Result<Vec<ListenerRecord>> {
+        sql("list listeners", "SELECT group_id, resource, address FROM listeners ORDER BY group_id, resource")
+            .all(self.db, read)
+            .await
+    }
+
+    /// Stores `listener` unless its resource has one, and returns the stored listener.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Taken`](crate::StoreError::Taken) if another resource has the address, or a database
+    /// error.
+    pub async fn get_or_insert(self, listener: &ListenerRecord) -> Result<ListenerRecord> {
+        let act = "save a listener";
+        let mut work = self.db.begin(act).await?;
+        let kept = sql(
+            act,
+            "INSERT INTO listeners (group_id, resource, address) VALUES ($1, $2, $3) \
+             ON CONFLICT (group_id, resource) DO NOTHING",
+        )
+        .bind(listener.group.to_string())
+        .bind(listener.resource.as_str())
+        .bind(listener.at.to_string())
+        .execute(&mut work)
+        .await
+        .map_err(|error| taken(error, "listener", listener.at))?;
+        if kept > 0 {
+            work.commit_and_notify().await?;
+            return Ok(listener.clone());
+        }
+        let before = sql(act, "SELECT * FROM listeners WHERE group_id = $1 AND resource = $2")
+            .bind(listener.group.to_string())
+            .bind(listener.resource.as_str())
+            .one(&mut work, read)
+            .await?;
+        work.undo().await?;
+        before.ok_or_else(|| unknown("listener", listener.at))
+    }
+
+    /// Sets or changes a resource's address.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Taken`](crate::StoreError::Taken) if another resource has the address, or a database
+    /// error.
+    pub async fn upsert(self, listener: &ListenerRecord) -> Result<()> {
+        let act = "move a listener";
+        let mut work = self.db.begin(act).await?;
+        sql(
+            act,
+            "INSERT INTO listeners (group_id, resource, address) VALUES ($1, $2, $3) \
+             ON CONFLICT (group_id, resource) DO UPDATE SET address = excluded.address",
+        )
+        .bind(listener.group.to_string())
+        .bind(listener.resource.as_str())
+        .bind(listener.at.to_string())
+        .execute(&mut work)
+        .await
+        .map_err(|error| taken(error, "listener", listener.at))?;
+        work.commit_and_notify().await
+    }
+
+    /// Deletes a resource's listener and returns its address.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn delete(self, group: GroupId, resource: &Name) -> Result<Option<ListenAt>> {
+        let act = "delete a listener";
+        let mut work = self.db.begin(act).await?;
+        let had = sql(act, "DELETE FROM listeners WHERE group_id = $1 AND resource = $2 RETURNING address")
+            .bind(group.to_string())
+            .bind(resource.as_str())
+            .one(&mut work, |row| row.parse("address"))
+            .await?;
+        match had {
+            Some(_) => work.commit_and_notify().await?,
+            None => work.undo().await?,
+        }
+        Ok(had)
+    }
+}
+
+fn read(row: &Row) -> Result<ListenerRecord> {
+    Ok(ListenerRecord {
+        group: row.parse("group_id")?,
+        resource: row.parse("resource")?,
+        at: row.parse("address")?,
+    })
+}

@@ -1,0 +1,60 @@
+//! What each gateway observes about its groups, published for the gateway that sends notifications.
+
+use warren_core::id::GatewayId;
+
+use crate::{
+    GatewayRecord, Result, SightRecord,
+    db::{Database, sql},
+};
+
+/// Repository returned by [`Store::observations`](crate::Store::observations).
+#[derive(Debug, Clone, Copy)]
+pub struct Observations<'a> {
+    pub(crate) db: &'a Database,
+}
+
+impl Observations<'_> {
+    /// Replaces a gateway's observations.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn save(self, gateway: GatewayId, made_ms: u64, seen: &str) -> Result<()> {
+        let text = "INSERT INTO gateway_observations (gateway, created_ms, observations) VALUES ($1, $2, $3) \
+                    ON CONFLICT (gateway) DO UPDATE SET created_ms = excluded.created_ms, observations = excluded.observations";
+        let keep =
+            sql("save a gateway's health report", text).bind(gateway.to_string()).bind(made_ms).bind(seen);
+        keep.execute(self.db).await.map(drop)
+    }
+
+    /// Returns a gateway's observations.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn get(self, gateway: GatewayId) -> Result<Option<String>> {
+        let read = sql(
+            "read a gateway's health report",
+            "SELECT observations FROM gateway_observations WHERE gateway = $1",
+        );
+        read.bind(gateway.to_string()).one(self.db, |row| row.text("observations")).await
+    }
+
+    /// Lists the live gateways by ID, with the time of their latest observations.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn list(self) -> Result<Vec<SightRecord>> {
+        let text = format!(
+            "SELECT g.id, o.created_ms FROM gateways g LEFT JOIN gateway_observations o ON o.gateway = g.id \
+             WHERE g.last_seen_s >= {} - $1 ORDER BY g.id",
+            self.db.clock()
+        );
+        let list = sql("list the health reports from gateways", text).bind(GatewayRecord::SILENT_S_MAX);
+        list.all(self.db, |row| {
+            Ok(SightRecord { gateway: row.parse("id")?, made_ms: row.number_optional("created_ms")? })
+        })
+        .await
+    }
+}

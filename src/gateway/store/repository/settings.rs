@@ -1,0 +1,71 @@
+//! Key-value settings that all gateways share, such as the sealed CA and signing keys.
+
+use crate::{
+    Result, StoreError,
+    db::{Database, On, sql},
+};
+
+/// Repository returned by [`Store::settings`](crate::Store::settings).
+#[derive(Debug, Clone, Copy)]
+pub struct Settings<'a> {
+    pub(crate) db: &'a Database,
+}
+
+impl Settings<'_> {
+    /// Returns the value of `key`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn get(self, key: &str) -> Result<Option<String>> {
+        fetch(self.db, key).await
+    }
+
+    /// Stores `value` unless `key` has a value, and returns the stored value. Gateways that start at the
+    /// same time therefore all get the same one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn get_or_insert(self, key: &str, value: &str) -> Result<String> {
+        let act = "save a setting";
+        let mut work = self.db.begin(act).await?;
+        sql(act, "INSERT INTO settings (key, value) VALUES ($1, $2) ON CONFLICT (key) DO NOTHING")
+            .bind(key)
+            .bind(value)
+            .execute(&mut work)
+            .await?;
+        let kept = fetch(&mut work, key).await?;
+        work.commit().await?;
+        kept.ok_or_else(|| StoreError::Corrupt { what: "settings", found: format!("`{key}` is missing") })
+    }
+
+    /// Replaces the value `before` with `after` and notifies all gateways. Returns `false` if the current
+    /// value is not `before`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn compare_and_swap(self, key: &str, before: &str, after: &str) -> Result<bool> {
+        let act = "change a setting";
+        let mut work = self.db.begin(act).await?;
+        let replaced = sql(act, "UPDATE settings SET value = $1 WHERE key = $2 AND value = $3")
+            .bind(after)
+            .bind(key)
+            .bind(before)
+            .execute(&mut work)
+            .await?;
+        match replaced {
+            0 => work.undo().await?,
+            _ => work.commit_and_notify().await?,
+        }
+        Ok(replaced > 0)
+    }
+}
+
+async fn fetch(on: impl Into<On<'_>>, key: &str) -> Result<Option<String>> {
+    sql("read a setting", "SELECT value FROM settings WHERE key = $1")
+        .bind(key)
+        .one(on, |row| row.text("value"))
+        .await
+}

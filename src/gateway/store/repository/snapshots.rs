@@ -1,0 +1,151 @@
+//! The last state that a majority of each group's voters reported.
+
+use warren_core::id::GroupId;
+
+use crate::{
+    Result, ViewRecord, VoterRecord,
+    db::{Database, Row, sql},
+};
+
+/// Repository returned by [`Store::snapshots`](crate::Store::snapshots).
+#[derive(Debug, Clone, Copy)]
+pub struct Snapshots<'a> {
+    pub(crate) db: &'a Database,
+}
+
+impl Snapshots<'_> {
+    /// Returns a group's snapshot.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn get(self, group: GroupId) -> Result<Option<ViewRecord>> {
+        let read = |row: &Row| {
+            Ok(ViewRecord {
+                group,
+                epoch: row.number("epoch")?,
+                applied: row.number("applied")?,
+                snapshot: row.get("snapshot")?,
+            })
+        };
+        sql(
+            "read a group's cached state",
+            "SELECT epoch, applied, snapshot FROM group_snapshots WHERE group_id = $1",
+        )
+        .bind(group.to_string())
+        .one(self.db, read)
+        .await
+    }
+
+    /// Lists every group's bootstrap agent and snapshot version.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn list_summaries(self) -> Result<Vec<VoterRecord>> {
+        let read = |row: &Row| {
+            Ok(VoterRecord {
+                group: row.parse("id")?,
+                founder: row.parse_optional("bootstrap_agent")?,
+                founded: row.number::<u64>("bootstrapped")? > 0,
+                epoch: row.number("epoch")?,
+                applied: row.number("applied")?,
+            })
+        };
+        sql(
+            "list cached group states",
+            "SELECT g.id, g.bootstrap_agent, g.bootstrapped, coalesce(v.epoch, 0) AS epoch, coalesce(v.applied, 0) AS applied \
+             FROM groups g LEFT JOIN group_snapshots v ON v.group_id = g.id WHERE g.deleted_s IS NULL",
+        )
+        .all(self.db, read)
+        .await
+    }
+
+    /// Returns the epoch and the applied index of a group's snapshot, or zeros if it has none.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn version(self, group: GroupId) -> Result<(u64, u64)> {
+        let found = sql(
+            "check whether a group's cached state is current",
+            "SELECT epoch, applied FROM group_snapshots WHERE group_id = $1",
+        )
+        .bind(group.to_string())
+        .one(self.db, |row| Ok((row.number("epoch")?, row.number("applied")?)))
+        .await?;
+        Ok(found.unwrap_or_default())
+    }
+
+    /// Saves a snapshot and marks its group as bootstrapped. Returns `false` if the stored one is at least
+    /// as new.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn save(self, view: &ViewRecord) -> Result<bool> {
+        let act = "cache a group's state";
+        let mut work = self.db.begin(act).await?;
+        let kept = sql(
+            act,
+            "INSERT INTO group_snapshots (group_id, epoch, applied, snapshot) \
+             SELECT id, $2, $3, $4 FROM groups WHERE id = $1 AND deleted_s IS NULL \
+             ON CONFLICT (group_id) DO UPDATE \
+             SET epoch = excluded.epoch, applied = excluded.applied, snapshot = excluded.snapshot \
+             WHERE (excluded.epoch, excluded.applied) > (group_snapshots.epoch, group_snapshots.applied)",
+        )
+        .bind(view.group.to_string())
+        .bind(view.epoch)
+        .bind(view.applied)
+        .bind(view.snapshot.clone())
+        .execute(&mut work)
+        .await?;
+        if kept == 0 {
+            work.undo().await?;
+            return Ok(false);
+        }
+        // A group whose voters report anything has a log, and no agent may found it again.
+        sql(act, "UPDATE groups SET bootstrapped = 1 WHERE id = $1 AND bootstrapped = 0")
+            .bind(view.group.to_string())
+            .execute(&mut work)
+            .await?;
+        sql(act, "UPDATE change_counter SET view_changes = view_changes + 1").execute(&mut work).await?;
+        work.commit_and_notify().await?;
+        Ok(true)
+    }
+
+    /// Returns the last revision of a group's config that was compared with the audit log.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn audited_revision(self, group: GroupId) -> Result<u64> {
+        let found = sql(
+            "look up the last config revision in the audit log",
+            "SELECT audited_revision FROM group_snapshots WHERE group_id = $1",
+        )
+        .bind(group.to_string())
+        .one(self.db, |row| row.number("audited_revision"))
+        .await?;
+        Ok(found.unwrap_or_default())
+    }
+
+    /// Advances the audited revision from `from` to `to`. Returns `false` if another gateway was faster or
+    /// the group has no snapshot.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn advance_audited_revision(self, group: GroupId, from: u64, to: u64) -> Result<bool> {
+        let moved = sql(
+            "record that a config revision has been audited",
+            "UPDATE group_snapshots SET audited_revision = $3 WHERE group_id = $1 AND audited_revision = $2",
+        )
+        .bind(group.to_string())
+        .bind(from)
+        .bind(to)
+        .execute(self.db)
+        .await?;
+        Ok(moved > 0)
+    }
+}

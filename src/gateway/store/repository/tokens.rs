@@ -1,0 +1,145 @@
+//! Registration tokens.
+
+use warren_core::id::{GroupId, TokenId};
+
+use super::users;
+use crate::{
+    Result, TokenRecord,
+    db::{Database, On, Row, sql, unknown},
+};
+
+/// Repository returned by [`Store::tokens`](crate::Store::tokens).
+#[derive(Debug, Clone, Copy)]
+pub struct Tokens<'a> {
+    pub(crate) db: &'a Database,
+}
+
+impl Tokens<'_> {
+    /// Records a new token.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Unknown`](crate::StoreError::Unknown) if the group was deleted or its tokens were rotated
+    /// meanwhile, or a database error.
+    pub async fn create(self, token: &TokenRecord) -> Result<()> {
+        let act = "create a token";
+        let mut work = self.db.begin(act).await?;
+        // The group may have been deleted or rotated a moment ago.
+        let created = sql(
+            act,
+            "INSERT INTO tokens (id, group_id, customer, created_s, expires_s, max_uses, generation, require_approval, \
+             creator_id, creator_name) SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10 \
+             WHERE EXISTS (SELECT 1 FROM groups WHERE id = $2 AND deleted_s IS NULL AND generation = $7)",
+        )
+        .bind(token.id.to_string())
+        .bind(token.group.to_string())
+        .bind(token.customer.map(|customer| customer.to_string()))
+        .bind(token.created_s)
+        .bind(token.expires_s)
+        .bind(token.max_uses)
+        .bind(token.generation)
+        .bind(u32::from(token.approve))
+        .bind_creator(token.creator.as_ref())
+        .execute(&mut work)
+        .await?;
+        work.commit().await?;
+        if created == 0 { Err(unknown("group", token.group)) } else { Ok(()) }
+    }
+
+    /// Returns a token in any state.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn get(self, id: TokenId) -> Result<Option<TokenRecord>> {
+        fetch(self.db, id).await
+    }
+
+    /// Lists the tokens of all existing groups, newest first.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn list(self) -> Result<Vec<TokenRecord>> {
+        sql(
+            "list tokens",
+            "SELECT t.* FROM tokens t JOIN groups g ON g.id = t.group_id AND g.deleted_s IS NULL \
+             ORDER BY t.created_s DESC, t.id",
+        )
+        .all(self.db, read)
+        .await
+    }
+
+    /// Invalidates all of a group's tokens, and revokes its agents that await approval. Returns the new
+    /// token generation.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Unknown`](crate::StoreError::Unknown) if the group does not exist, or a database error.
+    pub async fn rotate(self, group: GroupId) -> Result<u32> {
+        let act = "rotate tokens";
+        let mut work = self.db.begin(act).await?;
+        let generation = sql(
+            act,
+            "UPDATE groups SET generation = generation + 1 WHERE id = $1 AND deleted_s IS NULL RETURNING generation",
+        )
+        .bind(group.to_string())
+        .one(&mut work, |row| row.number("generation"))
+        .await?;
+        let waiting = format!(
+            "UPDATE agents SET revoked_s = {} WHERE group_id = $1 AND approved_s = 0 AND revoked_s IS NULL",
+            self.db.clock()
+        );
+        sql(act, waiting).bind(group.to_string()).execute(&mut work).await?;
+        work.commit().await?;
+        generation.ok_or_else(|| unknown("group", group))
+    }
+
+    /// Revokes a token, and the agents that enrolled with it and await approval. Returns `false` if it was
+    /// already revoked.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Unknown`](crate::StoreError::Unknown) if the token does not exist, or a database error.
+    pub async fn revoke(self, id: TokenId, now_s: u64) -> Result<bool> {
+        let act = "revoke a token";
+        let mut work = self.db.begin(act).await?;
+        let revoked = sql(act, "UPDATE tokens SET revoked_s = $1 WHERE id = $2 AND revoked_s IS NULL")
+            .bind(now_s)
+            .bind(id.to_string())
+            .execute(&mut work)
+            .await?;
+        // These agents have no certificate yet, so gateways need no notice.
+        sql(
+            act,
+            "UPDATE agents SET revoked_s = $1 WHERE token = $2 AND approved_s = 0 AND revoked_s IS NULL",
+        )
+        .bind(now_s)
+        .bind(id.to_string())
+        .execute(&mut work)
+        .await?;
+        let known = fetch(&mut work, id).await?;
+        work.commit().await?;
+        known.map(|_| revoked > 0).ok_or_else(|| unknown("token", id))
+    }
+}
+
+pub(super) async fn fetch(on: impl Into<On<'_>>, id: TokenId) -> Result<Option<TokenRecord>> {
+    sql("read a token", "SELECT * FROM tokens WHERE id = $1").bind(id.to_string()).one(on, read).await
+}
+
+fn read(row: &Row) -> Result<TokenRecord> {
+    Ok(TokenRecord {
+        id: row.parse("id")?,
+        group: row.parse("group_id")?,
+        customer: row.parse_optional("customer")?,
+        created_s: row.number("created_s")?,
+        expires_s: row.number("expires_s")?,
+        max_uses: row.number_optional("max_uses")?,
+        uses: row.number("uses")?,
+        generation: row.number("generation")?,
+        revoked_s: row.number_optional("revoked_s")?,
+        approve: row.number::<u32>("require_approval")? > 0,
+        creator: users::creator(row)?,
+    })
+}

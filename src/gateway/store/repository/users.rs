@@ -1,0 +1,273 @@
+//! Users of the admin API.
+
+use warren_core::id::UserId;
+
+use crate::{
+    Creator, CustomerRef, FormerToken, GroupRef, Result, Scope, StoreError, UserRecord, UserToken,
+    db::{Database, On, Row, Statement, Work, sql, taken, unknown},
+};
+
+/// Users that can create any other user at the time `$2`. The last one cannot be deleted. People who sign in do not
+/// count: the company's login may be down.
+const CHIEF: &str = "(role = 'admin' AND customer IS NULL AND group_id IS NULL AND sso_subject IS NULL \
+     AND (expires_s IS NULL OR expires_s > $2))";
+
+/// Users, with the names of their owners.
+const SELECT: &str = "SELECT u.*, c.name AS customer_name, g.name AS group_name, o.id AS owner, o.name AS owner_name \
+     FROM users u LEFT JOIN customers c ON c.id = u.customer LEFT JOIN groups g ON g.id = u.group_id \
+     LEFT JOIN customers o ON o.id = g.customer";
+
+/// Repository returned by [`Store::users`](crate::Store::users).
+#[derive(Debug, Clone, Copy)]
+pub struct Users<'a> {
+    pub(crate) db: &'a Database,
+}
+
+impl Users<'_> {
+    /// Creates a user. Names are unique per scope.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name is in use, the scope does not exist or the database operation fails.
+    pub async fn create(self, user: &UserRecord) -> Result<()> {
+        let act = "create a user";
+        let mut work = self.db.begin(act).await?;
+        insert(&mut work, act, user).await?;
+        work.commit().await
+    }
+
+    /// Creates a user, or sets the role and token of the user with the same name and scope, who keeps its
+    /// ID.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the scope does not exist or the database operation fails.
+    pub async fn upsert(self, user: &UserRecord) -> Result<()> {
+        let act = "replace a user";
+        let mut work = self.db.begin(act).await?;
+        let put = "UPDATE users SET role = $1, token_hash = $2, token_created_s = $3, expires_s = $4, previous_token_hash = $5, \
+                   previous_expires_s = $6 WHERE name = $7 AND coalesce(group_id, customer, '') = $8";
+        let (customer, group) = ids(&user.scope);
+        let replaced = bind_token(sql(act, put).bind(user.role.as_str()), user)
+            .bind(user.name.as_str())
+            .bind(group.or(customer).unwrap_or_default())
+            .execute(&mut work)
+            .await?;
+        if replaced == 0 {
+            insert(&mut work, act, user).await?;
+        }
+        work.commit().await
+    }
+
+    /// Saves a user's current token, previous token and creator.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`StoreError::Unknown`] if the user does not exist, or a database error.
+    pub async fn update_token(self, user: &UserRecord) -> Result<()> {
+        let put = "UPDATE users SET token_hash = $1, token_created_s = $2, expires_s = $3, previous_token_hash = $4, \
+                   previous_expires_s = $5, creator_id = $7, creator_name = $8 WHERE id = $6";
+        let statement = bind_token(sql("renew a user's token", put), user).bind(user.id.to_string());
+        let renewed = statement.bind_creator(user.creator.as_ref()).execute(self.db).await?;
+        if renewed == 0 { Err(unknown("user", user.id)) } else { Ok(()) }
+    }
+
+    /// Starts an SSO session by creating or replacing its user. The user's previous session stays valid
+    /// until it expires. Also deletes SSO users whose sessions have expired.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the scope does not exist or the database operation fails.
+    pub async fn sign_in(self, user: &UserRecord, now_s: u64) -> Result<()> {
+        let act = "complete a user's sign-in";
+        let mut work = self.db.begin(act).await?;
+        let before = sql(act, format!("{SELECT} WHERE u.id = $1"))
+            .bind(user.id.to_string())
+            .all(&mut work, read)
+            .await?
+            .pop()
+            .filter(|before| before.token.expires_s.is_some_and(|ends_s| ends_s > now_s));
+        let former = before.map(|before| FormerToken {
+            hash: before.token.hash,
+            expires_s: before.token.expires_s.unwrap_or_default(),
+        });
+        sql(act, "DELETE FROM users WHERE sso_subject IS NOT NULL AND (id = $1 OR expires_s <= $2)")
+            .bind(user.id.to_string())
+            .bind(now_s)
+            .execute(&mut work)
+            .await?;
+        insert(&mut work, act, &UserRecord { former, ..user.clone() }).await?;
+        work.commit().await
+    }
+
+    /// Ends the SSO session with this token. Has no effect on API tokens.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn sign_out(self, token_hash: &[u8; 32], now_s: u64) -> Result<()> {
+        let act = "sign out a user";
+        let mut work = self.db.begin(act).await?;
+        // The person's other session stays.
+        let other = "UPDATE users SET token_hash = previous_token_hash, expires_s = previous_expires_s, previous_token_hash = $3, previous_expires_s = 0 \
+                     WHERE sso_subject IS NOT NULL AND token_hash = $1 AND previous_expires_s > $2";
+        sql(act, other).bind(token_hash).bind(now_s).bind(&[][..]).execute(&mut work).await?;
+        let former = "UPDATE users SET previous_token_hash = $2, previous_expires_s = 0 WHERE sso_subject IS NOT NULL AND previous_token_hash = $1";
+        sql(act, former).bind(token_hash).bind(&[][..]).execute(&mut work).await?;
+        let last = "DELETE FROM users WHERE sso_subject IS NOT NULL AND token_hash = $1";
+        sql(act, last).bind(token_hash).execute(&mut work).await?;
+        work.commit().await
+    }
+
+    /// Lists users by scope and name.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn list(self) -> Result<Vec<UserRecord>> {
+        fetch_all(self.db).await
+    }
+
+    /// Returns the user whose current or previous token has this hash, even if it has expired.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn get_by_token(self, token_hash: &[u8; 32]) -> Result<Option<UserRecord>> {
+        let found = format!("{SELECT} WHERE u.token_hash = $1 OR u.previous_token_hash = $1");
+        sql("find a user", found).bind(token_hash).one(self.db, read).await
+    }
+
+    /// Deletes a user.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`StoreError::LastAdmin`] for the last global admin with a valid token,
+    /// [`StoreError::Unknown`] if the user does not exist, or a database error.
+    pub async fn delete(self, id: UserId, now_s: u64) -> Result<()> {
+        let act = "delete a user";
+        let mut work = self.db.begin(act).await?;
+        let delete = format!(
+            "DELETE FROM users WHERE id = $1 AND (NOT {CHIEF} OR (SELECT count(*) FROM users WHERE {CHIEF}) > 1)"
+        );
+        let deleted = sql(act, delete).bind(id.to_string()).bind(now_s).execute(&mut work).await?;
+        if deleted > 0 {
+            return work.commit().await;
+        }
+        let kept = fetch_all(&mut work).await?.into_iter().find(|user| user.id == id);
+        work.undo().await?;
+        Err(kept.map_or_else(
+            || unknown("user", id),
+            |user| StoreError::LastAdmin { name: user.name.to_string() },
+        ))
+    }
+}
+
+async fn fetch_all(on: impl Into<On<'_>>) -> Result<Vec<UserRecord>> {
+    let order = "ORDER BY coalesce(c.name, o.name, ''), coalesce(g.name, ''), u.name";
+    sql("list users", format!("{SELECT} {order}")).all(on, read).await
+}
+
+/// The user's customer or group may have been deleted a moment ago, which a foreign key alone would not see.
+async fn insert(work: &mut Work, act: &'static str, user: &UserRecord) -> Result<()> {
+    let insert = "INSERT INTO users (id, name, role, customer, group_id, created_s, token_hash, token_created_s, expires_s, \
+                  previous_token_hash, previous_expires_s, sso_subject, creator_id, creator_name) \
+                  SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14 \
+                  WHERE ($4 IS NULL OR EXISTS (SELECT 1 FROM customers WHERE id = $4 AND deleted_s IS NULL)) \
+                  AND ($5 IS NULL OR EXISTS (SELECT 1 FROM groups WHERE id = $5 AND deleted_s IS NULL))";
+    let (customer, group) = ids(&user.scope);
+    let statement = sql(act, insert)
+        .bind(user.id.to_string())
+        .bind(user.name.as_str())
+        .bind(user.role.as_str())
+        .bind(customer)
+        .bind(group)
+        .bind(user.created_s);
+    let created = bind_token(statement, user)
+        .bind(user.person.clone())
+        .bind_creator(user.creator.as_ref())
+        .execute(work)
+        .await;
+    match created.map_err(|error| taken(error, "user", &user.name))? {
+        0 if matches!(user.scope, Scope::Group(_)) => {
+            Err(unknown("group", user.scope.label().unwrap_or_default()))
+        }
+        0 => Err(unknown("customer", user.scope.label().unwrap_or_default())),
+        _ => Ok(()),
+    }
+}
+
+/// The customer and the group of a scope.
+pub(super) fn ids(scope: &Scope) -> (Option<String>, Option<String>) {
+    match scope {
+        Scope::All => (None, None),
+        Scope::Customer(customer) => (Some(customer.id.to_string()), None),
+        Scope::Group(group) => (None, Some(group.id.to_string())),
+    }
+}
+
+/// Binds five values.
+fn bind_token(statement: Statement, user: &UserRecord) -> Statement {
+    let former = user.former.as_ref();
+    statement
+        .bind(&user.token.hash)
+        .bind(user.token.created_s)
+        .bind(user.token.expires_s)
+        .bind(former.map_or(&[][..], |former| &former.hash[..]))
+        .bind(former.map_or(0, |former| former.expires_s))
+}
+
+impl Statement {
+    /// Binds two values: `creator_id` and `creator_name`.
+    pub(super) fn bind_creator(self, creator: Option<&Creator>) -> Self {
+        self.bind(creator.map(|creator| creator.id.to_string()))
+            .bind(creator.map(|creator| creator.name.clone()))
+    }
+}
+
+/// Reads the columns `creator_id` and `creator_name`.
+pub(super) fn creator(row: &Row) -> Result<Option<Creator>> {
+    let Some(id) = row.parse_optional("creator_id")? else { return Ok(None) };
+    Ok(Some(Creator { id, name: row.text("creator_name")? }))
+}
+
+/// The scope in a row that also has the names of customer and group.
+pub(super) fn scope(row: &Row) -> Result<Scope> {
+    let customer = |id, name| match row.parse_optional(id)? {
+        Some(id) => Ok::<_, StoreError>(Some(CustomerRef { id, name: row.parse(name)? })),
+        None => Ok(None),
+    };
+    Ok(match (row.parse_optional("group_id")?, customer("customer", "customer_name")?) {
+        (Some(id), _) => {
+            let customer = customer("owner", "owner_name")?;
+            Scope::Group(GroupRef { id, name: row.parse("group_name")?, customer })
+        }
+        (None, Some(customer)) => Scope::Customer(customer),
+        (None, None) => Scope::All,
+    })
+}
+
+fn read(row: &Row) -> Result<UserRecord> {
+    let former = match row.get::<Vec<u8>>("previous_token_hash")?.is_empty() {
+        true => None,
+        false => Some(FormerToken {
+            hash: row.hash("previous_token_hash")?,
+            expires_s: row.number("previous_expires_s")?,
+        }),
+    };
+    Ok(UserRecord {
+        id: row.parse("id")?,
+        name: row.parse("name")?,
+        person: row.parse_optional("sso_subject")?,
+        role: row.parse("role")?,
+        scope: scope(row)?,
+        created_s: row.number("created_s")?,
+        token: UserToken {
+            hash: row.hash("token_hash")?,
+            created_s: row.number("token_created_s")?,
+            expires_s: row.number_optional("expires_s")?,
+        },
+        former,
+        creator: creator(row)?,
+    })
+}
