@@ -19,7 +19,7 @@ use hyper::{
     header::{self, HeaderName, HeaderValue},
 };
 use percent_encoding::percent_decode_str;
-use tokio::time::timeout;
+use tokio::{task::spawn_blocking, time::timeout};
 use tokio_util::sync::CancellationToken;
 use warren_protocols::s3::{self, PLACE, REQUEST_ID, encoded};
 
@@ -327,6 +327,13 @@ fn of_hex(digits: &str) -> Option<Vec<u8>> {
     let digits: Option<Vec<u8>> = digits.chars().map(|digit| Some(digit.to_digit(16)? as u8)).collect();
     let digits = digits.filter(|digits| digits.len() % 2 == 0)?;
     Some(digits.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect())
+}
+
+/// Runs disk I/O on the blocking thread pool.
+async fn run<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Refused> + Send + 'static,
+) -> Result<T, Refused> {
+    spawn_blocking(work).await.map_err(|_| Refused::from(io::Error::other("the operation was aborted")))?
 }
 
 /// Sets a header. What cannot stand there is left out.

@@ -8,33 +8,27 @@ use tokio::{
     time::sleep,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use warren_core::{
-    id::{AgentId, GroupId},
-    text,
-    trace::Tracer,
-};
+use warren_core::{text, trace::Tracer};
 use warren_group::Group;
 use warren_secrets::VaultServer;
 
 use crate::{
-    Journal,
     config::{AgentConfig, Live},
     departure::{self, Departure},
+    journal::Journal,
     membership::{self, Membership},
     peers::Listener,
     probes::Probes,
     renewal::Renewal,
     sessions::Sessions,
-    sight::Sight,
+    sight::{Ready, Sight},
     uplink::{Tunnels, Uplink, UplinkStatus},
     vitals::Vitals,
 };
 
-mod address;
 mod build;
 mod readiness;
 
-pub(crate) use address::Whereabouts;
 pub use build::StartError;
 pub(crate) use build::{extra_roots, read_roots};
 pub use readiness::Readiness;
@@ -47,17 +41,6 @@ const SETTLE: Duration = Duration::from_secs(1);
 const LAST_WORDS: Duration = Duration::from_millis(200);
 /// How long the parts may take to stop.
 const STOP_WITHIN: Duration = Duration::from_secs(5);
-
-/// Public facts about an agent that serves.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ready {
-    pub id: AgentId,
-    pub group: GroupId,
-    /// `NAME` or `CUSTOMER/NAME`, for people and for metric labels.
-    pub group_name: String,
-    /// Where the other members reach the agent, `host:port`.
-    pub peer: String,
-}
 
 /// An enrolled agent with its log open and its peer port bound, about to serve.
 ///

@@ -29,6 +29,7 @@ use warren_files::Folder;
 use warren_group::Profile;
 use warren_secrets::SecretsConfig;
 
+mod ca_file;
 mod commands;
 mod dump;
 mod folders;

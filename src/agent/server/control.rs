@@ -33,9 +33,10 @@ use warren_group::{Group, Notice, ProposeError, Warrant};
 use warren_tunnel::OpenResult;
 
 use crate::{
-    Journal, Live,
     cloud::causes,
+    config::Live,
     identity::Identity,
+    journal::Journal,
     membership::current_view,
     probes::{Looked, Looker},
     proof::Proof,

@@ -4,7 +4,7 @@ use std::{
     collections::VecDeque,
     fmt, io,
     sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::Duration,
 };
 
 use tokio::time::{Instant, sleep_until};
@@ -48,9 +48,8 @@ impl Default for Journal {
     /// The first number is the time in milliseconds. So the numbers of a restarted agent are higher, and a reader
     /// that follows the log misses no line.
     fn default() -> Self {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let last = u64::try_from(now.as_millis()).unwrap_or_default();
-        let kept = Arc::new(Mutex::new(Kept { lines: VecDeque::new(), bytes: 0, last }));
+        let kept =
+            Arc::new(Mutex::new(Kept { lines: VecDeque::new(), bytes: 0, last: crate::time::now_ms() }));
         Self { kept, detail: Arc::default() }
     }
 }

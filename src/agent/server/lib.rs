@@ -37,6 +37,7 @@ mod logins;
 mod membership;
 pub mod metrics;
 mod offers;
+mod peer_address;
 mod peers;
 mod probes;
 mod proof;
@@ -49,10 +50,11 @@ mod stateful_set;
 mod targets;
 #[cfg(test)]
 mod testing;
+mod time;
 mod uplink;
 mod vitals;
 
-pub use agent::{Agent, Readiness, Ready, StartError};
+pub use agent::{Agent, Readiness, StartError};
 pub use belongings::is_agents;
 pub use cloud::{CloudError, NEEDS_CA};
 pub use config::{AgentConfig, App, GatewayUrl, Live, Overrides, ProxyUrl, Reload, StatusPage, Token, Way};
@@ -61,7 +63,7 @@ pub use examine::examine;
 pub use identity::{LEAVE_NOTE, StoredIdentityError};
 pub use journal::Journal;
 pub use recover::{RecoverError, Remains};
-pub use sight::{Seen, SeenConfig, Sight};
+pub use sight::{Ready, Seen, SeenConfig, Sight};
 pub use uplink::REVOKED;
 pub use vitals::open_files;
 

@@ -24,9 +24,9 @@ use warren_core::{
 use warren_group::Group;
 
 use crate::{
-    agent::Whereabouts,
     cloud::{Cloud, CloudError},
     config::App,
+    peer_address::Whereabouts,
 };
 
 /// How often a member checks its own address.

@@ -12,7 +12,7 @@ use std::{
 use tokio::{
     sync::{mpsc, watch},
     task::JoinSet,
-    time::{sleep, sleep_until},
+    time::sleep,
 };
 use tokio_util::sync::CancellationToken;
 use warren_core::{
@@ -26,15 +26,20 @@ use warren_core::{
 use warren_group::Group;
 
 use crate::{
-    applications::Applications, config::Live, logins::Logins, membership::current_view, metrics,
-    targets::Targets,
+    applications::Applications,
+    config::Live,
+    logins::Logins,
+    membership::current_view,
+    metrics,
+    targets::{Heard, Targets},
+    time::sleep_until_deadline,
 };
 
 mod board;
 mod look;
 
 use board::Board;
-pub(crate) use board::{Findings, Heard, Looked};
+pub(crate) use board::{Findings, Looked};
 pub(crate) use look::Looker;
 
 /// Most probes at once; further ones wait.
@@ -132,7 +137,7 @@ impl Probes {
                 }
                 Ok(()) = self.view.changed() => {}
                 Ok(()) = self.live.changed() => self.board.look_at_all(Instant::now()),
-                () = at(due) => {}
+                () = sleep_until_deadline(due) => {}
             }
         }
         reporting.shutdown().await;
@@ -240,13 +245,6 @@ async fn tell(group: &Group, changes: Vec<VerdictChange>) -> Result<(), String> 
 fn short(mut reason: String) -> String {
     reason.truncate(reason.floor_char_boundary(REASON_MAX));
     reason
-}
-
-async fn at(due: Option<Instant>) {
-    match due {
-        Some(due) => sleep_until(due.into()).await,
-        None => std::future::pending().await,
-    }
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::Duration,
 };
 
 use thiserror::Error;
@@ -16,6 +16,7 @@ use crate::{
     identity::{Folder, Identity, StoredIdentityError},
     peers::Dialer,
     targets::Veto,
+    time::now_ms,
 };
 
 /// How long the other members may take to answer.
@@ -80,8 +81,6 @@ impl Remains {
 
     /// Makes this member the whole group, by one transaction on its disk.
     pub fn recover(self) -> Result<Recovery, RecoverError> {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let at_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
-        Ok(self.survivor.recover(at_ms, rand::random)?)
+        Ok(self.survivor.recover(now_ms(), rand::random)?)
     }
 }

@@ -1,25 +1,18 @@
 //! What this member knows of its group, for people at the site. It needs no gateway and no majority.
 
-use std::{
-    collections::BTreeMap,
-    sync::Arc,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
-use jiff::Timestamp;
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 use tokio::sync::watch;
 use warren_core::{
-    id::AgentId,
+    id::{AgentId, GroupId},
     state::{Intent, Member, Verdict},
     status::MemberStatus,
     view::GroupView,
 };
 
 use crate::{
-    Live,
-    agent::Ready,
-    config::{GatewayUrl, StatusPage},
+    config::{GatewayUrl, Live, StatusPage},
     probes::Findings,
     sessions::{Latest, Sessions},
     uplink::Away,
@@ -29,6 +22,17 @@ use crate::{
 const SHOWN_MAX: usize = 500;
 const OTHERS_MAX: usize = 20;
 const HISTORY_MAX: usize = 20;
+
+/// The identity and peer address of a running agent.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Ready {
+    pub id: AgentId,
+    pub group: GroupId,
+    /// `NAME` or `CUSTOMER/NAME`, for display and for metric labels.
+    pub group_name: String,
+    /// The `host:port` at which peers reach this agent.
+    pub peer: String,
+}
 
 /// Reads a running agent. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -108,7 +112,7 @@ pub struct SeenConfig {
 struct SeenChange {
     revision: u64,
     author: String,
-    #[serde(serialize_with = "rfc3339")]
+    #[serde(serialize_with = "crate::time::rfc3339")]
     create_time: u64,
     diff: Vec<String>,
 }
@@ -227,17 +231,6 @@ fn judge(view: &GroupView, id: AgentId, member: &Member) -> (MemberStatus, Strin
         Verdict::Up => told(MemberStatus::Active, ""),
         verdict => (MemberStatus::Degraded, format!("reported as {} by its peers", verdict.as_str())),
     }
-}
-
-/// Serializes milliseconds since the Unix epoch as an RFC 3339 timestamp.
-pub(crate) fn rfc3339<S: Serializer>(ms: &u64, serializer: S) -> Result<S::Ok, S::Error> {
-    let time = i64::try_from(*ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
-    serializer.collect_str(&time.unwrap_or(Timestamp::MAX))
-}
-
-pub(crate) fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

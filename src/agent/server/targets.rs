@@ -26,7 +26,7 @@ use warren_core::{
 };
 use warren_net::{dial::connect_first_by, keepalive::keepalive};
 
-use crate::{metrics, probes::Heard};
+use crate::metrics;
 
 mod failure;
 mod listeners;
@@ -46,6 +46,15 @@ const ADDRESSES_MAX: usize = 8;
 /// Extra time that a dial gets for resolving its name: the system waits 5 s for a silent name server before
 /// it asks the next one. This is less than what gateways add to the time that they grant.
 const SLOW_NAME: Duration = Duration::from_millis(700);
+
+/// The outcome of a session's connection attempt, used as a passive health check.
+#[derive(Debug)]
+pub(crate) struct Heard {
+    pub(crate) resource: Name,
+    pub(crate) target: Target,
+    /// The error message, or `None` if the target was reached.
+    pub(crate) failure: Option<String>,
+}
 
 /// Dials targets under the current rules. Cheap to clone.
 #[derive(Debug, Clone)]

@@ -7,10 +7,7 @@ use std::{
 };
 
 use serde::Serialize;
-use tokio::{
-    sync::{mpsc, watch},
-    time::sleep_until,
-};
+use tokio::sync::{mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use warren_core::{
     text,
@@ -20,7 +17,12 @@ use warren_net::dial::Connector;
 use warren_tunnel::{Bundles, CloseReason, Handle};
 
 use crate::{
-    config::GatewayUrl, control::Desk, inspection::GatewayTls, metrics, sessions::Sessions, sight::now_ms,
+    config::GatewayUrl,
+    control::Desk,
+    inspection::GatewayTls,
+    metrics,
+    sessions::Sessions,
+    time::{now_ms, sleep_until_deadline},
 };
 
 mod tunnel;
@@ -47,7 +49,7 @@ pub(crate) struct UplinkStatus {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Away {
     /// Milliseconds since the Unix epoch.
-    #[serde(rename = "start_time", serialize_with = "crate::sight::rfc3339")]
+    #[serde(rename = "start_time", serialize_with = "crate::time::rfc3339")]
     since_ms: u64,
     /// How the last dial ended, empty before that.
     error: String,
@@ -150,7 +152,7 @@ impl Uplink {
                 () = stop.cancelled() => break,
                 Some(news) = self.news.1.recv() => self.hear(news),
                 Some(()) = renewed.recv() => self.machine.credential_changed(Instant::now()),
-                () = at(due) => {}
+                () = sleep_until_deadline(due) => {}
             }
             self.machine.handle_timeout(Instant::now());
         }
@@ -276,12 +278,5 @@ fn tell(slot: usize, ending: Ending, detail: &str, wait: Option<Duration>) {
         Ending::Unauthorized | Ending::Protocol => {
             tracing::error!(slot, reason = %ending.as_str(), error = detail, retry_in, "gateway rejected the tunnel");
         }
-    }
-}
-
-async fn at(due: Option<Instant>) {
-    match due {
-        Some(due) => sleep_until(due.into()).await,
-        None => std::future::pending().await,
     }
 }

@@ -1,11 +1,7 @@
 //! Measures what this agent has left: processor, memory, open files, disk. `warren_core::vitals` judges the
 //! values.
 
-use std::{
-    collections::VecDeque,
-    path::PathBuf,
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::{collections::VecDeque, path::PathBuf, time::Duration};
 
 use tokio::{
     sync::watch,
@@ -62,8 +58,7 @@ impl Vitals {
 
     /// A value that cannot be read is reported as unknown, and keeps its verdict.
     fn look(&mut self) {
-        let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-        let now_ms = u64::try_from(now_ms).unwrap_or(u64::MAX);
+        let now_ms = crate::time::now_ms();
         let readings = [
             (Vital::Cpu, self.cpu()),
             (Vital::Memory, machine::memory()),

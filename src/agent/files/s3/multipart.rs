@@ -29,9 +29,10 @@ use super::{
     error::Refused,
     key::place,
     metadata::{About, quoted},
-    objects::{self, Conditions, fill, run},
+    objects::{self, Conditions, fill},
     patiently,
     request_body::Content,
+    run,
     xml::{self, Document},
 };
 

@@ -11,7 +11,7 @@ use hyper::{
     header::{self, HeaderName, HeaderValue},
 };
 use percent_encoding::percent_decode_str;
-use tokio::{fs::File, io::AsyncWriteExt, task::spawn_blocking};
+use tokio::{fs::File, io::AsyncWriteExt};
 use warren_protocols::s3::encoded;
 
 use super::{
@@ -22,7 +22,7 @@ use super::{
     metadata::{About, etag_of, quoted},
     patiently,
     request_body::Content,
-    set,
+    run, set,
     xml::{self, Document},
 };
 
@@ -239,13 +239,6 @@ pub(super) async fn put(below: &Below, asked: &Asked, content: Content) -> Answe
 async fn admit(below: &Below, path: &Path, change: Change) -> Result<(), Refused> {
     let (locks, path) = (below.locks.clone(), path.to_owned());
     run(move || Ok(locks.admit(&path, change)?)).await
-}
-
-/// Does what may wait for a disk.
-pub(super) async fn run<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, Refused> + Send + 'static,
-) -> Result<T, Refused> {
-    spawn_blocking(work).await.map_err(|_| Refused::from(io::Error::other("the operation was aborted")))?
 }
 
 /// The file that a copy is made of.

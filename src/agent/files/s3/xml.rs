@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use warren_protocols::s3::escaped;
 use xml::reader::{EventReader, XmlEvent};
 
-use super::{super::webdav::has_definitions, error::Refused, objects::run, request_body::Content};
+use super::{super::webdav::has_definitions, error::Refused, request_body::Content, run};
 
 /// Longest document that is read, in bytes.
 const LENGTH_MAX: usize = 4 << 20;

@@ -20,9 +20,8 @@ use warren_net::dial::Connector;
 use warren_secrets::{Secrets, Vault};
 use warren_tunnel::{Budget, Bundles, Config as TunnelConfig, Role};
 
-use super::{Agent, Parts, Ready, address::advertised, readiness};
+use super::{Agent, Parts, readiness};
 use crate::{
-    Journal,
     applications::Applications,
     cloud::{self, Cloud},
     config::{AgentConfig, Live, Token},
@@ -31,15 +30,17 @@ use crate::{
     enrol::{self, EnrolError},
     identity::{Folder, Identity, StoredIdentityError},
     inspection::GatewayTls,
+    journal::Journal,
     logins::Logins,
     membership::Membership,
     metrics,
     offers::Offers,
+    peer_address::advertised,
     peers::{Dialer, Listener},
     probes::Probes,
     renewal::{Again, Renewal},
     sessions::{Limits, Sessions},
-    sight::Sight,
+    sight::{Ready, Sight},
     targets::{Targets, Veto},
     uplink::{self, Uplink, Wiring},
     vitals::Vitals,
@@ -95,7 +96,9 @@ pub(super) async fn build(
     // Before enrolling: a port that is taken should not cost a use of the token.
     let socket = bind(&config, &folder).await?;
     let identity = Arc::new(identify(&config, &folder, &connector, extra.clone(), &awaited).await?);
-    let (peer, whereabouts) = advertised(&config, &folder, &socket).await?;
+    let peer_bound =
+        socket.local_addr().map_err(|source| StartError::Listen { address: config.peer_listen, source })?;
+    let (peer, whereabouts) = advertised(&config, &folder, peer_bound).await?;
     let facts = Ready {
         id: identity.facts.agent,
         group: identity.facts.group,
@@ -107,8 +110,6 @@ pub(super) async fn build(
     let (live, _) = watch::channel(Arc::new(config.live.clone()));
     let veto = Veto::new(live.subscribe());
     let group = open_group(&config, &facts, &identity, veto.clone()).await?;
-    let peer_bound =
-        socket.local_addr().map_err(|source| StartError::Listen { address: config.peer_listen, source })?;
     let listeners = config.metrics_bound.into_iter().chain([peer_bound]);
     let targets = Targets::new(group.watch(), veto).with_listeners(listeners);
     let limits = Limits { sessions: config.sessions_max, pending_dials: config.pending_dials_max };

@@ -22,7 +22,7 @@ use warren_secrets::{Place, SecretsConfig, load_site_key};
 
 use super::{
     AgentConfig, App, DATA_DIR_DEFAULT, GatewayUrl, Live, Overrides, PEER_LISTEN_DEFAULT, Source,
-    TUNNELS_MAX, Token, commands, folders, kubernetes, protected, proxy, vault,
+    TUNNELS_MAX, Token, ca_file, commands, folders, kubernetes, protected, proxy, vault,
 };
 
 /// `running` is the config that the agent started with, if this is a reload.
@@ -189,7 +189,7 @@ fn called(root: &Fields<'_>, text: &str) -> String {
 
 fn read_ca(root: &mut Fields<'_>) -> Option<PathBuf> {
     let path = PathBuf::from(root.text("ca")?);
-    if let Err(problem) = check_roots(&path) {
+    if let Err(problem) = ca_file::validate(&path) {
         root.note("ca", problem);
     }
     Some(path)
@@ -198,7 +198,7 @@ fn read_ca(root: &mut Fields<'_>) -> Option<PathBuf> {
 fn read_extra_ca(root: &mut Fields<'_>) -> Vec<PathBuf> {
     let files = root.list::<PathBuf>("extra_ca").unwrap_or_default();
     for (index, path) in files.iter().enumerate() {
-        if let Err(problem) = check_roots(path) {
+        if let Err(problem) = ca_file::validate(path) {
             root.note(&format!("extra_ca[{index}]"), problem);
         }
     }
@@ -213,13 +213,6 @@ fn read_site_key(root: &mut Fields<'_>, path: &Path) -> Option<Arc<SiteKey>> {
             None
         }
     }
-}
-
-pub(super) fn check_roots(path: &Path) -> Result<(), String> {
-    let pem =
-        fs::read_to_string(path).map_err(|error| format!("failed to read `{}`: {error}", path.display()))?;
-    let roots = roots_from_pem(&pem);
-    roots.map(drop).map_err(|error| format!("invalid CA certificate `{}`: {error}", path.display()))
 }
 
 fn read_app(mut app: Fields<'_>, name: &str) -> Option<App> {

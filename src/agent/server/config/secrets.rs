@@ -1,10 +1,6 @@
 //! Reads the secrets that the agent's config file defines, each with its usage policy.
 
-use std::{
-    collections::BTreeMap,
-    fs,
-    path::{Path, PathBuf},
-};
+use std::{collections::BTreeMap, path::PathBuf};
 
 use serde_json::{Value, json};
 use warren_core::{
@@ -57,7 +53,7 @@ fn read_secret(mut fields: Fields<'_>) -> Result<Option<LocalSecret>, PolicyErro
     }
     let source = fields.parse::<Place>("source");
     let server_ca_path = fields.text("server_ca").map(PathBuf::from);
-    let server_ca = server_ca_path.as_deref().map(read_ca).transpose();
+    let server_ca = server_ca_path.as_deref().map(super::ca_file::read_pem).transpose();
     let policy = SecretPolicy {
         servers: fields.list("for").unwrap_or_default(),
         uses: fields.list("use").unwrap_or_default(),
@@ -79,10 +75,6 @@ fn read_secret(mut fields: Fields<'_>) -> Result<Option<LocalSecret>, PolicyErro
     }
     complete.validate()?;
     Ok(source.map(|source| LocalSecret { source, policy, server_ca_path }))
-}
-
-fn read_ca(path: &Path) -> Result<String, String> {
-    fs::read_to_string(path).map_err(|error| format!("failed to read `{}`: {error}", path.display()))
 }
 
 #[cfg(test)]

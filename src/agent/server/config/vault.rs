@@ -17,7 +17,7 @@ pub(super) fn read(mut section: Fields<'_>) -> Option<Arc<VaultAccess>> {
         section.note("address", "required: the Vault server URL, such as https://vault.corp.internal:8200");
     }
     let ca = section.text("ca").map(PathBuf::from);
-    if let Some(Err(problem)) = ca.as_deref().map(super::read::check_roots) {
+    if let Some(Err(problem)) = ca.as_deref().map(super::ca_file::validate) {
         section.note("ca", problem);
     }
     let method = section.parse("auth_method").unwrap_or(Method::Token);

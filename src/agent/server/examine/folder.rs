@@ -3,40 +3,24 @@
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, Write},
-    path::{Path, PathBuf},
+    path::Path,
     time::{Duration, Instant},
 };
 
 use tokio::task::spawn_blocking;
 use warren_identity::owner;
 
-use super::{Check, FOLDER_WITHIN, Sheet, check::Hop, verdict};
+use super::{
+    Check, FOLDER_WITHIN, Sheet,
+    check::Hop,
+    verdict::{self, Seen},
+};
 use crate::{config::AgentConfig, vitals};
 
 /// Enough for a median that does not depend on one slow sync.
 const SYNCS: usize = 5;
 /// About the size of a log entry, bytes.
 const WRITE: usize = 4096;
-
-#[derive(Debug)]
-pub(super) enum Seen {
-    /// The result of writing a test file, with the time of each sync.
-    Ours {
-        syncs: io::Result<Vec<Duration>>,
-    },
-    /// User ids.
-    Others {
-        owner: u32,
-        we: u32,
-    },
-    Absent {
-        /// The nearest parent folder that exists.
-        above: PathBuf,
-        would: io::Result<()>,
-    },
-    NotAFolder,
-    Hidden(io::Error),
-}
 
 pub(super) async fn look(config: &AgentConfig, sheet: &mut Sheet<'_>) {
     let path = config.data_dir.clone();

@@ -4,10 +4,14 @@ use std::{io, sync::Arc, time::SystemTime};
 
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio::task::spawn_blocking;
-use warren_core::id::{AgentId, GroupId};
-use warren_identity::{Trust, Validity, tls};
+use warren_core::id::AgentId;
+use warren_identity::{Trust, tls};
 
-use super::{Check, FOLDER_WITHIN, Sheet, check::Hop, verdict};
+use super::{
+    Check, FOLDER_WITHIN, Sheet,
+    check::Hop,
+    verdict::{self, Known, TokenSeen},
+};
 use crate::{
     agent::read_roots,
     cloud::causes,
@@ -17,39 +21,6 @@ use crate::{
     inspection::GatewayTls,
     uplink,
 };
-
-/// What the data folder contains.
-#[derive(Debug)]
-pub(super) enum Known {
-    Enrolled {
-        agent: AgentId,
-        group: GroupId,
-        group_name: String,
-        validity: Validity,
-        /// There is a token, too.
-        token: bool,
-    },
-    New {
-        /// An agent of this folder has left its group.
-        left: bool,
-        token: Result<TokenSeen, EnrolError>,
-    },
-    /// People have to approve it first; the gateway's message.
-    Awaiting(String),
-    Broken {
-        why: String,
-        /// We may not read it.
-        is_denied: bool,
-    },
-}
-
-/// The claims in a token. Only a gateway can verify them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct TokenSeen {
-    pub(super) group: Option<GroupId>,
-    /// Seconds since the Unix epoch.
-    pub(super) end: Option<u64>,
-}
 
 /// The agent's certificate, and the roots that it trusts.
 #[derive(Debug, Default)]

@@ -18,8 +18,8 @@ mod identity;
 mod machine;
 
 pub(super) use gateway::{TlsSeen, answer, clock, name, proxy, tcp, tls, way};
-pub(super) use identity::identity;
-pub(super) use machine::{folder, settings, space, sync, wrong_settings};
+pub(super) use identity::{Known, TokenSeen, identity};
+pub(super) use machine::{Seen, folder, settings, space, sync, wrong_settings};
 
 /// Warns if the site does not limit what the gateway can reach.
 pub(super) fn egress(rules: &Rules) -> Check {

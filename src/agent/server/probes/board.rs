@@ -8,12 +8,14 @@ use std::{
 use tokio::sync::watch;
 use warren_core::{
     config::{Probe, Resource, ResourceKind},
-    destination::{Rules, Target},
+    destination::Rules,
     id::Name,
     judge::{Evidence, Judge},
     state::{Revision, Verdict, VerdictChange},
     view::GroupView,
 };
+
+use crate::targets::Heard;
 
 /// An undecided resource is probed this many times as often.
 const CLOSER: u32 = 5;
@@ -37,15 +39,6 @@ pub(crate) struct Looked {
     pub(crate) revision: Revision,
     /// Resources that are judged down, but accepted a connection at the last probe.
     pub(crate) answering: BTreeSet<Name>,
-}
-
-/// The result of a session's dial.
-#[derive(Debug)]
-pub(crate) struct Heard {
-    pub(crate) resource: Name,
-    pub(crate) target: Target,
-    /// Why the target was not reached, if it was not.
-    pub(crate) failure: Option<String>,
 }
 
 /// All resources of the group as this agent sees them.

@@ -9,7 +9,7 @@ use serde::Serialize;
 use warren_core::{text::cut_short, trace::TraceId};
 use warren_tunnel::{Incoming, Meter, OpenRequest, SessionStream, frame::DETAIL_MAX};
 
-use crate::{sight::now_ms, spans::End};
+use crate::{spans::End, time::now_ms};
 
 /// Ended sessions that are remembered. As many failed ones are kept apart, so that a busy resource does not hide them.
 const ENDED_MAX: usize = 50;
@@ -42,7 +42,7 @@ struct Asked {
     caller_address: Box<str>,
     caller_name: Box<str>,
     /// Milliseconds since the Unix epoch.
-    #[serde(rename = "start_time", serialize_with = "crate::sight::rfc3339")]
+    #[serde(rename = "start_time", serialize_with = "crate::time::rfc3339")]
     opened_ms: u64,
     #[serde(serialize_with = "as_text")]
     trace_id: TraceId,

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use warren_core::id::{AgentId, GroupId};
 use warren_identity::Validity;
 
 use super::span;
@@ -10,10 +11,42 @@ use crate::{
     enrol::EnrolError,
     examine::{
         check::{Check, Hop},
-        identity::{Known, TokenSeen},
         seconds,
     },
 };
+
+/// What the data folder contains.
+#[derive(Debug)]
+pub(in crate::examine) enum Known {
+    Enrolled {
+        agent: AgentId,
+        group: GroupId,
+        group_name: String,
+        validity: Validity,
+        /// There is a token, too.
+        token: bool,
+    },
+    New {
+        /// An agent of this folder has left its group.
+        left: bool,
+        token: Result<TokenSeen, EnrolError>,
+    },
+    /// People have to approve it first; the gateway's message.
+    Awaiting(String),
+    Broken {
+        why: String,
+        /// We may not read it.
+        is_denied: bool,
+    },
+}
+
+/// The claims in a token. Only a gateway can verify them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::examine) struct TokenSeen {
+    pub(in crate::examine) group: Option<GroupId>,
+    /// Seconds since the Unix epoch.
+    pub(in crate::examine) end: Option<u64>,
+}
 
 pub(in crate::examine) fn identity(known: &Known, now: SystemTime) -> Check {
     match known {

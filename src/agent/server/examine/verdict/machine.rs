@@ -1,6 +1,10 @@
 //! The agent's settings, and its disk.
 
-use std::{io, path::Path, time::Duration};
+use std::{
+    io,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use warren_core::{
     fields::ConfigError,
@@ -12,11 +16,29 @@ use warren_group::Profile;
 use super::ms;
 use crate::{
     config::AgentConfig,
-    examine::{
-        check::{Check, Hop},
-        folder,
-    },
+    examine::check::{Check, Hop},
 };
+
+/// The state in which `doctor` found the data directory.
+#[derive(Debug)]
+pub(in crate::examine) enum Seen {
+    /// The result of writing a test file, with the time of each sync.
+    Ours {
+        syncs: io::Result<Vec<Duration>>,
+    },
+    /// User ids.
+    Others {
+        owner: u32,
+        we: u32,
+    },
+    Absent {
+        /// The nearest parent folder that exists.
+        above: PathBuf,
+        would: io::Result<()>,
+    },
+    NotAFolder,
+    Hidden(io::Error),
+}
 
 pub(in crate::examine) fn settings(config: &AgentConfig) -> Check {
     let gateways = config.gateways.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
@@ -30,8 +52,7 @@ pub(in crate::examine) fn wrong_settings(error: &ConfigError) -> Check {
     Check::failed(Hop::Config, error.to_string(), advice)
 }
 
-pub(in crate::examine) fn folder(path: &Path, seen: &folder::Seen) -> Check {
-    use folder::Seen;
+pub(in crate::examine) fn folder(path: &Path, seen: &Seen) -> Check {
     let shown = path.display();
     let elsewhere = "set --data-dir to a directory that is writable by the user the agent runs as, or run this check as that user";
     match seen {

@@ -9,14 +9,7 @@ use warren_net::{
 use warren_tunnel::dial::Greeting;
 
 use super::{gateway::of_proxy, identity::certificate, *};
-use crate::{
-    config::GatewayUrl,
-    enrol::EnrolError,
-    examine::{
-        Status,
-        identity::{Known, TokenSeen},
-    },
-};
+use crate::{config::GatewayUrl, enrol::EnrolError, examine::Status};
 
 fn at(seconds: u64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
@@ -60,7 +53,6 @@ fn a_disk_is_judged_by_the_marks_of_the_running_agent() {
 
 #[test]
 fn a_folder_of_somebody_else_is_only_read() {
-    use crate::examine::folder::Seen;
     let of = |seen: Seen| folder(Path::new("/data"), &seen);
     let denied = || io::Error::from(io::ErrorKind::PermissionDenied);
     let check = of(Seen::Others { owner: 998, we: 0 });

@@ -8,17 +8,13 @@ use std::{
     time::Duration,
 };
 
-use tokio::{
-    net::{TcpListener, UdpSocket},
-    time::timeout,
-};
+use tokio::{net::UdpSocket, time::timeout};
 
 use warren_net::dial::addresses;
 
-use super::build::StartError;
 use crate::{
     config::{AgentConfig, GatewayUrl, Way},
-    identity::Folder,
+    identity::{Folder, StoredIdentityError},
 };
 
 /// How long finding this machine's address may take.
@@ -36,16 +32,14 @@ pub(crate) struct Whereabouts {
 }
 
 /// The address to announce at the start, and how to find it again later, unless people have configured it.
-pub(super) async fn advertised(
+pub(crate) async fn advertised(
     config: &AgentConfig,
     folder: &Folder,
-    socket: &TcpListener,
-) -> Result<(String, Option<Whereabouts>), StartError> {
+    mut bound: SocketAddr,
+) -> Result<(String, Option<Whereabouts>), StoredIdentityError> {
     if let Some(place) = &config.peer_advertise {
         return Ok((place.to_string(), None));
     }
-    let failed = |source| StartError::Listen { address: config.peer_listen, source };
-    let mut bound = socket.local_addr().map_err(failed)?;
     if !bound.ip().is_unspecified() {
         return Ok((bound.to_string(), None));
     }
@@ -79,7 +73,7 @@ impl Whereabouts {
 /// The address of the interface towards a gateway, or towards the proxy before it. A failed name service must
 /// not change the member's address. Then this is the address announced before, if the machine still has it,
 /// or that of the interface towards the internet.
-async fn own_address(whereabouts: &Whereabouts, folder: &Folder) -> Result<IpAddr, StartError> {
+async fn own_address(whereabouts: &Whereabouts, folder: &Folder) -> Result<IpAddr, StoredIdentityError> {
     if let Ok(Some(found)) = timeout(ROUTE_WITHIN, whereabouts.towards_a_gateway()).await {
         folder.remember_address(found)?;
         return Ok(found);
