@@ -3,9 +3,8 @@
 use std::path::Path;
 
 use metrics::{counter, describe_counter, describe_gauge, describe_histogram, gauge};
+use warren_agent::system::{DiskSpace, ProcessUsage};
 use warren_core::catalogue::{Kind, Metric};
-
-use crate::telemetry::process::{Space, Usage};
 
 // Names that every Prometheus dashboard knows, so they have no `warren_` prefix.
 pub(crate) const RESIDENT_BYTES: &str = "process_resident_memory_bytes";
@@ -98,7 +97,7 @@ pub(crate) fn record_lost_lines(count: usize) {
 /// CPU time in Prometheus' text format: the recorder's counters are whole numbers, and CPU time in whole
 /// seconds makes bad rates.
 pub(crate) fn record_process(data_dir: &Path) -> String {
-    let (usage, space) = (Usage::now(), Space::of(data_dir));
+    let (usage, space) = (ProcessUsage::now(), DiskSpace::of(data_dir));
     gauge!(BUILD_INFO, "version" => env!("CARGO_PKG_VERSION")).set(1.0);
     let values = [
         (RESIDENT_BYTES, usage.resident_bytes.map(|bytes| bytes as f64)),

@@ -22,7 +22,6 @@ mod detail;
 mod lines;
 #[cfg(windows)]
 pub(crate) mod output;
-pub(crate) mod process;
 
 /// Buckets from a loopback round trip to the longest deadline in the program.
 const BUCKETS_SECONDS: [f64; 16] =

@@ -40,7 +40,7 @@ use crate::{
     membership::current_view,
     probes::{Looked, Looker},
     proof::Proof,
-    vitals,
+    system,
 };
 
 /// Changes within this time are sent as one.
@@ -129,7 +129,7 @@ impl Desk {
         let expires = self.identity.validity().ok();
         let expires = expires.and_then(|validity| validity.not_after.duration_since(UNIX_EPOCH).ok());
         let mut report = v1::SelfReport {
-            resident_bytes: vitals::resident_bytes(),
+            resident_bytes: system::resident_bytes().unwrap_or_default(),
             sessions: u32::try_from(*self.sessions.borrow()).unwrap_or(u32::MAX),
             uptime_s: self.begun.elapsed().as_secs(),
             certificate_expires_s: expires.unwrap_or_default().as_secs(),

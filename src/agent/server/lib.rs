@@ -47,6 +47,7 @@ mod sessions;
 mod sight;
 mod spans;
 mod stateful_set;
+pub mod system;
 mod targets;
 #[cfg(test)]
 mod testing;
@@ -65,7 +66,6 @@ pub use journal::Journal;
 pub use recover::{RecoverError, Remains};
 pub use sight::{Ready, Seen, SeenConfig, Sight};
 pub use uplink::REVOKED;
-pub use vitals::open_files;
 
 /// Version of this program, as other members and gateways see it.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

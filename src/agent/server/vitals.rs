@@ -14,12 +14,7 @@ use warren_core::{
     vitals::{Vital, Vitals as Judged},
 };
 
-mod files;
-#[cfg_attr(windows, path = "vitals/unknown.rs")]
-mod machine;
-
-pub use files::open_files;
-pub(crate) use machine::{disk, resident_bytes};
+use crate::system;
 
 /// Time between two measurements.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
@@ -61,9 +56,9 @@ impl Vitals {
         let now_ms = crate::time::now_ms();
         let readings = [
             (Vital::Cpu, self.cpu()),
-            (Vital::Memory, machine::memory()),
-            (Vital::Files, machine::files()),
-            (Vital::Disk, disk(&self.data_dir)),
+            (Vital::Memory, system::memory()),
+            (Vital::Files, system::fd_usage()),
+            (Vital::Disk, system::disk_usage(&self.data_dir)),
         ];
         for (vital, reading) in readings {
             let (used, limit) = reading.unwrap_or_default();
@@ -86,7 +81,7 @@ impl Vitals {
     }
 
     fn cpu(&mut self) -> Option<(u64, u64)> {
-        let latest = machine::cpu()?;
+        let latest = system::host_cpu_time()?;
         self.cpu.push_back(latest);
         if self.cpu.len() > CPU_LOOKS + 1 {
             self.cpu.pop_front();

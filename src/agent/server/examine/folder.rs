@@ -15,7 +15,7 @@ use super::{
     check::Hop,
     verdict::{self, Seen},
 };
-use crate::{config::AgentConfig, vitals};
+use crate::{config::AgentConfig, system};
 
 /// Enough for a median that does not depend on one slow sync.
 const SYNCS: usize = 5;
@@ -27,7 +27,7 @@ pub(super) async fn look(config: &AgentConfig, sheet: &mut Sheet<'_>) {
     let looking = spawn_blocking(move || {
         let seen = see(&path);
         let place = if let Seen::Absent { above, .. } = &seen { above } else { &path };
-        (vitals::disk(place), seen)
+        (system::disk_usage(place), seen)
     });
     let (disk, seen) = match sheet.step(FOLDER_WITHIN, looking).await {
         Ok(timed) => match timed.came {

@@ -29,8 +29,8 @@ const LAYOUTS: [Layout; 2] = [
 ];
 
 /// Used and total bytes.
-pub(in crate::vitals) fn read() -> Option<(u64, u64)> {
-    let machine = machine(&fs::read_to_string("/proc/meminfo").ok()?)?;
+pub(crate) fn read() -> Option<(u64, u64)> {
+    let machine = machine(&super::read_proc("meminfo")?)?;
     let container = container(Path::new(CGROUPS)).filter(|(_, limit)| *limit < machine.1);
     Some(container.unwrap_or(machine))
 }
