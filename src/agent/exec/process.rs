@@ -115,20 +115,9 @@ async fn follow(mut child: Child, limits: command::Limits, events: mpsc::Sender<
     let mut group = Group(child.id());
     let ended = CancellationToken::new();
     let allowance = Arc::new(Allowance::new(limits.max_output));
-    let output = tokio::spawn(pass(
-        child.stdout.take(),
-        events.clone(),
-        Event::Output,
-        ended.clone(),
-        allowance.clone(),
-    ));
-    let errors = tokio::spawn(pass(
-        child.stderr.take(),
-        events.clone(),
-        Event::Errors,
-        ended.clone(),
-        allowance.clone(),
-    ));
+    let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
+    let output = tokio::spawn(pass(stdout, events.clone(), Event::Output, ended.clone(), allowance.clone()));
+    let errors = tokio::spawn(pass(stderr, events.clone(), Event::Errors, ended.clone(), allowance.clone()));
     let end = tokio::select! {
         // First, so that its whole group ends.
         biased;

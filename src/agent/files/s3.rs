@@ -259,7 +259,7 @@ async fn keys(below: &Below, asked: &Asked) -> Answered {
         (false, _) => asked.parameter("marker").to_owned(),
         (true, "") => asked.parameter("start-after").to_owned(),
         (true, token) => {
-            let key = of_hex(token).and_then(|bytes| String::from_utf8(bytes).ok());
+            let key = hex::decode(token).ok().and_then(|bytes| String::from_utf8(bytes).ok());
             key.ok_or_else(|| Refused::argument("invalid continuation token"))?
         }
     };
@@ -296,10 +296,7 @@ async fn keys(below: &Below, asked: &Asked) -> Answered {
             told.add("ContinuationToken", token);
         }
         if let Some(last) = last {
-            told.add(
-                "NextContinuationToken",
-                last.bytes().map(|byte| format!("{byte:02x}")).collect::<String>(),
-            );
+            told.add("NextContinuationToken", hex::encode(last));
         }
     } else {
         told.add("Marker", name(&after));
@@ -320,13 +317,6 @@ async fn keys(below: &Below, asked: &Asked) -> Answered {
         }
     }
     Ok(document(told.end()))
-}
-
-/// The bytes that digits such as `0a1f` stand for.
-fn of_hex(digits: &str) -> Option<Vec<u8>> {
-    let digits: Option<Vec<u8>> = digits.chars().map(|digit| Some(digit.to_digit(16)? as u8)).collect();
-    let digits = digits.filter(|digits| digits.len() % 2 == 0)?;
-    Some(digits.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect())
 }
 
 /// Runs disk I/O on the blocking thread pool.

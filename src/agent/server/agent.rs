@@ -79,17 +79,18 @@ impl Agent {
     /// that is not enrolled waits for a gateway, without a time limit. The future may be dropped at any time.
     /// Spans of the agent's sessions go to `tracer`.
     pub fn build(config: AgentConfig, tracer: Tracer) -> BoxFuture<'static, Result<Self, StartError>> {
-        Self::build_telling(config, (tracer, Journal::default()), watch::Sender::default())
+        Self::build_telling(config, tracer, Journal::default(), watch::Sender::default())
     }
 
     /// Like [`Self::build`]. While the agent waits for people to approve it, `awaited` says this, with the
     /// command that approves. Gateways may read `journal`.
     pub fn build_telling(
         config: AgentConfig,
-        (tracer, journal): (Tracer, Journal),
+        tracer: Tracer,
+        journal: Journal,
         awaited: watch::Sender<Option<String>>,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
-        Box::pin(build::build(config, (tracer, journal), awaited))
+        Box::pin(build::build(config, tracer, journal, awaited))
     }
 
     /// The agent's identity and address, known before it serves.

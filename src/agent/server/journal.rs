@@ -3,10 +3,11 @@
 use std::{
     collections::VecDeque,
     fmt, io,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 /// Lines are forgotten when they take more bytes together.
@@ -62,7 +63,7 @@ impl Journal {
 
     /// Has more lines told, for a while.
     pub(crate) fn want_detail(&self) {
-        let mut until = self.detail.until();
+        let mut until = self.detail.until.lock();
         if until.replace(Instant::now() + DETAIL_LASTS).is_some() {
             return;
         }
@@ -78,26 +79,18 @@ impl Journal {
 
     /// The last `limit` lines after number `after`, oldest first, and the number of the last line.
     pub(crate) fn after(&self, after: u64, limit: usize) -> (Vec<String>, u64) {
-        let kept = self.kept();
+        let kept = self.kept.lock();
         // A reader is ahead only if the clock was set back.
         let after = if after > kept.last { 0 } else { after };
         let new = usize::try_from(kept.last - after).unwrap_or(usize::MAX).min(limit).min(kept.lines.len());
         (kept.lines.range(kept.lines.len() - new..).cloned().collect(), kept.last)
     }
-
-    fn kept(&self) -> MutexGuard<'_, Kept> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Detail {
-    fn until(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.until.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// How long it is still wanted. `None` once it is not: the next wish begins anew.
     fn still(&self) -> Option<Instant> {
-        let mut until = self.until();
+        let mut until = self.until.lock();
         *until = until.filter(|until| *until > Instant::now());
         if until.is_none() {
             self.tell(false);
@@ -118,7 +111,7 @@ impl io::Write for Journal {
         let text = line.trim_ascii_end();
         let text = String::from_utf8_lossy(&text[..text.len().min(LINE_MAX)]);
         let text = text[..text.floor_char_boundary(LINE_MAX)].to_owned();
-        let mut kept = self.kept();
+        let mut kept = self.kept.lock();
         (kept.bytes, kept.last) = (kept.bytes + text.len(), kept.last + 1);
         kept.lines.push_back(text);
         while kept.bytes > BYTES_MAX
@@ -144,16 +137,16 @@ mod tests {
     async fn more_is_told_for_as_long_as_somebody_wants_it() {
         let (journal, heard) = (Journal::default(), Arc::new(Mutex::new(Vec::new())));
         let told = heard.clone();
-        journal.detailed_by(move |is_wanted| told.lock().unwrap().push(is_wanted));
+        journal.detailed_by(move |is_wanted| told.lock().push(is_wanted));
         for _ in 0..5 {
             journal.want_detail();
             tokio::time::sleep(DETAIL_LASTS / 2).await;
         }
-        assert_eq!(*heard.lock().unwrap(), [true]);
+        assert_eq!(*heard.lock(), [true]);
         tokio::time::sleep(DETAIL_LASTS).await;
-        assert_eq!(*heard.lock().unwrap(), [true, false]);
+        assert_eq!(*heard.lock(), [true, false]);
         journal.want_detail();
-        assert_eq!(*heard.lock().unwrap(), [true, false, true]);
+        assert_eq!(*heard.lock(), [true, false, true]);
     }
 
     #[test]

@@ -166,7 +166,7 @@ impl Sessions {
     async fn begin(self, incoming: Incoming, gateway: u64) -> Option<impl Future<Output = ()>> {
         let id = incoming.session();
         let trace = TraceId(incoming.request().trace);
-        let followed = Followed::new(&self.0.tracer, incoming.request(), (gateway, id));
+        let followed = Followed::new(&self.0.tracer, incoming.request(), gateway, id);
         let told = tracing::enabled!(tracing::Level::DEBUG).then(|| Box::new(incoming.request().clone()));
         let opened = tokio::select! {
             opened = self.open(&incoming, followed.as_deref()) => opened,
@@ -246,7 +246,7 @@ impl Sessions {
             return exchange.map(|exchange| (seat, Target::Application(Box::new(exchange))));
         }
         let (start, begun) = (SystemTime::now(), Instant::now());
-        let dialled = self.0.targets.connect((&name, resource.as_ref()), &request.caller, within).await;
+        let dialled = self.0.targets.connect(&name, resource.as_ref(), &request.caller, within).await;
         let took = begun.elapsed();
         if let Some(followed) = followed {
             followed.dialled(&self.dial(&name, &dialled, start, took));

@@ -59,7 +59,8 @@ impl Followed {
     pub(crate) fn new(
         tracer: &Tracer,
         request: &OpenRequest,
-        (gateway, session): (u64, u64),
+        gateway: u64,
+        session: u64,
     ) -> Option<Box<Self>> {
         let trace = TraceId(request.trace);
         tracer.follows(trace).then(|| {

@@ -98,7 +98,8 @@ impl Targets {
     /// the target between the two.
     pub(crate) async fn connect(
         &self,
-        (resource, found): (&Name, Option<&Resource>),
+        resource: &Name,
+        found: Option<&Resource>,
         caller: &str,
         within: Duration,
     ) -> Result<TcpStream, DialFailure> {
@@ -167,8 +168,7 @@ impl Targets {
         self.check_listeners(target, &addresses).await?;
         let (live, names) = self.veto.now().await;
         let view = self.view.borrow();
-        let addresses =
-            permitted(target, &addresses, &view.state.config.destinations, (&live.egress, &names))?;
+        let addresses = permitted(target, &addresses, &view.state.config.destinations, &live.egress, &names)?;
         Ok(addresses.into_iter().map(|ip| SocketAddr::new(ip, target.port())).collect())
     }
 }
@@ -178,7 +178,8 @@ fn permitted(
     target: &Target,
     addresses: &[IpAddr],
     group: &Rules,
-    (site, names): (&Rules, &Names),
+    site: &Rules,
+    names: &Names,
 ) -> Result<Vec<IpAddr>, DialFailure> {
     let mut first_denial = None;
     let mut allowed = Vec::with_capacity(addresses.len());

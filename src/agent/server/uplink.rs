@@ -2,10 +2,11 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::{mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -99,11 +100,7 @@ impl Tunnels {
     }
 
     fn all(&self) -> Vec<Handle> {
-        self.lock().values().cloned().collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Handle>> {
-        self.connected.lock().unwrap_or_else(PoisonError::into_inner)
+        self.connected.lock().values().cloned().collect()
     }
 }
 
@@ -178,7 +175,7 @@ impl Uplink {
                     connection_seq = epoch,
                     "tunnel moved to another gateway to balance load"
                 );
-                if let Some(handle) = self.tunnels.lock().get(&epoch) {
+                if let Some(handle) = self.tunnels.connected.lock().get(&epoch) {
                     handle.close(CloseReason::Recycled, "tunnel moved to another gateway");
                 }
             }
@@ -188,7 +185,7 @@ impl Uplink {
                     connection_seq = epoch,
                     "gateway accepted the tunnel but never used it, reconnecting"
                 );
-                if let Some(handle) = self.tunnels.lock().get(&epoch) {
+                if let Some(handle) = self.tunnels.connected.lock().get(&epoch) {
                     handle.close(CloseReason::NotAlive, "tunnel was never used");
                 }
             }

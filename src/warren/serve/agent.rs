@@ -79,7 +79,7 @@ async fn serve(args: &AgentArgs, mut config: AgentConfig) -> anyhow::Result<()> 
         not_ready_yet(awaited.as_deref().unwrap_or("the agent is starting"))
     });
     let agent = tokio::select! {
-        built = Agent::build_telling(config, (tracer, journal), awaited) => built?,
+        built = Agent::build_telling(config, tracer, journal, awaited) => built?,
         // The agent still waits for a gateway or for approval. There is nothing to drain yet.
         () = signals.drain.cancelled() => return Ok(()),
     };

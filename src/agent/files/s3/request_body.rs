@@ -13,7 +13,7 @@ use hyper::{
 use md5::{Digest, Md5};
 use warren_protocols::s3::Chunks;
 
-use super::{error::Refused, of_hex};
+use super::error::Refused;
 
 static CRC32: Crc<u32, Table<16>> = Crc::<u32, Table<16>>::new(&CRC_32_ISO_HDLC);
 static CRC32C: Crc<u32, Table<16>> = Crc::<u32, Table<16>>::new(&CRC_32_ISCSI);
@@ -187,7 +187,7 @@ impl Running {
 
 /// In base64, as the other checksums are. `None` for bodies that are not signed as a whole.
 fn sha256(digits: &str) -> Option<String> {
-    let bytes = of_hex(digits).filter(|bytes| bytes.len() == SHA256_OUTPUT_LEN)?;
+    let bytes = hex::decode(digits).ok().filter(|bytes| bytes.len() == SHA256_OUTPUT_LEN)?;
     Some(BASE64_STANDARD.encode(bytes))
 }
 

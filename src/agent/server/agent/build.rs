@@ -79,7 +79,8 @@ impl StartError {
 
 pub(super) async fn build(
     config: AgentConfig,
-    (tracer, journal): (Tracer, Journal),
+    tracer: Tracer,
+    journal: Journal,
     awaited: watch::Sender<Option<String>>,
 ) -> Result<Agent, StartError> {
     let folder = Folder::open(&config.data_dir)?;

@@ -143,7 +143,7 @@ async fn an_agent_that_people_must_approve_waits_and_says_so() {
     let config = AgentConfig::load(None, overrides(&gateway, &site, "a", Some(TOKEN))).unwrap();
     let (awaited, mut awaits) = watch::channel(None);
     let building =
-        tokio::spawn(Agent::build_telling(config.clone(), (Tracer::default(), Journal::default()), awaited));
+        tokio::spawn(Agent::build_telling(config.clone(), Tracer::default(), Journal::default(), awaited));
     let told = timeout(PATIENCE, awaits.wait_for(Option::is_some)).await.unwrap().unwrap().clone().unwrap();
     assert_eq!(told, "agt-1 needs approval (run `warren agents approve agt-1`)");
     let report = crate::examine::examine(&config, PATIENCE, &mut |_| ()).await;

@@ -6,11 +6,12 @@
 use std::{
     io,
     net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use rustls::ClientConfig;
 use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::{TlsConnector, client::TlsStream};
@@ -87,7 +88,7 @@ impl PeerDialer for Dialer {
 
 impl Way {
     async fn connect(&self, peer: AgentId, address: &str) -> io::Result<TlsStream<TcpStream>> {
-        if !self.attempts().may_dial(peer, address, Instant::now()) {
+        if !self.attempts.lock().may_dial(peer, address, Instant::now()) {
             return Err(io::Error::other(format!(
                 "backing off after a failed connection to {peer} at {address}"
             )));
@@ -97,8 +98,8 @@ impl Way {
         };
         let connected = timeout(CONNECT_WITHIN, self.dial(peer, address)).await.map_err(late).flatten();
         match &connected {
-            Ok(_) => self.attempts().connected(peer, address),
-            Err(_) => self.attempts().failed(peer, Instant::now()),
+            Ok(_) => self.attempts.lock().connected(peer, address),
+            Err(_) => self.attempts.lock().failed(peer, Instant::now()),
         }
         connected
     }
@@ -138,7 +139,7 @@ impl Way {
             Denial::Denied(pattern) | Denial::Credentials(pattern) => pattern.to_string(),
             Denial::NotListed => "no matching allow rule".to_owned(),
         };
-        if self.attempts().denied(peer, address) {
+        if self.attempts.lock().denied(peer, address) {
             tracing::warn!(
                 %peer,
                 address,
@@ -150,9 +151,5 @@ impl Way {
             io::ErrorKind::PermissionDenied,
             format!("{address} is denied by the agent's egress policy ({rule})"),
         )
-    }
-
-    fn attempts(&self) -> MutexGuard<'_, Attempts> {
-        self.attempts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

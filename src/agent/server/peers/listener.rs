@@ -120,7 +120,7 @@ impl Listener {
             let (group, places, stop) = (self.group_id, self.places.clone(), stop.clone());
             tokio::spawn(async move {
                 let handshake = tokio::select! {
-                    done = timeout(HANDSHAKE_WITHIN, shake(acceptor, socket, (group, places), stop)) => done,
+                    done = timeout(HANDSHAKE_WITHIN, shake(acceptor, socket, group, places, stop)) => done,
                     () = ticket.evicted() => return refused("handshake_evicted", from, "too many concurrent handshakes"),
                 };
                 drop(ticket);
@@ -138,7 +138,8 @@ impl Listener {
 async fn shake(
     acceptor: TlsAcceptor,
     socket: TcpStream,
-    (group, places): (GroupId, KeyedLimiter<AgentId>),
+    group: GroupId,
+    places: KeyedLimiter<AgentId>,
     stop: CancellationToken,
 ) -> io::Result<PeerStream> {
     socket.set_nodelay(true)?;

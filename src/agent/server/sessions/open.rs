@@ -2,9 +2,10 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
+use parking_lot::Mutex;
 use serde::Serialize;
 use warren_core::{text::cut_short, trace::TraceId};
 use warren_tunnel::{Incoming, Meter, OpenRequest, SessionStream, frame::DETAIL_MAX};
@@ -71,7 +72,7 @@ impl Open {
     /// Accepts the session, and lists it.
     pub(super) fn accept(&self, incoming: Incoming) -> (Entry, SessionStream) {
         let (asked, session) = (Asked::by(incoming.request()), incoming.accept());
-        let (meter, mut book) = (session.meter(), self.book());
+        let (meter, mut book) = (session.meter(), self.0.lock());
         let number = book.next();
         book.sessions.insert(number, (asked, meter));
         (Entry { open: self.clone(), number }, session)
@@ -79,14 +80,14 @@ impl Open {
 
     /// Remembers a session that never was open.
     pub(super) fn refused(&self, request: &OpenRequest, end: End) {
-        let mut book = self.book();
+        let mut book = self.0.lock();
         let id = book.next();
         book.remember(Shown { id, asked: Asked::by(request), end });
     }
 
     /// With at most `max` open ones.
     pub(super) fn newest(&self, max: usize) -> Latest {
-        let book = self.book();
+        let book = self.0.lock();
         let open = book.sessions.iter().rev().take(max);
         let open =
             open.map(|(&id, (asked, meter))| Shown { id, asked: asked.clone(), end: End::not_yet(meter) });
@@ -96,15 +97,11 @@ impl Open {
             failed: book.failed.clone().into(),
         }
     }
-
-    fn book(&self) -> MutexGuard<'_, Book> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Entry {
     pub(super) fn ended(self, end: End) {
-        let mut book = self.open.book();
+        let mut book = self.open.0.lock();
         if let Some((asked, _)) = book.sessions.remove(&self.number) {
             book.remember(Shown { id: self.number, asked, end });
         }
@@ -113,7 +110,7 @@ impl Entry {
 
 impl Drop for Entry {
     fn drop(&mut self) {
-        self.open.book().sessions.remove(&self.number);
+        self.open.0.lock().sessions.remove(&self.number);
     }
 }
 

@@ -178,11 +178,11 @@ async fn a_session_waits_a_moment_for_a_config_that_is_on_its_way() {
 
 /// Keeps all spans.
 #[derive(Debug, Clone, Default)]
-struct Kept(Arc<std::sync::Mutex<Vec<Span>>>);
+struct Kept(Arc<parking_lot::Mutex<Vec<Span>>>);
 
 impl Sink for Kept {
     fn take(&self, span: Span) {
-        self.0.lock().unwrap().push(span);
+        self.0.lock().push(span);
     }
 }
 
@@ -197,7 +197,7 @@ async fn spans_hang_on_the_gateways_question_and_the_dial_is_told_while_the_sess
     let mut session = agent.gateway.open(request).await.unwrap();
     let asked = SpanId::asked(trace, GATEWAY, session.id());
     {
-        let told = kept.0.lock().unwrap();
+        let told = kept.0.lock();
         assert_eq!(told.iter().map(|span| span.name).collect::<Vec<_>>(), ["dial"]);
         assert_eq!(told[0].parent, Some(asked.answered(trace)));
     }
@@ -206,12 +206,12 @@ async fn spans_hang_on_the_gateways_question_and_the_dial_is_told_while_the_sess
     drop(session);
     timeout(PATIENCE, agent.sessions.idle()).await.unwrap();
     let ended = async {
-        while kept.0.lock().unwrap().len() < 2 {
+        while kept.0.lock().len() < 2 {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
     timeout(PATIENCE, ended).await.unwrap();
-    let told = kept.0.lock().unwrap()[1].clone();
+    let told = kept.0.lock()[1].clone();
     assert_eq!((told.name, told.id, told.parent), ("session", asked.answered(trace), Some(asked)));
     agent.member.shutdown().await;
 }

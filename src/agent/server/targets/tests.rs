@@ -44,7 +44,7 @@ fn site(target: &str, group: Rules, veto: Rules) -> Site {
 async fn connect(site: &Site) -> Result<TcpStream, DialFailure> {
     let (name, view): (Name, _) = ("db".parse().unwrap(), site.targets.view.borrow().clone());
     site.targets
-        .connect((&name, view.state.config.resources.get(&name)), CALLER, Duration::from_millis(500))
+        .connect(&name, view.state.config.resources.get(&name), CALLER, Duration::from_millis(500))
         .await
 }
 
@@ -90,7 +90,7 @@ async fn each_failure_has_its_type() {
     let here = site("127.0.0.1:1", Rules::default(), Rules::default());
     let unknown = here
         .targets
-        .connect((&"other".parse().unwrap(), None), CALLER, Duration::from_secs(1))
+        .connect(&"other".parse().unwrap(), None, CALLER, Duration::from_secs(1))
         .await
         .unwrap_err();
     assert_eq!(unknown.result(), OpenResult::Unknown);
@@ -161,7 +161,7 @@ fn addresses_in_disguise_meet_the_rules_of_what_they_are() {
         let address = destination(text.parse().unwrap());
         let target = "db.corp:80".parse().unwrap();
         assert!(
-            permitted(&target, &[address], &Rules::default(), (&deny, &Names::default())).is_err(),
+            permitted(&target, &[address], &Rules::default(), &deny, &Names::default()).is_err(),
             "{text}"
         );
     }
@@ -172,8 +172,8 @@ fn allowed_addresses_of_a_name_are_used_beside_denied_ones() {
     let (inside, outside) = ("10.0.0.1".parse().unwrap(), "169.254.1.1".parse().unwrap());
     let target = "db.corp:80".parse().unwrap();
     let deny = rules(&[], &["169.254.0.0/16"]);
-    let site = (&Rules::default(), &Names::default());
-    let allowed = permitted(&target, &[outside, inside], &deny, site).unwrap();
+    let allowed =
+        permitted(&target, &[outside, inside], &deny, &Rules::default(), &Names::default()).unwrap();
     assert_eq!(allowed, [inside]);
 }
 

@@ -3,7 +3,7 @@
 use std::{
     net::SocketAddr,
     path::PathBuf,
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
@@ -19,6 +19,7 @@ use hyper_util::{
     server::conn::auto,
     service::TowerToHyperService,
 };
+use parking_lot::Mutex;
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::mpsc,
@@ -96,35 +97,35 @@ impl Gateway {
     }
 
     pub(crate) fn enrolled(&self) -> u64 {
-        self.facts.seen.lock().unwrap().enrolled
+        self.facts.seen.lock().enrolled
     }
 
     pub(crate) fn renewed(&self) -> u64 {
-        self.facts.seen.lock().unwrap().renewed
+        self.facts.seen.lock().renewed
     }
 
     /// How often an agent has confirmed that it stored a certificate.
     pub(crate) fn confirmed(&self) -> u64 {
-        self.facts.seen.lock().unwrap().confirmed
+        self.facts.seen.lock().confirmed
     }
 
     /// Makes this many enrolments wait for people.
     pub(crate) fn await_approval(&self, calls: u32) {
-        self.facts.seen.lock().unwrap().unapproved = calls;
+        self.facts.seen.lock().unapproved = calls;
     }
 
     /// From now on the gateway issues no new certificate.
     pub(crate) fn mark_copied(&self) {
-        self.facts.seen.lock().unwrap().copied = true;
+        self.facts.seen.lock().copied = true;
     }
 
     /// From now on every token is refused.
     pub(crate) fn refuse_tokens(&self) {
-        self.facts.seen.lock().unwrap().refuses_tokens = true;
+        self.facts.seen.lock().refuses_tokens = true;
     }
 
     pub(crate) fn revoke_all(&self) {
-        self.facts.seen.lock().unwrap().revoked = true;
+        self.facts.seen.lock().revoked = true;
     }
 }
 
@@ -155,7 +156,7 @@ async fn tunnel(State(facts): State<Arc<Facts>>, mut request: Request) -> Respon
     if request.extensions().get::<PeerIdentity>().is_none() {
         return refused(401, "no_certificate", "peer showed no certificate");
     }
-    if facts.seen.lock().unwrap().revoked {
+    if facts.seen.lock().revoked {
         return refused(403, "revoked", "agent was revoked");
     }
     let (response, upgrading) = match upgrade::upgrade(&mut request) {
@@ -202,13 +203,13 @@ impl v1::enrollment_server::Enrollment for Enrollment {
         request: tonic::Request<v1::EnrollRequest>,
     ) -> Result<tonic::Response<v1::EnrollResponse>, Status> {
         let request = request.into_inner();
-        if request.token != TOKEN || self.0.seen.lock().unwrap().refuses_tokens {
+        if request.token != TOKEN || self.0.seen.lock().refuses_tokens {
             let mut status = Status::permission_denied("token was rotated away");
             status.metadata_mut().insert("warren-reason", "token_rotated".parse().unwrap());
             return Err(status);
         }
         let number = {
-            let mut seen = self.0.seen.lock().unwrap();
+            let mut seen = self.0.seen.lock();
             if seen.unapproved > 0 {
                 seen.unapproved -= 1;
                 let mut status = Status::unavailable("agt-1 needs approval");
@@ -235,12 +236,12 @@ impl v1::enrollment_server::Enrollment for Enrollment {
         request: tonic::Request<v1::RenewRequest>,
     ) -> Result<tonic::Response<v1::RenewResponse>, Status> {
         let agent = known(&request)?;
-        if self.0.seen.lock().unwrap().copied {
+        if self.0.seen.lock().copied {
             let mut status = Status::permission_denied("identity was copied");
             status.metadata_mut().insert("warren-reason", "identity_cloned".parse().unwrap());
             return Err(status);
         }
-        self.0.seen.lock().unwrap().renewed += 1;
+        self.0.seen.lock().renewed += 1;
         let (certificate, bundle) = self.issue(&request.get_ref().csr, agent);
         Ok(tonic::Response::new(v1::RenewResponse { certificate, bundle, not_after_s: 0 }))
     }
@@ -250,7 +251,7 @@ impl v1::enrollment_server::Enrollment for Enrollment {
         request: tonic::Request<v1::ConfirmRequest>,
     ) -> Result<tonic::Response<v1::ConfirmResponse>, Status> {
         known(&request)?;
-        self.0.seen.lock().unwrap().confirmed += 1;
+        self.0.seen.lock().confirmed += 1;
         Ok(tonic::Response::new(v1::ConfirmResponse {}))
     }
 
@@ -260,7 +261,7 @@ impl v1::enrollment_server::Enrollment for Enrollment {
     ) -> Result<tonic::Response<v1::DiscoverResponse>, Status> {
         let agent = known(&request)?;
         let asked = request.into_inner();
-        let mut seen = self.0.seen.lock().unwrap();
+        let mut seen = self.0.seen.lock();
         let found = !asked.has_log && !std::mem::replace(&mut seen.founded, true);
         let others = seen.peers.iter().filter(|(id, _)| *id != agent);
         let peers = others.map(|(id, address)| v1::discover_response::Peer {

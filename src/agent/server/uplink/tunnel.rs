@@ -72,10 +72,10 @@ impl Tunnel {
         let (handle, driver) = bundles.join(gateway, greeted.over_tls());
         let driving = tokio::spawn(driver.into_task());
         if handle.ready().await.is_ok() {
-            self.tunnels.lock().insert(self.epoch, handle.clone());
+            self.tunnels.connected.lock().insert(self.epoch, handle.clone());
             self.say(Event::Connected).await;
             self.serve(&handle, gateway).await;
-            self.tunnels.lock().remove(&self.epoch);
+            self.tunnels.connected.lock().remove(&self.epoch);
         }
         let closed = handle.closed().await;
         // The driver may still have to send its last frame.
