@@ -19,6 +19,6 @@ pub use config::{
     VaultPlaceError, VaultUrl, VaultUrlError,
 };
 pub use release::{Channel, Purpose, SECRET_REFUSALS_TOTAL, Secret, SecretValue, VerifiesServer};
-pub use source::load_site_key;
+pub use source::{SiteKeyFileError, SourceError, load_site_key};
 pub use store::{SecretError, Secrets, Vault};
 pub use vault::VaultServer;

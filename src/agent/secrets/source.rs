@@ -1,9 +1,16 @@
 //! Reads secret values from files, environment variables and commands, and the site key from its file.
 
-use std::{fmt, path::Path, process::Stdio, time::Duration};
+use std::{
+    io,
+    path::{Path, PathBuf},
+    process::{ExitStatus, Stdio},
+    sync::Arc,
+    time::Duration,
+};
 
+use thiserror::Error;
 use tokio::{process::Command, time::timeout};
-use warren_identity::{SiteKey, owner};
+use warren_identity::{EnvelopeError, SiteKey, owner};
 use zeroize::Zeroizing;
 
 use crate::config::Place;
@@ -13,16 +20,59 @@ const SECRET_MAX: usize = 64 * 1024;
 /// How long a source may take.
 const READ_WITHIN: Duration = Duration::from_secs(3);
 
+/// A secret's source did not provide a value. The message never contains the value.
+#[derive(Debug, Clone, Error)]
+pub enum SourceError {
+    #[error("timed out")]
+    Timeout,
+    /// The file could not be read, or the command could not be started.
+    #[error("{}: {}", .0.display(), .1)]
+    Io(PathBuf, Arc<io::Error>),
+    #[error("{0} is not set")]
+    EnvNotSet(String),
+    #[error("no command specified")]
+    NoCommand,
+    #[error("{0}: {1}")]
+    CommandFailed(String, ExitStatus),
+    #[error("the value is empty")]
+    Empty,
+    #[error("the value exceeds {SECRET_MAX} bytes")]
+    TooLarge,
+    #[error("this value cannot be read from Vault")]
+    VaultNotAllowed,
+    #[error("`vault.address` is not set in the agent's config file")]
+    VaultNotConfigured,
+    /// The message of the last failed request to Vault.
+    #[error("{0}")]
+    VaultRequest(String),
+    #[error("field `{0}` not found")]
+    FieldNotFound(String),
+    /// Like [`Self::FieldNotFound`], for `doctor` only: field names are part of a secret's content.
+    #[error("field `{field}` not found (available fields: {available})")]
+    FieldNotFoundAmong { field: String, available: String },
+}
+
+/// The site key file cannot be used.
+#[derive(Debug, Error)]
+pub enum SiteKeyFileError {
+    #[error("`{}`: {}", .0.display(), .1)]
+    Read(PathBuf, io::Error),
+    #[error("`{}`: the file is world-readable; restrict it with `chmod o=`", .0.display())]
+    WorldReadable(PathBuf),
+    #[error("`{}`: {}", .0.display(), .1)]
+    Invalid(PathBuf, EnvelopeError),
+}
+
 /// Reads the site's key. Refuses a file that everybody on the machine can read. Its group may read it, as in volumes of
 /// Kubernetes.
-pub fn load_site_key(path: &Path) -> Result<SiteKey, String> {
-    let told = |why: &dyn fmt::Display| format!("`{}`: {why}", path.display());
-    let text = std::fs::read_to_string(path).map(Zeroizing::new).map_err(|error| told(&error))?;
+pub fn load_site_key(path: &Path) -> Result<SiteKey, SiteKeyFileError> {
+    let text = std::fs::read_to_string(path).map(Zeroizing::new);
+    let text = text.map_err(|error| SiteKeyFileError::Read(path.to_owned(), error))?;
     let loose = std::fs::metadata(path).ok().and_then(|found| owner::loose(&found));
     if loose.is_some_and(|mode| mode & 0o007 != 0) {
-        return Err(told(&"the file is world-readable; restrict it with `chmod o=`"));
+        return Err(SiteKeyFileError::WorldReadable(path.to_owned()));
     }
-    SiteKey::from_text(&text).map_err(|error| told(&error))
+    SiteKey::from_text(&text).map_err(|error| SiteKeyFileError::Invalid(path.to_owned(), error))
 }
 
 impl Place {
@@ -35,46 +85,52 @@ impl Place {
         }
     }
 
-    pub(crate) async fn read(&self) -> Result<Zeroizing<Vec<u8>>, String> {
-        timeout(READ_WITHIN, self.fetch()).await.unwrap_or_else(|_| Err("timed out".to_owned()))
+    pub(crate) async fn read(&self) -> Result<Zeroizing<Vec<u8>>, SourceError> {
+        timeout(READ_WITHIN, self.fetch()).await.unwrap_or(Err(SourceError::Timeout))
     }
 
-    async fn fetch(&self) -> Result<Zeroizing<Vec<u8>>, String> {
+    async fn fetch(&self) -> Result<Zeroizing<Vec<u8>>, SourceError> {
         let read = match self {
             Self::File(path) => {
                 let read = tokio::fs::read(path).await;
-                read.map_err(|error| format!("{}: {error}", path.display()))?
+                read.map_err(|error| SourceError::Io(path.clone(), error.into()))?
             }
-            Self::Env(name) => std::env::var(name).map_err(|_| format!("{name} is not set"))?.into_bytes(),
+            Self::Env(name) => {
+                std::env::var(name).map_err(|_| SourceError::EnvNotSet(name.clone()))?.into_bytes()
+            }
             Self::Exec(words) => run(words).await?,
-            Self::Vault(_) => return Err("this value cannot be read from Vault".to_owned()),
+            Self::Vault(_) => return Err(SourceError::VaultNotAllowed),
         };
         clean(read)
     }
 }
 
 /// A value as it is meant.
-pub(crate) fn clean(value: Vec<u8>) -> Result<Zeroizing<Vec<u8>>, String> {
+pub(crate) fn clean(value: Vec<u8>) -> Result<Zeroizing<Vec<u8>>, SourceError> {
     let mut value = Zeroizing::new(value);
     // Editors and programs end a line that nobody means.
     while value.last().is_some_and(|byte| matches!(byte, b'\n' | b'\r')) {
         value.pop();
     }
     match value.len() {
-        0 => Err("the value is empty".to_owned()),
-        length if length > SECRET_MAX => Err(format!("the value exceeds {SECRET_MAX} bytes")),
+        0 => Err(SourceError::Empty),
+        length if length > SECRET_MAX => Err(SourceError::TooLarge),
         _ => Ok(value),
     }
 }
 
-async fn run(words: &[String]) -> Result<Vec<u8>, String> {
-    let (program, arguments) = words.split_first().ok_or("no command specified")?;
+async fn run(words: &[String]) -> Result<Vec<u8>, SourceError> {
+    let (program, arguments) = words.split_first().ok_or(SourceError::NoCommand)?;
     let running = Command::new(program)
         .args(arguments)
         .stdin(Stdio::null())
         .stderr(Stdio::null())
         .kill_on_drop(true)
         .output();
-    let output = running.await.map_err(|error| format!("{program}: {error}"))?;
-    if output.status.success() { Ok(output.stdout) } else { Err(format!("{program}: {}", output.status)) }
+    let output = running.await.map_err(|error| SourceError::Io(program.into(), error.into()))?;
+    if output.status.success() {
+        Ok(output.stdout)
+    } else {
+        Err(SourceError::CommandFailed(program.clone(), output.status))
+    }
 }

@@ -20,6 +20,7 @@ use warren_identity::{EnvelopeError, SiteKey, SitePublicKey};
 use crate::{
     config::{CurrentConfig, LocalSecret, Place, SecretsConfig},
     release::{Secret, SecretValue},
+    source::SourceError,
     vault::VaultServer,
 };
 
@@ -42,7 +43,7 @@ pub enum SecretError {
     #[error("failed to decrypt secret `{name}`: {source}")]
     Sealed { name: Name, source: EnvelopeError },
     #[error("failed to read secret `{name}` from {from}: {why}")]
-    Unreadable { name: Name, from: &'static str, why: String },
+    Unreadable { name: Name, from: &'static str, why: SourceError },
 }
 
 /// Reads secrets. Cheap to clone.
@@ -133,7 +134,7 @@ impl Secrets {
                 Ok(value)
             }
             (Err(why), Some((value, _))) => {
-                tracing::warn!(secret = %name, error = why, "failed to read secret, using the cached value");
+                tracing::warn!(secret = %name, error = %why, "failed to read secret, using the cached value");
                 Ok(value)
             }
             (Err(why), None) => Err(SecretError::Unreadable { name: name.clone(), from: source.kind(), why }),

@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     config::{CurrentConfig, Place, SecretsConfig, VaultAccess, VaultPlace},
     release::SecretValue,
+    source::SourceError,
 };
 
 mod cache;
@@ -75,7 +76,7 @@ impl VaultServer {
     }
 
     /// The secret as it is known. `again` asks Vault once more, if the last time was not a moment ago.
-    pub(crate) async fn get(&self, place: &VaultPlace, again: bool) -> Result<SecretValue, String> {
+    pub(crate) async fn get(&self, place: &VaultPlace, again: bool) -> Result<SecretValue, SourceError> {
         let slot = self.slot(place)?;
         let who = Who::Login { again };
         if slot.known.lock().due(who, Instant::now()) != Due::Nothing {
@@ -93,10 +94,10 @@ impl VaultServer {
     }
 
     /// Whether the secret can be read. Has no user made for this.
-    pub async fn check_readable(&self, source: &Place) -> Result<(), String> {
+    pub async fn check_readable(&self, source: &Place) -> Result<(), SourceError> {
         let Place::Vault(place) = source else { return source.read().await.map(drop) };
         let slot = self.slot(place)?;
-        let told = |error: AskError| error.to_string();
+        let told = |error: AskError| SourceError::VaultRequest(error.to_string());
         let path = format!("sys/internal/ui/mounts/{}", place.path);
         let mount = self.ask(&slot.access, &Question::read(&path)).await.map_err(told)?.0;
         let engine = mount.data.unwrap_or_default().remove("type");
@@ -206,12 +207,12 @@ impl VaultServer {
         access: &Arc<VaultAccess>,
         question: &Question<'_>,
     ) -> Result<(Answer, u64), AskError> {
-        let token = self.0.desk.lock().await.token(access).await.map_err(AskError::Login)?;
+        let token = self.0.desk.lock().await.token(access).await?;
         match token.ask(access, question).await {
             Err(AskError::Forbidden) => {
                 let mut desk = self.0.desk.lock().await;
                 desk.check(access, &token).await;
-                let newer = desk.token(access).await.map_err(AskError::Login)?;
+                let newer = desk.token(access).await?;
                 drop(desk);
                 if newer.number == token.number {
                     return Err(AskError::Forbidden);
@@ -222,9 +223,9 @@ impl VaultServer {
         }
     }
 
-    fn slot(&self, place: &VaultPlace) -> Result<Arc<Slot>, String> {
+    fn slot(&self, place: &VaultPlace) -> Result<Arc<Slot>, SourceError> {
         let access = (self.0.config)().vault.clone();
-        let access = access.ok_or("`vault.address` is not set in the agent's config file")?;
+        let access = access.ok_or(SourceError::VaultNotConfigured)?;
         let mut slots = self.0.slots.lock();
         if let Some(slot) = slots.get(&place.path).filter(|slot| slot.access == access) {
             return Ok(slot.clone());

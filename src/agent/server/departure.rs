@@ -71,12 +71,20 @@ impl Departure {
             let error = causes(&error);
             tracing::error!(agent = %self.me, error, "left the group but failed to record the departure; clear the data directory before restarting");
         }
-        match self.leave_gateway().await {
-            Ok(()) => {
+        let request = self.cloud.ask(|mut client| async move { client.leave(v1::LeaveRequest {}).await });
+        let error = match timeout(GATEWAY_WITHIN, request).await {
+            Ok(Ok(_)) => None,
+            // An earlier request succeeded, but its response was lost.
+            Ok(Err(CloudError::Refused { reason, .. })) if reason == "revoked" => None,
+            Ok(Err(error)) => Some(error.to_string()),
+            Err(_) => Some(format!("request timed out after {}", text::duration(GATEWAY_WITHIN))),
+        };
+        match error {
+            None => {
                 tracing::info!(agent = %self.me, "left the group and will enroll as a new agent on next start")
             }
-            Err(why) => {
-                tracing::warn!(agent = %self.me, error = why, "left the group but failed to notify a gateway; revoke this agent manually")
+            Some(error) => {
+                tracing::warn!(agent = %self.me, error, "left the group but failed to notify a gateway; revoke this agent manually")
             }
         }
     }
@@ -97,17 +105,6 @@ impl Departure {
             }
             tracing::debug!(agent = %self.me, error = why, "failed to leave the group, retrying");
             sleep(AGAIN_AFTER).await;
-        }
-    }
-
-    async fn leave_gateway(&self) -> Result<(), String> {
-        let asked = self.cloud.ask(|mut client| async move { client.leave(v1::LeaveRequest {}).await });
-        match timeout(GATEWAY_WITHIN, asked).await {
-            Ok(Ok(_)) => Ok(()),
-            // An earlier answer was lost.
-            Ok(Err(CloudError::Refused { reason, .. })) if reason == "revoked" => Ok(()),
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err(format!("request timed out after {}", text::duration(GATEWAY_WITHIN))),
         }
     }
 }

@@ -21,7 +21,7 @@ use warren_core::{
     text,
     view::GroupView,
 };
-use warren_group::Group;
+use warren_group::{Group, JoinError};
 
 use crate::{
     cloud::{Cloud, CloudError},
@@ -57,19 +57,20 @@ struct Introduction {
     peers: Vec<(AgentId, String)>,
 }
 
-/// Why an agent is not a member, or not announced.
-#[derive(Debug)]
-enum Trouble {
-    /// Worth another try soon.
-    Passing(String),
-    /// People have to fix it first.
-    Refused(String),
-}
-
-impl From<String> for Trouble {
-    fn from(why: String) -> Self {
-        Self::Passing(why)
-    }
+/// An attempt to join the group or to advertise this agent's address failed.
+#[derive(Debug, thiserror::Error)]
+enum MembershipError {
+    #[error(transparent)]
+    Gateway(#[from] CloudError),
+    #[error(transparent)]
+    Group(#[from] JoinError),
+    #[error("no other agent in the group has advertised its address yet")]
+    NoPeers,
+    #[error(
+        "{error}; if the other agents ({peers}) are permanently gone, revoke them so that this agent can \
+         bootstrap the group again with the same config"
+    )]
+    FirstJoin { error: JoinError, peers: String },
 }
 
 impl Membership {
@@ -106,51 +107,44 @@ impl Membership {
     async fn announce(&self) {
         let mut backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(10), Duration::MAX);
         let mut patient = Backoff::new(Duration::from_secs(10), Duration::from_secs(300), Duration::MAX);
-        while let Err(trouble) = self.try_once().await {
-            let why = match trouble {
-                Trouble::Passing(why) => why,
-                Trouble::Refused(why) => {
-                    let wait = patient.next_wait(rand::random()).max(Duration::from_secs(5));
-                    tracing::error!(error = why, retry_in = %text::duration(wait), "gateway rejected the request to join the group");
-                    sleep(wait).await;
-                    continue;
-                }
-            };
+        while let Err(error) = self.try_once().await {
+            if matches!(error, MembershipError::Gateway(CloudError::Refused { .. })) {
+                let wait = patient.next_wait(rand::random()).max(Duration::from_secs(5));
+                tracing::error!(%error, retry_in = %text::duration(wait), "gateway rejected the request to join the group");
+                sleep(wait).await;
+                continue;
+            }
             let wait = backoff.next_wait(rand::random()).max(Duration::from_millis(50));
             if is_member(&current_view(&self.group), self.me) {
                 // This is not urgent: the group works, only an address may be stale.
-                tracing::info!(error = why, retry_in = %text::duration(wait), "failed to advertise peer address, retrying");
+                tracing::info!(%error, retry_in = %text::duration(wait), "failed to advertise peer address, retrying");
             } else {
-                tracing::warn!(error = why, retry_in = %text::duration(wait), "failed to join the group, retrying");
+                tracing::warn!(%error, retry_in = %text::duration(wait), "failed to join the group, retrying");
             }
             sleep(wait).await;
         }
     }
 
-    async fn try_once(&self) -> Result<(), Trouble> {
+    async fn try_once(&self) -> Result<(), MembershipError> {
         let has_log = self.group.has_log();
         let introduced = match self.introduce(has_log).await {
             // The gateway's refusal counts for the group too: a revoked agent must not return through its
             // peers.
-            Err(refused @ CloudError::Refused { .. }) => return Err(Trouble::Refused(refused.to_string())),
-            introduced => introduced.map_err(|error| error.to_string()),
+            Err(refused @ CloudError::Refused { .. }) => return Err(refused.into()),
+            introduced => introduced,
         };
         if !has_log {
             let introduction = introduced?;
             if introduction.found {
                 tracing::info!("bootstrapping the group");
-                return self.group.found().await.map_err(|error| Trouble::Passing(error.to_string()));
+                return Ok(self.group.found().await?);
             }
             if introduction.peers.is_empty() {
-                return Err("no other agent in the group has advertised its address yet".to_owned().into());
+                return Err(MembershipError::NoPeers);
             }
             let others: Vec<_> = introduction.peers.iter().map(|(id, _)| id.to_string()).collect();
-            let advice = format!(
-                "; if the other agents ({}) are permanently gone, revoke them so that this agent can \
-                 bootstrap the group again with the same config",
-                others.join(", ")
-            );
-            return Ok(self.join(&introduction.peers).await.map_err(|why| why + &advice)?);
+            let joined = self.group.join(&introduction.peers, JOIN_WITHIN).await;
+            return joined.map_err(|error| MembershipError::FirstJoin { error, peers: others.join(", ") });
         }
         let view = current_view(&self.group);
         if self.is_known(&view) {
@@ -165,7 +159,7 @@ impl Membership {
         let others = view.state.members.iter().filter(|(id, _)| **id != self.me);
         peers.extend(others.map(|(id, member)| (*id, member.peer_address.clone())));
         // A member that is alone in its group needs no peer for this.
-        self.join(&peers).await?;
+        self.group.join(&peers, JOIN_WITHIN).await?;
         // The gateway must know the address too: new agents ask it for members.
         Ok(told?)
     }
@@ -177,10 +171,6 @@ impl Membership {
                 && member.name == self.name
                 && member.version == crate::VERSION
         })
-    }
-
-    async fn join(&self, peers: &[(AgentId, String)]) -> Result<(), String> {
-        self.group.join(peers, JOIN_WITHIN).await.map_err(|error| error.to_string())
     }
 
     async fn introduce(&self, has_log: bool) -> Result<Introduction, CloudError> {
@@ -201,8 +191,9 @@ impl Membership {
         loop {
             let view = current_view(&self.group);
             let Some(command) = declaration(&view, app) else { return };
-            match self.propose(command).await {
-                Ok(Ok(())) => {
+            let (request, author) = (RequestId(rand::random()), format!("agent {}", self.me));
+            match self.group.propose(request, &author, command, PROPOSE_WITHIN).await {
+                Ok(Ok(_)) => {
                     tracing::info!(resource = %app.name, target = %app.target, "quick-start resource saved");
                 }
                 // Another change was faster: check again.
@@ -218,18 +209,12 @@ impl Membership {
                     tracing::error!(resource = %app.name, error = %refusal, "group rejected the quick-start resource");
                     return;
                 }
-                Err(why) => {
-                    tracing::warn!(resource = %app.name, error = why, "failed to save the quick-start resource, retrying")
+                Err(error) => {
+                    tracing::warn!(resource = %app.name, %error, "failed to save the quick-start resource, retrying")
                 }
             }
             sleep(backoff.next_wait(rand::random()).max(Duration::from_millis(100))).await;
         }
-    }
-
-    async fn propose(&self, command: Command) -> Result<Result<(), Refusal>, String> {
-        let (author, request) = (format!("agent {}", self.me), RequestId(rand::random()));
-        let answer = self.group.propose(request, &author, command, PROPOSE_WITHIN).await;
-        answer.map(|answer| answer.map(|_| ())).map_err(|error| error.to_string())
     }
 }
 

@@ -20,7 +20,7 @@ use warren_core::{
     config::ResourceKind,
     id::Name,
     judge::Evidence,
-    state::{Command, RequestId, Verdict, VerdictChange},
+    state::{Command, RequestId, Verdict},
     view::GroupView,
 };
 use warren_group::Group;
@@ -221,23 +221,18 @@ async fn report(group: Group, mut findings: watch::Receiver<Findings>, looked: w
         if changes.is_empty() {
             continue;
         }
-        match tell(&group, changes).await {
-            Ok(()) => backoff.connected_for(Duration::ZERO),
-            Err(error) => {
-                tracing::debug!(error, "failed to report resource health to the group, retrying");
-                sleep(backoff.next_wait(rand::random())).await;
+        let (request, author) = (RequestId(rand::random()), format!("agent {}", current_view(&group).me));
+        let error = match group.propose(request, &author, Command::Verdicts { changes }, REPORT_WITHIN).await
+        {
+            Ok(Ok(_)) => {
+                backoff.connected_for(Duration::ZERO);
+                continue;
             }
-        }
-    }
-}
-
-async fn tell(group: &Group, changes: Vec<VerdictChange>) -> Result<(), String> {
-    let author = format!("agent {}", current_view(group).me);
-    let request = RequestId(rand::random());
-    match group.propose(request, &author, Command::Verdicts { changes }, REPORT_WITHIN).await {
-        Ok(Ok(_)) => Ok(()),
-        Ok(Err(refusal)) => Err(refusal.to_string()),
-        Err(error) => Err(error.to_string()),
+            Ok(Err(refusal)) => refusal.to_string(),
+            Err(error) => error.to_string(),
+        };
+        tracing::debug!(error, "failed to report resource health to the group, retrying");
+        sleep(backoff.next_wait(rand::random())).await;
     }
 }
 

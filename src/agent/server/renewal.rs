@@ -15,8 +15,8 @@ use warren_identity::{Validity, authority::SKEW};
 use crate::{
     cloud::{Cloud, CloudError, causes},
     config::Token,
-    enrol,
-    identity::{Identity, Issued},
+    enrol::{self, EnrolError},
+    identity::{Identity, Issued, StoredIdentityError},
     metrics,
 };
 
@@ -98,7 +98,9 @@ impl Renewal {
 
     async fn renew_until_done(&self, plan: &Plan) {
         let mut backoff = plan.backoff();
-        while let Err(Failure { why: error, refused }) = self.renew().await {
+        while let Err(error) = self.renew().await {
+            let refused = matches!(error, RenewalError::Gateway(CloudError::Refused { .. }));
+            let error = causes(&error);
             let wait = backoff.next_wait(rand::random()).max(APART);
             let now = SystemTime::now();
             let retry_in = text::duration(wait);
@@ -115,7 +117,7 @@ impl Renewal {
                 Urgency::Over => match self.enrol_again().await {
                     Ok(()) => return,
                     Err(why) => {
-                        tracing::error!(error = why, renewal_error = error, %retry_in, "certificate has expired and re-enrollment failed; restart the agent with a valid \
+                        tracing::error!(error = causes(&why), renewal_error = error, %retry_in, "certificate has expired and re-enrollment failed; restart the agent with a valid \
              registration token for its group (the agent will keep its ID and data)")
                     }
                 },
@@ -142,17 +144,14 @@ impl Renewal {
         }
     }
 
-    async fn renew(&self) -> Result<(), Failure> {
-        let csr = self.identity.request().map_err(|error| causes(&error))?;
+    async fn renew(&self) -> Result<(), RenewalError> {
+        let csr = self.identity.request()?;
         let request = v1::RenewRequest { csr: csr.into() };
         let answer = self.cloud.ask(|mut client| {
             let request = request.clone();
             async move { client.renew(request).await }
         });
-        let answer = answer.await.map_err(|error: CloudError| Failure {
-            refused: matches!(error, CloudError::Refused { .. }),
-            why: error.to_string(),
-        })?;
+        let answer = answer.await?;
         let issued = Issued { certificate: answer.certificate, bundle: answer.bundle };
         self.show(&issued)?;
         let expires = i64::try_from(answer.not_after_s).ok().and_then(|at| Timestamp::from_second(at).ok());
@@ -162,37 +161,36 @@ impl Renewal {
 
     /// A gateway that assigns another id has forgotten this agent. The agent refuses an id that does not fit
     /// its log.
-    async fn enrol_again(&self) -> Result<(), String> {
-        let again = self.again.as_ref().ok_or("no registration token is configured")?;
-        let csr = self.identity.request().map_err(|error| causes(&error))?;
-        let request = enrol::request(&again.token, csr, &again.name).map_err(|error| causes(&error))?;
-        let answer = enrol::ask(&again.cloud, &request).await.map_err(|error| error.to_string())?;
-        let (facts, issued) = enrol::read_answer(answer).map_err(|error| causes(&error))?;
+    async fn enrol_again(&self) -> Result<(), RenewalError> {
+        let again = self.again.as_ref().ok_or(RenewalError::NoToken)?;
+        let csr = self.identity.request()?;
+        let request = enrol::request(&again.token, csr, &again.name)?;
+        let answer = enrol::ask(&again.cloud, &request).await?;
+        let (facts, issued) = enrol::read_answer(answer)?;
         self.show(&issued)?;
         tracing::warn!(agent = %facts.agent, "agent re-enrolled with the same ID after its certificate expired");
         Ok(())
     }
 
-    fn show(&self, issued: &Issued) -> Result<(), String> {
-        self.identity.renew(issued).map_err(|error| causes(&error))?;
+    fn show(&self, issued: &Issued) -> Result<(), RenewalError> {
+        self.identity.renew(issued)?;
         // A full channel already holds a notification.
         let _ = self.renewed.try_send(());
         Ok(())
     }
 }
 
-/// Why there is no new certificate yet.
-#[derive(Debug)]
-struct Failure {
-    why: String,
-    /// A gateway refused.
-    refused: bool,
-}
-
-impl From<String> for Failure {
-    fn from(why: String) -> Self {
-        Self { why, refused: false }
-    }
+/// The agent could not obtain a new certificate.
+#[derive(Debug, thiserror::Error)]
+enum RenewalError {
+    #[error(transparent)]
+    Gateway(#[from] CloudError),
+    #[error(transparent)]
+    Identity(#[from] StoredIdentityError),
+    #[error(transparent)]
+    Enroll(#[from] EnrolError),
+    #[error("no registration token is configured")]
+    NoToken,
 }
 
 /// When one certificate is renewed, and how urgent this is.
@@ -320,13 +318,16 @@ mod tests {
         let plan = renewal.plan().unwrap();
         assert_eq!(plan.urgency(SystemTime::now()), Urgency::Over);
         renewal.renew().await.unwrap_err();
-        assert_eq!(renewal.enrol_again().await.unwrap_err(), "no registration token is configured");
+        assert_eq!(
+            renewal.enrol_again().await.unwrap_err().to_string(),
+            "no registration token is configured"
+        );
         let with = |token: &str| {
             let cloud = Cloud::new(gateways.clone(), Arc::new(Direct), tls(None));
             Some(Again { cloud, token: Token::from(token.to_owned()), name: "a".into() })
         };
         let renewal = renewal.with_token(with("old"));
-        let refused = renewal.enrol_again().await.unwrap_err();
+        let refused = renewal.enrol_again().await.unwrap_err().to_string();
         assert!(refused.contains("token_rotated"), "{refused}");
 
         let renewal = renewal.with_token(with(TOKEN));
@@ -336,7 +337,7 @@ mod tests {
         renewal.renew().await.unwrap();
         // This gateway assigns a new id each time. The agent refuses an id that is not its own.
         let before = identity.shown.leaf();
-        let other = renewal.enrol_again().await.unwrap_err();
+        let other = renewal.enrol_again().await.unwrap_err().to_string();
         assert!(other.contains("data directory is inconsistent"), "{other}");
         assert_eq!(identity.shown.leaf(), before);
     }
@@ -362,6 +363,7 @@ mod tests {
         assert_eq!(gateway.confirmed(), 1);
         gateway.mark_copied();
         let refused = renewal.renew().await.unwrap_err();
-        assert!(refused.refused && refused.why.contains("identity_cloned"), "{refused:?}");
+        assert!(matches!(refused, RenewalError::Gateway(CloudError::Refused { .. })), "{refused:?}");
+        assert!(refused.to_string().contains("identity_cloned"), "{refused:?}");
     }
 }

@@ -13,7 +13,11 @@ use super::{
     client::Answer,
     lease::{Due, Life},
 };
-use crate::{config::VaultPlace, release::SecretValue, source::clean};
+use crate::{
+    config::VaultPlace,
+    release::SecretValue,
+    source::{SourceError, clean},
+};
 
 /// How long a stored secret counts before it is read again.
 const AGAIN: Duration = Duration::from_secs(60);
@@ -110,11 +114,11 @@ impl Known {
     }
 
     /// The secret, as it was read last.
-    pub(super) fn secret(&self, place: &VaultPlace) -> Result<SecretValue, String> {
-        let unknown = || self.trouble.clone().unwrap_or_else(|| "timed out".to_owned());
+    pub(super) fn secret(&self, place: &VaultPlace) -> Result<SecretValue, SourceError> {
+        let unknown = || self.trouble.clone().map_or(SourceError::Timeout, SourceError::VaultRequest);
         let Found { fields, lease } = self.found.as_ref().ok_or_else(unknown)?;
         let field = field_name(place);
-        let value = fields.get(field).ok_or_else(|| format!("field `{field}` not found"))?;
+        let value = fields.get(field).ok_or_else(|| SourceError::FieldNotFound(field.to_owned()))?;
         let secret = SecretValue::from(clean(value.as_bytes().to_vec())?);
         // A user that Vault has made is in no resource.
         let is_account = place.field.is_none() || lease.is_some();
@@ -126,11 +130,11 @@ impl Known {
 
     /// Checks that the secret is readable. The error may list the secret's field names, which are part of its
     /// content, so it must not be logged or sent to the gateway.
-    pub(super) fn diagnose(&self, place: &VaultPlace) -> Result<(), String> {
+    pub(super) fn diagnose(&self, place: &VaultPlace) -> Result<(), SourceError> {
         self.secret(place).map(drop).map_err(|error| match &self.found {
             Some(Found { fields, .. }) if !fields.contains_key(field_name(place)) => {
-                let names = fields.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
-                format!("{error} (available fields: {names})")
+                let available = fields.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
+                SourceError::FieldNotFoundAmong { field: field_name(place).to_owned(), available }
             }
             _ => error,
         })
@@ -161,7 +165,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::config::VaultPlaceError;
 
     const LOGIN: Who = Who::Login { again: false };
     const AGAIN_LOGIN: Who = Who::Login { again: true };
@@ -173,7 +176,8 @@ mod tests {
     }
 
     fn read(known: &Known, place: &str) -> Result<(String, Option<String>), String> {
-        let secret = known.secret(&place.parse().map_err(|error: VaultPlaceError| error.to_string())?)?;
+        let place = place.parse::<VaultPlace>().map_err(|error| error.to_string())?;
+        let secret = known.secret(&place).map_err(|error| error.to_string())?;
         Ok((String::from_utf8_lossy(&secret).into_owned(), secret.user().map(str::to_owned)))
     }
 
@@ -188,7 +192,7 @@ mod tests {
             assert_eq!(read(&known, "kv/a").unwrap(), ("hunter2".into(), Some("app".into())));
             assert_eq!(read(&known, "kv/a#port").unwrap().0, "5432");
             assert_eq!(read(&known, "kv/a#pass").unwrap_err(), "field `pass` not found");
-            let told = known.diagnose(&"kv/a#pass".parse().unwrap()).unwrap_err();
+            let told = known.diagnose(&"kv/a#pass".parse().unwrap()).unwrap_err().to_string();
             assert_eq!(told, "field `pass` not found (available fields: password, port, username)");
         }
     }

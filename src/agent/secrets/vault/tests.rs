@@ -62,7 +62,7 @@ async fn one_user_is_made_though_many_ask_and_nobody_waits_for_it() {
     let (server, place) = agent(&serve(routes).await, &folder, "database/creds/app");
     let all = (0..50).map(|_| server.get(&place, false));
     for secret in futures_util::future::join_all(all).await {
-        assert_eq!(secret.unwrap_err(), "timed out");
+        assert_eq!(secret.unwrap_err().to_string(), "timed out");
     }
     stand.may.add_permits(9);
     let secret = timeout(Duration::from_secs(10), async {
@@ -100,6 +100,6 @@ async fn a_standby_leads_to_the_active_server_with_the_same_question() {
 
     let elsewhere = standby("https://127.0.0.1:1/v1/kv/orders".to_owned()).await;
     let (server, place) = agent(&elsewhere, &folder, "kv/orders#password");
-    let told = server.get(&place, false).await.unwrap_err();
+    let told = server.get(&place, false).await.unwrap_err().to_string();
     assert!(told.contains("redirected to"), "{told}");
 }

@@ -6,19 +6,51 @@ use std::{
 };
 
 use serde_json::{Value, json};
+use thiserror::Error;
 use zeroize::Zeroizing;
 
 use super::{
     client::{Answer, AskError, Question, ask},
     lease::{Due, Life},
 };
-use crate::config::{Method, VaultAccess};
+use crate::{
+    config::{Method, VaultAccess},
+    source::SourceError,
+};
 
 /// How long the agent waits after a login that failed, or whose token was refused at once.
 const LOGIN_RESTS: Duration = Duration::from_secs(10);
 /// How long it waits after a renewal that failed.
 const RENEWAL_RESTS: Duration = Duration::from_secs(10);
 
+/// The agent could not obtain a token.
+#[derive(Debug, Clone, Error)]
+pub(super) enum VaultLoginError {
+    #[error("the agent is shutting down")]
+    ShuttingDown,
+    #[error("`vault.credential` is not set")]
+    NoCredential,
+    #[error("failed to read `vault.credential`: {0}")]
+    UnreadableCredential(SourceError),
+    #[error("`vault.credential` is not valid UTF-8")]
+    CredentialNotUtf8,
+    #[error("the response contains no token")]
+    NoTokenInResponse,
+    #[error("Vault rejected a newly issued token")]
+    NewTokenRejected,
+    #[error(transparent)]
+    Request(#[from] AskError),
+    #[error("Vault {} login failed: {}", .0.as_str(), .1)]
+    Failed(Method, Box<Self>),
+}
+
+impl From<VaultLoginError> for AskError {
+    fn from(error: VaultLoginError) -> Self {
+        Self::Login(error.to_string())
+    }
+}
+
+/// A Vault token.
 #[derive(Clone)]
 pub(super) struct Token {
     text: Arc<Zeroizing<String>>,
@@ -35,7 +67,7 @@ pub(super) struct Token {
 pub(super) struct Desk {
     token: Option<(Arc<VaultAccess>, Token)>,
     tried: Option<Instant>,
-    trouble: Option<String>,
+    trouble: Option<VaultLoginError>,
     count: u64,
     /// When a renewal failed.
     failed: Option<Instant>,
@@ -45,13 +77,13 @@ pub(super) struct Desk {
 
 impl Desk {
     /// The current token, or one by a login.
-    pub(super) async fn token(&mut self, access: &Arc<VaultAccess>) -> Result<Token, String> {
+    pub(super) async fn token(&mut self, access: &Arc<VaultAccess>) -> Result<Token, VaultLoginError> {
         if self.is_closed {
-            return Err("the agent is shutting down".to_owned());
+            return Err(VaultLoginError::ShuttingDown);
         }
         let given = match access.method {
             // Somebody else may have renewed it.
-            Method::Token => Some(credential(access).await?.ok_or("`vault.credential` is not set")?),
+            Method::Token => Some(credential(access).await?.ok_or(VaultLoginError::NoCredential)?),
             _ => None,
         };
         if let Some((of, token)) = &self.token
@@ -73,12 +105,12 @@ impl Desk {
         match made {
             Ok(token) => {
                 // Counts if this token is refused at once.
-                self.trouble = Some("Vault rejected a newly issued token".to_owned());
+                self.trouble = Some(VaultLoginError::NewTokenRejected);
                 self.token = Some((access.clone(), token.clone()));
                 Ok(token)
             }
             Err(error) => {
-                let told = format!("Vault {} login failed: {error}", access.method.as_str());
+                let told = VaultLoginError::Failed(access.method, Box::new(error));
                 self.trouble = Some(told.clone());
                 Err(told)
             }
@@ -159,7 +191,7 @@ impl std::fmt::Debug for Desk {
     }
 }
 
-async fn log_in(access: &VaultAccess, number: u64) -> Result<Token, String> {
+async fn log_in(access: &VaultAccess, number: u64) -> Result<Token, VaultLoginError> {
     let credential = credential(access).await?;
     let credential = credential.as_ref().map(|text| text.as_str());
     let body = match access.method {
@@ -168,8 +200,8 @@ async fn log_in(access: &VaultAccess, number: u64) -> Result<Token, String> {
     };
     let mount = access.mount.as_deref().unwrap_or(access.method.as_str());
     let path = format!("auth/{mount}/login");
-    let answer = ask(access, None, &Question::write(&path, body)).await.map_err(|error| error.to_string())?;
-    let auth = answer.auth.ok_or("the response contains no token")?;
+    let answer = ask(access, None, &Question::write(&path, body)).await?;
+    let auth = answer.auth.ok_or(VaultLoginError::NoTokenInResponse)?;
     let life = Life::new(auth.lease_duration, auth.renewable, Instant::now());
     Ok(Token {
         text: Arc::new(Zeroizing::new(auth.client_token)),
@@ -181,7 +213,11 @@ async fn log_in(access: &VaultAccess, number: u64) -> Result<Token, String> {
 }
 
 /// How long a token lives that somebody else gave. Its policy may forbid the question.
-async fn look_up(access: &VaultAccess, text: Zeroizing<String>, number: u64) -> Result<Token, String> {
+async fn look_up(
+    access: &VaultAccess,
+    text: Zeroizing<String>,
+    number: u64,
+) -> Result<Token, VaultLoginError> {
     let life = Life::new(0, false, Instant::now());
     let mut token = Token { text: Arc::new(text), number, is_own: false, is_known: true, life };
     match token.ask(access, &Question::read("auth/token/lookup-self")).await {
@@ -192,14 +228,14 @@ async fn look_up(access: &VaultAccess, text: Zeroizing<String>, number: u64) -> 
             token.life = Life::new(seconds, is_renewable, Instant::now());
         }
         Err(AskError::Forbidden) => token.is_known = false,
-        Err(error) => return Err(error.to_string()),
+        Err(error) => return Err(error.into()),
     }
     Ok(token)
 }
 
-async fn credential(access: &VaultAccess) -> Result<Option<Zeroizing<String>>, String> {
+async fn credential(access: &VaultAccess) -> Result<Option<Zeroizing<String>>, VaultLoginError> {
     let Some(place) = &access.credential else { return Ok(None) };
-    let read = place.read().await.map_err(|why| format!("failed to read `vault.credential`: {why}"))?;
-    let text = std::str::from_utf8(&read).map_err(|_| "`vault.credential` is not valid UTF-8")?;
+    let read = place.read().await.map_err(VaultLoginError::UnreadableCredential)?;
+    let text = std::str::from_utf8(&read).map_err(|_| VaultLoginError::CredentialNotUtf8)?;
     Ok(Some(Zeroizing::new(text.to_owned())))
 }

@@ -1,11 +1,11 @@
 //! This agent's identity in its folder, and the roots that it trusts for gateways.
 
-use std::{io, sync::Arc, time::SystemTime};
+use std::{io, path::PathBuf, sync::Arc, time::SystemTime};
 
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio::task::spawn_blocking;
 use warren_core::id::AgentId;
-use warren_identity::{Trust, tls};
+use warren_identity::{TlsError, Trust, tls};
 
 use super::{
     Check, FOLDER_WITHIN, Sheet,
@@ -13,7 +13,7 @@ use super::{
     verdict::{self, Known, TokenSeen},
 };
 use crate::{
-    agent::read_roots,
+    agent::{StartError, extra_roots, read_roots},
     cloud::causes,
     config::{AgentConfig, Token},
     enrol::{self, EnrolError},
@@ -21,6 +21,17 @@ use crate::{
     inspection::GatewayTls,
     uplink,
 };
+
+/// The CA certificates for verifying gateways could not be loaded.
+#[derive(Debug, thiserror::Error)]
+enum CaCheckError {
+    #[error(transparent)]
+    Read(#[from] StartError),
+    #[error("invalid CA certificate in `{}`", path.display())]
+    Invalid { path: PathBuf, source: TlsError },
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+}
 
 /// The agent's certificate, and the roots that it trusts.
 #[derive(Debug, Default)]
@@ -96,17 +107,16 @@ fn read(config: &AgentConfig) -> (Known, Check, Own) {
             let from: Vec<_> = own.vouchers.iter().map(|voucher| &*voucher.from).collect();
             Check::ok(Hop::Ca, format!("trusting {}", from.join(" and ")))
         }
-        Err(why) => Check::failed(Hop::Ca, why, hint),
+        Err(error) => Check::failed(Hop::Ca, causes(&error), hint),
     };
     (known, roots, own)
 }
 
 /// The text of `ca`, with at least one root in it.
-fn given_roots(config: &AgentConfig) -> Result<Option<String>, String> {
+fn given_roots(config: &AgentConfig) -> Result<Option<String>, CaCheckError> {
     let Some(path) = &config.ca else { return Ok(None) };
-    let text = read_roots(path).map_err(|error| causes(&error))?;
-    let unusable = |error| format!("invalid CA certificate in `{}`: {}", path.display(), causes(&error));
-    tls::roots_from_pem(&text).map_err(unusable)?;
+    let text = read_roots(path)?;
+    tls::roots_from_pem(&text).map_err(|source| CaCheckError::Invalid { path: path.clone(), source })?;
     Ok(Some(text))
 }
 
@@ -154,37 +164,31 @@ fn see_token(token: &Token) -> Result<TokenSeen, EnrolError> {
 
 /// Trusts what a starting agent would: `given` or the system's roots, those that came with the certificate,
 /// and those of proxies.
-fn trust(config: &AgentConfig, given: Option<&str>, own: &mut Own) -> Result<(), String> {
-    let failed = |error: warren_identity::TlsError| causes(&error);
+fn trust(config: &AgentConfig, given: Option<&str>, own: &mut Own) -> Result<(), CaCheckError> {
     let mut vouchers = Vec::new();
     let mut add = |from: String, trust| vouchers.push(Voucher { from, trust });
     match (given, &config.ca) {
-        (Some(pem), Some(path)) => {
-            add(format!("`{}`", path.display()), Trust::from_pem(pem).map_err(failed)?)
-        }
+        (Some(pem), Some(path)) => add(format!("`{}`", path.display()), Trust::from_pem(pem)?),
         _ => match tls::native_roots() {
-            Ok(roots) => add("the system CA store".to_owned(), Trust::new(roots).map_err(failed)?),
+            Ok(roots) => add("the system CA store".to_owned(), Trust::new(roots)?),
             // The roots that came with the certificate are enough.
             Err(_) if own.identity.is_some() => {}
-            Err(error) => return Err(causes(&error)),
+            Err(error) => return Err(error.into()),
         },
     }
     if let Some(identity) = &own.identity {
         add("the CA received at enrollment".to_owned(), identity.peers.clone());
     }
     for path in &config.extra_ca {
-        add(
-            format!("`{}` (extra_ca)", path.display()),
-            Trust::from_pem(&read_roots(path).map_err(|error| causes(&error))?).map_err(failed)?,
-        );
+        add(format!("`{}` (extra_ca)", path.display()), Trust::from_pem(&read_roots(path)?)?);
     }
     let ours = match &own.identity {
         Some(identity) => identity.gateways.clone(),
-        None => Trust::new(tls::gateway_roots(given, None).map_err(failed)?).map_err(failed)?,
+        None => Trust::new(tls::gateway_roots(given, None)?)?,
     };
     let shown = own.identity.as_ref().map(|identity| identity.shown.clone());
-    let extra = crate::agent::extra_roots(config).map_err(|error| causes(&error))?;
-    own.tls = Some(GatewayTls::new(ours, extra, shown, uplink::ALPN).map_err(failed)?);
+    let extra = extra_roots(config)?;
+    own.tls = Some(GatewayTls::new(ours, extra, shown, uplink::ALPN)?);
     own.vouchers = vouchers;
     Ok(())
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use warren_core::id::Name;
-use warren_secrets::{Place, VaultServer};
+use warren_secrets::{Place, SourceError, VaultServer};
 
 use super::{
     Sheet,
@@ -35,7 +35,7 @@ pub(super) async fn look(config: &AgentConfig, sheet: &mut Sheet<'_>) {
     server.end().await;
 }
 
-fn judge(name: &Name, place: &Place, read: Result<(), String>) -> Check {
+fn judge(name: &Name, place: &Place, read: Result<(), SourceError>) -> Check {
     let from = place.kind();
     let check = match read {
         Ok(()) => Check::ok(Hop::Secret, format!("readable from {from}")),
@@ -55,7 +55,7 @@ mod tests {
     #[test]
     fn a_secret_that_cannot_be_read_fails_by_its_name() {
         let (name, place) = ("orders-db".parse().unwrap(), "vault:kv/data/orders#password".parse().unwrap());
-        let check = judge(&name, &place, Err("Vault is sealed".into()));
+        let check = judge(&name, &place, Err(SourceError::VaultRequest("Vault is sealed".into())));
         assert_eq!((check.status, check.subject.as_deref()), (Status::Failed, Some("orders-db")));
         assert_eq!(check.message, "failed to read from Vault: Vault is sealed");
         assert_eq!(judge(&name, &place, Ok(())).status, Status::Ok);
