@@ -13,14 +13,18 @@ use std::{
     time::Duration,
 };
 
+use serde::{Serialize, Serializer};
+use serde_json::json;
 use thiserror::Error;
 use tokio::sync::watch;
 use warren_core::{
     config::Resource,
+    config_dump,
     destination::{Pattern, Rules, Target},
     fields::ConfigError,
     id::Name,
     log_format::LogFormat,
+    serialize_as,
     threads::Threads,
     trace::{Otlp, OtlpOverrides},
 };
@@ -31,7 +35,6 @@ use warren_secrets::SecretsConfig;
 
 mod ca_file;
 mod commands;
-mod dump;
 mod folders;
 mod kubernetes;
 mod protected;
@@ -58,7 +61,7 @@ pub const PEER_LISTEN_DEFAULT: &str = "0.0.0.0:7400";
 pub const TUNNELS_MAX: u64 = 8;
 
 /// An agent's configuration, checked.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize)]
 pub struct AgentConfig {
     /// Holds the private key, the certificate and the group's log. Default [`DATA_DIR_DEFAULT`].
     pub data_dir: PathBuf,
@@ -70,6 +73,7 @@ pub struct AgentConfig {
     /// Default: none.
     pub extra_ca: Vec<PathBuf>,
     /// How the agent reaches gateways, and nothing else. Default: as the environment says, else directly.
+    #[serde(rename = "proxy")]
     pub way: Way,
     /// The file from which [`SecretsConfig::site_key`] was loaded at startup. Default: none.
     pub site_key: Option<PathBuf>,
@@ -86,20 +90,25 @@ pub struct AgentConfig {
     /// Where the binary serves metrics. Default: nowhere.
     pub metrics: Option<SocketAddr>,
     /// The address that the binary bound for `metrics`, with the actual port. The agent refuses it as a target.
+    #[serde(skip)]
     pub metrics_bound: Option<SocketAddr>,
     /// Parallel tunnels, 1 to [`TUNNELS_MAX`]. Default 2.
     pub tunnels: usize,
     /// Worker threads of the process. Default: as suits the machine.
     pub threads: Option<Threads>,
     /// How long sessions wait for another tunnel when theirs breaks; zero resets them at once. Default 30 s.
+    #[serde(serialize_with = "config_dump::duration")]
     pub resume_timeout: Duration,
     /// Leaves all TLS records to rustls, instead of using Warren's record layer on tunnels.
     pub rustls_only: bool,
     /// Timing of the group's log. Default `lan`.
+    #[serde(serialize_with = "serialize_profile")]
     pub raft_profile: Profile,
     /// Most sessions at once; further ones are refused as busy. Default 16,384.
+    #[serde(rename = "limits.sessions")]
     pub sessions_max: usize,
     /// Most dials at once; further ones are refused as busy. Default 1,024.
+    #[serde(rename = "limits.pending_dials")]
     pub pending_dials_max: usize,
     /// The resource of the quick start, put into the group's config once this agent is a member.
     pub app: Option<App>,
@@ -108,37 +117,51 @@ pub struct AgentConfig {
     /// Where a stopping agent asks whether to leave its group. Default: nowhere, the agent stays.
     pub kubernetes: Option<Kubernetes>,
     /// Default: text.
+    #[serde(rename = "log.format")]
     pub log_format: LogFormat,
+    #[serde(flatten)]
     pub live: Live,
+    #[serde(skip)]
     source: Source,
 }
 
 /// The part that may change while the agent runs.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Live {
     /// Destinations that this site never allows, or the only ones that it allows, whatever the group's config
     /// says. Default: all are allowed, except addresses where clouds provide credentials. Only the allow list
     /// opens those.
+    #[serde(serialize_with = "serialize_egress")]
     pub egress: Rules,
     /// Where the group's other members may be dialled. Default: everywhere that the veto allows.
+    #[serde(rename = "egress.peers")]
     pub peers: Vec<Pattern>,
     /// How long a drain waits for sessions. Default 30 s.
+    #[serde(serialize_with = "config_dump::duration")]
     pub drain_timeout: Duration,
     /// How long one dial may take. Default 5 s.
+    #[serde(serialize_with = "config_dump::duration")]
     pub dial_timeout: Duration,
     /// Time between two probes of a resource. Default 10 s.
+    #[serde(rename = "health_check.interval", serialize_with = "config_dump::duration")]
     pub probe_interval: Duration,
     /// How long one probe may take. Default 3 s.
+    #[serde(rename = "health_check.timeout", serialize_with = "config_dump::duration")]
     pub probe_timeout: Duration,
     /// How long an idle session's target may leave everything unanswered before it counts as gone. Default
     /// [`warren_net::keepalive::GONE_AFTER`].
+    #[serde(serialize_with = "config_dump::duration")]
     pub dead_peer_timeout: Duration,
+    #[serde(flatten, serialize_with = "secrets::serialize")]
     pub secrets: Arc<SecretsConfig>,
     /// Programs that callers may run, by the name of their set.
+    #[serde(serialize_with = "commands::serialize")]
     pub commands: BTreeMap<Name, CommandSet>,
     /// Folders that callers may use.
+    #[serde(serialize_with = "folders::serialize")]
     pub folders: BTreeMap<Name, Folder>,
     /// Log filter such as `info` or `warren_agent=debug`; the binary applies it.
+    #[serde(rename = "log.filter", serialize_with = "serialize_log_filter")]
     pub log: Option<String>,
     /// Whether gateways may read the last lines of the log. Default: yes.
     pub remote_logs: bool,
@@ -181,6 +204,8 @@ pub struct App {
     pub name: Name,
     pub target: Target,
 }
+
+serialize_as!(App, |app| json!({"host": app.target.host(), "port": app.target.port()}));
 
 impl App {
     pub(crate) fn resource(&self) -> Resource {
@@ -254,7 +279,7 @@ impl AgentConfig {
     /// The effective configuration as YAML that [`Self::load`] can read. It leaves out a token, a proxy's
     /// password and values of headers, but not the names of their files.
     pub fn dump(&self) -> String {
-        dump::dump(self)
+        config_dump::to_yaml(self)
     }
 
     fn fixed_differences(&self, newer: &Self) -> Vec<&'static str> {
@@ -311,6 +336,8 @@ impl GatewayUrl {
     }
 }
 
+serialize_as!(GatewayUrl, |url| url.to_string());
+
 impl FromStr for GatewayUrl {
     type Err = GatewayUrlError;
 
@@ -354,6 +381,9 @@ impl Token {
     }
 }
 
+// An inline token is a secret, so it is serialized as null.
+serialize_as!(Token, |token| token.file().map(|path| format!("@{}", path.display())));
+
 impl From<String> for Token {
     fn from(text: String) -> Self {
         Self(text)
@@ -375,4 +405,17 @@ impl fmt::Debug for Token {
             None => f.write_str("Token(…)"),
         }
     }
+}
+
+fn serialize_profile<S: Serializer>(profile: &Profile, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(profile.as_str())
+}
+
+/// Unlike the `Serialize` implementation of [`Rules`], includes empty lists.
+fn serialize_egress<S: Serializer>(rules: &Rules, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_map([("allow", &rules.allow), ("deny", &rules.deny)])
+}
+
+fn serialize_log_filter<S: Serializer>(filter: &Option<String>, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(filter.as_deref().unwrap_or("info"))
 }

@@ -9,6 +9,7 @@ pub mod balance;
 pub mod belief;
 pub mod catalogue;
 pub mod config;
+pub mod config_dump;
 pub mod destination;
 pub mod domain;
 pub mod fields;

@@ -9,11 +9,15 @@ use std::{
     time::Duration,
 };
 
+use serde::{Serialize, Serializer};
+use serde_json::json;
 use thiserror::Error;
 use warren_core::{
+    config_dump,
     domain::Domain,
-    fields::{ConfigError, Problems},
+    fields::{ConfigError, Problems, format_duration},
     log_format::LogFormat,
+    serialize_as,
     threads::Threads,
     trace::{Otlp, OtlpOverrides},
 };
@@ -22,14 +26,13 @@ pub use warren_store::StoreLocation;
 pub mod notify;
 mod oidc;
 mod read;
-mod show;
 mod values;
 
 pub use oidc::{OidcConfig, RoleRule};
 pub use values::{Alias, PortRange, PublicUrl, SessionLines};
 
 /// The checked configuration: nothing is checked again later.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct GatewayConfig {
     pub data_dir: PathBuf,
     pub listen: SocketAddr,
@@ -39,41 +42,52 @@ pub struct GatewayConfig {
     pub domain: Option<Domain>,
     /// Whether callers from a resource's networks need no token there.
     pub trust_source_networks: bool,
+    #[serde(flatten)]
     pub caller_certificate: Option<CertificateFiles>,
     /// `None` for `public_url`.
     pub internal_url: Option<PublicUrl>,
     pub metrics: Option<SocketAddr>,
     pub ready_file: Option<PathBuf>,
+    #[serde(flatten, serialize_with = "serialize_store")]
     pub store: StoreLocation,
+    #[serde(rename = "operator_key_file")]
     pub operator_key: OperatorKeySource,
     pub ingress: IngressConfig,
+    #[serde(serialize_with = "config_dump::duration")]
     pub certificate_lifetime: Duration,
+    #[serde(serialize_with = "config_dump::duration")]
     pub token_lifetime: Duration,
     /// Upper limit on the lifetime of caller tokens. `None` allows tokens that never expire.
+    #[serde(serialize_with = "serialize_lifetime")]
     pub max_caller_lifetime: Option<Duration>,
+    #[serde(serialize_with = "config_dump::duration")]
     pub audit_retention: Duration,
+    #[serde(serialize_with = "config_dump::duration")]
     pub drain_timeout: Duration,
     /// `None` for half of the CPUs.
     pub threads: Option<Threads>,
+    #[serde(serialize_with = "config_dump::duration")]
     pub agent_wait_timeout: Duration,
     pub tunnel: TunnelTimes,
     /// Leaves all TLS records to rustls, instead of using Warren's record layer on tunnels.
     pub rustls_only: bool,
     pub limits: Limits,
     pub notify: Vec<notify::Receiver>,
+    #[serde(serialize_with = "config_dump::display")]
     pub access_log: SessionLines,
     pub log: LogConfig,
     pub otlp: Otlp,
     pub oidc: Option<OidcConfig>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct IngressConfig {
     pub host: IpAddr,
     pub ports: PortRange,
     pub allowed_addresses: Vec<IpAddr>,
     /// Ports outside `ports` that any operator may choose. The gateway never assigns them automatically.
     pub allowed_ports: Vec<PortRange>,
+    #[serde(serialize_with = "config_dump::duration")]
     pub dead_peer_timeout: Duration,
 }
 
@@ -97,24 +111,31 @@ impl IngressConfig {
 }
 
 /// A certificate that somebody else issues.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct CertificateFiles {
     /// PEM, the leaf first.
+    #[serde(rename = "caller_cert")]
     pub certificate: PathBuf,
     /// PEM; may be the same file.
+    #[serde(rename = "caller_key")]
     pub key: PathBuf,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct TunnelTimes {
+    #[serde(serialize_with = "config_dump::duration")]
     pub ping_interval: Duration,
+    #[serde(serialize_with = "config_dump::duration")]
     pub suspect_timeout: Duration,
+    #[serde(serialize_with = "config_dump::duration")]
     pub dead_timeout: Duration,
+    #[serde(serialize_with = "config_dump::duration")]
     pub echo_interval: Duration,
+    #[serde(serialize_with = "config_dump::duration")]
     pub resume_timeout: Duration,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Limits {
     /// Connections that have not authenticated yet, on all ports together.
     pub unauthenticated_connections: usize,
@@ -127,7 +148,7 @@ pub struct Limits {
     pub enrollments_per_second: u32,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct LogConfig {
     pub filter: String,
     pub format: LogFormat,
@@ -140,6 +161,11 @@ pub enum OperatorKeySource {
     Text(String),
     File(PathBuf),
 }
+
+serialize_as!(OperatorKeySource, |source| match source {
+    OperatorKeySource::File(path) => Some(path),
+    OperatorKeySource::Text(_) => None,
+});
 
 impl fmt::Debug for OperatorKeySource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -221,7 +247,7 @@ impl GatewayConfig {
     /// The effective configuration in the form of the file; an operator key, a password or a header's
     /// value given as text is left out.
     pub fn dump(&self) -> String {
-        show::yaml(self)
+        config_dump::to_yaml(self)
     }
 }
 
@@ -279,6 +305,19 @@ impl Default for GatewayConfig {
             oidc: None,
         }
     }
+}
+
+/// The `Display` form of a store's URL has no password.
+fn serialize_store<S: Serializer>(store: &StoreLocation, serializer: S) -> Result<S::Ok, S::Error> {
+    let password_file = match store {
+        StoreLocation::Postgres(url) => url.password_file().map(|path| path.display().to_string()),
+        StoreLocation::Sqlite(_) => None,
+    };
+    json!({"store": store.to_string(), "store_password_file": password_file}).serialize(serializer)
+}
+
+fn serialize_lifetime<S: Serializer>(lifetime: &Option<Duration>, serializer: S) -> Result<S::Ok, S::Error> {
+    lifetime.map(format_duration).serialize(serializer)
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
+use serde::Serializer;
 use serde_json::{Value, json};
 use warren_core::{
     fields::{Fields, Problems, format_duration, write_size},
@@ -74,8 +75,11 @@ fn read_command(path: &str, name: &str, value: Value, problems: &Problems) -> Op
     Some((read_name(&path, name, problems)?, command))
 }
 
-/// What [`read`] can read.
-pub(super) fn dump(sets: &BTreeMap<Name, CommandSet>) -> Value {
+/// Serializes the settings in the form that the config file uses.
+pub(super) fn serialize<S: Serializer>(
+    sets: &BTreeMap<Name, CommandSet>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     let command = |(name, command): (&Name, &Command)| {
         let Limits { within, at_once, folder, max_output, user } = &command.limits;
         let told = json!({
@@ -91,5 +95,7 @@ pub(super) fn dump(sets: &BTreeMap<Name, CommandSet>) -> Value {
         });
         (name.to_string(), told)
     };
-    sets.iter().map(|(name, set)| (name.to_string(), set.iter().map(command).collect::<Value>())).collect()
+    serializer.collect_map(
+        sets.iter().map(|(name, set)| (name.to_string(), set.iter().map(command).collect::<Value>())),
+    )
 }

@@ -2,7 +2,8 @@
 
 use std::{collections::BTreeMap, path::PathBuf};
 
-use serde_json::{Value, json};
+use serde::Serializer;
+use serde_json::json;
 use warren_core::{
     fields::{Fields, write_size},
     id::Name,
@@ -36,8 +37,11 @@ pub(super) fn read(section: Fields<'_>) -> BTreeMap<Name, Folder> {
     folders
 }
 
-/// What [`read`] can read.
-pub(super) fn dump(folders: &BTreeMap<Name, Folder>) -> Value {
+/// Serializes the settings in the form that the config file uses.
+pub(super) fn serialize<S: Serializer>(
+    folders: &BTreeMap<Name, Folder>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     let told = |folder: &Folder| {
         json!({
             "path": folder.path,
@@ -46,5 +50,5 @@ pub(super) fn dump(folders: &BTreeMap<Name, Folder>) -> Value {
             "min_free_space": folder.bounds.min_free_space.map(write_size),
         })
     };
-    folders.iter().map(|(name, folder)| (name.to_string(), told(folder))).collect()
+    serializer.collect_map(folders.iter().map(|(name, folder)| (name.to_string(), told(folder))))
 }

@@ -2,8 +2,9 @@
 
 use std::{path::PathBuf, str::FromStr};
 
+use serde::Serialize;
 use thiserror::Error;
-use warren_core::{destination::Target, fields::Fields};
+use warren_core::{config_dump, destination::Target, fields::Fields};
 
 use super::Overrides;
 
@@ -11,8 +12,9 @@ use super::Overrides;
 const ACCOUNT_DEFAULT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
 /// What the agent needs to ask Kubernetes about its StatefulSet.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Kubernetes {
+    #[serde(serialize_with = "config_dump::display")]
     pub pod: Pod,
     /// Host and port of the API.
     pub api_server: Target,

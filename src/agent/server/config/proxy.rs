@@ -3,7 +3,7 @@
 use std::{fmt, fs, path::PathBuf, sync::Arc};
 
 use serde_json::{Value, json};
-use warren_core::{destination::Pattern, fields::Fields};
+use warren_core::{destination::Pattern, fields::Fields, serialize_as};
 use warren_net::dial::{Connector, Direct, Proxy, ProxyUrlError, ViaProxy};
 
 use super::{GatewayUrl, Overrides};
@@ -46,6 +46,8 @@ impl PartialEq for Way {
         (&self.proxy, &self.no_proxy) == (&other.proxy, &other.no_proxy)
     }
 }
+
+serialize_as!(Way, |way| way.dump());
 
 impl Way {
     pub(crate) fn connector(&self) -> Arc<dyn Connector> {
@@ -91,7 +93,7 @@ impl Way {
     }
 
     /// The setting as a file would contain it.
-    pub(super) fn dump(&self) -> Option<Value> {
+    fn dump(&self) -> Option<Value> {
         let Some(proxy) = &self.proxy else { return self.from.is_some().then(|| json!(NONE)) };
         let mut dump = json!({"url": proxy.url_without_password()});
         if let Some(path) = proxy.password_file() {

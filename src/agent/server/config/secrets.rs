@@ -2,13 +2,14 @@
 
 use std::{collections::BTreeMap, path::PathBuf};
 
+use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 use warren_core::{
     fields::Fields,
     id::Name,
     secret_policy::{PolicyError, SecretPolicy, ValueKind},
 };
-use warren_secrets::{LocalSecret, Place};
+use warren_secrets::{LocalSecret, Place, SecretsConfig};
 
 const NEEDS_POLICY: &str = "a secret needs a source and the servers that may receive it, such as \
     {source: \"file:/etc/warren/orders.password\", for: [\"db.corp:5432\"]}";
@@ -32,8 +33,8 @@ pub(super) fn read(section: Fields<'_>) -> BTreeMap<Name, LocalSecret> {
     secrets
 }
 
-/// What [`read`] can read.
-pub(super) fn dump(secrets: &BTreeMap<Name, LocalSecret>) -> Value {
+/// Serializes the settings in the form that the config file uses.
+pub(super) fn serialize<S: Serializer>(config: &SecretsConfig, serializer: S) -> Result<S::Ok, S::Error> {
     let describe = |secret: &LocalSecret| {
         let mut fields = json!(secret.policy);
         fields["source"] = json!(secret.source.to_string());
@@ -42,7 +43,10 @@ pub(super) fn dump(secrets: &BTreeMap<Name, LocalSecret>) -> Value {
         }
         fields
     };
-    secrets.iter().map(|(name, secret)| (name.to_string(), describe(secret))).collect()
+    let secrets: Value =
+        config.local.iter().map(|(name, secret)| (name.to_string(), describe(secret))).collect();
+    json!({"secrets": secrets, "vault": config.vault.as_deref().map(super::vault::dump)})
+        .serialize(serializer)
 }
 
 /// `None` if a key is missing or the source is invalid, which has been reported.
@@ -95,7 +99,9 @@ mod tests {
             b: {source: 'env:B', for: 'erp:443', use: ['header:X-Key'], min_tls: none, virtual_hosts: [x.corp]}";
         let secrets = parse(parse_yaml("test", yaml).unwrap()).unwrap();
         assert_eq!(secrets.len(), 2);
-        assert_eq!(parse(dump(&secrets)).unwrap(), secrets);
+        let config = SecretsConfig { local: secrets, ..SecretsConfig::default() };
+        let mut dump = serialize(&config, serde_json::value::Serializer).unwrap();
+        assert_eq!(parse(dump["secrets"].take()).unwrap(), config.local);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::str::FromStr;
 
 use thiserror::Error;
+use warren_core::serialize_as;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum StatusPage {
@@ -28,6 +29,8 @@ impl StatusPage {
         }
     }
 }
+
+serialize_as!(StatusPage, |page| page.as_str());
 
 impl FromStr for StatusPage {
     type Err = StatusPageError;

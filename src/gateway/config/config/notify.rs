@@ -13,7 +13,8 @@
 use std::{collections::BTreeSet, fmt, fs, path::PathBuf, str::FromStr};
 
 use hyper::http::Uri;
-use serde_json::{Map, Value, json};
+use serde::{Serialize, Serializer, ser::SerializeMap};
+use serde_json::Value;
 use thiserror::Error;
 use warren_core::{fields::Fields, id::Name};
 use warren_identity::tls::roots_from_pem;
@@ -25,20 +26,26 @@ pub use server::{MailServer, MailTls};
 /// Each receiver has a task and a queue of its own.
 const RECEIVERS_MAX: usize = 32;
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Receiver {
     pub name: Name,
+    #[serde(flatten)]
     pub way: Way,
     /// `GROUP` or `CUSTOMER/GROUP`; with `customers`, what either of them names. Both empty for everything.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub customers: Vec<Name>,
     /// PEM file with the roots to trust, instead of the system's.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub ca: Option<PathBuf>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub enum Way {
+    #[serde(rename = "webhook")]
     Webhook(Webhook),
+    #[serde(rename = "email")]
     Mail(Mail),
 }
 
@@ -50,9 +57,11 @@ pub struct Webhook {
     pub format: WebhookFormat,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Mail {
+    #[serde(flatten, serialize_with = "serialize_server")]
     pub server: MailServer,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub password_file: Option<PathBuf>,
     pub from: MailAddress,
     pub to: Vec<MailAddress>,
@@ -77,7 +86,7 @@ pub enum WebhookFormat {
 }
 
 /// `NAME@HOST`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct MailAddress(String);
 
 /// Why a text is not such a value. What may hold a secret is not shown.
@@ -207,43 +216,27 @@ fn mail(mut fields: Fields<'_>) -> Option<Mail> {
     Some(Mail { server: server?, password_file, from: from?, to })
 }
 
-/// A URL given as text is left out unless a secret signs the messages: it may be the only key to the hook.
-pub(super) fn dump(receivers: &[Receiver]) -> Value {
-    let dump = |receiver: &Receiver| {
-        let mut all = Map::from_iter([("name".to_owned(), json!(receiver.name))]);
-        let mut put =
-            |key: &str, value: Option<Value>| all.extend(value.map(|value| (key.to_owned(), value)));
-        put("groups", (!receiver.groups.is_empty()).then(|| json!(receiver.groups)));
-        put("customers", (!receiver.customers.is_empty()).then(|| json!(receiver.customers)));
-        put("ca", receiver.ca.as_ref().map(|path| json!(path)));
-        match &receiver.way {
-            Way::Webhook(Webhook { url, secret_file, format }) => {
-                let mut hook = Map::from_iter([("format".to_owned(), json!(format.as_str()))]);
-                match url {
-                    UrlSource::File(path) => drop(hook.insert("url_file".to_owned(), json!(path))),
-                    UrlSource::Text(url) if secret_file.is_some() => {
-                        hook.insert("url".to_owned(), json!(url.0.to_string()));
-                    }
-                    UrlSource::Text(_) => {}
-                }
-                hook.extend(secret_file.as_ref().map(|path| ("secret_file".to_owned(), json!(path))));
-                put("webhook", Some(Value::Object(hook)));
-            }
-            Way::Mail(Mail { server, password_file, from, to }) => {
-                let to: Vec<_> = to.iter().map(MailAddress::as_str).collect();
-                let mut mail = Map::from_iter([
-                    ("server".to_owned(), json!(server.to_string())),
-                    ("from".to_owned(), json!(from.as_str())),
-                    ("to".to_owned(), json!(to)),
-                ]);
-                mail.extend((server.tls == MailTls::Off).then(|| ("tls".to_owned(), json!(false))));
-                mail.extend(password_file.as_ref().map(|path| ("password_file".to_owned(), json!(path))));
-                put("email", Some(Value::Object(mail)));
+/// Omits an inline URL unless the messages are signed, because the URL may be the webhook's only credential.
+impl Serialize for Webhook {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(None)?;
+        map.serialize_entry("format", self.format.as_str())?;
+        if let UrlSource::File(path) = &self.url {
+            map.serialize_entry("url_file", path)?;
+        }
+        if let Some(path) = &self.secret_file {
+            map.serialize_entry("secret_file", path)?;
+            if let UrlSource::Text(url) = &self.url {
+                map.serialize_entry("url", &url.0.to_string())?;
             }
         }
-        Value::Object(all)
-    };
-    Value::Array(receivers.iter().map(dump).collect())
+        map.end()
+    }
+}
+
+fn serialize_server<S: Serializer>(server: &MailServer, serializer: S) -> Result<S::Ok, S::Error> {
+    let tls = (server.tls == MailTls::Off).then_some(("tls", Value::Bool(false)));
+    serializer.collect_map(tls.into_iter().chain([("server", Value::String(server.to_string()))]))
 }
 
 impl HookUrl {

@@ -3,8 +3,9 @@
 use std::{fs, path::PathBuf, time::Duration};
 
 use hyper::Uri;
-use serde_json::{Value, json};
-use warren_core::fields::Fields;
+use serde::Serialize;
+use serde_json::Value;
+use warren_core::{config_dump, fields::Fields};
 use warren_identity::tls::roots_from_pem;
 use warren_store::UserRole;
 
@@ -12,31 +13,37 @@ const MINUTE: Duration = Duration::from_secs(60);
 const SESSION: Duration = Duration::from_secs(8 * 3_600);
 const SESSION_MAX: Duration = Duration::from_secs(24 * 3_600);
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct OidcConfig {
     /// `https://HOST[:PORT][/PATH]`, exactly as the login names itself.
     pub issuer: String,
     pub client_id: String,
     /// `None` for a client without a secret. Read at each login.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub client_secret_file: Option<PathBuf>,
     /// PEM of the roots that vouch for the login; `None` for the system's.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub ca: Option<PathBuf>,
     /// Beside `openid`.
     pub scopes: Vec<String>,
     /// How long a person stays signed in.
+    #[serde(serialize_with = "config_dump::duration")]
     pub session_ttl: Duration,
     /// The first that fits counts. Nobody gets in without one.
     pub roles: Vec<RoleRule>,
 }
 
 /// Gives a role to those of whom the login says something.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct RoleRule {
     pub claim: String,
     pub value: String,
+    #[serde(serialize_with = "config_dump::display")]
     pub role: UserRole,
     /// At most one of the two; neither for a role over all.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub customer: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub group: Option<String>,
 }
 
@@ -113,31 +120,4 @@ fn roles(section: &mut Fields<'_>) -> Vec<RoleRule> {
         Some(RoleRule { claim: claim?, value: value?, role: role?, customer, group })
     };
     items.into_iter().enumerate().filter_map(read).collect()
-}
-
-/// What [`read`] can read.
-pub(super) fn dump(config: &OidcConfig) -> Value {
-    let OidcConfig { issuer, client_id, client_secret_file, ca, scopes, session_ttl, roles } = config;
-    let roles = roles.iter().map(|rule| {
-        let mut told = json!({ "claim": rule.claim, "value": rule.value, "role": rule.role.as_str() });
-        for (key, value) in [("customer", &rule.customer), ("group", &rule.group)] {
-            if let Some(value) = value {
-                told[key] = json!(value);
-            }
-        }
-        told
-    });
-    let mut told = json!({
-        "issuer": issuer,
-        "client_id": client_id,
-        "scopes": scopes,
-        "session_ttl": super::show::time(*session_ttl),
-        "roles": roles.collect::<Vec<_>>(),
-    });
-    for (key, path) in [("client_secret_file", client_secret_file), ("ca", ca)] {
-        if let Some(path) = path {
-            told[key] = super::show::path(path);
-        }
-    }
-    told
 }

@@ -7,7 +7,9 @@ use std::{
     str::FromStr,
 };
 
+use serde::Serialize;
 use thiserror::Error;
+use warren_core::serialize_as;
 
 /// Why a text is not such a value.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -62,6 +64,8 @@ pub struct PortRange {
     pub high: u16,
 }
 
+serialize_as!(PortRange, |range| range.to_string());
+
 impl FromStr for PortRange {
     type Err = ValueError;
 
@@ -105,6 +109,8 @@ impl PublicUrl {
     }
 }
 
+serialize_as!(PublicUrl, |url| url.to_string());
+
 impl FromStr for PublicUrl {
     type Err = ValueError;
 
@@ -127,7 +133,7 @@ impl FromStr for PublicUrl {
 }
 
 /// Another name or address of the gateway, an IPv6 one without brackets.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Alias(String);
 
 impl Alias {
