@@ -34,12 +34,14 @@ use crate::{audit::Noted, console, state::Door};
 mod attempt;
 mod claims;
 mod error;
+mod exchange_queue;
 mod http;
 mod provider;
 
 use attempt::Attempt;
 use claims::Person;
 use error::LoginError;
+use exchange_queue::ExchangeQueue;
 use provider::Provider;
 
 /// Where people begin.
@@ -51,6 +53,7 @@ const END: &str = "/console/signed-in";
 struct Login {
     door: Door,
     provider: Arc<Provider>,
+    exchanges: Arc<ExchangeQueue>,
     /// As it is registered at the login.
     return_to: String,
 }
@@ -74,7 +77,8 @@ pub(super) fn router(door: &Door) -> Router {
     let config = &door.context.config;
     let (Some(oidc), Some(url)) = (&config.oidc, &config.public_url) else { return Router::new() };
     let provider = Arc::new(Provider::new(oidc.clone()));
-    let login = Login { door: door.clone(), provider, return_to: format!("{url}{END}") };
+    let exchanges = Arc::new(ExchangeQueue::new());
+    let login = Login { door: door.clone(), provider, exchanges, return_to: format!("{url}{END}") };
     tokio::spawn(try_out(login.clone()));
     Router::new().route(BEGIN, get(begin)).route(END, get(end)).with_state(login)
 }
@@ -156,11 +160,9 @@ impl Login {
         if !said.error.is_empty() {
             return Err(LoginError::refused(&said.error, &said.error_description));
         }
-        let from = caller.address.ip();
-        if !self.door.may_redeem_code(from) {
-            return Err(LoginError::TooOften);
-        }
-        let claims = self.provider.claims(&said.code, &attempt, &self.return_to, from).await?;
+        let permit = self.exchanges.acquire(&attempt, caller.address).await?;
+        let claims = self.provider.claims(&said.code, &attempt, &self.return_to).await?;
+        drop(permit);
         let config = &self.provider.config;
         let person = Person::of(&claims, config).ok_or(LoginError::Nameless)?;
         let Some(rule) = claims::rule(&claims, &config.roles) else {
@@ -202,14 +204,4 @@ const fn no_token() -> UserToken {
 }
 
 #[cfg(test)]
-fn a_config() -> OidcConfig {
-    OidcConfig {
-        issuer: "https://login.example/a".into(),
-        client_id: "warren".into(),
-        client_secret_file: None,
-        ca: None,
-        scopes: Vec::new(),
-        session_ttl: std::time::Duration::from_secs(60),
-        roles: Vec::new(),
-    }
-}
+mod tests;

@@ -1,8 +1,7 @@
 //! State that protects the API from unauthenticated clients.
 //!
-//! No request is refused because of other requests from its address, since users and agents often share an address
-//! with an attacker behind NAT or a load balancer. The exception is redeeming an SSO authorization code, which only the
-//! identity provider can check.
+//! No request is rejected because of other requests from its address, since users and agents often share an
+//! address with an attacker behind NAT or a load balancer.
 
 use std::{
     net::IpAddr,
@@ -18,8 +17,6 @@ use crate::context::Context;
 
 /// Audit entries per second for the failed requests of users at one address, in bursts of twice that.
 const FAILURES_PER_SECOND: u32 = 5;
-/// Authorization codes per second from one address that are sent to the identity provider, in bursts of twice that.
-const REDEMPTIONS_PER_SECOND: u32 = 10;
 /// Concurrent calls without an API token whose bodies are still being read.
 const ANONYMOUS_CALLS_MAX: usize = 4_096;
 
@@ -34,7 +31,6 @@ pub(super) struct Door {
 
 #[derive(Debug)]
 struct Limits {
-    redemptions: RateLimit<IpAddr>,
     user_failures: RateLimit<IpAddr>,
     /// Audit entries for failed sign-ins, per source and in total.
     sign_in_failures: RateLimit<IpAddr>,
@@ -44,7 +40,6 @@ struct Limits {
 impl Door {
     pub(super) fn new(context: Context) -> Self {
         let limits = Limits {
-            redemptions: RateLimit::per_second(REDEMPTIONS_PER_SECOND),
             user_failures: RateLimit::per_second(FAILURES_PER_SECOND),
             sign_in_failures: RateLimit::new(Duration::from_secs(60), 5),
             all_sign_in_failures: RateLimit::new(Duration::from_secs(10), 50),
@@ -55,11 +50,6 @@ impl Door {
             limits: Arc::new(Mutex::new(limits)),
             context,
         }
-    }
-
-    /// Counts an SSO authorization code, and returns whether it may be sent to the identity provider.
-    pub(super) fn may_redeem_code(&self, from: IpAddr) -> bool {
-        self.lock().redemptions.admit(source_of(from), Instant::now())
     }
 
     /// Counts a failure for the audit; false when there were too many already.

@@ -1,5 +1,7 @@
 //! One attempt to sign in. The browser keeps its seed in a cookie, and all else follows from that.
 
+use std::time::Duration;
+
 use axum::http::{HeaderMap, header::COOKIE};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use warren_identity::secret;
@@ -7,6 +9,7 @@ use warren_identity::secret;
 /// `__Host-`: no other host can set it, such as that of a resource below the gateway's domain.
 const NAME: &str = "__Host-warren-login";
 const SEED_BYTES_MAX: usize = 64;
+pub(super) const ATTEMPT_LIFETIME: Duration = Duration::from_secs(600);
 
 pub(super) struct Attempt {
     seed: String,
@@ -28,7 +31,8 @@ impl Attempt {
 
     /// Lax: the browser comes back from another site.
     pub(super) fn cookie(&self) -> String {
-        format!("{NAME}={}; Path=/; Max-Age=600; Secure; HttpOnly; SameSite=Lax", self.seed)
+        let max_age = ATTEMPT_LIFETIME.as_secs();
+        format!("{NAME}={}; Path=/; Max-Age={max_age}; Secure; HttpOnly; SameSite=Lax", self.seed)
     }
 
     pub(super) fn no_cookie() -> String {

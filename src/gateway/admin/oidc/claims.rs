@@ -94,7 +94,7 @@ fn text<'a>(claims: &'a Claims, name: &str) -> Option<&'a str> {
 mod tests {
     use serde_json::json;
 
-    use super::{super::a_config, *};
+    use super::{super::tests::test_config, *};
 
     fn claims(value: Value) -> Claims {
         value.as_object().unwrap().clone()
@@ -154,14 +154,14 @@ mod tests {
             merged.insert("sub".into(), json!("7"));
             merge(&mut merged, claims(userinfo));
             assert_eq!(rule(&merged, &rules).is_some(), is_trusted, "{merged:?}");
-            let name = Person::of(&merged, &a_config()).unwrap().name;
+            let name = Person::of(&merged, &test_config()).unwrap().name;
             assert_eq!(name.ends_with(email), is_trusted, "{merged:?}");
         }
     }
 
     #[test]
     fn a_person_keeps_the_id_and_is_told_from_users_with_tokens() {
-        let config = a_config();
+        let config = test_config();
         let of = |said: Value| Person::of(&claims(said), &config);
         let ann = of(json!({ "sub": "7", "email": "ann@example.com" })).unwrap();
         assert_eq!(ann.name, "login.example:ann@example.com");

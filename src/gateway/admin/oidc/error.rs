@@ -10,8 +10,6 @@ use crate::error::Problem;
 
 #[derive(Debug, Error)]
 pub(super) enum LoginError {
-    #[error("too many sign-in attempts from this address; try again in a few seconds")]
-    TooOften,
     #[error("too many sign-ins are in progress; try again in a few seconds")]
     Crowded,
     #[error("this sign-in attempt has expired or was started in another browser; sign in again")]
@@ -61,7 +59,6 @@ impl LoginError {
 
     pub(super) const fn status(&self) -> StatusCode {
         match self {
-            Self::TooOften => StatusCode::TOO_MANY_REQUESTS,
             Self::NotBegun | Self::Code | Self::Refused(_) => StatusCode::BAD_REQUEST,
             Self::Nameless | Self::NoRole(_) | Self::Nowhere(_) => StatusCode::FORBIDDEN,
             Self::Crowded | Self::Store(_) => StatusCode::SERVICE_UNAVAILABLE,

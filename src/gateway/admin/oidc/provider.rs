@@ -1,7 +1,6 @@
 //! Asks the company's login who somebody is.
 
 use std::{
-    net::IpAddr,
     sync::Arc,
     time::{Duration, Instant, SystemTime},
 };
@@ -18,7 +17,6 @@ use warren_identity::{
     IdTokenError, LoginKeys,
     id_token::{Claims, Expected},
 };
-use warren_net::admission::Pool;
 
 use super::{
     attempt::Attempt,
@@ -33,14 +31,11 @@ const ANSWERS_WITHIN: Duration = Duration::from_secs(9);
 const KNOWN_FOR: Duration = Duration::from_secs(3_600);
 /// Tokens with unknown keys cannot make the gateway ask for keys more often.
 const KEYS_AFTER: Duration = Duration::from_secs(10);
-/// People whom the login is asked about at once.
-const AT_ONCE: usize = 32;
 
 #[derive(Debug)]
 pub(super) struct Provider {
     pub(super) config: OidcConfig,
     known: Mutex<Option<Arc<Known>>>,
-    redemptions: Pool,
 }
 
 #[derive(Debug)]
@@ -64,7 +59,7 @@ struct Endpoints {
 
 impl Provider {
     pub(super) fn new(config: OidcConfig) -> Self {
-        Self { config, known: Mutex::default(), redemptions: Pool::new(AT_ONCE) }
+        Self { config, known: Mutex::default() }
     }
 
     /// Whether the login answers, and the gateway can read its own secret.
@@ -96,10 +91,8 @@ impl Provider {
         code: &str,
         attempt: &Attempt,
         return_to: &str,
-        from: IpAddr,
     ) -> Result<Claims, LoginError> {
-        let mut ticket = self.redemptions.admit(from);
-        let claims = self.within(async {
+        self.within(async {
             let known = self.known(KNOWN_FOR).await?;
             let tokens = self.redeem(&known.endpoints, code, attempt, return_to).await?;
             let id_token = tokens["id_token"].as_str().ok_or(IdTokenError::Malformed)?;
@@ -112,11 +105,8 @@ impl Provider {
                 checked = known.keys.check(id_token, expected, SystemTime::now());
             }
             Ok(self.complete(&known.endpoints, checked?, &tokens).await)
-        });
-        tokio::select! {
-            claims = claims => claims,
-            () = ticket.evicted() => Err(LoginError::Crowded),
-        }
+        })
+        .await
     }
 
     async fn within<T>(&self, work: impl Future<Output = Result<T, LoginError>>) -> Result<T, LoginError> {
@@ -235,7 +225,7 @@ impl Provider {
 mod tests {
     use serde_json::json;
 
-    use super::{super::a_config, *};
+    use super::{super::tests::test_config, *};
 
     #[test]
     fn the_secret_goes_where_the_login_takes_it() {
@@ -245,8 +235,11 @@ mod tests {
                 "token_endpoint_auth_methods_supported": methods,
             });
             let endpoints = Endpoints::deserialize(endpoints).unwrap();
-            let question =
-                Provider::new(a_config()).question(&endpoints, secret, ("c", &Attempt::new(), "https://a"));
+            let question = Provider::new(test_config()).question(
+                &endpoints,
+                secret,
+                ("c", &Attempt::new(), "https://a"),
+            );
             (question.form.unwrap(), question.authorization)
         };
         let (form, head) = asked(Some("a&b"), &["client_secret_post", "client_secret_basic"]);

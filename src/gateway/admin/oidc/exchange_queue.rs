@@ -1,0 +1,178 @@
+//! Schedules authorization code exchanges, so that invalid codes can neither overload the identity provider
+//! nor lock out valid sign-ins.
+//!
+//! Only the provider can tell a valid code from an invalid one, so a rate limit would reject both alike.
+//! Exchanges wait instead. Each passes three FIFO semaphores: its connection's, its address's and the global
+//! one. A flood therefore queues behind itself, and delays another client by one turn per connection that it
+//! keeps busy. An exchange that has started is never interrupted.
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+    sync::{Arc, Weak},
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::{sleep, timeout},
+};
+use warren_core::{admission::source_of, rate_limit::RateLimit};
+use warren_net::admission::Pool;
+
+use super::{
+    attempt::{ATTEMPT_LIFETIME, Attempt},
+    error::LoginError,
+};
+
+const MAX_EXCHANGES: usize = 32;
+const MAX_EXCHANGES_PER_ADDRESS: usize = 8;
+/// An exchange holds its permits at least this long, even if it fails or is canceled. This turns the
+/// concurrency limits into rate limits: 80 exchanges per second for an address, and 320 in total.
+const MIN_HOLD_TIME: Duration = Duration::from_millis(100);
+/// Beyond this many waiting exchanges, the oldest of the heaviest source is evicted.
+const MAX_WAITING: usize = 4_096;
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The permits of a running exchange.
+pub(super) type ExchangePermit = Arc<[OwnedSemaphorePermit; 3]>;
+
+#[derive(Debug)]
+pub(super) struct ExchangeQueue {
+    /// Attempts that have had their exchange, by `state`.
+    used_attempts: Mutex<RateLimit<String>>,
+    waiting: Pool,
+    connections: KeyedSemaphore<SocketAddr>,
+    addresses: KeyedSemaphore<IpAddr>,
+    global: Arc<Semaphore>,
+}
+
+impl ExchangeQueue {
+    pub(super) fn new() -> Self {
+        Self {
+            used_attempts: Mutex::new(RateLimit::new(ATTEMPT_LIFETIME, 1)),
+            waiting: Pool::new(MAX_WAITING),
+            connections: KeyedSemaphore::new(1),
+            addresses: KeyedSemaphore::new(MAX_EXCHANGES_PER_ADDRESS),
+            global: Arc::new(Semaphore::new(MAX_EXCHANGES)),
+        }
+    }
+
+    /// Waits until the client at `remote_addr` may exchange the one code that `attempt` is entitled to.
+    ///
+    /// Fails if the attempt was already used, or if the wait times out or is evicted.
+    pub(super) async fn acquire(
+        &self,
+        attempt: &Attempt,
+        remote_addr: SocketAddr,
+    ) -> Result<ExchangePermit, LoginError> {
+        if !self.used_attempts.lock().admit(attempt.state(), Instant::now()) {
+            return Err(LoginError::NotBegun);
+        }
+        let mut ticket = self.waiting.admit(remote_addr.ip());
+        let permits = async {
+            let connection = self.connections.get(remote_addr).acquire_owned().await.ok()?;
+            let address = self.addresses.get(source_of(remote_addr.ip())).acquire_owned().await.ok()?;
+            Some(Arc::new([connection, address, self.global.clone().acquire_owned().await.ok()?]))
+        };
+        let permits = tokio::select! {
+            permits = timeout(WAIT_TIMEOUT, permits) => permits.ok().flatten(),
+            () = ticket.evicted() => None,
+        };
+        let permits = permits.ok_or(LoginError::Crowded)?;
+        let held = permits.clone();
+        tokio::spawn(async move {
+            sleep(MIN_HOLD_TIME).await;
+            drop(held);
+        });
+        Ok(permits)
+    }
+}
+
+/// One semaphore per key, which exists while it has holders or waiters.
+#[derive(Debug)]
+struct KeyedSemaphore<K> {
+    permits: usize,
+    semaphores: Mutex<BTreeMap<K, Weak<Semaphore>>>,
+}
+
+impl<K: Ord> KeyedSemaphore<K> {
+    const fn new(permits: usize) -> Self {
+        Self { permits, semaphores: Mutex::new(BTreeMap::new()) }
+    }
+
+    fn get(&self, key: K) -> Arc<Semaphore> {
+        let mut semaphores = self.semaphores.lock();
+        // Only about half of these can be in use, so the scan is rare.
+        if semaphores.len() >= 2 * MAX_WAITING {
+            semaphores.retain(|_, semaphore| semaphore.strong_count() > 0);
+        }
+        semaphores.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let semaphore = Arc::new(Semaphore::new(self.permits));
+            semaphores.insert(key, Arc::downgrade(&semaphore));
+            semaphore
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+
+    use super::*;
+
+    fn client(host: u8, port: u16) -> SocketAddr {
+        ([192, 0, 2, host], port).into()
+    }
+
+    /// Queues one exchange per client, each of which ends at once. Returns a count of those that have run.
+    async fn flood(
+        queue: &Arc<ExchangeQueue>,
+        clients: impl Iterator<Item = SocketAddr>,
+    ) -> Arc<AtomicUsize> {
+        let exchanges = Arc::new(AtomicUsize::new(0));
+        for remote_addr in clients {
+            let (queue, exchanges) = (queue.clone(), exchanges.clone());
+            tokio::spawn(async move {
+                if queue.acquire(&Attempt::new(), remote_addr).await.is_ok() {
+                    exchanges.fetch_add(1, SeqCst);
+                }
+            });
+        }
+        sleep(MIN_HOLD_TIME / 2).await;
+        exchanges
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn flood_delays_other_connection_by_one_turn_per_flooding_connection() {
+        let queue = Arc::new(ExchangeQueue::new());
+        let exchanges = flood(&queue, (0..5_000).map(|n| client(1, n % 50))).await;
+        queue.acquire(&Attempt::new(), client(1, 50)).await.unwrap();
+        assert!(exchanges.load(SeqCst) <= 50 + MAX_EXCHANGES_PER_ADDRESS);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn flood_does_not_delay_other_address() {
+        let queue = Arc::new(ExchangeQueue::new());
+        let exchanges = flood(&queue, (0..5_000).map(|port| client(1, port))).await;
+        queue.acquire(&Attempt::new(), client(2, 1)).await.unwrap();
+        assert_eq!(exchanges.load(SeqCst), MAX_EXCHANGES_PER_ADDRESS);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn total_rate_is_bounded_even_if_exchanges_end_at_once() {
+        let queue = Arc::new(ExchangeQueue::new());
+        let exchanges = flood(&queue, (0..=255).map(|host| client(host, 1))).await;
+        assert_eq!(exchanges.load(SeqCst), MAX_EXCHANGES);
+        sleep(MIN_HOLD_TIME).await;
+        assert_eq!(exchanges.load(SeqCst), 2 * MAX_EXCHANGES);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn attempt_gets_only_one_exchange() {
+        let (queue, attempt) = (ExchangeQueue::new(), Attempt::new());
+        queue.acquire(&attempt, client(1, 1)).await.unwrap();
+        assert!(matches!(queue.acquire(&attempt, client(1, 2)).await, Err(LoginError::NotBegun)));
+    }
+}
