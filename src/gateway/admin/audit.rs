@@ -25,7 +25,7 @@ impl Door {
         outcome: Result<(), &str>,
     ) {
         let from = audit::caller().map(|caller| caller.ip());
-        if outcome.is_err() && from.is_some_and(|from| !self.writes_failure(from)) {
+        if outcome.is_err() && from.is_some_and(|from| !self.writes_failure(user.id, from)) {
             audit_lost(AuditLost::Limited, 1);
             return;
         }

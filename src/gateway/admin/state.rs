@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use warren_core::{admission::source_of, rate_limit::RateLimit};
+use warren_core::{admission::source_of, id::UserId, rate_limit::RateLimit};
 use warren_net::admission::Pool;
 use warren_proxy::tokens::TokenLookup;
 
@@ -31,7 +31,7 @@ pub(super) struct Door {
 
 #[derive(Debug)]
 struct Limits {
-    user_failures: RateLimit<IpAddr>,
+    user_failures: RateLimit<(UserId, IpAddr)>,
     /// Audit entries for failed sign-ins, per source and in total.
     sign_in_failures: RateLimit<IpAddr>,
     all_sign_in_failures: RateLimit<()>,
@@ -53,8 +53,8 @@ impl Door {
     }
 
     /// Counts a failure for the audit; false when there were too many already.
-    pub(super) fn writes_failure(&self, from: IpAddr) -> bool {
-        self.lock().user_failures.admit(source_of(from), Instant::now())
+    pub(super) fn writes_failure(&self, user: UserId, from: IpAddr) -> bool {
+        self.lock().user_failures.admit((user, source_of(from)), Instant::now())
     }
 
     /// Counts a failed sign-in. If it gets an audit entry, returns how many earlier ones got none.

@@ -161,7 +161,7 @@ pub const CATALOGUE: &[Metric] = &[
         warren_store::audit::AUDIT_ENTRIES_DROPPED_TOTAL,
         Kind::Counter,
         &["reason"],
-        "Number of audit log entries dropped, by reason. The reason is rate_limited (one address sent more than 5 failed requests per second), store_unavailable (the write failed) or evicted (the audit log was full).",
+        "Number of audit log entries dropped, by reason. The reason is rate_limited (one user sent more than 5 failed requests per second), store_unavailable (the write failed) or evicted (the audit log was full).",
     ),
     metric(
         ACCESS_LOG_ENTRIES_TOTAL,

@@ -106,6 +106,22 @@ async fn nobody_pushes_others_out_of_the_audit_by_failing() {
 }
 
 #[tokio::test]
+async fn failures_of_one_user_do_not_hide_those_of_another_at_the_same_address() {
+    let world = World::new().await;
+    let admin = world.admin();
+    let role = warren_api::v1::UserRole::Viewer.into();
+    let viewer = CreateUserRequest { name: "vera".into(), role, ..Default::default() };
+    let viewer = world.client(&admin.users().create(viewer).await.unwrap().into_inner().token);
+    for (client, failures) in [(&viewer, 40), (&admin, 10)] {
+        for _ in 0..failures {
+            client.groups().create(CreateGroupRequest::default()).await.unwrap_err();
+        }
+    }
+    let filter = ListAuditRequest { actor: "admin".into(), failed: true, ..newest(100) };
+    assert_eq!(entries(&admin, filter).await.len(), 10);
+}
+
+#[tokio::test]
 async fn a_customer_reads_what_was_done_to_it_and_not_from_where_others_did_it() {
     let world = World::new().await;
     let admin = world.admin();
