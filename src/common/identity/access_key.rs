@@ -1,15 +1,15 @@
-//! Key pairs for programs that sign their requests and never send their secret, such as clients of S3.
+//! S3 credentials derived from a caller token, for clients that sign requests instead of sending a token.
 //!
 //! ```text
-//! token ─ hash ─▶ access key              public, stands in each request and in signed URLs
-//!                     └─ gateways' key ─▶ secret key
+//! token ─ SHA-256 ─▶ access key ID        public; appears in requests and presigned URLs
+//!                       └─ HMAC ─▶ secret access key
 //! ```
-//! Nothing is stored for them. All gateways of one store make the same pair, and it ends with its token.
+//! Nothing is stored. All gateways that share a store derive the same pair, which expires with the token.
 
 use aws_lc_rs::hmac::{HMAC_SHA256, Key, Tag, sign};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 
-/// Makes secret keys. Who reads the store alone cannot.
+/// Derives secret access keys. Read access to the store is not enough to obtain this key.
 #[derive(Debug, Clone)]
 pub struct AccessKeys(Key);
 
@@ -19,18 +19,18 @@ impl AccessKeys {
         Self(Key::new(HMAC_SHA256, own.as_ref()))
     }
 
-    /// The secret key of the token with this hash.
+    /// Returns the secret access key for the token with this hash.
     pub fn secret_of(&self, token_hash: &[u8; 32]) -> String {
         URL_SAFE_NO_PAD.encode(sign(&self.0, token_hash))
     }
 }
 
-/// The access key of the token with this hash: 64 letters and digits, which no program has to escape.
+/// Returns the access key ID for the token with this hash: 64 hex digits, which need no URL escaping.
 pub fn access_key_of(token_hash: &[u8; 32]) -> String {
     hex::encode(token_hash)
 }
 
-/// The other way round. `None` for what [`access_key_of`] never gives.
+/// Returns the token hash in an access key ID, or `None` unless the ID is exactly 64 hex digits.
 pub fn token_hash_of(access_key: &str) -> Option<[u8; 32]> {
     hex::FromHex::from_hex(access_key).ok()
 }

@@ -1,14 +1,14 @@
-//! The gateways' signature on their requests to a group.
+//! Signatures on the change requests that a gateway sends to a group.
 //!
-//! A member passes its gateway's requests on to the group's leader. The leader does not trust the member for
-//! this: it checks the signature. All gateways of one store sign with the key that signs registration tokens.
-//! A prefix for the purpose keeps the two kinds of signatures apart.
+//! A follower forwards these requests to the leader, which verifies the signature instead of trusting the
+//! follower. Gateways sign with the registration token key. A domain separator prevents one kind of signature
+//! from being used as the other.
 
 use aws_lc_rs::signature::{ED25519, Ed25519KeyPair, UnparsedPublicKey};
 
 use crate::token::TokenKey;
 
-/// No registration token starts like this.
+/// Prefixed to every signed request. No JWT can start with these bytes.
 const PURPOSE: &[u8] = b"warren ask\0";
 
 fn signed(ask: &[u8]) -> Vec<u8> {
@@ -16,14 +16,14 @@ fn signed(ask: &[u8]) -> Vec<u8> {
 }
 
 impl TokenKey {
-    /// The signature, 64 bytes.
+    /// Returns the 64-byte Ed25519 signature of `request`.
     pub fn sign_ask(&self, ask: &[u8]) -> Vec<u8> {
         let pair: &Ed25519KeyPair = self.pair();
         pair.sign(&signed(ask)).as_ref().to_vec()
     }
 }
 
-/// Whether the owner of `public`, a raw Ed25519 key, has signed exactly these bytes.
+/// Returns whether `signature` is valid for `request` under `public_key`, a raw Ed25519 key.
 pub fn is_signed(ask: &[u8], signature: &[u8], public: &[u8]) -> bool {
     UnparsedPublicKey::new(&ED25519, public).verify(&signed(ask), signature).is_ok()
 }

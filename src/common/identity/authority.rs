@@ -1,8 +1,8 @@
 //! The gateway's certificate authority.
 //!
-//! One self-signed P-256 root signs every leaf directly. The authority chooses the names in a leaf, never the
-//! requester. Only the public key is taken from a request, after its signature has proven that the requester
-//! holds the private key.
+//! One self-signed P-256 root signs every leaf directly. The CA chooses the names in a leaf. It takes only
+//! the public key from a certificate signing request (CSR), whose signature proves possession of the private
+//! key.
 
 use std::{
     fmt,
@@ -32,23 +32,23 @@ pub use issue::{
 pub use request::{AgentRequest, REQUEST_BYTES_MAX};
 pub use serial::follows;
 
-/// How long a root is valid.
+/// Validity period of a root certificate.
 pub const ROOT_LIFETIME: Duration = Duration::from_secs(10 * 365 * DAY);
-/// How long an agent's certificate is valid by default.
+/// Default validity period of an agent certificate.
 pub const AGENT_LIFETIME: Duration = Duration::from_secs(7 * DAY);
-/// How long a gateway's server certificate is valid by default.
+/// Default validity period of a gateway certificate.
 pub const GATEWAY_LIFETIME: Duration = Duration::from_secs(90 * DAY);
-/// How far certificates are dated back, for peers whose clocks are slow.
+/// How far certificates are backdated, to tolerate peers with slow clocks.
 pub const SKEW: Duration = Duration::from_secs(5 * 60);
-/// Start of the name of every root.
+/// Prefix of the common name of every root certificate.
 pub const ROOT_NAME: &str = "Warren gateway CA";
-/// Roots that may be trusted at once: the one in use and, while rotating, the one before or after it.
+/// Maximum number of trusted roots: the active one, plus the previous or next one during a rotation.
 pub const ROOTS_MAX: usize = 2;
 
 const DAY: u64 = 24 * 60 * 60;
 const PURPOSE: &str = "certificate authority key";
 
-/// Why the authority cannot be set up or cannot issue.
+/// An error in loading the CA or issuing a certificate.
 #[derive(Debug, Error)]
 pub enum AuthorityError {
     #[error("the certificate signing request exceeds the limit of {REQUEST_BYTES_MAX} bytes")]
@@ -81,15 +81,15 @@ pub enum AuthorityError {
     Certificate(#[from] IdentityError),
 }
 
-/// An authority as it is stored.
+/// The stored form of a CA, with its private key encrypted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SealedAuthority {
-    /// Sealed under the operator's key.
+    /// The private key, encrypted with the operator key.
     pub sealed_key: String,
     pub certificate_pem: String,
 }
 
-/// The certificate authority of one gateway store. Store it as [`SealedAuthority`].
+/// The CA of all gateways that share a store. [`SealedCa`] is its stored form.
 pub struct Authority {
     key: PrivateKey,
     certificate: CertificateDer<'static>,
@@ -98,13 +98,17 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// Makes a new root that is valid for [`ROOT_LIFETIME`].
+    /// Creates a CA with a new root certificate that is valid for [`ROOT_LIFETIME`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if key generation or signing fails.
     pub fn generate(now: SystemTime) -> Result<Self, AuthorityError> {
         let key = PrivateKey::generate()?;
         let serial = serial::new(None);
         let mut params = CertificateParams::default();
         params.distinguished_name = rcgen::DistinguishedName::new();
-        // During a rotation there are two roots. Their names must differ, or a verifier tries the wrong one.
+        // Two roots exist during a rotation. Their names must differ, or a verifier may try the wrong one.
         let name = format!("{ROOT_NAME} {:08x}", u32::from_be_bytes(random()));
         params.distinguished_name.push(DnType::CommonName, name);
         params.serial_number = Some(serial);
@@ -116,21 +120,33 @@ impl Authority {
         Self::assemble(key, certificate.into())
     }
 
-    /// The form to store: the key sealed, the certificate as plain PEM.
+    /// Returns the stored form: the encrypted key and the PEM certificate.
+    ///
+    /// # Errors
+    ///
+    /// Fails if encryption fails.
     pub fn export(&self, operator: &OperatorKey) -> Result<SealedAuthority, AuthorityError> {
         let sealed_key = operator.seal(PURPOSE, self.key.pair().serialized_der())?;
         Ok(SealedAuthority { sealed_key, certificate_pem: self.certificate_pem() })
     }
 
-    /// Restores what [`Self::export`] gave. Fails with `SealError::WrongKey` when another key than `operator`
-    /// sealed it.
+    /// Loads a CA from the output of [`Self::export`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`SealError::WrongKey`] for a different operator key. Also fails if the key or certificate is
+    /// corrupt, or if they do not match.
     pub fn import(sealed: &SealedAuthority, operator: &OperatorKey) -> Result<Self, AuthorityError> {
         let key = PrivateKey::from_pkcs8(&operator.open(PURPOSE, &sealed.sealed_key)?)?;
         Self::assemble(key, root_from_pem(&sealed.certificate_pem)?)
     }
 
-    /// Trusts another root beside this one, so that no agent loses its access while the authority is rotated.
-    /// The same root twice counts once; at most [`ROOTS_MAX`] in all.
+    /// Adds a root to the trust bundle, so that agents keep their access during a CA rotation. Does nothing
+    /// if the root is already trusted.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the certificate is not a valid CA certificate, or if [`MAX_ROOTS`] are already trusted.
     pub fn also_trust(&mut self, certificate_pem: &str) -> Result<(), AuthorityError> {
         let root = root_from_pem(certificate_pem)?;
         if root == self.certificate || self.also_trusted.contains(&root) {
@@ -143,29 +159,39 @@ impl Authority {
         Ok(())
     }
 
-    /// The root in use.
+    /// Returns the active root certificate.
     pub fn certificate_pem(&self) -> String {
         to_pem(&self.certificate)
     }
 
-    /// Every root that holders of this authority's certificates should trust, the one in use first.
+    /// Returns all trusted root certificates, the active one first.
     pub fn bundle_pem(&self) -> String {
         std::iter::once(&self.certificate).chain(&self.also_trusted).map(to_pem).collect()
     }
 
-    /// The name of the root in use, as [`crate::leaf::issuer_of`] reads it from what the root has signed.
+    /// Returns the active root's name, which [`crate::peer_identity::issuer_name`] returns for the
+    /// certificates that it signed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the root certificate is malformed.
     pub fn name(&self) -> Result<String, AuthorityError> {
         Ok(issuer_of(&self.certificate)?)
     }
 
-    /// When the root in use is valid.
+    /// Returns the validity period of the active root.
     pub fn validity(&self) -> Validity {
         self.validity
     }
 
-    /// Certifies an agent as client and server. The certificate has the agent's URI and the DNS name that its
-    /// peers dial ([`agent_dns_name`]). It is valid for `lifetime` from `now`, but never longer than the
-    /// root.
+    /// Issues an agent's certificate, for both client and server authentication.
+    ///
+    /// The SANs are the agent's identity URI and [`agent_dns_name`]. The certificate expires after `lifetime`
+    /// or with the root, whichever comes first.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `lifetime` is under one minute, the root has expired, or signing fails.
     pub fn issue_agent(
         &self,
         request: &AgentRequest,
@@ -177,8 +203,13 @@ impl Authority {
         issue::agent(self, request, group, agent, now, lifetime)
     }
 
-    /// Makes a key and certifies it as a gateway's server, for DNS names (`*.` allowed in front) and IP
-    /// addresses.
+    /// Generates a key and issues a gateway certificate for it. `names` are DNS names (optionally with a
+    /// leading `*.`) or IP addresses.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `names` is empty or has an invalid or reserved name, and for the same reasons as
+    /// [`Self::issue_agent`].
     pub fn issue_gateway(
         &self,
         gateway: GatewayId,

@@ -1,7 +1,7 @@
 //! Encrypts secrets for the agents of one site, so that the gateway that relays them cannot read them.
 //!
-//! All agents of a site share one **site key**. Its public key is enough to seal a secret with HPKE (RFC 9180,
-//! base mode). The secret's policy and its place, `GROUP_ID/NAME`, are authenticated as associated data.
+//! All agents of a site share one **site key**. Its public key is enough to seal a secret with HPKE (RFC
+//! 9180, base mode). The secret's policy and its path, `GROUP_ID/NAME`, are authenticated as associated data.
 //! `docs/reference/sealed-secrets.md` is the specification.
 
 use std::{fmt, str::FromStr};
@@ -23,16 +23,16 @@ use zeroize::Zeroizing;
 
 use crate::random::random;
 
-/// The shortest site key, in bytes of text.
+/// Minimum length of a site key's text, in bytes.
 pub const SITE_KEY_BYTES_MIN: usize = 32;
 
-/// Start of a new site key, so that people and scanners know it.
+/// Prefix of generated site keys, so that users and secret scanners can recognize them.
 const PREFIX: &str = "wsk_";
 const PUBLIC_PREFIX: &str = "wsp_";
 const KEY_BYTES: usize = 32;
 const INFO: &[u8] = b"warren secret 1";
 
-/// Why something cannot be sealed or opened.
+/// An error in parsing a site key, or in encrypting or decrypting a secret.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum EnvelopeError {
     #[error(
@@ -59,13 +59,13 @@ pub enum EnvelopeError {
     Refused,
 }
 
-/// What the agents of a site share, and nobody else has.
+/// The private key that a site's agents share. It decrypts the site's secrets.
 pub struct SiteKey {
     private: HpkePrivateKey,
     public: SitePublicKey,
 }
 
-/// The half that seals. It is no secret.
+/// The public half of a [`SiteKey`], which encrypts secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SitePublicKey([u8; KEY_BYTES]);
 
@@ -77,15 +77,19 @@ pub struct OpenedSecret {
 }
 
 impl SiteKey {
-    /// The start of a generated key's text form.
+    /// Prefix of a generated key's text form.
     pub const PREFIX: &str = PREFIX;
 
-    /// A new key as text, 47 characters.
+    /// Generates a key and returns its 47-character text form.
     pub fn generate() -> Zeroizing<String> {
         Zeroizing::new(format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(random::<KEY_BYTES>())))
     }
 
-    /// Reads a key. Any random text of sufficient length is one. White space around it is ignored.
+    /// Derives a key from any sufficiently long random text. Surrounding whitespace is ignored.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the text is shorter than [`MIN_SITE_KEY_BYTES`] or is a public key.
     pub fn from_text(text: &str) -> Result<Self, EnvelopeError> {
         let text = text.trim();
         if text.len() < SITE_KEY_BYTES_MIN {
@@ -112,11 +116,11 @@ impl SiteKey {
         &self.public
     }
 
-    /// Decrypts what [`SitePublicKey::seal`] returned for the same `place`.
+    /// Decrypts the output of [`SitePublicKey::seal`] for the same `secret_path`.
     ///
     /// # Errors
     ///
-    /// Fails if `sealed` is malformed, was sealed for another key or place, or was modified.
+    /// Fails if `sealed` is malformed, was sealed for another key or path, or was modified.
     pub fn open(&self, place: &str, sealed: &str) -> Result<OpenedSecret, EnvelopeError> {
         let SealedSecret { fingerprint, policy, header, body } =
             SealedSecret::parse(sealed).map_err(EnvelopeError::NotSealed)?;
@@ -133,10 +137,10 @@ impl SiteKey {
 }
 
 impl SitePublicKey {
-    /// The start of a public key's text form.
+    /// Prefix of a public key's text form.
     pub const PREFIX: &str = PUBLIC_PREFIX;
 
-    /// Encrypts `value` for `place`, which is `GROUP_ID/NAME`. The policy stays readable but cannot be changed.
+    /// Encrypts `value` for `secret_path` (`GROUP_ID/NAME`). The policy stays readable but cannot be changed.
     ///
     /// # Errors
     ///
@@ -167,7 +171,7 @@ fn suite() -> &'static dyn Hpke {
     DH_KEM_X25519_HKDF_SHA256_AES_256
 }
 
-/// The public key identifies the private one.
+/// Compares the public keys, which determine the private keys.
 impl PartialEq for SiteKey {
     fn eq(&self, other: &Self) -> bool {
         self.public == other.public

@@ -1,4 +1,4 @@
-//! The ID token by which a company's login (OpenID Connect) says who has signed in there.
+//! Validates the ID tokens of an identity provider (OpenID Connect Core 1.0, section 3.1.3.7).
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -10,17 +10,17 @@ use jsonwebtoken::{
 use serde_json::{Map, Value};
 use thiserror::Error;
 
-/// The longest token that is read, in bytes. Lists of groups may be long.
+/// Maximum size of a token, in bytes. Group claims can be large.
 const BYTES_MAX: usize = 64 << 10;
-/// Keys that are tried at most.
+/// Maximum number of keys read from a JWK set.
 const KEYS_MAX: usize = 64;
-/// How far two clocks may differ, in seconds.
+/// Tolerated clock skew, in seconds.
 const LEEWAY_S: u64 = 60;
 
-/// What a token says.
+/// The claims of an ID token.
 pub type Claims = Map<String, Value>;
 
-/// Why a token is refused.
+/// The reason an ID token was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum IdTokenError {
     #[error("the ID token is malformed")]
@@ -29,7 +29,7 @@ pub enum IdTokenError {
         "the ID token uses an unsupported signing algorithm; expected RS256, PS256, ES256, ES384 or EdDSA"
     )]
     Algorithm,
-    /// The keys may have been replaced since they were fetched.
+    /// The provider may have rotated its keys since they were fetched.
     #[error("the ID token's signing key is not in the identity provider's JWKS")]
     UnknownKey,
     #[error("the ID token has an invalid signature")]
@@ -46,7 +46,7 @@ pub enum IdTokenError {
     Future(u64),
 }
 
-/// What a token must say.
+/// The claim values that a token must have.
 #[derive(Debug, Clone, Copy)]
 pub struct Expected<'a> {
     pub issuer: &'a str,
@@ -54,19 +54,23 @@ pub struct Expected<'a> {
     pub nonce: &'a str,
 }
 
-/// The public keys of a login.
+/// An identity provider's public signing keys (a JWK set; RFC 7517, section 5).
 #[derive(Debug, Clone, Default)]
 pub struct LoginKeys(Vec<Jwk>);
 
 impl LoginKeys {
-    /// Reads a JWK set. Keys of kinds that are not known here are left out.
+    /// Parses a JWK set, skipping encryption keys and unsupported key types.
     pub fn read(document: &Value) -> Self {
         let keys = document["keys"].as_array().into_iter().flatten().take(KEYS_MAX);
         let read = keys.filter_map(|key| serde_json::from_value::<Jwk>(key.clone()).ok());
         Self(read.filter(|key| key.common.public_key_use != Some(PublicKeyUse::Encryption)).collect())
     }
 
-    /// Checks signature, issuer, audience, nonce and times, in this order.
+    /// Checks the token's signature, issuer, audience, nonce and validity period, and returns its claims.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the first check that fails, in the order listed.
     pub fn check(
         &self,
         token: &str,
@@ -101,14 +105,14 @@ impl LoginKeys {
             return Err(IdTokenError::Malformed);
         }
         let header = jsonwebtoken::decode_header(token).map_err(|error| match error.kind() {
-            // An algorithm that the library does not know, such as `none`.
+            // The library reports an unknown algorithm, such as `none`, as a JSON error.
             ErrorKind::Json(_) => IdTokenError::Algorithm,
             _ => IdTokenError::Malformed,
         })?;
         let mut fitting = self.0.iter().filter(|key| {
             header.kid.is_none() || key.common.key_id.is_none() || key.common.key_id == header.kid
         });
-        // The kind of the key decides how the token may be signed, never the token alone.
+        // The key type limits the allowed algorithms. The token's header alone never selects one.
         let mut seen = IdTokenError::UnknownKey;
         let found = fitting.find_map(|key| {
             if !algorithms(key).contains(&header.alg) {
@@ -141,7 +145,7 @@ const KNOWN: [Algorithm; 9] = [
     Algorithm::EdDSA,
 ];
 
-/// How the holder of a key may sign. Never with a shared secret.
+/// Returns the signature algorithms allowed for `key`. Symmetric algorithms are never allowed.
 fn algorithms(key: &Jwk) -> &'static [Algorithm] {
     match &key.algorithm {
         AlgorithmParameters::RSA(_) => &KNOWN[..6],
@@ -154,7 +158,7 @@ fn algorithms(key: &Jwk) -> &'static [Algorithm] {
 
 fn verify(token: &str, key: &Jwk, algorithm: Algorithm) -> Result<Claims, IdTokenError> {
     let key = DecodingKey::from_jwk(key).map_err(|_| IdTokenError::UnknownKey)?;
-    // `jsonwebtoken` would use the system's clock instead of `now`, so it checks only the signature.
+    // `jsonwebtoken` would use the system clock instead of `now`, so let it check only the signature.
     let mut validation = Validation::new(algorithm);
     validation.validate_exp = false;
     validation.validate_aud = false;
@@ -167,7 +171,8 @@ fn verify(token: &str, key: &Jwk, algorithm: Algorithm) -> Result<Claims, IdToke
     })
 }
 
-/// Whether the login made the token for this client. With several audiences it must name the one that asked.
+/// Returns whether the token was issued to `client_id`. A token with several audiences must also name the
+/// client in `azp`.
 fn is_for(claims: &Claims, client_id: &str) -> bool {
     let asked_by = claims.get("azp").map(|azp| azp.as_str() == Some(client_id));
     match claims.get("aud") {

@@ -1,4 +1,4 @@
-//! A private key that stays where it was made.
+//! The P-256 private keys of agents, gateways and the CA.
 
 use std::{fmt, path::Path};
 
@@ -9,7 +9,7 @@ use zeroize::Zeroizing;
 
 use crate::keyfile::{self, KeyFileError};
 
-/// Why a private key cannot be made, read or used.
+/// An error in generating, loading or using a private key.
 #[derive(Debug, Error)]
 pub enum KeyError {
     #[error("failed to generate a private key")]
@@ -24,46 +24,66 @@ pub enum KeyError {
     File(#[from] KeyFileError),
 }
 
-/// A P-256 private key: an agent's or a gateway's own. Wiped from memory when dropped; there is no way to
-/// print it.
+/// A P-256 private key. It is zeroized on drop and omitted from `Debug` output.
 ///
-/// An agent makes one, sends [`csr_pem`](Self::csr_pem) with its token, and keeps the key by
-/// [`save`](Self::save).
+/// To enroll, an agent generates a key, sends [`csr_pem`](Self::csr_pem) with its registration token, and
+/// stores the key with [`save`](Self::save).
 pub struct PrivateKey {
     pair: Zeroizing<KeyPair>,
 }
 
 impl PrivateKey {
+    /// Generates a random key.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the crypto provider cannot generate a key.
     pub fn generate() -> Result<Self, KeyError> {
         let pair =
             KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|source| KeyError::Generate { source })?;
         Ok(Self { pair: Zeroizing::new(pair) })
     }
 
-    /// Reads the key at `path`, a file that only its owner may access; `None` when there is no such file.
+    /// Loads the key at `path`, or returns `None` if the file does not exist.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is unreadable, is accessible to other users, or is not a P-256 key in PEM format.
     pub fn load(path: &Path) -> Result<Option<Self>, KeyError> {
         let Some(bytes) = keyfile::read_private(path)? else { return Ok(None) };
         Self::from_pem(str::from_utf8(&bytes).map_err(|_| KeyError::NotText)?).map(Some)
     }
 
-    /// Writes the key to `path` with mode 0600, completely or not at all.
+    /// Atomically writes the key to `path` with mode 0600.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be written.
     pub fn save(&self, path: &Path) -> Result<(), KeyError> {
         let pem = Zeroizing::new(self.pair.serialize_pem());
         Ok(keyfile::write_private(path, pem.as_bytes())?)
     }
 
-    /// A request for a certificate of this key, signed by it, in PEM. It carries no names: the gateway
-    /// chooses them.
+    /// Returns a PEM certificate signing request for this key. It has no names, because the gateway chooses
+    /// them.
+    ///
+    /// # Errors
+    ///
+    /// Fails if signing fails.
     pub fn csr_pem(&self) -> Result<String, KeyError> {
         self.request()?.pem().map_err(|source| KeyError::Request { source })
     }
 
-    /// The same request in DER.
+    /// Like [`Self::csr_pem`], but in DER.
+    ///
+    /// # Errors
+    ///
+    /// Fails if signing fails.
     pub fn csr_der(&self) -> Result<Vec<u8>, KeyError> {
         Ok(self.request()?.der().to_vec())
     }
 
-    /// The key in rustls's type, for [`crate::SwappableKey`].
+    /// Converts the key for use with [`crate::SwappableKey`].
     pub fn to_rustls(&self) -> PrivateKeyDer<'static> {
         PrivatePkcs8KeyDer::from(self.pair.serialized_der().to_vec()).into()
     }

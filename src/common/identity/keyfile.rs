@@ -1,4 +1,4 @@
-//! Private files: complete or absent, and accessible only to their owner.
+//! Reads and atomically writes files that only their owner may access.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -12,10 +12,10 @@ use zeroize::Zeroizing;
 
 use crate::{owner, random::random};
 
-/// The largest private file that is read, in bytes.
+/// Maximum size of a private file, in bytes.
 pub const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
-/// Why a private file cannot be used.
+/// An error in reading or writing a private file.
 #[derive(Debug, Error)]
 pub enum KeyFileError {
     #[error("`{}` is accessible to other users (mode {mode:03o}); run `chmod 600` on the file", path.display())]
@@ -28,10 +28,12 @@ pub enum KeyFileError {
     Io { act: &'static str, path: PathBuf, source: io::Error },
 }
 
-/// Reads a private file; `None` when there is none.
+/// Reads a private file, or returns `None` if it does not exist.
 ///
-/// Refuses a file that group or others can access: a key that others could read counts as leaked, and this
-/// must not stay unnoticed. Windows has no file modes to check.
+/// # Errors
+///
+/// Fails if the file is unreadable, is not a regular file or exceeds [`MAX_FILE_BYTES`]. On Unix, also fails
+/// if the group or others have access, because the key may have leaked.
 pub fn read_private(path: &Path) -> Result<Option<Zeroizing<Vec<u8>>>, KeyFileError> {
     let failed = |act| move |source| KeyFileError::Io { act, path: path.to_owned(), source };
     let file = match File::open(path) {
@@ -39,7 +41,7 @@ pub fn read_private(path: &Path) -> Result<Option<Zeroizing<Vec<u8>>>, KeyFileEr
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(failed("open")(error)),
     };
-    // Checks the open file, not the path, so that the file cannot be swapped in between.
+    // Check the open file rather than the path, which could be replaced after the check.
     let facts = file.metadata().map_err(failed("stat"))?;
     if !facts.is_file() {
         return Err(KeyFileError::NotAFile { path: path.to_owned() });
@@ -47,7 +49,7 @@ pub fn read_private(path: &Path) -> Result<Option<Zeroizing<Vec<u8>>>, KeyFileEr
     if let Some(mode) = owner::loose(&facts) {
         return Err(KeyFileError::Loose { path: path.to_owned(), mode });
     }
-    // Allocates all of the buffer at once: a growing one would leave copies of the key in memory.
+    // Allocate once: reallocation would leave copies of the key in freed memory.
     let room = facts.len().min(FILE_BYTES_MAX) + 1;
     let mut bytes = Zeroizing::new(Vec::with_capacity(usize::try_from(room).unwrap_or_default()));
     file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(failed("read"))?;
@@ -57,19 +59,26 @@ pub fn read_private(path: &Path) -> Result<Option<Zeroizing<Vec<u8>>>, KeyFileEr
     Ok(Some(bytes))
 }
 
-/// Writes or replaces a private file (mode 0600 where there are modes). After a crash the file has either its
-/// old or its new content, complete. Once this returns, the new content is on disk.
+/// Atomically and durably creates or replaces a private file (mode 0600 on Unix).
+///
+/// # Errors
+///
+/// Fails if the file cannot be written, renamed or synced.
 pub fn write_private(path: &Path, bytes: &[u8]) -> Result<(), KeyFileError> {
     let beside = write_beside(path, bytes)?;
     let renamed = fs::rename(&beside, path);
     finish(path, &beside, renamed).map(|_| ())
 }
 
-/// Like [`write_private`], but never replaces an existing file. Returns whether the file was written: of
-/// several processes that try at once, exactly one gets `true`.
+/// Like [`write_private`], but never replaces an existing file. Returns whether the file was created. If
+/// several processes race, exactly one gets `true`.
+///
+/// # Errors
+///
+/// Fails if the file cannot be written, linked or synced.
 pub fn create_private(path: &Path, bytes: &[u8]) -> Result<bool, KeyFileError> {
     let beside = write_beside(path, bytes)?;
-    // A hard link fails when the name exists. A rename would replace the file.
+    // Unlike a rename, a hard link fails if the destination exists.
     let named = fs::hard_link(&beside, path);
     finish(path, &beside, named)
 }
@@ -84,7 +93,7 @@ fn write_beside(path: &Path, bytes: &[u8]) -> Result<PathBuf, KeyFileError> {
     match written {
         Ok(()) => Ok(beside),
         Err(source) => {
-            // Best effort: the error names the file that may be left.
+            // Best effort. The error names the file that may be left behind.
             let _ = fs::remove_file(&beside);
             Err(KeyFileError::Io { act: "write", path: beside, source })
         }
@@ -93,7 +102,7 @@ fn write_beside(path: &Path, bytes: &[u8]) -> Result<PathBuf, KeyFileError> {
 
 fn finish(path: &Path, beside: &Path, named: io::Result<()>) -> Result<bool, KeyFileError> {
     let failed = |act| move |source| KeyFileError::Io { act, path: path.to_owned(), source };
-    // After a rename this file no longer exists. After a link or a failure it must be removed.
+    // The temporary file still exists after a hard link or a failure, but not after a rename.
     let _ = fs::remove_file(beside);
     let created = match named {
         Ok(()) => true,
@@ -123,7 +132,7 @@ mod tests {
         write_private(&path, b"two").unwrap();
         assert_eq!(read_private(&path).unwrap().unwrap().as_slice(), b"two");
         assert_eq!(mode(&path), 0o600);
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "nothing is left beside it");
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "no temporary file remains");
     }
 
     #[test]

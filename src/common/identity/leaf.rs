@@ -1,8 +1,8 @@
-//! Reads from a certificate who its holder is.
+//! Extracts an agent's or gateway's identity from the URI SAN of its certificate.
 //!
-//! Only the leaf is read: the peer can send any other certificates in the chain. TLS has already checked that
-//! a trusted root signed the leaf and that the peer holds its key. Expiry is checked here again, because a
-//! connection lives longer than its handshake.
+//! Only the leaf is read, because the peer controls the rest of the chain. TLS has already verified that a
+//! trusted root signed the leaf and that the peer holds its key. Expiry is checked again here, because a
+//! connection can outlive its certificate.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -11,7 +11,7 @@ use thiserror::Error;
 use warren_core::id::{AgentId, GatewayId, GroupId};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
-/// Start of every Warren URI in a certificate.
+/// Prefix of every identity URI.
 pub const SCHEME: &str = "warren://";
 const GATEWAY: &str = "gateway/";
 
@@ -19,7 +19,7 @@ fn whole_seconds(duration: Duration) -> String {
     warren_core::text::duration(Duration::from_secs(duration.as_secs()))
 }
 
-/// Why a peer's identity is not accepted.
+/// The reason a peer's certificate was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum IdentityError {
     #[error("the peer did not present a certificate")]
@@ -39,7 +39,7 @@ pub enum IdentityError {
 }
 
 impl IdentityError {
-    /// A label for metrics; one of seven words.
+    /// Returns a metrics label from a fixed set.
     pub fn reason(&self) -> &'static str {
         match self {
             Self::NoCertificate => "no_certificate",
@@ -53,7 +53,7 @@ impl IdentityError {
     }
 }
 
-/// When a certificate is valid, in whole seconds, first and last second included.
+/// A certificate's validity period, in whole seconds. Both bounds are inclusive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validity {
     pub not_before: SystemTime,
@@ -61,12 +61,16 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// Reads the times of any certificate, also of this process's own.
+    /// Reads the validity period of a DER certificate without verifying the certificate.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the certificate is malformed.
     pub fn of(der: &[u8]) -> Result<Self, IdentityError> {
         Self::read(&parse(der)?)
     }
 
-    /// When to renew: at half of its life.
+    /// Returns when to renew the certificate: halfway through its validity period.
     pub fn renew_at(&self) -> SystemTime {
         self.not_before + self.not_after.duration_since(self.not_before).unwrap_or_default() / 2
     }
@@ -75,7 +79,7 @@ impl Validity {
         self.not_before <= now && now <= self.not_after
     }
 
-    /// How long the certificate is still valid; zero once it has expired.
+    /// Returns the time until expiry, or zero if the certificate has expired.
     pub fn remaining(&self, now: SystemTime) -> Duration {
         self.not_after.duration_since(now).unwrap_or_default()
     }
@@ -93,25 +97,34 @@ impl Validity {
     }
 }
 
-/// The agent that is the peer of a connection. Only the gateway's store knows whether it was revoked.
+/// The identity of the agent at the other end of a connection. Revocation must be checked separately, against
+/// the gateway's store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerIdentity {
     pub group: GroupId,
     pub agent: AgentId,
-    /// Lower-case hex without leading zeros, like [`crate::IssuedCertificate::serial`].
+    /// Lowercase hex without leading zeros, like [`crate::IssuedCertificate::serial`].
     pub serial: String,
     pub validity: Validity,
 }
 
 impl PeerIdentity {
-    /// Reads the identity of a connection's peer from rustls's `peer_certificates()`. Call it for every
-    /// connection, and again while the connection stays open.
+    /// Reads the identity from rustls's `peer_certificates()`. Call this for every connection, and again
+    /// periodically while it stays open.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the chain is missing or empty, or if [`Self::from_leaf`] fails.
     pub fn from_chain(chain: Option<&[CertificateDer<'_>]>, now: SystemTime) -> Result<Self, IdentityError> {
         let leaf = chain.and_then(<[_]>::first).ok_or(IdentityError::NoCertificate)?;
         Self::from_leaf(leaf, now)
     }
 
-    /// Reads the identity from a leaf that TLS has verified.
+    /// Reads the identity from a leaf certificate that TLS has verified.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the certificate is malformed, does not have exactly one agent URI, or is not valid at `now`.
     pub fn from_leaf(der: &[u8], now: SystemTime) -> Result<Self, IdentityError> {
         let certificate = parse(der)?;
         let (group, agent) = names(&certificate)?;
@@ -125,7 +138,11 @@ impl PeerIdentity {
         Ok(identity)
     }
 
-    /// Whether the certificate is still valid at `now`.
+    /// Checks that the certificate is valid at `now`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`IdentityError::Expired`] or [`IdentityError::NotYetValid`].
     pub fn check(&self, now: SystemTime) -> Result<(), IdentityError> {
         let Validity { not_before, not_after } = self.validity;
         if let Ok(wait) = not_before.duration_since(now)
@@ -139,7 +156,11 @@ impl PeerIdentity {
         }
     }
 
-    /// Refuses an agent of any other group.
+    /// Checks that the agent belongs to the group `expected`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`IdentityError::GroupMismatch`] otherwise.
     pub fn expect_group(&self, expected: GroupId) -> Result<(), IdentityError> {
         if self.group == expected {
             return Ok(());
@@ -148,8 +169,8 @@ impl PeerIdentity {
     }
 }
 
-/// The gateway that is the peer of a connection. Only the store that gateways share knows whether it still is
-/// a gateway.
+/// The identity of the gateway at the other end of a connection. Whether that gateway is still registered
+/// must be checked separately, against the shared store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GatewayIdentity {
     pub gateway: GatewayId,
@@ -157,7 +178,7 @@ pub struct GatewayIdentity {
 }
 
 impl GatewayIdentity {
-    /// Reads rustls's `peer_certificates()`; `None` when the peer is no gateway.
+    /// Reads the identity from rustls's `peer_certificates()`. Returns `None` if the peer is not a gateway.
     pub fn from_chain(chain: Option<&[CertificateDer<'_>]>) -> Option<Self> {
         let leaf = parse(chain?.first()?).ok()?;
         let gateway = only_name(&leaf).ok()?.strip_prefix(GATEWAY)?.parse().ok()?;
@@ -165,23 +186,27 @@ impl GatewayIdentity {
     }
 }
 
-/// The issuer that a certificate names, for people. The name is not verified. Control characters are removed.
+/// Returns a certificate's issuer name for display, without control characters. The name is not verified.
+///
+/// # Errors
+///
+/// Fails if the certificate is malformed.
 pub fn issuer_of(der: &[u8]) -> Result<String, IdentityError> {
     let issuer = parse(der)?.issuer().to_string();
     Ok(issuer.chars().filter(|letter| !letter.is_control()).collect())
 }
 
-/// The URI by which a certificate names a gateway.
+/// Returns the URI SAN that identifies a gateway.
 pub fn gateway_uri(gateway: GatewayId) -> String {
     format!("{SCHEME}{GATEWAY}{gateway}")
 }
 
-/// The URI by which a certificate names an agent.
+/// Returns the URI SAN that identifies an agent.
 pub fn agent_uri(group: GroupId, agent: AgentId) -> String {
     format!("{SCHEME}group/{group}/agent/{agent}")
 }
 
-/// Lower-case hex without leading zeros.
+/// Formats a serial number as lowercase hex without leading zeros.
 pub(crate) fn hex_serial(bytes: &[u8]) -> String {
     hex::encode(bytes).trim_start_matches('0').to_owned()
 }
@@ -197,7 +222,7 @@ fn names(certificate: &X509Certificate<'_>) -> Result<(GroupId, AgentId), Identi
     agent_of(only_name(certificate)?).ok_or(IdentityError::NotAnAgent)
 }
 
-/// The part after [`SCHEME`] in the only Warren URI of the certificate.
+/// Returns the part after [`URI_SCHEME`] in the certificate's only identity URI.
 fn only_name<'a>(certificate: &'a X509Certificate<'_>) -> Result<&'a str, IdentityError> {
     let names = certificate.subject_alternative_name().map_err(|_| IdentityError::Malformed)?;
     let ours: Vec<&str> = names

@@ -1,24 +1,25 @@
-//! Identities: the gateway's certificate authority, registration tokens, secrets at rest, and the TLS
-//! settings of all connections.
+//! Credentials and cryptography: the gateway's CA, registration tokens, secrets at rest, and TLS
+//! configuration.
 //!
-//! No function here opens a socket or reads the clock: `now` is an argument. The only files are private ones,
-//! through [`keyfile`], and the system's root certificates. [`owner`] has the differences between operating
-//! systems. There is one TLS provider, aws-lc, named explicitly and never taken from the process default.
+//! This crate opens no sockets and never reads the clock; callers pass `now`. It accesses only private key
+//! files ([`keyfile`]) and the system's root certificates. The TLS provider is always aws-lc, never the
+//! process default.
 //!
-//! | question | answered by |
+//! | Module | Purpose |
 //! |---|---|
-//! | may this unknown agent enrol? | [`token`] |
-//! | which certificate does it get? | [`authority`] |
-//! | who is the peer of this connection? | [`leaf`] |
-//! | which connections are accepted at all? | [`tls`] |
-//! | does this request come from a gateway? | [`ask`] |
-//! | whom has the company's login let in? | [`id_token`] |
-//! | with which key does a program sign that sends no token? | [`access_key`] |
-//! | how are secrets stored on disk? | [`seal`], [`keyfile`], [`secret`] |
+//! | [`registration_token`] | Authorizes a new agent to enroll |
+//! | [`ca`] | Issues agent and gateway certificates |
+//! | [`peer_identity`] | Identifies the peer of a connection |
+//! | [`tls`] | Builds client and server TLS configurations |
+//! | [`request_signing`] | Proves that a change request came from a gateway |
+//! | [`id_token`], [`cookie`] | Single sign-on and browser sessions |
+//! | [`access_key`] | Derives S3 credentials from a token |
+//! | [`site_key`] | Encrypts secrets for a site's agents |
+//! | [`operator_key`], [`bearer_secret`] | Protect the secrets in the gateway's store |
+//! | [`keyfile`], [`permissions`] | Owner-only files on each operating system |
 //!
-//! Architecture invariant: private keys are made here. They leave only into a private file of the same
-//! process, or sealed with the operator's key. The gateway's store, not this crate, checks revocation, uses
-//! and generations.
+//! Private keys are generated here, and are written only to an owner-only file or encrypted with the operator
+//! key. Revocation, use counts and token generations are checked by the gateway's store.
 
 pub mod access_key;
 pub mod ask;

@@ -1,8 +1,7 @@
-//! Keeps files and folders private to their owner, and makes file names durable: the parts that differ by
-//! system.
+//! Platform-specific file permissions and durability.
 //!
-//! Unix uses file modes, and a sync of the folder. Windows has neither. There a new file inherits the access
-//! list of its folder, so the folder's list decides. The Windows functions do not pretend to set a mode.
+//! Unix uses file modes and directory syncs. Windows has neither: a new file inherits the ACL of its
+//! directory, so the Windows functions that would set a mode do nothing.
 
 #[cfg(unix)]
 mod unix;

@@ -1,8 +1,9 @@
-//! Encrypts stored secrets with a key that the operator holds.
+//! Encrypts the secrets in the gateway's store with the operator key.
 //!
-//! Sealed text is `warren-sealed-1.KEY.BODY`. KEY names the operator key (to tell a wrong key from damaged
-//! text). BODY is url-safe base64 of a 12-byte random nonce, the AES-256-GCM ciphertext and its tag. The AES
-//! key is derived by HKDF-SHA256 for one purpose alone; version, KEY and purpose are authenticated with it.
+//! The sealed form is `warren-sealed-1.KEY.BODY`. KEY is the operator key's fingerprint, which distinguishes
+//! a wrong key from corrupt data. BODY is the URL-safe base64 of a 12-byte random nonce, the AES-256-GCM
+//! ciphertext and its tag. Each purpose has its own AES key, derived with HKDF-SHA256 (RFC 5869). The
+//! version, KEY and purpose are the associated data.
 
 use std::{fmt, path::Path};
 
@@ -23,14 +24,14 @@ use crate::{
     random::random,
 };
 
-/// The shortest operator key, in bytes of text.
+/// Minimum length of an operator key's text, in bytes.
 pub const OPERATOR_KEY_BYTES_MIN: usize = 32;
 
 const FORMAT: &str = "warren-sealed-1";
 const SALT: &[u8] = b"warren operator key 1";
 const FINGERPRINT_BYTES: usize = 6;
 
-/// Why something cannot be sealed or opened.
+/// An error in loading the operator key, or in encrypting or decrypting with it.
 #[derive(Debug, Error)]
 pub enum SealError {
     #[error(
@@ -54,14 +55,18 @@ pub enum SealError {
     File(#[from] KeyFileError),
 }
 
-/// The operator's secret, from which every key for data at rest is derived.
+/// The operator's master secret, from which all keys for data at rest are derived.
 pub struct OperatorKey {
     text: Zeroizing<String>,
 }
 
 impl OperatorKey {
-    /// Takes the secret as text, from the environment or a file. White space around it is ignored. It should
-    /// be random: keys are derived from it directly, without the stretching that a password needs.
+    /// Creates a key from text, ignoring surrounding whitespace. The text must be random rather than a
+    /// password, because no key stretching is applied.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the text is shorter than [`MIN_OPERATOR_KEY_BYTES`].
     pub fn from_text(text: &str) -> Result<Self, SealError> {
         let text = text.trim();
         if text.len() < OPERATOR_KEY_BYTES_MIN {
@@ -70,8 +75,12 @@ impl OperatorKey {
         Ok(Self { text: Zeroizing::new(text.to_owned()) })
     }
 
-    /// Reads the key at `path`, or creates it from 32 random bytes, with mode 0600. Refuses a file that group
-    /// or others can access. Processes that start at once on the same path get the same key.
+    /// Loads the key at `path`, or creates the file with 32 random bytes and mode 0600. Processes that start
+    /// concurrently get the same key.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be read or created, is accessible to other users, or holds an invalid key.
     pub fn load_or_create(path: &Path) -> Result<Self, SealError> {
         if let Some(bytes) = keyfile::read_private(path)? {
             return Self::from_bytes(&bytes);
@@ -84,7 +93,7 @@ impl OperatorKey {
         Self::from_bytes(&keyfile::read_private(path)?.unwrap_or_default())
     }
 
-    /// A short name of the key that reveals nothing of the key. It is part of every text that the key seals.
+    /// Returns a short, non-secret identifier of the key. Every sealed value includes it.
     pub fn fingerprint(&self) -> String {
         let mut bytes = [0; FINGERPRINT_BYTES];
         self.derive(&[b"fingerprint"], FingerprintLength, |okm| okm.fill(&mut bytes))
@@ -92,12 +101,16 @@ impl OperatorKey {
         URL_SAFE_NO_PAD.encode(bytes)
     }
 
-    /// Seals `plain` so that only this key opens it, and only for the same `purpose`.
+    /// Encrypts `plaintext`. Decryption requires the same key and `purpose`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the crypto provider fails.
     pub fn seal(&self, purpose: &str, plain: &[u8]) -> Result<String, SealError> {
         let fingerprint = self.fingerprint();
         let refused = |_| SealError::Refused { purpose: purpose.to_owned() };
         let nonce = random::<NONCE_LEN>();
-        // Encrypted in place: the plain text is only in this buffer, and only until it is overwritten.
+        // Encrypt in place, so that no copy of the plaintext remains.
         let mut sealed = Zeroizing::new(Vec::with_capacity(plain.len() + AES_256_GCM.tag_len()));
         sealed.extend_from_slice(plain);
         self.key(purpose)
@@ -110,14 +123,18 @@ impl OperatorKey {
         Ok(format!("{FORMAT}.{fingerprint}.{body}"))
     }
 
-    /// The part of `sealed` that this key sealed; empty if there is none. `sealed` may hold the texts of
-    /// several keys, with spaces in between.
+    /// Returns this key's entry in `sealed`, a whitespace-separated list of values sealed with different
+    /// keys. Returns an empty string if there is none.
     pub fn own_part<'s>(&self, sealed: &'s str) -> &'s str {
         let begin = format!("{FORMAT}.{}.", self.fingerprint());
         sealed.split_whitespace().find(|part| part.starts_with(&begin)).unwrap_or_default()
     }
 
-    /// Opens what [`Self::seal`] gave for the same `purpose`, also among texts of other keys.
+    /// Decrypts the output of [`Self::seal`]. `sealed` may also list values sealed with other keys.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the value is malformed, was sealed with another key or for another purpose, or was modified.
     pub fn open(&self, purpose: &str, sealed: &str) -> Result<Zeroizing<Vec<u8>>, SealError> {
         let sealed = Some(self.own_part(sealed)).filter(|own| !own.is_empty()).unwrap_or(sealed);
         let not_sealed = || SealError::NotSealed { purpose: purpose.to_owned() };

@@ -1,17 +1,17 @@
-//! The TLS configurations of Warren: aws-lc only, and TLS 1.3 only but for callers' drivers.
+//! Client and server TLS configurations. All use aws-lc and require TLS 1.3, except that callers may use TLS
+//! 1.2.
 //!
-//! Certificates and roots can be replaced inside a config ([`SwappableKey`], [`Trust`]). Existing connections
-//! stay open, and the next handshake uses the new ones.
+//! Certificates and roots can be replaced at run time ([`SwappableKey`], [`TrustStore`]). Existing
+//! connections stay open, and the next handshake uses the new values.
 //!
-//! **No session with a client's certificate is ever resumed**, on either side. A resumed handshake verifies nothing, and reuses the
-//! certificate of the first connection. An agent that renewed its certificate would be known by the old one
-//! until that expires. It would then be refused for good, since each resumption renews its own ticket. Peers
-//! with a certificate of a removed root would still get in the same way. A full handshake with certificates
-//! on both sides costs a third of a millisecond of each CPU. Callers of applications show no certificate, and may
-//! resume ([`resumable`]).
+//! **Mutual TLS sessions are never resumed.** A resumed handshake verifies nothing and reuses the first
+//! connection's certificate. An agent would stay identified by its old certificate after a renewal, and be
+//! locked out once that expired. Peers signed by a removed root would also keep their access. A full mutual
+//! handshake costs about 0.3 ms of CPU on each side. HTTP callers present no certificate and may resume
+//! ([`resumable_config`]).
 //!
-//! Code that accepts a connection must still read [`crate::PeerIdentity`] from `peer_certificates()` and ask
-//! the store about revocation: TLS knows neither groups (on the gateway) nor revocation.
+//! TLS does not check revocation, or group membership on the gateway. After accepting a connection, read
+//! [`crate::PeerIdentity`] from `peer_certificates()` and check it against the store.
 
 use std::{io, sync::Arc};
 
@@ -28,7 +28,7 @@ use warren_core::id::GroupId;
 
 use crate::leaf::IdentityError;
 
-/// Tickets of one handshake. Each connection uses one up and gets one. A further one costs both sides, and is seldom used.
+/// Session tickets sent per handshake. Each connection uses one ticket, so more would rarely be used.
 const TICKETS: usize = 1;
 
 mod faces;
@@ -39,7 +39,7 @@ pub use faces::Faces;
 pub use swap::SwappableKey;
 pub use trust::Trust;
 
-/// Why TLS cannot be set up.
+/// An error in building a TLS configuration.
 #[derive(Debug, Error)]
 pub enum TlsError {
     #[error("failed to parse CA certificates as PEM")]
@@ -64,11 +64,14 @@ pub enum TlsError {
     Version { source: rustls::Error },
 }
 
-/// For the gateway's public port: presents one of `faces`, and accepts client certificates of `agents` and
-/// clients without any.
+/// Builds the configuration for the gateway's main port. Client certificates are verified against `agents`.
 ///
-/// A bad client certificate fails the handshake. A missing one does not, so that enrolment and the API share
-/// the port. Code that needs an identity gets it from [`crate::PeerIdentity`].
+/// An invalid client certificate fails the handshake. A missing one does not, so that enrollment and the API
+/// can share the port. Use [`crate::PeerIdentity`] to require an identity.
+///
+/// # Errors
+///
+/// Fails if the crypto provider does not support TLS 1.3.
 pub fn gateway_server(
     faces: impl Into<Faces>,
     agents: Arc<Trust>,
@@ -77,8 +80,12 @@ pub fn gateway_server(
     server(Arc::new(faces.into()), trust::ClientVerifier::optional(agents), alpn)
 }
 
-/// Where the gateway takes the logins of other programs' protocols: without client certificates, and with TLS 1.2 for drivers that
-/// know nothing newer.
+/// Builds the configuration for callers' connections, such as database logins. It requests no client
+/// certificate, and allows TLS 1.2 for older drivers.
+///
+/// # Errors
+///
+/// Fails if the crypto provider does not support TLS 1.2 or 1.3.
 pub fn caller_server(faces: impl Into<Faces>, alpn: &[&str]) -> Result<Arc<ServerConfig>, TlsError> {
     let config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13, &TLS12])
@@ -88,23 +95,23 @@ pub fn caller_server(faces: impl Into<Faces>, alpn: &[&str]) -> Result<Arc<Serve
     Ok(Arc::new(unresumed(config, alpn)))
 }
 
-/// The same in TLS 1.2 alone, without a protocol's name.
+/// Returns a copy of `server` that is limited to TLS 1.2 and has no ALPN.
 pub fn older(server: &ServerConfig) -> Arc<ServerConfig> {
     let builder = ServerConfig::builder_with_provider(server.crypto_provider().clone());
     let Ok(builder) = builder.with_protocol_versions(&[&TLS12]) else {
-        // Only without a cipher for it, and then there is no such client, either.
+        // The provider has no TLS 1.2 cipher suite, so a TLS 1.2 client cannot connect anyway.
         return Arc::new(unresumed(server.clone(), &[]));
     };
     Arc::new(unresumed(builder.with_no_client_auth().with_cert_resolver(server.cert_resolver.clone()), &[]))
 }
 
-/// The same for programs that connect again and again, such as browsers: a resumed session costs a fraction of a whole handshake.
-/// `server` must not ask for client certificates.
+/// Returns a copy of `server` with session resumption enabled, for clients that reconnect often, such as
+/// browsers. `server` must not request client certificates.
 pub fn resumable(server: &ServerConfig, alpn: &[&str]) -> Arc<ServerConfig> {
     let mut config = unresumed(server.clone(), alpn);
-    // OpenSSL asks for AES-256 with SHA-384 first. Most processors have instructions for SHA-256 only, and a handshake hashes much.
+    // OpenSSL prefers AES-256 with SHA-384, but most CPUs accelerate only SHA-256.
     config.ignore_client_order = true;
-    // Only without random numbers. Sessions are whole ones then.
+    // This fails only without a random source. Every handshake is then a full one.
     if let Ok(ticketer) = aws_lc_rs::Ticketer::new() {
         config.ticketer = ticketer;
         config.send_tls13_tickets = TICKETS;
@@ -112,7 +119,11 @@ pub fn resumable(server: &ServerConfig, alpn: &[&str]) -> Arc<ServerConfig> {
     Arc::new(config)
 }
 
-/// For an agent's port for the other members: only agents of `group` pass the handshake.
+/// Builds the configuration for an agent's peer port. Only agents of `group` can complete the handshake.
+///
+/// # Errors
+///
+/// Fails if the crypto provider does not support TLS 1.3.
 pub fn peer_server(
     key: Arc<SwappableKey>,
     roots: Arc<Trust>,
@@ -122,7 +133,11 @@ pub fn peer_server(
     server(key, trust::ClientVerifier::members(roots, group), alpn)
 }
 
-/// For an agent that dials a gateway. Without `key`, for clients that have no certificate (enrolment, CLI).
+/// Builds the configuration for connecting to a gateway. `key` is `None` for enrollment and the CLI.
+///
+/// # Errors
+///
+/// Fails if the crypto provider does not support TLS 1.3.
 pub fn agent_client(
     roots: Arc<Trust>,
     key: Option<Arc<SwappableKey>>,
@@ -131,8 +146,12 @@ pub fn agent_client(
     client(trust::ServerVerifier::anybody(roots), key, alpn)
 }
 
-/// For an agent that dials another member of `group`. The server name to ask for is
-/// [`crate::authority::agent_server_name`]: any other member is refused, and so is an agent of another group.
+/// Builds the configuration for connecting to another agent of `group`. Use [`crate::ca::agent_server_name`]
+/// as the server name, so that any other agent is rejected.
+///
+/// # Errors
+///
+/// Fails if the crypto provider does not support TLS 1.3.
 pub fn peer_client(
     key: Arc<SwappableKey>,
     roots: Arc<Trust>,
@@ -142,8 +161,12 @@ pub fn peer_client(
     client(trust::ServerVerifier::members(roots, group), Some(key), alpn)
 }
 
-/// For a gateway that dials another one with the same store. The server name to ask for is
-/// [`crate::authority::gateway_server_name`]: only the gateway with that id has a certificate for it.
+/// Builds the configuration for connecting to a peer gateway. Use [`crate::ca::gateway_server_name`] as the
+/// server name, so that any other gateway is rejected.
+///
+/// # Errors
+///
+/// Fails if the crypto provider does not support TLS 1.3.
 pub fn neighbour_client(
     key: Arc<SwappableKey>,
     roots: Arc<Trust>,
@@ -152,9 +175,15 @@ pub fn neighbour_client(
     client(trust::ServerVerifier::anybody(roots), Some(key), alpn)
 }
 
-/// The roots that may sign a gateway's certificate: those in `given` (the operator's CA file, PEM), or else
-/// the system's. In both cases also `learned`, the bundle that came with the agent's own certificate, so that
-/// the gateway's CA can be rotated without a change to the agent's files.
+/// Returns the roots that may sign a gateway's certificate.
+///
+/// These are `configured` (the operator's CA file), or else the system's roots. `from_enrollment`, the bundle
+/// received with the agent's certificate, is always added, so a CA rotation needs no change to the agent's
+/// files.
+///
+/// # Errors
+///
+/// Fails if either PEM text is invalid, or if there are no roots.
 pub fn gateway_roots(given: Option<&str>, learned: Option<&str>) -> Result<RootCertStore, TlsError> {
     let mut roots = match given {
         Some(pem) => roots_from_pem(pem)?,
@@ -169,7 +198,11 @@ pub fn gateway_roots(given: Option<&str>, learned: Option<&str>) -> Result<RootC
     Ok(roots)
 }
 
-/// Every certificate in `pem`, at least one.
+/// Parses every certificate in `pem` as a root.
+///
+/// # Errors
+///
+/// Fails if a certificate is malformed or there is none.
 pub fn roots_from_pem(pem: &str) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
     for root in CertificateDer::pem_slice_iter(pem.as_bytes()) {
@@ -179,11 +212,15 @@ pub fn roots_from_pem(pem: &str) -> Result<RootCertStore, TlsError> {
     if roots.is_empty() { Err(TlsError::NoRoots) } else { Ok(roots) }
 }
 
-/// The roots that the operating system trusts. Reads files; takes milliseconds.
+/// Loads the operating system's trusted roots. Blocks on file I/O for some milliseconds.
+///
+/// # Errors
+///
+/// Fails if the system has no usable root.
 pub fn native_roots() -> Result<RootCertStore, TlsError> {
     let found = rustls_native_certs::load_native_certs();
     let mut roots = RootCertStore::empty();
-    // webpki cannot read some roots of some systems; the others are still used.
+    // Skip the roots that webpki cannot parse.
     roots.add_parsable_certificates(found.certs);
     if roots.is_empty() {
         let problems = found.errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
@@ -192,9 +229,10 @@ pub fn native_roots() -> Result<RootCertStore, TlsError> {
     Ok(roots)
 }
 
-/// Why a TLS connection failed, as a label for metrics and logs; one of about a dozen words. Covers this
-/// side's verdict on the peer, and the peer's alert about this side. In TLS 1.3 a client gets that alert only
-/// with its first read.
+/// Returns the cause of a TLS failure as a label from a fixed set, for metrics and logs.
+///
+/// Covers both local verification errors and alerts from the peer. A TLS 1.3 client receives an alert about
+/// its own certificate only on its first read.
 pub fn failure_reason(error: &io::Error) -> &'static str {
     let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match tls {
@@ -280,7 +318,8 @@ fn client(
     Ok(Arc::new(config))
 }
 
-/// Clients offer AES-128 first, as browsers do. It is as strong as the key exchange, and has ten rounds where AES-256 has fourteen.
+/// Returns aws-lc with AES-128 preferred, as in browsers. It is as strong as the key exchange and faster than
+/// AES-256.
 fn provider() -> Arc<CryptoProvider> {
     let mut provider = aws_lc_rs::default_provider();
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);

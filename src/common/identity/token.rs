@@ -1,7 +1,7 @@
-//! Registration tokens: a signed permission to enrol an agent in one group.
+//! Registration tokens, which authorize an agent to enroll in one group.
 //!
-//! A token is a JWT signed with Ed25519. This module checks the token itself. The gateway's store then checks
-//! what only it knows: whether the token was revoked, how often it was used, and the group's generation.
+//! A token is a JWT (RFC 7519) signed with Ed25519. This module verifies the token itself. The gateway's
+//! store then checks revocation, the use count and the group's token generation.
 
 use std::{
     fmt,
@@ -23,14 +23,14 @@ use crate::{
     seal::{OperatorKey, SealError},
 };
 
-/// The longest token that is read, in bytes.
+/// Maximum size of a token, in bytes.
 pub const TOKEN_BYTES_MAX: usize = 4096;
 
 const ISSUER: &str = "warren-gateway";
 const AUDIENCE: &str = "warren-enrol";
 const PURPOSE: &str = "registration token key";
 
-/// Why a token is refused, or cannot be made.
+/// An error in issuing or verifying a registration token.
 #[derive(Debug, Error)]
 pub enum TokenError {
     #[error("the registration token is malformed; check that it was copied in full")]
@@ -56,7 +56,7 @@ pub enum TokenError {
 }
 
 impl TokenError {
-    /// A label for metrics; one of a few words.
+    /// Returns a metrics label from a fixed set.
     pub fn reason(&self) -> &'static str {
         match self {
             Self::Malformed | Self::TwoOwners => "token_malformed",
@@ -69,7 +69,7 @@ impl TokenError {
     }
 }
 
-/// The content of a token. Times are seconds since 1970.
+/// The claims of a registration token. Times are Unix seconds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenClaims {
     #[serde(rename = "jti")]
@@ -84,14 +84,13 @@ pub struct TokenClaims {
     pub issued_at: u64,
     #[serde(rename = "nbf", default, skip_serializing_if = "Option::is_none")]
     pub not_before: Option<u64>,
-    /// The first second at which the token is refused.
+    /// The first second at which the token is invalid.
     #[serde(rename = "exp")]
     pub expires_at: u64,
-    /// How many agents may enrol with it; `None` is any number. Counted by the store.
+    /// Maximum number of enrollments, enforced by the store. `None` is unlimited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_uses: Option<u32>,
-    /// The group's generation when the token was made. The store refuses the token once the group has a
-    /// higher one.
+    /// The group's token generation at issue time. Incrementing the group's generation invalidates the token.
     #[serde(rename = "gen")]
     pub generation: u32,
 }
@@ -104,8 +103,8 @@ struct Envelope<'a> {
     claims: &'a TokenClaims,
 }
 
-/// The gateway's key for signing tokens. Store it [`sealed`](Self::export); all gateways of one store use the
-/// same key.
+/// The key that signs registration tokens. Gateways that share a store use the same key, which is stored
+/// [encrypted](Self::export).
 pub struct TokenKey {
     pkcs8: Zeroizing<Vec<u8>>,
     pair: Ed25519KeyPair,
@@ -114,6 +113,11 @@ pub struct TokenKey {
 }
 
 impl TokenKey {
+    /// Generates a random key.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the crypto provider cannot generate a key.
     pub fn generate() -> Result<Self, TokenError> {
         let pair = Ed25519KeyPair::generate().map_err(|_| TokenError::Key)?;
         let pkcs8 =
@@ -121,22 +125,30 @@ impl TokenKey {
         Self::from_pkcs8(pkcs8.as_ref())
     }
 
-    /// The key in the form to store, sealed with the operator's key.
+    /// Returns the key for storage, encrypted with the operator key.
+    ///
+    /// # Errors
+    ///
+    /// Fails if encryption fails.
     pub fn export(&self, operator: &OperatorKey) -> Result<String, TokenError> {
         Ok(operator.seal(PURPOSE, &self.pkcs8)?)
     }
 
-    /// Restores what [`Self::export`] gave.
+    /// Loads a key from the output of [`Self::export`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the key was encrypted with a different operator key or is corrupt.
     pub fn import(sealed: &str, operator: &OperatorKey) -> Result<Self, TokenError> {
         Self::from_pkcs8(&operator.open(PURPOSE, sealed)?)
     }
 
-    /// Derived from this key, so that all gateways of one store make the same pairs.
+    /// Derives the key for S3 credentials, which is the same on all gateways that share a store.
     pub fn access_keys(&self) -> AccessKeys {
         AccessKeys::new(&self.pkcs8)
     }
 
-    /// Derives the key for session cookies, which is the same on all gateways of one store.
+    /// Derives the key for session cookies, which is the same on all gateways that share a store.
     pub fn cookie_key(&self) -> crate::CookieKey {
         crate::CookieKey::new(&self.pkcs8)
     }
@@ -145,12 +157,16 @@ impl TokenKey {
         &self.pair
     }
 
-    /// The public half, which can verify but not issue.
+    /// Returns the public half, which can verify tokens but not issue them.
     pub fn verifier(&self) -> TokenVerifier {
         self.verifier.clone()
     }
 
-    /// Makes a signed token with these `claims`.
+    /// Returns a signed token with these claims.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the claims set both `customer` and `org_only`, or if signing fails.
     pub fn issue(&self, claims: &TokenClaims) -> Result<String, TokenError> {
         if claims.customer.is_some() && claims.org_only {
             return Err(TokenError::TwoOwners);
@@ -160,6 +176,10 @@ impl TokenKey {
             .map_err(|source| TokenError::Sign { source })
     }
 
+    /// Verifies a token and returns its claims.
+    ///
+    /// # Errors
+    ///
     /// See [`TokenVerifier::verify`].
     pub fn verify(&self, text: &str, now: SystemTime) -> Result<TokenClaims, TokenError> {
         self.verifier.verify(text, now)
@@ -187,7 +207,7 @@ pub struct TokenVerifier {
 }
 
 impl TokenVerifier {
-    /// The raw Ed25519 public key.
+    /// Returns the raw Ed25519 public key.
     pub fn public_key(&self) -> &[u8; 32] {
         &self.public
     }
@@ -196,8 +216,13 @@ impl TokenVerifier {
         Self { public }
     }
 
-    /// Checks signature, purpose and times, in this order, so that errors give details only of a token with a
-    /// valid signature. Times have no tolerance. White space around the token is ignored.
+    /// Verifies a token and returns its claims. Surrounding whitespace is ignored, and no clock skew is
+    /// tolerated.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the signature, audience or validity period is wrong. The signature is checked first, so
+    /// errors reveal nothing about the claims of a forged token.
     pub fn verify(&self, text: &str, now: SystemTime) -> Result<TokenClaims, TokenError> {
         let text = text.trim();
         if text.len() > TOKEN_BYTES_MAX {
@@ -225,7 +250,7 @@ impl TokenVerifier {
     }
 
     fn signed(&self, text: &str) -> Result<serde_json::Value, TokenError> {
-        // `jsonwebtoken` would use the system's clock instead of `now`, so it checks only the signature.
+        // `jsonwebtoken` would use the system clock instead of `now`, so let it check only the signature.
         let mut validation = Validation::new(Algorithm::EdDSA);
         validation.validate_exp = false;
         validation.validate_aud = false;

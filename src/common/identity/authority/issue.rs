@@ -1,4 +1,4 @@
-//! Issues leaf certificates.
+//! Builds and signs agent and gateway certificates (RFC 5280).
 
 use std::{
     net::IpAddr,
@@ -20,34 +20,34 @@ const AGENT_DOMAIN: &str = "agent.warren.internal";
 const GATEWAY_DOMAIN: &str = "gateway.warren.internal";
 const LIFETIME_MIN: Duration = Duration::from_secs(60);
 
-/// A certificate that was just issued.
+/// A newly issued certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IssuedCertificate {
     pub pem: String,
     pub der: CertificateDer<'static>,
-    /// Lower-case hex. For an agent, [`super::follows`] reads it.
+    /// The serial number in lowercase hex. See [`super::is_successor_of`] for what an agent's serial encodes.
     pub serial: String,
     pub validity: Validity,
 }
 
-/// The DNS name in an agent's certificate. It is never resolved. Peers ask for it in TLS, so that a
-/// connection to the wrong member fails.
+/// Returns the DNS name in an agent's certificate. The name is never resolved. Peers use it as the TLS server
+/// name, so a connection to the wrong agent fails.
 pub fn agent_dns_name(agent: AgentId) -> String {
     format!("{agent}.{AGENT_DOMAIN}")
 }
 
-/// [`agent_dns_name`] in rustls's type.
+/// Returns [`agent_dns_name`] as a rustls server name.
 pub fn agent_server_name(agent: AgentId) -> ServerName<'static> {
     ServerName::try_from(agent_dns_name(agent)).expect("IDs are valid DNS labels")
 }
 
-/// The DNS name of the gateway itself in its certificate. It is never resolved either. Gateways that share a
-/// store ask for it in TLS, whatever address they use to reach each other.
+/// Returns the internal DNS name in a gateway's certificate. The name is never resolved. Peer gateways use it
+/// as the TLS server name, regardless of the address that they dial.
 pub fn gateway_dns_name(gateway: GatewayId) -> String {
     format!("{gateway}.{GATEWAY_DOMAIN}")
 }
 
-/// [`gateway_dns_name`] in rustls's type.
+/// Returns [`gateway_dns_name`] as a rustls server name.
 pub fn gateway_server_name(gateway: GatewayId) -> ServerName<'static> {
     ServerName::try_from(gateway_dns_name(gateway)).expect("IDs are valid DNS labels")
 }
@@ -137,7 +137,7 @@ fn sign(
     Ok(IssuedCertificate { pem: pem("CERTIFICATE", &der), der, serial: shown, validity })
 }
 
-/// Certificates have no fractions of a second.
+/// X.509 validity times have one-second resolution.
 fn whole_seconds(time: SystemTime) -> SystemTime {
     UNIX_EPOCH + Duration::from_secs(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs())
 }
@@ -152,7 +152,7 @@ fn gateway_name(name: &str) -> Result<SanType, AuthorityError> {
     if !matches!(ServerName::try_from(fixed), Ok(ServerName::DnsName(_))) || fixed.ends_with('.') {
         return Err(refused("expected a DNS name or an IP address"));
     }
-    // Otherwise a gateway could pass for a member or for another gateway.
+    // These names would let a gateway impersonate an agent or another gateway.
     let within = |domain: &str| fixed == domain || fixed.ends_with(&format!(".{domain}"));
     if within(AGENT_DOMAIN) {
         return Err(refused("this domain is reserved for agents"));

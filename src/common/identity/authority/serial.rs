@@ -1,8 +1,8 @@
-//! Serial numbers of certificates.
+//! Certificate serial numbers.
 //!
-//! The second half of an agent's serial identifies what the certificate was issued for: the certificate that
-//! it replaces, or the token that the agent enrolled with. So code that knows one certificate of an agent can
-//! tell whether another one replaces it, however many others were issued and lost on the way.
+//! The second half of an agent's serial is a hash of its predecessor: the certificate that it replaces, or
+//! the token that the agent enrolled with. This shows whether one certificate directly replaces another, even
+//! if several renewal responses were lost in between.
 
 use aws_lc_rs::digest;
 use rcgen::SerialNumber;
@@ -12,14 +12,14 @@ use crate::random::random;
 const BYTES: usize = 16;
 const NAMED: usize = BYTES / 2;
 
-/// Whether the certificate with this serial was issued for `before`: a serial, or another value that
-/// [`AgentRequest::after`](super::AgentRequest::after) was given.
+/// Returns whether the certificate with `serial` was issued to replace `predecessor`, the value passed to
+/// [`AgentCsr::with_predecessor`](super::AgentCsr::with_predecessor).
 pub fn follows(serial: &str, before: &str) -> bool {
     serial.len() == 2 * BYTES && serial.ends_with(&hex::encode(name(before)))
 }
 
-/// Random except for what identifies `before`: at least 62 bits. The first two bits are 0 and 1, so the
-/// number is always positive and always has 32 digits.
+/// Generates a serial with at least 62 random bits. The top two bits are `01`, so the number is positive and
+/// has exactly 32 hex digits.
 pub(super) fn new(before: Option<&str>) -> SerialNumber {
     let mut bytes = random::<BYTES>();
     bytes[0] = bytes[0] & 0x7f | 0x40;

@@ -1,3 +1,5 @@
+//! Tests of CA storage, CSR parsing and certificate issuance.
+
 use rcgen::{KeyPair, PKCS_ECDSA_P384_SHA384, PKCS_ED25519, SanType};
 use std::time::UNIX_EPOCH;
 use x509_parser::prelude::{GeneralName, ParsedExtension};
@@ -115,7 +117,7 @@ fn serials_are_random_and_long() {
 fn bad_requests_are_refused() {
     let good = PrivateKey::generate().unwrap().csr_der().unwrap();
     let mut forged = good.clone();
-    // A byte of the public key: the signature no longer fits.
+    // Flipping a bit in the public key invalidates the signature.
     let at = good.len() - 90;
     forged[at] ^= 1;
     assert!(matches!(AgentRequest::parse(&forged), Err(AuthorityError::Request { .. })));

@@ -1,3 +1,5 @@
+//! Tests of ID token validation.
+
 use std::time::Duration;
 
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair};
@@ -79,7 +81,7 @@ fn only_the_logins_own_keys_sign() {
     }
 }
 
-/// Everybody knows the public key, so it must never count as a shared secret.
+/// The public key must never be accepted as an HMAC secret.
 #[test]
 fn the_token_does_not_choose_how_it_is_signed() {
     let login = login("a");

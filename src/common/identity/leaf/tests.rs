@@ -1,3 +1,5 @@
+//! Tests of identity extraction from certificates.
+
 use rcgen::{CertificateParams, KeyPair, SanType};
 
 use super::*;
@@ -20,7 +22,7 @@ fn agent() -> AgentId {
     AgentId::from_random(22)
 }
 
-/// A leaf with any URIs that a test needs; its signature does not matter here.
+/// Returns a self-signed leaf with the given URI SANs.
 fn leaf_with(uris: &[&str]) -> CertificateDer<'static> {
     let mut params = CertificateParams::default();
     params.subject_alt_names = uris.iter().map(|&uri| SanType::URI(uri.try_into().unwrap())).collect();
@@ -47,7 +49,7 @@ fn an_issued_leaf_says_who_it_is() {
     assert_eq!(identity.validity.remaining(noon()), HOUR);
     assert_eq!(identity.validity.remaining(noon() + 2 * HOUR), Duration::ZERO);
     let renew = identity.validity.renew_at();
-    assert!(noon() < renew && renew < noon() + HOUR, "renewal lies inside its life");
+    assert!(noon() < renew && renew < noon() + HOUR, "renewal is due before expiry");
 }
 
 #[test]
@@ -74,7 +76,7 @@ fn only_the_leaf_counts_whatever_else_the_peer_sends() {
     assert_eq!(
         PeerIdentity::from_chain(Some(&[nobody, ours()]), noon()),
         Err(IdentityError::NotAnAgent),
-        "a filler's identity is nobody's"
+        "only the leaf provides an identity"
     );
 }
 
@@ -131,7 +133,7 @@ fn a_gateway_is_told_from_an_agent_and_from_nobody() {
     assert_eq!(of(&[&gateway_uri(gateway)]), Some(gateway));
     let agent = agent_uri(group(), agent());
     assert_eq!(of(&[&agent]), None);
-    assert_eq!(of(&[&gateway_uri(gateway), &agent]), None, "two identities are none");
+    assert_eq!(of(&[&gateway_uri(gateway), &agent]), None, "ambiguous identity");
     assert_eq!(of(&[&format!("{}/more", gateway_uri(gateway))]), None);
     assert_eq!(of(&[]), None);
     assert_eq!(of_chain(Some(&[leaf_with(&[]), leaf_with(&[&gateway_uri(gateway)])])), None);

@@ -1,3 +1,5 @@
+//! File permissions and durability on Unix.
+
 use std::{
     fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions},
     io,
@@ -10,23 +12,31 @@ const OWNERS_FOLDER: u32 = 0o700;
 const READABLE: u32 = 0o644;
 const OTHERS: u32 = 0o077;
 
-/// Only its owner can access a file that is created with these options.
+/// Makes `options` create files that only their owner can access.
 pub fn private(options: &mut OpenOptions) -> &mut OpenOptions {
     options.mode(OWNERS_FILE)
 }
 
-/// The mode, if it gives group or others any access.
+/// Returns the file's mode if it grants any access to the group or others.
 pub fn loose(facts: &Metadata) -> Option<u32> {
     let mode = facts.permissions().mode() & 0o777;
     (mode & OTHERS != 0).then_some(mode)
 }
 
-/// Creates the folder and its parents, for their owner alone. Existing folders stay unchanged.
+/// Creates a directory and its parents with owner-only access. Existing directories are not changed.
+///
+/// # Errors
+///
+/// Fails if a directory cannot be created.
 pub fn make_folder(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(OWNERS_FOLDER).create(path)
 }
 
-/// Removes all access to a folder but its owner's.
+/// Sets a directory's mode to 0700.
+///
+/// # Errors
+///
+/// Fails if the mode cannot be read or changed.
 pub fn close_folder(path: &Path) -> io::Result<()> {
     if fs::metadata(path)?.permissions().mode() & 0o777 == OWNERS_FOLDER {
         return Ok(());
@@ -34,12 +44,20 @@ pub fn close_folder(path: &Path) -> io::Result<()> {
     fs::set_permissions(path, Permissions::from_mode(OWNERS_FOLDER))
 }
 
-/// Lets all users read a file.
+/// Sets a file's mode to 0644.
+///
+/// # Errors
+///
+/// Fails if the mode cannot be changed.
 pub fn open_to_readers(path: &Path) -> io::Result<()> {
     fs::set_permissions(path, Permissions::from_mode(READABLE))
 }
 
-/// Makes the name of a synced file survive a power cut, by a sync of the folder that stores the name.
+/// Syncs the parent directory of `path`, so that the file's directory entry survives a power loss.
+///
+/// # Errors
+///
+/// Fails if the directory cannot be opened or synced.
 pub fn sync_name(path: &Path) -> io::Result<()> {
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     File::open(folder)?.sync_all()

@@ -1,36 +1,54 @@
+//! File permissions and durability on Windows.
+
 use std::{
     fs::{self, Metadata, OpenOptions},
     io,
     path::Path,
 };
 
-/// Does nothing: a file inherits the access list of its folder.
+/// Does nothing: a file inherits the ACL of its directory.
 pub fn private(options: &mut OpenOptions) -> &mut OpenOptions {
     options
 }
 
-/// Always `None`: there is no mode to check, and the access list is not read.
+/// Always returns `None`: there is no mode, and the ACL is not checked.
 pub fn loose(_facts: &Metadata) -> Option<u32> {
     None
 }
 
-/// Creates the folder and its parents, with the access list of the nearest existing folder.
+/// Creates a directory and its parents, which inherit the ACL of the nearest existing directory.
+///
+/// # Errors
+///
+/// Fails if a directory cannot be created.
 pub fn make_folder(path: &Path) -> io::Result<()> {
     fs::create_dir_all(path)
 }
 
-/// Does nothing: the folder's creator decides on its access list.
+/// Does nothing: whoever created the directory controls its ACL.
+///
+/// # Errors
+///
+/// Never fails.
 pub fn close_folder(_path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Does nothing: readers of the folder may read the file.
+/// Does nothing: anyone who can read the directory can read the file.
+///
+/// # Errors
+///
+/// Never fails.
 pub fn open_to_readers(_path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Windows cannot sync a folder. The nearest to it is flushing the file again under its new name: NTFS writes
-/// changes of names in order, and the flush after them.
+/// Flushes the file under its new name, because Windows cannot sync a directory. NTFS commits metadata
+/// changes in order, so the flush also commits the rename.
+///
+/// # Errors
+///
+/// Fails if the file cannot be opened or synced.
 pub fn sync_name(path: &Path) -> io::Result<()> {
     OpenOptions::new().write(true).open(path)?.sync_all()
 }

@@ -1,4 +1,4 @@
-//! Which certificate a gateway shows to whom.
+//! Selects the certificate that a gateway presents to each client.
 
 use std::sync::Arc;
 
@@ -9,10 +9,11 @@ use rustls::{
 
 use super::{SwappableKey, trust::is_own_root};
 
-/// The gateway's own certificate and, where there is one, a certificate for callers that a public authority has signed.
+/// Chooses between the gateway's internal certificate and an optional publicly trusted one.
 ///
-/// Agents, other gateways and whoever was given the gateway's root name that root in their handshake, and get the gateway's own
-/// certificate. Everybody else gets the one for callers, whom their system's roots are enough for.
+/// Clients that list the gateway's CA in the `certificate_authorities` extension (RFC 8446, section 4.2.4),
+/// such as agents and peer gateways, get the internal certificate. All other clients get the public one if it
+/// is configured.
 #[derive(Debug, Clone)]
 pub struct Faces {
     pub own: Arc<SwappableKey>,

@@ -1,4 +1,4 @@
-//! A certificate that can be replaced while configs use it.
+//! A certificate and private key that can be replaced at run time.
 
 use std::sync::Arc;
 
@@ -14,21 +14,29 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use super::{TlsError, provider};
 use crate::leaf::{IdentityError, Validity};
 
-/// The certificate that a process presents in TLS, as server and as client. Configs hold it by `Arc`.
-/// [`swap`](Self::swap) replaces it for all later handshakes and leaves existing connections alone.
+/// The certificate and key that a process presents, as a TLS server or client. [`swap`](Self::swap) replaces
+/// them for later handshakes without affecting existing connections.
 #[derive(Debug)]
 pub struct SwappableKey {
     current: ArcSwap<CertifiedKey>,
 }
 
 impl SwappableKey {
-    /// Takes a certificate (leaf first, then any intermediates) in PEM and its key
-    /// ([`crate::PrivateKey::to_rustls`], or [`key_from_pem`](Self::key_from_pem)).
+    /// Takes a PEM certificate chain, leaf first, and its key (see [`crate::PrivateKey::to_rustls`] and
+    /// [`key_from_pem`](Self::key_from_pem)).
+    ///
+    /// # Errors
+    ///
+    /// Fails if the chain is empty or malformed, or does not match the key.
     pub fn new(chain_pem: &str, key: PrivateKeyDer<'static>) -> Result<Arc<Self>, TlsError> {
         Ok(Arc::new(Self { current: ArcSwap::from_pointee(certified(chain_pem, key)?) }))
     }
 
-    /// Presents another certificate from the next handshake on. On error the old one stays.
+    /// Replaces the certificate and key, starting with the next handshake.
+    ///
+    /// # Errors
+    ///
+    /// Fails for the same reasons as [`Self::new`]. The previous certificate then stays in use.
     pub fn swap(&self, chain_pem: &str, key: PrivateKeyDer<'static>) -> Result<(), TlsError> {
         self.current.store(Arc::new(certified(chain_pem, key)?));
         Ok(())
@@ -38,18 +46,26 @@ impl SwappableKey {
         self.current.load_full()
     }
 
-    /// The leaf in use.
+    /// Returns the current leaf certificate.
     pub fn leaf(&self) -> CertificateDer<'static> {
-        // A certified key is never built without a leaf; an empty one would count as unreadable.
+        // The chain is never empty. If it were, the empty certificate would fail to parse.
         self.current.load().cert.first().cloned().unwrap_or_else(|| CertificateDer::from(Vec::new()))
     }
 
-    /// When the leaf in use is valid: its expiry for metrics, its half life for renewal.
+    /// Returns the validity period of the current leaf certificate.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the certificate is malformed.
     pub fn validity(&self) -> Result<Validity, IdentityError> {
         Validity::of(&self.leaf())
     }
 
-    /// Reads a key that an operator brings along with a public certificate: PKCS#8, PKCS#1 or SEC1 in PEM.
+    /// Parses an operator-supplied PEM private key in PKCS #8, PKCS #1 or SEC 1 format.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `pem` contains no such key.
     pub fn key_from_pem(pem: &str) -> Result<PrivateKeyDer<'static>, TlsError> {
         PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|source| TlsError::KeyUnreadable { source })
     }

@@ -1,3 +1,5 @@
+//! Tests that run real handshakes with each TLS configuration.
+
 use std::time::{Duration, SystemTime};
 
 use rustls::HandshakeKind;
@@ -26,7 +28,7 @@ fn site() -> GroupId {
     GroupId::from_random(1)
 }
 
-/// One authority with its gateway.
+/// A CA and a gateway certificate that it issued.
 struct World {
     authority: Authority,
     trust: Arc<Trust>,
@@ -74,7 +76,7 @@ impl World {
     }
 }
 
-/// A public authority, and a gateway's certificate that it has signed.
+/// A public CA and a gateway certificate that it issued.
 struct Public {
     trust: Arc<Trust>,
     gateway: Arc<SwappableKey>,
@@ -99,8 +101,8 @@ fn gateway_key(authority: &Authority) -> Arc<SwappableKey> {
     SwappableKey::new(&issued.pem, key.to_rustls()).unwrap()
 }
 
-/// A real handshake over an in-memory pipe, and one byte back: a client learns only with its first read
-/// whether its certificate was accepted.
+/// Runs a handshake over an in-memory pipe. The server then sends one byte, because a TLS 1.3 client learns
+/// only on its first read whether its certificate was accepted.
 async fn meet(
     server: &Arc<ServerConfig>,
     client: &Arc<ClientConfig>,
@@ -133,7 +135,7 @@ fn identity(stream: &ServerSide) -> Result<PeerIdentity, IdentityError> {
 }
 
 fn reason<T>(result: &io::Result<T>) -> &'static str {
-    failure_reason(result.as_ref().err().expect("it was refused"))
+    failure_reason(result.as_ref().err().expect("the handshake should fail"))
 }
 
 async fn still_carries(server: &mut ServerSide, client: &mut ClientSide) -> bool {
@@ -166,7 +168,6 @@ async fn a_stranger_gets_in_but_has_no_identity() {
     client.unwrap();
 }
 
-/// The other world stands for a public authority.
 #[tokio::test]
 async fn each_is_shown_the_certificate_that_it_can_check() {
     let (world, public) = (World::new(), public());
@@ -186,9 +187,9 @@ async fn a_certificate_of_another_authority_is_refused() {
     let foreign = world.client(Some(other.agent(site(), 7)));
     let (server, client) = to_gateway(&world.gateway_server(), &foreign).await;
     assert_eq!(reason(&server), "unknown_issuer");
-    assert_eq!(reason(&client), "unknown_issuer", "the agent is told why");
+    assert_eq!(reason(&client), "unknown_issuer", "the agent receives the alert");
     let (_, client) = to_gateway(&other.gateway_server(), &world.client(None)).await;
-    assert_eq!(reason(&client), "unknown_issuer", "nor is another's gateway believed");
+    assert_eq!(reason(&client), "unknown_issuer", "a gateway of another CA is rejected");
 }
 
 #[tokio::test]
@@ -221,7 +222,7 @@ async fn filler_in_the_chain_changes_nothing() {
     assert_eq!(server.get_ref().1.peer_certificates().unwrap().len(), 2);
     assert_eq!(identity(&server).unwrap().agent, AgentId::from_random(7));
 
-    // The victim's certificate in front would need the victim's key.
+    // Using the victim's certificate as the leaf would require the victim's key.
     let (own, key) = world.agent_pem(site(), 7, now());
     let swapped = SwappableKey::new(&(victim + &own), key.to_rustls());
     assert!(matches!(swapped, Err(TlsError::KeyMismatch { .. })));
@@ -232,7 +233,7 @@ async fn a_gateways_certificate_does_not_pass_for_an_agents_nor_the_reverse() {
     let world = World::new();
     let (server, _client) =
         to_gateway(&world.gateway_server(), &world.client(Some(world.gateway.clone()))).await;
-    assert_eq!(identity(&server.unwrap()), Err(IdentityError::NotAnAgent), "gateways dial gateways, as such");
+    assert_eq!(identity(&server.unwrap()), Err(IdentityError::NotAnAgent), "a gateway is not an agent");
     let posing = peer_client(world.gateway.clone(), world.trust.clone(), site(), &["h2"]).unwrap();
     let (server, _client) =
         meet(&world.peer_server(3), &posing, agent_server_name(AgentId::from_random(3))).await;
@@ -293,7 +294,7 @@ async fn a_renewed_certificate_shows_at_once_and_cuts_nobody_off() {
         world.authority.issue_gateway(GatewayId::from_random(1), &names, now(), GATEWAY_LIFETIME).unwrap();
     world.gateway.swap(&issued.pem, key.to_rustls()).unwrap();
 
-    assert!(still_carries(&mut server, &mut client).await, "what is up stays up");
+    assert!(still_carries(&mut server, &mut client).await, "existing connections stay open");
     let (again, client) = to_gateway(&server_config, &client_config).await;
     let (again, client) = (again.unwrap(), client.unwrap());
     assert_ne!(identity(&again).unwrap().serial, before.serial, "the gateway sees the new one");
@@ -313,7 +314,7 @@ async fn no_handshake_is_ever_resumed() {
         assert_eq!(accepted.unwrap().get_ref().1.handshake_kind(), Some(HandshakeKind::Full));
         assert_eq!(connected.unwrap().get_ref().1.handshake_kind(), Some(HandshakeKind::Full));
     }
-    // The server does not help a client that wants to resume, either.
+    // The server also refuses to resume when the client tries to.
     let mut eager = ClientConfig::clone(&client);
     eager.resumption = Resumption::in_memory_sessions(8);
     let eager = Arc::new(eager);
@@ -337,7 +338,7 @@ async fn only_callers_of_applications_resume_a_session() {
         for _ in 0..2 {
             let (accepted, connected) = to_gateway(server, &client).await;
             let (mut accepted, mut connected) = (accepted.unwrap(), connected.unwrap());
-            // A client has its tickets after its first read.
+            // The client receives its session tickets on the first read.
             assert!(still_carries(&mut accepted, &mut connected).await);
             kind = accepted.get_ref().1.handshake_kind();
         }
@@ -411,9 +412,9 @@ async fn gateways_know_each_other_by_their_ids() {
     assert_eq!(identity(&server), Err(IdentityError::NotAnAgent));
     client.unwrap();
     let (_, client) = meet(&world.gateway_server(), &neighbour, name(2)).await;
-    assert_eq!(reason(&client), "hostname_mismatch", "another one than the one meant");
+    assert_eq!(reason(&client), "hostname_mismatch", "wrong gateway ID");
 
-    // An agent's own port, and a gateway of another authority.
+    // An agent's peer port rejects gateways, and a gateway rejects gateways of another CA.
     let member = agent_server_name(AgentId::from_random(7));
     let (server, client) = meet(&world.peer_server(7), &neighbour, member).await;
     assert!(server.is_err() && client.is_err());

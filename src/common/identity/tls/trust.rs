@@ -1,5 +1,4 @@
-//! Roots that can be replaced while configs use them, and what a peer must fulfil besides being signed by
-//! one.
+//! Replaceable root certificates, and the certificate verifiers that use them.
 
 use std::{
     sync::Arc,
@@ -25,8 +24,7 @@ use warren_core::id::GroupId;
 use super::{TlsError, provider, roots_from_pem};
 use crate::{authority::ROOT_NAME, leaf::PeerIdentity};
 
-/// The roots that may sign a peer's certificate. Configs hold them by `Arc`. A [`swap`](Self::swap) takes
-/// effect with the next handshake.
+/// The roots that may sign a peer's certificate. A [`swap`](Self::swap) takes effect with the next handshake.
 #[derive(Debug)]
 pub struct Trust {
     current: ArcSwap<Verifiers>,
@@ -36,26 +34,39 @@ pub struct Trust {
 struct Verifiers {
     clients: Arc<dyn ClientCertVerifier>,
     servers: Arc<WebPkiServerVerifier>,
-    /// Names of those roots that are gateways' own.
+    /// Subject names of the roots that belong to a gateway's internal CA.
     own: Vec<DistinguishedName>,
 }
 
 impl Trust {
+    /// Creates a store that trusts `roots`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `roots` is empty.
     pub fn new(roots: RootCertStore) -> Result<Arc<Self>, TlsError> {
         Ok(Arc::new(Self { current: ArcSwap::from_pointee(Verifiers::new(roots)?) }))
     }
 
-    /// Trusts every certificate in `pem`, such as an authority's bundle.
+    /// Creates a store that trusts every certificate in `pem`, such as a CA bundle.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a certificate is malformed or there is none.
     pub fn from_pem(pem: &str) -> Result<Arc<Self>, TlsError> {
         Self::new(roots_from_pem(pem)?)
     }
 
-    /// Checks servers by these roots and the dialled name, for a client that adds its own checks.
+    /// Returns a verifier of the server's chain and name, for a client that adds its own checks.
     pub fn server_verifier(self: &Arc<Self>) -> Arc<dyn ServerCertVerifier> {
         ServerVerifier::anybody(self.clone())
     }
 
-    /// Trusts other roots from the next handshake on. On error the old ones stay.
+    /// Replaces the roots, starting with the next handshake.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `roots` is empty. The previous roots then stay in use.
     pub fn swap(&self, roots: RootCertStore) -> Result<(), TlsError> {
         self.current.store(Arc::new(Verifiers::new(roots)?));
         Ok(())
@@ -83,7 +94,7 @@ impl Verifiers {
     }
 }
 
-/// Checks clients.
+/// Verifies client certificates, and optionally the client's group.
 #[derive(Debug)]
 pub(super) struct ClientVerifier {
     trust: Arc<Trust>,
@@ -92,7 +103,7 @@ pub(super) struct ClientVerifier {
 }
 
 impl ClientVerifier {
-    /// A client may have no certificate.
+    /// Also accepts clients without a certificate.
     pub(super) fn optional(trust: Arc<Trust>) -> Arc<Self> {
         Arc::new(Self { trust, group: None, required: false })
     }
@@ -109,7 +120,7 @@ impl ClientCertVerifier for ClientVerifier {
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        // Agents have one certificate and need no hint; after a swap, hints would be outdated.
+        // Agents have only one certificate, and hints would be stale after a swap.
         &[]
     }
 
@@ -147,22 +158,22 @@ impl ClientCertVerifier for ClientVerifier {
     }
 }
 
-/// Checks servers.
+/// Verifies server certificates, and optionally the server's group.
 #[derive(Debug)]
 pub(super) struct ServerVerifier {
     trust: Arc<Trust>,
     group: Option<GroupId>,
-    /// Sent with each handshake, so that a gateway with two certificates shows the one that is trusted here.
+    /// CA names sent in the `ClientHello`, so that a gateway with two certificates presents the trusted one.
     hints: Option<Vec<DistinguishedName>>,
 }
 
 impl ServerVerifier {
-    /// Accepts any server with the dialled name.
+    /// Accepts any server whose certificate is valid for the server name.
     pub(super) fn anybody(trust: Arc<Trust>) -> Arc<Self> {
         Self::new(trust, None)
     }
 
-    /// Accepts an agent of one group with the dialled name.
+    /// Also requires the server to be an agent of `group`.
     pub(super) fn members(trust: Arc<Trust>, group: GroupId) -> Arc<Self> {
         Self::new(trust, Some(group))
     }
@@ -173,7 +184,7 @@ impl ServerVerifier {
     }
 }
 
-/// Whether a root is that of a gateway's own authority. All of them have names that begin alike, before and after a rotation.
+/// Returns whether `name` is the subject of a gateway's internal CA. All such names share a prefix.
 pub(super) fn is_own_root(name: &DistinguishedName) -> bool {
     name.as_ref().windows(ROOT_NAME.len()).any(|part| part == ROOT_NAME.as_bytes())
 }

@@ -1,3 +1,5 @@
+//! Tests of registration token signing and verification.
+
 use serde_json::json;
 
 use super::*;
@@ -22,7 +24,7 @@ fn claims() -> TokenClaims {
     }
 }
 
-/// Signs any content with `key`, without any checks.
+/// Signs an arbitrary payload without validating it.
 fn sign(key: &TokenKey, said: &serde_json::Value) -> String {
     jsonwebtoken::encode(&Header::new(Algorithm::EdDSA), said, &key.signing).unwrap()
 }
@@ -82,14 +84,14 @@ fn another_key_or_a_changed_token_is_a_bad_signature() {
     let parts: Vec<_> = text.split('.').zip(other.split('.')).collect();
     let mixed = format!("{}.{}.{}", parts[0].0, parts[1].1, parts[2].0);
     assert!(matches!(key.verify(&mixed, at(NOON)), Err(TokenError::BadSignature)));
-    // For an expired token of another key, too, the error says only that the signature is wrong.
+    // The signature is checked before the expiry time.
     assert!(matches!(key.verify(&theirs, at(NOON * 2)), Err(TokenError::BadSignature)));
 }
 
 #[test]
 fn no_other_algorithm_is_believed() {
     let key = TokenKey::generate().unwrap();
-    // A known attack: the public key used as a shared secret.
+    // Algorithm confusion: the public key is used as an HMAC secret.
     let secret = EncodingKey::from_secret(key.verifier.public_key());
     let forged = jsonwebtoken::encode(&Header::new(Algorithm::HS256), &said(), &secret).unwrap();
     assert!(matches!(key.verify(&forged, at(NOON)), Err(TokenError::BadSignature)));
