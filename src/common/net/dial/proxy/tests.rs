@@ -239,7 +239,8 @@ async fn socks_takes_a_login_and_any_address_and_loses_nothing() {
 
 #[tokio::test]
 async fn socks_refusals_are_told_in_words() {
-    let cases: [(&'static [&'static [u8]], &str); 10] = [
+    let cases: [(&'static [&'static [u8]], &str); 11] = [
+        (&[HELLO_WITH_LOGIN, &[5, 2], LOGIN, &[5, 1]], "rejected the username or password (SOCKS5)"),
         (&[HELLO_WITH_LOGIN, &[5, 2], LOGIN, &[1, 1]], "rejected the username or password (SOCKS5)"),
         (
             &[HELLO_WITH_LOGIN, &[5, 2], LOGIN],
@@ -258,7 +259,10 @@ async fn socks_refusals_are_told_in_words() {
             &[HELLO_WITH_LOGIN, &[5, 0], ASK_NAME, &[5, 5, 0, 1]],
             "could not connect to gw.example:443 (connection refused)",
         ),
-        (&[HELLO_WITH_LOGIN, &[5, 0], ASK_NAME, &[5, 99, 0, 1]], "rejected the request (SOCKS5 reply 99)"),
+        (
+            &[HELLO_WITH_LOGIN, &[5, 0], ASK_NAME, &[5, 99, 0, 1]],
+            "rejected the request (SOCKS5 reply not recognized)",
+        ),
         (
             &[HELLO_WITH_LOGIN, &[5, 0], ASK_NAME, &[5, 0, 0, 9]],
             "did not send a valid SOCKS5 response; check the proxy URL",
