@@ -23,6 +23,7 @@ pub mod state;
 pub mod status;
 pub mod text;
 pub mod threads;
+mod tls_verifier;
 pub mod trace;
 pub mod uplink;
 pub mod view;

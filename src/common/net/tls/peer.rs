@@ -5,14 +5,15 @@
 //! resumed, so the server holds the key of the chain that it presented. That chain is verified again here.
 
 use std::sync::{
-    Arc, Mutex, PoisonError,
+    Arc,
     atomic::{AtomicBool, Ordering::Relaxed},
 };
 
 use aws_lc_rs::digest;
+use parking_lot::Mutex;
 use rustls::{
-    CertificateError, DigitallySignedStruct, Error, SignatureScheme,
-    client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+    CertificateError, Error,
+    client::danger::{ServerCertVerified, ServerCertVerifier},
     crypto::aws_lc_rs::default_provider,
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
@@ -48,7 +49,7 @@ impl TlsPeer {
     /// Whether the server's certificate is pinned by `policy`, or is valid for `server_name` under the policy's
     /// CA. The system's roots count only for a policy that has neither pins nor a CA.
     pub fn is_trusted_by(&self, policy: &Arc<SecretPolicy>, server_name: &str) -> bool {
-        let mut trusted = self.trusted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut trusted = self.trusted.lock();
         if trusted.iter().any(|(known, name)| known == policy && name == server_name) {
             return true;
         }
@@ -113,27 +114,7 @@ impl ServerCertVerifier for PolicyVerifier {
         Err(Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure))
     }
 
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        leaf: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls12_signature(message, leaf, signed)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        leaf: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls13_signature(message, leaf, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.inner.supported_verify_schemes()
-    }
+    warren_core::forward_signature_checks!(|this| this.inner);
 }
 
 #[cfg(test)]
