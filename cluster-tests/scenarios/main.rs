@@ -55,6 +55,7 @@ mod ports;
 mod preconnect;
 mod probes;
 mod proxies;
+mod proxies_http_client;
 mod quick_start;
 mod record_layer;
 mod recover;

@@ -24,6 +24,9 @@ pub const PASSWORD: &str = "open.sesame";
 /// [`PASSWORD`] in a URL, partly percent-encoded.
 pub const PASSWORD_IN_URL: &str = "open%2Esesame";
 
+/// A host name that only Squid can resolve, to 127.0.0.1.
+pub const HOST_BEHIND_SQUID: &str = "service.warren.test";
+
 /// Hashes of [`PASSWORD`], for squid's helper and for a system account.
 const APR1: &str = "$apr1$warren00$j8qJdRYVNFkJrfeyANRYO/";
 const SHA512: &str =
@@ -177,6 +180,7 @@ fn squid(address: SocketAddr, dir: &Path) -> Command {
          cache_log {}\n\
          pid_filename {}\n\
          coredump_dir {}\n\
+         hosts_file {}\n\
          pinger_enable off\n\
          shutdown_lifetime 0 seconds\n",
         squid_helper().display(),
@@ -186,6 +190,7 @@ fn squid(address: SocketAddr, dir: &Path) -> Command {
         // A killed squid leaves its pid file behind, which would stop the next one from starting.
         at(&format!("pid-{}", unique())),
         dir.display(),
+        write(dir, "hosts", &format!("127.0.0.1 {HOST_BEHIND_SQUID}\n")).display(),
     );
     let mut command = Command::new("squid");
     command.arg("-N").arg("-f").arg(write(dir, "squid.conf", &config));

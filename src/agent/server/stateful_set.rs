@@ -4,24 +4,18 @@
 //! and does not return soon. Any other pod returns, on any node. So the agent reads the set once, when it has
 //! to stop.
 
-use std::{future::Future, io, path::PathBuf, time::Duration};
+use std::{io, path::PathBuf, time::Duration};
 
-use http_body_util::{BodyExt, Empty, Limited};
 use hyper::{
     Request, StatusCode,
-    body::Bytes,
-    client::conn::http1,
-    header::{ACCEPT, AUTHORIZATION, HOST},
+    header::{ACCEPT, AUTHORIZATION},
 };
-use hyper_util::rt::TokioIo;
-use rustls_pki_types::ServerName;
 use serde::Deserialize;
 use thiserror::Error;
-use tokio::{fs, net::TcpStream, time::timeout};
-use tokio_rustls::TlsConnector;
+use tokio::{fs, time::timeout};
 use warren_core::text;
 use warren_identity::{TlsError, Trust, tls};
-use warren_net::tls::describe_tls_error;
+use warren_net::http_client::{self, HttpError, ProxySelection, ServerTrust};
 
 use crate::config::Kubernetes;
 
@@ -37,12 +31,8 @@ pub(crate) enum AskError {
     Account { path: PathBuf, source: io::Error },
     #[error("invalid CA certificate for the Kubernetes API")]
     Roots(#[from] TlsError),
-    #[error("failed to connect to the Kubernetes API")]
-    Reach(#[from] io::Error),
     #[error("Kubernetes API request failed")]
-    Http(#[from] hyper::Error),
-    #[error("failed to read the Kubernetes API response")]
-    Body(#[source] Box<dyn std::error::Error + Send + Sync>),
+    Http(#[from] HttpError),
     #[error(
         "the Kubernetes API returned {0}; check that the pod's service account has `get` permission on its StatefulSet"
     )]
@@ -83,36 +73,16 @@ async fn read(kubernetes: &Kubernetes) -> Result<Wanted, AskError> {
     let (token, roots) = (file(kubernetes, "token").await?, file(kubernetes, "ca.crt").await?);
     let (api, pod) = (&kubernetes.api_server, &kubernetes.pod);
     let tls = tls::agent_client(Trust::from_pem(&roots)?, None, &["http/1.1"])?;
-    let name = ServerName::try_from(api.host().to_owned()).map_err(io::Error::other)?;
-    let socket = TcpStream::connect((api.host(), api.port())).await?;
-    let stream = TlsConnector::from(tls).connect(name, socket).await.map_err(describe_tls_error)?;
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    let request =
-        Request::get(format!("/apis/apps/v1/namespaces/{}/statefulsets/{}", pod.namespace, pod.set))
-            .header(HOST, api.to_string())
-            .header(ACCEPT, "application/json")
-            .header(AUTHORIZATION, format!("Bearer {}", token.trim()))
-            .body(Empty::<Bytes>::new())
-            .map_err(io::Error::other)?;
-    let answer = async {
-        let answer = sender.send_request(request).await?;
-        if answer.status() != StatusCode::OK {
-            return Err(AskError::Status(answer.status()));
-        }
-        let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
-        understand(&body.map_err(AskError::Body)?.to_bytes())
-    };
-    beside(connection, answer).await
-}
-
-/// Drives the connection while it is used. Its errors reach the user of the connection.
-async fn beside<T>(connection: impl Future, used: impl Future<Output = T>) -> T {
-    tokio::pin!(connection, used);
-    tokio::select! {
-        biased;
-        used = &mut used => used,
-        _ = &mut connection => used.await,
+    let url = format!("https://{api}/apis/apps/v1/namespaces/{}/statefulsets/{}", pod.namespace, pod.set);
+    let request = Request::get(url)
+        .header(ACCEPT, "application/json")
+        .header(AUTHORIZATION, format!("Bearer {}", token.trim()));
+    let response =
+        http_client::send(request, Vec::new(), ServerTrust::Custom(tls), ProxySelection::Direct).await?;
+    if response.status() != StatusCode::OK {
+        return Err(AskError::Status(response.status()));
     }
+    understand(&response.read_body(ANSWER_BYTES_MAX).await?)
 }
 
 async fn file(kubernetes: &Kubernetes, name: &str) -> Result<String, AskError> {

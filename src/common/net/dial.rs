@@ -13,6 +13,7 @@ use tokio::{net::TcpStream, time::timeout};
 mod error;
 mod happy_eyeballs;
 mod proxy;
+pub mod proxy_env;
 mod resolver;
 #[cfg(test)]
 mod tests;

@@ -4,6 +4,7 @@
 
 pub mod admission;
 pub mod dial;
+pub mod http_client;
 pub mod keepalive;
 pub mod limiter;
 pub mod log_sampling;

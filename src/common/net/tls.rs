@@ -8,6 +8,7 @@ mod peer;
 mod stream;
 mod verify;
 
+pub(crate) use client::client_config;
 pub use client::{connect, connect_as, end_point, older};
 pub use client_cert::{OwnCertificate, OwnCertificateError};
 pub use error::{TargetTlsError, TlsFailure, describe_tls_error};

@@ -14,6 +14,7 @@ use warren_agent::{
     Agent, AgentConfig, Journal, Live, Overrides, ProxyUrl, Readiness as Serves, Ready, Token,
 };
 use warren_core::trace::OtlpOverrides;
+use warren_net::dial::proxy_env;
 
 use super::{AgentArgs, SiteArgs, clear_ready, follow, not_ready_yet, observer, variable};
 use crate::{
@@ -29,9 +30,6 @@ use crate::{
 /// How long an agent may be without a tunnel before it counts as one that does not serve.
 const GONE_AFTER: Duration = Duration::from_secs(5);
 const FILTER_DEFAULT: &str = "info";
-/// Variables in which other programs expect the proxy for an https:// URL, in this order.
-const PROXY_VARIABLES: [&str; 4] = ["HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy"];
-const NO_PROXY_VARIABLES: [&str; 2] = ["NO_PROXY", "no_proxy"];
 
 /// The content of the ready file. Scripts rely on it.
 #[derive(Debug, Serialize)]
@@ -223,10 +221,8 @@ fn site_overrides(site: &SiteArgs) -> Overrides {
             from: "--proxy or WARREN_PROXY",
             url,
         }),
-        environment_proxy: PROXY_VARIABLES
-            .into_iter()
-            .find_map(|from| Some(ProxyUrl { from, url: variable(from)? })),
-        environment_no_proxy: NO_PROXY_VARIABLES.into_iter().find_map(variable),
+        environment_proxy: proxy_env::proxy_url().map(|(from, url)| ProxyUrl { from, url }),
+        environment_no_proxy: proxy_env::no_proxy(),
         app_host: site.app_host.clone(),
         app_port: site.app_port.clone(),
         kubernetes_host: variable("KUBERNETES_SERVICE_HOST"),

@@ -4,6 +4,7 @@ use std::{fmt, net::IpAddr, path::PathBuf, str::FromStr};
 
 use thiserror::Error;
 use warren_core::{config::TokenUrl, destination::Target};
+use warren_net::dial::ViaProxy;
 
 use super::Place;
 
@@ -21,6 +22,8 @@ pub struct VaultAccess {
     pub role: Option<String>,
     /// Where the method's own secret is: a token, a secret id, the token of a service account.
     pub credential: Option<Place>,
+    /// The agent's outbound proxy, from the `proxy` section or the environment.
+    pub proxy: Option<ViaProxy>,
 }
 
 /// How the agent logs in at Vault.

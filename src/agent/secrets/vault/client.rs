@@ -2,22 +2,16 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
 use hyper::{
-    Method, Request, Response, StatusCode,
-    body::Incoming,
-    client::conn::http1,
+    HeaderMap, Method, Request, StatusCode,
     header::{self, HeaderValue},
 };
-use hyper_util::rt::TokioIo;
 use serde::Deserialize;
 use serde_json::Value;
 use thiserror::Error;
-use tokio::{net::TcpStream, time::timeout};
+use tokio::time::timeout;
 use warren_core::{destination::Target, text};
-use warren_net::tls::{self, Judgement};
-use warren_protocols::target::TargetStream;
+use warren_net::http_client::{self, HttpError, HttpResponse, ProxySelection, ServerTrust};
 use zeroize::Zeroizing;
 
 use crate::config::{VaultAccess, VaultUrl};
@@ -49,16 +43,12 @@ const KNOWN_ERRORS: [&str; 11] = [
 /// Why there is no answer that can be used.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub(super) enum AskError {
-    #[error("failed to connect to {at}: {why}")]
-    Connect { at: Target, why: String },
-    #[error("TLS handshake with {at} failed: {why}; if Vault uses a private CA, set `vault.ca`")]
-    Tls { at: Target, why: String },
-    #[error("failed to read `vault.ca`: {0}")]
-    Roots(String),
+    #[error(transparent)]
+    Http(HttpError),
+    #[error("{0}; if Vault uses a private CA, set `vault.ca`")]
+    Tls(HttpError),
     #[error("request to {0} timed out after {timeout}", timeout = text::duration(ANSWER_WITHIN))]
     Late(Target),
-    #[error("connection to {0} closed unexpectedly")]
-    Lost(Target),
     #[error(
         "{at} redirected to `{to}`, which either is not a valid Vault address or uses a different URL scheme"
     )]
@@ -84,6 +74,15 @@ pub(super) enum AskError {
     /// Why the agent has no token.
     #[error("{0}")]
     Login(String),
+}
+
+impl From<HttpError> for AskError {
+    fn from(error: HttpError) -> Self {
+        match error {
+            HttpError::Tls { .. } | HttpError::NoRoots => Self::Tls(error),
+            _ => Self::Http(error),
+        }
+    }
 }
 
 /// What is asked. Its path begins after `/v1/`.
@@ -142,9 +141,10 @@ pub(super) async fn ask(
         for _ in 0..=REDIRECTS_MAX {
             let response = send(access, &at, token, question).await?;
             if !response.status().is_redirection() {
-                return read(&at.target, response).await;
+                let status = response.status();
+                return judge(status, &Zeroizing::new(response.read_body(ANSWER_MAX).await?));
             }
-            at = moved(&at, &response)?;
+            at = moved(&at, response.headers())?;
         }
         Err(AskError::Refused("too many redirects".to_owned()))
     };
@@ -157,16 +157,14 @@ async fn send(
     at: &VaultUrl,
     token: Option<&str>,
     question: &Question<'_>,
-) -> Result<Response<Incoming>, AskError> {
-    let lost = |_| AskError::Lost(at.target.clone());
+) -> Result<HttpResponse, AskError> {
     let body = match &question.body {
         Value::Null => Vec::new(),
         body => body.to_string().into_bytes(),
     };
     let mut request = Request::builder()
         .method(question.method.clone())
-        .uri(format!("{}/v1/{}", at.base, question.path))
-        .header(header::HOST, at.target.to_string())
+        .uri(format!("{at}/v1/{}", question.path))
         .header(header::CONTENT_TYPE, "application/json")
         // Vault's own proxies may insist on it.
         .header("X-Vault-Request", "true");
@@ -179,52 +177,16 @@ async fn send(
         token.set_sensitive(true);
         request = request.header("X-Vault-Token", token);
     }
-    let request = request.body(Full::new(Bytes::from(body)));
-    let request = request.map_err(|error| AskError::Refused(error.to_string()))?;
-    let stream = connect(access, at).await?;
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(lost)?;
-    // Ends with the answer.
-    tokio::spawn(async move { drop(connection.await) });
-    sender.send_request(request).await.map_err(lost)
-}
-
-async fn connect(access: &VaultAccess, at: &VaultUrl) -> Result<TargetStream, AskError> {
-    let host = at.target.host();
-    let socket = TcpStream::connect((host, at.target.port())).await;
-    let socket =
-        socket.map_err(|error| AskError::Connect { at: at.target.clone(), why: error.to_string() })?;
-    if !at.is_tls {
-        return Ok(TargetStream::Plain(socket));
-    }
-    let judgement = match &access.ca {
-        Some(path) => {
-            let pem = tokio::fs::read_to_string(path).await;
-            Judgement::Roots(pem.map_err(|error| AskError::Roots(format!("{}: {error}", path.display())))?)
-        }
-        None => Judgement::Public,
-    };
-    let stream = tls::connect(socket, host, &judgement, Some("http/1.1")).await;
-    let why = |error: tls::TargetTlsError| match &error {
-        tls::TargetTlsError::Handshake(source) => source.to_string(),
-        other => other.to_string(),
-    };
-    let stream = stream.map_err(|error| AskError::Tls { at: at.target.clone(), why: why(error) })?;
-    Ok(TargetStream::Tls(Box::new(stream)))
+    let proxy = access.proxy.as_ref().map_or(ProxySelection::Direct, ProxySelection::Configured);
+    Ok(http_client::send(request, body, ServerTrust::CaFile(access.ca.as_deref()), proxy).await?)
 }
 
 /// The server that another one names. Only its place counts: what is asked there stays the same.
-fn moved<B>(at: &VaultUrl, response: &Response<B>) -> Result<VaultUrl, AskError> {
-    let to = response.headers().get(header::LOCATION).and_then(|to| to.to_str().ok()).unwrap_or_default();
+fn moved(at: &VaultUrl, headers: &HeaderMap) -> Result<VaultUrl, AskError> {
+    let to = headers.get(header::LOCATION).and_then(|to| to.to_str().ok()).unwrap_or_default();
     let place = to.split_once("/v1/").map_or(to, |(place, _)| place).parse::<VaultUrl>();
     let place = place.ok().filter(|place| place.is_tls == at.is_tls);
     place.ok_or_else(|| AskError::Elsewhere { at: at.target.clone(), to: plain(to) })
-}
-
-async fn read(at: &Target, response: Response<Incoming>) -> Result<Answer, AskError> {
-    let status = response.status();
-    let body = Limited::new(response.into_body(), ANSWER_MAX).collect().await;
-    let body = Zeroizing::new(body.map_err(|_| AskError::Lost(at.clone()))?.to_bytes().to_vec());
-    judge(status, &body)
 }
 
 fn judge(status: StatusCode, body: &[u8]) -> Result<Answer, AskError> {
@@ -266,8 +228,8 @@ mod tests {
     fn a_standby_names_another_server_and_nothing_else() {
         let at: VaultUrl = "https://a.corp:8200".parse().unwrap();
         let moved = |to: &str| {
-            let response = Response::builder().status(307).header(header::LOCATION, to).body(()).unwrap();
-            moved(&at, &response).map(|url| url.to_string())
+            let headers = HeaderMap::from_iter([(header::LOCATION, HeaderValue::from_str(to).unwrap())]);
+            moved(&at, &headers).map(|url| url.to_string())
         };
         assert_eq!(moved("https://b.corp:8200/v1/sys/seal").unwrap(), "https://b.corp:8200");
         for to in ["http://b.corp:8200/v1/kv/a", "http://127.0.0.1:8200/v1/kv/a", "/v1/kv/a", "ftp://b", ""] {

@@ -38,6 +38,7 @@ fn agent(address: &str, folder: &tempfile::TempDir, place: &str) -> (VaultServer
         mount: None,
         role: None,
         credential: Some(Place::File(token)),
+        proxy: None,
     };
     let place: VaultPlace = place.parse().unwrap();
     let local = BTreeMap::from([("db".parse().unwrap(), LocalSecret::for_test(Place::Vault(place.clone())))]);

@@ -4,7 +4,7 @@ use std::{fmt, fs, path::PathBuf, sync::Arc};
 
 use serde_json::{Value, json};
 use warren_core::{destination::Pattern, fields::Fields, serialize_as};
-use warren_net::dial::{Connector, Direct, Proxy, ProxyUrlError, ViaProxy};
+use warren_net::dial::{Connector, Direct, Proxy, ProxyUrlError, ViaProxy, proxy_env};
 
 use super::{GatewayUrl, Overrides};
 
@@ -25,8 +25,7 @@ impl fmt::Debug for ProxyUrl {
     }
 }
 
-/// How gateways are reached. This is for gateways only: not for targets, the group's other members, or
-/// probes.
+/// How gateways and Vault are reached. Targets, peers and health checks never use a proxy.
 #[derive(Debug, Clone, Default)]
 pub struct Way {
     /// `None` means directly.
@@ -51,10 +50,15 @@ serialize_as!(Way, |way| way.dump());
 
 impl Way {
     pub(crate) fn connector(&self) -> Arc<dyn Connector> {
-        match &self.proxy {
-            Some(proxy) => Arc::new(ViaProxy::new(proxy.clone(), self.no_proxy.clone())),
+        match self.via_proxy() {
+            Some(via_proxy) => Arc::new(via_proxy),
             None => Arc::new(Direct),
         }
+    }
+
+    /// The proxy with its bypass list, if there is a proxy.
+    pub(super) fn via_proxy(&self) -> Option<ViaProxy> {
+        self.proxy.clone().map(|proxy| ViaProxy::new(proxy, self.no_proxy.clone()))
     }
 
     /// The host and port that a connection to `gateway` goes to first.
@@ -125,7 +129,7 @@ pub(super) fn read(root: &mut Fields<'_>, overrides: &Overrides) -> Way {
         Some(ProxyUrl { from, url }) => {
             let mut way = file.way(from, from, url, false);
             if let (None, Some(text)) = (&file.no_proxy, &overrides.environment_no_proxy) {
-                (way.no_proxy, way.ignored) = read_environment_list(text);
+                (way.no_proxy, way.ignored) = proxy_env::parse_no_proxy(text);
             }
             way
         }
@@ -165,7 +169,7 @@ impl<'p> File<'p> {
         let no_proxy = section.list::<String>("no_proxy").map(|texts| {
             let read = texts.iter().enumerate().filter_map(|(index, text)| {
                 let note = |error| problems.note(format!("proxy.no_proxy[{index}]"), error);
-                exception(text).map_err(note).ok()
+                proxy_env::parse_no_proxy_entry(text).map_err(note).ok()
             });
             read.collect()
         });
@@ -199,26 +203,6 @@ impl<'p> File<'p> {
 
     fn note(&self, key: &str, problem: impl fmt::Display) {
         self.problems.note(key, problem);
-    }
-}
-
-/// Reads a list separated by commas or spaces.
-fn read_environment_list(text: &str) -> (Vec<Pattern>, Vec<String>) {
-    let (mut patterns, mut ignored) = (Vec::new(), Vec::new());
-    for entry in text.split([',', ' ']).filter(|entry| !entry.is_empty()) {
-        match exception(entry) {
-            Ok(pattern) => patterns.push(pattern),
-            Err(_) => ignored.push(entry.to_owned()),
-        }
-    }
-    (patterns, ignored)
-}
-
-/// Like other patterns; in addition, `.suffix` means `*.suffix`.
-fn exception(text: &str) -> Result<Pattern, warren_core::destination::DestinationError> {
-    match text.starts_with('.') {
-        true => format!("*{text}").parse(),
-        false => text.parse(),
     }
 }
 

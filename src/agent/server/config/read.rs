@@ -17,7 +17,7 @@ use warren_core::{
 };
 use warren_group::Profile;
 use warren_identity::{SiteKey, tls::roots_from_pem};
-use warren_net::keepalive::GONE_AFTER_BOUNDS;
+use warren_net::{dial::ViaProxy, keepalive::GONE_AFTER_BOUNDS};
 use warren_secrets::{Place, SecretsConfig, load_site_key};
 
 use super::{
@@ -56,13 +56,15 @@ fn read(mut root: Fields<'_>, source: Source) -> AgentConfig {
     log.finish();
     let site_key_file = root.text("site_key").map(PathBuf::from);
     let site_key = site_key_file.as_deref().and_then(|path| read_site_key(&mut root, path));
+    let way = proxy::read(&mut root, &source.overrides);
+    let vault_proxy = way.via_proxy();
     let config = AgentConfig {
         data_dir: root.text("data_dir").map_or_else(|| PathBuf::from(DATA_DIR_DEFAULT), PathBuf::from),
         gateways,
         ca: read_ca(&mut root),
         extra_ca: read_extra_ca(&mut root),
         site_key: site_key_file,
-        way: proxy::read(&mut root, &source.overrides),
+        way,
         token: root.text("token").map(Token::from),
         peer_listen: root.parse("peer_listen").unwrap_or_else(peer_listen_default),
         peer_advertise: root.parse::<Target>("peer_advertise"),
@@ -78,7 +80,7 @@ fn read(mut root: Fields<'_>, source: Source) -> AgentConfig {
         kubernetes: root.optional("kubernetes", |section| kubernetes::read(section, &source.overrides)),
         name,
         log_format,
-        live: read_live(&mut root, log_filter, site_key),
+        live: read_live(&mut root, log_filter, site_key, vault_proxy),
         sessions_max: 0,
         pending_dials_max: 0,
         source,
@@ -91,7 +93,12 @@ fn read(mut root: Fields<'_>, source: Source) -> AgentConfig {
     AgentConfig { sessions_max, pending_dials_max, ..config }
 }
 
-fn read_live(root: &mut Fields<'_>, log: Option<String>, site_key: Option<Arc<SiteKey>>) -> Live {
+fn read_live(
+    root: &mut Fields<'_>,
+    log: Option<String>,
+    site_key: Option<Arc<SiteKey>>,
+    vault_proxy: Option<ViaProxy>,
+) -> Live {
     let default = Live::default();
     let mut section = root.section("egress");
     let egress = Rules {
@@ -118,7 +125,8 @@ fn read_live(root: &mut Fields<'_>, log: Option<String>, site_key: Option<Arc<Si
     if !GONE_AFTER_BOUNDS.contains(&dead_peer_timeout) {
         root.note("dead_peer_timeout", "must be between 30s and 2h");
     }
-    let (has_vault, vault) = (root.has("vault"), root.optional("vault", vault::read));
+    let (has_vault, vault) =
+        (root.has("vault"), root.optional("vault", |section| vault::read(section, vault_proxy)));
     let secrets = super::secrets::read(root.section("secrets"));
     if !has_vault && secrets.values().any(|secret| matches!(secret.source, Place::Vault(_))) {
         root.note("vault", "required because `secrets` refers to Vault; set at least vault.address");

@@ -4,13 +4,14 @@ use std::{path::PathBuf, sync::Arc};
 
 use serde_json::{Value, json};
 use warren_core::fields::Fields;
+use warren_net::dial::ViaProxy;
 use warren_secrets::{Method, Place, VaultAccess};
 
 /// Where Kubernetes puts the token of a pod's service account.
 const ACCOUNT_TOKEN: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
 
 /// Reads the section `vault`.
-pub(super) fn read(mut section: Fields<'_>) -> Option<Arc<VaultAccess>> {
+pub(super) fn read(mut section: Fields<'_>, proxy: Option<ViaProxy>) -> Option<Arc<VaultAccess>> {
     let has_address = section.has("address");
     let address = section.parse("address");
     if !has_address {
@@ -43,12 +44,12 @@ pub(super) fn read(mut section: Fields<'_>) -> Option<Arc<VaultAccess>> {
     }
     let (namespace, mount) = (section.text("namespace"), section.text("auth_mount"));
     section.finish();
-    Some(Arc::new(VaultAccess { address: address?, ca, namespace, method, mount, role, credential }))
+    Some(Arc::new(VaultAccess { address: address?, ca, namespace, method, mount, role, credential, proxy }))
 }
 
 /// What [`read`] can read.
 pub(super) fn dump(access: &VaultAccess) -> Value {
-    let VaultAccess { address, ca, namespace, method, mount, role, credential } = access;
+    let VaultAccess { address, ca, namespace, method, mount, role, credential, proxy: _ } = access;
     let mut told = json!({ "address": address.to_string(), "auth_method": method.as_str() });
     let optional = [
         ("ca", ca.as_ref().map(|path| json!(path))),

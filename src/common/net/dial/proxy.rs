@@ -64,7 +64,7 @@ struct Login {
 }
 
 /// Connects through a proxy, but directly to excepted gateways.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ViaProxy {
     proxy: Proxy,
     except: Vec<Pattern>,
@@ -77,20 +77,17 @@ impl ViaProxy {
         Self { proxy, except }
     }
 
-    /// Whether this host and port are reached without the proxy.
-    pub fn passes_by(&self, host: &str, port: u16) -> bool {
-        self.except.iter().any(|pattern| pattern.matches(host, None, port))
+    /// The proxy to use for this server, or `None` if the server is on the bypass list.
+    pub(crate) fn proxy_for(&self, host: &str, port: u16) -> Option<&Proxy> {
+        let is_bypassed = self.except.iter().any(|pattern| pattern.matches(host, None, port));
+        (!is_bypassed).then_some(&self.proxy)
     }
 }
 
 impl Connector for ViaProxy {
     fn connect<'a>(&'a self, host: &'a str, port: u16) -> Connecting<'a> {
-        if self.passes_by(host, port) {
-            return Direct.connect(host, port);
-        }
-        Box::pin(async move {
-            self.proxy.connect(host, port).await.map_err(|trouble| trouble.of(&self.proxy).into())
-        })
+        let Some(proxy) = self.proxy_for(host, port) else { return Direct.connect(host, port) };
+        Box::pin(async move { proxy.connect(host, port).await.map_err(|trouble| trouble.of(proxy).into()) })
     }
 }
 
@@ -104,6 +101,16 @@ impl Proxy {
     pub fn url_without_password(&self) -> String {
         let user = self.user.as_ref().map(|user| format!("{}@", url::encode(user))).unwrap_or_default();
         format!("{}://{user}{}", self.kind.scheme(), self.place)
+    }
+
+    /// The URL for reqwest, with the current password. Never log it.
+    pub(crate) async fn url_with_credentials(&self) -> Result<String, ProxyError> {
+        let credentials = self.login().await.map_err(|error| error.of(self))?;
+        let userinfo = credentials
+            .map(|Login { user, password }| format!("{}:{}@", url::encode(&user), url::encode(&password)));
+        // With `socks5h`, the proxy resolves the server's name.
+        let scheme = if self.kind == Kind::Socks5 { "socks5h" } else { "http" };
+        Ok(format!("{scheme}://{}{}", userinfo.unwrap_or_default(), self.place))
     }
 
     /// The file that the password is read from, if there is one.

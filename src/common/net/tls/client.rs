@@ -45,7 +45,8 @@ pub async fn connect_as(
     judgement: &Judgement,
     alpn: Option<&str>,
 ) -> Result<TlsStream, TargetTlsError> {
-    let (mut config, name) = config(host, judgement, &[&TLS13, &TLS12])?;
+    let name = server_name(host)?;
+    let mut config = client_config(judgement, alpn)?;
     let mut policy_verifier = None;
     if let Some(OwnCertificate { resolver, anchors }) = own {
         config.client_auth_cert_resolver = resolver;
@@ -56,7 +57,6 @@ pub async fn connect_as(
             policy_verifier = Some(both);
         }
     }
-    config.alpn_protocols = alpn.into_iter().map(|name| name.as_bytes().to_vec()).collect();
     TlsStream::connect(Arc::new(config), name, socket).await.map_err(|error| {
         if policy_verifier.is_some_and(|verifier| verifier.refused.load(Relaxed)) {
             TargetTlsError::Untrusted
@@ -71,15 +71,28 @@ pub fn older(
     host: &str,
     judgement: &Judgement,
 ) -> Result<(Arc<ClientConfig>, ServerName<'static>), TargetTlsError> {
-    config(host, judgement, &[&TLS12]).map(|(config, name)| (Arc::new(config), name))
+    let name = server_name(host)?;
+    Ok((Arc::new(config(judgement, &[&TLS12])?), name))
+}
+
+/// Builds a configuration for TLS 1.2 and 1.3 without a client certificate.
+pub(crate) fn client_config(
+    verification: &Judgement,
+    alpn: Option<&str>,
+) -> Result<ClientConfig, TargetTlsError> {
+    let mut config = config(verification, &[&TLS13, &TLS12])?;
+    config.alpn_protocols = alpn.into_iter().map(|name| name.as_bytes().to_vec()).collect();
+    Ok(config)
+}
+
+fn server_name(host: &str) -> Result<ServerName<'static>, TargetTlsError> {
+    ServerName::try_from(host.to_owned()).map_err(|_| TargetTlsError::Name(host.to_owned()))
 }
 
 fn config(
-    host: &str,
     judgement: &Judgement,
     versions: &[&'static SupportedProtocolVersion],
-) -> Result<(ClientConfig, ServerName<'static>), TargetTlsError> {
-    let name = ServerName::try_from(host.to_owned()).map_err(|_| TargetTlsError::Name(host.to_owned()))?;
+) -> Result<ClientConfig, TargetTlsError> {
     let provider = Arc::new(default_provider());
     let verifier = verifier(judgement, provider.clone())?;
     let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(versions);
@@ -87,7 +100,7 @@ fn config(
     let mut config = builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
     // A resumed session presents no certificate to verify.
     config.resumption = Resumption::disabled();
-    Ok((config, name))
+    Ok(config)
 }
 
 /// What ties a login to a TLS connection (`tls-server-end-point`, RFC 5929): a digest of the server's certificate, which is in DER.

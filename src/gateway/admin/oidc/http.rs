@@ -2,17 +2,12 @@
 
 use axum::http::{
     HeaderValue, Method, Request, StatusCode, Uri,
-    header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST},
+    header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE},
 };
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
-use prost::bytes::Bytes;
 use serde_json::Value;
 use thiserror::Error;
-use tokio::net::TcpStream;
 use warren_gateway_config::config::OidcConfig;
-use warren_net::tls::{self, Judgement, TargetTlsError};
+use warren_net::http_client::{self, HttpError, ProxySelection, ServerTrust};
 
 /// Longest answer, in bytes.
 const ANSWER_MAX: usize = 1 << 20;
@@ -23,18 +18,27 @@ const TOLD_MAX: usize = 300;
 pub(super) enum AskError {
     #[error("`{0}` is not a valid HTTPS URL")]
     Address(String),
-    #[error("failed to connect to {at}: {why}")]
-    Connect { at: String, why: String },
-    #[error("TLS handshake with {at} failed: {why}; if it uses a private CA, set `oidc.ca`")]
-    Tls { at: String, why: String },
+    #[error(transparent)]
+    Http(HttpError),
+    #[error("{0}; if it uses a private CA, set `oidc.ca`")]
+    Tls(HttpError),
+    /// Omits the path, because the sign-in page shows this message to unauthenticated clients.
     #[error("failed to read the CA certificate file (`oidc.ca`)")]
     Roots,
-    #[error("lost the connection to {0}")]
-    Lost(String),
     #[error("{at} returned HTTP {status}")]
     Status { at: String, status: StatusCode },
     #[error("{0} returned an invalid response")]
     Unreadable(String),
+}
+
+impl From<HttpError> for AskError {
+    fn from(error: HttpError) -> Self {
+        match error {
+            HttpError::Tls { .. } | HttpError::NoRoots => Self::Tls(error),
+            HttpError::CaFile { .. } => Self::Roots,
+            _ => Self::Http(error),
+        }
+    }
 }
 
 pub(super) struct Question<'a> {
@@ -59,10 +63,8 @@ pub(super) async fn ask(
     let uri: Uri = question.address.parse().map_err(|_| wrong())?;
     let authority = uri.authority().filter(|_| uri.scheme_str() == Some("https")).ok_or_else(wrong)?;
     let at = authority.to_string();
-    let path = uri.path_and_query().map_or("/", |path| path.as_str());
     let method = if question.form.is_some() { Method::POST } else { Method::GET };
-    let mut request =
-        Request::builder().method(method).uri(path).header(HOST, &at).header(ACCEPT, "application/json");
+    let mut request = Request::builder().method(method).uri(uri).header(ACCEPT, "application/json");
     if question.form.is_some() {
         request = request.header(CONTENT_TYPE, "application/x-www-form-urlencoded");
     }
@@ -71,18 +73,11 @@ pub(super) async fn ask(
         value.set_sensitive(true);
         request = request.header(AUTHORIZATION, value);
     }
-    let body = Full::new(Bytes::from(question.form.unwrap_or_default()));
-    let request = request.body(body).map_err(|_| AskError::Address(at.clone()))?;
-
-    let stream = connect(config, &at, authority.host(), authority.port_u16().unwrap_or(443)).await?;
-    let lost = |_| AskError::Lost(at.clone());
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(lost)?;
-    // Ends with the answer.
-    tokio::spawn(async move { drop(connection.await) });
-    let response = sender.send_request(request).await.map_err(lost)?;
+    let body = question.form.unwrap_or_default().into_bytes();
+    let trust = ServerTrust::CaFile(config.ca.as_deref());
+    let response = http_client::send(request, body, trust, ProxySelection::Environment).await?;
     let status = response.status();
-    let body = Limited::new(response.into_body(), ANSWER_MAX).collect().await;
-    let body = body.map_err(|_| AskError::Unreadable(at.clone()))?.to_bytes();
+    let body = response.read_body(ANSWER_MAX).await?;
     match serde_json::from_slice(&body) {
         Ok(said) => Ok((status, said)),
         Err(_) if status.is_success() => Err(AskError::Unreadable(at)),
@@ -97,22 +92,6 @@ pub(super) async fn fetch(config: &OidcConfig, question: Question<'_>) -> Result
         (StatusCode::OK, said) => Ok(said),
         (status, _) => Err(AskError::Status { at, status }),
     }
-}
-
-async fn connect(config: &OidcConfig, at: &str, host: &str, port: u16) -> Result<tls::TlsStream, AskError> {
-    let judgement = match &config.ca {
-        Some(path) => Judgement::Roots(tokio::fs::read_to_string(path).await.map_err(|_| AskError::Roots)?),
-        None => Judgement::Public,
-    };
-    let host = host.trim_start_matches('[').trim_end_matches(']');
-    let socket = TcpStream::connect((host, port)).await;
-    let socket = socket.map_err(|error| AskError::Connect { at: at.to_owned(), why: error.to_string() })?;
-    let why = |error: TargetTlsError| match &error {
-        TargetTlsError::Handshake(source) => source.to_string(),
-        other => other.to_string(),
-    };
-    let stream = tls::connect(socket, host, &judgement, Some("http/1.1")).await;
-    stream.map_err(|error| AskError::Tls { at: at.to_owned(), why: why(error) })
 }
 
 /// A text from outside, on one line.

@@ -1,0 +1,41 @@
+//! The conventional proxy environment variables, and the syntax of `NO_PROXY`.
+
+use warren_core::destination::{DestinationError, Pattern};
+
+/// The name and value of the first variable that names a proxy for HTTPS. The value may contain a password.
+pub fn proxy_url() -> Option<(&'static str, String)> {
+    first_set(&["HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy"])
+}
+
+/// The value of `NO_PROXY` or `no_proxy`.
+pub fn no_proxy() -> Option<String> {
+    first_set(&["NO_PROXY", "no_proxy"]).map(|(_, value)| value)
+}
+
+/// Parses a list separated by commas or spaces. Returns the patterns and the unsupported entries.
+pub fn parse_no_proxy(list: &str) -> (Vec<Pattern>, Vec<String>) {
+    let (mut patterns, mut ignored) = (Vec::new(), Vec::new());
+    for entry in list.split([',', ' ']).filter(|entry| !entry.is_empty()) {
+        match parse_no_proxy_entry(entry) {
+            Ok(pattern) => patterns.push(pattern),
+            Err(_) => ignored.push(entry.to_owned()),
+        }
+    }
+    (patterns, ignored)
+}
+
+/// Parses a destination pattern, and also accepts `.suffix` for `*.suffix`.
+///
+/// # Errors
+///
+/// Fails if `entry` is not a valid [`Pattern`].
+pub fn parse_no_proxy_entry(entry: &str) -> Result<Pattern, DestinationError> {
+    if entry.starts_with('.') { format!("*{entry}").parse() } else { entry.parse() }
+}
+
+/// Skips variables that are empty.
+fn first_set(names: &[&'static str]) -> Option<(&'static str, String)> {
+    names
+        .iter()
+        .find_map(|&name| Some((name, std::env::var(name).ok().filter(|value| !value.trim().is_empty())?)))
+}
