@@ -21,7 +21,8 @@ impl Door {
         &self,
         user: &UserRecord,
         noted: Noted,
-        (action, subject): (&str, &str),
+        action: &str,
+        subject: &str,
         outcome: Result<(), &str>,
     ) {
         let from = audit::caller().map(|caller| caller.ip());

@@ -131,7 +131,7 @@ async fn admit(door: &Door, method: &str, bearer: Option<&str>) -> Result<UserRe
     };
     if now_s() >= ends_s {
         let action = methods::find(method).map_or_else(|| "unknown".to_owned(), methods::Verb::action);
-        door.write_down(&user, audit::Noted::default(), (&action, ""), Err("token expired")).await;
+        door.write_down(&user, audit::Noted::default(), &action, "", Err("token expired")).await;
         let message = format!("the token for user `{}` has expired", user.label());
         return Err(Problem::new(Code::Unauthenticated, "token_expired", message));
     }
@@ -141,7 +141,7 @@ async fn admit(door: &Door, method: &str, bearer: Option<&str>) -> Result<UserRe
     };
     let Some(refusal) = verb.refusal(&user) else { return Ok(user) };
     debug!(user = user.label(), method, "permission denied");
-    door.write_down(&user, audit::Noted::default(), (&verb.action(), ""), Err("permission denied")).await;
+    door.write_down(&user, audit::Noted::default(), &verb.action(), "", Err("permission denied")).await;
     Err(Problem::new(Code::PermissionDenied, "permission_denied", refusal))
 }
 

@@ -6,10 +6,11 @@
 
 use std::{
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
+use parking_lot::Mutex;
 use rand::Rng;
 use tonic::{Code, Request, Response, Status};
 use tracing::{debug, info};
@@ -133,8 +134,7 @@ impl EnrollmentService {
 
     /// Counts a call against the limit of its verified credential, which nobody else can use up.
     fn count_call(&self, credential: String, from: SocketAddr) -> Result<(), Problem> {
-        let mut calls = self.calls.lock().unwrap_or_else(PoisonError::into_inner);
-        if calls.admit((credential, source_of(from.ip())), Instant::now()) {
+        if self.calls.lock().admit((credential, source_of(from.ip())), Instant::now()) {
             return Ok(());
         }
         let message = "too many enrollment requests with this token or certificate; retry in a few seconds";
@@ -260,11 +260,7 @@ impl EnrollmentService {
     }
 
     async fn write_refusal(&self, who: &str, call: &'static str, subject: &str, problem: &Problem) {
-        let is_news = {
-            let mut repeats = self.repeats.lock().unwrap_or_else(PoisonError::into_inner);
-            repeats.is_news(&format!("{who} {subject}"), call, &problem.reason, Instant::now())
-        };
-        if is_news {
+        if self.repeats.lock().is_news(&format!("{who} {subject}"), call, &problem.reason, Instant::now()) {
             let action = format!("agents.{call}");
             audit::write(&self.store, who, &action, subject, &problem.message).await;
         }

@@ -85,7 +85,7 @@ impl Services {
                 notes.change(UNSURE.to_owned());
             }
             let outcome = done.as_ref().map(drop).map_err(|problem| problem.message.as_str());
-            door.write_down(&actor.0, notes.take(), (action, &subject), outcome).await;
+            door.write_down(&actor.0, notes.take(), action, &subject, outcome).await;
             done
         };
         let task = match caller() {

@@ -181,7 +181,7 @@ impl Login {
     }
 
     async fn write_down(&self, user: &UserRecord, outcome: Result<(), &str>) {
-        self.door.write_down(user, Noted::default(), ("users.sign-in", user.role.as_str()), outcome).await;
+        self.door.write_down(user, Noted::default(), "users.sign-in", user.role.as_str(), outcome).await;
     }
 
     async fn scope(&self, rule: &RoleRule) -> Result<Scope, LoginError> {

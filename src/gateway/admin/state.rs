@@ -5,10 +5,11 @@
 
 use std::{
     net::IpAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use warren_core::{admission::source_of, id::UserId, rate_limit::RateLimit};
 use warren_net::admission::Pool;
 use warren_proxy::tokens::TokenLookup;
@@ -54,17 +55,13 @@ impl Door {
 
     /// Counts a failure for the audit; false when there were too many already.
     pub(super) fn writes_failure(&self, user: UserId, from: IpAddr) -> bool {
-        self.lock().user_failures.admit((user, source_of(from)), Instant::now())
+        self.limits.lock().user_failures.admit((user, source_of(from)), Instant::now())
     }
 
     /// Counts a failed sign-in. If it gets an audit entry, returns how many earlier ones got none.
     pub(super) fn sample_sign_in_failure(&self, from: IpAddr) -> Option<u64> {
-        let (mut limits, now) = (self.lock(), Instant::now());
+        let (mut limits, now) = (self.limits.lock(), Instant::now());
         let similar = limits.sign_in_failures.sample(source_of(from), now)?;
         Some(similar + limits.all_sign_in_failures.sample((), now)?)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Limits> {
-        self.limits.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -307,11 +307,14 @@ impl Table {
         self.columns.iter().zip(row).map(|((name, _), value)| ((*name).to_owned(), cell(value))).collect()
     }
 
-    fn parse(&self, mut row: Map<String, Json>) -> Result<Vec<Value>, String> {
+    fn parse(&self, mut row: Map<String, Json>, line: usize) -> Result<Vec<Value>, WholeError> {
+        let invalid = |what: &str, column: &str| WholeError::Line {
+            line,
+            why: format!("{what} column `{column}` in table {}", self.name),
+        };
         let value = |(name, kind): &(&'static str, Kind)| {
-            let wrong = || format!("invalid value for column `{name}` in table {}", self.name);
-            let cell =
-                row.remove(*name).ok_or_else(|| format!("missing column `{name}` in table {}", self.name))?;
+            let wrong = || invalid("invalid value for", name);
+            let cell = row.remove(*name).ok_or_else(|| invalid("missing", name))?;
             Ok(match (kind, cell) {
                 (Text, Json::Null) => Value::Text(None),
                 (Text, Json::String(text)) => Value::Text(Some(text)),
@@ -321,9 +324,9 @@ impl Table {
                 _ => return Err(wrong()),
             })
         };
-        let values = self.columns.iter().map(value).collect::<Result<_, String>>()?;
+        let values = self.columns.iter().map(value).collect::<Result<_, WholeError>>()?;
         match row.keys().next() {
-            Some(more) => Err(format!("unknown column `{more}` in table {}", self.name)),
+            Some(more) => Err(invalid("unknown", more)),
             None => Ok(values),
         }
     }
@@ -373,7 +376,7 @@ impl Whole {
                 Line::Row { table, row } => {
                     let known = TABLES.iter().find(|known| known.name == table);
                     let table = known.ok_or_else(|| wrong(format!("unknown table `{table}`")))?;
-                    rows.push((table, table.parse(row).map_err(wrong)?));
+                    rows.push((table, table.parse(row, line)?));
                 }
                 Line::End { end } if end.rows == rows.len() => return Ok(Self { rows }),
                 Line::End { end } => {

@@ -3,13 +3,14 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, PoisonError, Weak,
+        Arc, Weak,
         atomic::{AtomicU32, Ordering::Relaxed},
     },
 };
 
 use warren_testkit::Postgres;
 
+use parking_lot::Mutex;
 use warren_core::id::{AgentId, CallerId, CustomerId, GatewayId, GroupId, Name, TokenId, UserId};
 
 use super::*;
@@ -54,7 +55,7 @@ impl Opened {
 /// One server for all tests that run at the same time.
 fn shared_server() -> Arc<Postgres> {
     static SHARED: Mutex<Weak<Postgres>> = Mutex::new(Weak::new());
-    let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut shared = SHARED.lock();
     if let Some(server) = shared.upgrade() {
         return server;
     }

@@ -23,7 +23,7 @@ use super::Api;
 use crate::{auth::Actor, error::Problem};
 
 /// A group elects a new leader well within this time.
-const PROPOSE_MAX: Duration = Duration::from_secs(8);
+pub(crate) const PROPOSE_MAX: Duration = Duration::from_secs(8);
 /// A group whose members all support a feature level uses that level within this time.
 const RAISED_WITHIN: Duration = Duration::from_secs(3);
 const RAISED_POLL: Duration = Duration::from_millis(300);
@@ -36,11 +36,12 @@ pub(crate) async fn propose(
     group: GroupId,
     author: &str,
     command: Command,
+    timeout: Duration,
 ) -> Result<u64, Problem> {
     let request_id = RequestId(rand::rng().random()).to_string();
     let ask =
         ChangeRequest { request_id, author: author.to_owned(), command: Some(command), ..Default::default() };
-    let response = registry.propose(group, ask, PROPOSE_MAX).await?;
+    let response = registry.propose(group, ask, timeout).await?;
     match response.outcome {
         Some(Outcome::Revision(revision)) => Ok(revision),
         Some(Outcome::Refused(refused)) => Err(Problem::refused(refused)),
@@ -63,7 +64,7 @@ impl Api {
     ) -> Result<u64, Problem> {
         let (until, author) = (Instant::now() + RAISED_WITHIN, actor.0.label());
         loop {
-            match propose(&self.context.registry, group.id, &author, command.clone()).await {
+            match propose(&self.context.registry, group.id, &author, command.clone(), PROPOSE_MAX).await {
                 // A group that was just founded needs a moment to learn which level all its members support.
                 Err(problem) if problem.reason == "feature_level_too_low" && Instant::now() < until => {
                     sleep(RAISED_POLL).await

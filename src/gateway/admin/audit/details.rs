@@ -1,10 +1,8 @@
 //! Details of a change, collected while it is made, for its entry in the audit.
 
-use std::{
-    fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{fmt, sync::Arc};
 
+use parking_lot::Mutex;
 use warren_store::Scope;
 
 /// Belongs to one call.
@@ -20,7 +18,7 @@ pub(crate) struct Noted {
 
 impl Notes {
     pub(crate) fn about(&self, scope: Scope) {
-        self.lock().scope = Some(scope);
+        self.0.lock().scope = Some(scope);
     }
 
     /// Notes what no longer holds.
@@ -35,14 +33,10 @@ impl Notes {
 
     /// Adds one line with its mark.
     pub(crate) fn change(&self, line: String) {
-        self.lock().changes.push(line);
+        self.0.lock().changes.push(line);
     }
 
     pub(crate) fn take(&self) -> Noted {
-        std::mem::take(&mut self.lock())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Noted> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        std::mem::take(&mut self.0.lock())
     }
 }

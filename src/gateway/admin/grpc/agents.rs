@@ -59,7 +59,8 @@ impl Agents for Services {
             }
             api.note_member(
                 &agent,
-                ("admin_state", |member| member.intent.as_str().to_owned()),
+                "admin_state",
+                |member| member.intent.as_str().to_owned(),
                 intent.as_str(),
             );
             let command =
@@ -94,11 +95,7 @@ impl Agents for Services {
                 return Err(Problem::field("weight", message).with_reason("invalid_weight"));
             }
             let (agent, group) = api.find_member(&asked.agent).await?;
-            api.note_member(
-                &agent,
-                ("weight", |member| member.weight.to_string()),
-                &asked.weight.to_string(),
-            );
+            api.note_member(&agent, "weight", |member| member.weight.to_string(), &asked.weight.to_string());
             let command = SetWeight { member: agent.id.to_string(), weight: asked.weight };
             let revision = api.propose(&group, &actor, Command::Weight(command)).await?;
             Ok(ChangeResponse { revision })
@@ -117,7 +114,7 @@ impl Agents for Services {
                 return Err(Problem::field("tier", message).with_reason("invalid_tier"));
             }
             let (agent, group) = api.find_member(&asked.agent).await?;
-            api.note_member(&agent, ("tier", |member| member.tier.to_string()), &asked.tier.to_string());
+            api.note_member(&agent, "tier", |member| member.tier.to_string(), &asked.tier.to_string());
             let command = SetTier { member: agent.id.to_string(), tier: asked.tier };
             let revision = api.propose(&group, &actor, Command::Tier(command)).await?;
             Ok(ChangeResponse { revision })
@@ -226,13 +223,19 @@ impl Api {
     }
 
     /// Notes a member's old and new value for the audit.
-    fn note_member(&self, agent: &AgentRecord, (what, of): (&str, fn(&SnapshotMember) -> String), new: &str) {
+    fn note_member(
+        &self,
+        agent: &AgentRecord,
+        setting: &str,
+        current: fn(&SnapshotMember) -> String,
+        new: &str,
+    ) {
         let observed = self.context.registry.group(agent.group);
         let view = observed.and_then(|observed| observed.view.clone());
         if let Some(member) = view.as_ref().and_then(|view| view.members.get(&agent.id)) {
-            self.notes.was(format_args!("{what} {}", of(member)));
+            self.notes.was(format_args!("{setting} {}", current(member)));
         }
-        self.notes.is(format_args!("{what} {new}"));
+        self.notes.is(format_args!("{setting} {new}"));
     }
 
     pub(crate) async fn find_member(&self, text: &str) -> Result<(AgentRecord, GroupRecord), Problem> {

@@ -144,7 +144,7 @@ impl Provider {
         return_to: &str,
     ) -> Result<Value, LoginError> {
         let secret = self.secret().await?;
-        let question = self.question(endpoints, secret.as_deref(), (code, attempt, return_to));
+        let question = self.question(endpoints, secret.as_deref(), code, attempt, return_to);
         let (status, said) = ask(&self.config, question).await?;
         if status == StatusCode::OK {
             return Ok(said);
@@ -160,7 +160,9 @@ impl Provider {
         &self,
         endpoints: &'a Endpoints,
         secret: Option<&str>,
-        (code, attempt, return_to): (&str, &Attempt, &str),
+        code: &str,
+        attempt: &Attempt,
+        return_to: &str,
     ) -> Question<'a> {
         let client_id = &self.config.client_id;
         let mut form = Serializer::new(String::new());
@@ -235,11 +237,8 @@ mod tests {
                 "token_endpoint_auth_methods_supported": methods,
             });
             let endpoints = Endpoints::deserialize(endpoints).unwrap();
-            let question = Provider::new(test_config()).question(
-                &endpoints,
-                secret,
-                ("c", &Attempt::new(), "https://a"),
-            );
+            let question =
+                Provider::new(test_config()).question(&endpoints, secret, "c", &Attempt::new(), "https://a");
             (question.form.unwrap(), question.authorization)
         };
         let (form, head) = asked(Some("a&b"), &["client_secret_post", "client_secret_basic"]);

@@ -176,18 +176,16 @@ pub(crate) async fn ask(tunnel: &Handle, head: &Parts, body: Bytes) -> Result<Re
     let slow = |_| Unanswered::Unreached(format!("connection timed out after {}s", REACH_WITHIN.as_secs()));
     let (mut sender, connection) = timeout(REACH_WITHIN, reach).await.map_err(slow)??;
     let connection = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(connection));
+    let lost = |error: &dyn std::error::Error| Unanswered::Lost(error.to_string());
     let answer = async {
-        let answer = sender.send_request(again(head, body)).await.map_err(|error| error.to_string())?;
+        let answer = sender.send_request(again(head, body)).await.map_err(|error| lost(&error))?;
         let (head, body) = answer.into_parts();
-        let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(|error| error.to_string())?;
-        Ok::<Response, String>(Response::from_parts(head, Body::new(body)))
+        let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(|error| lost(&*error))?;
+        Ok::<_, Unanswered>(Response::from_parts(head, Body::new(body)))
     };
     let answer = timeout(ANSWER_WITHIN, answer).await;
     drop(connection);
-    match answer {
-        Ok(answer) => answer.map_err(Unanswered::Lost),
-        Err(_) => Err(Unanswered::Lost(format!("no response within {}s", ANSWER_WITHIN.as_secs()))),
-    }
+    answer.map_err(|_| Unanswered::Lost(format!("no response within {}s", ANSWER_WITHIN.as_secs())))?
 }
 
 /// The same call, marked as passed on.

@@ -69,7 +69,7 @@ async fn open(door: &Door, calls: Router, seats: &Arc<Seats>, request: Request) 
     let watcher = Watcher { calls, token, from, seat: seat.clone(), events };
     // A task of its own: a reader that stalls must not stop a watcher that others wait for.
     tokio::spawn(async move {
-        let all: FuturesUnordered<_> = watches.iter().map(|watch| watcher.follow(watch)).collect();
+        let all: FuturesUnordered<_> = watches.iter().map(|(name, uri)| watcher.follow(name, uri)).collect();
         tokio::select! {
             _ = all.any(|ended| async move { ended == Ended::Stream }) => {}
             () = watcher.events.closed() => {}
@@ -119,8 +119,8 @@ enum Ended {
 }
 
 impl Watcher {
-    async fn follow(&self, (name, uri): &(String, Uri)) -> Ended {
-        let (name, hasher, mut last) = (Value::from(&**name), RandomState::new(), None);
+    async fn follow(&self, name: &str, uri: &Uri) -> Ended {
+        let (name, hasher, mut last) = (Value::from(name), RandomState::new(), None);
         loop {
             let (status, body) = self.seat.in_turn(self.look(uri)).await;
             let seen = hasher.hash_one(&body);

@@ -11,24 +11,22 @@
 use std::{error::Error, sync::Arc, time::Duration};
 
 use prost::Message;
-use rand::random;
+
 use tokio::time::sleep;
 use tracing::{debug, info, warn};
 use warren_api::{
     convert::Snapshot,
-    v1::{
-        ChangeRequest, ConfigChange, GroupSnapshot, change_request::Command, config_change::Change,
-        propose_response::Outcome,
-    },
+    v1::{ConfigChange, GroupSnapshot, change_request::Command, config_change::Change},
 };
 use warren_core::{
     config::GroupConfig,
     fields::ConfigError,
     id::{AgentId, GroupId},
-    state::RequestId,
 };
 use warren_proxy::registry::Registry;
 use warren_store::{AgentRecord, Result, Store, audit};
+
+use crate::api::propose::propose;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 const ASK_WITHIN: Duration = Duration::from_secs(5);
@@ -100,7 +98,9 @@ async fn restore(registry: &Registry, store: &Store, group: GroupId) {
             return warn!(%group, error = &error as &dyn Error, "failed to restore group config, retrying");
         }
     };
-    match put(registry, group, view.revision, document).await {
+    let change =
+        ConfigChange { expected_revision: Some(view.revision), change: Some(Change::Replace(document)) };
+    match propose(registry, group, WHO, Command::Config(change), ASK_WITHIN).await {
         Ok(revision) => {
             info!(%group, revision, "restored the group's config after the group was bootstrapped again");
             let (subject, made) = (format!("{group} revision {revision}"), audit::made(revision));
@@ -109,7 +109,7 @@ async fn restore(registry: &Registry, store: &Store, group: GroupId) {
                 warn!(%group, error = &error as &dyn Error, "failed to mark group config as restored");
             }
         }
-        Err(why) => warn!(%group, error = why, "failed to restore group config, retrying"),
+        Err(error) => warn!(%group, error = error.message, "failed to restore group config, retrying"),
     }
 }
 
@@ -123,23 +123,6 @@ fn together(inherited: &str, since: &str) -> Result<String, ConfigError> {
         config.destinations = since.destinations;
     }
     Ok(config.to_yaml())
-}
-
-async fn put(registry: &Registry, group: GroupId, revision: u64, document: String) -> Result<u64, String> {
-    let change = ConfigChange { expected_revision: Some(revision), change: Some(Change::Replace(document)) };
-    let ask = ChangeRequest {
-        request_id: RequestId(random()).to_string(),
-        author: WHO.to_owned(),
-        command: Some(Command::Config(change)),
-        ..Default::default()
-    };
-    let answer = registry.propose(group, ask, ASK_WITHIN).await.map_err(|error| error.to_string())?;
-    match answer.outcome {
-        Some(Outcome::Revision(revision)) => Ok(revision),
-        Some(Outcome::Refused(refused)) => Err(refused.message),
-        Some(Outcome::Failed(failed)) => Err(failed.message),
-        None => Err("empty response from the agent".to_owned()),
-    }
 }
 
 #[cfg(test)]

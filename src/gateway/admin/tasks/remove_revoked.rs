@@ -16,7 +16,7 @@ use warren_core::id::{AgentId, GroupId};
 use warren_proxy::registry::Registry;
 use warren_store::{Store, audit};
 
-use crate::api::propose::propose;
+use crate::api::propose::{PROPOSE_MAX, propose};
 
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 /// Pause after a group has refused, or has not answered.
@@ -65,7 +65,7 @@ impl Leavers {
     /// Returns whether the group has removed the member.
     async fn ask(&self, group: GroupId, member: AgentId) -> bool {
         let command = Command::Remove(RemoveMember { member: member.to_string() });
-        match propose(&self.registry, group, AUTHOR, command).await {
+        match propose(&self.registry, group, AUTHOR, command, PROPOSE_MAX).await {
             Ok(_) => {
                 info!(%group, agent = %member, "removed the revoked agent from its group");
                 audit::write(&self.store, AUTHOR, "agents.remove", &member.to_string(), "ok").await;

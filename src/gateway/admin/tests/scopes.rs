@@ -247,7 +247,7 @@ fn or(text: String, other: &str) -> String {
     if text.is_empty() { other.to_owned() } else { text }
 }
 
-async fn user(world: &World, role: UserRole, (customer, group): (&str, &str)) -> String {
+async fn user(world: &World, role: UserRole, customer: &str, group: &str) -> String {
     let asked = CreateUserRequest {
         name: role.to_string(),
         role: v1::UserRole::from_str_name(&format!("USER_ROLE_{}", role.as_str().to_uppercase()))
@@ -285,9 +285,9 @@ async fn what_is_outside_of_a_scope_does_not_exist_for_its_users(by: By) {
     let _own = Estate::new(&there, "acme", "site").await;
     let (sibling, stranger) =
         (Estate::new(&there, "acme", "annex").await, Estate::new(&there, "zulu", "vault").await);
-    let mut users = vec![(user(&there, UserRole::Admin, ("", "acme/site")).await, vec![&sibling, &stranger])];
+    let mut users = vec![(user(&there, UserRole::Admin, "", "acme/site").await, vec![&sibling, &stranger])];
     for role in UserRole::ALL {
-        users.push((user(&there, role, ("acme", "")).await, vec![&stranger]));
+        users.push((user(&there, role, "acme", "").await, vec![&stranger]));
     }
     // Tokens that were valid before are looked up, however many calls fail later.
     for (token, _) in &users {

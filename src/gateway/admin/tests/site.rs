@@ -3,10 +3,11 @@
 use std::{
     collections::BTreeMap,
     pin::Pin,
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
+use parking_lot::Mutex;
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 use tokio::{
     io::duplex,
@@ -122,7 +123,7 @@ impl Site {
 
     /// The authors of the applied changes, in order.
     pub(crate) fn authors(&self) -> Vec<String> {
-        self.member.authors.lock().unwrap().clone()
+        self.member.authors.lock().clone()
     }
 
     /// Ends the agent's tunnel.
@@ -187,7 +188,7 @@ impl Member {
         });
         match outcome.unwrap() {
             Ok(accepted) => {
-                self.authors.lock().unwrap().push(request.author);
+                self.authors.lock().push(request.author);
                 Outcome::Revision(accepted.revision)
             }
             Err(refusal) => {

@@ -33,8 +33,15 @@ const ALONE_MAX: Duration = Duration::from_millis(50);
 /// A gateway that was frozen in a look has not worked for so long.
 const STEP_MAX: Duration = Duration::from_millis(100);
 
-/// A customer, or a group without one, or those who see everything.
-type Party = (Option<CustomerId>, Option<GroupId>);
+/// The unit of fairness among event streams.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum Party {
+    /// Users with access to all groups.
+    Global,
+    Customer(CustomerId),
+    /// A group that has no customer.
+    Group(GroupId),
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Seats {
@@ -55,13 +62,16 @@ pub(super) struct Seat {
 
 impl Seats {
     pub(super) fn take(self: &Arc<Self>, user: UserId, scope: &Scope) -> Result<Seat, Problem> {
-        let (customer, group) = ids(Some(scope));
-        let party = (customer, group.filter(|_| customer.is_none()));
+        let party = match ids(Some(scope)) {
+            (Some(customer), _) => Party::Customer(customer),
+            (None, Some(group)) => Party::Group(group),
+            (None, None) => Party::Global,
+        };
         // Holding this lock also makes the three checks atomic.
         let mut queues = self.party_queues.lock();
         // The overall limit exempts the gateway's operators, so customers cannot lock them out.
         let (true, Ok(party_permit), Ok(user_permit)) = (
-            party == (None, None) || self.by_party.in_use() < STREAMS_MAX,
+            party == Party::Global || self.by_party.in_use() < STREAMS_MAX,
             self.by_party.try_acquire_up_to(party, OF_PARTY_MAX),
             self.by_user.try_acquire_up_to((party, user), OF_USER_MAX),
         ) else {
