@@ -22,10 +22,7 @@ use crate::{
     api::Api,
     auth::Actor,
     error::Problem,
-    peers::{
-        fanout::{Missing, Untold},
-        forward::Asked,
-    },
+    peers::{fanout::Missing, forward::Asked},
     validate,
 };
 
@@ -69,19 +66,8 @@ impl Sessions for Services {
         let total_open = u64::try_from(open).unwrap_or(u64::MAX);
         let mut list = ListSessionsResponse { sessions, total_open, ..Default::default() };
         if let Some(others) = others {
-            let mut earlier = Missing::new();
-            let hear = |gateway, mut theirs: ListSessionsResponse| {
-                if cursor.at(gateway).is_some()
-                    && merge::knows_no_pages(&theirs, limit.max(asked.page_size as usize))
-                {
-                    earlier.insert(gateway, Untold::new("its version does not support pagination"));
-                } else {
-                    cursor.drop_listed(gateway, &mut theirs.sessions);
-                    merge::join(&mut list, gateway, theirs, limit);
-                }
-            };
-            let mut missing = api.ask_every(&others, &asked, hear).await?;
-            missing.extend(earlier);
+            let hear = |gateway, theirs| merge::join(&mut list, gateway, theirs, limit);
+            let missing = api.ask_every(&others, &asked, hear).await?;
             list.unreachable = merge::told(missing);
         }
         if list.sessions.len() == limit {

@@ -25,11 +25,6 @@ impl Api {
             Code::PermissionDenied => {
                 Problem::new(Code::PermissionDenied, "remote_logs_disabled", status.message())
             }
-            Code::Unimplemented => Problem::new(
-                Code::FailedPrecondition,
-                "agent_too_old",
-                "this agent does not support remote logs; upgrade the agent",
-            ),
             _ => Problem::new(Code::Unavailable, "unreachable", status.message()),
         })?;
         let lines =

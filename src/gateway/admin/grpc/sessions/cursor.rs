@@ -23,18 +23,6 @@ impl Cursor {
         self.0
             .extend(page.iter().filter_map(|session| Some((session.gateway.parse().ok()?, mark(session)?))));
     }
-
-    /// A gateway of an earlier release answers with its first page each time. Leaves out what was listed of it.
-    pub(super) fn drop_listed(&self, gateway: GatewayId, page: &mut Vec<Session>) {
-        let Some(at) = self.at(gateway) else { return };
-        if let Some(last) = page.iter().position(|session| mark(session) == Some(at)) {
-            page.drain(..=last);
-        }
-        // The marked session may have ended since.
-        page.retain(|session| {
-            mark(session).is_none_or(|own| own.closed_ms > 0 || at.closed_ms == 0 && own.id < at.id)
-        });
-    }
 }
 
 fn mark(session: &Session) -> Option<Mark> {
@@ -69,16 +57,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_that_comes_again_is_not_listed_again() {
+    fn cursor_points_at_last_listed_session_and_round_trips() {
         let gateway = GatewayId::from_random(1);
         let session =
             |id: &str| Session { id: id.into(), gateway: gateway.to_string(), ..Session::default() };
-        let (mut cursor, mut page) = (Cursor::default(), ["3", "2", "1"].map(session).to_vec());
-        cursor.pass(&page[..2]);
-        cursor.to_string().parse::<Cursor>().unwrap().drop_listed(gateway, &mut page);
-        assert_eq!(page, [session("1")]);
-        page.insert(0, session("3"));
-        cursor.drop_listed(gateway, &mut page);
-        assert_eq!(page, [session("1")], "also without the marked one");
+        let mut cursor = Cursor::default();
+        cursor.pass(&["3", "2"].map(session));
+        assert_eq!(cursor.at(gateway).map(|mark| mark.id), Some(2));
+        assert_eq!(cursor.to_string().parse::<Cursor>().unwrap(), cursor);
     }
 }

@@ -37,11 +37,6 @@ pub(super) fn join(
     list.sessions = merged.take(limit).collect();
 }
 
-/// A gateway of an earlier release fills each page with the same sessions.
-pub(super) fn knows_no_pages(theirs: &ListSessionsResponse, limit: usize) -> bool {
-    theirs.sessions.len() >= limit && theirs.next_page_token.is_empty()
-}
-
 /// Returns the more useful of two records of one trace: one that was tried on a member, then the newer.
 pub(super) fn better(one: Option<Session>, other: Session) -> Session {
     let tells = |session: &Session| (!session.attempts.is_empty(), time::to_millis(session.start_time));
