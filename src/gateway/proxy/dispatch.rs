@@ -41,10 +41,10 @@ use warren_tunnel::{
 };
 
 use crate::{
-    metrics::{self, SessionMeters},
+    metrics,
     neighbours::Neighbours,
     registry::{Asked, Chosen, Lease, Registry},
-    sessions::{Attempt, Entry, Failure, Outcome, SessionLog, Wanted},
+    sessions::{Attempt, Entry, Failure, Outcome, SessionLog, SessionMeters, Wanted},
 };
 
 mod attempt;

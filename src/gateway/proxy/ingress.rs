@@ -30,7 +30,10 @@ use warren_gateway_config::config::{IngressConfig, PortRange};
 use warren_store::{Store, StoreError};
 
 use crate::{
-    callers::Callers, dispatch::Dispatcher, metrics::SessionMeters, registry::Registry, sessions::Wanted,
+    callers::Callers,
+    dispatch::Dispatcher,
+    registry::Registry,
+    sessions::{SessionMeters, Wanted},
 };
 
 pub(crate) mod accept;

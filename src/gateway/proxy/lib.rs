@@ -15,15 +15,16 @@ pub mod control;
 pub mod dispatch;
 mod ends;
 pub mod follow;
+pub mod group_metrics;
 pub mod holders;
 pub mod ingress;
 pub mod listener;
 pub mod metrics;
 pub mod neighbours;
+pub mod peer_listener;
 pub mod registry;
 pub mod requester;
 pub mod sessions;
-pub mod spans;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod tokens;

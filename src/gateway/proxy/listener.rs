@@ -48,7 +48,7 @@ use crate::{
     callers::{Asks, Callers, ENDPOINTS_PATH, Named},
     ingress::accept,
     metrics::{Rejected, rejected},
-    neighbours::Guests,
+    peer_listener::Guests,
     requester::{REASON, Requester},
     tunnels::Tunnels,
 };

@@ -30,13 +30,9 @@ use warren_tunnel::{Bundles, Config, Handle, Liveness, Status};
 use crate::metrics;
 
 pub mod calls;
-mod guests;
 mod links;
-#[cfg(test)]
-mod tests;
 mod turns;
 
-pub use guests::Guests;
 pub use links::Links;
 use turns::Turns;
 

@@ -20,8 +20,6 @@ use warren_core::{
     trace::SpanId,
 };
 
-use crate::{metrics::SessionMeters, spans::Spans};
-
 mod appender;
 mod ended;
 mod entry;
@@ -29,10 +27,12 @@ mod filter;
 mod kept;
 mod lines;
 mod live;
+mod meters;
 mod outcome;
 mod record;
 mod rejected;
 mod search;
+mod spans;
 
 use appender::Appender;
 use ended::Ended;
@@ -40,11 +40,14 @@ pub use entry::Entry;
 pub use filter::{CalledBy, Mark, SessionFilter};
 pub use lines::Lines;
 use live::Live;
+pub use meters::SessionMeters;
 pub use outcome::{Failure, Outcome};
 pub use record::{Attempt, SessionRecord};
 pub use rejected::NO_GROUP;
 use rejected::RejectionLimits;
 pub use search::Search;
+pub(crate) use spans::PassedOn;
+pub use spans::Spans;
 
 /// How many sessions are remembered that closed normally.
 pub const CLOSED_MAX: usize = 10_000;

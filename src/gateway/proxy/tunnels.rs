@@ -270,7 +270,7 @@ impl Shared {
         let tunnel = match self.registry.admit(&identity, hello, handle.clone()) {
             Ok(tunnel) => tunnel,
             Err(refused) => {
-                rejected(Rejected::NotAdmitted(refused));
+                rejected(Rejected::NotAdmitted(refused.as_str()));
                 handle.close(refused.close_reason(), &refused.to_string());
                 return info!(agent = %member, reason = refused.as_str(), "tunnel rejected");
             }
@@ -386,7 +386,7 @@ impl Refused {
             Self::Revoked(_) => Rejected::Revoked,
             Self::Unknown(_) => Rejected::UnknownAgent,
             Self::Stopping => Rejected::Stopping,
-            Self::Drill(_) => Rejected::NotAdmitted(NotAdmitted::Drill),
+            Self::Drill(_) => Rejected::NotAdmitted(NotAdmitted::Drill.as_str()),
             Self::Full { .. } => Rejected::TunnelsFull,
             Self::Store(_) => Rejected::Store,
             Self::Upgrade(_) => Rejected::Upgrade,

@@ -48,10 +48,10 @@ use warren_proxy::{
     follow::Follower,
     ingress::{Ingress, IngressError, bind},
     listener::{ALPN, Front, ListenerLimits},
-    neighbours::{Guests, Links, Neighbours},
+    neighbours::{Links, Neighbours},
+    peer_listener::Guests,
     registry::Registry,
-    sessions::{Lines, SessionLog},
-    spans::Spans,
+    sessions::{Lines, SessionLog, Spans},
     tunnels::{TunnelLimits, Tunnels},
     views,
 };

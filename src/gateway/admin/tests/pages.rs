@@ -1,10 +1,7 @@
 //! Long lists: their pages make up the whole.
 
 use serde_json::{Value, json};
-use warren_proxy::{
-    metrics::SessionMeters,
-    sessions::{Failure, Outcome, Wanted},
-};
+use warren_proxy::sessions::{Failure, Outcome, SessionMeters, Wanted};
 
 use super::{rest::ask, world::World};
 

@@ -7,10 +7,7 @@ use warren_core::{
     id::{AgentId, CallerId, CustomerId, GroupId, TokenId, UserId},
     secret_policy::SecretPolicy,
 };
-use warren_proxy::{
-    metrics::SessionMeters,
-    sessions::{Entry, Wanted},
-};
+use warren_proxy::sessions::{Entry, SessionMeters, Wanted};
 use warren_store::{Store, UserRole};
 
 use super::{

@@ -2,8 +2,7 @@ use tonic::Code;
 use warren_api::v1::{GetSessionRequest, ListSessionsRequest};
 use warren_core::id::GatewayId;
 use warren_proxy::{
-    metrics::SessionMeters,
-    sessions::{Outcome, Wanted},
+    sessions::{Outcome, SessionMeters, Wanted},
     testing,
 };
 use warren_store::GatewayRecord;

@@ -22,8 +22,7 @@ use super::{Lost, Shared, attempt::Failed, early::Early, length_of};
 use crate::{
     metrics,
     neighbours::{self, Neighbour},
-    sessions::{Entry, Wanted},
-    spans::PassedOn,
+    sessions::{Entry, PassedOn, Wanted},
 };
 
 /// Time for the other gateway to try its members one after the other.

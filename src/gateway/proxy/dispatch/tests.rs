@@ -5,7 +5,6 @@ use warren_tunnel::{CloseReason, Incoming};
 
 use super::*;
 use crate::{
-    metrics::SessionMeters,
     sessions::{SessionFilter, SessionRecord},
     testing::*,
 };

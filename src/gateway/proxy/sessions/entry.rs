@@ -15,8 +15,7 @@ use warren_core::{
 };
 use warren_tunnel::Meter;
 
-use super::{Attempt, Failure, Outcome, SessionLog, kept, live::Live};
-use crate::spans::PassedOn;
+use super::{Attempt, Failure, Outcome, PassedOn, SessionLog, kept, live::Live};
 
 /// The record of a running session. If it is dropped without [`Entry::end`], the session counts as stopped by
 /// the gateway.

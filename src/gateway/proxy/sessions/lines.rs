@@ -172,10 +172,7 @@ mod tests {
     use warren_core::id::GroupId;
 
     use super::*;
-    use crate::{
-        metrics::SessionMeters,
-        sessions::{SessionLog, Wanted},
-    };
+    use crate::sessions::{SessionLog, SessionMeters, Wanted};
 
     fn end_one(log: &SessionLog, resource: &str) {
         let wanted = Wanted { group: GroupId::from_random(1), resource: resource.parse().unwrap() };

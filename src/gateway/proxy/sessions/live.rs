@@ -5,8 +5,7 @@ use std::sync::Arc;
 use warren_core::{id::GroupId, trace::SpanId};
 use warren_tunnel::Meter;
 
-use super::{Attempt, SessionRecord};
-use crate::{metrics::SessionMeters, spans::Story};
+use super::{Attempt, SessionMeters, SessionRecord, spans::Story};
 
 /// A session that is open or being opened.
 #[derive(Debug)]

@@ -5,8 +5,6 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use warren_tunnel::{OpenResult, ResetReason};
 
-use crate::metrics;
-
 /// The state of a session, or how it ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "&'static str", try_from = "String")]
@@ -68,7 +66,7 @@ impl Outcome {
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Open => "open",
-            Self::Closed => metrics::CLOSED,
+            Self::Closed => "closed",
             Self::Cut(reason) => reason.as_str(),
             Self::NotOpened(failure) => failure.as_str(),
         }

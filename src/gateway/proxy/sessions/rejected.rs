@@ -98,8 +98,7 @@ impl SessionLog {
 mod tests {
     use super::*;
     use crate::{
-        metrics::SessionMeters,
-        sessions::{FAILED_MAX, SessionFilter},
+        sessions::{FAILED_MAX, SessionFilter, SessionMeters},
         testing::{group, name},
     };
 

@@ -14,7 +14,7 @@ use tokio::{
 use tracing::{debug, info, warn};
 use warren_core::id::{AgentId, GroupId, Name};
 use warren_gateway_config::setup::{self, CallerCertificate, SetupError};
-use warren_proxy::metrics;
+use warren_proxy::{group_metrics, metrics};
 use warren_store::{Store, StoreError, clock::now_ms};
 
 use super::Parts;
@@ -190,17 +190,17 @@ async fn show(parts: &Parts, shown: &mut BTreeMap<GroupId, Shown>) {
         }
         let standing = parts.registry.standing(group.group, now_ms());
         let open = open.remove(&group.group).unwrap_or_default();
-        let members = metrics::show_group(&group, &standing, &parts.registry.names(group.group), open);
+        let members = group_metrics::show_group(&group, &standing, &parts.registry.names(group.group), open);
         let label = group.label.clone();
         if let Some(was) = before.get(&group.group).filter(|was| was.label == label) {
-            metrics::clear_members(&label, was.members.difference(&members));
+            group_metrics::clear_members(&label, was.members.difference(&members));
             before.remove(&group.group);
         }
         shown.insert(group.group, Shown { label, members });
     }
     for Shown { label, members } in before.values() {
-        metrics::clear_group(label);
-        metrics::clear_members(label, members.iter());
+        group_metrics::clear_group(label);
+        group_metrics::clear_members(label, members.iter());
     }
     metrics::certificate("ca", parts.foundation.authority.current().root().validity().not_after);
     if let Ok(validity) = parts.certificate.key.validity() {

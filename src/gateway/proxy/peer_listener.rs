@@ -29,11 +29,11 @@ use warren_tunnel::{
     websocket::Side,
 };
 
-use super::{calls, of_place};
 use crate::{
     dispatch::{CANCEL_LOOKUP, Dispatcher},
     ends,
     metrics::{Rejected, rejected},
+    neighbours::{calls, of_place},
     registry::Registry,
     sessions::Wanted,
 };
@@ -153,13 +153,13 @@ impl Guests {
 
     /// Whether the gateway is let in at this moment.
     #[cfg(test)]
-    pub(super) async fn lets_in(&self, identity: &GatewayIdentity) -> Result<(), &'static str> {
+    async fn lets_in(&self, identity: &GatewayIdentity) -> Result<(), &'static str> {
         self.shared.check(identity).await.map_err(|refused| refused.metric().as_str())
     }
 
     /// Serves a tunnel whose bytes the test moves.
     #[cfg(test)]
-    pub(super) async fn attend(&self, tunnel: &Handle, api: &Router) {
+    async fn attend(&self, tunnel: &Handle, api: &Router) {
         self.shared.attend(tunnel, api).await;
     }
 
@@ -289,3 +289,6 @@ impl Refused {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

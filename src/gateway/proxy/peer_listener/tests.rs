@@ -2,6 +2,10 @@
 
 use std::{
     net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
     time::{Duration, SystemTime},
 };
 
@@ -9,16 +13,17 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
 };
+use warren_core::id::GatewayId;
 use warren_identity::{GatewayIdentity, Validity};
 use warren_store::{GatewayRecord, Store};
-use warren_tunnel::{Budget, Config, Hello, Incoming, OpenResult};
+use warren_tunnel::{Budget, Config, Handle, Hello, Incoming, OpenResult};
 
-use super::*;
+use super::Guests;
 use crate::{
     dispatch::{DispatchLimits, Dispatcher, Stages},
-    metrics::SessionMeters,
+    neighbours::{Neighbours, of_place, place},
     registry::Registry,
-    sessions::{SessionLog, SessionRecord, Wanted},
+    sessions::{SessionLog, SessionMeters, SessionRecord, Wanted},
     testing::*,
 };
 

@@ -124,11 +124,11 @@ impl Sink for Kept {
 
 #[test]
 fn what_came_before_the_session_was_open_is_told_then_and_once() {
-    use crate::sessions::{SessionLog, Wanted};
+    use crate::sessions::{SessionLog, SessionMeters, Wanted};
 
     let kept = Kept::default();
     let log = SessionLog::new(Spans::new(Tracer::new(Sample::ALL, kept.clone()), gateway()));
-    let meters = crate::metrics::SessionMeters::of("g".into());
+    let meters = SessionMeters::of("g".into());
     let wanted = Wanted { group: GroupId::from_random(1), resource: "db".parse().unwrap() };
     let begin = || log.begin(&wanted, &meters, "127.0.0.1:9".parse().unwrap(), TRACE.0);
     let names = || std::mem::take(&mut *kept.0.lock().unwrap());
@@ -150,11 +150,11 @@ fn what_came_before_the_session_was_open_is_told_then_and_once() {
 
 #[test]
 fn a_trace_that_is_not_followed_is_not_told_of() {
-    use crate::sessions::{SessionLog, Wanted};
+    use crate::sessions::{SessionLog, SessionMeters, Wanted};
 
     let kept = Kept::default();
     let log = SessionLog::new(Spans::new(Tracer::new("0".parse().unwrap(), kept.clone()), gateway()));
-    let meters = crate::metrics::SessionMeters::of("g".into());
+    let meters = SessionMeters::of("g".into());
     let wanted = Wanted { group: GroupId::from_random(1), resource: "db".parse().unwrap() };
     let entry = log.begin(&wanted, &meters, "127.0.0.1:9".parse().unwrap(), TRACE.0);
     entry.carried(attempt("ok", 0, Some(1)), Arc::default());

@@ -11,7 +11,7 @@ use warren_core::{
 };
 use warren_tunnel::{OpenResult, ResetReason};
 
-use crate::sessions::{Attempt, Failure, Outcome, SessionRecord};
+use super::{Attempt, Failure, Outcome, SessionRecord};
 
 /// Sends a gateway's spans. Cheap to clone; by default none are sent.
 #[derive(Debug, Clone, Default)]

@@ -1,0 +1,64 @@
+//! Per-group handles to the session metrics.
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use metrics::{Counter, Histogram, counter, histogram};
+
+use super::Outcome;
+use crate::metrics::{SESSION_BYTES_TOTAL, SESSION_OPEN_DURATION, SESSIONS_TOTAL};
+
+const CLOSED: &str = Outcome::Closed.as_str();
+
+/// The metrics of one group's sessions, looked up once instead of for each session.
+pub struct SessionMeters {
+    /// The group's name.
+    pub(crate) label: Arc<str>,
+    opened: Histogram,
+    /// Counts the most frequent result.
+    closed: Counter,
+    up: Counter,
+    down: Counter,
+}
+
+impl SessionMeters {
+    pub fn of(label: Arc<str>) -> Arc<Self> {
+        let group = || label.to_string();
+        let bytes = |direction| counter!(SESSION_BYTES_TOTAL, "group" => group(), "direction" => direction);
+        // A counter that first appears with its first failure hides that failure from every rate.
+        for result in Outcome::ends() {
+            counter!(SESSIONS_TOTAL, "group" => group(), "result" => result).increment(0);
+        }
+        Arc::new(Self {
+            opened: histogram!(SESSION_OPEN_DURATION, "group" => group()),
+            closed: counter!(SESSIONS_TOTAL, "group" => group(), "result" => CLOSED),
+            up: bytes("to_target"),
+            down: bytes("to_caller"),
+            label,
+        })
+    }
+
+    /// Records how long a caller waited until its target was reached.
+    pub(crate) fn opened(&self, took: Duration) {
+        self.opened.record(took);
+    }
+
+    pub(crate) fn ended(&self, result: &'static str) {
+        if result == CLOSED {
+            self.closed.increment(1);
+        } else {
+            counter!(SESSIONS_TOTAL, "group" => self.label.to_string(), "result" => result).increment(1);
+        }
+    }
+
+    /// Adds bytes that went up and down.
+    pub(crate) fn carried(&self, up: u64, down: u64) {
+        self.up.increment(up);
+        self.down.increment(down);
+    }
+}
+
+impl fmt::Debug for SessionMeters {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SessionMeters").field("label", &self.label).finish_non_exhaustive()
+    }
+}
