@@ -5,14 +5,10 @@
 //! the agent. In return, the gateway tells the agent which agents are revoked, and what it believes about the
 //! group. Members then refuse the revoked agents without asking anyone.
 
-use std::{
-    error::Error,
-    io,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{error::Error, io, sync::Arc, time::Duration};
 
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::{
     sync::watch,
@@ -164,7 +160,7 @@ async fn connect(tunnel: &Tunnel) -> Result<ControlClient<Channel>, ControlError
     // The channel has only this session, and ends with it.
     let session = Mutex::new(Some(session));
     let connector = tower::service_fn(move |_| {
-        let session = session.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let session = session.lock().take();
         std::future::ready(session.map(TokioIo::new).ok_or_else(gone))
     });
     let endpoint = Endpoint::from_static("http://control.warren.internal");

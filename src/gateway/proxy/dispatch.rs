@@ -16,11 +16,12 @@
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::{net::TcpStream, sync::watch};
 use tokio_util::{
     sync::CancellationToken,
@@ -291,7 +292,7 @@ impl Dispatcher {
 impl Shared {
     fn meters_of(&self, group: GroupId) -> Arc<SessionMeters> {
         let label = self.registry.label(group);
-        let mut all = self.meters.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.meters.lock();
         let known = all.get(&group).filter(|meters| meters.label == label).cloned();
         known.unwrap_or_else(|| {
             let meters = SessionMeters::of(label);

@@ -17,10 +17,11 @@ use std::{
     error::Error,
     io,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::{net::TcpListener, sync::watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -228,7 +229,7 @@ impl Ingress {
 
     /// Where callers of a resource connect.
     pub fn address(&self, group: GroupId, resource: &Name) -> Option<SocketAddr> {
-        self.shared.lock().get(&(group, resource.clone())).and_then(|entry| entry.address)
+        self.shared.entries.lock().get(&(group, resource.clone())).and_then(|entry| entry.address)
     }
 
     /// Stops accepting callers for a resource that is gone, and forgets its address. Open sessions continue.
@@ -238,7 +239,8 @@ impl Ingress {
 
     /// Like [`Ingress::close`], for every resource of a group.
     pub async fn close_group(&self, group: GroupId) {
-        let keys: Vec<_> = self.shared.lock().keys().filter(|(of, _)| *of == group).cloned().collect();
+        let keys: Vec<_> =
+            self.shared.entries.lock().keys().filter(|(of, _)| *of == group).cloned().collect();
         for key in keys {
             self.shared.close(&key).await;
         }
@@ -266,21 +268,13 @@ impl Ingress {
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, Entry>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn lock_ports(&self) -> MutexGuard<'_, Ports> {
-        self.ports.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// All groups of one customer share one allowance of ports.
     fn share_of(&self, group: GroupId) -> Claim {
         Claim::Share(self.registry.siblings(group))
     }
 
     fn accept(self: Arc<Self>, key: Key, listener: TcpListener, stop: CancellationToken) {
-        let open = self.lock().get(&key).map(|entry| entry.open.subscribe());
+        let open = self.entries.lock().get(&key).map(|entry| entry.open.subscribe());
         // The listener may have been closed meanwhile.
         let Some(open) = open else { return };
         let (group, resource) = key;
@@ -309,13 +303,13 @@ impl Shared {
     }
 
     async fn close(&self, key: &Key) {
-        let entry = self.lock().remove(key);
+        let entry = self.entries.lock().remove(key);
         self.closed(key, entry).await;
     }
 
     /// Like [`Self::close`], but does nothing while the resource is being made.
     async fn close_unless_reserved(&self, key: &Key) {
-        let entry = match self.lock().entry(key.clone()) {
+        let entry = match self.entries.lock().entry(key.clone()) {
             btree_map::Entry::Occupied(entry) if !entry.get().reserved => Some(entry.remove()),
             _ => None,
         };
@@ -333,7 +327,7 @@ impl Shared {
 
     fn rest(&self, key: &Key, entry: &Entry) {
         if let Some(address) = entry.address {
-            self.lock_ports().freed(key.clone(), address, Instant::now());
+            self.ports.lock().freed(key.clone(), address, Instant::now());
         }
     }
 

@@ -14,11 +14,12 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
-        Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
 };
 
+use parking_lot::RwLock;
 use tokio::{
     sync::{Semaphore, SemaphorePermit, watch},
     time::Instant,
@@ -106,7 +107,7 @@ impl Neighbours {
     /// Gateways to ask for a member of the group, in this order.
     pub fn choices(&self, group: GroupId) -> Vec<Neighbour> {
         let mut choices = self.all();
-        let taker = read(&self.shared.takers).get(&group).copied();
+        let taker = self.shared.takers.read().get(&group).copied();
         choices.sort_by_key(|choice| Some(choice.gateway) != taker);
         choices
     }
@@ -122,7 +123,7 @@ impl Neighbours {
     }
 
     fn with(&self, wanted: impl Fn(&Status) -> bool) -> Vec<Neighbour> {
-        let links = read(&self.shared.links);
+        let links = self.shared.links.read();
         let fits = |tunnel: &Handle| {
             let status = tunnel.status();
             let status = status.borrow();
@@ -158,10 +159,10 @@ impl Neighbours {
 
     /// Notes that `gateway` has taken a caller of the group.
     pub fn took(&self, group: GroupId, gateway: GatewayId) {
-        if read(&self.shared.takers).get(&group) == Some(&gateway) {
+        if self.shared.takers.read().get(&group) == Some(&gateway) {
             return;
         }
-        let mut takers = write(&self.shared.takers);
+        let mut takers = self.shared.takers.write();
         if takers.len() >= TAKERS_MAX {
             takers.clear();
         }
@@ -187,14 +188,14 @@ impl Neighbours {
     /// Updates the metric of connected gateways, if others may exist.
     pub fn show(&self) {
         if !self.is_alone() {
-            metrics::neighbours(read(&self.shared.links).len());
+            metrics::neighbours(self.shared.links.read().len());
         }
     }
 
     /// Sets the tunnel to `gateway`, in place of an earlier one. Returns the tunnel's number.
     pub fn up(&self, gateway: GatewayId, tunnel: Handle) -> u64 {
         let number = self.shared.links_made.fetch_add(1, Relaxed) + 1;
-        let mut links = write(&self.shared.links);
+        let mut links = self.shared.links.write();
         links.insert(gateway, (number, tunnel));
         metrics::neighbours(links.len());
         drop(links);
@@ -204,7 +205,7 @@ impl Neighbours {
     }
 
     fn down(&self, gateway: GatewayId, number: u64) {
-        let mut links = write(&self.shared.links);
+        let mut links = self.shared.links.write();
         if links.get(&gateway).is_some_and(|(newest, _)| *newest == number) {
             links.remove(&gateway);
         }
@@ -214,14 +215,14 @@ impl Neighbours {
     /// Forgets the shares of tunnels to gateways that no longer exist. Shares still held keep working until
     /// released.
     pub(crate) fn keep_rooms(&self, of: &BTreeSet<GatewayId>) {
-        write(&self.shared.rooms).retain(|gateway, _| of.contains(gateway));
+        self.shared.rooms.write().retain(|gateway, _| of.contains(gateway));
     }
 
     fn room(&self, gateway: GatewayId) -> Room {
-        if let Some(room) = read(&self.shared.rooms).get(&gateway) {
+        if let Some(room) = self.shared.rooms.read().get(&gateway) {
             return room.clone();
         }
-        write(&self.shared.rooms).entry(gateway).or_default().clone()
+        self.shared.rooms.write().entry(gateway).or_default().clone()
     }
 
     /// Waits for the right to ask all other gateways at once; it lasts while the permit is held.
@@ -230,7 +231,7 @@ impl Neighbours {
     }
 
     fn tunnels(&self) -> Vec<Handle> {
-        read(&self.shared.links).values().map(|(_, tunnel)| tunnel.clone()).collect()
+        self.shared.links.read().values().map(|(_, tunnel)| tunnel.clone()).collect()
     }
 }
 
@@ -242,12 +243,4 @@ pub(crate) fn place(group: GroupId, resource: &Name) -> String {
 pub(crate) fn of_place(text: &str) -> Option<(GroupId, Name)> {
     let (group, resource) = text.split_once('/')?;
     Some((group.parse().ok()?, resource.parse().ok()?))
-}
-
-fn read<T>(lock: &RwLock<T>) -> RwLockReadGuard<'_, T> {
-    lock.read().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn write<T>(lock: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
-    lock.write().unwrap_or_else(PoisonError::into_inner)
 }

@@ -4,7 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     error::Error,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, SystemTime},
@@ -15,6 +15,7 @@ use axum::{
     body::Body,
     http::{Request, Response, StatusCode},
 };
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::{sync::Semaphore, time::timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -176,7 +177,7 @@ impl Guests {
     }
 
     fn tunnels(&self) -> Vec<Handle> {
-        self.shared.lock().values().cloned().collect()
+        self.shared.tunnels.lock().values().cloned().collect()
     }
 }
 
@@ -192,7 +193,7 @@ impl Shared {
         if !validity.holds(SystemTime::now()) {
             return Err(Refused::Expired(gateway));
         }
-        let known = || self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = || self.known.lock();
         match self.store.gateways().list().await {
             Ok(all) if all.iter().any(|record| record.id == gateway) => {
                 let mut known = known();
@@ -211,10 +212,6 @@ impl Shared {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Handle>> {
-        self.tunnels.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     async fn serve(&self, upgrading: Upgrading, gateway: GatewayId, api: &Router) {
         let epoch = self.connections.fetch_add(1, Relaxed) + 1;
         let hello = Hello { place: self.own.number(), ..Hello::new(self.boot, epoch, 0) };
@@ -226,14 +223,14 @@ impl Shared {
         };
         let (handle, driver) = self.bundles.join(gateway.number(), greeted);
         let driving = self.tasks.spawn(driver.into_task());
-        self.lock().insert(epoch, handle.clone());
+        self.tunnels.lock().insert(epoch, handle.clone());
         if self.draining.is_cancelled() {
             // The drain may have missed this tunnel.
             handle.close(CloseReason::Shutdown, "gateway is shutting down");
         }
         info!(%gateway, "tunnel from peer gateway established");
         self.attend(&handle, api).await;
-        self.lock().remove(&epoch);
+        self.tunnels.lock().remove(&epoch);
         let closed = handle.closed().await;
         info!(%gateway, reason = %closed.reason, detail = closed.detail, "tunnel from peer gateway closed");
         drop(driving.await);

@@ -10,12 +10,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
-        Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Instant,
 };
 
+use parking_lot::RwLock;
 use tokio::sync::watch;
 use warren_api::convert::Snapshot;
 use warren_core::{
@@ -96,11 +97,11 @@ impl Registry {
 
     /// Sets the groups whose resources will come back and need their ports.
     pub fn keep_ports_of(&self, heirs: BTreeSet<GroupId>) {
-        *write(&self.shared.heirs) = heirs;
+        *self.shared.heirs.write() = heirs;
     }
 
     pub(crate) fn keeps_ports_of(&self, group: GroupId) -> bool {
-        read(&self.shared.heirs).contains(&group)
+        self.shared.heirs.read().contains(&group)
     }
 
     /// The public half of the key that signs gateways' requests.
@@ -147,20 +148,20 @@ impl Registry {
 
     /// Every group with an agent that has, or lately had, a tunnel.
     pub fn groups(&self) -> Vec<Arc<GroupObserved>> {
-        let ids: Vec<_> = read(&self.shared.groups).keys().copied().collect();
+        let ids: Vec<_> = self.shared.groups.read().keys().copied().collect();
         ids.into_iter().filter_map(|id| self.group(id)).collect()
     }
 
     /// Every group that exists, even if none of its agents has connected since the gateway started.
     pub fn named_groups(&self) -> Vec<GroupObserved> {
-        let groups: Vec<_> = read(&self.shared.groups).values().cloned().collect();
+        let groups: Vec<_> = self.shared.groups.read().values().cloned().collect();
         groups.iter().filter(|group| group.is_named()).map(|group| group.observe_all()).collect()
     }
 
     /// Closes the tunnels of an agent of `group`, which resets its sessions; returns how many there were. When the reason is
     /// [`CloseReason::Revoked`], the agent is refused from then on.
     pub fn cut_agent(&self, group: GroupId, agent: AgentId, reason: CloseReason) -> usize {
-        let is_news = reason == CloseReason::Revoked && write(&self.shared.revoked).insert(agent);
+        let is_news = reason == CloseReason::Revoked && self.shared.revoked.write().insert(agent);
         // A group that is unknown here has no tunnels.
         let Some(group) = self.known(group) else { return 0 };
         if is_news {
@@ -185,7 +186,7 @@ impl Registry {
 
     /// Closes the tunnels of the whole group and forgets the group; returns how many tunnels there were.
     pub fn cut_group(&self, group: GroupId, reason: CloseReason) -> usize {
-        let removed = write(&self.shared.groups).remove(&group);
+        let removed = self.shared.groups.write().remove(&group);
         let cut = removed.map_or(0, |group| group.cut(None, reason));
         self.tell();
         cut
@@ -209,7 +210,7 @@ impl Registry {
     /// All groups of the customer that `group` belongs to; only `group` if it belongs to none.
     pub(crate) fn siblings(&self, group: GroupId) -> BTreeSet<GroupId> {
         let customer = self.known(group).and_then(|group| group.customer());
-        let groups = read(&self.shared.groups);
+        let groups = self.shared.groups.read();
         let siblings = groups.values().filter(|other| customer.is_some() && other.customer() == customer);
         siblings.map(|other| other.id).chain([group]).collect()
     }
@@ -219,7 +220,7 @@ impl Registry {
     }
 
     pub fn is_revoked(&self, agent: AgentId) -> bool {
-        read(&self.shared.revoked).contains(&agent)
+        self.shared.revoked.read().contains(&agent)
     }
 
     /// Changes whenever any group does.
@@ -283,7 +284,7 @@ impl Registry {
 
     /// The current view of each group.
     pub fn views(&self) -> Vec<(GroupId, Arc<Snapshot>)> {
-        let groups: Vec<_> = read(&self.shared.groups).values().cloned().collect();
+        let groups: Vec<_> = self.shared.groups.read().values().cloned().collect();
         groups.iter().filter_map(|group| Some((group.id, group.view()?))).collect()
     }
 
@@ -300,7 +301,7 @@ impl Registry {
 
     /// The view that most voters of each group have reported.
     pub fn settled(&self) -> Vec<(GroupId, Settled)> {
-        let groups: Vec<_> = read(&self.shared.groups).values().cloned().collect();
+        let groups: Vec<_> = self.shared.groups.read().values().cloned().collect();
         groups.iter().filter_map(|group| Some((group.id, group.settled()?))).collect()
     }
 
@@ -321,20 +322,20 @@ impl Registry {
 
     /// Returns whether the groups belong to more than one customer. Groups without a customer count as one.
     pub(crate) fn has_multiple_customers(&self) -> bool {
-        let groups = read(&self.shared.groups);
+        let groups = self.shared.groups.read();
         let mut customers = groups.values().filter(|group| group.is_named()).map(|group| group.customer());
         customers.next().is_some_and(|first| customers.any(|other| other != first))
     }
 
     /// Groups that have a name here.
     pub fn named(&self) -> Vec<GroupId> {
-        let groups = read(&self.shared.groups);
+        let groups = self.shared.groups.read();
         groups.values().filter(|group| group.is_named()).map(|group| group.id).collect()
     }
 
     /// Every tunnel of every group.
     pub fn tunnels(&self) -> Vec<Arc<Tunnel>> {
-        let groups: Vec<_> = read(&self.shared.groups).values().cloned().collect();
+        let groups: Vec<_> = self.shared.groups.read().values().cloned().collect();
         groups.iter().flat_map(|group| group.tunnels()).collect()
     }
 
@@ -342,23 +343,15 @@ impl Registry {
         if let Some(known) = self.known(group) {
             return known;
         }
-        let mut groups = write(&self.shared.groups);
+        let mut groups = self.shared.groups.write();
         groups.entry(group).or_insert_with(|| Arc::new(Group::new(group, Instant::now()))).clone()
     }
 
     fn known(&self, group: GroupId) -> Option<Arc<Group>> {
-        read(&self.shared.groups).get(&group).cloned()
+        self.shared.groups.read().get(&group).cloned()
     }
 
     fn tell(&self) {
         self.shared.changed.send_modify(|changes| *changes += 1);
     }
-}
-
-fn read<T>(lock: &RwLock<T>) -> RwLockReadGuard<'_, T> {
-    lock.read().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn write<T>(lock: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
-    lock.write().unwrap_or_else(PoisonError::into_inner)
 }

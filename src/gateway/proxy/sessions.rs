@@ -9,12 +9,13 @@ use std::{
     net::SocketAddr,
     path::Path,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::SystemTime,
 };
 
+use parking_lot::Mutex;
 use warren_core::{
     id::{GroupId, Name},
     trace::SpanId,
@@ -59,7 +60,7 @@ const REJECTED_MAX: usize = 10_000;
 /// The sessions of this gateway process.
 #[derive(Debug, Clone, Default)]
 pub struct SessionLog {
-    log: Arc<Mutex<Log>>,
+    state: Arc<Mutex<Log>>,
     spans: Spans,
     lines: Lines,
     /// Takes failed sessions for the next process.
@@ -107,7 +108,7 @@ impl SessionLog {
     /// Remembers the failed sessions of earlier processes, and keeps those of this one, in the file at `path`.
     pub fn keeping(self, path: &Path) -> Self {
         let (records, kept) = kept::open(path, SystemTime::now());
-        let mut log = self.lock();
+        let mut log = self.state.lock();
         log.last = records.iter().map(|record| record.id).max().unwrap_or_default();
         records.into_iter().for_each(|record| drop(log.ended.add(Box::new(record))));
         drop(log);
@@ -139,7 +140,7 @@ impl SessionLog {
     }
 
     pub fn get(&self, id: u64) -> Option<SessionRecord> {
-        let open = self.lock().open.get(&id).map(Live::now);
+        let open = self.state.lock().open.get(&id).map(Live::now);
         open.or_else(|| self.newest(&SessionFilter { id: Some(id), ..SessionFilter::default() }))
     }
 
@@ -149,7 +150,7 @@ impl SessionLog {
 
     /// Number of sessions that are open or being opened.
     pub fn open_total(&self) -> usize {
-        self.lock().open.len()
+        self.state.lock().open.len()
     }
 
     /// Adds the bytes that open sessions have carried since the last call to the metrics. Returns how many
@@ -158,12 +159,12 @@ impl SessionLog {
         let mut from = Some(0);
         // In pieces, as `Search` does.
         while let Some(first) = from.take() {
-            for (id, live) in self.lock().open.range_mut(first..).take(search::PIECE) {
+            for (id, live) in self.state.lock().open.range_mut(first..).take(search::PIECE) {
                 live.count();
                 from = Some(id + 1);
             }
         }
-        self.lock().counts.clone()
+        self.state.lock().counts.clone()
     }
 
     /// Whether some sessions are told of in spans.
@@ -217,7 +218,7 @@ impl SessionLog {
         trace: [u8; 16],
     ) -> Entry {
         let id = {
-            let mut log = self.lock();
+            let mut log = self.state.lock();
             log.last += 1;
             log.last
         };
@@ -250,10 +251,6 @@ impl SessionLog {
         };
         let draft = Mutex::new(Some(live));
         Entry { log: self.clone(), id, trace, draft, is_ahead: false, by_caller: false.into() }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Log> {
-        self.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -11,12 +11,9 @@
 //! The load that invalid and expired tokens put on the store does not depend on their rate. Tokens have 256 random
 //! bits, so no limit is needed against guessing.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::{
     sync::watch,
     time::{Instant, sleep_until},
@@ -124,14 +121,14 @@ impl TokenLookup {
         in_store: impl Future<Output = Result<Option<TokenOwner>, StoreError>>,
     ) -> Result<Option<TokenOwner>, StoreError> {
         let (known_valid, is_direct) = {
-            let mut state = self.0.lock();
+            let mut state = self.0.state.lock();
             let known_valid = in_snapshot(&state.snapshot)
                 .filter(|hash| state.snapshot.by_hash.get(hash).is_some_and(|owner| owner.accepts(hash)));
             (known_valid, known_valid.is_some() || state.budget.admit((), Instant::now().into_std()))
         };
         if !is_direct {
             self.reload().await?;
-            let state = self.0.lock();
+            let state = self.0.state.lock();
             return Ok(
                 in_snapshot(&state.snapshot).and_then(|hash| state.snapshot.by_hash.get(&hash).cloned())
             );
@@ -141,14 +138,14 @@ impl TokenLookup {
         if let Some(hash) = known_valid
             && !owner.as_ref().is_some_and(|owner| owner.accepts(&hash))
         {
-            self.0.lock().snapshot.by_hash.remove(&hash);
+            self.0.state.lock().snapshot.by_hash.remove(&hash);
         }
         Ok(owner)
     }
 
     /// Waits for a snapshot whose read starts after this call.
     async fn reload(&self) -> Result<(), StoreError> {
-        let mut reload = self.0.lock().next_reload.get_or_insert_with(|| self.spawn_reload()).clone();
+        let mut reload = self.0.state.lock().next_reload.get_or_insert_with(|| self.spawn_reload()).clone();
         let source: Box<dyn std::error::Error + Send + Sync> = match reload.wait_for(Option::is_some).await {
             Ok(result) => match &*result {
                 Some(Err(error)) => Box::new(error.clone()),
@@ -165,22 +162,16 @@ impl TokenLookup {
         tokio::spawn(async move {
             let mut not_before = shared.not_before.lock().await;
             sleep_until(*not_before).await;
-            shared.lock().next_reload = None;
+            shared.state.lock().next_reload = None;
             let started = Instant::now();
             let result = Snapshot::read(&shared.store).await.map(|snapshot| {
-                let previous = std::mem::replace(&mut shared.lock().snapshot, snapshot);
+                let previous = std::mem::replace(&mut shared.state.lock().snapshot, snapshot);
                 drop(previous);
             });
             *not_before = Instant::now() + (started.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX);
             done.send_replace(Some(result.map_err(Arc::new)));
         });
         reload
-    }
-}
-
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -224,7 +215,7 @@ mod tests {
 
     async fn without_budget(folder: &tempfile::TempDir) -> TokenLookup {
         let lookup = TokenLookup::new(store(folder).await);
-        lookup.0.lock().budget = RateLimit::new(Duration::from_secs(1), 0);
+        lookup.0.state.lock().budget = RateLimit::new(Duration::from_secs(1), 0);
         lookup
     }
 
@@ -285,9 +276,9 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let lookup = without_budget(&folder).await;
         assert!(lookup.find(&[0; 32]).now_or_never().is_none());
-        let mut first = lookup.0.lock().next_reload.clone().unwrap();
+        let mut first = lookup.0.state.lock().next_reload.clone().unwrap();
         assert!((1..100).all(|number| lookup.find(&[number; 32]).now_or_never().is_none()));
-        assert!(first.same_channel(lookup.0.lock().next_reload.as_ref().unwrap()));
+        assert!(first.same_channel(lookup.0.state.lock().next_reload.as_ref().unwrap()));
         assert!(first.wait_for(Option::is_some).await.is_ok());
     }
 }

@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
@@ -14,6 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
+use parking_lot::Mutex;
 use tokio::{io::AsyncReadExt, sync::Semaphore, time::timeout};
 use warren_tunnel::{Handle, Incoming, OpenRequest, SessionStream};
 
@@ -129,26 +130,22 @@ impl CancelKeys {
 
     fn insert(self: &Arc<Self>, key: Bytes, target: CancelTarget) -> CancelKeyGuard {
         let entry = (key, self.serial.fetch_add(1, Relaxed));
-        self.lock().insert(entry.clone(), target);
+        self.targets.lock().insert(entry.clone(), target);
         CancelKeyGuard { keys: self.clone(), entry }
     }
 
     /// Returns `None` for a key that several sessions share, since a guess could cancel the wrong query.
     fn get(&self, key: &Bytes) -> Option<CancelTarget> {
-        let targets = self.lock();
+        let targets = self.targets.lock();
         let mut matches = targets.range((key.clone(), 0)..=(key.clone(), u64::MAX));
         let (_, target) = matches.next()?;
         matches.next().is_none().then(|| target.clone())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<(Bytes, u64), CancelTarget>> {
-        self.targets.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Drop for CancelKeyGuard {
     fn drop(&mut self) {
-        self.keys.lock().remove(&self.entry);
+        self.keys.targets.lock().remove(&self.entry);
     }
 }
 
@@ -181,7 +178,7 @@ mod tests {
         drop(first);
         assert_eq!(keys.get(&key), Some(target(2)));
         drop(second);
-        assert!(keys.lock().is_empty());
+        assert!(keys.targets.lock().is_empty());
     }
 
     #[test]

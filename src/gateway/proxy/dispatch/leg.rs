@@ -8,11 +8,12 @@ use std::{
     future::poll_fn,
     io,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::{Context, Poll, Waker, ready},
 };
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     runtime::Handle,
@@ -54,7 +55,7 @@ impl Leg {
     /// The next bytes of the request. May be dropped at any time without losing a byte.
     pub(super) async fn said(&self) -> Bytes {
         poll_fn(|cx| {
-            let mut state = self.lock();
+            let mut state = self.0.lock();
             match state.said.pop_front() {
                 Some(bytes) => Poll::Ready(bytes),
                 None => {
@@ -67,15 +68,11 @@ impl Leg {
     }
 
     pub(super) fn open(&self, session: SessionStream) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.session = Some(session);
         if let Some(client) = state.client.take() {
             client.wake();
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -98,7 +95,7 @@ impl State {
 
 impl AsyncRead for Leg {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         match &mut state.session {
             Some(session) => Pin::new(session).poll_read(cx, out),
             None => {
@@ -124,7 +121,7 @@ impl AsyncWrite for Leg {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         if state.session.is_none() && state.length < EARLY_MAX {
             let mut early = Vec::new();
             for slice in slices {
@@ -144,11 +141,11 @@ impl AsyncWrite for Leg {
 
     /// Pending until the session is open, so that the client comes back and sends what is left.
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.lock().poll_session(cx).map_ok(drop)
+        self.0.lock().poll_session(cx).map_ok(drop)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let session = ready!(state.poll_session(cx))?;
         let shut = ready!(Pin::new(session).poll_shutdown(cx));
         state.is_shut = true;

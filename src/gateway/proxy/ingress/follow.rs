@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     error::Error,
     net::SocketAddr,
-    sync::{Arc, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -24,7 +24,7 @@ impl Shared {
             .map(|record| ((record.group, record.resource), record.at.on(self.host)))
             .collect();
         let (gone, passed_over) = {
-            let mut entries = self.lock();
+            let mut entries = self.entries.lock();
             let stale = entries.iter().filter(|(key, entry)| match kept.get(key) {
                 // A listener saved after `kept` was read from the store is missing there, but not closed.
                 None => entry.seen_in_store,
@@ -42,7 +42,7 @@ impl Shared {
             self.clone().let_go(key);
         }
         for (key, address) in kept {
-            if !self.lock().contains_key(&key) && !self.stop.is_cancelled() {
+            if !self.entries.lock().contains_key(&key) && !self.stop.is_cancelled() {
                 self.clone().restore(key, address);
             }
         }
@@ -51,21 +51,17 @@ impl Shared {
 
     /// Closes a listener that another gateway has closed.
     fn let_go(&self, key: &Key) {
-        let Some(entry) = self.lock().remove(key) else { return };
+        let Some(entry) = self.entries.lock().remove(key) else { return };
         entry.stop.cancel();
         self.rest(key, &entry);
-        let (now, mut let_go) = (Instant::now(), self.lock_let_go());
+        let (now, mut let_go) = (Instant::now(), self.let_go.lock());
         let_go.retain(|_, at| now.duration_since(*at) < LET_GO_FOR);
         let_go.insert(key.clone(), now);
         info!(group = %key.0, resource = %key.1, "a peer gateway removed the resource's listener");
     }
 
-    fn lock_let_go(&self) -> MutexGuard<'_, BTreeMap<Key, Instant>> {
-        self.let_go.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn is_let_go(&self, key: &Key) -> bool {
-        self.lock_let_go().get(key).is_some_and(|at| at.elapsed() < LET_GO_FOR)
+        self.let_go.lock().get(key).is_some_and(|at| at.elapsed() < LET_GO_FOR)
     }
 
     fn restore(self: Arc<Self>, key: Key, address: SocketAddr) {
@@ -79,7 +75,7 @@ impl Shared {
             seen_in_store: true,
             open: watch::Sender::new(true),
         };
-        self.lock().insert(key.clone(), entry);
+        self.entries.lock().insert(key.clone(), entry);
         let Err(error) = self.clone().bind_restored(&key) else { return };
         warn!(resource = %key.1, %address, error = &error as &dyn Error, "failed to bind resource listener, retrying");
         let shared = self.clone();
@@ -102,7 +98,7 @@ impl Shared {
     /// Binds the address that a resource waits for, and accepts callers. Does nothing if the address is bound
     /// already or the resource is gone.
     pub(super) fn bind_restored(self: Arc<Self>, key: &Key) -> Result<(), IngressError> {
-        let mut entries = self.lock();
+        let mut entries = self.entries.lock();
         let Some(entry) = entries.get_mut(key).filter(|entry| entry.waits.is_some()) else { return Ok(()) };
         let Some(address) = entry.address else { return Ok(()) };
         let listener = bind::bind_for_callers(address, self.dead_peer_timeout)?;

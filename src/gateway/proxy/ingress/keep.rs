@@ -95,14 +95,15 @@ impl Keeper {
     }
 
     async fn give_up_abandoned(&mut self, shared: &Arc<Shared>, now: Instant) {
-        let groups: BTreeSet<GroupId> = shared.lock().keys().map(|(group, _)| *group).collect();
+        let groups: BTreeSet<GroupId> = shared.entries.lock().keys().map(|(group, _)| *group).collect();
         let groups: BTreeSet<_> =
             groups.into_iter().filter(|group| !shared.registry.has_agents(*group)).collect();
         self.abandoned.retain(|group, _| groups.contains(group));
         for group in groups {
             let since = *self.abandoned.entry(group).or_insert(now);
             if now.duration_since(since) >= ABANDONED_AFTER {
-                let keys: Vec<_> = shared.lock().keys().filter(|(of, _)| *of == group).cloned().collect();
+                let keys: Vec<_> =
+                    shared.entries.lock().keys().filter(|(of, _)| *of == group).cloned().collect();
                 for key in keys {
                     shared.close_unless_reserved(&key).await;
                 }
@@ -112,11 +113,11 @@ impl Keeper {
 
     async fn follow(&mut self, shared: &Arc<Shared>, group: GroupId, view: &Snapshot, now: Instant) -> bool {
         let of_group = |key: &&Key| key.0 == group;
-        if shared.lock().keys().filter(of_group).map(|key| &key.1).eq(view.resources.keys()) {
+        if shared.entries.lock().keys().filter(of_group).map(|key| &key.1).eq(view.resources.keys()) {
             self.missing.retain(|key, _| key.0 != group);
             return false;
         }
-        let listening: BTreeSet<Key> = shared.lock().keys().filter(of_group).cloned().collect();
+        let listening: BTreeSet<Key> = shared.entries.lock().keys().filter(of_group).cloned().collect();
         let keys = view.resources.keys().map(|resource| (group, resource.clone()));
         let new: Vec<_> = keys.filter(|key| !listening.contains(key) && !shared.is_let_go(key)).collect();
         // Resources that were refused before come last, so that they do not block the others.
@@ -140,7 +141,7 @@ impl Keeper {
 /// Opens a port for a resource that was made elsewhere. Logs a refusal once.
 async fn open(shared: &Arc<Shared>, key: Key, refused: &mut BTreeSet<Key>) {
     let opened = async {
-        if shared.lock_ports().is_full(shared.host, std::time::Instant::now()) {
+        if shared.ports.lock().is_full(shared.host, std::time::Instant::now()) {
             return Err(shared.no_port());
         }
         let mut reservation = shared.clone().claim(key.clone())?;
@@ -160,5 +161,5 @@ async fn open(shared: &Arc<Shared>, key: Key, refused: &mut BTreeSet<Key>) {
 }
 
 fn is_reserved(shared: &Shared, key: &Key) -> bool {
-    shared.lock().get(key).is_some_and(|entry| entry.reserved)
+    shared.entries.lock().get(key).is_some_and(|entry| entry.reserved)
 }

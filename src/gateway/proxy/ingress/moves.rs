@@ -45,7 +45,7 @@ impl Ingress {
 
     /// Which resource has the address.
     pub fn holder(&self, address: SocketAddr) -> Option<(GroupId, Name)> {
-        let entries = self.shared.lock();
+        let entries = self.shared.entries.lock();
         entries.iter().find(|(_, entry)| entry.address == Some(address)).map(|(key, _)| key.clone())
     }
 }
@@ -70,7 +70,7 @@ impl Move {
             seen_in_store: true,
             open: watch::Sender::new(true),
         };
-        let old = shared.lock().insert(key.clone(), entry);
+        let old = shared.entries.lock().insert(key.clone(), entry);
         if let Some(old) = old {
             old.stop.cancel();
             shared.rest(&key, &old);
@@ -92,7 +92,7 @@ impl Shared {
 
     /// Reserves the resource for as long as the returned value lives.
     fn hold(self: Arc<Self>, key: &Key) -> Result<(Reservation, SocketAddr), IngressError> {
-        let mut entries = self.lock();
+        let mut entries = self.entries.lock();
         let free = entries.get_mut(key).filter(|entry| !entry.reserved);
         let Some((entry, address)) = free.and_then(|entry| entry.address.map(|address| (entry, address)))
         else {

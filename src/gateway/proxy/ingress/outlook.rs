@@ -66,7 +66,7 @@ async fn look(
     mut before: BTreeMap<GroupId, Looked>,
     all: bool,
 ) -> BTreeMap<GroupId, Looked> {
-    let keys: Vec<Key> = shared.lock().keys().cloned().collect();
+    let keys: Vec<Key> = shared.entries.lock().keys().cloned().collect();
     let (mut after, mut checked) = (BTreeMap::new(), 0);
     for keys in keys.chunk_by(|one, next| one.0 == next.0) {
         let id = keys[0].0;
@@ -113,6 +113,7 @@ impl Looked {
         let open = !is_closed && (!hopeless || answers || when_down == WhenDown::Accept);
         self.refusing += u32::from(!open);
         let changed = shared
+            .entries
             .lock()
             .get(key)
             .is_some_and(|entry| entry.open.send_if_modified(|was| std::mem::replace(was, open) != open));

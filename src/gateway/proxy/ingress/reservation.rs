@@ -79,7 +79,7 @@ impl Reservation {
     /// Starts to accept callers. Saves the address in the store if that was not done.
     pub async fn commit(mut self) -> Result<SocketAddr, IngressError> {
         self.keep().await?;
-        let stop = self.shared.lock().get_mut(&self.key).map(|entry| {
+        let stop = self.shared.entries.lock().get_mut(&self.key).map(|entry| {
             entry.reserved = false;
             entry.stop.clone()
         });
@@ -104,7 +104,7 @@ impl Reservation {
     pub(super) fn bind(&mut self, wish: Option<SocketAddr>, claim: &Claim) -> Result<(), IngressError> {
         let listener = self.shared.bind_wish(&self.key, wish, claim)?;
         let address = bind::local_address(&listener)?;
-        if let Some(entry) = self.shared.lock().get_mut(&self.key) {
+        if let Some(entry) = self.shared.entries.lock().get_mut(&self.key) {
             entry.address = Some(address);
         }
         (self.address, self.listener) = (address, Some(listener));
@@ -114,7 +114,7 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        let mut entries = self.shared.lock();
+        let mut entries = self.shared.entries.lock();
         if let btree_map::Entry::Occupied(mut entry) = entries.entry(self.key.clone())
             && entry.get().reserved
         {
@@ -138,7 +138,7 @@ impl Denied {
 
 impl Shared {
     fn taken(&self) -> Taken {
-        let entries = self.lock();
+        let entries = self.entries.lock();
         entries.iter().filter_map(|((group, _), entry)| Some((entry.address?, *group))).collect()
     }
 
@@ -163,10 +163,10 @@ impl Shared {
         claim: &Claim,
     ) -> Result<TcpListener, IngressError> {
         let taken = self.taken();
-        let permitted = self.lock_ports().permits((key, address), (&taken, claim), Instant::now());
+        let permitted = self.ports.lock().permits((key, address), (&taken, claim), Instant::now());
         permitted.map_err(|denied| denied.of(address))?;
         bind::bind_for_callers(address, self.dead_peer_timeout).map_err(|error| {
-            let entries = self.lock();
+            let entries = self.entries.lock();
             let mut ours = entries.iter().filter(|((group, _), _)| *group == key.0);
             match (error, ours.find(|(_, entry)| entry.address == Some(address))) {
                 (IngressError::InUse { address }, Some(((_, resource), _))) => {
@@ -179,12 +179,12 @@ impl Shared {
 
     fn bind_any(&self, key: &Key, host: IpAddr, claim: &Claim) -> Result<TcpListener, IngressError> {
         let taken = self.taken();
-        let tries = self.lock_ports().tries((key, host), (&taken, claim), rand::random(), Instant::now());
+        let tries = self.ports.lock().tries((key, host), (&taken, claim), rand::random(), Instant::now());
         let tries = tries.map_err(|denied| denied.of(SocketAddr::new(host, 0)))?;
         if let Some(listener) = bind::bind_any(host, tries, self.dead_peer_timeout)? {
             return Ok(listener);
         }
-        self.lock_ports().none_free(host, Instant::now());
+        self.ports.lock().none_free(host, Instant::now());
         Err(self.no_port())
     }
 
@@ -205,7 +205,7 @@ impl Shared {
             None => address.ip() == self.host,
         };
         let held = {
-            let mut entries = self.lock();
+            let mut entries = self.entries.lock();
             let entry = entries.get_mut(key).filter(|entry| !entry.reserved && !self.stop.is_cancelled());
             let address = entry.as_ref().and_then(|entry| entry.address).filter(fits);
             let Some((entry, address)) = entry.zip(address) else { return Ok(None) };
@@ -231,7 +231,7 @@ impl Shared {
             return Err(IngressError::Stopping);
         }
         let unspecified = SocketAddr::new(self.host, 0);
-        let mut entries = self.lock();
+        let mut entries = self.entries.lock();
         match entries.entry(key.clone()) {
             btree_map::Entry::Occupied(entry) => {
                 let address = entry.get().address.unwrap_or(unspecified);

@@ -4,12 +4,9 @@
 //! caller asks, and after a refusal the next one asks a moment later. As soon as one caller is taken, all may
 //! ask.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use warren_core::id::{GroupId, Name};
 
@@ -24,7 +21,7 @@ pub(super) struct Turns(Mutex<BTreeMap<(GroupId, Name), Instant>>);
 impl Turns {
     /// Takes the turn, or returns when the next one is.
     pub(super) fn take(&self, group: GroupId, resource: &Name, now: Instant) -> Result<(), Instant> {
-        let (place, mut asked) = ((group, resource.clone()), self.lock());
+        let (place, mut asked) = ((group, resource.clone()), self.0.lock());
         if let Some(next) = asked.get(&place).map(|at| *at + AGAIN_AFTER).filter(|next| *next > now) {
             return Err(next);
         }
@@ -39,7 +36,7 @@ impl Turns {
 
     /// Notes that all gateways refused. Returns when the next turn is.
     pub(super) fn in_vain(&self, group: GroupId, resource: &Name, now: Instant) -> Instant {
-        if let Some(at) = self.lock().get_mut(&(group, resource.clone())) {
+        if let Some(at) = self.0.lock().get_mut(&(group, resource.clone())) {
             *at = now;
         }
         now + AGAIN_AFTER
@@ -47,16 +44,12 @@ impl Turns {
 
     /// Notes that a caller was taken. Returns whether others may wait for that.
     pub(super) fn are_over(&self, group: GroupId, resource: &Name) -> bool {
-        self.lock().remove(&(group, resource.clone())).is_some()
+        self.0.lock().remove(&(group, resource.clone())).is_some()
     }
 
     /// Notes that there is a new gateway to ask.
     pub(super) fn begin_anew(&self) {
-        self.lock().clear();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<(GroupId, Name), Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().clear();
     }
 }
 

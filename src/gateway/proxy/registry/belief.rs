@@ -81,7 +81,7 @@ pub struct Settled {
 impl Group {
     /// Restores what was settled before. Without a view, the founder is believed first.
     pub(super) fn remember(&self, electorate: Electorate, view: Option<Snapshot>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let view = view.map(|view| (content(&view, config(&view)), Arc::new(view)));
         state.belief.remember(electorate, view);
         state.believe();
@@ -90,23 +90,23 @@ impl Group {
     }
 
     pub(crate) fn electorate(&self) -> Electorate {
-        self.lock().belief.electorate().clone()
+        self.state.lock().belief.electorate().clone()
     }
 
     /// Index up to which the group's log is known here.
     pub(super) fn seen(&self) -> u64 {
-        self.lock().belief.seen()
+        self.state.lock().belief.seen()
     }
 
     pub(super) fn settled(&self) -> Option<Settled> {
-        let state = self.lock();
+        let state = self.state.lock();
         let (content, view) = state.belief.settled()?;
         Some(Settled { electorate: state.belief.electorate().clone(), content, view: view.clone() })
     }
 
     /// Whether the view is more than the claim of a minority while the other voters are away.
     pub(super) fn is_settled(&self) -> bool {
-        self.lock().belief.certainty() == Certainty::Settled
+        self.state.lock().belief.certainty() == Certainty::Settled
     }
 }
 

@@ -44,7 +44,7 @@ impl Registry {
         time: Duration,
     ) -> Result<(), AgentId> {
         let (known, now) = (self.entry(group), Instant::now());
-        if let Some(other) = known.lock().begin_drill(agent, out, now, time) {
+        if let Some(other) = known.state.lock().begin_drill(agent, out, now, time) {
             return Err(other);
         }
         let mode = match out {
@@ -67,7 +67,7 @@ impl Registry {
 
     /// Takes `agent` back before the end of its drill.
     pub fn end_drill(&self, group: GroupId, agent: AgentId) {
-        let ended = self.entry(group).lock().drill.take_if(|drill| drill.agent == agent);
+        let ended = self.entry(group).state.lock().drill.take_if(|drill| drill.agent == agent);
         if ended.is_some() {
             info!(%group, %agent, "drill ended");
             self.touch(group);
@@ -78,7 +78,7 @@ impl Registry {
     pub(crate) fn cut_for(&self, group: GroupId, agent: AgentId) -> Option<Duration> {
         let now = Instant::now();
         let group = self.known(group)?;
-        let state = group.lock();
+        let state = group.state.lock();
         let drill = state.drill(now).filter(|drill| drill.agent == agent && drill.out == Out::Cut)?;
         Some(drill.until.duration_since(now))
     }

@@ -19,7 +19,7 @@ pub(crate) enum Fate {
 
 impl Group {
     pub(crate) fn fate(&self, agent: AgentId) -> Fate {
-        self.lock().fate(agent)
+        self.state.lock().fate(agent)
     }
 }
 

@@ -3,12 +3,13 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, RwLock,
+        Arc,
         atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
 
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Semaphore, watch};
 use tonic::transport::Channel;
 use tracing::{debug, info};
@@ -23,7 +24,7 @@ use warren_tunnel::{CloseReason, Liveness};
 
 use super::{
     GroupObserved, Hearing, MemberObserved, NotAdmitted, Tunnel, belief::Said, drill::Drill, judge::Stand,
-    read, tunnel::SLOTS_MAX, write,
+    tunnel::SLOTS_MAX,
 };
 
 #[derive(Debug)]
@@ -35,7 +36,7 @@ pub(crate) struct Group {
     pub(crate) hearing: Hearing,
     /// Counts agents that were revoked since this gateway has known the group.
     revocations: AtomicU64,
-    state: Mutex<State>,
+    pub(super) state: Mutex<State>,
     stand: Mutex<Stand>,
     changed: watch::Sender<u64>,
 }
@@ -89,20 +90,20 @@ impl Group {
     }
 
     pub(super) fn name(&self, label: &str, customer: Option<CustomerId>) {
-        *write(&self.label) = Some(label.into());
-        *write(&self.customer) = customer;
+        *self.label.write() = Some(label.into());
+        *self.customer.write() = customer;
     }
 
     pub(super) fn customer(&self) -> Option<CustomerId> {
-        *read(&self.customer)
+        *self.customer.read()
     }
 
     pub(super) fn is_named(&self) -> bool {
-        read(&self.label).is_some()
+        self.label.read().is_some()
     }
 
     pub(super) fn label(&self) -> Arc<str> {
-        read(&self.label).clone().unwrap_or_else(|| self.id.to_string().into())
+        self.label.read().clone().unwrap_or_else(|| self.id.to_string().into())
     }
 
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
@@ -110,19 +111,15 @@ impl Group {
     }
 
     pub(super) fn touch(&self) {
-        let back = self.lock().review_drill();
+        let back = self.state.lock().review_drill();
         if let Some(member) = back {
             info!(group = %self.id, agent = %member, "drill aborted because no other agent is available");
         }
         self.changed.send_modify(|changes| *changes += 1);
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn admit(&self, tunnel: &Arc<Tunnel>, now: Instant) -> Result<(), NotAdmitted> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let member = state.members.entry(tunnel.agent).or_insert_with(Member::new);
         let came = member.fence(tunnel)?;
         member.tunnels.push(tunnel.clone());
@@ -136,7 +133,7 @@ impl Group {
     }
 
     pub(super) fn remove(&self, tunnel: &Tunnel) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let Some(member) = state.members.get_mut(&tunnel.agent) else { return };
         member.tunnels.retain(|kept| kept.number != tunnel.number);
         member.control.take_if(|(number, _)| *number == tunnel.number);
@@ -164,7 +161,7 @@ impl Group {
 
     /// Closes the tunnels of one member, or of all.
     pub(super) fn cut(&self, agent: Option<AgentId>, reason: CloseReason) -> usize {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let mut cut = 0;
         for (id, member) in &state.members {
             if agent.is_none_or(|agent| agent == *id) {
@@ -191,7 +188,7 @@ impl Group {
     }
 
     pub(super) fn observe(&self, agent: AgentId, snapshot: Snapshot) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let Some(member) = state.members.get_mut(&agent) else { return };
         member.said = Some(Said::new(snapshot, member.said.as_ref()));
         state.believe();
@@ -204,7 +201,7 @@ impl Group {
     }
 
     pub(crate) fn opened(&self, agent: AgentId, opened: Opened, now: Instant) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let before = state.balancer.ejected_until(agent, now);
         state.balancer.observe(agent, opened, now);
         let after = state.balancer.ejected_until(agent, now);
@@ -225,7 +222,7 @@ impl Group {
         took: Duration,
         now: Instant,
     ) {
-        let ((resource, revision), mut state) = (resource, self.lock());
+        let ((resource, revision), mut state) = (resource, self.state.lock());
         state.balancer.observe(agent, Opened::Ok(took), now);
         state.balancer.observe_path(agent, resource, revision, Reach::Reached, now);
         for other in others {
@@ -236,43 +233,43 @@ impl Group {
     /// Members that get no sessions because opens on them failed.
     #[cfg(test)]
     pub(crate) fn ejected(&self, now: Instant) -> Vec<AgentId> {
-        let state = self.lock();
+        let state = self.state.lock();
         let ejected = |id: &&AgentId| state.balancer.ejected_until(**id, now).is_some();
         state.members.keys().filter(ejected).copied().collect()
     }
 
     pub(super) fn stand<T>(&self, with: impl FnOnce(&mut Stand) -> T) -> T {
-        with(&mut self.stand.lock().unwrap_or_else(PoisonError::into_inner))
+        with(&mut self.stand.lock())
     }
 
     pub(crate) fn first_try(&self) {
-        self.lock().budget.first_try();
+        self.state.lock().budget.first_try();
     }
 
     pub(crate) fn may_retry(&self, now: Instant) -> bool {
-        self.lock().budget.take(now)
+        self.state.lock().budget.take(now)
     }
 
     pub(super) fn tunnels(&self) -> Vec<Arc<Tunnel>> {
-        self.lock().members.values().flat_map(|member| member.tunnels.clone()).collect()
+        self.state.lock().members.values().flat_map(|member| member.tunnels.clone()).collect()
     }
 
     /// Whether any agent of the group has a tunnel.
     pub(crate) fn has_tunnels(&self) -> bool {
-        self.lock().members.values().any(|member| !member.tunnels.is_empty())
+        self.state.lock().members.values().any(|member| !member.tunnels.is_empty())
     }
 
     pub(crate) fn has_tunnel_of(&self, agent: AgentId) -> bool {
-        self.lock().members.get(&agent).is_some_and(|member| !member.tunnels.is_empty())
+        self.state.lock().members.get(&agent).is_some_and(|member| !member.tunnels.is_empty())
     }
 
     pub(crate) fn view(&self) -> Option<Arc<Snapshot>> {
-        self.lock().view.clone()
+        self.state.lock().view.clone()
     }
 
     pub(super) fn observe_all(&self) -> GroupObserved {
         let label = self.label();
-        let state = self.lock();
+        let state = self.state.lock();
         let drilled = state.drilled(Instant::now());
         let members = state.members.iter().map(|(id, member)| {
             let observed = MemberObserved {
@@ -289,18 +286,18 @@ impl Group {
 
     /// The holder of its permit watches the group through the agent's tunnels.
     pub(crate) fn control_turn(&self, agent: AgentId) -> Option<Arc<Semaphore>> {
-        self.lock().members.get(&agent).map(|member| member.turn.clone())
+        self.state.lock().members.get(&agent).map(|member| member.turn.clone())
     }
 
     pub(crate) fn set_control(&self, tunnel: &Tunnel, client: ControlClient<Channel>) {
-        if let Some(member) = self.lock().members.get_mut(&tunnel.agent) {
+        if let Some(member) = self.state.lock().members.get_mut(&tunnel.agent) {
             member.control = Some((tunnel.number, client));
         }
         self.touch();
     }
 
     pub(crate) fn clear_control(&self, tunnel: &Tunnel) {
-        if let Some(member) = self.lock().members.get_mut(&tunnel.agent) {
+        if let Some(member) = self.state.lock().members.get_mut(&tunnel.agent) {
             member.control.take_if(|(number, _)| *number == tunnel.number);
         }
     }
@@ -308,7 +305,7 @@ impl Group {
     /// Control services of the members, the leader's first. Other agents are left out: they could answer
     /// anything.
     pub(super) fn controls(&self) -> Vec<(AgentId, ControlClient<Channel>)> {
-        let state = self.lock();
+        let state = self.state.lock();
         let (view, voters) = (state.view.as_ref(), &state.belief.electorate().voters);
         let leader = view.and_then(|view| view.leader);
         let belongs =

@@ -1,10 +1,6 @@
 //! Limits how much of its time a gateway spends on the reports of one group's agents.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex as Plain, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use tokio::{
     sync::{Mutex, MutexGuard},
@@ -26,7 +22,7 @@ const NOTED_EVERY: Duration = Duration::from_secs(60);
 pub(crate) struct Hearing {
     /// Time spent since the last rest.
     spent: Mutex<Duration>,
-    noted: Plain<BTreeMap<AgentId, Instant>>,
+    noted: parking_lot::Mutex<BTreeMap<AgentId, Instant>>,
 }
 
 /// The right to have one report handled.
@@ -47,7 +43,7 @@ impl Hearing {
     /// Returns how long to wait before the store may be written to for this agent. `None` means now, and then
     /// not again for a minute.
     pub(crate) fn note(&self, agent: AgentId, now: Instant) -> Option<Duration> {
-        let mut noted = self.noted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut noted = self.noted.lock();
         noted.retain(|_, at| now.duration_since(*at) < NOTED_EVERY);
         if let Some(at) = noted.get(&agent) {
             return Some(NOTED_EVERY - now.duration_since(*at));
@@ -99,6 +95,6 @@ mod tests {
         assert_eq!((hearing.note(agent(1), now), hearing.note(agent(2), now)), (None, None));
         assert_eq!(hearing.note(agent(1), at(20)), Some(Duration::from_secs(40)));
         assert_eq!(hearing.note(agent(1), at(60)), None);
-        assert_eq!(hearing.noted.lock().unwrap().len(), 1, "the other one is forgotten");
+        assert_eq!(hearing.noted.lock().len(), 1, "the other one is forgotten");
     }
 }

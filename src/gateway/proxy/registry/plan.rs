@@ -92,16 +92,16 @@ impl Group {
     /// Chooses a member for a session, and takes a place on it. `random` must be a new random number for each
     /// call.
     pub(crate) fn plan(&self, asked: Asked<'_>, random: u64, now: Instant) -> Planned {
-        self.lock().plan(asked, random, now)
+        self.state.lock().plan(asked, random, now)
     }
 
     pub(crate) fn outlook(&self, resource: &Name) -> Outlook {
-        self.lock().outlook(resource)
+        self.state.lock().outlook(resource)
     }
 
     /// Whether nothing speaks against a session on this member, and the resource is still that of `revision`.
     pub(crate) fn serves(&self, agent: AgentId, resource: &Name, revision: Revision) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         let (Some(view), Some(member)) = (&state.view, state.members.get(&agent)) else { return false };
         let candidate = candidate(view, resource, (agent, member), state.drilled(Instant::now()));
         view.resources.get(resource).is_some_and(|known| known.revision == revision)

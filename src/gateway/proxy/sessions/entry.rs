@@ -3,12 +3,13 @@
 use std::{
     net::SocketAddr,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::{Instant, SystemTime},
 };
 
+use parking_lot::Mutex;
 use warren_core::{
     id::{AgentId, GatewayId},
     trace::TraceId,
@@ -119,10 +120,10 @@ impl Entry {
 
     /// Updates the record, listed or not.
     fn note(&self, note: impl FnOnce(&mut Live)) {
-        if let Some(live) = self.draft.lock().unwrap_or_else(PoisonError::into_inner).as_mut() {
+        if let Some(live) = self.draft.lock().as_mut() {
             return note(live);
         }
-        if let Some(live) = self.log.lock().open.get_mut(&self.id) {
+        if let Some(live) = self.log.state.lock().open.get_mut(&self.id) {
             note(live);
         }
     }
@@ -130,7 +131,7 @@ impl Entry {
     /// Marks the session as open; `note` updates its record.
     fn opened(&self, note: impl FnOnce(&mut Live)) {
         let followed = self.log.spans.follows(self.trace);
-        let mut log = self.log.lock();
+        let mut log = self.log.state.lock();
         let Some(live) = log.open.get_mut(&self.id) else { return };
         note(live);
         let story = followed.then(|| live.story());
@@ -145,16 +146,16 @@ impl Entry {
     }
 
     pub(super) fn show(&self) {
-        let draft = self.draft.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let draft = self.draft.lock().take();
         if let Some(live) = draft {
-            self.log.lock().enter(live);
+            self.log.state.lock().enter(live);
         }
     }
 
     fn close(&self, outcome: Outcome, detail: String) {
         let closed = Some(SystemTime::now());
         let followed = self.log.spans.follows(self.trace);
-        let mut log = self.log.lock();
+        let mut log = self.log.state.lock();
         let Some(mut live) = log.leave(self.id) else { return };
         live.count();
         (live.record.bytes_up, live.record.bytes_down) = live.carried();

@@ -85,7 +85,7 @@ impl SessionLog {
             attempts: Vec::new(),
             trace: rand::random(),
         });
-        let mut log = self.lock();
+        let mut log = self.state.lock();
         if log.rejections.admit(&mut record, Instant::now()) {
             log.last += 1;
             record.id = log.last;

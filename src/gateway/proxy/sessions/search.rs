@@ -36,7 +36,7 @@ enum At {
 impl<'a> Search<'a> {
     pub(super) fn new(log: &'a SessionLog, filter: &'a SessionFilter) -> Self {
         let is_behind_open = filter.after.is_some_and(|mark| mark.closed_ms > 0);
-        let now = log.lock();
+        let now = log.state.lock();
         // No open session has failed.
         let at = if !is_behind_open
             && !filter.failed
@@ -53,9 +53,9 @@ impl<'a> Search<'a> {
     pub fn step(&mut self) -> bool {
         let log = self.log;
         self.at = match self.at {
-            At::Open(before) => self.among_open(&log.lock(), before),
-            At::Ended(place) => self.among_ended(&log.lock(), place),
-            At::Seeking { mark, place, by_time } => At::seek(&log.lock(), mark, place, by_time),
+            At::Open(before) => self.among_open(&log.state.lock(), before),
+            At::Ended(place) => self.among_ended(&log.state.lock(), place),
+            At::Seeking { mark, place, by_time } => At::seek(&log.state.lock(), mark, place, by_time),
             At::Done => At::Done,
         };
         !matches!(self.at, At::Done)
@@ -64,7 +64,7 @@ impl<'a> Search<'a> {
     /// What was found, and how many of the gateway's own callers have a session open.
     pub fn finish(mut self) -> (Vec<SessionRecord>, usize) {
         while self.step() {}
-        let log = self.log.lock();
+        let log = self.log.state.lock();
         let bound = log.counts.iter().filter(|(group, _)| self.filter.is_bound_to(**group));
         (self.found, bound.map(|(_, open)| open.own).sum())
     }

@@ -170,7 +170,7 @@ fn a_list_goes_on_behind_a_session_that_has_ended_or_is_forgotten() {
     {
         let closed = Some(SystemTime::UNIX_EPOCH + Duration::from_millis(ms));
         let record = SessionRecord { id, outcome, closed, ..log.get(1).unwrap() };
-        log.lock().ended.add(Box::new(record));
+        log.state.lock().ended.add(Box::new(record));
     }
     assert_eq!(ids(2, 0), [1, 6, 5, 4, 3]);
     assert_eq!(ids(5, 30), [4, 3]);

@@ -3,12 +3,9 @@
 //! An agent that was revoked meanwhile, through another gateway, gets in until the store is back. That is why
 //! this lasts only a short while.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use warren_core::id::AgentId;
 
@@ -32,7 +29,7 @@ struct Inner {
 impl Known {
     /// Notes that the store knows the agent, and has not revoked it.
     pub(super) fn saw(&self, agent: AgentId, now: Instant) {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         inner.agents.insert(agent, now);
         inner.answered = Some(now);
         if inner.agents.len() > AGENTS_MAX
@@ -44,17 +41,13 @@ impl Known {
 
     /// Notes that the store has answered, and that all its revocations were read.
     pub(crate) fn answered(&self, now: Instant) {
-        self.lock().answered = Some(now);
+        self.0.lock().answered = Some(now);
     }
 
     pub(super) fn vouches(&self, agent: AgentId, now: Instant) -> bool {
-        let inner = self.lock();
+        let inner = self.0.lock();
         let lately = inner.answered.is_some_and(|at| now.duration_since(at) < WHILE);
         lately && inner.agents.contains_key(&agent)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,5 +1,4 @@
-use std::sync::{Mutex, PoisonError};
-
+use parking_lot::Mutex;
 use warren_core::{
     balance::Rule,
     id::{AgentId, GroupId},
@@ -118,7 +117,7 @@ struct Kept(Arc<Mutex<Vec<&'static str>>>);
 
 impl Sink for Kept {
     fn take(&self, span: Span) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(span.name);
+        self.0.lock().push(span.name);
     }
 }
 
@@ -131,7 +130,7 @@ fn what_came_before_the_session_was_open_is_told_then_and_once() {
     let meters = SessionMeters::of("g".into());
     let wanted = Wanted { group: GroupId::from_random(1), resource: "db".parse().unwrap() };
     let begin = || log.begin(&wanted, &meters, "127.0.0.1:9".parse().unwrap(), TRACE.0);
-    let names = || std::mem::take(&mut *kept.0.lock().unwrap());
+    let names = || std::mem::take(&mut *kept.0.lock());
 
     let entry = begin();
     entry.tries(AgentId::from_random(9), "a9".into());
@@ -159,5 +158,5 @@ fn a_trace_that_is_not_followed_is_not_told_of() {
     let entry = log.begin(&wanted, &meters, "127.0.0.1:9".parse().unwrap(), TRACE.0);
     entry.carried(attempt("ok", 0, Some(1)), Arc::default());
     entry.end(Outcome::Closed, String::new());
-    assert!(kept.0.lock().unwrap().is_empty());
+    assert!(kept.0.lock().is_empty());
 }
