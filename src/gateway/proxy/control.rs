@@ -121,12 +121,8 @@ async fn inform(registry: &Registry, store: &Store, tunnel: &Tunnel, mut client:
                 Err(error) => not_informed(tunnel, &error).await,
             }
         }
-        let (notice, again) = notice::notice(
-            &agents,
-            group.view().as_deref(),
-            (&group.electorate(), registry.signer()),
-            now_s(),
-        );
+        let (notice, again) =
+            notice::notice(&agents, group.view().as_deref(), &group.electorate(), registry.signer(), now_s());
         if told.as_ref() != Some(&notice) {
             match timeout(INFORM_WITHIN, client.update_trust(notice.clone())).await {
                 Ok(Ok(_)) => told = Some(notice),

@@ -222,17 +222,17 @@ impl Dispatcher {
         let entry = shared.sessions.begin(&wanted, &meters, from, rand::random());
         if !shared.lets_in(&wanted, from.ip()) {
             let lost = Lost { failure: Failure::CallerDenied, detail: DENIED.to_owned() };
-            return Shared::lose(caller, entry, (&wanted, &meters), lost);
+            return Shared::lose(caller, entry, &wanted, &meters, lost);
         }
         let place = match shared.room.take(wanted.group, from.ip()) {
             Ok(place) => place,
             Err(detail) => {
                 let lost = Lost { failure: Failure::GatewayFull, detail };
-                return Shared::lose(caller, entry, (&wanted, &meters), lost);
+                return Shared::lose(caller, entry, &wanted, &meters, lost);
             }
         };
         self.shared.tasks.spawn(async move {
-            shared.carry((caller, from), entry, (wanted, meters), opening).await;
+            shared.carry(caller, from, entry, wanted, meters, opening).await;
             drop(place);
         });
     }
@@ -322,9 +322,11 @@ impl Shared {
 
     async fn carry(
         self: Arc<Self>,
-        (caller, from): (TcpStream, SocketAddr),
+        caller: TcpStream,
+        from: SocketAddr,
         entry: Entry,
-        (wanted, meters): (Wanted, Arc<SessionMeters>),
+        wanted: Wanted,
+        meters: Arc<SessionMeters>,
         opening: TaskTrackerToken,
     ) {
         let begun = Instant::now();
@@ -338,9 +340,9 @@ impl Shared {
         match opened {
             Ok(carried) => {
                 meters.opened(begun.elapsed());
-                Self::splice(caller, carried, entry, (&wanted, &meters)).await;
+                Self::splice(caller, carried, entry, &wanted, &meters).await;
             }
-            Err(lost) => Self::lose(caller, entry, (&wanted, &meters), lost),
+            Err(lost) => Self::lose(caller, entry, &wanted, &meters, lost),
         }
     }
 
@@ -348,7 +350,8 @@ impl Shared {
         caller: TcpStream,
         carried: Carried,
         entry: Entry,
-        (wanted, meters): (&Wanted, &SessionMeters),
+        wanted: &Wanted,
+        meters: &SessionMeters,
     ) {
         let report = splice(carried.session, caller, ResetReason::CallerGone).await;
         let (outcome, detail) = match report.end {
@@ -396,7 +399,7 @@ impl Shared {
         let mut last: Option<Lost> = None;
         loop {
             let asked = Asked { resource: &wanted.resource, tried: &tried, caller: key };
-            let pass_on = self.pass_on(entry, wanted, from, (until, options.preface));
+            let pass_on = self.pass_on(entry, wanted, from, until, options.preface);
             let choice = match tried.is_empty() {
                 true => self.choose(&group, asked, options, &pass_on).await?,
                 false => match Self::choose_next(&group, asked) {
@@ -441,9 +444,11 @@ impl Shared {
             let outcome = attempt(
                 &lease.tunnel.handle,
                 request,
-                (options.preface, &mut early),
+                options.preface,
+                &mut early,
                 caller,
-                (within, &mut number),
+                within,
+                &mut number,
             )
             .await;
             let (now, after, took) = (Instant::now(), begun - came, begun.elapsed());
@@ -453,7 +458,7 @@ impl Shared {
             let failed = match outcome {
                 Ok(session) => {
                     // The target can be reached, so the members that failed have a bad path to it.
-                    group.reached(member, &target_failed, (&wanted.resource, revision), took, now);
+                    group.reached(member, &target_failed, &wanted.resource, revision, took, now);
                     entry.carried(tried_so, session.meter());
                     return Ok(Carried { session, held: Held::Lease { lease } });
                 }
@@ -484,7 +489,7 @@ impl Shared {
     }
 
     /// Resets the caller, so that it does not take the end of its connection for an empty answer.
-    fn lose(caller: TcpStream, entry: Entry, (wanted, meters): (&Wanted, &SessionMeters), lost: Lost) {
+    fn lose(caller: TcpStream, entry: Entry, wanted: &Wanted, meters: &SessionMeters, lost: Lost) {
         let Lost { failure, detail } = lost;
         sampled!(
             info,

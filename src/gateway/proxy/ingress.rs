@@ -108,8 +108,6 @@ impl IngressError {
     }
 }
 
-type Key = (GroupId, Name);
-
 /// Handle to the listeners of one gateway process.
 #[derive(Debug, Clone)]
 pub struct Ingress {
@@ -118,10 +116,10 @@ pub struct Ingress {
 
 #[derive(Debug)]
 struct Shared {
-    entries: Mutex<BTreeMap<Key, Entry>>,
+    entries: Mutex<BTreeMap<Wanted, Entry>>,
     /// Listeners that another gateway has closed, and when. Members here may not know yet that the resource
     /// is gone.
-    let_go: Mutex<BTreeMap<Key, Instant>>,
+    let_go: Mutex<BTreeMap<Wanted, Instant>>,
     host: IpAddr,
     range: PortRange,
     dead_peer_timeout: Duration,
@@ -197,7 +195,7 @@ impl Ingress {
         resource: &Name,
         listen: Option<&str>,
     ) -> Result<Reservation, IngressError> {
-        self.reserve_for(&Claim::Any, (group, resource), listen)
+        self.reserve_for(&Claim::Any, group, resource, listen)
     }
 
     /// Like [`Ingress::reserve`], for an admin whose scope is one customer or group: leaves ports for others,
@@ -208,17 +206,18 @@ impl Ingress {
         resource: &Name,
         listen: Option<&str>,
     ) -> Result<Reservation, IngressError> {
-        self.reserve_for(&self.shared.share_of(group), (group, resource), listen)
+        self.reserve_for(&self.shared.share_of(group), group, resource, listen)
     }
 
     fn reserve_for(
         &self,
         claim: &Claim,
-        (group, resource): (GroupId, &Name),
+        group: GroupId,
+        resource: &Name,
         listen: Option<&str>,
     ) -> Result<Reservation, IngressError> {
         let wish = listen.filter(|text| !text.is_empty()).map(bind::parse).transpose()?;
-        let key = (group, resource.clone());
+        let key = Wanted { group, resource: resource.clone() };
         if let Some(reservation) = self.shared.clone().take_up(&key, wish)? {
             return Ok(reservation);
         }
@@ -229,18 +228,22 @@ impl Ingress {
 
     /// Where callers of a resource connect.
     pub fn address(&self, group: GroupId, resource: &Name) -> Option<SocketAddr> {
-        self.shared.entries.lock().get(&(group, resource.clone())).and_then(|entry| entry.address)
+        self.shared
+            .entries
+            .lock()
+            .get(&Wanted { group, resource: resource.clone() })
+            .and_then(|entry| entry.address)
     }
 
     /// Stops accepting callers for a resource that is gone, and forgets its address. Open sessions continue.
     pub async fn close(&self, group: GroupId, resource: &Name) {
-        self.shared.close(&(group, resource.clone())).await;
+        self.shared.close(&Wanted { group, resource: resource.clone() }).await;
     }
 
     /// Like [`Ingress::close`], for every resource of a group.
     pub async fn close_group(&self, group: GroupId) {
         let keys: Vec<_> =
-            self.shared.entries.lock().keys().filter(|(of, _)| *of == group).cloned().collect();
+            self.shared.entries.lock().keys().filter(|key| key.group == group).cloned().collect();
         for key in keys {
             self.shared.close(&key).await;
         }
@@ -273,11 +276,11 @@ impl Shared {
         Claim::Share(self.registry.siblings(group))
     }
 
-    fn accept(self: Arc<Self>, key: Key, listener: TcpListener, stop: CancellationToken) {
+    fn accept(self: Arc<Self>, key: Wanted, listener: TcpListener, stop: CancellationToken) {
         let open = self.entries.lock().get(&key).map(|entry| entry.open.subscribe());
         // The listener may have been closed meanwhile.
         let Some(open) = open else { return };
-        let (group, resource) = key;
+        let Wanted { group, resource } = key;
         let address = listener.local_addr().ok().map(tracing::field::display);
         info!(%group, %resource, address, "resource listener started");
         let shared = self.clone();
@@ -302,13 +305,13 @@ impl Shared {
         });
     }
 
-    async fn close(&self, key: &Key) {
+    async fn close(&self, key: &Wanted) {
         let entry = self.entries.lock().remove(key);
         self.closed(key, entry).await;
     }
 
     /// Like [`Self::close`], but does nothing while the resource is being made.
-    async fn close_unless_reserved(&self, key: &Key) {
+    async fn close_unless_reserved(&self, key: &Wanted) {
         let entry = match self.entries.lock().entry(key.clone()) {
             btree_map::Entry::Occupied(entry) if !entry.get().reserved => Some(entry.remove()),
             _ => None,
@@ -316,23 +319,23 @@ impl Shared {
         self.closed(key, entry).await;
     }
 
-    async fn closed(&self, key: &Key, entry: Option<Entry>) {
+    async fn closed(&self, key: &Wanted, entry: Option<Entry>) {
         let Some(entry) = entry else { return };
         entry.stop.cancel();
         self.rest(key, &entry);
-        let (group, resource) = key;
+        let Wanted { group, resource } = key;
         info!(%group, %resource, "resource listener stopped");
         self.forget(key).await;
     }
 
-    fn rest(&self, key: &Key, entry: &Entry) {
+    fn rest(&self, key: &Wanted, entry: &Entry) {
         if let Some(address) = entry.address {
             self.ports.lock().freed(key.clone(), address, Instant::now());
         }
     }
 
-    async fn forget(&self, key: &Key) {
-        let (group, resource) = key;
+    async fn forget(&self, key: &Wanted) {
+        let Wanted { group, resource } = key;
         if let Err(error) = self.store.listeners().delete(*group, resource).await {
             warn!(%group, %resource, error = &error as &dyn Error, "failed to delete listener from the store");
         }

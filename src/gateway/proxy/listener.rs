@@ -114,7 +114,9 @@ impl Front {
     pub fn new(
         tls: Arc<ServerConfig>,
         router: Router,
-        (tunnels, guests, callers): (Tunnels, Guests, Callers),
+        tunnels: Tunnels,
+        guests: Guests,
+        callers: Callers,
         limits: ListenerLimits,
         stop: CancellationToken,
     ) -> Arc<Self> {

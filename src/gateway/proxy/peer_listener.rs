@@ -93,7 +93,9 @@ impl Guests {
         store: Store,
         registry: Registry,
         dispatcher: Dispatcher,
-        (own, machine, budget): (GatewayId, Config, Budget),
+        own: GatewayId,
+        machine: Config,
+        budget: Budget,
         draining: CancellationToken,
     ) -> Self {
         Self {

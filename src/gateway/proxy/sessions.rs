@@ -42,7 +42,7 @@ pub use filter::{CalledBy, Mark, SessionFilter};
 pub use lines::Lines;
 use live::Live;
 pub use meters::SessionMeters;
-pub use outcome::{Failure, Outcome};
+pub use outcome::{Failure, Outcome, UnknownOutcome};
 pub use record::{Attempt, SessionRecord};
 pub use rejected::NO_GROUP;
 use rejected::RejectionLimits;
@@ -205,7 +205,8 @@ impl SessionLog {
         wanted: &Wanted,
         label: Arc<str>,
         caller: SocketAddr,
-        (trace, asked): ([u8; 16], SpanId),
+        trace: [u8; 16],
+        asked: SpanId,
     ) -> Entry {
         self.draft(wanted, Of { label, meters: None, asked: Some(asked) }, caller, trace)
     }
@@ -255,7 +256,7 @@ impl SessionLog {
 }
 
 /// The resource that a caller wants.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Wanted {
     pub group: GroupId,
     pub resource: Name,

@@ -21,7 +21,7 @@ use warren_net::limiter::KeyedLimiter;
 use warren_store::{AgentRecord, Store, StoreError, clock::now_s};
 use warren_tunnel::{
     Budget, Bundles, CloseReason, Closed, Config, Handle, Hello, Role,
-    echo::check_echo,
+    echo::{EchoError, check_echo},
     upgrade::{self, UpgradeError, Upgrading},
 };
 
@@ -261,7 +261,8 @@ impl Shared {
         let member = identity.agent;
         let hello = match verify(&handle).await {
             Ok(hello) => hello,
-            Err(why) => {
+            Err(error) => {
+                let why = error.to_string();
                 rejected(Rejected::Unverified);
                 handle.close(CloseReason::NotAlive, &why);
                 return debug!(agent = %member, error = why, "tunnel verification failed");
@@ -369,14 +370,22 @@ impl Shared {
 }
 
 /// A tunnel counts once its hello has arrived and an echo went through it.
-async fn verify(handle: &Handle) -> Result<Hello, String> {
-    let ready =
-        timeout(READY_WITHIN, handle.ready()).await.map_err(|_| "tunnel handshake timed out".to_owned())?;
-    let hello = ready.map_err(|closed| {
-        format!("tunnel closed during the handshake: {} ({})", closed.detail, closed.reason)
-    })?;
-    check_echo(handle, READY_WITHIN).await.map_err(|error| error.to_string())?;
+async fn verify(handle: &Handle) -> Result<Hello, VerifyError> {
+    let ready = timeout(READY_WITHIN, handle.ready()).await.map_err(|_| VerifyError::Timeout)?;
+    let hello = ready.map_err(VerifyError::Closed)?;
+    check_echo(handle, READY_WITHIN).await?;
     Ok(hello)
+}
+
+/// Why a new tunnel failed verification.
+#[derive(Debug, Error)]
+enum VerifyError {
+    #[error("tunnel handshake timed out")]
+    Timeout,
+    #[error("tunnel closed during the handshake: {} ({})", .0.detail, .0.reason)]
+    Closed(Closed),
+    #[error(transparent)]
+    Echo(#[from] EchoError),
 }
 
 impl Refused {

@@ -353,7 +353,9 @@ impl Parts {
             foundation.store.clone(),
             registry.clone(),
             dispatcher.clone(),
-            (ready.id, machine.clone(), budget.clone()),
+            ready.id,
+            machine.clone(),
+            budget.clone(),
             tokens.drain.clone(),
         );
         let callers = Callers::new(
@@ -401,8 +403,14 @@ impl Parts {
     fn links(&self, config: &GatewayConfig) -> Result<Links, TlsError> {
         let (key, trust) = (self.certificate.key.clone(), self.foundation.trust.clone());
         let tls = tls::neighbour_client(key, trust, &["http/1.1"])?;
-        let ours = (self.record.id, machine(config), self.budget.clone());
-        Ok(Links::new(self.neighbours.clone(), self.foundation.store.clone(), tls, ours))
+        Ok(Links::new(
+            self.neighbours.clone(),
+            self.foundation.store.clone(),
+            tls,
+            self.record.id,
+            machine(config),
+            self.budget.clone(),
+        ))
     }
 
     fn follower(&self) -> Follower {
@@ -454,7 +462,9 @@ impl Parts {
         Ok(Front::new(
             tls,
             router,
-            (self.tunnels.clone(), self.guests.clone(), self.callers.clone()),
+            self.tunnels.clone(),
+            self.guests.clone(),
+            self.callers.clone(),
             limits,
             self.tokens.stop.clone(),
         ))

@@ -89,7 +89,7 @@ pub(super) async fn listen(
         let began = Instant::now();
         let is_long = older.iter().chain([&newest]).map(Message::encoded_len).sum::<usize>() > LONG_BYTES
             || config.bytes() * (older.len() + 1) > COPIED_BYTES;
-        let work = || hear(registry, tunnel, &mut config, (older, newest));
+        let work = || hear(registry, tunnel, &mut config, older, newest);
         let heard = match is_long {
             // Other tasks on this thread do not wait for it.
             true => block_in_place(work),
@@ -109,7 +109,8 @@ fn hear(
     registry: &Registry,
     tunnel: &Tunnel,
     config: &mut ReportedConfig,
-    (older, newest): (Vec<GroupSnapshot>, GroupSnapshot),
+    older: Vec<GroupSnapshot>,
+    newest: GroupSnapshot,
 ) -> Result<Facts, ControlError> {
     older.into_iter().try_for_each(|wire| config.follow(&wire))?;
     let snapshot = config.read(&newest)?;

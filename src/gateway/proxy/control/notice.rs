@@ -21,7 +21,8 @@ const CLOCKS_DIFFER_S: u64 = 86_400;
 pub(super) fn notice(
     agents: &[AgentRecord],
     view: Option<&Snapshot>,
-    (settled, signer): (&Electorate, Option<[u8; 32]>),
+    settled: &Electorate,
+    signer: Option<[u8; 32]>,
     now_s: u64,
 ) -> (UpdateTrustRequest, Option<Duration>) {
     let decides = view.is_some_and(|view| view.quorum);
@@ -93,10 +94,10 @@ mod tests {
         let mut view = snapshot(1, &[1, 5], &[]);
         view.quorum = false;
         let known = Electorate { epoch: 1, applied: 7, voters: [agent(1), agent(5)].into() };
-        let (told, again) = notice(&agents, Some(&view), (&known, Some([7; 32])), NOW_S);
+        let (told, again) = notice(&agents, Some(&view), &known, Some([7; 32]), NOW_S);
         assert_eq!((told.revoked, again), (ids(&[5, 4, 2]), None));
         assert_eq!((told.epoch, told.voters.len(), told.signers.len()), (1, 2, 1));
-        let (told, _) = notice(&agents, None, (&Electorate::default(), None), NOW_S);
+        let (told, _) = notice(&agents, None, &Electorate::default(), None, NOW_S);
         assert_eq!((told.revoked, told.epoch, told.voters.len()), (ids(&[4, 5, 2]), 0, 0));
     }
 
@@ -105,7 +106,7 @@ mod tests {
         let agents = [record(2, Some(NOW_S), NOW_S)];
         let mut view = snapshot(1, &[1, 2], &[]);
         let known = Electorate::default();
-        let notice = |view: &Snapshot, now_s| notice(&agents, Some(view), (&known, None), now_s);
+        let notice = |view: &Snapshot, now_s| notice(&agents, Some(view), &known, None, now_s);
         let (told, again) = notice(&view, NOW_S);
         assert_eq!((told.revoked, again), (Vec::new(), Some(Duration::from_secs(GOES_WITHIN_S))));
         assert_eq!(notice(&view, NOW_S + GOES_WITHIN_S).0.revoked, ids(&[2]));

@@ -35,12 +35,14 @@ pub(super) enum Failed {
 pub(super) async fn attempt(
     tunnel: &Handle,
     request: OpenRequest,
-    (preface, early): (&Bytes, &mut Early),
+    preface: &Bytes,
+    early: &mut Early,
     caller: Caller<'_>,
-    (within, number): (Duration, &mut Option<u64>),
+    within: Duration,
+    number: &mut Option<u64>,
 ) -> Result<SessionStream, Failed> {
     let mut said = false;
-    match timeout(within, open(tunnel, request, (preface, early), caller, (&mut said, number))).await {
+    match timeout(within, open(tunnel, request, preface, early, caller, &mut said, number)).await {
         Ok(outcome) => outcome,
         Err(_) => Err(Failed::NoAnswer { said, after: within }),
     }
@@ -49,9 +51,11 @@ pub(super) async fn attempt(
 async fn open(
     tunnel: &Handle,
     request: OpenRequest,
-    (preface, early): (&Bytes, &mut Early),
+    preface: &Bytes,
+    early: &mut Early,
     caller: Caller<'_>,
-    (said, number): (&mut bool, &mut Option<u64>),
+    said: &mut bool,
+    number: &mut Option<u64>,
 ) -> Result<SessionStream, Failed> {
     let (session, mut answer) = tunnel.open_early(request).await.map_err(|error| Failed::of(error, false))?;
     *number = Some(session.id());

@@ -57,7 +57,7 @@ impl Shared {
         let trace = TraceId(request.trace);
         let asked = SpanId::asked(trace, gateway, incoming.session());
         let label = self.registry.label(wanted.group);
-        let entry = self.sessions.begin_guest(&wanted, label.clone(), from, (trace.0, asked));
+        let entry = self.sessions.begin_guest(&wanted, label.clone(), from, trace.0, asked);
         if !request.caller_name.is_empty() {
             entry.called_by(request.caller_name.as_str().into());
         }

@@ -65,7 +65,8 @@ impl Shared {
         entry: &'a Entry,
         wanted: &'a Wanted,
         from: SocketAddr,
-        (until, preface): (Instant, &'a Bytes),
+        until: Instant,
+        preface: &'a Bytes,
     ) -> PassOn<'a> {
         PassOn { shared: self, entry, wanted, from, until, preface }
     }

@@ -12,16 +12,18 @@ use tokio::{sync::watch, time::sleep};
 use tracing::{info, warn};
 use warren_store::ListenerRecord;
 
-use super::{Entry, IngressError, Key, Shared, bind};
+use super::{Entry, IngressError, Shared, Wanted, bind};
 
 /// How long a member may still report a resource that another gateway has closed.
 const LET_GO_FOR: Duration = Duration::from_secs(10);
 
 impl Shared {
     pub(super) fn follow(self: &Arc<Self>, kept: Vec<ListenerRecord>) -> bool {
-        let kept: BTreeMap<Key, SocketAddr> = kept
+        let kept: BTreeMap<Wanted, SocketAddr> = kept
             .into_iter()
-            .map(|record| ((record.group, record.resource), record.at.on(self.host)))
+            .map(|record| {
+                (Wanted { group: record.group, resource: record.resource }, record.at.on(self.host))
+            })
             .collect();
         let (gone, passed_over) = {
             let mut entries = self.entries.lock();
@@ -31,7 +33,7 @@ impl Shared {
                 Some(address) => entry.address != Some(*address),
             });
             let (held, free): (Vec<_>, Vec<_>) = stale.partition(|(_, entry)| entry.reserved);
-            let (gone, passed_over): (Vec<Key>, _) =
+            let (gone, passed_over): (Vec<Wanted>, _) =
                 (free.into_iter().map(|(key, _)| key.clone()).collect(), !held.is_empty());
             for (key, entry) in entries.iter_mut().filter(|(_, entry)| !entry.reserved) {
                 entry.seen_in_store = kept.contains_key(key);
@@ -50,21 +52,21 @@ impl Shared {
     }
 
     /// Closes a listener that another gateway has closed.
-    fn let_go(&self, key: &Key) {
+    fn let_go(&self, key: &Wanted) {
         let Some(entry) = self.entries.lock().remove(key) else { return };
         entry.stop.cancel();
         self.rest(key, &entry);
         let (now, mut let_go) = (Instant::now(), self.let_go.lock());
         let_go.retain(|_, at| now.duration_since(*at) < LET_GO_FOR);
         let_go.insert(key.clone(), now);
-        info!(group = %key.0, resource = %key.1, "a peer gateway removed the resource's listener");
+        info!(group = %key.group, resource = %key.resource, "a peer gateway removed the resource's listener");
     }
 
-    pub(super) fn is_let_go(&self, key: &Key) -> bool {
+    pub(super) fn is_let_go(&self, key: &Wanted) -> bool {
         self.let_go.lock().get(key).is_some_and(|at| at.elapsed() < LET_GO_FOR)
     }
 
-    fn restore(self: Arc<Self>, key: Key, address: SocketAddr) {
+    fn restore(self: Arc<Self>, key: Wanted, address: SocketAddr) {
         let stop = self.stop.child_token();
         let waits = stop.child_token();
         let entry = Entry {
@@ -77,7 +79,7 @@ impl Shared {
         };
         self.entries.lock().insert(key.clone(), entry);
         let Err(error) = self.clone().bind_restored(&key) else { return };
-        warn!(resource = %key.1, %address, error = &error as &dyn Error, "failed to bind resource listener, retrying");
+        warn!(resource = %key.resource, %address, error = &error as &dyn Error, "failed to bind resource listener, retrying");
         let shared = self.clone();
         self.tasks.spawn(async move {
             let patiently = async {
@@ -97,7 +99,7 @@ impl Shared {
 
     /// Binds the address that a resource waits for, and accepts callers. Does nothing if the address is bound
     /// already or the resource is gone.
-    pub(super) fn bind_restored(self: Arc<Self>, key: &Key) -> Result<(), IngressError> {
+    pub(super) fn bind_restored(self: Arc<Self>, key: &Wanted) -> Result<(), IngressError> {
         let mut entries = self.entries.lock();
         let Some(entry) = entries.get_mut(key).filter(|entry| entry.waits.is_some()) else { return Ok(()) };
         let Some(address) = entry.address else { return Ok(()) };

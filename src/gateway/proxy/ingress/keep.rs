@@ -12,7 +12,7 @@ use tracing::warn;
 use warren_api::convert::Snapshot;
 use warren_core::id::GroupId;
 
-use super::{IngressError, Key, Shared};
+use super::{IngressError, Shared, Wanted};
 
 /// How long a resource must be missing before its address is given up: a member that lags may not know it
 /// yet.
@@ -54,9 +54,9 @@ pub(super) struct Keeper {
     /// The groups' views at the last pass.
     seen: BTreeMap<GroupId, Arc<Snapshot>>,
     /// Listeners whose resource is missing from its group, and since when.
-    missing: BTreeMap<Key, Instant>,
+    missing: BTreeMap<Wanted, Instant>,
     /// Resources that could not get an address; logged only once.
-    refused: BTreeSet<Key>,
+    refused: BTreeSet<Wanted>,
     /// Groups with ports but without agents, and since when.
     abandoned: BTreeMap<GroupId, Instant>,
 }
@@ -79,9 +79,9 @@ impl Keeper {
             more |= self.follow(shared, group, &view, now).await;
         }
         let gone = self.missing.iter().filter(|(_, since)| now.duration_since(**since) >= GONE_AFTER);
-        let unheard = |key: &Key| {
-            let heir = shared.registry.keeps_ports_of(key.0);
-            is_reserved(shared, key) || heir || !shared.registry.has_tunnels(key.0)
+        let unheard = |key: &Wanted| {
+            let heir = shared.registry.keeps_ports_of(key.group);
+            is_reserved(shared, key) || heir || !shared.registry.has_tunnels(key.group)
         };
         let gone: Vec<_> = gone.map(|(key, _)| key.clone()).filter(|key| !unheard(key)).collect();
         for key in gone {
@@ -95,7 +95,7 @@ impl Keeper {
     }
 
     async fn give_up_abandoned(&mut self, shared: &Arc<Shared>, now: Instant) {
-        let groups: BTreeSet<GroupId> = shared.entries.lock().keys().map(|(group, _)| *group).collect();
+        let groups: BTreeSet<GroupId> = shared.entries.lock().keys().map(|key| key.group).collect();
         let groups: BTreeSet<_> =
             groups.into_iter().filter(|group| !shared.registry.has_agents(*group)).collect();
         self.abandoned.retain(|group, _| groups.contains(group));
@@ -103,7 +103,7 @@ impl Keeper {
             let since = *self.abandoned.entry(group).or_insert(now);
             if now.duration_since(since) >= ABANDONED_AFTER {
                 let keys: Vec<_> =
-                    shared.entries.lock().keys().filter(|(of, _)| *of == group).cloned().collect();
+                    shared.entries.lock().keys().filter(|key| key.group == group).cloned().collect();
                 for key in keys {
                     shared.close_unless_reserved(&key).await;
                 }
@@ -112,13 +112,13 @@ impl Keeper {
     }
 
     async fn follow(&mut self, shared: &Arc<Shared>, group: GroupId, view: &Snapshot, now: Instant) -> bool {
-        let of_group = |key: &&Key| key.0 == group;
-        if shared.entries.lock().keys().filter(of_group).map(|key| &key.1).eq(view.resources.keys()) {
-            self.missing.retain(|key, _| key.0 != group);
+        let of_group = |key: &&Wanted| key.group == group;
+        if shared.entries.lock().keys().filter(of_group).map(|key| &key.resource).eq(view.resources.keys()) {
+            self.missing.retain(|key, _| key.group != group);
             return false;
         }
-        let listening: BTreeSet<Key> = shared.entries.lock().keys().filter(of_group).cloned().collect();
-        let keys = view.resources.keys().map(|resource| (group, resource.clone()));
+        let listening: BTreeSet<Wanted> = shared.entries.lock().keys().filter(of_group).cloned().collect();
+        let keys = view.resources.keys().map(|resource| Wanted { group, resource: resource.clone() });
         let new: Vec<_> = keys.filter(|key| !listening.contains(key) && !shared.is_let_go(key)).collect();
         // Resources that were refused before come last, so that they do not block the others.
         let (again, first): (Vec<_>, Vec<_>) = new.into_iter().partition(|key| self.refused.contains(key));
@@ -127,11 +127,11 @@ impl Keeper {
             open(shared, key, &mut self.refused).await;
         }
         self.missing.retain(|key, _| {
-            key.0 != group || (listening.contains(key) && !view.resources.contains_key(&key.1))
+            key.group != group || (listening.contains(key) && !view.resources.contains_key(&key.resource))
         });
         // Without a majority the view may lack recent changes, and no single agent may close a port.
         let sure = view.quorum && shared.registry.is_settled(group);
-        for key in listening.into_iter().filter(|key| sure && !view.resources.contains_key(&key.1)) {
+        for key in listening.into_iter().filter(|key| sure && !view.resources.contains_key(&key.resource)) {
             self.missing.entry(key).or_insert(now);
         }
         more
@@ -139,13 +139,13 @@ impl Keeper {
 }
 
 /// Opens a port for a resource that was made elsewhere. Logs a refusal once.
-async fn open(shared: &Arc<Shared>, key: Key, refused: &mut BTreeSet<Key>) {
+async fn open(shared: &Arc<Shared>, key: Wanted, refused: &mut BTreeSet<Wanted>) {
     let opened = async {
         if shared.ports.lock().is_full(shared.host, std::time::Instant::now()) {
             return Err(shared.no_port());
         }
         let mut reservation = shared.clone().claim(key.clone())?;
-        reservation.bind(None, &shared.share_of(key.0))?;
+        reservation.bind(None, &shared.share_of(key.group))?;
         reservation.commit().await
     };
     match opened.await {
@@ -154,12 +154,12 @@ async fn open(shared: &Arc<Shared>, key: Key, refused: &mut BTreeSet<Key>) {
         Err(IngressError::Listening { .. } | IngressError::Stopping) => {}
         Err(error) => {
             if refused.insert(key.clone()) {
-                warn!(group = %key.0, resource = %key.1, error = &error as &dyn Error, "failed to assign a listen address to resource");
+                warn!(group = %key.group, resource = %key.resource, error = &error as &dyn Error, "failed to assign a listen address to resource");
             }
         }
     }
 }
 
-fn is_reserved(shared: &Shared, key: &Key) -> bool {
+fn is_reserved(shared: &Shared, key: &Wanted) -> bool {
     shared.entries.lock().get(key).is_some_and(|entry| entry.reserved)
 }

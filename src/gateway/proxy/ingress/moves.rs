@@ -11,13 +11,13 @@ use tokio::{net::TcpListener, sync::watch};
 use warren_core::id::{GroupId, Name};
 use warren_store::{ListenAt, ListenerRecord, StoreError};
 
-use super::{Entry, Ingress, IngressError, Key, Reservation, Shared, bind, ports::Claim};
+use super::{Entry, Ingress, IngressError, Reservation, Shared, Wanted, bind, ports::Claim};
 
 /// A new address that is bound for a resource, beside its present one.
 #[derive(Debug)]
 pub struct Move {
     shared: Arc<Shared>,
-    key: Key,
+    key: Wanted,
     /// Reserves the resource, so that nothing else binds for it.
     held: Reservation,
     listener: TcpListener,
@@ -29,7 +29,7 @@ pub struct Move {
 impl Ingress {
     /// Binds `listen` for a resource that listens elsewhere, HOST:PORT with port 0 for any.
     pub fn prepare_move(&self, group: GroupId, resource: &Name, listen: &str) -> Result<Move, IngressError> {
-        self.shared.clone().prepare_move((group, resource.clone()), listen, &Claim::Any)
+        self.shared.clone().prepare_move(Wanted { group, resource: resource.clone() }, listen, &Claim::Any)
     }
 
     /// Like [`Ingress::prepare_move`], with the limits of [`Ingress::reserve_share`].
@@ -40,13 +40,16 @@ impl Ingress {
         listen: &str,
     ) -> Result<Move, IngressError> {
         let claim = self.shared.share_of(group);
-        self.shared.clone().prepare_move((group, resource.clone()), listen, &claim)
+        self.shared.clone().prepare_move(Wanted { group, resource: resource.clone() }, listen, &claim)
     }
 
     /// Which resource has the address.
     pub fn holder(&self, address: SocketAddr) -> Option<(GroupId, Name)> {
         let entries = self.shared.entries.lock();
-        entries.iter().find(|(_, entry)| entry.address == Some(address)).map(|(key, _)| key.clone())
+        entries
+            .iter()
+            .find(|(_, entry)| entry.address == Some(address))
+            .map(|(key, _)| (key.group, key.resource.clone()))
     }
 }
 
@@ -55,7 +58,7 @@ impl Move {
     /// continue.
     pub async fn commit(self) -> Result<(), IngressError> {
         let Self { shared, key, held, listener, address, .. } = self;
-        let (group, resource) = key.clone();
+        let Wanted { group, resource } = key.clone();
         let record = ListenerRecord { group, resource, at: ListenAt::of(address, shared.host) };
         shared.store.listeners().upsert(&record).await.map_err(|error| match error {
             StoreError::Taken { .. } => IngressError::InUse { address },
@@ -82,7 +85,7 @@ impl Move {
 }
 
 impl Shared {
-    fn prepare_move(self: Arc<Self>, key: Key, listen: &str, claim: &Claim) -> Result<Move, IngressError> {
+    fn prepare_move(self: Arc<Self>, key: Wanted, listen: &str, claim: &Claim) -> Result<Move, IngressError> {
         let wish = bind::parse(listen)?;
         let (held, former) = self.clone().hold(&key)?;
         let listener = self.bind_wish(&key, Some(wish), claim)?;
@@ -91,13 +94,13 @@ impl Shared {
     }
 
     /// Reserves the resource for as long as the returned value lives.
-    fn hold(self: Arc<Self>, key: &Key) -> Result<(Reservation, SocketAddr), IngressError> {
+    fn hold(self: Arc<Self>, key: &Wanted) -> Result<(Reservation, SocketAddr), IngressError> {
         let mut entries = self.entries.lock();
         let free = entries.get_mut(key).filter(|entry| !entry.reserved);
         let Some((entry, address)) = free.and_then(|entry| entry.address.map(|address| (entry, address)))
         else {
             let address = SocketAddr::new(self.host, 0);
-            return Err(IngressError::Listening { resource: key.1.clone(), address });
+            return Err(IngressError::Listening { resource: key.resource.clone(), address });
         };
         entry.reserved = true;
         drop(entries);

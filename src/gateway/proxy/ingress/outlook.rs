@@ -18,11 +18,10 @@ use tokio::{
 };
 use warren_core::{config::WhenDown, id::GroupId};
 
-use super::{Key, Shared};
+use super::{Shared, Wanted};
 use crate::{
     metrics,
     registry::{Group, Outlook},
-    sessions::Wanted,
 };
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -66,10 +65,10 @@ async fn look(
     mut before: BTreeMap<GroupId, Looked>,
     all: bool,
 ) -> BTreeMap<GroupId, Looked> {
-    let keys: Vec<Key> = shared.entries.lock().keys().cloned().collect();
+    let keys: Vec<Wanted> = shared.entries.lock().keys().cloned().collect();
     let (mut after, mut checked) = (BTreeMap::new(), 0);
-    for keys in keys.chunk_by(|one, next| one.0 == next.0) {
-        let id = keys[0].0;
+    for keys in keys.chunk_by(|one, next| one.group == next.group) {
+        let id = keys[0].group;
         let group = shared.registry.entry(id);
         let at = (*group.changes().borrow(), keys.len());
         let mut last = before.remove(&id);
@@ -93,8 +92,8 @@ async fn look(
 
 impl Looked {
     /// Opens or closes one port. If the group has no member here, that is so `since` then.
-    fn check(&mut self, shared: &Shared, group: &Group, key: &Key, since: Instant) {
-        let outlook = group.outlook(&key.1);
+    fn check(&mut self, shared: &Shared, group: &Group, key: &Wanted, since: Instant) {
+        let outlook = group.outlook(&key.resource);
         let hopeless = match outlook {
             Outlook::Good => false,
             // Another gateway may have members that reach the target.
@@ -105,7 +104,7 @@ impl Looked {
             }
         };
         let view = group.view();
-        let resource = view.as_ref().and_then(|view| view.resources.get(&key.1));
+        let resource = view.as_ref().and_then(|view| view.resources.get(&key.resource));
         let when_down = resource.map(|known| known.resource.when_down).unwrap_or_default();
         let is_closed = resource.is_some_and(|known| known.resource.has_no_port());
         // These callers are told the reason instead.
@@ -119,10 +118,9 @@ impl Looked {
             .is_some_and(|entry| entry.open.send_if_modified(|was| std::mem::replace(was, open) != open));
         // The kernel refuses these connections, so one record has to stand for all of them.
         if changed && !open && !is_closed && cfg!(target_os = "linux") {
-            let wanted = Wanted { group: key.0, resource: key.1.clone() };
             let detail = "no agent can reach the target, so the resource's port started refusing connections; \
                           those connections are not listed individually";
-            shared.dispatcher.sessions().reject(Some(&wanted), ([0; 4], 0).into(), "port_closed", detail);
+            shared.dispatcher.sessions().reject(Some(key), ([0; 4], 0).into(), "port_closed", detail);
         }
     }
 }

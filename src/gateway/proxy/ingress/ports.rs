@@ -15,7 +15,7 @@ use std::{
 use warren_core::id::GroupId;
 use warren_gateway_config::config::PortRange;
 
-use super::Key;
+use super::Wanted;
 
 const RESTS_FOR: Duration = Duration::from_secs(24 * 3_600);
 /// After a search without a free port, no automatic search starts for this long: each port costs a system
@@ -28,7 +28,7 @@ const PARTS: usize = 5;
 pub(super) struct Ports {
     range: PortRange,
     /// Ports freed less than a day ago, including ports outside the range that people chose.
-    resting: BTreeMap<SocketAddr, (Key, Instant)>,
+    resting: BTreeMap<SocketAddr, (Wanted, Instant)>,
     full_until: BTreeMap<IpAddr, Instant>,
 }
 
@@ -61,14 +61,16 @@ impl Ports {
     /// Ports to try on `host`, the best first. Ports in use are left out.
     pub(super) fn tries(
         &mut self,
-        (key, host): (&Key, IpAddr),
-        (taken, claim): (&Taken, &Claim),
+        key: &Wanted,
+        host: IpAddr,
+        taken: &Taken,
+        claim: &Claim,
         random: u16,
         now: Instant,
     ) -> Result<Vec<u16>, Denied> {
         self.wake(now);
         if let Claim::Share(groups) = claim
-            && !self.resting.values().any(|((of, _), _)| *of == key.0)
+            && !self.resting.values().any(|(of, _)| of.group == key.group)
         {
             // An early exit: resources that a group makes by itself are tried again and again.
             self.share(groups, taken)?;
@@ -79,9 +81,10 @@ impl Ports {
         let free = (start..=high).chain(low..start).filter(|port| !taken.contains_key(&(host, *port).into()));
         let mut ports: Vec<_> = free.map(|port| (self.rank(key, (host, port).into()), port)).collect();
         if let Claim::Share(groups) = claim {
-            let (others, share) = (self.rest_for_others(key.0, host), self.share(groups, taken));
+            let (others, share) = (self.rest_for_others(key.group, host), self.share(groups, taken));
             ports.retain(|(_, port)| {
-                !others.contains_key(port) && (share.is_ok() || self.rests_for(key.0, (host, *port).into()))
+                !others.contains_key(port)
+                    && (share.is_ok() || self.rests_for(key.group, (host, *port).into()))
             });
             if ports.is_empty() {
                 share?;
@@ -95,20 +98,22 @@ impl Ports {
     /// Whether a resource may have exactly this address, if it is free.
     pub(super) fn permits(
         &mut self,
-        (key, address): (&Key, SocketAddr),
-        (taken, claim): (&Taken, &Claim),
+        key: &Wanted,
+        address: SocketAddr,
+        taken: &Taken,
+        claim: &Claim,
         now: Instant,
     ) -> Result<(), Denied> {
         let Claim::Share(groups) = claim else { return Ok(()) };
         self.wake(now);
-        if let Some(since) = self.rest_for_others(key.0, address.ip()).get(&address.port()) {
+        if let Some(since) = self.rest_for_others(key.group, address.ip()).get(&address.port()) {
             return Err(Denied::Rests(RESTS_FOR.saturating_sub(now.saturating_duration_since(*since))));
         }
-        if self.rests_for(key.0, address) { Ok(()) } else { self.share(groups, taken) }
+        if self.rests_for(key.group, address) { Ok(()) } else { self.share(groups, taken) }
     }
 
     /// The resource's own former port, then ports not used lately, then those that have rested longest.
-    fn rank(&self, key: &Key, address: SocketAddr) -> (u8, Option<Instant>) {
+    fn rank(&self, key: &Wanted, address: SocketAddr) -> (u8, Option<Instant>) {
         match self.resting.get(&address) {
             Some((of, _)) if of == key => (0, None),
             None => (1, None),
@@ -116,7 +121,7 @@ impl Ports {
         }
     }
 
-    pub(super) fn freed(&mut self, key: Key, address: SocketAddr, now: Instant) {
+    pub(super) fn freed(&mut self, key: Wanted, address: SocketAddr, now: Instant) {
         self.wake(now);
         self.full_until.remove(&address.ip());
         self.resting.insert(address, (key, now));
@@ -127,14 +132,14 @@ impl Ports {
     }
 
     fn rests_for(&self, group: GroupId, address: SocketAddr) -> bool {
-        self.resting.get(&address).is_some_and(|((of, _), _)| *of == group)
+        self.resting.get(&address).is_some_and(|(of, _)| of.group == group)
     }
 
     /// Ports that rest for groups other than `group` on an address that overlaps `host`, and since when.
     fn rest_for_others(&self, group: GroupId, host: IpAddr) -> BTreeMap<u16, Instant> {
         let all = |ip: IpAddr| ip.is_unspecified();
         let meets = |ip: IpAddr| ip == host || all(ip) || all(host);
-        let others = self.resting.iter().filter(|(at, ((of, _), _))| *of != group && meets(at.ip()));
+        let others = self.resting.iter().filter(|(at, (of, _))| of.group != group && meets(at.ip()));
         others.map(|(at, (_, since))| (at.port(), *since)).collect()
     }
 
@@ -152,7 +157,7 @@ impl Ports {
     /// gets them.
     fn share(&self, groups: &BTreeSet<GroupId>, taken: &Taken) -> Result<(), Denied> {
         let resting = self.resting.iter().filter(|(address, _)| !taken.contains_key(address));
-        let all: Vec<&GroupId> = taken.values().chain(resting.map(|(_, ((of, _), _))| of)).collect();
+        let all: Vec<&GroupId> = taken.values().chain(resting.map(|(_, (of, _))| &of.group)).collect();
         let held = all.iter().filter(|group| groups.contains(group)).count();
         if self.has_share(held, all.len()) { Ok(()) } else { Err(Denied::Share { held }) }
     }
@@ -170,12 +175,12 @@ mod tests {
 
     const HOST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
-    fn key(name: &str) -> Key {
+    fn key(name: &str) -> Wanted {
         of(1, name)
     }
 
-    fn of(group: u64, name: &str) -> Key {
-        (GroupId::from_random(group), name.parse().unwrap())
+    fn of(group: u64, name: &str) -> Wanted {
+        Wanted { group: GroupId::from_random(group), resource: name.parse().unwrap() }
     }
 
     fn share(groups: &[u64]) -> Claim {
@@ -185,9 +190,9 @@ mod tests {
     #[test]
     fn a_freed_port_rests_and_comes_back_to_its_resource() {
         let (mut ports, now) = (Ports::new(PortRange { low: 10, high: 13 }), Instant::now());
-        let taken = Taken::from([((HOST, 11).into(), key("c").0)]);
+        let taken = Taken::from([((HOST, 11).into(), key("c").group)]);
         let tries = |ports: &mut Ports, name, now| {
-            ports.tries((&key(name), HOST), (&taken, &Claim::Any), 2, now).unwrap()
+            ports.tries(&key(name), HOST, &taken, &Claim::Any, 2, now).unwrap()
         };
         assert_eq!(tries(&mut ports, "a", now), [12, 13, 10]);
         ports.freed(key("a"), (HOST, 13).into(), now);
@@ -206,8 +211,8 @@ mod tests {
             ports.freed(of(1, "db"), (HOST, port).into(), now);
         }
         let (taken, claim, later) = (Taken::new(), share(&[2]), now + Duration::from_secs(3_600));
-        let mut permits = |key: Key, host: IpAddr, port, claim: &Claim, now| {
-            ports.permits((&key, (host, port).into()), (&taken, claim), now)
+        let mut permits = |key: Wanted, host: IpAddr, port, claim: &Claim, now| {
+            ports.permits(&key, (host, port).into(), &taken, claim, now)
         };
         let rests = Err(Denied::Rests(RESTS_FOR - Duration::from_secs(3_600)));
         let everywhere = IpAddr::from([0, 0, 0, 0]);
@@ -218,7 +223,7 @@ mod tests {
         assert_eq!(permits(of(1, "other"), HOST, 5_432, &share(&[1]), later), Ok(()));
         assert_eq!(permits(of(2, "db"), HOST, 5_432, &claim, now + RESTS_FOR), Ok(()));
         ports.freed(of(1, "db"), (HOST, 11).into(), now);
-        let tries = ports.tries((&of(2, "db"), HOST), (&taken, &claim), 0, later);
+        let tries = ports.tries(&of(2, "db"), HOST, &taken, &claim, 0, later);
         assert_eq!(tries, Ok(vec![10, 12, 13]));
     }
 
@@ -230,8 +235,8 @@ mod tests {
         for port in 2..=8 {
             ports.freed(of(2, &format!("r{port}")), (HOST, port).into(), now);
         }
-        let mut tries = |key: &Key, groups: &[u64]| {
-            ports.tries((key, HOST), (&taken, &share(groups)), 0, now).map(|ports| ports.len())
+        let mut tries = |key: &Wanted, groups: &[u64]| {
+            ports.tries(key, HOST, &taken, &share(groups), 0, now).map(|ports| ports.len())
         };
         assert_eq!(tries(&of(1, "db"), &[1]), Ok(2));
         assert_eq!(tries(&of(2, "db"), &[1, 2]), Ok(7), "only those that rest for it");

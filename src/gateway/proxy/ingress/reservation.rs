@@ -20,7 +20,7 @@ use warren_store::{
 };
 
 use super::{
-    Entry, IngressError, Key, Shared, bind,
+    Entry, IngressError, Shared, Wanted, bind,
     ports::{Claim, Denied, Taken},
 };
 
@@ -28,7 +28,7 @@ use super::{
 #[derive(Debug)]
 pub struct Reservation {
     shared: Arc<Shared>,
-    key: Key,
+    key: Wanted,
     address: SocketAddr,
     listener: Option<TcpListener>,
     /// The store has the address.
@@ -49,7 +49,7 @@ impl Reservation {
         if self.kept {
             return Ok(());
         }
-        let (group, resource) = self.key.clone();
+        let Wanted { group, resource } = self.key.clone();
         let at = ListenAt::of(self.address, self.shared.host);
         let record = ListenerRecord { group, resource, at };
         let kept =
@@ -97,7 +97,7 @@ impl Reservation {
 
 impl Reservation {
     /// For a resource that listens already and is marked as reserved.
-    pub(super) const fn of_listening(shared: Arc<Shared>, key: Key, address: SocketAddr) -> Self {
+    pub(super) const fn of_listening(shared: Arc<Shared>, key: Wanted, address: SocketAddr) -> Self {
         Self { shared, key, address, listener: None, kept: true, taken_up: true }
     }
 
@@ -139,13 +139,13 @@ impl Denied {
 impl Shared {
     fn taken(&self) -> Taken {
         let entries = self.entries.lock();
-        entries.iter().filter_map(|((group, _), entry)| Some((entry.address?, *group))).collect()
+        entries.iter().filter_map(|(key, entry)| Some((entry.address?, key.group))).collect()
     }
 
     /// Binds the wished address; without a wish, any port on the gateway's host for callers.
     pub(super) fn bind_wish(
         &self,
-        key: &Key,
+        key: &Wanted,
         wish: Option<SocketAddr>,
         claim: &Claim,
     ) -> Result<TcpListener, IngressError> {
@@ -158,18 +158,18 @@ impl Shared {
 
     fn bind_wished(
         &self,
-        key: &Key,
+        key: &Wanted,
         address: SocketAddr,
         claim: &Claim,
     ) -> Result<TcpListener, IngressError> {
         let taken = self.taken();
-        let permitted = self.ports.lock().permits((key, address), (&taken, claim), Instant::now());
+        let permitted = self.ports.lock().permits(key, address, &taken, claim, Instant::now());
         permitted.map_err(|denied| denied.of(address))?;
         bind::bind_for_callers(address, self.dead_peer_timeout).map_err(|error| {
             let entries = self.entries.lock();
-            let mut ours = entries.iter().filter(|((group, _), _)| *group == key.0);
+            let mut ours = entries.iter().filter(|(other, _)| other.group == key.group);
             match (error, ours.find(|(_, entry)| entry.address == Some(address))) {
-                (IngressError::InUse { address }, Some(((_, resource), _))) => {
+                (IngressError::InUse { address }, Some((Wanted { resource, .. }, _))) => {
                     IngressError::Ours { address, resource: resource.clone() }
                 }
                 (error, _) => error,
@@ -177,9 +177,9 @@ impl Shared {
         })
     }
 
-    fn bind_any(&self, key: &Key, host: IpAddr, claim: &Claim) -> Result<TcpListener, IngressError> {
+    fn bind_any(&self, key: &Wanted, host: IpAddr, claim: &Claim) -> Result<TcpListener, IngressError> {
         let taken = self.taken();
-        let tries = self.ports.lock().tries((key, host), (&taken, claim), rand::random(), Instant::now());
+        let tries = self.ports.lock().tries(key, host, &taken, claim, rand::random(), Instant::now());
         let tries = tries.map_err(|denied| denied.of(SocketAddr::new(host, 0)))?;
         if let Some(listener) = bind::bind_any(host, tries, self.dead_peer_timeout)? {
             return Ok(listener);
@@ -197,7 +197,7 @@ impl Shared {
     /// made right now.
     pub(super) fn take_up(
         self: Arc<Self>,
-        key: &Key,
+        key: &Wanted,
         wish: Option<SocketAddr>,
     ) -> Result<Option<Reservation>, IngressError> {
         let fits = |address: &SocketAddr| match wish {
@@ -226,7 +226,7 @@ impl Shared {
     }
 
     /// Reserves the resource, so that nothing else binds for it at the same time.
-    pub(super) fn claim(self: Arc<Self>, key: Key) -> Result<Reservation, IngressError> {
+    pub(super) fn claim(self: Arc<Self>, key: Wanted) -> Result<Reservation, IngressError> {
         if self.stop.is_cancelled() {
             return Err(IngressError::Stopping);
         }
@@ -235,7 +235,7 @@ impl Shared {
         match entries.entry(key.clone()) {
             btree_map::Entry::Occupied(entry) => {
                 let address = entry.get().address.unwrap_or(unspecified);
-                return Err(IngressError::Listening { resource: key.1, address });
+                return Err(IngressError::Listening { resource: key.resource, address });
             }
             btree_map::Entry::Vacant(place) => {
                 let stop = self.stop.child_token();

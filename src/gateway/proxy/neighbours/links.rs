@@ -40,7 +40,7 @@ pub struct Links {
     store: Store,
     dialer: Dialer,
     /// By id and address: a gateway that has moved may be listed twice for a while.
-    known: BTreeMap<Place, Known>,
+    known: BTreeMap<PeerEndpoint, Known>,
     tasks: TaskTracker,
 }
 
@@ -52,7 +52,11 @@ struct Dialer {
     hello: Hello,
 }
 
-type Place = (GatewayId, String);
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct PeerEndpoint {
+    gateway: GatewayId,
+    address: String,
+}
 
 #[derive(Debug)]
 struct Known {
@@ -68,7 +72,9 @@ impl Links {
         neighbours: Neighbours,
         store: Store,
         tls: Arc<ClientConfig>,
-        (own, machine, budget): (GatewayId, Config, Budget),
+        own: GatewayId,
+        machine: Config,
+        budget: Budget,
     ) -> Self {
         let bundles = neighbours.bundles(|| Bundles::on(Side::Client, Role::Gateway, machine, budget));
         let hello = Hello { place: own.number(), ..Hello::new(rand::random(), 0, 0) };
@@ -109,10 +115,10 @@ impl Links {
         let own = self.dialer.hello.place;
         let all = self.store.gateways().list().await?;
         self.dialer.neighbours.keep_rooms(&all.iter().map(|gateway| gateway.id).collect());
-        let serving: BTreeSet<Place> = all
+        let serving: BTreeSet<PeerEndpoint> = all
             .into_iter()
             .filter(|gateway| gateway.is_alive() && gateway.id.number() != own)
-            .map(|gateway| (gateway.id, gateway.address))
+            .map(|gateway| PeerEndpoint { gateway: gateway.id, address: gateway.address })
             .collect();
         for (place, known) in &self.known {
             let serves = serving.contains(place);
@@ -130,7 +136,8 @@ impl Links {
 }
 
 impl Dialer {
-    async fn keep(self, (gateway, address): Place, mut serves: watch::Receiver<bool>) {
+    async fn keep(self, peer: PeerEndpoint, mut serves: watch::Receiver<bool>) {
+        let PeerEndpoint { gateway, address } = peer;
         let mut backoff =
             Backoff::new(Duration::from_millis(100), Duration::from_secs(5), Duration::from_secs(15));
         let mut told = false;

@@ -49,9 +49,15 @@ impl Gateway {
         let limits = DispatchLimits { wait_for_member: Duration::from_secs(2), ..Default::default() };
         let dispatcher =
             Dispatcher::new(registry.clone(), neighbours.clone(), sessions.clone(), limits, stages.clone());
-        let ours = (id, Config::default(), Budget::new(1 << 30));
-        let guests =
-            Guests::new(store.clone(), registry.clone(), dispatcher.clone(), ours, stages.drain.clone());
+        let guests = Guests::new(
+            store.clone(),
+            registry.clone(),
+            dispatcher.clone(),
+            id,
+            Config::default(),
+            Budget::new(1 << 30),
+            stages.drain.clone(),
+        );
         Self { id, store, registry, sessions, neighbours, dispatcher, stages, guests, _folder: folder }
     }
 

@@ -218,11 +218,12 @@ impl Group {
         &self,
         agent: AgentId,
         others: &[AgentId],
-        resource: (&Name, Revision),
+        resource: &Name,
+        revision: Revision,
         took: Duration,
         now: Instant,
     ) {
-        let ((resource, revision), mut state) = (resource, self.state.lock());
+        let mut state = self.state.lock();
         state.balancer.observe(agent, Opened::Ok(took), now);
         state.balancer.observe_path(agent, resource, revision, Reach::Reached, now);
         for other in others {

@@ -103,7 +103,7 @@ impl Group {
     pub(crate) fn serves(&self, agent: AgentId, resource: &Name, revision: Revision) -> bool {
         let state = self.state.lock();
         let (Some(view), Some(member)) = (&state.view, state.members.get(&agent)) else { return false };
-        let candidate = candidate(view, resource, (agent, member), state.drilled(Instant::now()));
+        let candidate = candidate(view, resource, agent, member, state.drilled(Instant::now()));
         view.resources.get(resource).is_some_and(|known| known.revision == revision)
             && candidate.member
             && candidate.intent == Intent::Enabled
@@ -121,7 +121,7 @@ impl State {
         }
         let drilled = self.drilled(Instant::now());
         let here = self.members.iter();
-        let here = here.map(|(id, member)| (member, candidate(view, resource, (*id, member), drilled)));
+        let here = here.map(|(id, member)| (member, candidate(view, resource, *id, member, drilled)));
         let takes = |candidate: &Candidate| {
             let may = candidate.member && candidate.intent == Intent::Enabled;
             may && matches!(candidate.tunnels, Tunnels::Serving | Tunnels::Suspect)
@@ -149,7 +149,7 @@ impl State {
         let drilled = self.drilled(now);
         let candidates = self.members.iter();
         let candidates: Vec<_> =
-            candidates.map(|(id, member)| candidate(&view, resource, (*id, member), drilled)).collect();
+            candidates.map(|(id, member)| candidate(&view, resource, *id, member, drilled)).collect();
         let policy = known.resource.policy;
         let wanted = Wanted { resource, policy, revision: known.revision, tried, caller };
         let plan = self.balancer.order(wanted, &candidates, random, now);
@@ -194,7 +194,8 @@ impl Member {
 fn candidate(
     view: &Snapshot,
     resource: &Name,
-    (agent, member): (AgentId, &Member),
+    agent: AgentId,
+    member: &Member,
     drilled: Option<AgentId>,
 ) -> Candidate {
     let known = view.members.get(&agent);

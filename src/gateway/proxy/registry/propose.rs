@@ -1,6 +1,7 @@
 //! Sends requests to a group, through any member that answers.
 
 use std::{
+    fmt::Display,
     sync::atomic::{AtomicBool, Ordering::Relaxed},
     time::Duration,
 };
@@ -126,7 +127,8 @@ impl Registry {
     /// The last lines of a member's log. `None` if it cannot be asked.
     pub async fn log_of(
         &self,
-        (group, agent): (GroupId, AgentId),
+        group: GroupId,
+        agent: AgentId,
         request: v1::LogRequest,
     ) -> Option<Result<v1::LogResponse, Status>> {
         let controls = self.controls_soon(group, Instant::now() + LOOK_WITHIN).await;
@@ -197,7 +199,7 @@ impl<T> Asked<T> {
 
 /// Asks members until `go_on` is false for an answer. Asks the next member when one fails, and also when one
 /// is silent for long, while it still waits for the silent one.
-async fn ask_each<C, T, F: Future<Output = Result<T, String>>>(
+async fn ask_each<C, T, E: Display, F: Future<Output = Result<T, E>>>(
     members: Vec<(AgentId, C)>,
     deadline: Instant,
     go_on: impl Fn(&T) -> bool,
@@ -223,7 +225,7 @@ async fn ask_each<C, T, F: Future<Output = Result<T, String>>>(
                     return asked;
                 }
             }
-            Ok(Some(Err(why))) => asked.last = Some(why),
+            Ok(Some(Err(why))) => asked.last = Some(why.to_string()),
             Ok(None) => {}
             Err(_) if Instant::now() < deadline => {}
             Err(_) => {
@@ -244,11 +246,20 @@ fn doubt(response: &mut v1::ProposeResponse) {
     }
 }
 
-fn refused(group: GroupId, member: AgentId, status: &Status) -> String {
+/// Why a control request to one agent failed.
+#[derive(Debug, Error)]
+enum ControlCallError {
+    #[error("tunnel lost: {0}")]
+    TunnelLost(String),
+    #[error("{0}")]
+    Rejected(String),
+}
+
+fn refused(group: GroupId, member: AgentId, status: &Status) -> ControlCallError {
     debug!(%group, agent = %member, code = i32::from(status.code()), error = status.message(), "control request failed");
     match status.code() {
-        Code::Unknown | Code::Unavailable => format!("tunnel lost: {}", status.message()),
-        _ => status.message().to_owned(),
+        Code::Unknown | Code::Unavailable => ControlCallError::TunnelLost(status.message().to_owned()),
+        _ => ControlCallError::Rejected(status.message().to_owned()),
     }
 }
 

@@ -111,14 +111,17 @@ impl From<Outcome> for &'static str {
     }
 }
 
+/// A stored session outcome that this version does not know.
+#[derive(Debug, thiserror::Error)]
+#[error("unknown session outcome `{0}`")]
+pub struct UnknownOutcome(String);
+
 impl TryFrom<String> for Outcome {
-    type Error = String;
+    type Error = UnknownOutcome;
 
     /// Several ends can have the same word. This returns the first of them.
-    fn try_from(word: String) -> Result<Self, String> {
-        Self::all_ends()
-            .find(|end| end.as_str() == word)
-            .ok_or_else(|| format!("unknown session outcome `{word}`"))
+    fn try_from(word: String) -> Result<Self, UnknownOutcome> {
+        Self::all_ends().find(|end| end.as_str() == word).ok_or(UnknownOutcome(word))
     }
 }
 

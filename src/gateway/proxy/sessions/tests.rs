@@ -10,7 +10,7 @@ fn begin(log: &SessionLog) -> Entry {
 
 fn begin_guest(log: &SessionLog) -> Entry {
     let (trace, caller) = (TraceId([7; 16]), "127.0.0.1:9".parse().unwrap());
-    log.begin_guest(&wanted(), "g".into(), caller, (trace.0, SpanId::root(trace)))
+    log.begin_guest(&wanted(), "g".into(), caller, trace.0, SpanId::root(trace))
 }
 
 fn wanted() -> Wanted {

@@ -16,7 +16,7 @@ impl Api {
         let agent = self.find_agent(&asked.agent).await?;
         let limit = if asked.limit == 0 { LINES_DEFAULT } else { asked.limit.min(LINES_MAX) };
         let request = LogRequest { after: asked.after_line, limit, verbose: asked.debug };
-        let answer = self.context.registry.log_of((agent.group, agent.id), request).await;
+        let answer = self.context.registry.log_of(agent.group, agent.id, request).await;
         let Some(answer) = answer else {
             let message = format!("agent `{}` is not connected to this gateway", agent.name);
             return Err(Problem::new(Code::Unavailable, "no_tunnel", message));
