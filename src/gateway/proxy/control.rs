@@ -14,10 +14,7 @@ use tokio::{
     sync::watch,
     time::{sleep, timeout},
 };
-use tonic::{
-    Code,
-    transport::{Channel, Endpoint},
-};
+use tonic::transport::{Channel, Endpoint};
 use tracing::{debug, warn};
 use warren_api::{
     convert::ConvertError,
@@ -126,8 +123,6 @@ async fn inform(registry: &Registry, store: &Store, tunnel: &Tunnel, mut client:
         if told.as_ref() != Some(&notice) {
             match timeout(INFORM_WITHIN, client.update_trust(notice.clone())).await {
                 Ok(Ok(_)) => told = Some(notice),
-                // An agent of an earlier release learns of revocations from its group only.
-                Ok(Err(status)) if status.code() == Code::Unimplemented => std::future::pending().await,
                 Ok(Err(status)) => not_informed(tunnel, &status).await,
                 Err(late) => not_informed(tunnel, &late).await,
             }

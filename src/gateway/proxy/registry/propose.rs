@@ -112,9 +112,6 @@ impl Registry {
             let request = v1::ProbeRequest { resource: resource.to_string() };
             let (result, detail) = match timeout_at(begun + LOOK_WITHIN, client.probe(request)).await {
                 Ok(Ok(found)) => return (member, found.into_inner()),
-                Ok(Err(status)) if status.code() == Code::Unimplemented => {
-                    ("unknown", "this agent version does not support on-demand checks".to_owned())
-                }
                 Ok(Err(status)) => ("unreachable", status.message().to_owned()),
                 Err(_) => ("timeout", "the agent did not respond".to_owned()),
             };
