@@ -1,21 +1,22 @@
-//! When to stand for election. This module replaces Raft's own timer. It first asks the other voters what
-//! Raft 0.9 does not ask (Pre-Vote): "do you see a leader?"
+//! Decides when to start an election. This module replaces openraft's election timer and adds the Pre-Vote
+//! phase (Raft thesis, section 9.6), which openraft 0.9 lacks.
 //!
 //! ```text
-//!  silence > lease + turn ──▶ ask every voter ──▶ a majority sees none, no log is ahead ──▶ stand
-//!          ▲                                  └──▶ otherwise: wait again ──┐
-//!          └────────────────────────────────────────────────────────────────┘
+//! no heartbeat for lease + stagger ─▶ poll all voters ─┬─▶ a majority sees no leader, no log is ahead ─▶ campaign
+//!                 ▲                                    │
+//!                 └────────────── otherwise ───────────┘
 //! ```
-//! So a member that was cut off does not return with a higher term and depose a healthy leader. Voters take
-//! turns: the first remaining voter asks as soon as the lease is over, and each next one a moment later. So
-//! two voters seldom stand at once. After a failed attempt the wait is random. A member that is about to stop
-//! comes last: it stands only when the others failed, for instance because its log is ahead of theirs.
+//! Pre-Vote keeps a partitioned member from returning with a higher term and deposing a healthy leader. To
+//! avoid split votes, the voters' first attempts are staggered: one voter starts as soon as the leader's
+//! lease expires, and each of the others a little later. After a failed attempt, the delay is random (section
+//! 3.4). A member that is shutting down goes last, so it campaigns only if the others fail, for example
+//! because its log is more up to date.
 //!
-//! Each term without a leader makes all voters more patient: a vote takes two disk writes, and whoever stands
-//! meanwhile makes it void.
+//! The delay grows with each leaderless term, because a vote takes two disk writes and a new election
+//! invalidates votes that are still being written.
 //!
-//! The question itself may prevent an election: a majority is in touch for long, but there is no leader. Then
-//! members stand without it.
+//! Pre-Vote itself can block an election. If a majority has been reachable for a long time and there is still
+//! no leader, members skip it.
 
 use std::{
     collections::BTreeSet,
@@ -37,33 +38,37 @@ use crate::{
     raft::{LogId, Metrics, Roster, agent},
 };
 
-/// After this long with a majority in touch and no leader, members stand without consent.
+/// Pre-Vote is skipped once a majority has been reachable for this long without a leader.
 const UNASKED_AFTER: Duration = Duration::from_secs(10);
-/// How often a member without a reason to stand checks again.
+/// How often a member that has no reason to campaign checks again.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// How long the last voters have to object after a majority has agreed.
+/// How long the remaining voters have to object once a majority has granted the pre-vote.
 const LAST_MOMENT: Duration = Duration::from_millis(20);
-/// The same while the former leader has not answered. A dead one costs no time when its port refuses.
+/// Replaces [`OBJECTION_TIMEOUT`] while the previous leader has not responded. A dead leader adds no delay if
+/// its port refuses connections.
 const LEADERS_MOMENT: Duration = Duration::from_millis(100);
-/// So long after it was last heard, the former leader's own word no longer counts: it may be lying.
+/// The previous leader can veto an election only for this long after its last heartbeat, because it may be
+/// lying.
 const LEADERS_WORD: Duration = Duration::from_secs(2);
 const PATIENCE_MAX: u32 = 16;
-/// The longest wait between two attempts: enough for syncs of a second.
+/// Maximum delay between two attempts. Long enough for disks that take a second to sync.
 const WAIT_MAX: Duration = Duration::from_secs(6);
 
-/// One voter's answer.
+/// One voter's response to a pre-vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Word {
     sees_leader: bool,
-    /// It is the leader that this member heard last, and says that it still has a majority.
+    /// The voter is the last known leader, and reports that it still has quorum.
     leads: bool,
     last_log: Option<LogId>,
 }
 
-/// Whether to stand, given the other voters' answers. A missing answer is no consent. A voter whose log is
-/// ahead of ours would refuse us, and our higher term would only delay its own election. A leader that lives
-/// was only slow.
+/// Returns whether the other voters' responses allow this member to start an election.
+///
+/// A majority must see no leader, and a missing response counts as a rejection. Any voter with a more
+/// up-to-date log blocks the election, since a higher term would only delay that voter's own campaign. So
+/// does a leader that turns out to be alive.
 fn consents(words: &[Option<Word>], voters: usize, last_log: Option<LogId>) -> bool {
     let ahead = words.iter().flatten().any(|word| word.last_log > last_log);
     let free = words.iter().flatten().filter(|word| !word.sees_leader).count();
@@ -71,17 +76,17 @@ fn consents(words: &[Option<Word>], voters: usize, last_log: Option<LogId>) -> b
     !ahead && !led && free + 1 > voters / 2
 }
 
-/// How long after `calm` to ask the other voters.
+/// How long after the election timer was last reset to start a pre-vote.
 #[derive(Debug, Clone, Copy)]
 enum Wait {
-    /// The lease, then this member's turn.
+    /// First attempt: the leader's lease, plus a delay that depends on this member's rank.
     Turn,
-    /// After a failed attempt: a random time, and half of the lease to let others finish theirs.
+    /// After a failed attempt: a random delay, plus half a lease to let other candidates finish.
     Drawn(Duration),
 }
 
 impl Wait {
-    /// Draws from a range so wide that two members seldom stand at once.
+    /// Picks a random delay from a range that is wide enough to make split votes rare.
     fn draw(timing: Timing, rng: &mut impl Rng) -> Self {
         Self::Drawn(rng.random_range(Duration::from_millis(10)..=timing.election_min))
     }
@@ -94,13 +99,13 @@ impl Wait {
     }
 }
 
-/// Attempts of all voters since the last leader, as far as this member knows.
+/// Counts the elections that this member has seen since the group last had a leader.
 #[derive(Debug, Default)]
 struct Attempts {
     term: u64,
-    /// Changes of the term, however far it moved: a rogue voter may name any.
+    /// Number of term changes. The size of each change is ignored, because a rogue voter can claim any term.
     terms: u32,
-    /// Raft's metrics do not show a term before its vote is on disk.
+    /// Elections that this member started. Raft's metrics do not show a term until its vote is on disk.
     stood: u32,
 }
 
@@ -117,27 +122,27 @@ impl Attempts {
         self.stood = self.stood.saturating_add(1);
     }
 
-    /// How many times longer than usual to wait before the next one.
+    /// Returns the factor by which to stretch the delay before the next attempt.
     fn patience(&self) -> u32 {
-        // Two attempts at once happen on fast disks, too.
+        // The first two attempts do not count: split votes also happen on fast disks.
         1 << self.terms.max(self.stood).saturating_sub(2).min(PATIENCE_MAX.ilog2())
     }
 }
 
-/// This member's turn to ask: its place among the voters without the silent leader, counted from that
-/// leader's id on. So the same voter is not always first.
+/// Returns this member's position in the order in which voters start a pre-vote. The order begins after the
+/// failed leader's ID and wraps around, so that the same voter is not always first.
 fn turn(voters: &BTreeSet<AgentId>, me: AgentId, leader: Option<AgentId>) -> u32 {
     let place = |id: AgentId| (leader.is_some_and(|leader| id <= leader), id);
     let before = voters.iter().filter(|voter| Some(**voter) != leader && place(**voter) < place(me));
     u32::try_from(before.count()).unwrap_or(u32::MAX)
 }
 
-/// Stands for election when it is time, until the member stops.
+/// Runs the election timer until the member stops.
 pub(crate) async fn run(member: Arc<Member>) {
     let mut wait = Wait::Turn;
     let (mut last_leader, mut tried) = (None, None);
     let mut attempts = Attempts::default();
-    // Since when a majority is in touch and nobody leads.
+    // Since when a majority has been reachable without a leader.
     let mut idle_since = Instant::now();
     loop {
         let metrics = member.metrics();
@@ -148,7 +153,7 @@ pub(crate) async fn run(member: Arc<Member>) {
         attempts.seen(metrics.current_term, metrics.current_leader.is_some());
         let leads = metrics.state == ServerState::Leader;
         if leads {
-            // Whoever replaces this leader has the time to say so.
+            // If this leader is replaced, give its successor time to send a heartbeat.
             member.heard.calm(Instant::now());
         }
         if leads || member.heard.last_leader() > tried {
@@ -164,8 +169,8 @@ pub(crate) async fn run(member: Arc<Member>) {
             Next::Stand => {
                 stand(&member).await;
                 attempts.stood();
-                // This member's own vote is being written. Standing again before it is on disk would restart
-                // the election.
+                // This member's own vote is still being written. Campaigning again now would restart the
+                // election.
                 member.timing.in_touch() * attempts.patience()
             }
             Next::Ask(roster) => {
@@ -175,8 +180,8 @@ pub(crate) async fn run(member: Arc<Member>) {
                     tracing::warn!("a majority is reachable but there is no leader, skipping pre-vote");
                     agreed = true;
                 }
-                // Meanwhile this member may have heard a leader or voted for another. Then the answers are
-                // out of date.
+                // The responses are stale if this member heard from a leader or granted a vote in the
+                // meantime.
                 if agreed && member.heard.last_calm() <= asked {
                     stand(&member).await;
                     attempts.stood();
@@ -194,9 +199,9 @@ pub(crate) async fn run(member: Arc<Member>) {
 }
 
 enum Next {
-    /// Nothing to do; check again after this time.
+    /// Check again after this delay.
     Look(Duration),
-    /// No other voter.
+    /// Campaign without a pre-vote, because there is no other voter.
     Stand,
     Ask(Roster),
 }
@@ -214,7 +219,7 @@ fn next(
     if idle || !roster.voters.contains(&member.me()) {
         return Next::Look(LOOK_EVERY);
     }
-    // Its own vote, or one for another member, is on its way to the disk.
+    // A vote may be on its way to the disk.
     if !member.log.busy_for().is_zero() {
         member.heard.calm(Instant::now());
         return Next::Look(Duration::from_millis(5));
@@ -233,6 +238,7 @@ fn next(
     }
 }
 
+/// Starts an election immediately, without a pre-vote.
 pub(crate) async fn stand(member: &Member) {
     member.heard.calm(Instant::now());
     metrics::counter!(RAFT_ELECTIONS_TOTAL).increment(1);
@@ -243,8 +249,8 @@ pub(crate) async fn stand(member: &Member) {
     }
 }
 
-/// Asks all voters at once, and does not wait for dead ones: once a majority agrees, the others have a short
-/// time to object.
+/// Polls all other voters concurrently and returns whether the pre-vote succeeded. Once a majority agrees,
+/// the rest get only a short time to object, so dead voters do not delay the election.
 async fn ask(member: &Member, roster: &Roster, last_leader: Option<AgentId>) -> bool {
     let deadline = member.timing.election_min;
     let heard = member.heard.last_leader().is_some_and(|heard| heard.elapsed() < LEADERS_WORD);
@@ -284,7 +290,8 @@ async fn ask(member: &Member, roster: &Roster, last_leader: Option<AgentId>) -> 
     agreed(&words)
 }
 
-/// The leader that this member names when others ask: only one that it was in touch with within the lease.
+/// Returns the current leader, if this member has heard from it within the lease. This is the leader that the
+/// member reports in responses to pings and join requests.
 pub(crate) fn visible_leader(member: &Member) -> Option<AgentId> {
     let lease = member.lease();
     let metrics = member.raft.metrics();
@@ -319,7 +326,7 @@ mod tests {
         let (free, led) = (word(false, log(1, 5)), word(true, log(1, 5)));
         let consents = |words: &[Option<Word>]| consents(words, words.len() + 1, log(1, 5));
         assert!(consents(&[free, None]));
-        assert!(consents(&[free, led]), "one that sees the leader does not stop two that do not");
+        assert!(consents(&[free, led]), "one voter that sees a leader cannot block a majority");
         assert!(!consents(&[led, None]));
         assert!(!consents(&[None, None]));
         assert!(!consents(&[None]));
@@ -340,7 +347,7 @@ mod tests {
             [1, 1, 1, 2, 2, 4, 8, 16, 16]
         );
         attempts.seen(14, true);
-        assert_eq!(patience(&mut attempts, 900_000), 1, "one jump is one attempt");
+        assert_eq!(patience(&mut attempts, 900_000), 1, "a jump in the term counts as one attempt");
         (0..4).for_each(|_| attempts.stood());
         assert_eq!(attempts.patience(), 4);
     }
@@ -356,7 +363,7 @@ mod tests {
         let words = [word(false, log(2, 5)), word(false, None)];
         assert!(!consents(&words, 3, log(2, 4)));
         assert!(consents(&words, 3, log(2, 5)));
-        // A longer log of an earlier term is behind.
+        // Terms are compared before lengths (Raft thesis, section 3.6.1).
         assert!(consents(&words, 3, log(3, 1)));
         assert!(!consents(&words, 3, log(1, 9)));
     }

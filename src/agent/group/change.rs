@@ -1,9 +1,11 @@
-//! Changes of the membership, made by the leader: a member joins, moves, is promoted, or leaves.
+//! Membership changes on the leader: adding, updating, promoting, demoting and removing members (Raft thesis,
+//! chapter 4). Voter changes use joint consensus (section 4.3).
 //!
-//! Each member has a seat in Raft's membership and a replicated record that people see. A new member first
-//! gets its seat, then its record. A leaving member first loses its record (and is barred), then its seat.
-//! Both steps happen under one lock. If the leader dies in between, the next leader's duties complete the
-//! change. So every record has a seat, and an agent is only barred by the one command that a person gave.
+//! Each member is both a node in the Raft membership and a record in the state machine, which users see. A
+//! joining member gets its node first, then its record. A departing member loses its record first, which bans
+//! its ID, then its node. Both steps run under one lock, and if the leader dies between them, the next
+//! leader's autopilot finishes the change. Every record therefore has a node, and only an explicit removal
+//! bans an agent.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -25,21 +27,24 @@ use crate::{
     request::Denied,
 };
 
-/// How long a change of voters may take.
+/// Timeout for one membership change.
 pub(crate) const CHANGE_DEADLINE: Duration = Duration::from_secs(5);
 
-/// A joining agent.
+/// An agent that has asked to join the group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Newcomer {
     pub(crate) agent: AgentId,
     pub(crate) seat: Seat,
     pub(crate) version: String,
-    /// The feature level of its program.
+    /// The highest feature level that the agent supports.
     pub(crate) level: Level,
 }
 
-/// Makes an agent a member, or updates what has changed about a member. Does nothing if nothing has changed.
-/// Refuses an agent that left permanently.
+/// Adds an agent as a learner (Raft thesis, section 4.2.1), or updates an existing member's address, name and
+/// version. Does nothing if they are unchanged.
+///
+/// The inner error rejects an agent that was removed or is too old, or one that would exceed the group's size
+/// limit.
 pub(crate) async fn admit(
     member: &Arc<Member>,
     newcomer: &Newcomer,
@@ -50,7 +55,7 @@ pub(crate) async fn admit(
     if member.state().departed.contains(agent) {
         return Ok(Err(Refusal::Departed(*agent)));
     }
-    // Checked under the lock, so that the level is not raised meanwhile.
+    // The lock keeps the autopilot from raising the level after this check.
     let level = member.state().level;
     if *known < level {
         return Ok(Err(Refusal::Outdated { known: *known, level }));
@@ -77,13 +82,13 @@ pub(crate) async fn admit(
         record.name == seat.name && record.peer_address == seat.address && record.version == *version
     });
     if !recorded && let Err(refusal) = record(member, newcomer, deadline).await? {
-        // A new leader may not have applied its whole log yet. Its duties then take the seat away again.
+        // A new leader may not have applied its whole log yet. Its autopilot will remove the node again.
         return Ok(Err(refusal));
     }
     Ok(Ok(member.roster()))
 }
 
-/// Writes the record of a member.
+/// Commits a member's record to the state machine.
 pub(crate) async fn record(
     member: &Arc<Member>,
     newcomer: &Newcomer,
@@ -94,7 +99,7 @@ pub(crate) async fn record(
     write_own(member, command, deadline).await
 }
 
-/// Removes an agent permanently, even one that has not joined yet. `author` is who requested it.
+/// Permanently removes an agent, even one that has not joined yet. `author` is recorded as the requester.
 pub(crate) async fn remove(
     member: &Arc<Member>,
     request: RequestId,
@@ -119,8 +124,8 @@ pub(crate) async fn remove(
     Ok(answer)
 }
 
-/// Removes an agent from Raft's membership, if it is there: first its vote, then its seat. The caller holds
-/// the lock.
+/// Removes an agent from the Raft membership, first as a voter and then as a learner. The caller must hold
+/// the membership lock.
 pub(crate) async fn unseat(
     member: &Member,
     roster: &Roster,
@@ -132,7 +137,7 @@ pub(crate) async fn unseat(
         tracing::info!(agent = %leaver, "removing voter");
         let change = ChangeMembers::RemoveVoters([leaver.number()].into());
         if leaver == member.me() {
-            // The next leader does the rest.
+            // The next leader removes the learner.
             return resign(member, change).await;
         }
         commit(member, change, deadline).await?;
@@ -144,13 +149,13 @@ pub(crate) async fn unseat(
     Ok(())
 }
 
-/// Gives a learner a vote.
+/// Promotes a learner to voter.
 pub(crate) async fn promote(member: &Member, learner: AgentId, deadline: Instant) -> Result<(), Denied> {
     tracing::info!(agent = %learner, "promoting learner to voter");
     commit(member, ChangeMembers::AddVoterIds([learner.number()].into()), deadline).await
 }
 
-/// Takes a voter's vote away, so that another member can have it. The agent stays a member.
+/// Demotes a voter to learner, so that another member can take its place.
 pub(crate) async fn demote(
     member: &Member,
     roster: &Roster,
@@ -162,23 +167,22 @@ pub(crate) async fn demote(
     commit(member, ChangeMembers::RemoveVoters([voter.number()].into()), deadline).await
 }
 
-/// Finishes a change of voters that an earlier leader began. The records tell whether an agent that lost its
-/// vote must leave as well.
+/// Completes a joint consensus that a previous leader started. A voter that it drops becomes a learner, and
+/// its record decides whether it is removed afterward.
 pub(crate) async fn end_joint(member: &Member, deadline: Instant) -> Result<(), Denied> {
     let membership = member.metrics().membership_config;
     let [_, .., goal] = membership.membership().get_joint_config().as_slice() else { return Ok(()) };
     commit(member, ChangeMembers::ReplaceAllVoters(goal.clone()), deadline).await
 }
 
-/// Allows one change at a time in this process. This is enough for the group, since only its leader makes
-/// changes.
+/// Serializes membership changes. A local lock is enough, because only the leader changes the membership.
 async fn lock(member: &Member, deadline: Instant) -> Result<MutexGuard<'_, ()>, Denied> {
     let busy = |_| Denied::Final(ProposeError::Busy);
     timeout_at(deadline.min(Instant::now() + CHANGE_DEADLINE), member.changing.lock()).await.map_err(busy)
 }
 
-/// A voter that loses its vote keeps its seat, also when this change first completes one that an earlier
-/// leader left unfinished.
+/// Commits a membership change. Voters that it drops stay as learners, including those dropped by an
+/// unfinished change of a previous leader.
 async fn commit(member: &Member, change: ChangeMembers<u64, Seat>, deadline: Instant) -> Result<(), Denied> {
     let deadline = deadline.min(Instant::now() + CHANGE_DEADLINE);
     let changing = member.write(member.raft.change_membership(change, true));
@@ -186,7 +190,8 @@ async fn commit(member: &Member, change: ChangeMembers<u64, Seat>, deadline: Ins
     changed.map(drop).map_err(denied)
 }
 
-/// Makes a change that takes the leader's own vote. Losing the lead near the end is no failure.
+/// Commits a change that removes the leader's own vote (Raft thesis, section 4.2.2). Losing leadership along
+/// the way is expected.
 async fn resign(member: &Member, change: ChangeMembers<u64, Seat>) -> Result<(), Denied> {
     let changing = member.write(member.raft.change_membership(change, true));
     let changed = timeout(CHANGE_DEADLINE, changing).await;
@@ -201,7 +206,7 @@ fn may_go(member: &Member, roster: &Roster, leaver: AgentId) -> Result<(), Denie
     rest.map_err(Denied::Final)
 }
 
-/// After a voter has left, a majority of the others must be in touch.
+/// Checks that a majority of the remaining voters is reachable once `leaver` is gone.
 fn rest_keeps_quorum(
     roster: &Roster,
     leaver: AgentId,

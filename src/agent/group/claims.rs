@@ -1,8 +1,8 @@
-//! Claims of later epochs: other agents say that the group was recovered without this member.
+//! Tracks claims by peers that the group was recovered without this member and is now at a later epoch.
 //!
-//! The key of one agent is enough to make such a claim, so a claim alone does not stop a member. A member
-//! stops when a voter claims an epoch and a gateway follows the group in that same epoch. The gateway is
-//! needed because a recovery bars the ids of all other voters: no second voter can confirm the claim.
+//! One stolen agent key is enough to make such a claim, so a claim alone does not stop a member. The member
+//! stops only when a voter claims an epoch and a gateway reports the same one. A second voter cannot confirm
+//! the claim, because recovery bans all other voters.
 
 use std::collections::BTreeMap;
 
@@ -12,26 +12,27 @@ use crate::fence::follows;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Claims {
-    /// The last epoch that each member claimed.
+    /// The latest epoch that each member has claimed.
     by: BTreeMap<AgentId, u64>,
-    /// The group's epoch in the gateway's view, 0 if unknown.
+    /// The group's epoch according to the gateway, or 0 if unknown.
     gateway: u64,
 }
 
 impl Claims {
-    /// Notes a member's claim. Returns whether it is new.
+    /// Records a member's claim. Returns whether it differs from that member's previous claim.
     pub(crate) fn claim(&mut self, by: AgentId, epoch: u64) -> bool {
         self.by.insert(by, epoch) != Some(epoch)
     }
 
-    /// Notes the gateway's epoch. Zero means unknown, and does not replace a known epoch.
+    /// Records the epoch that the gateway reports. Zero means unknown, and is ignored.
     pub(crate) fn confirm(&mut self, epoch: u64) {
         if epoch != 0 {
             self.gateway = epoch;
         }
     }
 
-    /// The later epoch that stops a member at epoch `own`. `counts` tells who has a vote in the member's log.
+    /// Returns the epoch that supersedes `own`, if both the gateway and a member that satisfies `is_voter`
+    /// report it.
     pub(crate) fn proven(&self, own: u64, counts: impl Fn(AgentId) -> bool) -> Option<u64> {
         let claimed = self.by.iter().any(|(by, epoch)| *epoch == self.gateway && counts(*by));
         (claimed && follows(own, self.gateway)).then_some(self.gateway)
@@ -47,7 +48,7 @@ mod tests {
         const RECOVERED: u64 = 1_000_007;
         let (voter, learner) = (AgentId::from_random(1), AgentId::from_random(2));
         type Claimed<'a> = &'a [(AgentId, u64)];
-        // Own epoch, claims, the gateway's epoch, and what is proven.
+        // Local epoch, claims, the gateway's epoch, expected result.
         let table: &[(u64, Claimed<'_>, u64, Option<u64>)] = &[
             (1, &[(voter, RECOVERED)], RECOVERED, Some(RECOVERED)),
             (1, &[(voter, RECOVERED)], 0, None),

@@ -20,7 +20,7 @@ use crate::{
 /// How often a pending write checks that this member is still the leader.
 const LEADERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Writes a proposal as the leader. When this returns, this member has applied the proposal.
+/// Appends a proposal to the log, and waits until it is committed and applied locally.
 pub(crate) async fn write(
     member: &Arc<Member>,
     mut proposal: Proposal,
@@ -32,14 +32,14 @@ pub(crate) async fn write(
     match written {
         Ok(response) => match response.data {
             Applied(Some(answer)) => Ok(answer),
-            // Only Raft's internal entries have no answer, and this is not one.
+            // Only Raft's internal entries have no result, and a proposal is not one of them.
             Applied(None) => Err(Denied::NotLeader { sent: true }),
         },
         Err(error) => Err(denied(error)),
     }
 }
 
-/// Writes a command that the leader decided on itself, without a request.
+/// Commits a command that the leader issues on its own behalf.
 pub(crate) async fn write_own(
     member: &Arc<Member>,
     command: Command,
@@ -50,8 +50,8 @@ pub(crate) async fn write_own(
     write(member, proposal, deadline).await
 }
 
-/// Waits for a Raft future while this member leads. Such a future may never finish if the leader loses its
-/// lead or its quorum.
+/// Awaits a Raft future until the deadline, or until this member loses leadership or quorum. The future might
+/// never complete after that.
 pub(crate) async fn while_leading<T>(
     member: &Member,
     deadline: Instant,
@@ -88,7 +88,7 @@ pub(crate) fn denied<N: openraft::Node>(error: RaftError<u64, ClientWriteError<u
     }
 }
 
-/// By this member's clock. The leader writes this time into the log.
+/// Returns the Unix time in milliseconds, which the leader stamps on each proposal.
 fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)

@@ -1,7 +1,7 @@
-//! Limits how much an agent may send before the caller is checked.
+//! Limits the size of peer requests by the sender's role.
 //!
-//! A message is read completely before the service sees it. Leaders send large messages, other members small
-//! ones. An agent that only enrolled sends no more than a join request.
+//! A message is buffered in full before the service can authorize it. Voters may send large messages,
+//! learners only proposals, and other enrolled agents nothing larger than a join request.
 
 use std::{
     convert::Infallible,
@@ -21,12 +21,12 @@ use warren_api::v1::peer_server::PeerServer;
 
 use crate::{leader_eligibility::may_lead, member::Member, options::Caller, service::PeerService};
 
-/// Most bytes in one call by an agent without a seat.
+/// Maximum request size for an agent that is not a member, in bytes.
 const STRANGERS_MAX: usize = 64 << 10;
-/// Most bytes in one call by a member without a vote: a proposal.
+/// Maximum request size for a learner, in bytes. Enough for one proposal.
 const MEMBERS_MAX: usize = 9 << 20;
 
-/// The service to mount on the listener for members.
+/// The `Peer` gRPC service with request size limits, to be mounted on the agent's peer listener.
 #[derive(Clone)]
 pub struct Door {
     member: Arc<Member>,
@@ -38,14 +38,14 @@ impl Door {
         Self { member, service }
     }
 
-    /// The limit in bytes; none for members that may send snapshots.
+    /// Returns the caller's size limit in bytes, or `None` if the caller may send snapshots.
     fn limit(&self, caller: Option<&Caller>) -> Option<usize> {
         let Some(Caller { agent, .. }) = caller else { return Some(STRANGERS_MAX) };
         let roster = self.member.roster();
         match (roster.voters.contains(agent), roster.seats.contains_key(agent)) {
             (true, _) => None,
             (false, true) => Some(MEMBERS_MAX),
-            // A member that was away, or has just joined, may not know its leader.
+            // A member that was offline or has just joined may not know its leader yet.
             (false, false) if may_lead(&self.member, *agent) => None,
             (false, false) => Some(STRANGERS_MAX),
         }

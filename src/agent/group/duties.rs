@@ -1,5 +1,7 @@
-//! The leader's own duties, such as promoting learners. Pure functions decide what is due. The task does one
-//! duty at a time.
+//! Automatic group maintenance on the leader, like Consul's Autopilot: promotes learners, demotes dead
+//! voters, raises the feature level and commits health changes.
+//!
+//! Pure functions choose the next task, and [`run`] performs one task at a time.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -18,36 +20,36 @@ use crate::{
     request::Denied,
 };
 
-/// Most voters in a group. More voters would make every edit wait for more disks.
+/// Maximum number of voters. With more, every change would wait for more disks.
 pub(crate) const VOTERS_MAX: usize = 5;
-/// With fewer live voters, losing one would stop edits.
+/// Dead voters are demoted without a replacement only if this many live voters remain.
 const LIVE_MIN: usize = 3;
-/// A learner this close behind the leader has caught up.
+/// A learner has caught up when it is fewer than this many entries behind the leader.
 const LAG_MAX: u64 = 100;
-/// How often the leader checks for duties.
+/// How often the leader checks for maintenance tasks.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// Shortest time between two writes of verdict changes.
+/// Minimum time between two commits of health changes.
 const VERDICTS_EVERY: Duration = Duration::from_secs(1);
 
-/// One thing that is due.
+/// One step of group maintenance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Duty {
-    /// An earlier leader began a change of voters and did not finish it.
+    /// Finish a joint consensus that a previous leader started.
     EndJoint,
-    /// In Raft's membership, but without a member record.
+    /// Create the missing record of an agent that is in the Raft membership.
     Record(AgentId),
-    /// All members support a higher level than the group's.
+    /// Raise the group's feature level, because all members support a higher one.
     Raise(Level),
     Promote(AgentId),
-    /// A voter has been down for a while, and the group is safer without its vote, or a learner waits for a
-    /// vote. The agent stays a member, and gets a vote again once it is back.
+    /// Demote a voter that has been down for a while, because a learner can replace it or the group tolerates
+    /// more failures without it. The agent stays a member and can be promoted again.
     Demote(AgentId),
-    /// Left permanently, but still in Raft's membership: the leader died during the removal.
+    /// Drop a removed agent from the Raft membership, after a leader died in the middle of the removal.
     Unseat(AgentId),
 }
 
 impl Duty {
-    /// The name used in logs.
+    /// Returns the name that appears in logs.
     const fn as_str(self) -> &'static str {
         match self {
             Self::EndJoint => "leave_joint_consensus",
@@ -60,9 +62,11 @@ impl Duty {
     }
 }
 
-/// The first duty that is due. Every member supports `level`. `steady` are the learners that have kept up for
-/// long enough, `gone` the voters that have been down for a while. `live` is the number of voters that are
-/// not down.
+/// Returns the most urgent maintenance task.
+///
+/// `level` is the highest feature level that all members support. `caught_up` lists the learners that are
+/// ready for promotion, `dead` the voters that have been down long enough to be demoted, and `live` counts
+/// the voters that are not down.
 fn due(
     roster: &Roster,
     state: &GroupState,
@@ -87,7 +91,7 @@ fn due(
             None => gone.filter(|_| is_safer_without(roster.voters.len(), live)).map(Duty::Demote),
         }
     };
-    // Last, because it may have to wait for another voter.
+    // Removal comes last, because it may have to wait for another voter.
     let leaver = || roster.seats.keys().find(|agent| left(agent));
     unseen
         .map(|agent| Duty::Record(*agent))
@@ -96,25 +100,27 @@ fn due(
         .or_else(|| leaver().map(|agent| Duty::Unseat(*agent)))
 }
 
-/// Whether a group with `live` of its `voters` up can lose more members once the dead voters have no vote.
-/// Otherwise, replacing machines one by one would leave the group without a majority.
+/// Returns whether demoting the dead voters lets the group survive more failures. Without this, replacing
+/// machines one by one would eventually cost the group its quorum.
 const fn is_safer_without(voters: usize, live: usize) -> bool {
     live >= LIVE_MIN && live / 2 < voters / 2
 }
 
-/// The highest level that all members support. A member that does not answer counts as the lowest level.
+/// Returns the highest feature level that all members support. An unresponsive member counts as the oldest
+/// level.
 fn common_level(roster: &Roster, me: AgentId, own: Level, others: &BTreeMap<AgentId, Level>) -> Level {
     let of =
         |agent: &AgentId| if *agent == me { own } else { others.get(agent).copied().unwrap_or_default() };
     roster.seats.keys().map(of).min().unwrap_or_default()
 }
 
-/// Since when a condition has held for each agent, without a break.
+/// Tracks how long a condition has held without interruption for each agent.
 #[derive(Debug, Default)]
 struct Steady(BTreeMap<AgentId, Instant>);
 
 impl Steady {
-    /// Notes the agents that meet the condition at `now`, and returns those that have met it for `long`.
+    /// Records which agents meet the condition at `now`, and returns those that have met it for at least
+    /// `min_duration`.
     fn note(&mut self, keeping_up: &[AgentId], now: Instant, long: Duration) -> Vec<AgentId> {
         self.0.retain(|agent, _| keeping_up.contains(agent));
         for agent in keeping_up {
@@ -125,7 +131,7 @@ impl Steady {
     }
 }
 
-/// Verdicts that differ from those in the log. The leader judges itself up, since it leads.
+/// Returns the members whose observed health differs from their committed health. The leader is always up.
 fn verdicts(
     state: &GroupState,
     me: AgentId,
@@ -140,7 +146,7 @@ fn verdicts(
     changes.collect()
 }
 
-/// Performs due duties while this member leads, until it stops.
+/// Performs maintenance whenever this member is the leader, until the member stops.
 pub(crate) async fn run(member: Arc<Member>) {
     let mut tick = interval(LOOK_EVERY);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -179,7 +185,7 @@ async fn tell(member: &Arc<Member>, changes: Vec<VerdictChange>) {
     }
 }
 
-/// Learners that are close behind and answer pings.
+/// Returns the learners that respond to pings and have caught up with the log (Raft thesis, section 4.2.1).
 fn keeping_up(member: &Member) -> Vec<AgentId> {
     let metrics = member.metrics();
     let roster = Roster::of(&metrics.membership_config);
@@ -196,7 +202,7 @@ fn keeping_up(member: &Member) -> Vec<AgentId> {
     keeping.copied().collect()
 }
 
-/// Voters that no member hears.
+/// Returns the voters that no member can reach.
 fn down_voters(member: &Member) -> Vec<AgentId> {
     let judged = member.watched.judged();
     let down = |voter: &AgentId| judged.get(voter).is_some_and(|(verdict, _)| *verdict == Verdict::Down);
@@ -209,7 +215,7 @@ async fn act(
     gone: &[AgentId],
     down: &[AgentId],
 ) -> Result<(), Denied> {
-    // Another task is changing the membership, so it is not clear yet what is due.
+    // Wait for a concurrent membership change, which may affect what is needed.
     let Ok(_changing) = member.changing.try_lock() else { return Ok(()) };
     let roster = member.roster();
     let level = common_level(&roster, member.me(), member.tuning.level, &member.watched.levels());
@@ -221,7 +227,7 @@ async fn act(
         Duty::EndJoint => change::end_joint(member, deadline).await,
         Duty::Record(agent) => {
             let seat = roster.seats.get(&agent).cloned().unwrap_or_default();
-            // The leader does not know the agent's version. The agent reports it with its next announcement.
+            // The leader does not know the agent's version. The agent reports it with its next join request.
             let version = if agent == member.me() { member.options.version.clone() } else { String::new() };
             change::record(member, &Newcomer { agent, seat, version, level }, deadline).await.map(drop)
         }
@@ -235,7 +241,7 @@ async fn act(
     }
 }
 
-/// How long a learner must keep up before it gets a vote.
+/// Returns how long a learner must stay caught up before it is promoted.
 fn promote_after(profile: Profile) -> Duration {
     match profile {
         Profile::Lan => Duration::from_secs(2),
@@ -290,7 +296,7 @@ mod tests {
         };
         assert_eq!(level(&[(2, newest)]), newest);
         assert_eq!(level(&[(2, Level::OLDEST)]), Level::OLDEST);
-        assert_eq!(level(&[]), Level::OLDEST, "it does not answer");
+        assert_eq!(level(&[]), Level::OLDEST, "an unresponsive member counts as the oldest level");
         assert_eq!(due(&two, &state(&[1, 2]), newest, &[], &[], 2), Some(Duty::Raise(newest)));
         let mut raised = state(&[1, 2]);
         raised.level = newest;
@@ -302,7 +308,11 @@ mod tests {
         let joint = Roster { joint: true, ..roster(&[1, 2], &[1]) };
         assert_eq!(duty(&joint, &state(&[1]), &[id(2)], &[]), Some(Duty::EndJoint));
         assert_eq!(duty(&roster(&[1, 2], &[1]), &state(&[1]), &[id(2)], &[]), Some(Duty::Record(id(2))));
-        assert_eq!(duty(&roster(&[1], &[1]), &state(&[1, 2]), &[], &[]), None, "nobody is barred unasked");
+        assert_eq!(
+            duty(&roster(&[1], &[1]), &state(&[1, 2]), &[], &[]),
+            None,
+            "no member is removed without a request"
+        );
         assert_eq!(duty(&roster(&[1, 2], &[1]), &state(&[1, 2]), &[id(2)], &[]), Some(Duty::Promote(id(2))));
         assert_eq!(duty(&roster(&[1, 2], &[1]), &state(&[1, 2]), &[], &[]), None);
         assert_eq!(duty(&roster(&[1, 2], &[1, 2]), &state(&[1, 2]), &[], &[]), None);
@@ -316,7 +326,7 @@ mod tests {
             Proposal { request: RequestId(9), author: "t".into(), through: None, at_ms: 2, command: leave };
         state.apply(&proposal).unwrap();
         assert_eq!(duty(&roster(&[1, 2], &[1]), &state, &[id(2)], &[]), Some(Duty::Unseat(id(2))));
-        // A member that cannot be unseated now does not keep others from getting votes.
+        // A removal that has to wait does not block promotions.
         let three = roster(&[1, 2, 3], &[1, 2]);
         assert_eq!(duty(&three, &state, &[], &[]), Some(Duty::Record(id(3))));
         let request = RequestId(10);
@@ -341,24 +351,28 @@ mod tests {
         let all = [1, 2, 3, 4, 5, 6];
         let full = roster(&all, &all[..5]);
         assert_eq!(duty(&full, &state(&all), &[id(6)], &[id(2)]), Some(Duty::Demote(id(2))));
-        assert_eq!(duty(&full, &state(&all), &[], &[id(2)]), None, "nobody waits: it may come back");
+        assert_eq!(duty(&full, &state(&all), &[], &[id(2)]), None, "no learner can replace it");
         let freed = roster(&all, &[1, 3, 4, 5]);
         assert_eq!(duty(&freed, &state(&all), &[id(6)], &[]), Some(Duty::Promote(id(6))));
         let small = roster(&[1, 2, 3], &[1, 2]);
         assert_eq!(duty(&small, &state(&[1, 2, 3]), &[id(3)], &[id(2)]), Some(Duty::Promote(id(3))));
     }
 
-    /// Machines were replaced, and the old ones never left the group.
+    /// Machines were replaced, and the old ones were never removed from the group.
     #[test]
     fn the_vote_of_a_dead_voter_goes_when_the_group_is_safer_without() {
         let alone = |voters: &[u64], gone: &[u64]| {
             let gone: Vec<_> = gone.iter().map(|number| id(*number)).collect();
             duty(&roster(voters, voters), &state(voters), &[], &gone)
         };
-        assert_eq!(alone(&[1, 2, 3, 4], &[2]), Some(Duty::Demote(id(2))), "three can lose one, these cannot");
+        assert_eq!(
+            alone(&[1, 2, 3, 4], &[2]),
+            Some(Duty::Demote(id(2))),
+            "three voters survive another failure, but three of four do not"
+        );
         assert_eq!(alone(&[1, 2, 3, 4, 5], &[2, 3]), Some(Duty::Demote(id(2))));
-        assert_eq!(alone(&[1, 2, 3, 4, 5], &[2]), None, "four can lose no more than these");
-        assert_eq!(alone(&[1, 2, 3], &[2]), None, "two can lose none");
+        assert_eq!(alone(&[1, 2, 3, 4, 5], &[2]), None, "demotion would not improve fault tolerance");
+        assert_eq!(alone(&[1, 2, 3], &[2]), None, "two voters cannot survive a failure");
     }
 
     #[test]
@@ -376,7 +390,7 @@ mod tests {
     fn only_changes_of_verdict_are_told() {
         let state = state(&[1, 2, 3]);
         let judged = BTreeMap::from([
-            (id(1), (Verdict::Down, "a leader does not judge itself")),
+            (id(1), (Verdict::Down, "ignored for the leader")),
             (id(2), (Verdict::Up, "")),
             (id(3), (Verdict::Down, "silent")),
         ]);

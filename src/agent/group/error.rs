@@ -1,11 +1,12 @@
-//! Why a group could not do what was requested. Each message tells people what to do next.
+//! Errors from opening the log, proposing changes and joining a group. Each message tells the operator what
+//! to do.
 
 use std::{io, path::PathBuf};
 
 use thiserror::Error;
 use warren_core::id::{AgentId, GroupId};
 
-/// Why a member could not open its log.
+/// Why a member could not open its Raft log.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum OpenError {
@@ -52,12 +53,12 @@ pub enum OpenError {
     Start { source: Box<dyn std::error::Error + Send + Sync> },
 }
 
-/// Why a proposal got no answer.
+/// Why the group did not decide on a proposal.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum ProposeError {
-    /// Too few voters are in touch. `sent` means that the proposal reached the leader's log. It may still be
-    /// applied when a quorum returns, and repeating it with the same request id is safe.
+    /// A majority of the voters is unreachable. If `sent` is true, the proposal reached the leader's log and
+    /// may still be applied when quorum returns. Retrying with the same request ID is safe.
     #[error(
         "no quorum: {in_touch} of {voters} voters are reachable and config changes need {}; sessions are not \
          affected; bring the missing agents back online{}",
@@ -91,7 +92,7 @@ pub enum ProposeError {
 }
 
 impl ProposeError {
-    /// A word for metrics and for programs.
+    /// Returns a stable code for metrics and API clients.
     pub const fn reason(&self) -> &'static str {
         match self {
             Self::NoQuorum { .. } => "no_quorum",
@@ -105,18 +106,18 @@ impl ProposeError {
         }
     }
 
-    /// Whether the group may still apply the proposal.
+    /// Returns whether the group may still apply the proposal.
     pub const fn may_still_be_applied(&self) -> bool {
         match self {
             Self::NoQuorum { sent, .. } => *sent,
-            // Before it stopped, the member may have sent the entry to others.
+            // The member may have replicated the entry before it stopped.
             Self::Timeout | Self::Transport { .. } | Self::Stopped(_) => true,
             Self::NoLeader | Self::NotReady | Self::Busy | Self::WouldLoseQuorum { .. } => false,
         }
     }
 }
 
-/// Why an agent is not a member of its group (yet).
+/// Why an agent could not bootstrap or join its group.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum JoinError {
@@ -154,7 +155,7 @@ mod tests {
         let unsure = [
             ProposeError::NoQuorum { voters: 3, in_touch: 1, sent: true },
             ProposeError::Timeout,
-            ProposeError::Transport { leader: agent, reason: "it fell silent".to_owned() },
+            ProposeError::Transport { leader: agent, reason: "connection lost".to_owned() },
         ];
         for error in unsure {
             assert!(

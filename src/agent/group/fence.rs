@@ -1,50 +1,48 @@
-//! Which calls between members are accepted: those of the group's current epoch, between logs that know each
-//! other.
+//! Rejects peer RPCs from another epoch, and RPCs from or to a member that has lost its log.
 //!
-//! The epoch is 1 after the founding. Each recovery (`warren recover`) makes one member the whole group and
-//! starts a later epoch; members of an earlier epoch are out. If several survivors are recovered, each gets a
-//! different epoch, since the epoch ends in digits of the log's number. The latest epoch is the group, and
-//! the other survivors are out.
+//! The epoch is 1 after bootstrap. Each recovery (`warren recover`) makes one member the whole group and
+//! starts a later epoch, which excludes all members of earlier ones. An epoch's last digits come from the log
+//! ID, so survivors that are recovered separately get different epochs. The highest one wins.
 //!
-//! Each log has its own number, drawn when its file is made. A member that lost its file returns with another
-//! number. It has forgotten its votes, so it is refused under its old id.
+//! Each log gets a random ID when its file is created. A member that loses the file has forgotten its votes
+//! and must not rejoin under the same agent ID (Raft thesis, section 3.8). Its new log ID gives it away.
 //!
-//! A caller in a later epoch is refused too. Either the group was recovered without this member, or someone
-//! with one agent's key lies. The gateway knows which: [`claims`](crate::claims).
+//! RPCs from a later epoch are rejected too. Either the group was recovered without this member, or someone
+//! with an agent's key is lying. The gateway settles which: see [`epoch_claims`](crate::epoch_claims).
 //!
-//! Zero means that the other side does not send the value. Epoch 0 comes from an agent without a log, or from
-//! a program that is older than epochs and counts as epoch 1. Log 0 is a member that such a program seated.
+//! Log ID 0 means unknown and is not checked. Epoch 0 in a join request means that the sender has no log. In
+//! other RPCs it counts as epoch 1.
 
 use thiserror::Error;
 use tonic::{Code, Status, metadata::MetadataValue};
 use warren_core::id::AgentId;
 
-/// Metadata key that tells a refused caller the group's epoch.
+/// gRPC metadata key that tells a rejected caller the group's epoch.
 const EPOCH: &str = "warren-epoch";
 
-/// The epoch and the number of a log.
+/// The epoch and the random ID of a member's Raft log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Mark {
     pub(crate) epoch: u64,
     pub(crate) log: u64,
 }
 
-/// The epoch divided by this is the number of recoveries.
+/// An epoch divided by this gives the number of recoveries. The remainder comes from the survivor's log ID.
 const RECOVERY: u64 = 1_000_000;
-/// The highest possible number of recoveries. Its epoch is far below the highest number.
+/// Maximum number of recoveries. Keeps epochs far from overflowing.
 const RECOVERIES_MAX: u64 = 1_000_000_000;
-/// Recoveries that a member may have missed while it was away. Each recovery counts one.
+/// Maximum number of recoveries that a member may have missed while it was offline.
 const MISSED_MAX: u64 = 16;
 
-/// Whether recoveries of a group at epoch `own` can have led to epoch `later`.
+/// Returns whether a group at epoch `own` could plausibly have reached `later` through recoveries.
 pub(crate) fn follows(own: u64, later: u64) -> bool {
     let (before, after) = (own / RECOVERY, later / RECOVERY);
     own > 0 && later > own && (1..=RECOVERIES_MAX).contains(&after) && after - before <= MISSED_MAX
 }
 
 impl Mark {
-    /// The epoch that a recovery of this log begins, later than the epoch `heard`. `None` if this log's own
-    /// epoch is too high to come from recoveries.
+    /// Returns the epoch that recovering this log starts, which is later than both its own epoch and
+    /// `superseded_by`. Returns `None` if the log's epoch is implausibly high.
     pub(crate) fn after(self, heard: Option<u64>) -> Option<u64> {
         let heard = heard.filter(|heard| follows(self.epoch, *heard));
         let next = self.epoch.max(heard.unwrap_or(0)) / RECOVERY + 1;
@@ -52,20 +50,20 @@ impl Mark {
     }
 }
 
-/// One call, as its receiver sees it.
+/// The fields of an incoming RPC that fencing checks.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Call {
     pub(crate) caller: AgentId,
     pub(crate) from: Mark,
-    /// The log number that the caller expects at the receiver.
+    /// The log ID that the caller expects this member to have.
     pub(crate) to_log: u64,
-    /// The number of the caller's log in the receiver's roster.
+    /// The caller's log ID according to this member's Raft membership, or 0 if it is not listed.
     pub(crate) known: u64,
-    /// The caller asks to become a member.
+    /// The RPC is a join request.
     pub(crate) joins: bool,
 }
 
-/// Why a call is refused. The text is for the people who run the agent that it names.
+/// Why fencing rejected an RPC. The message is meant for the operator of the agent that it names.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub(crate) enum Fenced {
     #[error(
@@ -86,7 +84,7 @@ pub(crate) enum Fenced {
 }
 
 impl Fenced {
-    /// A word for metrics.
+    /// Returns the metric label.
     pub(crate) const fn reason(&self) -> &'static str {
         match self {
             Self::Past { .. } => "stale_epoch",
@@ -96,13 +94,13 @@ impl Fenced {
     }
 }
 
-/// Whether the member `me` with the mark `own` may accept a call.
+/// Checks that member `me`, whose log is `own`, may accept an RPC.
 pub(crate) fn check(me: AgentId, own: Mark, call: Call) -> Result<(), Fenced> {
     let Call { caller, from, to_log, known, joins } = call;
     if from.epoch / RECOVERY > RECOVERIES_MAX {
         return Err(Fenced::Claimed { agent: caller, epoch: from.epoch, group: own.epoch });
     }
-    // A member without a log has nothing to lose. It learns its epoch with its first entries.
+    // A member without a log has nothing to protect. It adopts the epoch that comes with its first entries.
     if own.epoch > 0 {
         let theirs = if from.epoch == 0 && !joins { 1 } else { from.epoch };
         if theirs > own.epoch {
@@ -131,7 +129,7 @@ impl From<Fenced> for Status {
     }
 }
 
-/// The later epoch that a refusal names, if any.
+/// Returns the epoch in a peer's rejection, if it is later than `own`.
 pub(crate) fn later_epoch(status: &Status, own: u64) -> Option<u64> {
     let told: u64 = status.metadata().get(EPOCH)?.to_str().ok()?.parse().ok()?;
     (told > own && own > 0).then_some(told)
@@ -154,17 +152,17 @@ mod tests {
         let past = |agent, epoch, group| Err(Fenced::Past { agent, epoch, group });
         assert_eq!(judge((2, 5), (2, 6), 5, 6, false), Ok(()));
         assert_eq!(judge((2, 5), (1, 6), 5, 6, false), past(CALLER, 1, 2));
-        // A single caller's claim does not stop a member.
+        // One caller's claim is rejected, but does not stop this member.
         let claimed = |epoch, group| Err(Fenced::Claimed { agent: CALLER, epoch, group });
         assert_eq!(judge((1, 5), (2, 6), 5, 6, false), claimed(2, 1));
         assert_eq!(judge((1, 5), (2, 0), 0, 0, true), claimed(2, 1));
         assert_eq!(judge((0, 5), (u64::MAX, 6), 5, 0, false), claimed(u64::MAX, 0));
-        // An agent cannot join with a log of an earlier epoch, but can without a log.
+        // An agent can join without a log, but not with a log from an earlier epoch.
         assert_eq!(judge((2, 5), (1, 6), 0, 0, true), past(CALLER, 1, 2));
         assert_eq!(judge((2, 5), (0, 6), 0, 0, true), Ok(()));
         // A new member accepts any epoch from its leader.
         assert_eq!(judge((0, 5), (7, 6), 5, 0, false), Ok(()));
-        // An older program counts as the first epoch.
+        // Outside join requests, epoch 0 counts as the first epoch.
         assert_eq!(judge((1, 5), (0, 0), 0, 6, false), Ok(()));
         assert_eq!(judge((2, 5), (0, 0), 0, 6, false), past(CALLER, 1, 2));
     }
@@ -174,11 +172,11 @@ mod tests {
         let mark = |epoch, log| Mark { epoch, log };
         assert_eq!(mark(1, 7_000_042).after(None), Some(1_000_042));
         assert_ne!(mark(1, 41).after(None), mark(1, 42).after(None));
-        // Always later than any known epoch, also when earlier programs counted in ones.
+        // The new epoch is later than every known one.
         assert_eq!(mark(1_999_999, 3).after(None), Some(2_000_003));
         assert_eq!(mark(1, 3).after(Some(2_000_007)), Some(3_000_003));
         assert_eq!(mark(5, 3).after(Some(6)), Some(1_000_003));
-        // Epochs that no recovery can reach are ignored, and never overflow.
+        // Implausible epochs are ignored and cannot cause an overflow.
         assert_eq!(mark(1, 3).after(Some(u64::MAX)), Some(1_000_003));
         assert_eq!(mark(u64::MAX, 3).after(None), None);
     }
@@ -194,7 +192,7 @@ mod tests {
             (1, u64::MAX, false),
             (recovered(1), recovered(1), false),
             (recovered(2), recovered(1), false),
-            // Two survivors were recovered: the later epoch is the group.
+            // Two survivors were recovered separately, and the later epoch wins.
             (recovered(1), recovered(1) + 1, true),
             (recovered(RECOVERIES_MAX), recovered(RECOVERIES_MAX + 1), false),
             (0, recovered(1), false),
@@ -207,7 +205,7 @@ mod tests {
     fn a_member_that_lost_its_log_is_neither_heard_nor_called() {
         assert_eq!(judge((1, 5), (0, 7), 0, 6, true), Err(Fenced::LogLost(CALLER)));
         assert_eq!(judge((0, 8), (1, 6), 5, 0, false), Err(Fenced::LogLost(ME)));
-        assert_eq!(judge((1, 5), (1, 7), 5, 0, false), Ok(()), "seated by an older program");
+        assert_eq!(judge((1, 5), (1, 7), 5, 0, false), Ok(()), "an unknown log ID is not checked");
     }
 
     #[test]
@@ -218,7 +216,7 @@ mod tests {
         let status = Status::from(fenced);
         assert_eq!(later_epoch(&status, 1), Some(2));
         assert_eq!(later_epoch(&status, 2), None);
-        assert_eq!(later_epoch(&status, 0), None, "without a log there is nothing to give up");
+        assert_eq!(later_epoch(&status, 0), None, "a member without a log cannot be superseded");
         assert_eq!(later_epoch(&Status::from(Fenced::LogLost(CALLER)), 1), None);
     }
 }

@@ -1,4 +1,4 @@
-//! The public API.
+//! [`Group`], the public API of this crate.
 
 use std::{
     io,
@@ -48,15 +48,15 @@ use crate::{
     warrant::Warrant,
 };
 
-/// How long a stop waits for each part.
+/// How long shutdown waits for each component.
 const STOP_DEADLINE: Duration = Duration::from_secs(5);
-/// How long a leader may take to send a whole snapshot.
+/// Timeout for sending a whole snapshot, in milliseconds.
 const SNAPSHOT_DEADLINE_MS: u64 = 60_000;
 
-/// One member of a group. Cheap to clone; all clones are the same member, which runs until
+/// A handle to this agent's member of the Raft group. Clones share one member, which runs until
 /// [`Group::shutdown`].
 ///
-/// Most futures are boxed, so that their code, and with it all of openraft, is generated in this crate alone.
+/// Most methods return boxed futures, so that openraft's generic code is compiled in this crate only.
 #[derive(Debug, Clone)]
 pub struct Group {
     member: Arc<Member>,
@@ -67,8 +67,13 @@ pub struct Group {
 }
 
 impl Group {
-    /// Opens and replays the member's log, and takes part in the group if this agent is already a member. The
-    /// caller must serve [`Self::service`] soon after, or the other members judge this one dead.
+    /// Opens and replays the Raft log, and resumes participation if this agent is already a member. The
+    /// caller must start serving [`Self::service`] soon afterward, or the peers will mark this member as
+    /// down.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log is in use, corrupt, too new, fenced or owned by another agent.
     pub fn open(
         options: Options,
         dialer: Arc<dyn PeerDialer>,
@@ -102,7 +107,7 @@ impl Group {
         let network = Network { pool: pool.clone(), log: store.log.clone(), trust: trust.clone(), me };
         let raft = Raft::new(me.number(), config, network, store.log.clone(), store.machine).await;
         let raft = raft.map_err(|source| OpenError::Start { source: source.into() })?;
-        // After this answer the Raft core runs, and its metrics describe this log.
+        // Once this returns, the Raft task is running and its metrics reflect the log.
         raft.is_initialized().await.map_err(|source| OpenError::Start { source: source.into() })?;
         let member = Arc::new(Member {
             address: parking_lot::Mutex::new(options.peer_address.clone()),
@@ -136,13 +141,18 @@ impl Group {
         Ok(Self { member, view: views, ended: end, writer: store.writer, tasks })
     }
 
-    /// Whether the log on disk shows that this agent was a member before.
+    /// Returns whether the log on disk shows that this agent has been a member before.
     pub fn has_log(&self) -> bool {
         self.member.log.is_used() || self.member.current.borrow().applied.is_some()
     }
 
-    /// Makes this agent the first member of its group. Exactly one agent of a group may do this; the caller
-    /// decides which. If this agent founded the group before, this only announces it again.
+    /// Bootstraps the group with this agent as its only voter. The caller must ensure that exactly one agent
+    /// per group does this. If this agent is already a member, it only announces itself again.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log belongs to a group that does not list this agent, Raft stops, or the disk is too
+    /// slow.
     pub fn found(&self) -> BoxFuture<'_, Result<(), JoinError>> {
         Box::pin(async {
             join::found(&self.member).await?;
@@ -150,13 +160,17 @@ impl Group {
         })
     }
 
-    /// Sets the address where other members reach this one. [`Self::join`] announces it to them.
+    /// Sets the address (`host:port`) at which peers reach this member. [`Self::join`] announces it to them.
     pub fn moved(&self, address: &str) {
         address.clone_into(&mut self.member.address.lock());
     }
 
-    /// Becomes a member through `peers`, or announces a returning member's address again. Returns when this
-    /// member's own view lists it as a member.
+    /// Joins the group through `peers`, or announces the address of a returning member. Returns once this
+    /// member's own view lists it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there is no peer to contact, the group rejects this agent, Raft stops, or `timeout` expires.
     pub fn join<'a>(
         &'a self,
         peers: &'a [(AgentId, String)],
@@ -168,10 +182,16 @@ impl Group {
         })
     }
 
-    /// Proposes a change to the group. Any member accepts proposals. `author` is `agent agt-…` for this
-    /// member itself: the group then accepts only what a member may report about itself. For gateways see
-    /// [`Self::pass_on`]. A repeated request id gets the same answer. After an error, the change may still
-    /// have been made: see [`ProposeError`].
+    /// Proposes a change. Followers forward it to the leader, and a repeated request ID returns the original
+    /// result (Raft thesis, section 6.3).
+    ///
+    /// If `author` is this agent (`agent agt-…`), the leader accepts only changes that a member may make
+    /// about itself. Requests from a gateway go through [`Self::propose_signed`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the group does not decide within `timeout`. The change may still be applied: see
+    /// [`ProposeError::may_still_be_applied`].
     pub async fn propose(
         &self,
         request: RequestId,
@@ -183,13 +203,20 @@ impl Group {
         self.decision(Ask::Propose(proposal), None, timeout).await
     }
 
-    /// Proposes what a gateway requested from this member. A repeated request id gets the same answer.
+    /// Proposes a change that a gateway has signed. A repeated request ID returns the original result.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::propose`].
     pub async fn pass_on(&self, warrant: &Warrant, timeout: Duration) -> Result<Answer, ProposeError> {
         self.decision(warrant.ask(), Some(warrant), timeout).await
     }
 
-    /// Removes an agent permanently from the records, the voters and the learners. The group never admits its
-    /// id again, even if the agent has not joined yet. Refused if the remaining voters would have no quorum.
+    /// Permanently removes an agent from the group. Its ID is banned, even if the agent has not joined yet.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::propose`], or if the remaining voters would have no quorum.
     pub async fn remove_member(
         &self,
         request: RequestId,
@@ -200,14 +227,23 @@ impl Group {
         self.decision(Ask::Remove { request, author: author.to_owned(), member }, None, timeout).await
     }
 
-    /// Removes this member permanently. Not needed for a stop: a stopped agent stays a member.
+    /// Permanently removes this member. An ordinary shutdown does not need this: a stopped agent stays a
+    /// member.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::remove_member`].
     pub async fn leave(&self, timeout: Duration) -> Result<Answer, ProposeError> {
         let me = self.member.me();
         self.remove_member(RequestId(rand::random()), &mandate::sign(me), me, timeout).await
     }
 
-    /// Accepts a gateway's notice about the group. The notice applies at once and needs no majority. When
-    /// this returns, the revoked agents are on disk, and they stay there.
+    /// Applies a trust update from a gateway. It takes effect immediately and needs no quorum. The
+    /// revocations and signing keys are on disk when this returns.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ProposeError::Stopped`] if the log cannot be written.
     pub async fn inform(&self, notice: &Notice) -> Result<(), ProposeError> {
         let Member { trust, log, .. } = &*self.member;
         let seats = self.member.roster().seats;
@@ -215,18 +251,27 @@ impl Group {
         log.keep_said(|| trust.persisted()).await.map_err(|error| ProposeError::Stopped(error.to_string()))
     }
 
-    /// Deletes the log of a member that left permanently. No process may have the log open. Does nothing if
-    /// there is no log.
+    /// Deletes the Raft log of a member that was permanently removed, if it exists. No process may have it
+    /// open.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file exists and cannot be deleted.
     pub fn forget(data_dir: &Path) -> io::Result<()> {
         store::forget(data_dir)
     }
 
-    /// This member's view and its changes. Its fields show when it is stale.
+    /// Subscribes to this member's view of the group. The view may be stale while `quorum` is false.
     pub fn watch(&self) -> watch::Receiver<Arc<GroupView>> {
         self.view.clone()
     }
 
-    /// The state with every change that was committed before the call. Use it to base decisions on.
+    /// Returns a state that includes every change committed before the call, using a read index (Raft thesis,
+    /// section 6.4).
+    ///
+    /// # Errors
+    ///
+    /// Fails if no leader confirms its quorum within `timeout`, or if Raft has stopped.
     pub async fn read_linearizable(&self, timeout: Duration) -> Result<Arc<GroupState>, ProposeError> {
         let deadline = Instant::now() + timeout;
         let index = match self.ask(Ask::Barrier, None, deadline).await? {
@@ -242,30 +287,31 @@ impl Group {
         }
     }
 
-    /// The gRPC service to mount on the listener for members.
+    /// Returns the gRPC service to mount on the agent's peer listener.
     pub fn service(&self) -> Door {
         let service = PeerServer::new(PeerService::new(self.member.clone()));
         let service = service.max_decoding_message_size(MESSAGE_MAX).max_encoding_message_size(MESSAGE_MAX);
         Door::new(self.member.clone(), service)
     }
 
-    /// Resolves when the member no longer takes part in the group. Returns the cause if the stop was not
-    /// requested, for example a full disk.
+    /// Waits until this member has stopped. Returns the cause, such as a disk error, unless the stop was
+    /// requested.
     pub async fn stopped(&self) -> Option<String> {
         let mut ended = self.ended.clone();
         let ended = ended.wait_for(Option::is_some).await;
         ended.map_or_else(|_| Some("the Raft task crashed".to_owned()), |cause| cause.clone().flatten())
     }
 
-    /// Hands the lead to another voter, if this member leads. Call this before a planned stop: edits are not
-    /// refused during the change. Afterwards this member does not lead until it is opened again. If no voter
-    /// can take over, this member continues to lead.
+    /// Transfers leadership to another voter, if this member is the leader (Raft thesis, section 3.10). Call
+    /// this before a planned shutdown, so that changes keep succeeding. If no voter can take over, this
+    /// member stays the leader.
+    ///
+    /// From then on, this member campaigns only if no other voter does.
     pub fn resign(&self) -> BoxFuture<'_, ()> {
         Box::pin(resign::resign(&self.member))
     }
 
-    /// Stops taking part and closes the log, so that it can be opened again. The agent stays a member of its
-    /// group.
+    /// Stops Raft and closes the log, so that it can be opened again. The agent stays a member of its group.
     pub fn shutdown(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.close())
     }
@@ -284,7 +330,7 @@ impl Group {
         }
     }
 
-    /// Waits until this member's view shows what its log already contains.
+    /// Waits until the published view lists this member.
     async fn shown(&self) -> Result<(), JoinError> {
         let me = self.member.me();
         let mut view = self.view.clone();
@@ -298,7 +344,7 @@ impl Group {
         }
     }
 
-    /// Simulates a lost disk: every later write fails.
+    /// Simulates a disk failure: every later write fails.
     #[cfg(test)]
     pub(crate) async fn lose_disk(&self) {
         self.writer.close().await;
@@ -350,7 +396,7 @@ fn config(options: &Options, timing: Timing, tuning: Tuning) -> Result<Arc<Confi
         install_snapshot_timeout: SNAPSHOT_DEADLINE_MS,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(tuning.snapshot_every.max(1)),
         max_in_snapshot_log_to_keep: tuning.log_keep,
-        // The `ballot` module starts elections.
+        // The `pre_vote` module starts elections.
         enable_elect: false,
         ..Config::default()
     };

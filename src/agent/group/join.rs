@@ -1,4 +1,4 @@
-//! How an agent becomes a member: as the first one, or through existing members.
+//! Bootstraps a new group, or joins an existing one through its members.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -15,18 +15,18 @@ use crate::{
     request::Denied,
 };
 
-/// How long founding may take: it writes one entry to this member's disk.
+/// Timeout for bootstrapping, which writes only to the local disk.
 const FOUND_DEADLINE: Duration = Duration::from_secs(15);
-/// How long founding waits for the first election, before it continues like any other join.
+/// How long bootstrapping waits for the first election before it continues like any other join.
 const FIRST_VOTE: Duration = Duration::from_secs(1);
-/// How long one member may take to admit another.
+/// Timeout for one join request.
 const ASK_DEADLINE: Duration = Duration::from_secs(6);
-/// Pause between two rounds of asking.
+/// Average delay between two rounds of join requests.
 const RETRY: Duration = Duration::from_millis(300);
-/// Most members asked per round, including the leaders that they name.
+/// Maximum number of join requests per round, including redirects.
 const ASKS_MAX: usize = 32;
 
-/// Makes this agent the first member.
+/// Initializes the Raft log with this agent as the only voter.
 pub(crate) async fn found(member: &Arc<Member>) -> Result<(), JoinError> {
     let started = Instant::now();
     let deadline = started + FOUND_DEADLINE;
@@ -39,14 +39,14 @@ pub(crate) async fn found(member: &Arc<Member>) -> Result<(), JoinError> {
         Err(RaftError::APIError(_)) => return Err(JoinError::AlreadyMember),
         Err(RaftError::Fatal(fatal)) => return Err(JoinError::Stopped(fatal.to_string())),
     }
-    // This member's own vote takes one disk write.
+    // Electing itself takes one disk write.
     while !member.leads() && Instant::now() < started + FIRST_VOTE {
         sleep(FIRST_VOTE / 50).await;
     }
     join(member, &[], deadline).await
 }
 
-/// Becomes a member, or announces a returning one.
+/// Joins the group, or announces a returning member. Retries until `deadline`.
 pub(crate) async fn join(
     member: &Arc<Member>,
     peers: &[(AgentId, String)],
@@ -87,7 +87,7 @@ enum Round {
     Never(JoinError),
 }
 
-/// Asks every known member once, leaders first.
+/// Sends a join request to each known peer until one accepts it, following redirects to the leader.
 async fn round(member: &Arc<Member>, peers: &[(AgentId, String)], deadline: Instant) -> Round {
     match member.standing() {
         // A leader admits itself.
@@ -104,8 +104,8 @@ async fn round(member: &Arc<Member>, peers: &[(AgentId, String)], deadline: Inst
         };
     }
     let mut last = "nothing".to_owned();
-    // A member that refuses may lie or be out of date. Its refusal counts only if no member admits this
-    // agent.
+    // A peer that rejects the request may be lying or stale. Its rejection counts only if no other peer
+    // accepts.
     let mut refused = None;
     let mut asked = 0;
     while let Some((peer, address)) = asking.pop_front() {
@@ -117,7 +117,8 @@ async fn round(member: &Arc<Member>, peers: &[(AgentId, String)], deadline: Inst
             Said::In => return Round::In,
             Said::Leader { id, address } => {
                 last = format!("{peer} redirected to leader {id}");
-                // Each peer names at most one, so the round ends.
+                // Each response adds at most one peer, and the number of requests is limited, so the round
+                // ends.
                 if id != member.me() {
                     asking.retain(|(other, _)| *other != id);
                     asking.push_front((id, address));
@@ -145,7 +146,7 @@ async fn admit_self(member: &Arc<Member>, deadline: Instant) -> Round {
     }
 }
 
-/// The known leader, then `peers`, then the other members in the log.
+/// Returns the peers to contact: the known leader, then `peers`, then the other members in the log.
 fn candidates(member: &Member, peers: &[(AgentId, String)]) -> VecDeque<(AgentId, String)> {
     let leader = match member.standing() {
         Standing::Follows(leader) => Some(leader),
@@ -163,7 +164,7 @@ fn candidates(member: &Member, peers: &[(AgentId, String)]) -> VecDeque<(AgentId
     all
 }
 
-/// One member's answer to a join request.
+/// One peer's response to a join request.
 enum Said {
     In,
     Leader { id: AgentId, address: String },
@@ -196,7 +197,7 @@ async fn ask(member: &Member, peer: AgentId, address: &str, deadline: Instant) -
         Ok(Err(status)) => return Said::No(status.message().to_owned()),
         Err(_) => return Said::No("request timed out".to_owned()),
     };
-    // The certificate and the envelope prove who answers at this address.
+    // The certificate and the envelope have verified who listens at this address.
     if member.roster().seats.contains_key(&peer) {
         member.pool.learn(peer, address);
     }

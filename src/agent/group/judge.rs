@@ -1,12 +1,12 @@
-//! How a member judges another by its answers to pings.
+//! A failure detector that derives a peer's health from its responses to pings.
 //!
 //! ```text
-//!            3 misses in a row              4 s since the last answer
+//!            3 misses in a row              4 s without a response
 //!   Up ───────────────────────▶ Suspect ─────────────────────────────▶ Down
 //!    ▲                             │                                     │
-//!    └──── 2 answers in a row ─────┴─────────────────────────────────────┘
+//!    └─── 2 responses in a row ────┴─────────────────────────────────────┘
 //! ```
-//! One answer is not enough to be up again: a member that answers every other time keeps its verdict.
+//! Recovery takes two responses in a row, so a peer that answers every other ping does not flap.
 
 use std::time::Duration;
 
@@ -14,19 +14,19 @@ use tokio::time::Instant;
 
 use warren_core::state::Verdict;
 
-/// Misses in a row that make a member suspect.
+/// Consecutive missed pings after which a peer is suspect.
 pub(crate) const MISSES_TO_SUSPECT: u32 = 3;
-/// Silence that makes a member down.
+/// Time without a response after which a suspect peer is down.
 pub(crate) const SILENCE_TO_DOWN: Duration = Duration::from_secs(4);
-/// Answers in a row that make a member up again.
+/// Consecutive responses after which a peer is up again.
 pub(crate) const ANSWERS_TO_RETURN: u32 = 2;
 
-/// What is known of one other member.
+/// The health of one peer, as this member observes it.
 #[derive(Debug, Clone)]
 pub(crate) struct Judge {
     verdict: Verdict,
-    /// Time of the last answer; before the first answer, the time when watching began. So a new member has
-    /// time to start.
+    /// Time of the last response. Initially the time when monitoring began, which gives a new member time to
+    /// start.
     silent_since: Instant,
     misses: u32,
     answers: u32,
@@ -60,14 +60,14 @@ impl Judge {
         }
     }
 
-    /// Whether the judged member counts for a quorum, as far as this one can tell.
+    /// Returns whether the peer is responsive enough to count toward quorum.
     pub(crate) fn in_touch(&self) -> bool {
         self.verdict == Verdict::Up && self.misses < 2
     }
 }
 
-/// The leader's verdict on a member, from its `own` judgement and the number of other members that hear it
-/// (`witnesses`). One witness proves that the member lives: only its path to the leader is cut.
+/// Combines the leader's `own` observation of a member with the number of other peers that can reach it. One
+/// such peer proves that the member is alive, and that only its link to the leader is broken.
 pub(crate) fn weigh(own: Verdict, witnesses: usize) -> (Verdict, &'static str) {
     match (own, witnesses) {
         (Verdict::Up, _) => (Verdict::Up, "responding to peers"),
@@ -85,7 +85,8 @@ mod tests {
 
     const STEP: Duration = Duration::from_millis(500);
 
-    /// Plays answers (`+`) and misses (`-`), half a second apart, and writes the verdict after each.
+    /// Feeds in responses (`+`) and misses (`-`) half a second apart, and returns one letter for the health
+    /// after each.
     fn play(script: &str) -> String {
         let mut now = Instant::now();
         let mut judge = Judge::new(now);

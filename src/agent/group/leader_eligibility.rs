@@ -8,27 +8,26 @@ use warren_core::id::AgentId;
 
 use crate::member::Member;
 
-/// What a member knows of an agent that has no vote in the member's log, but wants to lead it or get its
-/// vote.
+/// What this member knows about a sender of Raft RPCs that is not a voter in the local log.
 #[derive(Debug, Clone, Copy, Default)]
 struct Claimant {
     seated: bool,
     left: bool,
-    /// This member last followed the claimant, or voted for it.
+    /// This member's latest vote is for the sender.
     chosen: bool,
-    /// This member leads or is in touch with its leader, so its log is not out of date.
+    /// This member is the leader or follows a live one, so its log is current.
     in_touch: bool,
-    /// This member has no log yet, and takes that of the group that it joins.
+    /// This member has no log yet, and is about to receive one.
     new: bool,
-    /// Whether the claimant has a vote in the gateway's view.
+    /// Whether the gateway considers the sender a voter, if known.
     votes: Option<bool>,
-    /// A known voter follows the claimant.
+    /// A known voter reports the sender as its leader.
     followed: bool,
 }
 
 impl Claimant {
-    /// A member that was away may not know the current voters. It believes the gateway or a known voter,
-    /// never the claimant itself.
+    /// A member that was offline may not know the current voters. It then relies on the gateway or on a known
+    /// voter, never on the sender's own claim.
     fn may_lead(self) -> bool {
         match self {
             Self { seated: false, left: true, .. } => false,
@@ -40,7 +39,7 @@ impl Claimant {
     }
 }
 
-/// Whether `caller` may lead this member, or ask for its vote.
+/// Returns whether `caller` may act as this member's leader or request its vote.
 pub(crate) fn may_lead(member: &Member, caller: AgentId) -> bool {
     let roster = member.roster();
     if roster.voters.contains(&caller) {

@@ -1,11 +1,10 @@
-//! Keeps the group's feature level on disk, so that programs that do not know this level refuse to open the
-//! log.
+//! Persists the group's feature level, so that versions that do not support it refuse to open the log.
 
 use std::sync::Arc;
 
 use crate::member::Member;
 
-/// Follows the state until the member stops.
+/// Persists each increase of the feature level until the member stops.
 pub(crate) async fn run(member: Arc<Member>) {
     let mut current = member.current.clone();
     loop {

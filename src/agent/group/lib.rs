@@ -1,14 +1,16 @@
-//! A group: its members share one configuration and one view of their health through a replicated log.
+//! The Raft group that replicates a site's configuration and health among its agents.
 //!
-//! [`Group`] is the facade. No other crate uses the Raft library. The picture:
+//! [`Group`] is the public API. No other crate uses openraft. References to the Raft thesis mean Diego
+//! Ongaro, "Consensus: Bridging Theory and Practice" (2014).
+//!
 //! ```text
-//!   propose ──▶ proposing ──▶ leader's Raft ──▶ store (log, fsync) ──▶ machine (GroupState) ──▶ view ──▶ watch
-//!                  │ forwards once               ▲
-//!                  ▼                             │
-//!   Peer service ◀── network (pooled channels) ──┘          tasks: peers (pings), duties (leader), ballot, view, ...
+//! propose ─▶ leader's Raft ─▶ log (fsync) ─▶ state machine (GroupState) ─▶ view ─▶ watch
+//!    │ followers forward   ▲
+//!    ▼                     │
+//! network ─▶ Peer service ─┘      background tasks: ping, pre_vote, autopilot, view, self_fence
 //! ```
-//! Architecture invariant: `warren_core::state` alone decides what a proposal changes. This crate only puts
-//! proposals in order, stores them, and brings them to every member.
+//! Invariant: only `warren_core::state` decides what a proposal changes. This crate orders, stores and
+//! replicates proposals.
 
 mod ballot;
 mod change;

@@ -1,8 +1,8 @@
-//! What a member may ask of the leader, and which author the log names.
+//! Authorizes members' requests on the leader, and determines the author that the log records.
 //!
-//! In its own name (`agent agt-…`) a member may only report on itself: how its probes find the resources, its
-//! quick start, and that it leaves. It passes everything else on for a gateway, with the gateway's signature.
-//! The author is then the one that the gateway names, and history names the member as well.
+//! On its own behalf (`agent agt-…`), a member may only report its probe results, declare its quick-start
+//! resources and leave the group. Everything else must come from a gateway and carry the gateway's signature.
+//! The log then records the author that the gateway named, and the member that forwarded the request.
 
 use warren_core::{
     config::{RESOURCES_MAX, Resource, ResourceKind},
@@ -13,26 +13,26 @@ use warren_core::{
 
 use crate::request::{Ask, Asker};
 
-/// Prefix of an author that is a member.
+/// Prefix that marks an author as an agent.
 const OWN: &str = "agent ";
-/// Longest author, in bytes. Names from gateways are cut at half of this.
+/// Maximum length of an author, in bytes. Authors in signed requests are truncated to half of this.
 const AUTHOR_MAX: usize = 256;
-/// Longest reason of a verdict, in bytes.
+/// Maximum length of a health detail or a resource description from an agent, in bytes.
 const DETAIL_MAX: usize = 1_024;
-/// Most resources that one agent may declare.
+/// Maximum number of quick-start resources per agent.
 const QUICK_STARTS_MAX: usize = 8;
 
-/// The author of requests that `member` makes in its own name.
+/// Returns the author of requests that `member` makes on its own behalf.
 pub(crate) fn sign(member: AgentId) -> String {
     format!("{OWN}{member}")
 }
 
-/// Whether the author is a member.
+/// Returns whether the author is an agent.
 pub(crate) fn is_own(author: &str) -> bool {
     author.starts_with(OWN)
 }
 
-/// Returns the request with its true author, or why the leader refuses to consider it.
+/// Checks that the sender may make this request, and returns it with its verified author.
 pub(crate) fn admit(ask: Ask, by: Asker, state: &GroupState) -> Result<Ask, Refusal> {
     let Asker { agent: from, for_gateway } = by;
     match ask {
@@ -70,19 +70,19 @@ fn gateways_ask(command: &Command) -> bool {
         | Command::Weight { .. }
         | Command::Tier { .. }
         | Command::Secret { .. } => true,
-        // Only the leader itself makes these.
+        // Only the leader itself issues these commands.
         Command::Join { .. } | Command::Leave { .. } | Command::Verdicts { .. } | Command::Level { .. } => {
             false
         }
     }
 }
 
-/// Whether `from` may ask for this in its own name.
+/// Checks that agent `from` may issue this command on its own behalf.
 fn may_ask(command: &Command, from: AgentId, state: &GroupState) -> Result<(), Refusal> {
     let author = sign(from);
     let declared = |name: &Name| state.last_author(name) == Some(author.as_str());
     let permitted = match command {
-        // Only the leader judges members, since it hears them all.
+        // An agent reports only its own probe results. Member health comes from the leader.
         Command::Verdicts { changes } => {
             let own = changes.iter().all(|change| {
                 change.member == from && change.resource.is_some() && change.detail.len() <= DETAIL_MAX
@@ -92,12 +92,13 @@ fn may_ask(command: &Command, from: AgentId, state: &GroupState) -> Result<(), R
         Command::Config { expected, change: Change::PutResource { name, resource } } => {
             // The proposal must apply to the same revision that is checked here.
             current(*expected, state.revision)?;
-            // A login would have every member send the site's password where this one wants it.
+            // A resource with a login would make every member send the site's password to a target of this
+            // agent's choice.
             let ResourceKind::Tcp(target) = &resource.kind else {
                 return Err(Refusal::NotPermitted(from));
             };
             match state.config.resources.get(name) {
-                // Once people or other agents change a resource, it is theirs.
+                // An agent may change only the target, and only until someone else edits the resource.
                 Some(known) => {
                     let moved =
                         known.kind.with_target(target.clone()).map(|kind| Resource { kind, ..known.clone() });
@@ -149,16 +150,16 @@ mod tests {
         json!({ "config": { "expected": expected, "change": change } })
     }
 
-    /// The author and the member that the log names, or why the request is refused.
+    /// Returns the author and the forwarding member that the log would record, or the rejection reason.
     fn judge(ask: Ask, state: &GroupState) -> Result<(String, Option<AgentId>), &'static str> {
         match admit(ask, Asker { agent: ME, for_gateway: true }, state).map_err(|refusal| refusal.reason())? {
             Ask::Propose(proposal) => Ok((proposal.author, proposal.through)),
             Ask::Remove { author, .. } => Ok((author, None)),
-            Ask::Barrier => panic!("nobody asked for that"),
+            Ask::Barrier => panic!("unexpected read index request"),
         }
     }
 
-    /// `db` was declared by this agent, `web` by another one, `app` by people.
+    /// Returns a state in which this agent declared `db`, another agent `web`, and a user `app`.
     fn state() -> GroupState {
         let mut state = GroupState::default();
         state.level = Level::NEWEST;
@@ -234,7 +235,7 @@ mod tests {
         ];
         for (command, expected) in table {
             let told = format!("{command}");
-            // The request names another member as its author; this is ignored.
+            // The request names another agent as its author, which is ignored.
             let judged = judge(ask(&sign(OTHER), command), &state);
             assert_eq!(judged, expected.map(|()| (sign(ME), None)), "{told}");
         }

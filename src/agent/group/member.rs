@@ -1,4 +1,4 @@
-//! State that all tasks of one member share, and the member's current standing in its group.
+//! The state that all tasks of the local member share, and the member's Raft status.
 
 use std::{
     collections::BTreeSet,
@@ -31,12 +31,12 @@ use crate::{
     trust::Trust,
 };
 
-/// Proposals that this member works on at once; more are refused as busy.
+/// Maximum number of concurrent proposals. Further ones fail with [`ProposeError::Busy`].
 pub(crate) const PROPOSALS_MAX: usize = 256;
 
 pub(crate) struct Member {
     pub(crate) options: Options,
-    /// Initially `options.peer_address`.
+    /// The address that this member advertises. Initially `options.peer_address`.
     pub(crate) address: Mutex<String>,
     pub(crate) timing: Timing,
     pub(crate) tuning: Tuning,
@@ -47,47 +47,47 @@ pub(crate) struct Member {
     pub(crate) heard: Heard,
     pub(crate) watched: Watched,
     pub(crate) trust: Arc<Trust>,
-    /// Held while the membership changes. Raft allows one change at a time, and each change needs its member
-    /// record written too.
+    /// Held during a membership change, including the write of the member's record. Raft allows one change at
+    /// a time.
     pub(crate) changing: tokio::sync::Mutex<()>,
-    /// [`Member::write`] holds it for reading. While a hand-over holds it for writing, the log does not grow.
+    /// [`LocalMember::write`] holds this for reading. A leadership transfer holds it for writing, to keep the
+    /// log from growing.
     pub(crate) writing: RwLock<()>,
     pub(crate) room: Semaphore,
-    /// How often this member stood for election.
+    /// Number of elections that this member has started.
     pub(crate) stood: AtomicU64,
-    /// This member is handing its lead over. It takes no proposals as leader, and does not stand for election.
+    /// Set during a leadership transfer. The member then neither accepts proposals as leader nor campaigns.
     pub(crate) resigning: AtomicBool,
-    /// About to stop: other members must not hand the lead over to it, and it stands for election only if
-    /// nobody else does.
+    /// Set before a planned shutdown. Peers do not transfer leadership to this member, and it campaigns only
+    /// if no other voter does.
     pub(crate) leaving: AtomicBool,
     pub(crate) stop: CancellationToken,
 }
 
-/// A member's standing in its group.
+/// A member's role in the Raft group, taking recent contact with the leader or the quorum into account.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Standing {
-    /// Neither founded nor joined.
+    /// Has neither bootstrapped nor joined a group.
     NotReady,
-    /// Leads, and a quorum has acknowledged this recently.
+    /// Is the leader, and a quorum has acknowledged it recently.
     Leads,
-    /// Raft leader, but its quorum has been silent too long.
+    /// Is the leader, but no quorum has acknowledged it recently.
     Cut,
     Follows(AgentId),
-    /// No leader was heard recently, or an election is running.
+    /// Has not heard from a leader recently, or an election is in progress.
     Leaderless,
-    /// Takes no part in the group, permanently or until its disk has space.
+    /// Does not participate, either permanently or until its disk has space. Holds the cause.
     Stopped(String),
 }
 
-/// When this member last heard from the leader, by its own clock.
+/// When this member last heard from the leader, and when its election timer was last reset.
 #[derive(Debug)]
 pub(crate) struct Heard(Mutex<Times>);
 
 #[derive(Debug, Clone, Copy)]
 struct Times {
     leader: Option<Instant>,
-    /// Last reason not to stand for election: this member heard the leader, voted for another, or stood
-    /// itself.
+    /// The timer is reset when this member hears from the leader, grants a vote or campaigns.
     calm: Instant,
 }
 
@@ -122,12 +122,12 @@ impl Member {
         Seat { address: self.address(), name: self.options.name.clone(), log: self.log.mark().log }
     }
 
-    /// The address that this member announces to the others.
+    /// Returns the address that this member advertises to its peers.
     pub(crate) fn address(&self) -> String {
         self.address.lock().clone()
     }
 
-    /// Why this member is excluded from its group, if it is.
+    /// Returns why this member is fenced from its group, if it is.
     pub(crate) fn fenced(&self) -> Option<Fenced> {
         let (agent, epoch) = (self.me(), self.log.mark().epoch);
         self.log.superseded().map(|group| Fenced::Past { agent, epoch, group })
@@ -149,7 +149,7 @@ impl Member {
         if let Some(fenced) = self.fenced() {
             return Standing::Stopped(fenced.to_string());
         }
-        // Raft does not notice that it is waiting for the disk.
+        // Raft does not notice that it is blocked on the disk.
         if let Some(trouble) = self.log.trouble() {
             return Standing::Stopped(trouble.to_string());
         }
@@ -157,21 +157,22 @@ impl Member {
         let metrics = metrics.borrow();
         let in_touch = self.timing.in_touch().max(self.pace(&metrics) * 5);
         match stand(&metrics, self.heard.last_leader(), Instant::now(), in_touch) {
-            // Raft's metrics are as old as the write that it is waiting for.
+            // Raft's metrics are not updated while it waits for a write.
             Standing::Leads if self.log.busy_for() > in_touch => Standing::Cut,
-            // This member no longer listens to a revoked leader.
+            // This member ignores a revoked leader.
             Standing::Follows(leader) if self.trust.is_revoked(leader) => Standing::Leaderless,
             standing => standing,
         }
     }
 
-    /// How long no other member can be elected after the leader was heard: longer where disks are slow, since a
-    /// leader is silent while it writes.
+    /// Returns how long after the leader's last heartbeat no other member can be elected (Raft thesis,
+    /// section 4.2.3). The lease is longer on slow disks, because a leader sends no heartbeats while it
+    /// writes.
     pub(crate) fn lease(&self) -> Duration {
         self.timing.lease().max(self.pace(&self.raft.metrics().borrow()) * 3)
     }
 
-    /// How long a slow write of this member takes, and of a majority if it leads.
+    /// Returns the recent latency of this member's disk or, on the leader, of a write to a majority.
     fn pace(&self, metrics: &Metrics) -> Duration {
         if metrics.state != ServerState::Leader {
             return self.log.pace();
@@ -182,18 +183,20 @@ impl Member {
         pace::of_majority(self.log.pace(), others, voters.len() / 2 + 1)
     }
 
-    /// Does `work`, which writes to the log as leader. A hand-over waits for it, and then holds up further work.
+    /// Runs `work`, which appends to the log as leader. A leadership transfer waits for running writes and
+    /// blocks new ones.
     pub(crate) async fn write<T>(&self, work: impl Future<Output = T>) -> T {
         let _writing = self.writing.read().await;
         work.await
     }
 
-    /// Whether this member is handing its lead over.
+    /// Returns whether this member is transferring its leadership.
     pub(crate) fn resigns(&self) -> bool {
         self.resigning.load(Relaxed)
     }
 
-    /// Whether this member's knowledge of the group is up to date.
+    /// Returns whether this member is the leader with quorum or follows a live leader, so that its log is
+    /// current.
     pub(crate) fn is_in_touch(&self) -> bool {
         matches!(self.standing(), Standing::Leads | Standing::Follows(_))
     }
@@ -202,16 +205,16 @@ impl Member {
         self.standing() == Standing::Leads
     }
 
-    /// Why no decision is possible: too few voters are in touch, or there is only no leader yet. `sent` means
-    /// that the proposal may have reached a member's log.
+    /// Returns the error for a proposal that found no leader. `sent` means that the proposal may have reached
+    /// a log.
     pub(crate) fn undecided(&self, sent: bool) -> ProposeError {
         let roster = self.roster();
         let in_touch = self.watched.in_touch(&roster.voters, self.me());
         undecided(&roster, in_touch, sent)
     }
 
-    /// The error of a leader without a quorum. Raft notices before the pings do, so their count is capped
-    /// below a majority.
+    /// Returns the error for a leader that has lost quorum. Raft notices the loss before the pings do, so the
+    /// number of reachable voters is capped below a majority.
     pub(crate) fn cut(&self, sent: bool) -> ProposeError {
         let roster = self.roster();
         let in_touch = self.watched.in_touch(&roster.voters, self.me()).min(roster.majority() - 1);
@@ -240,7 +243,7 @@ fn stand(metrics: &Metrics, heard: Option<Instant>, now: Instant, in_touch: Dura
     match (metrics.state, metrics.millis_since_quorum_ack) {
         (ServerState::Leader, Some(millis)) if u128::from(millis) <= in_touch.as_millis() => Standing::Leads,
         (ServerState::Leader, Some(_)) => Standing::Cut,
-        // Just elected: the first acknowledgement is on its way.
+        // Just elected, and still waiting for the first acknowledgment.
         (ServerState::Leader, None) => Standing::Leaderless,
         (ServerState::Shutdown, _) => Standing::Stopped("shutting down".to_owned()),
         (ServerState::Learner | ServerState::Follower | ServerState::Candidate, _) => {

@@ -1,10 +1,10 @@
-//! The group's metrics.
+//! Names and descriptions of the Raft and group metrics.
 
 use warren_core::catalogue::{Kind, Metric};
 
-/// Term of the member's log.
+/// This member's current Raft term.
 pub const RAFT_TERM: &str = "warren_raft_term";
-/// 1 on the leader.
+/// 1 on the leader, 0 on other members.
 pub const RAFT_IS_LEADER: &str = "warren_raft_is_leader";
 /// Index of the last log entry.
 pub const RAFT_LAST_LOG_INDEX: &str = "warren_raft_last_log_index";
@@ -12,25 +12,25 @@ pub const RAFT_LAST_LOG_INDEX: &str = "warren_raft_last_log_index";
 pub const RAFT_COMMITTED_INDEX: &str = "warren_raft_committed_index";
 /// Index of the last applied entry.
 pub const RAFT_APPLIED_INDEX: &str = "warren_raft_applied_index";
-/// Changes of leader that this member saw.
+/// Leader changes that this member has seen.
 pub const RAFT_LEADER_CHANGES_TOTAL: &str = "warren_raft_leader_changes_total";
 /// Elections that this member started.
 pub const RAFT_ELECTIONS_TOTAL: &str = "warren_raft_elections_total";
-/// Time to make log entries durable.
+/// Time to write log entries to disk, in seconds.
 pub const RAFT_APPEND_DURATION: &str = "warren_raft_append_duration_seconds";
-/// Revision of the config.
+/// Latest config revision that this member has applied.
 pub const GROUP_REVISION: &str = "warren_group_config_revision";
 /// Number of voters.
 pub const GROUP_VOTERS: &str = "warren_group_voters";
-/// Members by verdict.
+/// Number of members in each health state.
 pub const GROUP_MEMBERS: &str = "warren_group_members";
-/// Whether a majority is in touch.
+/// 1 if the group has quorum, as seen by this member.
 pub const GROUP_QUORUM: &str = "warren_group_has_quorum";
-/// Whether this member has stopped taking part.
+/// 1 if Raft has stopped on this member.
 pub const RAFT_STOPPED: &str = "warren_raft_stopped";
-/// Calls of other agents that this member refused, by reason.
+/// Peer requests that this member rejected, by reason.
 pub const GROUP_PEER_REQUESTS_REJECTED_TOTAL: &str = "warren_group_peer_requests_rejected_total";
-/// Proposals made through this member, by result.
+/// Proposals submitted through this member, by result.
 pub const GROUP_PROPOSALS_TOTAL: &str = "warren_group_proposals_total";
 
 /// All metrics of this crate.

@@ -1,5 +1,4 @@
-//! How Raft reaches the other members: each call over the pooled connection, under a deadline, in an
-//! envelope.
+//! The client side of Raft's RPCs: implements openraft's network traits over pooled gRPC connections.
 
 use std::{future::Future, sync::Arc, time::Duration};
 
@@ -24,20 +23,20 @@ use crate::{
     trust::Trust,
 };
 
-/// Bytes of a snapshot per message.
+/// Size of a snapshot chunk, in bytes.
 pub(crate) const CHUNK: usize = 1 << 20;
-/// Pause before an unreachable member is tried again. It is shorter than every election timeout, so that a
-/// returning member soon hears from its leader.
+/// Delay before an unreachable peer is retried. Shorter than every election timeout, so that a returning
+/// member hears from the leader before it campaigns.
 const RETRY: Duration = Duration::from_millis(150);
 
-/// How long a voter may take. It syncs its disk before it answers. Nobody waits for it: votes are asked for at
-/// the same time, and a majority is enough.
+/// Timeout for a `RequestVote` RPC, which includes a disk sync. It can be generous, because votes are
+/// requested in parallel and a majority is enough.
 const VOTE_DEADLINE: Duration = Duration::from_secs(5);
 
 type CallError<E> = RPCError<u64, Seat, RaftError<u64, E>>;
 type Plain = openraft::error::Infallible;
 
-/// Makes the connections that Raft requests.
+/// Creates a [`RaftConnection`] for each peer.
 #[derive(Debug, Clone)]
 pub(crate) struct Network {
     pub(crate) pool: Arc<Pool>,
@@ -46,7 +45,7 @@ pub(crate) struct Network {
     pub(crate) me: AgentId,
 }
 
-/// A connection to one member.
+/// Sends Raft RPCs to one peer.
 #[derive(Debug)]
 pub(crate) struct Connection {
     pool: Arc<Pool>,
@@ -57,7 +56,7 @@ pub(crate) struct Connection {
     seat: Seat,
 }
 
-/// The header before a snapshot's data.
+/// The header that precedes a snapshot's data.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SnapshotHead {
     pub(crate) vote: Vote,
@@ -83,13 +82,13 @@ impl RaftNetwork<Types> for Connection {
         if payload.len() > MESSAGE_MAX * 9 / 10 && rpc.entries.len() > 1 {
             return Err(PayloadTooLarge::new_entries_hint(rpc.entries.len() as u64 / 2).into());
         }
-        // Raft allows one heartbeat, which is enough for a fast disk only.
+        // openraft allows one heartbeat interval, which is enough only for a fast disk.
         let (peer, writes) = (agent(self.id), !rpc.entries.is_empty());
         let deadline = peer.map_or(Duration::ZERO, |peer| self.pool.patience(peer)).max(option.hard_ttl());
         let begun = Instant::now();
         let answer = self.call(RPCTypes::AppendEntries, payload, deadline).await;
         let took = begun.elapsed();
-        // The deadline also goes along with the request, so that the other end may be the first to notice.
+        // The request carries the timeout, so the peer may report it slightly before it expires here.
         let late = took >= deadline * 9 / 10;
         if let Some(peer) = peer.filter(|_| writes && (answer.is_ok() || late)) {
             self.pool.wrote(peer, took, answer.is_ok());
@@ -136,8 +135,8 @@ impl RaftNetwork<Types> for Connection {
 
 impl Connection {
     fn peer(&self) -> Result<AgentId, Status> {
-        // Raft does not notice that it is waiting for the disk. A leader that cannot write must stop calling,
-        // so that the others elect a leader that can.
+        // Raft does not notice that it is blocked on the disk. A leader that cannot write must stop sending
+        // heartbeats, so that the others elect one that can.
         if let Some(trouble) = self.log.trouble() {
             return Err(Status::unavailable(trouble.to_string()));
         }
@@ -146,7 +145,7 @@ impl Connection {
         if self.trust.is_revoked(peer) {
             return Err(Status::permission_denied(format!("agent {peer} was revoked")));
         }
-        // A member that calls itself would wait for itself.
+        // An RPC to itself would deadlock.
         if peer == self.me {
             Err(Status::internal("this agent cannot send a Raft request to itself"))
         } else {
@@ -162,7 +161,8 @@ impl Connection {
         self.pool.envelope(peer, self.log.mark(), self.seat.log)
     }
 
-    /// Raft steps down for a higher vote, so only voters may name one.
+    /// Rejects a response with a higher term unless the term is plausible and comes from a voter, because
+    /// Raft steps down when it sees one.
     fn believed<T: Answers>(&self, peer: AgentId, reply: T) -> Result<T, Status> {
         let own = self.log.term();
         let higher = reply.vote().map(terms::term).filter(|claimed| *claimed > own);
@@ -181,7 +181,7 @@ impl Connection {
         payload: Vec<u8>,
         deadline: Duration,
     ) -> Result<T, CallError<Plain>> {
-        // Every refusal counts as unreachable: Raft then pauses, instead of trying again at once.
+        // Reporting every failure as `Unreachable` makes openraft back off instead of retrying immediately.
         let unreachable = |status: Status| RPCError::Unreachable(Unreachable::new(&status));
         let peer = self.peer().map_err(unreachable)?;
         let mut client = self.pool.client(peer, &self.seat.address);

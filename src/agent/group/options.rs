@@ -1,4 +1,4 @@
-//! Settings of a member, and the services that the agent provides to it.
+//! A member's settings and timing profiles, and the interfaces that the agent implements for it.
 
 use std::{fmt::Debug, path::PathBuf, str::FromStr, time::Duration};
 
@@ -9,18 +9,18 @@ use warren_core::{
     state::Level,
 };
 
-/// Who this member is and where it keeps the log.
+/// A member's identity, data directory and timing profile.
 #[derive(Debug, Clone)]
 pub struct Options {
     pub group: GroupId,
     pub me: AgentId,
-    /// Name for people.
+    /// The agent's display name.
     pub name: String,
-    /// Where the other members reach this one, `host:port`; not the address it listens on.
+    /// The address (`host:port`) at which peers reach this member. It may differ from the listen address.
     pub peer_address: String,
-    /// Version of the agent's program.
+    /// The agent's software version.
     pub version: String,
-    /// Folder of `group.redb`; created when missing. Belongs to this agent of this group only.
+    /// The directory that holds `group.redb`, created if missing. It must not be shared with another agent.
     pub data_dir: PathBuf,
     pub profile: Profile,
 }
@@ -28,13 +28,13 @@ pub struct Options {
 /// Settings that only tests change.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Tuning {
-    /// A snapshot is taken each time this many entries were applied, at least 1.
+    /// Number of applied entries between two snapshots, at least 1.
     pub(crate) snapshot_every: u64,
-    /// Entries that stay in the log after a snapshot, for members that lag a little.
+    /// Number of entries that stay in the log after a snapshot, for followers that lag slightly.
     pub(crate) log_keep: u64,
-    /// A voter that is down for this long loses its vote to a member that waits for one.
+    /// A voter that has been down for this long may be demoted.
     pub(crate) replace_after: Duration,
-    /// The feature level of this program.
+    /// The highest feature level that this member supports.
     pub(crate) level: Level,
 }
 
@@ -50,27 +50,28 @@ impl Default for Tuning {
     }
 }
 
-/// Connects to other members. The agent's implementation uses mutual TLS and each member's own DNS name.
+/// Connects to peers. The agent's implementation uses mTLS and verifies each peer's own DNS name.
 pub trait PeerDialer: Debug + Send + Sync + 'static {
-    /// A channel that connects when it is first used, and again after it broke. Must not block.
+    /// Returns a channel that connects lazily and reconnects after a failure. Must not block.
     fn channel(&self, peer: AgentId, address: &str) -> Channel;
 }
 
-/// Who calls, from the verified client certificate. The agent's listener puts it into the extensions of each
-/// request; calls without it are refused.
+/// The sender of a peer request, from its verified client certificate. The agent's listener must add this to
+/// each request's extensions, or the request is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Caller {
     pub group: GroupId,
     pub agent: AgentId,
 }
 
-/// How fast members notice a dead leader, against how slow a healthy leader may be.
+/// A set of Raft timeouts. Shorter ones detect a dead leader sooner, and longer ones tolerate a slower
+/// network or disk (Raft thesis, chapter 9).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Profile {
-    /// One site, local disks: writable again within a second of a leader's death.
+    /// One site with local disks. The group accepts changes again within a second of losing its leader.
     #[default]
     Lan,
-    /// Members in different places, up to 100 ms apart.
+    /// Members in different locations, up to 100 ms apart.
     Wan,
     /// Disks that take hundreds of milliseconds to sync.
     SlowDisk,
@@ -102,8 +103,8 @@ impl Profile {
         }
     }
 
-    /// The longest median time that a disk sync should take: a fifth of the shortest election timeout. A vote
-    /// and an acknowledgement need one sync each, and the disk has other work.
+    /// Returns the highest acceptable median disk sync time, a fifth of the minimum election timeout. A vote
+    /// and an acknowledgment need one sync each, and the disk has other work too.
     pub fn sync_max(self) -> Duration {
         self.timing().election_min / 5
     }
@@ -122,8 +123,7 @@ impl Profile {
     }
 }
 
-/// Raft's timeouts. Members trust a leader for `election_max` after they last heard it (the lease), and longer
-/// where disks are slow (`Member::lease`).
+/// Raft's timeouts, and the timeouts derived from them.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Timing {
     pub(crate) heartbeat: Duration,
@@ -132,34 +132,36 @@ pub(crate) struct Timing {
 }
 
 impl Timing {
-    /// How long no other member can be elected after the leader was heard.
+    /// Returns how long after the leader's last heartbeat no other member can be elected.
+    /// `LocalMember::lease` extends this on slow disks.
     pub(crate) const fn lease(self) -> Duration {
         self.election_max
     }
 
-    /// Time between the turns of two voters: enough for the earlier one to ask and to be elected.
+    /// Returns the delay between two voters' first pre-votes, long enough for the earlier one to be elected.
     pub(crate) fn turn(self) -> Duration {
         self.election_min / 4
     }
 
-    /// How much longer than its turn a member waits that is about to stop: enough for two attempts of others.
+    /// Returns the extra delay before a member that is shutting down campaigns, long enough for two attempts
+    /// by other voters.
     pub(crate) fn last_turn(self) -> Duration {
         self.election_max * 4
     }
 
-    /// How long one step of a hand-over may take: a request to another member, and that member's disk write.
+    /// Returns the timeout for one step of a leadership transfer: an RPC and the peer's disk write.
     pub(crate) fn hand_over(self) -> Duration {
         self.election_min * 2
     }
 
-    /// How long a leader counts as in touch after it was last heard, and the maximum age of a quorum's
-    /// acknowledgement. Twice the lease, because heartbeats arrive every one and a half intervals and one may
-    /// be late.
+    /// Returns the maximum age of the leader's last heartbeat, or on the leader of the quorum's last
+    /// acknowledgment. It is twice the lease, because heartbeats arrive every one and a half intervals and
+    /// one may be late.
     pub(crate) fn in_touch(self) -> Duration {
         self.election_max * 2
     }
 
-    /// How long a proposal waits for a quorum to appear before it is refused.
+    /// Returns how long a proposal waits for quorum before it fails.
     pub(crate) fn patience(self) -> Duration {
         (self.election_max * 4).max(Duration::from_secs(2))
     }

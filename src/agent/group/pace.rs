@@ -1,15 +1,15 @@
-//! How long members' disks take, so that a slow disk is not taken for a dead member.
+//! Estimates disk write latency, so that a member with a slow disk is not mistaken for a dead one.
 
 use std::time::{Duration, Instant};
 
-/// Writes that are remembered.
+/// Number of recent writes that the estimate uses.
 const WRITES: usize = 8;
-/// A disk is judged by what it did within this time.
+/// Samples are discarded after this long without a write.
 const LATELY: Duration = Duration::from_secs(60);
-/// Disks that are slower than this are not waited for: another member leads.
+/// Samples are capped at this latency. A leader with a slower disk gets replaced.
 const SLOWEST: Duration = Duration::from_secs(1);
 
-/// How long the last writes took.
+/// The durations of the most recent writes.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct Pace {
     took: [Duration; WRITES],
@@ -26,7 +26,8 @@ impl Pace {
         (self.next, self.last) = ((self.next + 1) % WRITES, Some(now));
     }
 
-    /// How long a slow write takes of late: the second longest of the last ones. A single one may be chance.
+    /// Returns the second highest recent latency, which ignores a single outlier. Returns zero without recent
+    /// writes.
     pub(crate) fn slow(&self, now: Instant) -> Duration {
         if self.last.is_none_or(|last| now.duration_since(last) > LATELY) {
             return Duration::ZERO;
@@ -37,8 +38,8 @@ impl Pace {
     }
 }
 
-/// The time that a majority needs for a write: `own` is the leader's, which writes as well. `others` has each
-/// other voter's time, and `majority` counts the leader.
+/// Returns how long a write takes to reach a majority. `own` is the leader's latency, `others` are those of
+/// the other voters, and `majority` includes the leader.
 pub(crate) fn of_majority(own: Duration, mut others: Vec<Duration>, majority: usize) -> Duration {
     others.sort_unstable();
     let needed = majority.checked_sub(2).and_then(|last| others.get(last).copied());
@@ -58,14 +59,14 @@ mod tests {
         let (mut pace, start) = (Pace::default(), Instant::now());
         pace.wrote(ms(800), start);
         pace.wrote(ms(10), start);
-        assert_eq!(pace.slow(start), ms(10), "one may be chance");
+        assert_eq!(pace.slow(start), ms(10), "a single outlier is ignored");
         pace.wrote(ms(700), start);
         assert_eq!(pace.slow(start), ms(700));
-        assert_eq!(pace.slow(start + LATELY * 2), ms(0), "nothing is known of it any more");
+        assert_eq!(pace.slow(start + LATELY * 2), ms(0), "old samples expire");
         (0..WRITES).for_each(|_| pace.wrote(ms(10), start));
         assert_eq!(pace.slow(start), ms(10));
         (0..2).for_each(|_| pace.wrote(ms(3_600_000), start));
-        assert_eq!(pace.slow(start), SLOWEST, "it waited for space");
+        assert_eq!(pace.slow(start), SLOWEST, "samples are capped");
     }
 
     #[test]

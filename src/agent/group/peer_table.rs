@@ -15,40 +15,40 @@ use warren_core::{
 
 use crate::judge::{Judge, weigh};
 
-/// How long a member counts as heard after its last sign of life.
+/// A peer counts as reachable for this long after the last contact.
 const HEARD_FOR: Duration = Duration::from_secs(2);
 
-/// A live member calls at least once in this time.
+/// A live peer pings this member at least this often.
 const ENDED_AFTER: Duration = Duration::from_secs(1);
 
-/// What this member knows of the others.
+/// The health and latest report of each peer.
 #[derive(Debug, Default)]
 pub(crate) struct Watched(Mutex<BTreeMap<AgentId, Seen>>);
 
 #[derive(Debug)]
 struct Seen {
     judge: Judge,
-    /// Last sign of life: its answer to our ping, or its ping.
+    /// When the peer last responded to a ping or sent one.
     heard: Option<Instant>,
     said: Said,
-    /// Its port has refused connections since the last sign of life: no process listens there.
+    /// The peer's port has refused a connection since the last contact.
     refused: bool,
-    /// A ping is on its way.
+    /// A ping to the peer is in flight.
     asking: bool,
 }
 
-/// What a member reports about itself in answer to a ping.
+/// What a peer reports about itself in response to a ping.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Said {
-    /// Members that it hears.
+    /// The members that the peer can reach.
     pub(crate) hears: BTreeSet<AgentId>,
-    /// The leader that it follows.
+    /// The leader that the peer follows.
     pub(crate) leader: Option<AgentId>,
-    /// Whether it has a majority, if it leads.
+    /// If the peer is the leader, whether it has quorum.
     pub(crate) leads: Option<bool>,
-    /// It is about to stop.
+    /// The peer is about to shut down.
     pub(crate) leaving: bool,
-    /// The feature level of its program.
+    /// The highest feature level that the peer supports.
     pub(crate) level: Level,
 }
 
@@ -65,8 +65,8 @@ impl Said {
 }
 
 impl Watched {
-    /// Watches exactly `others`, and returns those to ping now. The caller must report each as answered or
-    /// missed.
+    /// Makes the table track exactly `others`, and returns those without a ping in flight. The caller must
+    /// ping each of them and record a response or a miss.
     pub(crate) fn due(&self, others: &BTreeSet<AgentId>, now: Instant) -> Vec<AgentId> {
         let mut table = self.0.lock();
         table.retain(|peer, _| others.contains(peer));
@@ -91,13 +91,13 @@ impl Watched {
             seen.judge.missed(now);
             seen.said.hears.clear();
             seen.said.leader = None;
-            // It may return with another version of the program.
+            // The peer may come back with an older version.
             seen.said.level = Level::OLDEST;
             seen.asking = false;
         }
     }
 
-    /// The member called this one.
+    /// Records a ping from the peer.
     pub(crate) fn called(&self, peer: AgentId, now: Instant) {
         if let Some(seen) = self.0.lock().get_mut(&peer) {
             seen.heard = Some(now);
@@ -105,15 +105,15 @@ impl Watched {
         }
     }
 
-    /// The peer's machine reported that no process listens at the port.
+    /// Records that the peer's host refused a connection.
     pub(crate) fn refused(&self, peer: AgentId) {
         if let Some(seen) = self.0.lock().get_mut(&peer) {
             seen.refused = true;
         }
     }
 
-    /// Members whose process has ended: this member has heard them before, their port now refuses
-    /// connections, and they no longer call. Members that are merely unreachable are not included.
+    /// Returns the peers whose process has exited: they were reachable before, their port now refuses
+    /// connections, and they have stopped pinging. Peers that are merely unreachable are not included.
     pub(crate) fn ended(&self, now: Instant) -> BTreeSet<AgentId> {
         let table = self.0.lock();
         let silent = |seen: &Seen| seen.heard.is_some_and(|heard| now.duration_since(heard) > ENDED_AFTER);
@@ -121,7 +121,7 @@ impl Watched {
         ended.map(|(peer, _)| *peer).collect()
     }
 
-    /// Members that this one has heard recently.
+    /// Returns the peers that this member has had recent contact with.
     pub(crate) fn hears(&self, now: Instant) -> Vec<AgentId> {
         let table = self.0.lock();
         let lately = table
@@ -130,7 +130,7 @@ impl Watched {
         lately.map(|(peer, _)| *peer).collect()
     }
 
-    /// How many of `voters` are in touch, this member among them.
+    /// Counts the `voters` that are responsive, including this member.
     pub(crate) fn in_touch(&self, voters: &BTreeSet<AgentId>, me: AgentId) -> usize {
         let table = self.0.lock();
         let in_touch =
@@ -138,7 +138,7 @@ impl Watched {
         voters.iter().filter(in_touch).count()
     }
 
-    /// Whether one of `voters` says that it follows `leader`.
+    /// Returns whether another voter reports `leader` as its leader.
     pub(crate) fn follow(&self, leader: AgentId, voters: &BTreeSet<AgentId>) -> bool {
         let follows = |(peer, seen): (&AgentId, &Seen)| {
             *peer != leader && voters.contains(peer) && seen.said.leader == Some(leader)
@@ -146,13 +146,13 @@ impl Watched {
         self.0.lock().iter().any(follows)
     }
 
-    /// Whether `leader` has a majority, by its own last report. A follower hears the leader, but not the
-    /// other voters.
+    /// Returns whether `leader` last reported that it has quorum, or true if it has not reported. A follower
+    /// cannot observe this directly.
     pub(crate) fn has_majority(&self, leader: AgentId) -> bool {
         self.0.lock().get(&leader).and_then(|seen| seen.said.leads).unwrap_or(true)
     }
 
-    /// This member's verdict on each other member, with witnesses considered.
+    /// Returns each peer's health and the reason for it, taking the other peers' reports into account.
     pub(crate) fn judged(&self) -> BTreeMap<AgentId, (Verdict, &'static str)> {
         let table = self.0.lock();
         let judge = |(peer, seen): (&AgentId, &Seen)| {
@@ -162,14 +162,14 @@ impl Watched {
         table.iter().map(judge).collect()
     }
 
-    /// Members that answer and are not about to stop.
+    /// Returns the peers that are up and not shutting down.
     pub(crate) fn stay(&self) -> BTreeSet<AgentId> {
         let table = self.0.lock();
         let stay = table.iter().filter(|(_, seen)| seen.judge.verdict() == Verdict::Up && !seen.said.leaving);
         stay.map(|(peer, _)| *peer).collect()
     }
 
-    /// The feature levels of the members that answer.
+    /// Returns the feature levels of the peers that are up.
     pub(crate) fn levels(&self) -> BTreeMap<AgentId, Level> {
         let table = self.0.lock();
         let up = table.iter().filter(|(_, seen)| seen.judge.verdict() == Verdict::Up);
@@ -194,15 +194,19 @@ mod tests {
         let [b, c] = [2, 3].map(AgentId::from_random);
         watched.due(&agents(&[2, 3]), begun);
         watched.refused(c);
-        assert_eq!(watched.ended(at(5_000)), agents(&[]), "never heard: something between us may refuse");
+        assert_eq!(
+            watched.ended(at(5_000)),
+            agents(&[]),
+            "a firewall may refuse for a peer that was never reached"
+        );
         watched.answered(b, Said::default(), at(0));
         watched.missed(b, at(500));
-        assert_eq!(watched.ended(at(5_000)), agents(&[]), "silence is no proof");
+        assert_eq!(watched.ended(at(5_000)), agents(&[]), "a timeout does not prove an exit");
         watched.refused(b);
         assert_eq!(watched.ended(at(900)), agents(&[]));
         assert_eq!(watched.ended(at(1_100)), agents(&[2]));
         watched.called(b, at(1_200));
-        assert_eq!(watched.ended(at(5_000)), agents(&[]), "it lives");
+        assert_eq!(watched.ended(at(5_000)), agents(&[]), "the peer is alive");
     }
 
     fn agents(numbers: &[u64]) -> BTreeSet<AgentId> {
@@ -214,7 +218,7 @@ mod tests {
         let (watched, mut now) = (Watched::default(), Instant::now());
         let [b, c] = [2, 3].map(AgentId::from_random);
         assert_eq!(watched.due(&agents(&[2, 3]), now).len(), 2);
-        assert_eq!(watched.due(&agents(&[2, 3]), now), [], "each has a ping on its way");
+        assert_eq!(watched.due(&agents(&[2, 3]), now), [], "each peer has a ping in flight");
         for _ in 0..10 {
             now += Duration::from_millis(500);
             watched.answered(b, Said { hears: agents(&[3]), ..Said::default() }, now);
@@ -227,15 +231,15 @@ mod tests {
         watched.answered(b, Said { leaving: true, ..Said::default() }, now);
         assert_eq!(watched.stay(), agents(&[]));
         assert_eq!(watched.judged()[&c], (Verdict::Down, "unreachable from all peers"));
-        // A member that left the group is forgotten.
+        // A peer that left the group is dropped from the table.
         watched.due(&agents(&[2]), now);
         assert!(!watched.judged().contains_key(&c));
         watched.answered(b, Said { leader: Some(c), ..Said::default() }, now);
         assert!(watched.follow(c, &agents(&[2])));
-        assert!(!watched.follow(c, &agents(&[1])), "a voter's word only");
+        assert!(!watched.follow(c, &agents(&[1])), "only voters' reports count");
         watched.missed(b, now);
         assert!(!watched.follow(c, &agents(&[2])));
-        assert!(watched.has_majority(b), "nothing else is known");
+        assert!(watched.has_majority(b), "quorum is assumed without a report");
         watched.answered(b, Said { leads: Some(false), ..Said::default() }, now);
         assert!(!watched.has_majority(b));
         watched.called(b, now + Duration::from_secs(9));

@@ -1,4 +1,4 @@
-//! Which members hear each other: every member pings every other, and keeps the results in one table.
+//! Pings every peer periodically and records the results in the peer table.
 
 use std::{error::Error, io, sync::Arc, time::Duration};
 
@@ -14,24 +14,24 @@ use crate::{
     raft::Seat,
 };
 
-/// Time between two pings to a member.
+/// Time between two pings to the same peer.
 const PING_EVERY: Duration = Duration::from_millis(500);
-/// How long a ping may take.
+/// Timeout for a periodic ping.
 const PING_DEADLINE: Duration = Duration::from_secs(1);
 
-/// Pings until the member stops.
+/// Pings all peers until the member stops.
 pub(crate) async fn run(member: Arc<Member>) {
     let pings = TaskTracker::new();
     let mut tick = interval(PING_EVERY);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while member.stop.run_until_cancelled(tick.tick()).await.is_some() {
-        // Pings of a stopped member would make the others believe that it takes part.
+        // A stopped member must not look alive to its peers.
         if matches!(member.standing(), Standing::Stopped(_)) {
             continue;
         }
         let seats = member.roster().seats;
         let others = seats.keys().copied().filter(|peer| *peer != member.me()).collect();
-        // At most one ping per member is on its way, so their number is bounded by the group's size.
+        // Each peer has at most one ping in flight, so the group's size bounds the number of tasks.
         for peer in member.watched.due(&others, Instant::now()) {
             let Some(seat) = seats.get(&peer).cloned() else { continue };
             let member = member.clone();
@@ -52,7 +52,7 @@ pub(crate) async fn run(member: Arc<Member>) {
     pings.wait().await;
 }
 
-/// Asks a member what it knows; `None` when it did not answer in time, or refused, or was revoked.
+/// Pings one peer. Returns `None` if the peer is revoked, or if the RPC fails or times out.
 pub(crate) async fn ping(
     member: &Member,
     peer: AgentId,
@@ -82,7 +82,7 @@ pub(crate) async fn ping(
     }
 }
 
-/// Whether a call failed because no process listens at the port.
+/// Returns whether an RPC failed because no process listens on the peer's port.
 fn is_refusal(status: &Status) -> bool {
     let mut cause = status.source();
     while let Some(error) = cause {

@@ -1,4 +1,4 @@
-//! One pooled connection per member, and the address book behind it.
+//! Keeps one gRPC channel per peer, along with the peer's address and write latency.
 
 use std::{
     collections::{BTreeMap, btree_map},
@@ -13,16 +13,18 @@ use warren_core::id::{AgentId, GroupId};
 
 use crate::{fence::Mark, options::PeerDialer, pace::Pace};
 
-/// The largest message between members. Entries go in messages far below it, snapshots in chunks.
+/// Maximum size of a peer message, in bytes. Log entries are batched well below it, and snapshots are
+/// chunked.
 pub(crate) const MESSAGE_MAX: usize = 32 << 20;
-/// After this many failed calls in a row, the channel is replaced. It may hold a dead connection, or an
-/// address that was resolved long ago.
+/// A channel is replaced after this many consecutive failures, since it may hold a dead connection or a stale
+/// DNS result.
 const MISSES_MAX: u8 = 2;
 
-/// The longest wait for a member's disk. A connection that is dead without a sign is noticed after two of them.
+/// Maximum timeout for an `AppendEntries` RPC. A connection that died silently is replaced after two of
+/// these.
 const PATIENCE_MAX: Duration = Duration::from_secs(2);
 
-/// This member's connections to the others, and what goes into the envelope of each call.
+/// This member's connections to its peers.
 #[derive(Debug)]
 pub(crate) struct Pool {
     group: GroupId,
@@ -33,16 +35,16 @@ pub(crate) struct Pool {
 
 #[derive(Debug, Default)]
 struct Peer {
-    /// The address in the replicated membership.
+    /// The peer's address in the Raft membership.
     seat: Option<String>,
-    /// A newer address that the member itself announced. It wins until the membership changes. So members
-    /// that all moved at once find each other before there is a leader to record the new addresses.
+    /// A newer address that the peer itself announced, used until the membership changes. This lets members
+    /// that all moved at once elect the leader that will record their new addresses.
     told: Option<String>,
     channel: Option<Channel>,
     misses: u8,
-    /// How long it takes to write entries.
+    /// How long the peer takes to acknowledge entries.
     pace: Pace,
-    /// The last call with entries was waited for in vain, for so long.
+    /// How long this member waited for the last append, if that timed out. Otherwise zero.
     waited: Duration,
 }
 
@@ -51,7 +53,8 @@ impl Pool {
         Self { group, me, dialer, peers: Mutex::default() }
     }
 
-    /// `own` identifies this member's log, `to_log` is the number of the receiver's log.
+    /// Builds the envelope for an RPC. `own` identifies this member's log, and `to_log` is the recipient's
+    /// expected log ID.
     pub(crate) fn envelope(&self, to: AgentId, own: Mark, to_log: u64) -> Option<Envelope> {
         Some(Envelope {
             group: self.group.to_string(),
@@ -63,7 +66,7 @@ impl Pool {
         })
     }
 
-    /// The connection to a member that the replicated membership lists at `address`.
+    /// Returns a client for a peer that the Raft membership lists at `address`.
     pub(crate) fn client(&self, peer: AgentId, address: &str) -> PeerClient<Channel> {
         let mut peers = self.peers.lock();
         let known = match peers.entry(peer) {
@@ -82,12 +85,12 @@ impl Pool {
         wrap(channel.clone())
     }
 
-    /// A connection outside the pool, for an address that is not verified.
+    /// Returns a client outside the pool, for an address that has not been verified.
     pub(crate) fn stranger(&self, peer: AgentId, address: &str) -> PeerClient<Channel> {
         wrap(self.dialer.channel(peer, address))
     }
 
-    /// Records a verified address of a member.
+    /// Records a verified new address of a peer.
     pub(crate) fn learn(&self, peer: AgentId, address: &str) {
         let mut peers = self.peers.lock();
         let known = peers.entry(peer).or_default();
@@ -98,14 +101,14 @@ impl Pool {
         }
     }
 
-    /// How long a call that may wait for the member's disk may take.
+    /// Returns the timeout for an `AppendEntries` RPC: twice the peer's recent latency, up to a limit.
     pub(crate) fn patience(&self, peer: AgentId) -> Duration {
         let peers = self.peers.lock();
         let longest = peers.get(&peer).map(|known| known.pace.slow(Instant::now()).max(known.waited));
         (longest.unwrap_or_default() * 2).min(PATIENCE_MAX)
     }
 
-    /// The member took this long to write entries, or did not answer within it.
+    /// Records how long an append took, or how long this member waited for it without a response.
     pub(crate) fn wrote(&self, peer: AgentId, took: Duration, answered: bool) {
         if let Some(known) = self.peers.lock().get_mut(&peer) {
             known.waited = if answered { Duration::ZERO } else { took };
@@ -115,12 +118,12 @@ impl Pool {
         }
     }
 
-    /// How long the member takes to write entries; zero if this member never sent any.
+    /// Returns how long the peer takes to acknowledge entries, or zero if none were sent recently.
     pub(crate) fn pace(&self, peer: AgentId) -> Duration {
         self.peers.lock().get(&peer).map(|known| known.pace.slow(Instant::now())).unwrap_or_default()
     }
 
-    /// Records whether a call reached the member.
+    /// Records whether an RPC succeeded, and drops the channel after repeated failures.
     pub(crate) fn outcome(&self, peer: AgentId, reached: bool) {
         let mut peers = self.peers.lock();
         let Some(known) = peers.get_mut(&peer) else { return };
@@ -172,11 +175,11 @@ mod tests {
         pool.outcome(peer, true);
         pool.outcome(peer, false);
         pool.client(peer, "a:1");
-        assert_eq!(dialer.count.load(Ordering::Relaxed), 1, "two misses in a row, not in all");
+        assert_eq!(dialer.count.load(Ordering::Relaxed), 1, "only consecutive failures count");
         pool.outcome(peer, false);
         pool.client(peer, "a:1");
         assert_eq!(dialer.count.load(Ordering::Relaxed), 2);
-        // The member itself announces its move. The membership follows later, and wins when it changes again.
+        // An announced address takes precedence until the membership changes again.
         pool.learn(peer, "b:1");
         pool.client(peer, "a:1");
         pool.client(peer, "b:1");

@@ -1,11 +1,12 @@
-//! The path of a proposal, from any member to the leader's log and back.
+//! Routes a request from any member to the leader (Raft thesis, section 6.2), and handles it there.
 //!
 //! ```text
-//!  Group::propose ──▶ ask ──┬── I lead ───────▶ decide ──▶ Raft (append, quorum, apply) ──▶ answer
-//!                           ├── I follow L ───▶ forward ──▶ L.decide ──▶ answer
-//!                           └── no leader ────▶ wait a little, then retry, until the deadline
+//! Group::propose ─▶ submit ─┬─ leader ────▶ execute ─▶ Raft (append, replicate, apply) ─▶ result
+//!                           ├─ follower ──▶ forward ─▶ execute on the leader ─▶ result
+//!                           └─ no leader ─▶ wait briefly and retry, until the deadline
 //! ```
-//! A failed attempt is repeated with the same request id. The state machine applies each id once.
+//! Failed attempts are retried with the same request ID, and the state machine applies each ID once (section
+//! 6.3).
 
 use std::{sync::Arc, time::Duration};
 
@@ -28,14 +29,14 @@ use crate::{
     warrant::Warrant,
 };
 
-/// Pause before the next attempt.
+/// Delay before the next attempt.
 const RETRY: Duration = Duration::from_millis(20);
-/// A follower gives the leader this much less time than it has itself, so that the leader's error arrives in
-/// time.
+/// A follower gives the leader this much less time than it has itself, so that the leader's error arrives
+/// before the follower times out.
 const WAY_BACK: Duration = Duration::from_millis(20);
 
-/// Asks the current leader, and retries until the deadline. Without a quorum, gives up earlier. `warrant` is
-/// set for a gateway's request.
+/// Submits a request to the current leader, retrying until the deadline. Gives up earlier if there is no
+/// quorum. `signed` is set if the request comes from a gateway.
 pub(crate) async fn ask(
     member: &Arc<Member>,
     ask: Ask,
@@ -62,14 +63,14 @@ pub(crate) async fn ask(
         };
         let waited = Instant::now() >= deadline || started.elapsed() >= member.timing.patience();
         match denied {
-            // A leader that was delayed for a moment soon has its quorum back, or another leader follows.
+            // After a brief stall, the leader regains its quorum or another leader is elected.
             Denied::Final(ProposeError::NoQuorum { voters, in_touch, sent: reached }) => {
                 sent |= reached;
                 if waited {
                     return Err(ProposeError::NoQuorum { voters, in_touch, sent });
                 }
             }
-            // An earlier attempt may have reached a log, whatever this later error says.
+            // An earlier attempt may have reached a log, so the outcome is unknown despite this error.
             Denied::Final(error) if sent && !error.may_still_be_applied() => {
                 return Err(ProposeError::Timeout);
             }
@@ -82,7 +83,7 @@ pub(crate) async fn ask(
         }
         let now = Instant::now();
         if member.standing() == Standing::Leaderless {
-            // With a majority in touch, a leader will be elected. Without one, waiting longer is useless.
+            // If a majority is reachable, a leader will be elected. Otherwise, waiting longer does not help.
             let undecided = member.undecided(sent);
             let hopeless = matches!(undecided, ProposeError::NoQuorum { .. });
             if now >= deadline || (hopeless && now.duration_since(started) >= member.timing.patience()) {
@@ -97,14 +98,14 @@ pub(crate) async fn ask(
             });
         }
         tokio::select! {
-            // Always pause: the named leader may be the one that just died.
+            // Always pause, because the known leader may be the one that just died.
             () = sleep(RETRY.min(deadline - now)) => {}
             () = member.stop.cancelled() => return Err(ProposeError::Stopped("shutting down".to_owned())),
         }
     }
 }
 
-/// Handles a request as the leader.
+/// Authorizes and executes a request on the leader.
 pub(crate) async fn decide(
     member: &Arc<Member>,
     ask: &Ask,
@@ -112,7 +113,7 @@ pub(crate) async fn decide(
     deadline: Instant,
 ) -> Result<Told, Denied> {
     match member.standing() {
-        // The next leader will take the request.
+        // The sender will retry with the next leader.
         Standing::Leads if member.resigns() => return Err(Denied::NotLeader { sent: false }),
         Standing::Leads => {}
         Standing::Cut => return Err(Denied::Final(member.cut(false))),
@@ -143,7 +144,7 @@ pub(crate) async fn decide(
     }
 }
 
-/// Proves that this member still leads, and returns the last log index at that time.
+/// Confirms this member's leadership with a quorum, and returns the read index (Raft thesis, section 6.4).
 async fn barrier(member: &Arc<Member>, deadline: Instant) -> Result<u64, Denied> {
     let proof = while_leading(member, deadline, member.raft.ensure_linearizable()).await?;
     match proof {
@@ -153,7 +154,7 @@ async fn barrier(member: &Arc<Member>, deadline: Instant) -> Result<u64, Denied>
     }
 }
 
-/// Asks the leader once.
+/// Sends a request to the leader, without retrying.
 async fn forward(
     member: &Member,
     leader: AgentId,
@@ -180,7 +181,7 @@ async fn forward(
     let mut request = Request::new(PeerProposal { envelope, timeout_ms, ..message });
     request.set_timeout(left + WAY_BACK);
     let mut client = member.pool.client(leader, &seat.address);
-    // If the leader dies with our request, its silence shows that long before the deadline.
+    // Missing heartbeats reveal a dead leader long before the deadline.
     let lost = async {
         while member.standing() == Standing::Follows(leader) {
             sleep(RETRY).await;
@@ -208,7 +209,7 @@ async fn forward(
     }
 }
 
-/// The result as a metric label.
+/// Returns the metric label for a proposal's result.
 pub(crate) fn result_word(result: &Result<Answer, ProposeError>) -> &'static str {
     match result {
         Ok(Ok(Accepted { .. })) => "applied",

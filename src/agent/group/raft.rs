@@ -1,5 +1,5 @@
-//! The types that Raft carries. Everything is JSON in the log and between members, so that members of
-//! different versions understand each other.
+//! The type configuration for openraft. Log entries and RPC payloads are JSON, so that members with different
+//! versions can interoperate.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,7 +16,7 @@ use warren_core::{
 use crate::runtime::Runtime;
 
 openraft::declare_raft_types!(
-    /// Raft over proposals.
+    /// Warren's types for log entries, results, nodes and snapshots.
     pub(crate) Types:
         D = Proposal,
         R = Applied,
@@ -37,32 +37,32 @@ pub(crate) type Metrics = openraft::RaftMetrics<u64, Seat>;
 pub(crate) type StorageError = openraft::StorageError<u64>;
 pub(crate) type Fatal = openraft::error::Fatal<u64>;
 
-/// A member as Raft's own membership records it: enough to reach it before its record is applied.
+/// A node in the Raft membership. It holds enough to reach the member before its record is applied.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Seat {
     pub(crate) address: String,
     pub(crate) name: String,
-    /// Number of the member's log; 0 if an older program added the member.
+    /// The random ID of the member's log, or 0 if unknown.
     pub(crate) log: u64,
 }
 
-/// The result of applying an entry. Raft's internal entries have no answer.
+/// The result of applying an entry, or `None` for Raft's internal entries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Applied(pub(crate) Option<Answer>);
 
-/// The log knows an agent by its number. A number that is not a valid id cannot come from a Warren agent.
+/// Converts a Raft node ID to an agent ID. Returns `None` for a number that no agent can have.
 pub(crate) fn agent(id: u64) -> Option<AgentId> {
     AgentId::from_number(id)
 }
 
-/// The members of the group, as a Raft membership lists them.
+/// The voters and learners of a Raft membership, by agent ID.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Roster {
     /// Every voter and learner.
     pub(crate) seats: BTreeMap<AgentId, Seat>,
-    /// The voters. During a change of voters, both the old and the new ones.
+    /// The voters. During joint consensus, those of both the old and the new configuration.
     pub(crate) voters: BTreeSet<AgentId>,
-    /// A change of voters has begun and not ended.
+    /// The group is in joint consensus (Raft thesis, section 4.3).
     pub(crate) joint: bool,
 }
 
@@ -76,7 +76,7 @@ impl Roster {
         }
     }
 
-    /// Agents that are voters both before and after a change of voters.
+    /// Returns the voters, leaving out any that joint consensus is adding or removing.
     pub(crate) fn settled_voters(membership: &StoredMembership) -> BTreeSet<AgentId> {
         let sides = membership.membership().get_joint_config();
         let on_all = |id: &u64| sides.iter().all(|side| side.contains(id));

@@ -1,9 +1,9 @@
-//! Makes one survivor the whole group, when the majority is lost permanently. This happens on the disk of a
-//! member whose agent is stopped, in one transaction: everything changes, or nothing.
+//! Quorum recovery: turns one surviving member into the whole group after a majority is permanently lost. It
+//! works on the log of a stopped agent, in a single transaction.
 //!
-//! The survivor keeps its whole log, including entries that no member knew to be committed. It appends a
-//! membership with itself as the only voter, and an entry for each other member that it left permanently. The
-//! epoch rises, so members of the earlier epoch are refused.
+//! The survivor keeps its whole log, including entries that were not known to be committed. It appends a
+//! membership with itself as the only voter, and a removal for every other member. The epoch increases, which
+//! fences the former members.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,10 +28,10 @@ use crate::{
     store::{Offline, Remains},
 };
 
-/// The author of a recovery in history and audit.
+/// The author that history and the audit log record for a recovery.
 const AUTHOR: &str = "warren recover";
 
-/// What a survivor's disk contains, and what a recovery would change.
+/// What a survivor's log contains, and what recovering it would change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recovery {
     pub group: GroupId,
@@ -39,41 +39,42 @@ pub struct Recovery {
     pub epoch: u64,
     /// The epoch after the recovery.
     pub next_epoch: u64,
-    /// This member is already the only voter, so there is nothing to do.
+    /// This member is already the only voter, so no recovery is needed.
     pub alone: bool,
-    /// Whether this member had a vote.
+    /// Whether this member is a voter.
     pub voter: bool,
     /// The group's later epoch, if the group was recovered without this member.
     pub superseded: Option<u64>,
-    /// Every member that the log knows, including this one.
+    /// Every member that appears in the log, including this one.
     pub members: Vec<Known>,
-    /// Revision of the config after the whole log.
+    /// The config revision after replaying the whole log.
     pub revision: u64,
     pub term: u64,
-    /// Index of the last entry. Of two survivors in the same term, the one with the higher index knows more.
+    /// Index of the last entry. Of two survivors with the same term, the one with the higher index is more up
+    /// to date.
     pub last_log: u64,
     /// Index of the last entry that this member knew to be committed.
     pub committed: u64,
 }
 
-/// A member, according to the survivor's log.
+/// A member as the survivor's log records it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Known {
     pub agent: AgentId,
     pub name: String,
-    /// Where other members reached it, `host:port`.
+    /// The member's last known peer address, as `host:port`.
     pub address: String,
     pub voter: bool,
 }
 
 impl Recovery {
-    /// How many voters must work together for the group to decide.
+    /// Returns the number of voters that form a quorum.
     pub fn majority(&self) -> usize {
         self.members.iter().filter(|member| member.voter).count() / 2 + 1
     }
 }
 
-/// The log of a member whose agent is stopped. No other process can open it meanwhile.
+/// The Raft log of a stopped agent, locked against other processes.
 #[derive(Debug)]
 pub struct Survivor {
     path: PathBuf,
@@ -84,7 +85,12 @@ pub struct Survivor {
 }
 
 impl Survivor {
-    /// Opens the log in an agent's data folder. Blocks on the disk.
+    /// Opens the log in an agent's data directory. Performs blocking I/O.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log is missing, in use, corrupt, too new or owned by another agent, or if its epoch is
+    /// implausible.
     pub fn open(dir: &Path, group: GroupId, me: AgentId) -> Result<Self, OpenError> {
         let (path, disk, remains) = Offline::open(dir, group, me)?;
         let Some(next_epoch) = remains.mark.after(remains.superseded) else {
@@ -94,11 +100,12 @@ impl Survivor {
         Ok(Self { path, disk, remains, seats, recovery })
     }
 
+    /// Returns what [`Self::recover`] would do.
     pub fn recovery(&self) -> &Recovery {
         &self.recovery
     }
 
-    /// Calls all other voters at once, and returns those that answer. Revoked voters are skipped.
+    /// Pings all other voters concurrently, except revoked ones, and returns those that respond in time.
     pub async fn answering(&self, dialer: &dyn PeerDialer, within: Duration) -> Vec<AgentId> {
         let Recovery { group, me, .. } = self.recovery;
         let counts = |member: &&Known| {
@@ -121,7 +128,12 @@ impl Survivor {
         join_all(asked).await.into_iter().flatten().collect()
     }
 
-    /// Makes this member the whole group. `draw` gives random numbers.
+    /// Makes this member the whole group. `at_ms` is the Unix time in milliseconds, and `random` generates
+    /// request IDs. Does nothing if this member is already the only voter.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log cannot be written.
     pub fn recover(mut self, at_ms: u64, draw: impl FnMut() -> u128) -> Result<Recovery, OpenError> {
         if !self.recovery.alone {
             let (vote, entries) = successors(&self.recovery, &self.seats, at_ms, draw);
@@ -131,7 +143,7 @@ impl Survivor {
     }
 }
 
-/// What results from replaying the whole log.
+/// Replays the whole log, and returns the recovery plan and the final Raft nodes.
 fn read(
     group: GroupId,
     me: AgentId,
@@ -181,7 +193,7 @@ fn read(
     (recovery, roster.seats)
 }
 
-/// The entries to append to the log, and the vote under which they are written.
+/// Returns the vote and the log entries that make the survivor the only member.
 fn successors(
     recovery: &Recovery,
     seats: &BTreeMap<AgentId, Seat>,

@@ -14,17 +14,17 @@ use crate::error::ProposeError;
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Ask {
     Propose(Proposal),
-    /// Removes a member permanently from the records, the voters and the learners.
+    /// Permanently removes a member.
     Remove {
         request: RequestId,
         author: String,
         member: AgentId,
     },
-    /// Asks for the log index that a member must have applied to know everything decided so far.
+    /// Asks for the log index that a member must apply before it serves a linearizable read.
     Barrier,
 }
 
-/// The leader's answer. Sent as JSON.
+/// The leader's response. Sent as JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Told {
@@ -32,14 +32,14 @@ pub(crate) enum Told {
     Barrier { index: u64 },
 }
 
-/// Why there is no answer (yet).
+/// Why one attempt to get a decision from the leader failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Denied {
-    /// Not the leader, or no longer.
+    /// The recipient is not the leader. If `sent` is true, the request may have reached its log.
     NotLeader {
         sent: bool,
     },
-    /// The leader did not answer, but may have received the request.
+    /// The leader did not respond, but may have received the request.
     Unreached(ProposeError),
     Final(ProposeError),
 }
@@ -53,11 +53,12 @@ impl std::fmt::Display for Denied {
     }
 }
 
-/// Who sent a request to the leader.
+/// The member that sent a request to the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Asker {
     pub(crate) agent: AgentId,
-    /// Whether the request comes from a gateway, as proved by its signature or by the leader's own tunnel.
+    /// The request originates from a gateway, as proved by its signature or by arriving on the leader's own
+    /// tunnel.
     pub(crate) for_gateway: bool,
 }
 

@@ -1,13 +1,12 @@
-//! A leader that is about to stop hands its lead over, so that the others need not first detect its loss.
+//! Leadership transfer before a planned shutdown (Raft thesis, section 3.10), which spares the group an
+//! election timeout.
 //!
 //! ```text
-//!  leader: writes nothing more ─▶ all is decided, one voter has all of it ─▶ "yield to it" ─▶ every other voter
-//!                                                                       └─▶ "stand"       ─▶ that voter
+//! leader blocks writes ─▶ a successor has the whole log ─▶ the other voters vote for it ─▶ it campaigns
 //! ```
-//! Voters refuse every candidate while the leader's lease lasts. When that leader itself tells them to yield,
-//! they promise their vote in the next term to the successor that it names, as if the successor had asked for
-//! it. The promise is on disk like any other vote. If the successor fails, the others elect a leader as after
-//! a crash.
+//! Voters reject all candidates during the leader's lease (section 4.2.3). When the leader itself names a
+//! successor, they grant that successor their vote for the next term in advance, and persist it like any
+//! other vote. If the successor fails, the group elects a leader as it would after a crash.
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -32,7 +31,7 @@ use crate::{
 
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 
-/// The first voter that is `able` and has the leader's log up to `last`, if there is one.
+/// Returns the first other voter that is `eligible` and has replicated the log up to `last`.
 fn successor(
     metrics: &Metrics,
     last: Option<LogId>,
@@ -45,8 +44,8 @@ fn successor(
     roster.voters.iter().copied().find(|voter| *voter != me && able(voter) && whole(voter))
 }
 
-/// Hands the lead to another voter, if this member leads and such a voter exists. From then on this member stands
-/// for election only if nobody else does. Without a successor it continues as before, until it stops.
+/// Transfers leadership if this member is the leader and a voter can take over. Otherwise, its role is
+/// unchanged. In both cases, it campaigns afterward only if no other voter does.
 pub(crate) async fn resign(member: &Arc<Member>) {
     member.leaving.store(true, Relaxed);
     member.resigning.store(true, Relaxed);
@@ -62,7 +61,7 @@ async fn hand_over(member: &Arc<Member>) {
     let begun = Instant::now();
     let term = metrics.current_term;
     let ready = async {
-        // An entry written from here on would be in this member's log alone. Then no other could be elected.
+        // A new entry would exist only in this member's log, and could keep the successor from being elected.
         let alone = member.writing.write().await;
         Some((find(member).await?, alone))
     };
@@ -74,7 +73,7 @@ async fn hand_over(member: &Arc<Member>) {
     let others = roster.voters.iter().filter(|voter| ![heir, member.me()].contains(voter));
     let asked = others.map(|voter| ask(member, &roster, *voter, heir, term));
     let yielded = join_all(asked).await.into_iter().filter(|yielded| *yielded).count();
-    // The heir and this member count as well.
+    // The successor and this member count too.
     if yielded + 2 < roster.majority() || promise(member, heir, term).await.is_err() {
         tracing::info!("leadership transfer aborted: too few voters agreed");
         return;
@@ -90,10 +89,10 @@ async fn hand_over(member: &Arc<Member>) {
     }
 }
 
-/// Waits until all proposals are decided and one voter has all of them. Returns that voter. Nobody may write
-/// meanwhile.
+/// Waits until all entries are applied and an eligible voter has replicated them, and returns that voter. The
+/// caller must block writes.
 async fn find(member: &Member) -> Option<AgentId> {
-    // When Raft answers, it has done whatever it was asked before, also by those who did not wait for it.
+    // Raft handles calls in order, so this waits for writes whose callers have stopped waiting.
     member.raft.with_raft_state(|_| ()).await.ok()?;
     let last = member.log.last();
     loop {
@@ -112,7 +111,7 @@ async fn find(member: &Member) -> Option<AgentId> {
     }
 }
 
-/// Tells one voter who shall lead. Returns whether the voter agrees.
+/// Sends a `TransferLeadership` RPC to one voter, and returns whether it was accepted.
 async fn ask(member: &Member, roster: &Roster, voter: AgentId, heir: AgentId, term: u64) -> bool {
     let Some(seat) = roster.seats.get(&voter).filter(|_| !member.trust.is_revoked(voter)) else {
         return false;
@@ -132,7 +131,8 @@ async fn ask(member: &Member, roster: &Roster, voter: AgentId, heir: AgentId, te
     }
 }
 
-/// Handles the request that [`ask`] sends.
+/// Handles a `TransferLeadership` RPC: campaigns if this member is the successor, and votes for the successor
+/// otherwise.
 pub(crate) async fn take(
     member: &Arc<Member>,
     caller: AgentId,
@@ -141,7 +141,7 @@ pub(crate) async fn take(
 ) -> Result<(), Status> {
     let metrics = member.metrics();
     let leads = metrics.current_leader.and_then(agent) == Some(caller) && metrics.current_term == term;
-    // A member that has already promised its vote follows no leader, so it refuses here.
+    // A member that has already voted in the next term has no leader, so it rejects the request here.
     if !leads {
         return Err(Status::failed_precondition(format!("agent {caller} is not the leader in term {term}")));
     }
@@ -155,9 +155,10 @@ pub(crate) async fn take(
     promise(member, heir, term).await
 }
 
-/// Promises this member's vote in the next term to `heir`. Raft adopts the vote in an append request before
-/// it checks the entries. This request appends behind an entry that no member has, so Raft keeps the vote and
-/// refuses the rest.
+/// Grants this member's vote in the next term to the successor, bypassing the leader's lease.
+///
+/// openraft adopts the vote in an `AppendEntries` request before it checks the entries. This request refers
+/// to an entry that no member has, so openraft keeps the vote and rejects the rest.
 async fn promise(member: &Member, heir: AgentId, term: u64) -> Result<(), Status> {
     member.heard.calm(Instant::now());
     let nowhere = LogId::new(CommittedLeaderId::new(term + 1, heir.number()), u64::MAX / 2);
@@ -199,6 +200,6 @@ mod tests {
         let able = [id(3), id(4)];
         assert!(chosen(&[]).is_some_and(|heir| able.contains(&heir)));
         assert_eq!(chosen(&[id(3)]), Some(id(4)));
-        assert_eq!(chosen(&able), None, "neither the one behind nor the learner");
+        assert_eq!(chosen(&able), None, "the lagging voter and the learner are not eligible");
     }
 }

@@ -1,12 +1,12 @@
-//! Agents that a gateway has revoked, as one member keeps them on disk. A revocation is permanent.
+//! The list of agents that a gateway has revoked. Revocation is permanent.
 
 use serde::{Deserialize, Serialize};
 use warren_core::id::AgentId;
 
-/// Most agents kept. When an agent is dropped from the list, its certificate has usually expired.
+/// Maximum length of the list. By the time an agent is evicted, its certificate has usually expired.
 const REVOKED_MAX: usize = 4_096;
 
-/// Oldest first.
+/// Revoked agents, oldest first.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct Revoked(Vec<AgentId>);
@@ -16,9 +16,10 @@ impl Revoked {
         self.0.contains(&agent)
     }
 
-    /// Adds agents that a gateway revoked, and returns the new ones. When the list is full, the oldest go
-    /// first. Agents with a seat in the group stay: they could do harm, and anyone with a registration token
-    /// can fill the list with others.
+    /// Adds revoked agents and returns those that were not listed yet.
+    ///
+    /// A full list evicts its oldest non-members first. Members could do harm if they were evicted, and
+    /// anyone with a registration token can fill the list with other agents.
     pub(crate) fn learn(&mut self, told: &[AgentId], seated: impl Fn(&AgentId) -> bool) -> Vec<AgentId> {
         let mut news = Vec::new();
         for agent in told.iter().take(REVOKED_MAX) {
@@ -44,7 +45,7 @@ mod tests {
         let id = AgentId::from_random;
         let mut revoked = Revoked::default();
         assert_eq!(revoked.learn(&[id(1), id(2)], |_| false), [id(1), id(2)]);
-        assert_eq!(revoked.learn(&[id(2)], |_| false), [], "what is not named again stays");
+        assert_eq!(revoked.learn(&[id(2)], |_| false), [], "only new revocations are returned");
         let many: Vec<_> = (10..10 + REVOKED_MAX as u64).map(id).collect();
         revoked.learn(&many, |agent| *agent == id(1));
         assert_eq!(revoked.0.len(), REVOKED_MAX);

@@ -1,14 +1,14 @@
-//! Raft's view of tokio.
+//! The tokio runtime for openraft, with longer RPC timeouts.
 //!
-//! Raft bounds its calls between members by its election and heartbeat timeouts. A voter syncs its disk before
-//! it answers, so on a slow disk each vote came too late, and nobody was ever elected. Here the
-//! [`network`](crate::network) sets the deadline of each call, and Raft's own is only a backstop.
+//! openraft limits RPCs to its election and heartbeat timeouts. A voter syncs its disk before it responds, so
+//! on slow disks every vote would time out and no leader would be elected. [`network`](crate::network) sets
+//! the real timeout of each RPC, and openraft's is only a backstop.
 
 use std::{future::Future, time::Duration};
 
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
 
-/// How many times longer than Raft asks for a call may take.
+/// Factor by which openraft's timeouts are extended.
 const BACKSTOP: u32 = 40;
 
 #[derive(Debug, Default, PartialEq, Eq)]

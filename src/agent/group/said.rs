@@ -1,4 +1,4 @@
-//! What a member keeps on disk from gateways: revoked agents and signing keys.
+//! The trust data from gateways that a member persists: revoked agents and signing keys.
 
 use serde::{Deserialize, Serialize};
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use crate::member::Member;
 
-/// Stops this member once it is certain that the group was recovered without it. The disk records this first,
-/// so that the member does not take part again after a restart.
+/// Waits until a later epoch is confirmed, then stops Raft. The epoch is persisted first, so that the member
+/// stays fenced after a restart.
 pub(crate) async fn run(member: Arc<Member>) {
     let outlived = member.trust.outlived(|| member.roster().voters, || member.log.mark().epoch);
     let Some(later) = member.stop.run_until_cancelled(outlived).await else { return };

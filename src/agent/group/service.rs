@@ -1,4 +1,4 @@
-//! The gRPC service `Peer`, which each member serves to the others.
+//! The `Peer` gRPC service, which handles Raft RPCs, proposals, join requests and pings from other agents.
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -38,25 +38,25 @@ use crate::{
     warrant::{self, Warrant},
 };
 
-/// The largest snapshot that a member accepts; a group's state is a few MiB.
+/// Maximum snapshot size, in bytes. A group's state takes a few MiB.
 const SNAPSHOT_MAX: u64 = 512 << 20;
-/// How long a sender of a snapshot may be silent.
+/// Timeout for each chunk of a snapshot.
 const CHUNK_DEADLINE: Duration = Duration::from_secs(10);
-/// How long a member waits for Raft to process what a peer sent.
+/// Timeout for Raft to process a peer's RPC.
 const RAFT_DEADLINE: Duration = Duration::from_secs(10);
-/// The longest that a forwarded proposal may wait here.
+/// Upper limit on the timeout that a forwarded proposal may request.
 const PROPOSE_MAX: Duration = Duration::from_secs(60);
-/// Longest name and address of a newcomer, in bytes.
+/// Maximum length of the name, address and version in a join request, in bytes.
 const TEXT_MAX: usize = 256;
-/// The largest proposal of a member, in bytes. Gateways' requests travel in messages of half this size.
+/// Maximum size of a member's proposal, in bytes. Gateways' requests are limited to half of this.
 const PROPOSAL_MAX: usize = 8 << 20;
 
-/// Answers the other members. Every call must carry a [`Caller`] of the same group and an envelope that names
+/// Handles peer RPCs. Each one must carry a [`PeerCaller`] from the same group, and an envelope that names
 /// the caller and this member.
 #[derive(Debug, Clone)]
 pub(crate) struct PeerService {
     member: Arc<Member>,
-    /// A snapshot is held in memory, so only one is received at a time.
+    /// Snapshots are buffered in memory, so only one is received at a time.
     snapshots: Arc<Semaphore>,
 }
 
@@ -65,7 +65,7 @@ impl PeerService {
         Self { member, snapshots: Arc::new(Semaphore::new(1)) }
     }
 
-    /// The caller, if the call is for this member and comes from its group.
+    /// Returns the caller's ID after checking its certificate, envelope, revocation and epoch.
     fn caller<T>(&self, request: &Request<T>, envelope: Option<&v1::Envelope>) -> Result<AgentId, Status> {
         let caller = request.extensions().get::<Caller>().copied();
         self.heard(caller, envelope, false)
@@ -100,13 +100,13 @@ impl PeerService {
         })
     }
 
-    /// A member without a log takes the epoch of the member that sends it one.
+    /// Adopts the leader's epoch, if this member has no log yet.
     async fn adopt(&self, envelope: Option<&v1::Envelope>) -> Result<(), Status> {
         let epoch = envelope.map_or(0, |envelope| envelope.epoch);
         self.member.log.adopt(epoch).await.map_err(|error| Status::unavailable(error.to_string()))
     }
 
-    /// Refuses callers that do not belong to the group.
+    /// Rejects callers that are not members of the group.
     fn of_the_group(&self, caller: AgentId) -> Result<(), Status> {
         self.takes_part()?;
         if self.member.roster().seats.contains_key(&caller)
@@ -117,7 +117,7 @@ impl PeerService {
         Err(refused("not_a_member", format!("agent {caller} is not a member of this group")))
     }
 
-    /// Raft lets the member with the highest term write the log. So only voters may reach Raft.
+    /// Rejects callers that are not voters. Raft would let anyone with a higher term overwrite the log.
     fn leads(&self, caller: AgentId) -> Result<(), Status> {
         self.takes_part()?;
         if leader_eligibility::may_lead(&self.member, caller) {
@@ -126,7 +126,7 @@ impl PeerService {
         Err(refused("not_a_voter", format!("agent {caller} is not a known voter in this group")))
     }
 
-    /// Refuses an implausible term, and a vote for another member than the caller: nobody speaks for a leader.
+    /// Rejects a vote with an implausible term, or one that names a candidate other than the caller.
     fn believes(&self, caller: AgentId, vote: &Vote) -> Result<(), Status> {
         if vote.leader_id().voted_for() != Some(caller.number()) {
             return Err(refused(
@@ -144,8 +144,8 @@ impl PeerService {
         ))
     }
 
-    /// Waits for work that syncs this member's disk. The caller lives as long as its call does, however long the
-    /// disk takes: `heard` is called again and again meanwhile.
+    /// Awaits `work`, which syncs the disk, and calls `on_tick` at every heartbeat interval. The leader is
+    /// known to be alive while its RPC is pending, however slow the disk is.
     async fn writing<T>(&self, work: impl Future<Output = T>, heard: impl Fn()) -> Result<T, Status> {
         let mut ticks = interval(self.member.timing.heartbeat);
         let work = within(work);
@@ -159,7 +159,8 @@ impl PeerService {
         }
     }
 
-    /// A member whose log has stopped must not look alive to the others, nor let their calls pile up.
+    /// Rejects all RPCs once Raft has stopped, so that this member does not look alive and requests do not
+    /// pile up.
     fn takes_part(&self) -> Result<(), Status> {
         match self.member.standing() {
             Standing::Stopped(cause) => Err(Status::unavailable(cause)),
@@ -167,22 +168,23 @@ impl PeerService {
         }
     }
 
-    /// Decodes data for the log. If this program is too old to understand another member's data, this member
-    /// must neither continue without it nor stop silently.
+    /// Decodes an `AppendEntries` payload. If the leader sends data that this version does not understand,
+    /// the member stops and reports why, because it cannot safely skip entries.
     async fn understood<T: DeserializeOwned>(&self, caller: AgentId, payload: &[u8]) -> Result<T, Status> {
         let unknown = match serde_json::from_slice(payload) {
             Ok(read) => return Ok(read),
             Err(unknown) => unknown,
         };
         let told = unreadable(&unknown);
-        // Only for the leader's data: other agents could stop this member with nonsense.
+        // Only the leader can trigger this. Otherwise, any peer could stop this member with garbage.
         if unknown.is_data() && self.member.log.chosen() == Some(caller) {
             self.member.log.give_up(&format!("data from the leader {caller}"), unknown).await;
         }
         Err(told)
     }
 
-    /// The request, and whether it comes from a gateway.
+    /// Decodes a proposal and verifies its signature, if any. Also returns whether it originates from a
+    /// gateway.
     fn asked(
         &self,
         caller: AgentId,
@@ -325,7 +327,7 @@ impl Peer for PeerService {
         let refused = |refusal: Refusal| {
             Ok(Response::new(v1::JoinResponse { outcome: Some(Outcome::Refused(refusal.to_string())) }))
         };
-        // A follower refuses a departed agent too: no other member would answer differently.
+        // Followers reject a removed agent too, since the leader would give the same answer.
         if self.has_left(caller) {
             return refused(Refusal::Departed(caller));
         }
@@ -439,7 +441,7 @@ async fn next(chunks: &mut Streaming<v1::SnapshotChunk>) -> Result<Option<v1::Sn
     chunk.map_err(|_| Status::deadline_exceeded("timed out waiting for the next snapshot chunk"))?
 }
 
-/// Assembles a snapshot, up to the size that its sender announced.
+/// Reads a snapshot's chunks, and verifies its declared size and checksum.
 async fn gather(
     first: v1::SnapshotChunk,
     chunks: &mut Streaming<v1::SnapshotChunk>,
@@ -447,7 +449,7 @@ async fn gather(
     let wrong = |what: &str| Status::invalid_argument(format!("invalid snapshot: {what}"));
     let size = usize::try_from(first.size).ok().filter(|_| first.size <= SNAPSHOT_MAX);
     let size = size.ok_or_else(|| Status::resource_exhausted("snapshot is too large"))?;
-    // Do not allocate the announced size at once: grow with the data that arrives.
+    // Grow the buffer as data arrives, instead of trusting the declared size.
     let mut data = BytesMut::with_capacity(size.min(CHUNK));
     data.extend_from_slice(&first.data);
     while let Some(chunk) = next(chunks).await? {

@@ -1,16 +1,15 @@
-//! The member's storage: log, vote and snapshot on disk in one redb file, the state machine in memory.
+//! Raft storage. The log, vote and snapshot are in one redb file, and the state machine is in memory.
 //!
 //! ```text
-//!  LogStore ──┐                            one thread
-//!             ├─▶ Writer ─queue─▶ [ step step step ] ─▶ one transaction, one fsync ─▶ callbacks
-//!  Machine  ──┘     bounded
+//! LogStore ─────┐                bounded queue
+//!               ├─▶ LogWriter ─────────────────▶ writer thread: one transaction per batch ─▶ acknowledgments
+//! StateMachine ─┘
 //! ```
-//! Votes, appends, truncations, purges and snapshots go through one queue, in the order of the requests. Each
-//! caller gets its answer only after the fsync.
+//! Votes, appends, truncations, purges and snapshots share one queue and are written in order. Each is
+//! acknowledged only after the fsync (Raft thesis, section 3.8).
 //!
-//! When the disk is full, all writes wait: the same transaction is tried again until there is space, and the
-//! member takes no part meanwhile. Any other failed write ends all writing: the content of the disk is then
-//! unknown, and going on could lose a vote.
+//! If the disk is full, the transaction is retried until there is space, and the member pauses. Any other
+//! write error is permanent, because the disk's contents are then unknown and continuing could lose a vote.
 
 mod backend;
 mod disk;
@@ -42,10 +41,10 @@ pub(crate) use self::{
 };
 use crate::{error::OpenError, raft::StorageError};
 
-/// Name of the file in the data folder.
+/// Name of the database file in the data directory.
 pub(crate) const FILE: &str = "group.redb";
 
-/// What [`open`] read.
+/// The open log, state machine and writer of one member.
 #[derive(Debug)]
 pub(crate) struct Store {
     pub(crate) log: LogStore,
@@ -53,14 +52,15 @@ pub(crate) struct Store {
     pub(crate) writer: Writer,
 }
 
-/// Opens the file, or makes it. Blocks on the disk.
+/// Opens or creates the database. Performs blocking I/O.
 pub(crate) fn open(dir: &Path, group: GroupId, me: AgentId) -> Result<Store, OpenError> {
     let path = dir.join(FILE);
     let disk = Disk::open(dir, &path)?;
     read(disk, path, group, me, Writer::spawn)
 }
 
-/// Uses a disk in memory and no thread, since real threads would confuse simulated clocks.
+/// Opens a store on an in-memory disk, without a writer thread, since a real thread would upset simulated
+/// time.
 #[cfg(test)]
 pub(crate) fn in_memory(file: Fragile, group: GroupId, me: AgentId) -> Result<Store, OpenError> {
     let path = PathBuf::from("memory");
@@ -92,7 +92,7 @@ fn read(
     })
 }
 
-/// Removes the file, if it is there.
+/// Deletes the database file, if it exists.
 pub(crate) fn forget(dir: &Path) -> io::Result<()> {
     match fs::remove_file(dir.join(FILE)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -100,7 +100,7 @@ pub(crate) fn forget(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Converts a disk error to the type with which Raft stops.
+/// Converts a disk error to the fatal error type of openraft.
 fn failed(subject: ErrorSubject<u64>, verb: ErrorVerb, error: &Arc<disk::DiskError>) -> StorageError {
     StorageIOError::new(subject, verb, AnyError::new(error.as_ref())).into()
 }

@@ -1,26 +1,26 @@
-//! Terms that other members claim.
+//! Plausibility checks for the Raft terms that peers send.
 //!
-//! Raft adopts every higher term that it hears of, and stores it. After the highest number there is no term
-//! for another election, so a single false claim could stop the group's edits permanently.
+//! Raft adopts and persists any higher term that it sees (Raft thesis, section 3.3). No election is possible
+//! after `u64::MAX`, so one forged term could block config changes forever.
 
 use openraft::raft::{AppendEntriesResponse, SnapshotResponse, VoteResponse};
 
 use crate::raft::Vote;
 
-/// Most elections that a member may have missed: more than a group ever holds.
+/// Maximum number of terms that a member may have missed. No real group holds this many elections.
 const MISSED_MAX: u64 = 1_000_000;
 
-/// The term of a vote.
+/// Returns the term of a vote.
 pub(crate) fn term(vote: &Vote) -> u64 {
     vote.leader_id().get_term()
 }
 
-/// Whether a member at term `own` may believe the term `claimed`.
+/// Returns whether a member at term `own` may accept the term `claimed`.
 pub(crate) const fn is_plausible(claimed: u64, own: u64) -> bool {
     claimed <= own.saturating_add(MISSED_MAX)
 }
 
-/// An answer that may name a higher vote than the request did.
+/// A Raft RPC response, which may carry a higher vote than the request.
 pub(crate) trait Answers {
     fn vote(&self) -> Option<&Vote>;
 }

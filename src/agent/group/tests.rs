@@ -1,4 +1,4 @@
-//! Whole members in one process, over loopback, on real disks: situations that a group must survive.
+//! Integration tests that run several members in one process, over loopback and on real disks.
 
 mod growth;
 mod half_way;

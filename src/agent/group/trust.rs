@@ -1,5 +1,5 @@
-//! Which agents a member listens to, beyond what its log says: which ones a gateway revoked, which have a
-//! vote in the gateway's view, and which claim a later epoch of the group. None of this needs a majority.
+//! Trust information from outside the Raft log: revocations, signing keys and voters from the gateway, and
+//! peers' claims of a later epoch. None of it depends on quorum.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -11,19 +11,19 @@ use warren_identity::ask::is_signed;
 
 use crate::{claims::Claims, fence::later_epoch, said::Said};
 
-/// An agent can repeat claims at no cost, so at most one per this time is logged.
+/// Minimum time between two log messages about epoch claims, which a peer can repeat at no cost.
 const TELL_EVERY: Duration = Duration::from_secs(10);
-/// Most revoked agents that one log line names.
+/// Maximum number of revoked agents listed in one log message.
 const NAMED_MAX: usize = 8;
 
-/// What a gateway tells a member about its group.
+/// What a gateway tells a member about whom to trust.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Notice {
-    /// Agents that are revoked permanently. An agent stays revoked when later notices do not name it.
+    /// Revoked agents. They stay revoked even if later updates omit them.
     pub revoked: Vec<AgentId>,
-    /// The group's epoch in the gateway's view, 0 if unknown.
+    /// The group's epoch according to the gateway, or 0 if unknown.
     pub epoch: u64,
-    /// The voters in the gateway's view, empty if it has none.
+    /// The voters according to the gateway. An empty set changes nothing.
     pub voters: BTreeSet<AgentId>,
     /// Public keys (Ed25519, 32 bytes) that verify gateways' requests. An empty list changes nothing.
     pub signers: Vec<[u8; 32]>,
@@ -32,7 +32,7 @@ pub struct Notice {
 #[derive(Debug)]
 pub(crate) struct Trust {
     known: watch::Sender<Known>,
-    /// When a claim was last logged.
+    /// When an epoch claim was last logged.
     told: Mutex<Option<Instant>>,
     /// The voters in this member's own log.
     electorate: Mutex<BTreeSet<AgentId>>,
@@ -46,7 +46,7 @@ struct Known {
 }
 
 impl Trust {
-    /// `said` is what the disk holds.
+    /// Starts from the state that was read from disk.
     pub(crate) fn new(said: Said) -> Self {
         Self {
             known: watch::Sender::new(Known { said, ..Known::default() }),
@@ -88,7 +88,7 @@ impl Trust {
         self.known.borrow().said.revoked.contains(agent)
     }
 
-    /// Whether a gateway signed exactly this request; `None` if no gateway has sent its keys.
+    /// Returns whether a gateway signed these bytes, or `None` if no gateway has sent its keys yet.
     pub(crate) fn is_asked(&self, ask: &[u8], signature: &[u8]) -> Option<bool> {
         let known = self.known.borrow();
         let signers = &known.said.signers;
@@ -96,7 +96,7 @@ impl Trust {
         (!signers.is_empty()).then(fits)
     }
 
-    /// Notes the voters in this member's own log.
+    /// Records the voters in this member's own log.
     pub(crate) fn elect(&self, voters: BTreeSet<AgentId>) {
         *self.electorate.lock() = voters;
     }
@@ -105,14 +105,14 @@ impl Trust {
         self.electorate.lock().contains(&agent)
     }
 
-    /// Whether `agent` is a voter in the gateway's view; `None` if no gateway has sent one.
+    /// Returns whether the gateway considers `agent` a voter, or `None` if no gateway has sent the voters.
     pub(crate) fn votes(&self, agent: AgentId) -> Option<bool> {
         let known = self.known.borrow();
         (!known.voters.is_empty()).then(|| known.voters.contains(&agent))
     }
 
-    /// Notes that `by` claims a later `epoch` of the group; this member is at epoch `own`. Claims of agents
-    /// without a seat are logged, but not kept.
+    /// Records that peer `by` claims the group is at `epoch`, which is later than `own`. Claims by
+    /// non-members are only logged.
     pub(crate) fn claim(&self, by: AgentId, epoch: u64, own: u64, seated: bool) {
         if seated {
             self.known.send_if_modified(|known| known.claims.claim(by, epoch));
@@ -128,14 +128,15 @@ impl Trust {
         }
     }
 
-    /// Checks whether a refusal by `peer`, a member of the group, names a later epoch.
+    /// Records an epoch claim if the rejection from `peer`, which must be a member, names a later epoch.
     pub(crate) fn heed(&self, peer: AgentId, refused: &Status, own: u64) {
         if let Some(later) = later_epoch(refused, own) {
             self.claim(peer, later, own, true);
         }
     }
 
-    /// Waits until it is certain that the group was recovered without this member. Returns the group's epoch.
+    /// Waits until a voter and the gateway agree that the group was recovered without this member. Returns
+    /// the new epoch.
     pub(crate) async fn outlived(
         &self,
         voters: impl Fn() -> BTreeSet<AgentId>,

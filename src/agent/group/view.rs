@@ -1,4 +1,4 @@
-//! The view that readers get of this member: one value, rebuilt whenever something in it changes.
+//! Builds and publishes this member's [`GroupView`], and the gauges derived from it.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -22,15 +22,15 @@ use crate::{
     store::Current,
 };
 
-/// The log does not show lost members, so the view is also rebuilt on a timer.
+/// The view is also rebuilt on a timer, because peer failures cause no Raft event.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// Raft reports every message. Readers get an update at most this often.
+/// Minimum time between two updates. Raft's metrics change with every message.
 const AT_MOST_EVERY: Duration = Duration::from_millis(5);
 
-/// `None` while the member runs, then why it ended; without a cause if the end was requested.
+/// `None` while the member runs. After it stops, holds the cause, or `Some(None)` if the stop was requested.
 pub(crate) type Ended = Option<Option<String>>;
 
-/// Updates the view until the member stops, then reports its end.
+/// Publishes the view until the member stops, then reports why it stopped.
 pub(crate) async fn run(
     member: Arc<Member>,
     view: watch::Sender<Arc<GroupView>>,
@@ -57,7 +57,8 @@ pub(crate) async fn run(
             }
             changed
         });
-        // After the last view, so that readers never see a stopped member as the leader.
+        // Report the stop after publishing the last view, so that a stopped member never appears as the
+        // leader.
         if let Err(fatal) = &metrics.running_state {
             let fenced = member.fenced();
             let cause = (!member.stop.is_cancelled())
@@ -73,7 +74,7 @@ pub(crate) async fn run(
         }
         sleep(AT_MOST_EVERY).await;
         tokio::select! {
-            // An error means that the Raft core has ended; its last metrics say why.
+            // An error means that the Raft task has exited. The next iteration reads why from its metrics.
             _ = log.changed() => {}
             _ = current.changed() => {}
             () = sleep(LOOK_EVERY) => {}
@@ -85,7 +86,7 @@ pub(crate) async fn run(
     }
 }
 
-/// A view of a member that has just opened its log.
+/// Returns the view of a member that has just opened its log.
 pub(crate) fn first(member: &Member) -> GroupView {
     let current = member.current.borrow().clone();
     GroupView {
@@ -120,7 +121,7 @@ fn build(member: &Member, metrics: &Metrics, current: Current) -> GroupView {
             Standing::Follows(leader) => member.watched.has_majority(leader),
             Standing::NotReady | Standing::Cut | Standing::Leaderless | Standing::Stopped(_) => false,
         },
-        // Committed roles only: a vote that only the leader knows of is lost if the leader dies.
+        // Use committed roles, because an uncommitted promotion is lost if the leader dies.
         roles: roles(&current.membership),
         hears: member.watched.hears(Instant::now()).into_iter().collect(),
         ended: member.watched.ended(Instant::now()),
@@ -132,8 +133,7 @@ fn build(member: &Member, metrics: &Metrics, current: Current) -> GroupView {
     }
 }
 
-/// A member that is about to get or lose its vote is shown as a learner: the group does not depend on it
-/// alone.
+/// Returns each member's role. A member that is being promoted or demoted counts as a learner.
 fn roles(membership: &Arc<StoredMembership>) -> BTreeMap<AgentId, Role> {
     let voters = Roster::settled_voters(membership);
     let role = |agent| if voters.contains(agent) { Role::Voter } else { Role::Learner };

@@ -1,7 +1,7 @@
-//! A gateway's request, as members pass it on to the leader.
+//! Change requests that a gateway has signed, and their verification on the leader.
 //!
-//! With only an agent's key, an attacker could invent requests. So members pass on the gateway's own bytes
-//! with its signature, and the leader reads nothing else.
+//! Members forward the gateway's original bytes and signature, and the leader trusts nothing else. An
+//! attacker with one agent's key therefore cannot forge an operator's request.
 
 use std::fmt;
 
@@ -11,10 +11,10 @@ use warren_core::state::{Proposal, REQUESTS_MAX, Refusal};
 
 use crate::{mandate, member::Member, request::Ask};
 
-/// Longer names of authors are cut.
+/// Authors are truncated to this many bytes.
 const AUTHOR_BYTES_MAX: usize = 128;
 
-/// Cheap to clone.
+/// A gateway's encoded change request and its signature. Cheap to clone.
 #[derive(Clone)]
 pub struct Warrant {
     pub(crate) ask: Bytes,
@@ -23,17 +23,23 @@ pub struct Warrant {
 }
 
 impl Warrant {
-    /// Decodes an `Ask`. Only the leader checks the signature.
+    /// Decodes a protobuf `ChangeRequest`. The signature is not verified until the request reaches the
+    /// leader.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the bytes are not a valid request.
     pub fn read(ask: Bytes, signature: Bytes) -> Result<Self, ConvertError> {
         let request = read_ask(&ask)?;
         Ok(Self { ask, signature, request })
     }
 
+    /// Returns the decoded request.
     pub const fn request(&self) -> &Request {
         &self.request
     }
 
-    /// The request, as the leader handles it.
+    /// Converts this to the request that the leader executes.
     pub(crate) fn ask(&self) -> Ask {
         let Request { id: request, author, command, .. } = self.request.clone();
         let author = cut(&author).to_owned();
@@ -52,9 +58,10 @@ impl fmt::Debug for Warrant {
     }
 }
 
-/// Checks that a gateway sent this request to this group, and recently. The group may have applied and
-/// forgotten an old request. A leader that has never heard from a gateway has no key to check with, and
-/// trusts its members.
+/// Checks that a gateway signed the request for this group, and that it is recent enough for the state
+/// machine to detect a replay.
+///
+/// A leader that has never received a gateway's keys cannot check the signature, and trusts its members.
 pub(crate) fn check(member: &Member, warrant: &Warrant) -> Result<(), Refusal> {
     let last = member.log.last().map_or(0, |last| last.index);
     judge(warrant, &member.options.group.to_string(), last, |ask, signature| {
@@ -72,7 +79,7 @@ fn judge(
     if asked.to_string() != group || !is_asked(&warrant.ask, &warrant.signature) {
         return Err(Refusal::NotAsked);
     }
-    // Each request takes one log entry, so the group still remembers every request since `seen`.
+    // Each request takes one log entry, so the state machine remembers every request ID within this window.
     if last.saturating_sub(*seen) >= REQUESTS_MAX as u64 {
         return Err(Refusal::Late);
     }
@@ -84,7 +91,7 @@ fn cut(author: &str) -> &str {
     while !author.is_char_boundary(end) {
         end -= 1;
     }
-    // Only a member itself may speak in a member's name.
+    // Only an agent itself may use an agent's name as the author.
     if author.is_empty() || mandate::is_own(author) { "gateway" } else { &author[..end] }
 }
 

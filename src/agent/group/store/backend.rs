@@ -1,4 +1,4 @@
-//! Watches the database's file: which of its calls failed decides whether writing may go on.
+//! A redb storage backend that records failed syncs, after which a write must not be retried.
 
 use std::{
     io,
@@ -11,15 +11,15 @@ use std::{
 
 use redb::{BackendError, StorageBackend};
 
-/// Any file, and a note of whether it ever failed to sync.
+/// Wraps a backend and sets a flag if a sync fails.
 #[derive(Debug)]
 pub(super) struct Watched<B> {
     file: B,
     unsynced: Unsynced,
 }
 
-/// Stays set once a sync has failed. The system may have dropped earlier writes and report this only once, so
-/// a later sync proves nothing.
+/// Stays set once a sync has failed. The OS may have dropped earlier writes and reports that only once, so a
+/// later successful sync proves nothing.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Unsynced(Arc<AtomicBool>);
 

@@ -1,4 +1,4 @@
-//! The redb file: two tables of bytes, written one transaction at a time.
+//! The redb database, with one table for log entries and one for metadata.
 
 use std::{
     collections::BTreeMap,
@@ -32,14 +32,14 @@ use crate::{
 
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
-/// The log is read from memory; the cache only has to hold what one transaction touches.
+/// Size of redb's page cache. The log is read from memory, so the cache only needs to hold one transaction.
 const CACHE_BYTES: usize = 2 << 20;
-/// The newest format that this program reads: that of a group at the newest level.
+/// The newest file format that this version can read.
 const FORMAT: u32 = BASE_FORMAT + Level::NEWEST.number();
 /// File format at the oldest feature level. Each later level adds one.
 const BASE_FORMAT: u32 = 2;
 
-/// Name of the file that is locked for as long as the log is in use.
+/// Name of the file that stays locked while the log is open.
 const LOCK: &str = "group.lock";
 
 const OWNER: &str = "owner";
@@ -50,17 +50,17 @@ const SAID: &str = "said";
 const SNAPSHOT_META: &str = "snapshot-meta";
 const SNAPSHOT_DATA: &str = "snapshot-data";
 
-/// What went wrong with the file.
+/// An error reading or writing the database.
 #[derive(Debug, Error)]
 pub(crate) enum DiskError {
     #[error("failed to read or write the Raft log")]
     Database(#[from] redb::Error),
-    /// Nothing of this write was stored, and everything before it was. The write can be tried again.
+    /// The disk is full. The write had no effect, earlier writes are intact, and it can be retried.
     #[error("no disk space left for the Raft log")]
     Full(#[source] redb::Error),
     #[error("failed to decode {what} in the Raft log")]
     Format { what: String, source: serde_json::Error },
-    /// Valid data of a kind that this program does not know.
+    /// The data is well-formed JSON with a structure that this version does not know.
     #[error("{what} was written by a newer version of Warren; upgrade this agent")]
     Newer { what: String, source: serde_json::Error },
     #[error("the Raft snapshot is corrupt (checksum mismatch)")]
@@ -77,7 +77,7 @@ pub(crate) enum DiskError {
 }
 
 impl DiskError {
-    /// Whether the disk holds other data than was written, as opposed to a disk that does not answer.
+    /// Returns whether the stored data is corrupt, as opposed to inaccessible or too new.
     pub(super) fn is_damage(&self) -> bool {
         match self {
             Self::Database(redb::Error::Corrupted(_)) => true,
@@ -88,40 +88,40 @@ impl DiskError {
     }
 }
 
-/// One change to the file.
+/// One write operation on the database.
 #[derive(Debug)]
 pub(super) enum Step {
     Vote(Vec<u8>),
     Append(Vec<(u64, Vec<u8>)>),
     /// Removes the entries from this index on.
     Truncate(u64),
-    /// Removes the entries up to and including the index, and remembers the last of them.
+    /// Removes the entries up to and including `index`, and records the log ID of the last one.
     Purge {
         index: u64,
         log_id: Vec<u8>,
     },
-    /// Ignored if older than the snapshot on disk.
+    /// Stores a snapshot with this last index, unless the one on disk is newer.
     Snapshot(Saved, Option<u64>),
     Committed(Vec<u8>),
     Owner(Vec<u8>),
     Said(Vec<u8>),
 }
 
-/// Everything the file holds.
+/// The full contents of the database.
 #[derive(Debug, Default)]
 pub(super) struct Loaded {
     pub(super) vote: Option<Vote>,
     pub(super) purged: Option<LogId>,
     pub(super) committed: Option<LogId>,
-    /// Each entry with its length on disk.
+    /// Each entry by index, with its encoded size in bytes.
     pub(super) log: BTreeMap<u64, (Entry, usize)>,
     pub(super) snapshot: Option<Checked>,
     pub(super) said: Said,
 }
 
-/// The open file. Each transaction is synced twice: its data is on disk before its commit counts. So a commit
-/// that a power cut tore apart is never taken for a valid one. If committed data does not read back, the disk
-/// has changed it.
+/// The open database. Each transaction uses two-phase commit, syncing its data before its commit record. A
+/// commit torn by power loss is therefore never accepted, and committed data that fails its checksum is
+/// corrupt.
 pub(super) struct Disk {
     /// `None` after a failed write, until the next write reopens the file.
     db: Option<Database>,
@@ -133,17 +133,17 @@ pub(super) struct Disk {
 
 type Opener = Box<dyn Fn() -> Result<Database, DatabaseError> + Send>;
 
-/// The owner of this log, and its epoch.
+/// Identifies the log's owner, epoch and file format.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Owner {
     pub(super) format: u32,
     pub(super) group: GroupId,
     pub(super) agent: AgentId,
-    /// Number of this log, drawn when the file was made.
+    /// The log's random ID, chosen when the file was created.
     pub(super) log: u64,
-    /// As of the last recovery; 0 when there was none.
+    /// The epoch of the last recovery, or 0 if the group was never recovered.
     pub(super) epoch: u64,
-    /// The group's later epoch, which excludes this member.
+    /// The group's later epoch, if this member has been fenced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) superseded: Option<u64>,
     /// The group's feature level.
@@ -156,8 +156,8 @@ impl Owner {
         Self { format: BASE_FORMAT, group, agent, log, epoch: 0, superseded: None, level: Level::OLDEST }
     }
 
-    /// The owner as stored. Each format keeps out programs that would do harm: format 2 those that would take
-    /// part in an epoch that has ended, each later format those that do not know a feature level.
+    /// Serializes the header. The format number follows the feature level, so that versions that do not
+    /// support the level refuse to open the log.
     pub(super) fn bytes(&self) -> Result<Vec<u8>, DiskError> {
         let format = BASE_FORMAT + self.level.number();
         json(OWNER, &Self { format, ..self.clone() })
@@ -173,7 +173,7 @@ impl Disk {
         let watched = unsynced.clone();
         let open = Box::new(move || database(FileBackend::new(private(&file)?)?, &watched));
         let opened = Self::first(open, unsynced);
-        // The folder must be synced too: otherwise a power cut could lose the new file with the whole log.
+        // Sync the directory too, or a power loss could drop the new file and the whole log with it.
         place::sync(dir).map_err(folder)?;
         opened.map(|disk| Self { _lock: Some(lock), ..disk }).map_err(|error| match error {
             DiskError::Database(redb::Error::DatabaseAlreadyOpen) => {
@@ -199,7 +199,8 @@ impl Disk {
         Ok(Self { db: Some(db), open, unsynced, _lock: None })
     }
 
-    /// Stores the owner of a new log, or checks that the log belongs to the caller.
+    /// Writes the header of a new log, or checks that an existing log has a supported format and belongs to
+    /// this agent.
     pub(super) fn claim(&mut self, path: &Path, mine: GroupId, me: AgentId) -> Result<Owner, OpenError> {
         let unreadable = |error| unreadable(path, error);
         if let Some(owner) = self.meta::<Owner>(OWNER).map_err(unreadable)? {
@@ -251,8 +252,8 @@ impl Disk {
         Ok(Loaded { vote, purged, committed, log, snapshot, said })
     }
 
-    /// Writes all steps in one transaction, which is durable when this returns. After [`DiskError::Full`] the
-    /// same steps may be tried again. After any other failure the content of the disk is unknown.
+    /// Applies all operations in one transaction, which is durable when this returns. After
+    /// [`DiskError::Full`], they can be retried. After any other error, the disk's contents are unknown.
     pub(super) fn write<'a>(&mut self, steps: impl Iterator<Item = &'a Step>) -> Result<(), DiskError> {
         let opened = self.db.take().map_or_else(|| (self.open)().map_err(redb::Error::from), Ok);
         let written = opened.and_then(|db| transact(&db, steps).map(|()| db));
@@ -292,7 +293,7 @@ impl fmt::Debug for Disk {
     }
 }
 
-/// Converts an error on an existing file to one that tells the remedy.
+/// Converts a disk error to an [`OpenLogError`] that tells the operator what to do.
 pub(super) fn unreadable(path: &Path, error: DiskError) -> OpenError {
     let path = path.to_owned();
     if error.is_damage() {
@@ -304,22 +305,23 @@ pub(super) fn unreadable(path: &Path, error: DiskError) -> OpenError {
     }
 }
 
-/// Checks every page against its checksum first.
+/// Opens the database and verifies the checksum of every page.
 fn database(file: impl StorageBackend, unsynced: &Unsynced) -> Result<Database, DatabaseError> {
     let mut builder = Database::builder();
     builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true);
     builder.create_with_backend(Watched::new(file, unsynced.clone()))
 }
 
-/// Makes the file private: the log holds internal names and addresses, and redb would use the umask's mode.
+/// Opens or creates a file that only its owner can read. The log holds internal names and addresses, and redb
+/// would use the umask's default.
 fn private(path: &Path) -> Result<File, StorageError> {
     let mut options = OpenOptions::new();
     options.create(true).truncate(false).write(true).read(true);
     place::private(&mut options).open(path).map_err(StorageError::Io)
 }
 
-/// Locks a separate file: the database locks its own one too, but releases it each time that a full disk
-/// makes it reopen.
+/// Locks a separate lock file. redb locks the database file too, but releases that lock whenever a full disk
+/// forces it to reopen.
 fn lock(dir: &Path, path: &Path) -> Result<File, OpenError> {
     let open = || place::private(OpenOptions::new().create(true).append(true)).open(dir.join(LOCK));
     let unusable = |source| OpenError::Folder { path: dir.to_owned(), source };
@@ -373,13 +375,12 @@ fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// The errors for a file that was cut short, or is no database.
+/// Returns whether an I/O error means that the file is truncated or is not a database.
 fn is_damaged_file(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData)
 }
 
-/// Our own types always have a JSON form. An error here is a bug in this program, and stops it with `what` in
-/// the message.
+/// Serializes a value as JSON. This fails only because of a bug, and `what` names the value in the error.
 pub(super) fn json<T: Serialize>(what: &str, value: &T) -> Result<Vec<u8>, DiskError> {
     serde_json::to_vec(value).map_err(|source| DiskError::Format { what: format!("`{what}`"), source })
 }

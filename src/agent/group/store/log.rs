@@ -1,4 +1,4 @@
-//! Raft's log: in memory for reading, on disk through the writer.
+//! The Raft log. Reads are served from memory, and writes go through the [`LogWriter`].
 
 use std::{collections::BTreeMap, fmt::Debug, ops::RangeBounds, sync::Arc, time::Duration};
 
@@ -22,20 +22,19 @@ use crate::{
     terms::term,
 };
 
-/// Most bytes of entries in one message to a follower, far below the message limit. A larger entry goes
-/// alone.
+/// Maximum total size of the entries in one `AppendEntries` RPC, in bytes. A larger entry is sent alone.
 const MESSAGE_BYTES: usize = 4 << 20;
 
-/// Cheap to clone; all clones are one log.
+/// A handle to the Raft log. Clones share one log.
 #[derive(Debug, Clone)]
 pub(crate) struct LogStore {
     memory: Arc<Mutex<Memory>>,
-    /// Held while the owner or the gateways' data is written.
+    /// Serializes writes of the header and the trust data.
     owning: Arc<tokio::sync::Mutex<()>>,
     writer: Writer,
 }
 
-/// Never behind the disk: an entry is here before its append returns.
+/// The in-memory copy of the log. An entry is added here before its append returns.
 #[derive(Debug)]
 struct Memory {
     entries: BTreeMap<u64, (Entry, usize)>,
@@ -44,7 +43,7 @@ struct Memory {
     committed: Option<LogId>,
     owner: Owner,
     said: Said,
-    /// The group's later epoch, once this member is out.
+    /// The group's later epoch, once this member is fenced.
     superseded: Option<u64>,
 }
 
@@ -61,12 +60,12 @@ impl LogStore {
         Self { memory: Arc::new(Mutex::new(memory)), owning: Arc::default(), writer }
     }
 
-    /// Whether this member has ever been part of a group.
+    /// Returns whether this member has ever stored a log entry.
     pub(crate) fn is_used(&self) -> bool {
         self.memory.lock().is_used()
     }
 
-    /// The log's number and epoch. The epoch is 0 while the log is empty.
+    /// Returns the log's ID and epoch. The epoch is 0 while the log is empty.
     pub(crate) fn mark(&self) -> Mark {
         let memory = self.memory.lock();
         let epoch = match memory.owner.epoch {
@@ -76,7 +75,8 @@ impl LogStore {
         Mark { epoch, log: memory.owner.log }
     }
 
-    /// Adopts the epoch of the member that sends the first entries. It is durable when this returns.
+    /// Durably adopts the epoch of the leader that sends the first entries. Does nothing if the log has an
+    /// epoch.
     pub(crate) async fn adopt(&self, epoch: u64) -> Result<(), Arc<DiskError>> {
         if epoch <= 1 || self.mark().epoch > 0 {
             return Ok(());
@@ -86,7 +86,7 @@ impl LogStore {
         Ok(())
     }
 
-    /// Stores the group's feature level, so that programs that do not know this level refuse to open the log.
+    /// Persists the group's feature level, so that versions that do not support it refuse to open the log.
     pub(crate) async fn keep_level(&self, level: Level) -> Result<(), Arc<DiskError>> {
         if self.memory.lock().owner.level >= level {
             return Ok(());
@@ -102,20 +102,20 @@ impl LogStore {
         Ok(())
     }
 
-    /// Ends all writing: this program does not know `what` another member of the group holds.
+    /// Stops all writes, because `what` comes from a newer version and cannot be decoded.
     pub(crate) async fn give_up(&self, what: &str, source: serde_json::Error) {
         let error = DiskError::Newer { what: what.to_owned(), source };
-        // An error means that the writing has ended already.
+        // An error means that the writer has already stopped.
         let _ = self.writer.give_up(Arc::new(error)).await;
     }
 
-    /// The gateways' data, as on disk.
+    /// Returns the persisted trust data.
     pub(crate) fn said(&self) -> Said {
         self.memory.lock().said.clone()
     }
 
-    /// Stores the gateways' data, unless it is on disk already. It is durable when this returns. `read` gives
-    /// the newest data.
+    /// Durably stores the trust data if it has changed. `read` runs under the write lock, so a concurrent
+    /// call cannot store older data.
     pub(crate) async fn keep_said(&self, read: impl FnOnce() -> Said) -> Result<(), Arc<DiskError>> {
         let _owning = self.owning.lock().await;
         let said = read();
@@ -128,17 +128,17 @@ impl LogStore {
         Ok(())
     }
 
-    /// The last term that this member has stored.
+    /// Returns the term of the last persisted vote.
     pub(crate) fn term(&self) -> u64 {
         self.memory.lock().vote.as_ref().map_or(0, term)
     }
 
-    /// The agent that this member last followed or voted for.
+    /// Returns the agent that this member last voted for or followed.
     pub(crate) fn chosen(&self) -> Option<AgentId> {
         self.memory.lock().vote.and_then(|vote| vote.leader_id().voted_for()).and_then(agent)
     }
 
-    /// Marks this member as out; `later` is the group's epoch.
+    /// Marks this member as fenced by the group's `later` epoch, in memory only.
     pub(crate) fn supersede(&self, later: u64) {
         self.memory.lock().superseded = Some(later);
     }
@@ -147,34 +147,34 @@ impl LogStore {
         self.memory.lock().superseded
     }
 
-    /// Stores that this member is out, so that it stays out after a restart.
+    /// Persists that this member is fenced, so that it stays fenced after a restart.
     pub(crate) async fn keep_superseded(&self) -> Result<(), Arc<DiskError>> {
         let superseded = self.superseded();
         self.own(|owner| Owner { superseded, ..owner }).await
     }
 
-    /// The last entry, in the log or only in a snapshot.
+    /// Returns the ID of the last entry, even if that entry has been compacted.
     pub(crate) fn last(&self) -> Option<LogId> {
         let memory = self.memory.lock();
         memory.entries.last_key_value().map(|(_, (entry, _))| entry.log_id).or(memory.purged)
     }
 
-    /// Index of the last entry that is known to be committed.
+    /// Returns the index of the last entry that is known to be committed.
     pub(crate) fn committed(&self) -> u64 {
         self.memory.lock().committed.map_or(0, |id| id.index)
     }
 
-    /// How long the current write has taken so far.
+    /// Returns how long the current write has been running, or zero if there is none.
     pub(crate) fn busy_for(&self) -> Duration {
         self.writer.busy_for()
     }
 
-    /// How long writes take.
+    /// Returns the disk's recent write latency.
     pub(crate) fn pace(&self) -> Duration {
         self.writer.pace()
     }
 
-    /// Why nothing can be written, at the moment or permanently.
+    /// Returns why writes are paused or have stopped, if they are.
     pub(crate) fn trouble(&self) -> Option<Arc<str>> {
         self.writer.trouble()
     }
@@ -261,8 +261,8 @@ impl RaftLogStorage<Types> for LogStore {
         self.writer.durable(Step::Truncate(log_id.index)).await.map_err(told)
     }
 
-    /// Raft may ask for this before the snapshot that replaces the entries is on disk. So this waits for the
-    /// snapshot.
+    /// Waits for the snapshot that replaces the entries, because openraft may call this before that snapshot
+    /// is on disk.
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
         let told = |error| failed(ErrorSubject::Log(log_id), ErrorVerb::Delete, &error);
         self.writer.covered(log_id.index).await.map_err(told)?;

@@ -1,4 +1,5 @@
-//! The state machine: the group's state in memory, rebuilt from the last snapshot and the log at each start.
+//! The Raft state machine. It lives in memory, and is rebuilt at startup from the last snapshot and the log
+//! (Raft thesis, section 5.1).
 
 use std::sync::Arc;
 
@@ -18,8 +19,7 @@ use super::{
 };
 use crate::raft::{Applied, Entry, LogId, Snapshot, SnapshotMeta, StorageError, StoredMembership, Types};
 
-/// The state as of the last applied entry. Readers take the `Arc`; a writer that finds it shared copies it
-/// first.
+/// The state as of the last applied entry. It is copied on write while readers hold the `Arc`.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Current {
     pub(crate) state: Arc<GroupState>,
@@ -27,7 +27,7 @@ pub(crate) struct Current {
     pub(crate) membership: Arc<StoredMembership>,
 }
 
-/// Cheap to clone; all clones are one machine.
+/// A handle to the state machine. Clones share one state.
 #[derive(Debug, Clone)]
 pub(crate) struct Machine {
     current: Arc<watch::Sender<Current>>,
@@ -50,7 +50,7 @@ impl Machine {
         self.current.subscribe()
     }
 
-    /// Makes `taken` durable and offers it to other members, unless there is a newer snapshot.
+    /// Persists a snapshot and makes it the one that is sent to followers, unless a newer one exists.
     async fn keep(&self, taken: Checked) -> Result<(), Arc<DiskError>> {
         let saved = taken.saved().map_err(Arc::new)?;
         self.writer.durable(Step::Snapshot(saved, taken.index())).await?;
@@ -94,7 +94,7 @@ impl RaftStateMachine<Types> for Machine {
         Ok(answers)
     }
 
-    /// The builder gets the state as of now. Applying continues while the builder works.
+    /// Captures the current state. Entries can be applied while the builder works.
     async fn get_snapshot_builder(&mut self) -> Builder {
         Builder { machine: self.clone(), current: self.current.borrow().clone() }
     }
@@ -108,7 +108,7 @@ impl RaftStateMachine<Types> for Machine {
         let state = match read_state(&data).map_err(Arc::new) {
             Ok(state) => Arc::new(state),
             Err(error) => {
-                // Ends the purge that already waits for this snapshot.
+                // Fail the purge that is already waiting for this snapshot.
                 self.writer.give_up(error.clone()).await.map_err(told)?;
                 return Err(told(error));
             }
@@ -129,7 +129,7 @@ impl RaftStateMachine<Types> for Machine {
     }
 }
 
-/// Takes one snapshot.
+/// Builds one snapshot from a captured state.
 #[derive(Debug)]
 pub(crate) struct Builder {
     machine: Machine,

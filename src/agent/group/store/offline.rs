@@ -1,4 +1,4 @@
-//! The file of a member whose agent is stopped, for [recovery](crate::recover).
+//! Access to a stopped agent's database, for [quorum recovery](crate::recover).
 
 use std::{
     collections::BTreeMap,
@@ -22,22 +22,22 @@ use crate::{
     said::Said,
 };
 
-/// Holds the file, so that no agent can start on it.
+/// Holds the database open, so that no agent can start on it.
 #[derive(Debug)]
 pub(crate) struct Offline {
     disk: Disk,
     owner: Owner,
-    /// The last entry of a snapshot that is ahead of the log.
+    /// The snapshot's last entry, if the snapshot extends beyond the log.
     ahead: Option<LogId>,
 }
 
-/// What the file contains about the group.
+/// The Raft state that a stopped agent's database contains.
 #[derive(Debug)]
 pub(crate) struct Remains {
     pub(crate) mark: Mark,
     pub(crate) superseded: Option<u64>,
     pub(crate) said: Said,
-    /// As of the last snapshot.
+    /// The state as of the last snapshot.
     pub(crate) state: Arc<GroupState>,
     pub(crate) membership: StoredMembership,
     /// Entries after the snapshot.
@@ -85,7 +85,7 @@ impl Offline {
         Ok((path, Self { disk, owner, ahead }, remains))
     }
 
-    /// Appends `entries` as committed, under another vote and epoch, in one transaction.
+    /// Appends `entries` as committed, and stores the new vote and epoch, in one transaction.
     pub(crate) fn succeed(
         &mut self,
         path: &Path,

@@ -1,5 +1,4 @@
-//! How the log's folder differs by operating system: who may read new files, and how to make a new file
-//! durable.
+//! Platform-specific file handling: private permissions, and syncing a directory.
 
 use std::{fs::OpenOptions, io, path::Path};
 
@@ -9,7 +8,7 @@ pub(super) fn private(options: &mut OpenOptions) -> &mut OpenOptions {
     std::os::unix::fs::OpenOptionsExt::mode(options, 0o600)
 }
 
-/// On Windows a file inherits the access list of its folder.
+/// Does nothing: on Windows, a file inherits the ACL of its directory.
 #[cfg(windows)]
 pub(super) fn private(options: &mut OpenOptions) -> &mut OpenOptions {
     options
@@ -20,8 +19,8 @@ pub(super) fn sync(folder: &Path) -> io::Result<()> {
     std::fs::File::open(folder)?.sync_all()
 }
 
-/// A folder cannot be synced on Windows. NTFS writes changes of names in order, and before any data that is
-/// flushed later. The log's file is flushed with each transaction, and the first one makes its tables.
+/// Does nothing: Windows cannot sync a directory. NTFS journals name changes before any data that is flushed
+/// later, and the database is flushed by its first transaction.
 #[cfg(windows)]
 #[expect(clippy::unnecessary_wraps, reason = "elsewhere it can fail")]
 pub(super) fn sync(_folder: &Path) -> io::Result<()> {

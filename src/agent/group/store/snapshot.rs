@@ -1,4 +1,4 @@
-//! A snapshot: Raft's description of it and the group's state as JSON, under one digest.
+//! The snapshot format: Raft's metadata, the group's state as JSON, and a SHA-256 checksum of the state.
 
 use std::sync::Arc;
 
@@ -13,12 +13,12 @@ use crate::raft::{LogId, Snapshot, SnapshotMeta, StoredMembership};
 /// A snapshot as stored on disk.
 #[derive(Debug, Clone)]
 pub(super) struct Saved {
-    /// JSON of [`Head`].
+    /// A [`SnapshotHeader`] as JSON.
     pub(super) head: Vec<u8>,
     pub(super) data: Bytes,
 }
 
-/// A snapshot with a valid digest and a readable state.
+/// A decoded snapshot with a valid checksum.
 #[derive(Debug, Clone)]
 pub(super) struct Checked {
     pub(super) meta: SnapshotMeta,
@@ -60,7 +60,7 @@ impl Checked {
         Ok(Self { meta, state: state.clone(), data: json("state", state.as_ref())?.into() })
     }
 
-    /// Index of the last entry in it.
+    /// Returns the index of the last entry that the snapshot covers.
     pub(super) fn index(&self) -> Option<u64> {
         self.meta.last_log_id.map(|id| id.index)
     }

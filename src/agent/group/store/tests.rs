@@ -20,7 +20,8 @@ use crate::raft::{Entry, LogId, Types};
 const GROUP: GroupId = GroupId::from_random(1);
 const ME: AgentId = AgentId::from_random(2);
 
-/// The suite purges without a snapshot. This store acts as if a snapshot covered everything.
+/// Builds stores for openraft's suite. The suite purges without taking snapshots, so they act as if a
+/// snapshot covered every entry.
 struct OnDisk;
 
 impl StoreBuilder<Types, LogStore, Machine, TempDir> for OnDisk {
@@ -61,7 +62,7 @@ fn entry(index: u64) -> Entry {
     Entry { log_id: at(index), payload: EntryPayload::Normal(proposal) }
 }
 
-/// Opens the file as soon as the writer of the earlier store has released it.
+/// Opens the store once the previous writer has released the file.
 async fn reopen(dir: &TempDir) -> Store {
     for _ in 0..200 {
         match open(dir.path(), GROUP, ME) {
@@ -104,19 +105,19 @@ async fn a_snapshot_brings_the_state_back() {
     let mut store = open(dir.path(), GROUP, ME).unwrap();
     store.machine.apply((0..=5).map(entry)).await.unwrap();
     let mut builder = store.machine.get_snapshot_builder().await;
-    // What is applied after the builder was made is not in the snapshot.
+    // Entries applied after the builder was created are not in the snapshot.
     store.machine.apply([entry(6)]).await.unwrap();
     let taken = builder.build_snapshot().await.unwrap();
     assert_eq!(taken.meta.last_log_id, Some(at(5)));
     store.writer.close().await;
-    // The file is free although the old handles still exist.
+    // Closing releases the file even though the old handles still exist.
     let mut again = open(dir.path(), GROUP, ME).unwrap();
     assert_eq!(again.machine.applied_state().await.unwrap().0, Some(at(5)));
     let current = again.machine.watch();
     assert_eq!(current.borrow().state.members.len(), 6);
     let offered = again.machine.get_current_snapshot().await.unwrap().unwrap();
     assert_eq!((offered.meta, offered.snapshot), (taken.meta, taken.snapshot));
-    // The error tells that the log is closed.
+    // Writes through the old handles fail.
     let error = store.log.save_vote(&Vote::new(9, 9)).await.unwrap_err().to_string();
     assert!(error.contains("closed"), "{error}");
 }

@@ -1,5 +1,5 @@
-//! The only thread that writes. It takes all queued jobs, makes them durable in one transaction, then reports
-//! to their callers.
+//! The thread that performs all disk writes. It commits queued jobs in batches, one transaction each, and
+//! then acknowledges them.
 
 use std::{
     io,
@@ -18,21 +18,22 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use super::disk::{Disk, DiskError, Step};
 use crate::{metrics::RAFT_APPEND_DURATION, pace::Pace, raft::Types};
 
-/// Most jobs in the queue. When it is full, further callers wait, and this slows Raft down.
+/// Maximum number of queued jobs. A full queue applies backpressure to Raft.
 const QUEUE_MAX: usize = 1_024;
-/// Most jobs per transaction.
+/// Maximum number of jobs per transaction.
 const BATCH_MAX: usize = 256;
-/// The commit index is written with the next job, or alone after this time.
+/// The commit index is written with the next job, or on its own after this delay.
 const COMMITTED_IDLE: Duration = Duration::from_millis(100);
-/// Pause before a full disk is tried again.
+/// Delay before a write to a full disk is retried.
 const SPACE_RETRY: Duration = Duration::from_millis(500);
 
-/// A handle to the thread. The file is closed when the last handle is dropped, or by [`Writer::close`].
+/// A handle to the writer thread. The file is closed by [`LogWriter::close`], or when the last handle is
+/// dropped.
 #[derive(Debug, Clone)]
 pub(crate) struct Writer {
     queue: Queue,
     room: Arc<Semaphore>,
-    /// Ends the wait for space.
+    /// Interrupts the wait for disk space.
     closing: Sender<()>,
     kept: watch::Receiver<Kept>,
     trouble: watch::Receiver<Option<Arc<str>>>,
@@ -41,18 +42,18 @@ pub(crate) struct Writer {
 
 #[derive(Debug, Default)]
 struct Busy {
-    /// When the current write began.
+    /// When the current write started.
     since: Option<Instant>,
     pace: Pace,
 }
 
-/// Index of the snapshot on disk, or why nothing is written any more.
+/// The last index of the snapshot on disk, or the error that stopped the writer.
 type Kept = Result<Option<u64>, Arc<DiskError>>;
 
 #[derive(Debug, Clone)]
 enum Queue {
     Thread(Sender<Job>),
-    /// The caller does the work itself; `None` once the file is closed.
+    /// Runs jobs on the caller's thread. Holds `None` once the file is closed.
     #[cfg(test)]
     Here(Arc<Mutex<Option<Desk>>>),
 }
@@ -118,52 +119,52 @@ impl Writer {
         Ok(Self { queue, room: Arc::new(Semaphore::new(QUEUE_MAX)), closing, kept, trouble, busy })
     }
 
-    /// Why nothing can be written, at the moment or permanently.
+    /// Returns why writes are paused or have stopped, if they are.
     pub(crate) fn trouble(&self) -> Option<Arc<str>> {
         self.trouble.borrow().clone()
     }
 
-    /// How long the current write has taken so far.
+    /// Returns how long the current write has been running, or zero if there is none.
     pub(crate) fn busy_for(&self) -> Duration {
         let since = self.busy.lock().since;
         since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// How long writes take.
+    /// Returns the disk's recent write latency.
     pub(crate) fn pace(&self) -> Duration {
         self.busy.lock().pace.slow(Instant::now())
     }
 
-    /// Queues an append; `flushed` is called when it is durable.
+    /// Queues an append, and calls `flushed` once it is durable.
     pub(super) async fn append(&self, step: Step, flushed: LogFlushed<Types>) -> Outcome {
         self.send(Work::Step(step), Done::Flushed(flushed)).await
     }
 
-    /// Queues a step and waits until it is durable.
+    /// Queues an operation and waits until it is durable.
     pub(super) async fn durable(&self, step: Step) -> Outcome {
         let (told, outcome) = oneshot::channel();
         self.send(Work::Step(step), Done::Told(told)).await?;
         outcome.await.unwrap_or_else(|_| Err(Arc::new(DiskError::Closed)))
     }
 
-    /// Queues a step.
+    /// Queues an operation without waiting for it to be written.
     pub(super) async fn eventually(&self, step: Step) -> Outcome {
         self.send(Work::Step(step), Done::Nobody).await
     }
 
-    /// Waits until there is a snapshot on disk that reaches to `index`.
+    /// Waits until a snapshot that covers `index` is on disk.
     pub(super) async fn covered(&self, index: u64) -> Outcome {
         let mut kept = self.kept.clone();
         let reached = kept.wait_for(|kept| !matches!(kept, Ok(to) if *to < Some(index))).await;
         reached.map_err(|_| Arc::new(DiskError::Closed))?.clone().map(drop)
     }
 
-    /// Ends all writing, because of an error that is not the disk's.
+    /// Makes all later writes fail with `error`, which did not come from the disk.
     pub(super) async fn give_up(&self, error: Arc<DiskError>) -> Outcome {
         self.send(Work::GiveUp(error), Done::Nobody).await
     }
 
-    /// Writes what is queued and closes the file, so that it can be opened again.
+    /// Writes the queued jobs and closes the file, so that it can be opened again.
     pub(crate) async fn close(&self) {
         let (told, outcome) = oneshot::channel();
         // An error means that the thread has ended.
@@ -193,7 +194,7 @@ impl Writer {
     }
 }
 
-/// The thread's own state.
+/// The state that the writer thread owns.
 #[derive(Debug)]
 struct Desk {
     disk: Disk,
@@ -233,8 +234,8 @@ impl Desk {
         }
     }
 
-    /// Writes a batch. If the batch asks to close the file, returns that job's sender, and drops the jobs
-    /// queued behind it.
+    /// Writes a batch of jobs. If one of them closes the file, drops the jobs after it and returns its
+    /// completion sender.
     fn serve(&mut self, batch: Vec<Job>) -> Option<oneshot::Sender<Outcome>> {
         let (mut steps, mut waiting, mut closing) = (Vec::new(), Vec::new(), None);
         let snapshot = self.kept.borrow().clone().ok().flatten();
@@ -258,7 +259,7 @@ impl Desk {
         for done in waiting {
             match done {
                 Done::Flushed(flushed) => flushed.log_io_completed(outcome.clone().map_err(io::Error::other)),
-                // The caller may have stopped waiting; the step is done anyway.
+                // The caller may have stopped waiting.
                 Done::Told(told) => drop(told.send(outcome.clone())),
                 Done::Nobody => {}
             }
@@ -311,7 +312,7 @@ impl Desk {
         drop(self.kept.send_replace(Err(error)));
     }
 
-    /// Writes, and waits for space when there is none.
+    /// Commits the operations, retrying for as long as the disk is full.
     fn persist(&mut self, steps: &[Step]) -> Result<(), DiskError> {
         loop {
             match self.disk.write(steps.iter().chain(&self.committed)) {

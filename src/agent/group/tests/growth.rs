@@ -1,4 +1,4 @@
-//! From one member to three, with restarts.
+//! Tests for bootstrapping, joining, restarting, moving and removing members.
 
 use std::time::Duration;
 
@@ -43,7 +43,7 @@ async fn a_group_of_one_works_and_keeps_its_state() {
     );
     site.until(1, "leading", |view| view.leads() && view.quorum).await;
     assert!(started.elapsed() < Duration::from_secs(2), "elected itself after {:?}", started.elapsed());
-    // The same request is repeated after the restart.
+    // A request ID from before the restart returns its original result.
     assert_eq!(site.put(1, 2, "db").await, Ok(Ok(Accepted { revision: 1 })));
     assert_eq!(site.put(1, 4, "web").await, Ok(Ok(Accepted { revision: 2 })));
     site.end().await;
@@ -67,17 +67,17 @@ async fn three_members_outlive_their_leader() {
     let survivor = *site.running.keys().next().unwrap();
     assert_eq!(site.put(survivor, 2, "web").await, Ok(Ok(Accepted { revision: 2 })));
     println!("writable again after {:?}", before.elapsed());
-    // The same request, sent to another leader.
+    // The new leader also recognizes the repeated request ID.
     assert_eq!(site.put(survivor, 1, "db").await, Ok(Ok(Accepted { revision: 1 })));
     let other = *site.running.keys().last().unwrap();
-    site.until(other, "judging the dead", |view| {
+    site.until(other, "marking the dead member down", |view| {
         view.state.members[&agent(dead)].verdict.verdict == warren_core::state::Verdict::Down
     })
     .await;
 
     site.start_at(dead, address).await;
     site.until(dead, "caught up", |view| has(view, "web")).await;
-    site.until(dead, "judged up again", |view| {
+    site.until(dead, "marked up again", |view| {
         view.state.members[&agent(dead)].verdict.verdict == warren_core::state::Verdict::Up
     })
     .await;
@@ -122,7 +122,7 @@ async fn a_member_that_moves_tells_so() {
     assert_ne!(old, new);
     group.join(&site.peers(), SOON).await.unwrap();
     let leader = site.leader().await;
-    site.until(leader, "told of the move", |view| {
+    site.until(leader, "aware of the new address", |view| {
         view.state.members[&agent(follower)].peer_address == new.to_string()
     })
     .await;
@@ -161,7 +161,7 @@ async fn members_leave_for_good() {
     let view = site.until(leader, "without the leaver", without).await;
     assert!(!view.roles.contains_key(&agent(follower)));
     site.stop(follower).await;
-    assert!(site.remove(leader, agent(follower)).await.unwrap().is_ok(), "leaving twice is leaving");
+    assert!(site.remove(leader, agent(follower)).await.unwrap().is_ok(), "removal is idempotent");
     assert_eq!(site.group(leader).watch().borrow().state.departed, [agent(follower)]);
 
     // The leader leaves. The remaining member leads, and completes the removal.

@@ -1,4 +1,4 @@
-//! Changes of the voters whose leader died after the first of the two steps.
+//! Tests for voter changes that are interrupted in joint consensus.
 
 use std::pin::pin;
 
@@ -8,7 +8,7 @@ use warren_core::view::Role;
 
 use super::harness::{Site, agent, voters};
 
-/// Does the first of the leader's two steps to take a voter's vote, and never the second.
+/// Starts demoting a voter, and abandons the change in joint consensus.
 async fn begin_demotion(site: &Site, leader: u64, voter: u64) {
     let change = ChangeMembers::RemoveVoters([agent(voter).number()].into());
     let mut changing = pin!(site.group(leader).raft().change_membership(change, true));
@@ -20,9 +20,9 @@ async fn who_was_to_lose_its_vote_stays_a_member() {
     let site = Site::of(3).await;
     let (leader, voter) = (site.leader().await, site.follower().await);
     begin_demotion(&site, leader, voter).await;
-    let view = site.until(leader, "done with it", |view| voters(view) == 2).await;
+    let view = site.until(leader, "past the demotion", |view| voters(view) == 2).await;
     assert_eq!(view.roles.get(&agent(voter)), Some(&Role::Learner));
-    // The learner keeps up, and gets its vote back.
+    // The learner is caught up, so it is promoted again.
     site.until(voter, "a voter again", |view| voters(view) == 3).await;
     site.end().await;
 }

@@ -1,4 +1,4 @@
-//! A leader that stops normally hands its lead over first.
+//! Tests for leadership transfer before a planned shutdown.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ async fn a_leader_that_resigns_is_followed_at_once() {
         let stood = site.group(old).stood();
         let begun = Instant::now();
         let resigning = site.group(old).clone();
-        // Edits made meanwhile are not refused.
+        // Changes made during the transfer succeed.
         let (asked, ()) = tokio::join!(site.put(old, 2, "web"), resigning.resign());
         assert!(asked.unwrap().is_ok());
         let follower = *site.running.keys().find(|number| **number != old).unwrap();
@@ -29,7 +29,7 @@ async fn a_leader_that_resigns_is_followed_at_once() {
         let view = site.until(old, "following", |view| view.quorum && !view.leads()).await;
         assert!(view.term > term);
         assert_ne!(view.leader, Some(agent(old)));
-        assert_eq!(site.group(old).stood(), stood, "it took the title back");
+        assert_eq!(site.group(old).stood(), stood, "the old leader campaigned again");
         site.stop(old).await;
         site.end().await;
     }
@@ -40,7 +40,11 @@ async fn a_leader_alone_or_without_an_heir_resigns_and_the_group_goes_on() {
     let mut site = Site::new();
     site.start(1).await.found().await.unwrap();
     site.group(1).resign().await;
-    assert_eq!(site.put(1, 1, "db").await, Ok(Ok(Accepted { revision: 1 })), "until it stops it decides");
+    assert_eq!(
+        site.put(1, 1, "db").await,
+        Ok(Ok(Accepted { revision: 1 })),
+        "it stays the leader until it stops"
+    );
     let address = site.stop(1).await;
     site.start_at(1, address).await;
     assert_eq!(site.put(1, 2, "web").await, Ok(Ok(Accepted { revision: 2 })));
@@ -63,7 +67,7 @@ async fn a_leader_alone_or_without_an_heir_resigns_and_the_group_goes_on() {
     site.end().await;
 }
 
-/// Drains take minutes; a leader may die meanwhile.
+/// A drain can take minutes, and the leader may die during it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_that_are_about_to_stop_lead_if_nobody_else_is_left() {
     let mut site = Site::of(3).await;
@@ -85,7 +89,7 @@ async fn the_lead_goes_to_the_one_that_stays() {
         let leader = site.leader().await;
         site.group(leader).resign().await;
         left.push(leader);
-        // The resigned leader still accepts edits, and passes them to a member that stays.
+        // The previous leader still accepts changes, and forwards them to its successor.
         assert!(site.put(leader, request, &format!("r{request}")).await.unwrap().is_ok());
         let view = site.until(leader, "led again", |view| view.quorum && view.leader.is_some()).await;
         assert!(!left[..left.len() - 1].iter().any(|gone| view.leader == Some(agent(*gone))), "{left:?}");
@@ -102,11 +106,11 @@ async fn nobody_but_the_leader_hands_over() {
     site.group(follower).resign().await;
     assert!(site.put(follower, 1, "db").await.unwrap().is_ok());
     let after = site.group(leader).watch().borrow().clone();
-    assert_eq!((after.term, after.leader), (view.term, view.leader), "nothing has changed hands");
+    assert_eq!((after.term, after.leader), (view.term, view.leader), "leadership is unchanged");
     site.end().await;
 }
 
-/// An edit that reaches only the old leader's log would keep its successor from being elected.
+/// An entry that reached only the old leader's log would keep its successor from being elected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn edits_made_during_a_hand_over_do_not_prevent_it() {
     for _ in 0..4 {

@@ -1,5 +1,5 @@
-//! A site of members. They call each other over plain TCP. The user agent names the caller, in place of a
-//! certificate.
+//! A test cluster whose members connect over plain TCP. The `user-agent` header identifies the caller in
+//! place of a certificate.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,22 +26,22 @@ use warren_core::{
 
 use crate::{Caller, Group, Options, PeerDialer, Profile, ProposeError, options::Tuning};
 
-/// Timeout for everything that must happen, on a machine that is busy with other tests.
+/// Timeout for anything that must eventually happen. Generous, because other tests share the machine.
 pub(super) const SOON: Duration = Duration::from_secs(30);
 
 pub(super) fn agent(number: u64) -> AgentId {
     AgentId::from_random(number)
 }
 
-/// Members by number, on one network that can be cut.
+/// Numbered members on a network that can be partitioned.
 pub(super) struct Site {
-    /// Each site has its own group. Otherwise, members of two tests could answer each other on a reused port.
+    /// Unique per cluster, so that members of two tests reject each other if a port is reused.
     pub(super) id: GroupId,
     pub(super) running: BTreeMap<u64, Running>,
     pub(super) tuning: Tuning,
-    /// Members that are cut off in both directions.
+    /// Members that are isolated in both directions.
     cut: Arc<Mutex<BTreeSet<AgentId>>>,
-    /// Blocked calls, as (from, to).
+    /// One-way partitions, as (from, to).
     cut_ways: Arc<Mutex<BTreeSet<(AgentId, AgentId)>>>,
     dirs: TempDir,
 }
@@ -74,7 +74,7 @@ impl Site {
         }
     }
 
-    /// A founded group of `size` voters.
+    /// Starts a bootstrapped group of `size` voters.
     pub(super) async fn of(size: u64) -> Self {
         let mut site = Self::new();
         site.start(1).await.found().await.unwrap();
@@ -93,7 +93,7 @@ impl Site {
         self.start_at(number, "127.0.0.1:0".parse().unwrap()).await
     }
 
-    /// Starts a member on an address. A member that runs already must be stopped first.
+    /// Starts a member on `address`. The member must not be running.
     pub(super) async fn start_at(&mut self, number: u64, address: SocketAddr) -> Group {
         let listener = TcpListener::bind(address).await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -155,7 +155,7 @@ impl Site {
         self.cut.lock().remove(&agent(number));
     }
 
-    /// Blocks calls from `from` to `to`. Calls from `to` still reach `from`.
+    /// Blocks RPCs from `from` to `to`, but not in the other direction.
     pub(super) fn cut_way(&self, from: u64, to: u64) {
         self.cut_ways.lock().insert((agent(from), agent(to)));
     }
@@ -181,7 +181,7 @@ impl Site {
         found.unwrap_or_else(|_| panic!("member {number}: not {what}: {:#?}", view.borrow()))
     }
 
-    /// The member that leads with a quorum.
+    /// Waits for a leader with quorum, and returns its number.
     pub(super) async fn leader(&self) -> u64 {
         let deadline = time::Instant::now() + SOON;
         while time::Instant::now() < deadline {

@@ -1,4 +1,4 @@
-//! Members with different versions of the program, during an upgrade and after a rollback.
+//! Tests for groups whose members run different versions.
 
 use openraft::{CommittedLeaderId, EntryPayload, raft::AppendEntriesRequest};
 use tonic::Code;
@@ -17,7 +17,7 @@ use crate::{
     raft::{Entry, LogId, Types, Vote},
 };
 
-/// A leader's request with a command that this program does not know.
+/// Returns an `AppendEntries` payload with a command that this version does not know.
 fn of_a_newer_program(leader: AgentId) -> String {
     let command = Command::Weight { member: leader, weight: 5 };
     let proposal = Proposal { request: RequestId(1), author: "ann".into(), through: None, at_ms: 1, command };
@@ -45,14 +45,14 @@ async fn a_group_does_what_its_lowest_member_knows() {
     site.join(2).await;
     let refused = set_tier(site.group(2), agent(1)).await;
     assert!(matches!(refused, Err(Refusal::Level { level: Level::OLDEST, .. })), "{refused:?}");
-    assert!(site.put(2, 1, "db").await.unwrap().is_ok(), "what both know goes on");
+    assert!(site.put(2, 1, "db").await.unwrap().is_ok(), "changes that both versions support succeed");
 
     let address = site.stop(1).await;
     site.start_at(1, address).await;
     site.until(2, "at the newest level", |view| view.state.level == Level::NEWEST).await;
     assert_eq!(set_tier(site.group(2), agent(1)).await, Ok(()));
 
-    // A program that does not understand the new entries cannot join.
+    // An agent that does not support the new level cannot join.
     site.tuning.level = Level::OLDEST;
     let group = site.start(3).await;
     let refused = group.join(&site.peers(), SOON).await;
@@ -79,6 +79,6 @@ async fn a_member_that_cannot_read_the_log_stops_aloud() {
         view.trouble
     );
     let asked = site.group(leader).propose(RequestId(5), "ann", put("x", "x:1"), SOON).await;
-    assert!(asked.unwrap().is_ok(), "the others go on");
+    assert!(asked.unwrap().is_ok(), "the other members keep working");
     site.end().await;
 }

@@ -1,4 +1,4 @@
-//! Members that have stopped or are cut off.
+//! Tests for member failures and network partitions.
 
 use std::time::Duration;
 
@@ -40,17 +40,17 @@ async fn without_a_quorum_edits_are_refused_by_name_and_the_config_stays() {
     let read = site.group(leader).read_linearizable(SOON).await.unwrap_err();
     assert_eq!(read.reason(), "no_quorum");
 
-    // The same on a member that does not lead: the last of the three, started alone.
+    // The same holds for a follower that is started alone.
     let address = site.stop(leader).await;
     let (number, other) = addresses.remove(0);
     let group = site.start_at(number, other).await;
-    assert!(has(&group.watch().borrow(), "db"), "what it knew to be committed is there without a leader");
+    assert!(has(&group.watch().borrow(), "db"), "committed config is available without a leader");
     let asked = Instant::now();
     let refused = site.put(number, 12, "web").await.unwrap_err();
     assert!(refused.reason() == "no_quorum" || refused.reason() == "no_leader", "{refused}");
     assert!(asked.elapsed() < PROMPT, "refused after {:?}", asked.elapsed());
 
-    // One more returns: the group edits again.
+    // With a second member back, the group accepts changes again.
     site.start_at(leader, address).await;
     site.leader().await;
     assert!(site.put(number, 13, "app").await.unwrap().is_ok());
@@ -66,13 +66,13 @@ async fn a_member_that_was_cut_off_does_not_depose_the_leader() {
     let stood = site.group(lonely).stood();
     site.cut(lonely);
     site.until(lonely, "alone", |view| !view.quorum).await;
-    // As long as many elections.
+    // Long enough for many election timeouts.
     sleep(Duration::from_secs(3)).await;
-    assert_eq!(site.group(lonely).stood(), stood, "it stood although nobody told it that it may");
+    assert_eq!(site.group(lonely).stood(), stood, "it campaigned without winning a pre-vote");
     assert!(site.put(leader, 1, "db").await.unwrap().is_ok());
     site.mend(lonely);
     let view = site.until(lonely, "up to date", |view| has(view, "db") && view.quorum).await;
-    // On a machine too busy for heartbeats the others may have held an election of their own.
+    // On an overloaded machine, the others may have held an election of their own.
     let undisturbed = (view.term, view.leader) == (term, Some(agent(leader)));
     assert!(undisturbed || site.group(lonely).stood() == stood, "it deposed the leader: {view:?}");
     site.end().await;
@@ -81,9 +81,9 @@ async fn a_member_that_was_cut_off_does_not_depose_the_leader() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_is_cut_off_refuses_and_follows_when_it_returns() {
     let site = Site::of(3).await;
-    // The old leader accepts a write before it notices the cut. The outcome is unknown, but an acknowledged
-    // write is never lost. A leader that was delayed for a whole lease between the cut and the write refuses
-    // it. Then the test tries again.
+    // The old leader appends a write before it notices the partition, so the outcome is unknown. If the test
+    // stalls for a whole lease between the partition and the write, the leader rejects the write and the test
+    // retries.
     let (old, other) = timeout(SOON, async {
         loop {
             let old = site.leader().await;
@@ -104,7 +104,7 @@ async fn a_leader_that_is_cut_off_refuses_and_follows_when_it_returns() {
     assert!(matches!(refused, ProposeError::NoQuorum { sent: false, .. }), "{refused:?}");
     site.mend(old);
     site.until(old, "following", |view| has(view, "db") && view.quorum && !view.leads()).await;
-    // Repeated with its request id, the uncertain edit is applied once.
+    // Retried with the same request ID, the uncertain change is applied once.
     assert_eq!(site.put(old, 5, "lost").await, Ok(Ok(Accepted { revision: 2 })));
     site.end().await;
 }
@@ -115,8 +115,10 @@ async fn removing_a_member_that_is_down_works_and_never_below_quorum() {
     let leader = site.leader().await;
     let dead = site.follower().await;
     site.stop(dead).await;
-    site.until(leader, "judging", |view| view.state.members[&agent(dead)].verdict.verdict == Verdict::Down)
-        .await;
+    site.until(leader, "marking the member down", |view| {
+        view.state.members[&agent(dead)].verdict.verdict == Verdict::Down
+    })
+    .await;
     let other = *site.running.keys().find(|number| **number != leader).unwrap();
     let refused = site.remove(leader, agent(other)).await;
     assert_eq!(refused, Err(ProposeError::WouldLoseQuorum { voters: 2, in_touch: 1 }));
@@ -138,12 +140,18 @@ async fn a_member_whose_disk_fails_stops_aloud_and_the_others_go_on() {
     let cause = group.stopped().await.unwrap();
     assert!(cause.contains("closed"), "{cause}");
     let last = group.watch().borrow().clone();
-    assert_eq!((last.leader, last.quorum), (None, false), "it does not go on saying that it leads");
+    assert_eq!(
+        (last.leader, last.quorum),
+        (None, false),
+        "a stopped member must not report itself as the leader"
+    );
     let other = *site.running.keys().find(|number| **number != broken).unwrap();
     assert!(site.put(other, 1, "db").await.unwrap().is_ok());
     // The broken member still listens, but must not look alive.
-    site.until(other, "judging", |view| view.state.members[&agent(broken)].verdict.verdict == Verdict::Down)
-        .await;
+    site.until(other, "marking the member down", |view| {
+        view.state.members[&agent(broken)].verdict.verdict == Verdict::Down
+    })
+    .await;
     site.end().await;
 }
 
@@ -156,7 +164,7 @@ async fn a_leader_whose_word_gets_through_to_nobody_is_followed_by_another() {
     for other in &others {
         site.cut_way(deaf, *other);
     }
-    // It hears the others, and so learns of its successor.
+    // The old leader still receives RPCs, so it learns of its successor.
     let view = site.until(deaf, "following", |view| view.leader.is_some() && !view.leads()).await;
     assert!(view.term > term);
     assert!(site.put(others[0], 1, "db").await.unwrap().is_ok());

@@ -1,4 +1,4 @@
-//! Lost logs: one member's, or permanently the majority's.
+//! Tests for the loss of one member's log, and for quorum recovery.
 
 use std::{fs, sync::Arc, time::Duration};
 
@@ -23,7 +23,7 @@ async fn a_member_that_lost_its_log_is_refused_under_its_old_id() {
     let refused = group.join(&site.peers(), SOON).await;
     let told = matches!(&refused, Err(JoinError::Refused { reason, .. }) if reason.contains("has lost its Raft log"));
     assert!(told, "{refused:?}");
-    // The leader continues to call the wiped member, which accepts nothing.
+    // The leader keeps sending to the wiped member, which accepts nothing.
     let leader = site.leader().await;
     assert!(site.put(leader, 2, "web").await.unwrap().is_ok());
     assert!(!group.has_log());
@@ -70,12 +70,12 @@ async fn a_survivor_becomes_the_group_and_those_that_return_are_shut_out() {
     assert_eq!(
         site.put(1, 1, "db").await,
         Ok(Ok(Accepted { revision: 1 })),
-        "a request from before is known"
+        "request IDs survive the recovery"
     );
     assert_eq!(site.put(1, 2, "web").await, Ok(Ok(Accepted { revision: 2 })));
 
-    // Two of the old three members are a majority of the old group. They decide nothing once they have met
-    // the new group and the gateway confirms its epoch.
+    // The two other members form a majority of the old group. They stop once they have contacted the new
+    // group and the gateway confirms its epoch.
     let returned = Instant::now();
     for number in [2, 3] {
         let group = site.start_at(number, addresses[usize::try_from(number).unwrap() - 1]).await;
@@ -99,7 +99,7 @@ async fn a_survivor_becomes_the_group_and_those_that_return_are_shut_out() {
     drop(out);
     site.stop(3).await;
 
-    // New members get the epoch with the log, and keep it.
+    // New members receive the epoch with the log, and persist it.
     site.join(4).await;
     site.until(4, "a voter", |view| voters(view) == 2 && view.epoch == epoch && !has(view, "old")).await;
     let address = site.stop(4).await;

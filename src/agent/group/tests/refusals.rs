@@ -1,4 +1,4 @@
-//! Calls that no member may answer.
+//! Tests for peer RPCs that a member must reject.
 
 use openraft::{Vote, raft::VoteRequest};
 use tonic::{Code, transport::Channel};
@@ -21,7 +21,7 @@ fn client_of(site: &Site, caller: AgentId) -> PeerClient<Channel> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_of_others_or_for_others_are_refused() {
     let site = Site::of(1).await;
-    // The only member, so that a call without any other error passes.
+    // Call as the only member, so that a correctly addressed RPC succeeds.
     let member = agent(1);
     let mut client = client_of(&site, member);
     let mut code = async |group, from, to| {
@@ -108,7 +108,7 @@ async fn nonsense_is_refused_by_name() {
 async fn a_group_cannot_be_founded_over_another() {
     let mut site = Site::of(2).await;
     site.group(2).found().await.unwrap();
-    // A member is admitted again, not made a second founder.
+    // Bootstrapping an existing member only announces it again.
     assert_eq!(site.group(1).watch().borrow().roles.len(), 2);
     let newcomer = site.start(3).await;
     let nowhere = vec![(agent(1), "127.0.0.1:1".to_owned())];

@@ -1,11 +1,12 @@
-//! Machines that disappear without notice: others replace them, or too many are lost.
+//! Tests for machines that disappear without leaving the group.
 
 use std::time::Duration;
 
 use super::harness::{Site, has, voters};
 use crate::options::Tuning;
 
-/// Like a cloud's instance group, which waits for the new machine and knows nothing of votes.
+/// Replaces machines like a cloud instance group, which waits for each new machine but knows nothing about
+/// Raft.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn machines_replaced_one_by_one_keep_a_majority() {
     let mut site = Site::new();
@@ -23,7 +24,7 @@ async fn machines_replaced_one_by_one_keep_a_majority() {
         })
         .await;
         site.stop(old).await;
-        site.until(new, "rid of the dead one's vote", |view| voters(view) == 3).await;
+        site.until(new, "past demoting the dead voter", |view| voters(view) == 3).await;
     }
     assert!(site.put(12, 1, "db").await.unwrap().is_ok());
     site.until(13, "up to date", |view| has(view, "db")).await;

@@ -1,5 +1,4 @@
-//! Agents with a valid certificate that exceed their rights: revoked agents, new agents, and members that
-//! lie.
+//! Tests for malicious agents with a valid certificate: revoked agents, non-members and lying members.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +27,7 @@ fn client(site: &Site, caller: u64, to: u64) -> PeerClient<Channel> {
     PeerClient::new(Plain(agent(caller).to_string()).channel(agent(to), &address))
 }
 
-/// Stands for election with a term and a log that beat all others.
+/// Requests a vote with a higher term and a longer log than any real member has.
 async fn stand(site: &Site, caller: u64, to: u64) -> Result<(), Status> {
     let (term, candidate) = (site.group(to).watch().borrow().term + 50, agent(caller).number());
     let last_log_id = Some(LogId::new(CommittedLeaderId::new(term, candidate), 1_000_000));
@@ -61,7 +60,7 @@ async fn propose(
     match client(site, caller, to).propose(asked).await?.into_inner().outcome {
         Some(Outcome::Answer(answer)) => match serde_json::from_slice(&answer).unwrap() {
             Told::Answer(answer) => Ok(answer),
-            Told::Barrier { .. } => panic!("nobody asked for that"),
+            Told::Barrier { .. } => panic!("unexpected read index response"),
         },
         other => panic!("{other:?}"),
     }
@@ -81,10 +80,10 @@ async fn of_two_voters_the_revoked_one_gets_no_vote_and_leads_nobody() {
     let mut site = Site::of(2).await;
     assert!(site.put(1, 1, "db").await.unwrap().is_ok());
     site.group(1).inform(&revoking(2)).await.unwrap();
-    // The revoked agent's real program still acts as a member.
+    // The revoked agent's unmodified process still acts as a member.
     let edit = site.put(2, 2, "backdoor").await.unwrap_err();
     assert!(["no_quorum", "timeout"].contains(&edit.reason()), "{edit}");
-    // A manipulated program is refused too, also after the honest member has restarted.
+    // Forged RPCs are rejected too, even after the honest member restarts.
     for round in 0..2 {
         refused(stand(&site, 2, 1).await, "was revoked");
         refused(ping(&site, 2, 1, 1).await, "was revoked");
@@ -126,14 +125,14 @@ async fn a_revoked_member_neither_counts_nor_gets_the_log() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_claim_of_a_later_epoch_ends_nobodys_part() {
     let mut site = Site::of(3).await;
-    // By a voter, and by an agent that only enrolled.
+    // Claims come from voters and from an agent that has only enrolled.
     for (caller, to) in [(2, 1), (2, 3), (3, 2), (9, 1), (9, 2)] {
         for epoch in [1_000_001, u64::MAX] {
             refused(ping(&site, caller, to, epoch).await, "cannot verify the claim");
         }
     }
     assert!(site.put(1, 1, "db").await.unwrap().is_ok());
-    // The claims are not on the disk, either.
+    // The claims have no effect after a restart either.
     let address = site.stop(1).await;
     site.start_at(1, address).await;
     site.until(1, "back", |view| view.quorum && view.trouble.is_empty()).await;
@@ -148,7 +147,8 @@ async fn newcomers_and_members_speak_for_themselves() {
     let weight = || Command::Weight { member: agent(1), weight: 5 };
     let leader = site.leader().await;
     let other = 3 - leader;
-    // A member may pass this on for a gateway, and the log names the member. It may not ask in its own name.
+    // A member may forward this change for a gateway, and the log records that member. It may not make the
+    // change on its own behalf.
     assert!(site.put(other, 1, "db").await.unwrap().is_ok());
     let view = site.until(leader, "up to date", |view| has(view, "db")).await;
     let entry = view.state.history.back().unwrap();
@@ -156,7 +156,7 @@ async fn newcomers_and_members_speak_for_themselves() {
     let own = propose(&site, other, leader, &format!("agent {}", agent(leader)), weight()).await.unwrap();
     assert_eq!(own, Err(Refusal::NotPermitted(agent(other))));
 
-    // An agent that only enrolled gets nothing, even from a member that is alone and may be out of date.
+    // A non-member is rejected even by a member that is alone and may be stale.
     refused(ping(&site, 9, leader, 0).await, "not a member");
     site.stop(other).await;
     site.until(leader, "alone", |view| !view.quorum).await;
@@ -218,7 +218,7 @@ async fn a_term_that_cannot_be_true_ends_no_elections() {
     site.end().await;
 }
 
-/// The members that the returning one knows no longer lead, but name the leader.
+/// The peers that the returning member knows are followers, and vouch for the new leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_was_away_follows_a_leader_that_it_does_not_know() {
     let mut site = Site::of(3).await;
@@ -235,7 +235,7 @@ async fn who_was_away_follows_a_leader_that_it_does_not_know() {
     site.end().await;
 }
 
-/// No member that the returning one knows is left. The gateway names the voters.
+/// None of the peers that the returning member knows is left, so the gateway supplies the voters.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_was_away_while_all_others_were_replaced_follows_whom_the_gateway_names() {
     let mut site = Site::of(3).await;

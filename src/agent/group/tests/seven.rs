@@ -1,4 +1,4 @@
-//! More members than votes.
+//! Tests for groups with more members than the maximum number of voters.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ async fn of_seven_members_five_vote_and_one_that_waits_takes_a_dead_ones_place()
     }
     let settled = |view: &GroupView| view.roles.len() == 7 && voters(view) == 5;
     let view = site.until(1, "five of seven with a vote", settled).await;
-    assert!(site.put(7, 1, "db").await.unwrap().is_ok(), "one without a vote takes edits, too");
+    assert!(site.put(7, 1, "db").await.unwrap().is_ok(), "a learner forwards changes");
     for number in 1..=7 {
         site.until(number, "up to date", |view| has(view, "db")).await;
     }

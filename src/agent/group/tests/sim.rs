@@ -1,17 +1,15 @@
-//! Whole members on simulated hosts and a simulated network: real Raft, real gRPC, disks in memory, and a
-//! clock that runs as fast as the processor allows.
+//! Simulation tests: real Raft and gRPC on a simulated network and clock, with in-memory disks.
 //!
 //! ```text
 //!  faults ──▶ turmoil: partitions, delays, crashes ──▶ host (Group, tonic server and client, disk in memory) × 3 or 5
-//!                                                       │ edits, reads         │ what it shows
+//!                                                       │ edits, reads         │ published state
 //!                                                       └──────▶ oracle ◀──────┘
 //! ```
-//! `storms` plays `WARREN_SIM_SEEDS` seeds, from `WARREN_SIM_FROM` on. A seed fixes the faults and the
-//! network's delays, but not everything: members draw their own waits, and tokio the order of its branches.
-//! So a seed that failed may need some attempts to fail again.
+//! The test runs `WARREN_SIM_SEEDS` seeds, starting at `WARREN_SIM_FROM`. A seed fixes the faults and the
+//! network delays, but not the members' random timers or tokio's branch order. A failing seed may therefore
+//! need several runs to fail again.
 //!
-//! Other tests cover what is missing here: TLS (its sockets belong to the agent), and the log's thread and
-//! file (crash.rs). Here a crash leaves what was synced.
+//! Other tests cover TLS, the writer thread and the real database file (`store/tests/crash.rs`).
 
 mod faults;
 mod host;
@@ -25,11 +23,11 @@ use turmoil::Sim;
 
 use self::{faults::Faults, host::Host, oracle::Oracle};
 
-/// Seeds that every run of the tests plays.
+/// Default number of seeds.
 const SEEDS: u64 = 4;
-/// How long faults occur, in simulated time.
+/// How long faults are injected, in simulated time.
 const STORM: Duration = Duration::from_secs(10);
-/// How long the group may take afterwards until all members agree.
+/// How long the group may take to form, and to converge after the faults.
 const CALM: Duration = Duration::from_secs(60);
 const TICK: Duration = Duration::from_millis(4);
 
@@ -37,7 +35,7 @@ fn number(variable: &str, default: u64) -> u64 {
     std::env::var(variable).map_or(default, |text| text.parse().expect("a number"))
 }
 
-/// Plays one seed.
+/// Runs the simulation for one seed. Returns a summary, or a description of the violation.
 fn storm(seed: u64) -> Result<String, String> {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut sim = turmoil::Builder::new()
@@ -67,7 +65,7 @@ fn storm(seed: u64) -> Result<String, String> {
     }
     faults.end(&mut sim, &hosts);
     oracle.end_of_storm();
-    // Readers see an edit a moment after its author gets the answer.
+    // A change appears in the view shortly after it is acknowledged.
     let shown = || hosts[0].state().revision >= oracle.floor();
     until(&mut sim, &hosts, &oracle, CALM, || oracle.settled() && shown() && host::agree(&hosts))
         .map_err(|error| format!("{error}\nfaults: {}", faults.told()))?;

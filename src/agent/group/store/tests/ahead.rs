@@ -1,4 +1,4 @@
-//! Snapshots from the leader that reach further than the log.
+//! Tests for installing a snapshot that extends beyond the local log.
 
 use std::pin::pin;
 
@@ -18,7 +18,7 @@ use crate::store::{
 
 const END: u64 = 20;
 
-/// A log that ends at entry 5.
+/// Opens a store whose log ends at entry 5.
 async fn short(dir: &tempfile::TempDir) -> Store {
     let mut store = open(dir.path(), GROUP, ME).unwrap();
     store.log.blocking_append((0..=5).map(entry)).await.unwrap();
@@ -37,7 +37,7 @@ async fn nothing_is_purged_before_its_snapshot_is_on_the_disk() {
     let mut log = store.log.clone();
     let mut purging = pin!(log.purge(at(END)));
     assert!(poll!(&mut purging).is_pending());
-    // Steps are written in order: a purge that was queued would be on disk now. Then the agent is killed.
+    // Writes are ordered, so a queued purge would be on disk after this vote. Closing then simulates a kill.
     store.log.save_vote(&Vote::new(3, 7)).await.unwrap();
     store.writer.close().await;
     assert!(purging.await.is_err());

@@ -1,4 +1,4 @@
-//! The file stays small, however many changes were written.
+//! Tests that log compaction keeps the database file small.
 
 use openraft::{
     EntryPayload, RaftSnapshotBuilder,
@@ -20,7 +20,7 @@ const CHANGES: u64 = 100_000;
 const BATCH: u64 = 500;
 const BYTES_MAX: u64 = 8 << 20;
 
-/// One of a few resources moves to another port.
+/// Returns an entry that changes the port of one of ten resources.
 fn change(index: u64) -> Entry {
     let target = format!("db-{}.corp.example:{}", index % 10, 1 + index % 60_000);
     let resource = Resource::new(target.parse().unwrap());

@@ -1,5 +1,4 @@
-//! Crashes at every point. The disk may lose any part of what was not synced, but must keep everything that
-//! was acknowledged.
+//! Crash and disk-full tests. The disk may lose any unsynced data, but acknowledged writes must survive.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -22,11 +21,10 @@ use crate::store::{
     writer::Writer,
 };
 
-/// A disk writes a sector of this size completely or not at all.
+/// Size of the unit that a disk writes atomically, in bytes.
 const SECTOR: usize = 512;
 
-/// A disk in memory. A power cut leaves the image of the last sync and any part of later writes. After
-/// `syncs_left` syncs the disk fails permanently.
+/// An in-memory disk that simulates power loss and a full disk. After `syncs_left` syncs, every sync fails.
 #[derive(Debug, Clone)]
 pub(crate) struct Fragile(Arc<Mutex<Image>>);
 
@@ -34,11 +32,11 @@ pub(crate) struct Fragile(Arc<Mutex<Image>>);
 struct Image {
     now: Vec<u8>,
     synced: Vec<u8>,
-    /// Since the last sync.
+    /// Writes since the last sync, as offset and data.
     written: Vec<(usize, Vec<u8>)>,
     resized: bool,
     syncs_left: usize,
-    /// A longer file is refused.
+    /// The file cannot grow beyond this length.
     len_max: usize,
     fails_as: io::ErrorKind,
 }
@@ -59,7 +57,7 @@ impl Fragile {
         })))
     }
 
-    /// The image of the last sync, with a random choice of the sectors written since.
+    /// Returns the contents at the last sync, plus a random subset of the sectors written since.
     pub(crate) fn after_power_cut(&self, rng: &mut impl Rng) -> Vec<u8> {
         let image = self.0.lock();
         let mut left = image.synced.clone();
@@ -75,7 +73,7 @@ impl Fragile {
         left
     }
 
-    /// The disk after its program was killed: the operating system still has all writes.
+    /// Returns the contents after the process is killed, which loses no writes.
     fn after_kill(&self) -> Vec<u8> {
         self.0.lock().now.clone()
     }
@@ -136,7 +134,7 @@ impl StorageBackend for Fragile {
 #[derive(Debug, Default)]
 struct Acknowledged {
     last: Option<u64>,
-    /// Entries from this index on were to be removed, and may or may not be gone.
+    /// Start of a truncation that may or may not have reached the disk.
     cutting: Option<u64>,
     vote: Option<Vote<u64>>,
     purged: Option<u64>,
@@ -219,7 +217,7 @@ async fn what_was_acknowledged_survives_a_power_cut_at_any_sync() {
     assert!(failures > 60, "the disk failed only {failures} times while it was written to");
 }
 
-/// A crash between any two writes leaves all steps of a transaction or none.
+/// A crash between any two writes leaves either all operations of a transaction or none.
 #[test]
 fn a_transaction_is_whole_or_not_there() {
     let saved = Saved::new(&openraft::SnapshotMeta::default(), Bytes::from_static(b"x")).unwrap();
@@ -280,7 +278,7 @@ async fn a_stop_does_not_wait_for_space() {
     });
     wait_for(|| writer.trouble().is_some()).await;
     writer.close().await;
-    assert!(filling.await.unwrap().is_err(), "what was not written is not acknowledged");
+    assert!(filling.await.unwrap().is_err(), "an unwritten entry must not be acknowledged");
 }
 
 #[tokio::test]
@@ -292,7 +290,7 @@ async fn a_failed_sync_ends_all_writing_even_if_it_says_that_the_disk_is_full() 
     (backend.0.lock().fails_as, backend.0.lock().syncs_left) = (io::ErrorKind::StorageFull, 0);
     assert!(log.blocking_append([entry(1)]).await.is_err());
     backend.0.lock().syncs_left = usize::MAX;
-    assert!(log.blocking_append([entry(2)]).await.is_err(), "no later sync proves anything");
+    assert!(log.blocking_append([entry(2)]).await.is_err(), "a failed sync is permanent");
     assert!(writer.trouble().is_some());
 }
 

@@ -1,4 +1,4 @@
-//! Disks that changed data: it is refused, never read as something else.
+//! Tests that a corrupt database file is rejected and never misread.
 
 use openraft::{
     RaftLogReader, RaftSnapshotBuilder, Vote,
@@ -8,7 +8,7 @@ use openraft::{
 use super::{GROUP, ME, at, entry};
 use crate::store::{FILE, OpenError, open};
 
-/// A file with everything that a member keeps, closed normally.
+/// Returns a cleanly closed database file with a vote, entries, a snapshot and a commit index.
 async fn written() -> (tempfile::TempDir, Vec<u8>) {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path(), GROUP, ME).unwrap();
@@ -23,7 +23,7 @@ async fn written() -> (tempfile::TempDir, Vec<u8>) {
     (dir, bytes)
 }
 
-/// Describes what a file with these bytes contains.
+/// Opens a database file with these bytes, and returns its contents as text.
 async fn read(bytes: &[u8]) -> Result<String, OpenError> {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join(FILE), bytes).unwrap();

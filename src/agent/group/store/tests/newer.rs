@@ -1,4 +1,4 @@
-//! Logs that newer programs wrote.
+//! Tests for opening a log that a newer version wrote.
 
 use openraft::storage::RaftLogStorageExt;
 use warren_core::state::Level;

@@ -1,4 +1,4 @@
-//! Which faults occur, and when.
+//! Injects random partitions, delays and crashes into the simulation.
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,7 +24,7 @@ impl Faults {
         self.told.join(", ")
     }
 
-    /// Causes the next fault when it is due.
+    /// Injects the next fault if it is due.
     pub(super) fn act(&mut self, sim: &mut Sim<'_>, hosts: &[Arc<Host>]) {
         if sim.elapsed() < self.next {
             return;
@@ -70,7 +70,7 @@ impl Faults {
         self.told.push(format!("{:.1} s {done}", sim.elapsed().as_secs_f64()));
     }
 
-    /// Repairs everything.
+    /// Heals all partitions and restarts all crashed hosts.
     pub(super) fn end(&mut self, sim: &mut Sim<'_>, hosts: &[Arc<Host>]) {
         self.repair(sim);
         sim.set_max_message_latency(Duration::from_millis(10));

@@ -1,4 +1,5 @@
-//! One host: a member, a disk that outlives the member, and a client that edits and reads through the member.
+//! A simulated host: a member, a disk that survives crashes, and a client that writes and reads through the
+//! member.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -26,7 +27,7 @@ use crate::{
 };
 
 const GROUP: GroupId = GroupId::from_random(1);
-/// Different resources that edits set: few, so that the state stays small.
+/// Number of distinct resources that the client edits. Few, so that the state stays small.
 const THINGS: u64 = 20;
 const PATIENCE: Duration = Duration::from_secs(2);
 
@@ -40,7 +41,7 @@ pub(super) struct Host {
     shows: Mutex<Option<Shows>>,
 }
 
-/// What a running member shows.
+/// Receivers for a running member's Raft metrics and view.
 struct Shows {
     raft: watch::Receiver<Metrics>,
     view: watch::Receiver<Arc<GroupView>>,
@@ -69,7 +70,7 @@ impl Host {
         self.shows.lock().is_some()
     }
 
-    /// The power is cut: what was not synced may be gone.
+    /// Simulates a power loss, which may drop unsynced writes.
     pub(super) fn lose_power(&self, rng: &mut impl Rng) {
         *self.shows.lock() = None;
         let mut disk = self.disk.lock();
@@ -77,7 +78,7 @@ impl Host {
         *disk = Fragile::new(left, usize::MAX);
     }
 
-    /// Everything that a host does from its start on.
+    /// Starts the member, joins the group and runs the client until the host crashes.
     pub(super) async fn run(self: Arc<Self>) -> turmoil::Result {
         let starts = {
             let mut starts = self.starts.lock();
@@ -95,7 +96,7 @@ impl Host {
             data_dir: PathBuf::new(),
             profile: Profile::Lan,
         };
-        // Snapshots come often, so that members that were away get one.
+        // Snapshot often, so that returning members need one.
         let tuning = Tuning { snapshot_every: 40, log_keep: 10, ..Tuning::default() };
         let group = Group::on(options, Arc::new(Dialer(self.agent())), tuning, store).await?;
         let (raft, view) = (group.raft().metrics(), group.watch());
@@ -148,7 +149,7 @@ impl Host {
             let edit = self.oracle.begin();
             let command = put(&format!("r{}", edit % THINGS), &format!("db:{}", edit + 1));
             let request = RequestId(edit.into());
-            // Repeat the edit with the same id while its outcome is unknown. It is still made only once.
+            // Retry with the same ID while the outcome is unknown. The edit must still be applied only once.
             let mut answer = group.propose(request, &edit.to_string(), command.clone(), PATIENCE).await;
             for _ in 0..rng.random_range(0..4) {
                 if !answer.as_ref().is_err_and(crate::ProposeError::may_still_be_applied) {
@@ -173,7 +174,7 @@ impl Host {
         }
     }
 
-    /// Tells the oracle what this member shows.
+    /// Reports this member's leadership and state to the oracle.
     pub(super) fn observe(&self) {
         let mut shows = self.shows.lock();
         let Some(Shows { raft, view }) = shows.as_mut() else { return };
@@ -192,7 +193,7 @@ impl Host {
         self.look(|view| view.state.clone()).unwrap_or_default()
     }
 
-    /// The number of voters in this member's view.
+    /// Returns the number of voters in this member's view.
     pub(super) fn votes_of(&self) -> u64 {
         self.look(|view| voters(view) as u64).unwrap_or(0)
     }
@@ -210,7 +211,7 @@ impl Host {
     }
 }
 
-/// Whether all members run, follow one leader, and have the same state.
+/// Returns whether all members are running, follow one leader and have the same state.
 pub(super) fn agree(hosts: &[Arc<Host>]) -> bool {
     let place =
         |host: &Arc<Host>| host.look(|view| (view.leader, view.applied, view.state.clone(), view.quorum));

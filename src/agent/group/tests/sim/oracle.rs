@@ -1,4 +1,5 @@
-//! What must hold despite all faults.
+//! Checks the safety properties that must hold under any faults: one leader per term, one history, no lost
+//! writes and no stale reads.
 
 use std::collections::BTreeMap;
 
@@ -10,14 +11,14 @@ use warren_core::{
 
 use crate::ProposeError;
 
-/// Records every edit and everything that members show.
+/// Records every edit and every state that a member publishes.
 #[derive(Debug, Default)]
 pub(super) struct Oracle(Mutex<Book>);
 
 #[derive(Debug, Default)]
 struct Book {
     edits: BTreeMap<u64, Outcome>,
-    /// Which edit made each revision, by the first member that showed it.
+    /// The edit that produced each revision.
     history: BTreeMap<Revision, u64>,
     leaders: BTreeMap<u64, AgentId>,
     reads: u64,
@@ -27,12 +28,12 @@ struct Book {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outcome {
-    /// Under way, or its caller died.
+    /// In progress, or its client crashed.
     Open,
     Acknowledged(Revision),
-    /// Refused permanently: the edit must never appear.
+    /// Definitely failed, so the edit must never be applied.
     Refused,
-    /// The edit may or may not appear.
+    /// The edit may or may not be applied.
     Unknown,
 }
 
@@ -50,7 +51,7 @@ impl Book {
 }
 
 impl Oracle {
-    /// Number of a new edit; every one sets something that was never set before.
+    /// Registers a new edit and returns its unique number.
     pub(super) fn begin(&self) -> u64 {
         let mut book = self.0.lock();
         let edit = book.edits.len() as u64 + 1;
@@ -71,7 +72,7 @@ impl Oracle {
         self.0.lock().wrong(format!("edit {edit} was refused: {why}"));
     }
 
-    /// The lowest revision that a read may show if it begins now.
+    /// Returns the lowest revision that a linearizable read starting now may return.
     pub(super) fn floor(&self) -> Revision {
         self.0.lock().acknowledged().map(|(_, revision)| revision).max().unwrap_or(0)
     }
@@ -92,8 +93,8 @@ impl Oracle {
         }
     }
 
-    /// Checks a state that a member shows. All members' states must be prefixes of one history that contains
-    /// each edit once.
+    /// Checks a member's state. All states must be prefixes of one history that contains each edit at most
+    /// once.
     pub(super) fn shows(&self, member: AgentId, state: &GroupState) {
         let mut book = self.0.lock();
         for entry in &state.history {
@@ -116,12 +117,12 @@ impl Oracle {
         }
     }
 
-    /// From now on edits must succeed.
+    /// Records that fault injection has ended, so edits must succeed from now on.
     pub(super) fn end_of_storm(&self) {
         self.0.lock().stormy = Some(true);
     }
 
-    /// An edit that was made after the storm is acknowledged.
+    /// Records that an edit started after the faults was acknowledged.
     pub(super) fn recovered(&self) {
         let mut book = self.0.lock();
         if book.stormy == Some(true) {
@@ -129,12 +130,12 @@ impl Oracle {
         }
     }
 
-    /// Whether the storm is over.
+    /// Returns whether fault injection has ended.
     pub(super) fn is_calm(&self) -> bool {
         self.0.lock().stormy.is_some()
     }
 
-    /// Whether new edits should still be made.
+    /// Returns whether clients should keep making edits.
     pub(super) fn wants_edits(&self) -> bool {
         self.0.lock().stormy != Some(false)
     }
@@ -157,7 +158,7 @@ impl Oracle {
         )
     }
 
-    /// The final check, with the state that all members have.
+    /// Checks the converged state against the outcome of every edit.
     pub(super) fn judge(&self, state: &GroupState) -> Result<String, String> {
         let book = self.0.lock();
         let made: BTreeMap<u64, Revision> =
