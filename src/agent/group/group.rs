@@ -274,8 +274,8 @@ impl Group {
     /// Fails if no leader confirms its quorum within `timeout`, or if Raft has stopped.
     pub async fn read_linearizable(&self, timeout: Duration) -> Result<Arc<GroupState>, ProposeError> {
         let deadline = Instant::now() + timeout;
-        let index = match self.ask(Ask::Barrier, None, deadline).await? {
-            Told::Barrier { index } => index,
+        let index = match self.ask(Ask::ReadIndex, None, deadline).await? {
+            Told::ReadIndex { index } => index,
             Told::Answer(_) => return Err(ProposeError::NoLeader),
         };
         let mut current = self.member.current.clone();
@@ -379,7 +379,7 @@ impl Group {
         let told = self.ask(ask, warrant, deadline).await;
         let result = told.and_then(|told| match told {
             Told::Answer(answer) => Ok(answer),
-            Told::Barrier { .. } => Err(ProposeError::NoLeader),
+            Told::ReadIndex { .. } => Err(ProposeError::NoLeader),
         });
         metrics::counter!(GROUP_PROPOSALS_TOTAL, "result" => propose::result_word(&result)).increment(1);
         result

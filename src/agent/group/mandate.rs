@@ -36,7 +36,7 @@ pub(crate) fn is_own(author: &str) -> bool {
 pub(crate) fn admit(ask: Ask, by: Asker, state: &GroupState) -> Result<Ask, Refusal> {
     let Asker { agent: from, for_gateway } = by;
     match ask {
-        Ask::Barrier => Ok(ask),
+        Ask::ReadIndex => Ok(ask),
         Ask::Remove { request, author, member } if is_own(&author) && member == from => {
             Ok(Ask::Remove { request, author: sign(from), member })
         }
@@ -155,7 +155,7 @@ mod tests {
         match admit(ask, Asker { agent: ME, for_gateway: true }, state).map_err(|refusal| refusal.reason())? {
             Ask::Propose(proposal) => Ok((proposal.author, proposal.through)),
             Ask::Remove { author, .. } => Ok((author, None)),
-            Ask::Barrier => panic!("unexpected read index request"),
+            Ask::ReadIndex => panic!("unexpected read index request"),
         }
     }
 

@@ -140,7 +140,7 @@ pub(crate) async fn decide(
         Ask::Remove { request, author, member: leaver } => {
             change::remove(member, request, &author, leaver, deadline).await.map(Told::Answer)
         }
-        Ask::Barrier => barrier(member, deadline).await.map(|index| Told::Barrier { index }),
+        Ask::ReadIndex => barrier(member, deadline).await.map(|index| Told::ReadIndex { index }),
     }
 }
 

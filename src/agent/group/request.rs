@@ -21,7 +21,7 @@ pub(crate) enum Ask {
         member: AgentId,
     },
     /// Asks for the log index that a member must apply before it serves a linearizable read.
-    Barrier,
+    ReadIndex,
 }
 
 /// The leader's response. Sent as JSON.
@@ -29,7 +29,7 @@ pub(crate) enum Ask {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Told {
     Answer(Answer),
-    Barrier { index: u64 },
+    ReadIndex { index: u64 },
 }
 
 /// Why one attempt to get a decision from the leader failed.
@@ -132,7 +132,7 @@ mod tests {
             Proposal { request: RequestId(1), author: "ann".into(), through: None, at_ms: 2, command };
         let json = serde_json::to_string(&Ask::Propose(proposal.clone())).unwrap();
         assert!(matches!(serde_json::from_str(&json).unwrap(), Ask::Propose(read) if read == proposal));
-        let json = serde_json::to_string(&Ask::Barrier).unwrap();
-        assert_eq!(json, "\"barrier\"");
+        let json = serde_json::to_string(&Ask::ReadIndex).unwrap();
+        assert_eq!(json, "\"read_index\"");
     }
 }

@@ -46,7 +46,7 @@ const OWNER: &str = "owner";
 const VOTE: &str = "vote";
 const PURGED: &str = "purged";
 const COMMITTED: &str = "committed";
-const SAID: &str = "said";
+const SAID: &str = "trust";
 const SNAPSHOT_META: &str = "snapshot-meta";
 const SNAPSHOT_DATA: &str = "snapshot-data";
 

@@ -122,7 +122,7 @@ impl LogStore {
         if self.memory.lock().said == said {
             return Ok(());
         }
-        let bytes = json("said", &said).map_err(Arc::new)?;
+        let bytes = json("trust", &said).map_err(Arc::new)?;
         self.writer.durable(Step::Said(bytes)).await?;
         self.memory.lock().said = said;
         Ok(())

@@ -50,7 +50,7 @@ async fn raft_calls_of_those_that_are_no_members_change_nothing() {
     assert_eq!(client.append(message).await.unwrap_err().code(), Code::PermissionDenied);
     let proposal = v1::PeerProposal {
         envelope: envelope(site.id, stranger, agent(1)),
-        proposal: bytes::Bytes::from_static(b"\"barrier\""),
+        proposal: bytes::Bytes::from_static(b"\"read_index\""),
         timeout_ms: 1_000,
         ..Default::default()
     };

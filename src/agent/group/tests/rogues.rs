@@ -60,7 +60,7 @@ async fn propose(
     match client(site, caller, to).propose(asked).await?.into_inner().outcome {
         Some(Outcome::Answer(answer)) => match serde_json::from_slice(&answer).unwrap() {
             Told::Answer(answer) => Ok(answer),
-            Told::Barrier { .. } => panic!("unexpected read index response"),
+            Told::ReadIndex { .. } => panic!("unexpected read index response"),
         },
         other => panic!("{other:?}"),
     }
