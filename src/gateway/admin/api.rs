@@ -1,4 +1,4 @@
-//! The admin API, limited to what one user may do.
+//! The operations that the gRPC services share, restricted to the scope of one user.
 
 use std::sync::Arc;
 
@@ -20,17 +20,17 @@ pub(crate) mod status;
 
 use scoped_store::Records;
 
-/// Answers one call.
+/// The admin API as seen by one user, for one request.
 #[derive(Debug, Clone)]
 pub(crate) struct Api {
     pub(crate) context: Live,
     pub(crate) records: Records,
-    /// For the entry in the audit.
+    /// Collects details for the request's audit entry.
     pub(crate) notes: Notes,
 }
 
-/// What a gateway works with, except its store and its sessions: these are available through [`Records`]
-/// only.
+/// The gateway components that handlers may use directly. The store and the session log are missing on
+/// purpose: they are reachable only through [`ScopedStore`].
 #[derive(Debug, Clone)]
 pub(crate) struct Live {
     pub(crate) registry: Registry,

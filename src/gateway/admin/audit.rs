@@ -1,4 +1,4 @@
-//! The audit: who changed what.
+//! Writes audit log entries for API requests and sign-ins.
 
 use warren_store::{
     AuditRecord, UserRecord,
@@ -15,8 +15,8 @@ pub(super) use details::{Noted, Notes};
 const ANONYMOUS: &str = "(anonymous)";
 
 impl Door {
-    /// Records what a user did or tried to do. The rate of failures is limited: repeated ones would push all
-    /// other entries out of the audit.
+    /// Records an action that `user` performed or attempted. Entries for failures are rate-limited, so that
+    /// they cannot flood the audit log.
     pub(super) async fn write_down(
         &self,
         user: &UserRecord,
@@ -42,7 +42,8 @@ impl Door {
         audit::add(&self.context.store, entry).await;
     }
 
-    /// Records a sign-in that identified no user, within a rate limit. Only users without a scope see the entry.
+    /// Records a sign-in that identified no user, subject to a rate limit. Only users with global scope can
+    /// see the entry.
     pub(super) async fn record_failed_sign_in(&self, method: &str, reason: &str) {
         let Some(suppressed) = audit::caller().and_then(|from| self.sample_sign_in_failure(from.ip())) else {
             return;

@@ -1,4 +1,4 @@
-//! Identifies the user who calls and checks the user's rights, before the request's body is read.
+//! Authenticates and authorizes API requests before their body is read.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -19,17 +19,17 @@ use warren_store::{UserRecord, clock::now_s};
 
 use crate::{audit, error::Problem, methods, state::Door};
 
-/// A call is given up after this, its body included. Longer than any change of a group may take.
+/// Deadline for an authenticated request, including its body. It exceeds the timeout of any proposal.
 pub(super) const CALL_MAX: Duration = Duration::from_secs(30);
-/// What unknown clients get: enough for a slow network.
+/// Deadline for authentication, and for a whole request that needs no API token.
 const STRANGER_MAX: Duration = Duration::from_secs(10);
-/// The longest bearer token that is checked, in bytes.
+/// Maximum length of a bearer token, in bytes. Longer ones are rejected without a lookup.
 const BEARER_BYTES_MAX: usize = 256;
 /// Path prefix of gRPC health checking and reflection, which need no token.
 const STANDARD_SERVICES: &str = "/grpc.";
 const PACKAGE: &str = "/warren.v1.";
 
-/// The calling user; handlers find this in the extensions of their request.
+/// The authenticated user, as a request extension.
 #[derive(Debug, Clone)]
 pub(super) struct Actor(pub(super) UserRecord);
 
@@ -43,12 +43,12 @@ impl Actor {
     }
 }
 
-/// In the extensions of a call without an API token. Its handler cancels this once the whole request has arrived,
-/// which exempts the call from eviction.
+/// A request extension for methods that need no API token. The handler cancels it once the whole request has
+/// arrived, which exempts the request from eviction.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Received(pub(super) CancellationToken);
 
-/// Lets a request through to the services, or answers it.
+/// Middleware that passes authorized requests on to the services and rejects all others.
 pub(super) async fn guard(State(door): State<Door>, request: Request, next: Next) -> Response {
     let Some(caller) = request.extensions().get::<Requester>().cloned() else {
         return refuse(no_caller());
@@ -74,7 +74,8 @@ async fn judge(door: Door, caller: Requester, mut request: Request, next: Next) 
     }
 }
 
-/// Serves a call that needs no API token. A registration token is in the body, so the body must be read first.
+/// Serves a method that needs no API token. A registration token is in the body, so the body must be read
+/// before the client is known.
 async fn serve_anonymous(door: &Door, from: IpAddr, mut request: Request, next: Next) -> Response {
     let (ticket, received) = (door.anonymous_calls.admit(from), Received::default());
     request.extensions_mut().insert(received.clone());
@@ -86,8 +87,8 @@ async fn serve_anonymous(door: &Door, from: IpAddr, mut request: Request, next: 
     }
 }
 
-/// Judges a request as the guard would judge a call of `method`, for work that comes before the call. Returns the user and
-/// the token.
+/// Authorizes a request for `method` outside the middleware, for work that precedes the gRPC call. Returns
+/// the user and the bearer token.
 pub(super) async fn identify(
     door: &Door,
     head: &Parts,
@@ -102,7 +103,7 @@ pub(super) async fn identify(
     Ok((user, token.unwrap_or_default().to_owned()))
 }
 
-/// `Service/Method`; empty for a path outside this API.
+/// Returns `Service/Method`, or an empty string for a path outside this API.
 pub(super) fn method_of(uri: &Uri) -> &str {
     uri.path().strip_prefix(PACKAGE).unwrap_or_default()
 }
@@ -115,7 +116,7 @@ async fn admit(door: &Door, method: &str, bearer: Option<&str>) -> Result<UserRe
     let is_well_formed = bearer.len() <= BEARER_BYTES_MAX && bearer.starts_with(secret::PREFIX);
     let owner = if is_well_formed { door.tokens.find(&secret::hash_secret(bearer)).await? } else { None };
     let found = match owner {
-        // The look-up by hash tells a guesser nothing about the token, and this last comparison takes constant time.
+        // The lookup by hash reveals nothing about the token, and this comparison takes constant time.
         Some(TokenOwner::User(user)) => user.end_of(|hash| secret::matches(bearer, hash)).zip(Some(user)),
         Some(TokenOwner::Caller(_)) => {
             door.record_failed_sign_in("token", "caller token used with the admin API").await;
@@ -145,7 +146,7 @@ async fn admit(door: &Door, method: &str, bearer: Option<&str>) -> Result<UserRe
     Err(Problem::new(Code::PermissionDenied, "permission_denied", refusal))
 }
 
-/// The token in an `authorization` header.
+/// Extracts the token from an `Authorization: Bearer` header value (RFC 6750, section 2.1).
 pub(super) fn bearer(header: Option<&str>) -> Option<&str> {
     let (scheme, token) = header?.split_once(' ')?;
     scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
@@ -179,7 +180,7 @@ fn refuse(problem: Problem) -> Response {
     failed(problem)
 }
 
-/// The answer to a call that failed.
+/// Encodes an error as a gRPC response.
 pub(super) fn failed(problem: Problem) -> Response {
     Status::from(problem).into_http::<Body>().map(axum::body::Body::new)
 }

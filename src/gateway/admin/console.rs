@@ -1,4 +1,4 @@
-//! The console: pages for people at the gateway's URL. They are plain files that use the REST API with the user's token.
+//! Serves the web console, a set of static files that call the REST API with the user's token.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use axum::{
     routing::{any, get},
 };
 
-/// Nothing from elsewhere runs, and no other page may show these.
+/// Allows no third-party content and no framing.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
                       form-action 'none'; frame-ancestors 'none'";
 
@@ -26,7 +26,7 @@ macro_rules! files {
 
 const INDEX: &str = "index.html";
 
-/// Name and content, the index first.
+/// The name and content of each file. The index page comes first.
 const FILES: [(&str, &str); 21] = files![
     "index.html",
     "style.css",
@@ -58,14 +58,14 @@ pub(super) fn router(sign_in_url: Option<&str>) -> Router {
         .route("/console/", get(async move || file("index.html", index.to_string(), "no-cache")))
         .route("/console/{*path}", any(async || (StatusCode::NOT_FOUND, "not found\n")));
     for (name, content) in FILES.into_iter().filter(|(name, _)| *name != INDEX) {
-        // Another version of the gateway has other files.
+        // Browsers must revalidate, because the files change when the gateway is upgraded.
         let answer = get(async move || file(name, content, "no-cache"));
         router = router.route(&format!("/console/{name}"), answer);
     }
     router
 }
 
-/// The console, which is told something by its `meta` elements.
+/// Renders the index page with a `<meta name="warren-NAME">` element for each name and value in `meta`.
 pub(super) fn page(told: &[(&str, &str)], cache: &'static str) -> impl IntoResponse {
     file(INDEX, index(told), cache)
 }
@@ -79,13 +79,13 @@ fn index(told: &[(&str, &str)]) -> String {
     told.fold(index.to_owned(), |page, told| page.replacen("</head>", &told, 1))
 }
 
-/// One of the console's files, for another page that uses it.
+/// Serves one of the console's files by name, for other pages that reuse it. An unknown name has no content.
 pub fn part(name: &str) -> Response {
     let content = FILES.into_iter().find(|(known, _)| *known == name).map_or("", |(_, content)| content);
     file(name, content, "no-cache")
 }
 
-/// A file of a page, with headers that keep strangers out of it.
+/// Builds the response for a static file, with its content type and security headers.
 pub fn file(name: &str, content: impl IntoResponse, cache: &'static str) -> Response {
     let kind = match name.rsplit_once('.') {
         Some((_, "html")) => "text/html; charset=utf-8",

@@ -10,22 +10,22 @@ use warren_identity::TokenKey;
 use warren_proxy::{ingress::Ingress, neighbours::Neighbours, registry::Registry, sessions::SessionLog};
 use warren_store::Store;
 
-/// Everything that the services use.
+/// The gateway components that the admin API, the console and enrollment use.
 #[derive(Debug, Clone)]
 pub struct Context {
     pub store: Store,
     pub registry: Registry,
     pub ingress: Ingress,
     pub sessions: SessionLog,
-    /// Other gateways, which answer for groups without a tunnel here.
+    /// Peer gateways, which serve requests for groups that have no tunnel here.
     pub neighbours: Neighbours,
-    /// This gateway's id.
+    /// This gateway's ID.
     pub gateway: GatewayId,
     pub authority: Ca,
     pub tokens: Arc<TokenKey>,
     pub config: Arc<GatewayConfig>,
-    /// Who is told of trouble.
+    /// The receivers of alert notifications.
     pub receivers: Receivers,
-    /// The gateway takes nothing new from then on.
+    /// Canceled when the gateway starts to drain.
     pub drain: CancellationToken,
 }

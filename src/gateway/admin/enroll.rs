@@ -1,8 +1,9 @@
-//! Enrollment: how a new machine with a token becomes an agent, renews its certificate and finds its group.
+//! The `Enrollment` service: agents use it to exchange a registration token for a certificate, renew the
+//! certificate and discover their group.
 //!
-//! Anyone on the network can call this service. So each call is limited in time and size, and reaches the store only
-//! with a token or certificate that a gateway signed. The rate limit applies to each credential separately.
-//! Every refusal has an identifier in `warren-reason`.
+//! Anyone on the network can call this service. Each request is therefore limited in time and size, and
+//! reaches the store only with a token or certificate that a gateway signed. Each credential has its own rate
+//! limit. Every rejection has a reason code in `warren-reason`.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -47,16 +48,16 @@ mod audit_dedup;
 
 use audit_dedup::Repeats;
 
-/// The largest enrolment request, in bytes: a token and a certificate request with room to spare.
+/// Maximum request size in bytes, which is ample for a token and a CSR.
 pub(crate) const REQUEST_BYTES_MAX: usize = 32 * 1024;
 
-/// The reason while an agent waits until people approve it.
+/// The reason code while an agent awaits an admin's approval.
 const AWAITING: &str = "awaiting_approval";
 const NAME_BYTES_MAX: usize = 253;
 const VERSION_BYTES_MAX: usize = 64;
 const ADDRESS_BYTES_MAX: usize = 270;
 
-/// Implements `Enrollment`.
+/// Implements the `Enrollment` gRPC service.
 #[derive(Debug)]
 pub(crate) struct EnrollmentService {
     store: Store,
@@ -65,7 +66,7 @@ pub(crate) struct EnrollmentService {
     tokens: Arc<TokenKey>,
     certificate_lifetime: Duration,
     repeats: Mutex<Repeats>,
-    /// By the ID of the token or agent, and by source.
+    /// Keyed by the ID of the token or agent, and by source address.
     calls: Mutex<RateLimit<(String, IpAddr)>>,
 }
 
@@ -98,7 +99,7 @@ impl EnrollmentService {
             version: short(asked.version, VERSION_BYTES_MAX),
             key_hash: request.key_hash(),
         };
-        // Only the holder of a token that gateways signed gets an entry; others could flood the audit.
+        // Only holders of a correctly signed token get audit entries. Anyone else could flood the log.
         let who = format!("token {}", claims.id);
         let enrolled = match (self.store.agents().enroll(&newcomer, claims.id, now_s()).await?, expired) {
             (Ok(enrolled), _) => enrolled,
@@ -132,7 +133,7 @@ impl EnrollmentService {
         })
     }
 
-    /// Counts a call against the limit of its verified credential, which nobody else can use up.
+    /// Counts a request against the limit of its verified credential, which no other client can use up.
     fn count_call(&self, credential: String, from: SocketAddr) -> Result<(), Problem> {
         if self.calls.lock().admit((credential, source_of(from.ip())), Instant::now()) {
             return Ok(());
@@ -141,8 +142,10 @@ impl EnrollmentService {
         Err(Problem::new(Code::ResourceExhausted, "rate_limited", message))
     }
 
-    /// The token's claims, and the refusal to use if the token has expired. An agent that enrolled in time
-    /// may have waited for approval until after the token's end; the store knows that.
+    /// Verifies a token's signature and returns its claims, with the error to report if it has expired.
+    ///
+    /// Expiry alone is not fatal: an agent that enrolled in time may be approved later, and only the store
+    /// knows that.
     fn read_token(&self, text: &str, now: SystemTime) -> Result<(TokenClaims, Option<Problem>), Problem> {
         match self.tokens.verify(text, now) {
             Ok(claims) => Ok((claims, None)),
@@ -181,7 +184,8 @@ impl EnrollmentService {
             }
         }
         let found = if asked.has_log {
-            // Also for a group that began on site, without a gateway: no agent may found it a second time.
+            // This also covers a group that was bootstrapped on site without a gateway. No other agent may
+            // bootstrap it again.
             self.store.bootstrap().mark_bootstrapped(agent.group, agent.id).await?;
             false
         } else {
@@ -189,7 +193,7 @@ impl EnrollmentService {
                 || rebootstrap::succeed(&self.store, &agent).await?
         };
         if self.registry.electorate(agent.group).voters.is_empty() {
-            // The founder's first reports should not wait for the next regular read of the store.
+            // Refresh now, so that the first agent's reports are accepted before the next poll of the store.
             views::read(&self.registry, &self.store).await?;
         }
         if found {
@@ -205,8 +209,7 @@ impl EnrollmentService {
         Ok(DiscoverResponse { bootstrap: found, peers: peers.collect() })
     }
 
-    /// Revokes the agent. If its group still has it as a member, the group is asked to remove it, like any
-    /// revoked agent.
+    /// Revokes the calling agent at its own request. A background task then removes it from its group.
     async fn leave(&self, caller: &Requester) -> Result<LeaveResponse, Problem> {
         let (agent, _) = self.known(caller).await?;
         self.store.agents().revoke(agent.id, now_s()).await?;
@@ -217,8 +220,8 @@ impl EnrollmentService {
         Ok(LeaveResponse {})
     }
 
-    /// The record of the agent that shows a client certificate; only the store knows whether it is still
-    /// admitted. Records which certificate was shown.
+    /// Authenticates an agent by its client certificate, checks in the store that it is not revoked, and
+    /// records which certificate it presented.
     async fn known<'c>(&self, caller: &'c Requester) -> Result<(AgentRecord, &'c PeerIdentity), Problem> {
         let identity = caller.identity.as_ref().map_err(|error| unidentified(error.clone()))?;
         identity.check(SystemTime::now()).map_err(unidentified)?;
@@ -238,7 +241,8 @@ impl EnrollmentService {
         Ok((holders::note(&self.store, agent, &identity.serial, now_s()).await?, identity))
     }
 
-    /// Counts the result of a call. The refusal of an agent with a certificate gets an entry in the audit.
+    /// Records a request's result in the metrics and converts it to a response. Denying an agent that has a
+    /// certificate also writes an audit entry.
     async fn told<T>(
         &self,
         call: &'static str,
@@ -266,7 +270,7 @@ impl EnrollmentService {
         }
     }
 
-    /// Issues a certificate, and returns it with the roots to trust.
+    /// Issues a certificate and returns it with the PEM bundle of CA certificates.
     async fn issue(
         &self,
         request: &AgentRequest,
@@ -280,7 +284,7 @@ impl EnrollmentService {
         let (ends, generation) = (seconds(issued.validity.not_after), authority.generation());
         let recorded =
             self.store.agents().record_certificate(agent, &issued.serial, ends, generation).await?;
-        // Revoked meanwhile: the certificate is not handed out.
+        // Withhold the certificate if the agent was revoked meanwhile.
         if recorded { Ok((issued, authority.bundle_pem())) } else { Err(revoked(agent)) }
     }
 }
@@ -301,7 +305,7 @@ impl Enrollment for EnrollmentService {
 
     async fn confirm(&self, request: Request<ConfirmRequest>) -> Result<Response<ConfirmResponse>, Status> {
         let caller = caller(&request)?;
-        // `known` records which certificate was shown.
+        // Authenticating the agent also records which certificate it presented.
         let done = self.known(&caller).await.map(|_| ConfirmResponse {});
         self.told("confirm", &caller, done).await
     }
@@ -379,7 +383,7 @@ fn refusal_problem(refusal: EnrolRefusal) -> Problem {
     Problem::new(Code::PermissionDenied, reason, refusal.to_string())
 }
 
-/// `Unavailable`, so that agents that do not know this reason try again, too.
+/// The code is `Unavailable`, which makes agents retry.
 fn awaiting(agent: AgentId, group: &GroupRecord) -> Problem {
     let message = format!("an admin must approve agent {agent} before it can join group `{}`", group.label());
     Problem::new(Code::Unavailable, AWAITING, message)
@@ -396,7 +400,7 @@ fn agent_name(asked: &str) -> Result<Name, Problem> {
     Ok(Name::slug(asked)?)
 }
 
-/// Other members dial this address, so it must at least look like `host:port`.
+/// Checks that a peer address has the form `HOST:PORT`, since other agents will dial it.
 fn check_address(address: &str) -> Result<(), Problem> {
     let wrong = || {
         Problem::invalid(format!(

@@ -1,4 +1,4 @@
-//! Errors in one form for every call: a gRPC status, a sentence, and a stable identifier in `warren-reason`.
+//! The error type of every API method: a gRPC code, a message and a stable reason code.
 
 use std::borrow::Cow;
 
@@ -15,26 +15,27 @@ use warren_net::sampled;
 use warren_proxy::{ingress::IngressError, requester::REASON};
 use warren_store::StoreError;
 
-/// The message travels as a header, where a letter may take three bytes and clients accept 16 KiB in all.
+/// The message is sent in a header. Percent-encoding can triple its size, and clients accept 16 KiB of
+/// headers.
 const MESSAGE_BYTES_MAX: usize = 4_096;
 
 /// Reason code for a group that has no agent connected to this gateway.
 pub(crate) const NO_MEMBER: &str = "no_agent_available";
-/// Marks an error after which the requested change may still be made.
+/// Metadata key that marks an error after which the change may still be applied.
 pub(crate) const UNSURE: &str = "warren-maybe-applied";
 /// Metadata key for the path of an invalid request field.
 pub(crate) const FIELD: &str = "warren-field";
-/// The name of an unknown field comes from the request, so it can have any length.
+/// Limits the path of an unknown field, which comes from the request and can have any length.
 const FIELD_BYTES_MAX: usize = 200;
 
-/// A call that failed.
+/// An API error. gRPC sends it as a status with metadata, and REST as problem details (RFC 9457).
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{message}")]
 pub(crate) struct Problem {
     pub(crate) code: Code,
     pub(crate) reason: Cow<'static, str>,
     pub(crate) message: String,
-    /// The requested change may still be made.
+    /// Whether the change may have been applied despite the error.
     pub(crate) unsure: bool,
     /// Path of the invalid request field, if the error is about one.
     pub(crate) field: Option<Box<str>>,
@@ -45,12 +46,12 @@ impl Problem {
         Self { code, reason: reason.into(), message: message.into(), unsure: false, field: None }
     }
 
-    /// The request cannot be understood.
+    /// The error for a malformed request.
     pub(crate) fn invalid(message: impl ToString) -> Self {
         Self::new(Code::InvalidArgument, "invalid", message.to_string())
     }
 
-    /// The request field at `path` is invalid.
+    /// The error for an invalid request field at `path`.
     pub(crate) fn field(path: &str, message: impl std::fmt::Display) -> Self {
         let path = cut_short(path, FIELD_BYTES_MAX);
         Self { field: Some(path.as_ref().into()), ..Self::invalid(format!("{path}: {message}")) }
@@ -66,7 +67,7 @@ impl Problem {
         Self::new(Code::NotFound, reason, format!("{what} `{name}` not found"))
     }
 
-    /// Several things have this name.
+    /// The error for a name that matches several records.
     pub(crate) fn ambiguous(what: &'static str, name: &str, candidates: &[String]) -> Self {
         let message = format!(
             "{what} name `{name}` is ambiguous; specify one of these by ID: {}",
@@ -75,7 +76,7 @@ impl Problem {
         Self::new(Code::InvalidArgument, format!("ambiguous_{}", what.replace(' ', "_")), message)
     }
 
-    /// The group refused the change.
+    /// Converts a group's rejection of a proposal.
     pub(crate) fn refused(refused: v1::Refused) -> Self {
         let code = match refused.reason.as_str() {
             "revision_conflict" => Code::Aborted,
@@ -87,14 +88,14 @@ impl Problem {
         Self::new(code, refused.reason, refused.message)
     }
 
-    /// The group could not decide.
+    /// Converts a group's failure to commit a proposal.
     pub(crate) fn failed(failed: v1::Failed) -> Self {
         let code = match failed.reason.as_str() {
             "no_quorum" | "would_lose_quorum" => Code::FailedPrecondition,
             "timeout" => Code::DeadlineExceeded,
             _ => Code::Unavailable,
         };
-        // Members of an earlier release only report the reason `timeout`.
+        // The outcome of a timeout is unknown, whatever the agent claims.
         let unsure = failed.maybe_applied || failed.reason == "timeout";
         Self { unsure, ..Self::new(code, failed.reason, failed.message) }
     }
@@ -103,7 +104,7 @@ impl Problem {
 impl From<Problem> for Status {
     fn from(problem: Problem) -> Self {
         let mut status = Self::new(problem.code, cut_short(&problem.message, MESSAGE_BYTES_MAX));
-        // A reason from another program may not fit into a header. The message still explains the error.
+        // A reason code from an agent may not be a valid header value. The message still explains the error.
         if let Ok(reason) = MetadataValue::try_from(problem.reason.as_ref()) {
             status.metadata_mut().insert(REASON, reason);
         }

@@ -62,8 +62,8 @@ impl Services {
         Ok(Api::new(&self.door.context, &Actor::of(request)?))
     }
 
-    /// Makes a change and records its result. The change continues when its caller hangs up, so it is never
-    /// left half done.
+    /// Runs a mutating request and writes its audit entry. The change runs in its own task, so a client that
+    /// disconnects cannot leave it half done.
     async fn change<T, M, F>(
         &self,
         request: Request<M>,

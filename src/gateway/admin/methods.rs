@@ -1,4 +1,4 @@
-//! Every call of the admin API: which users may make it, and which gateways answer it.
+//! The table of API methods: the role and scope that each requires, and which gateways handle it.
 //!
 //! A method that is missing from this table is always rejected. Which records a user may refer to is checked
 //! separately, by the scoped store in [`crate::api`].
@@ -9,24 +9,24 @@ use warren_store::{Extent, UserRecord, UserRole};
 pub(super) struct Verb {
     /// `Service/Method`, as in `proto/admin.proto`.
     pub(super) method: &'static str,
-    /// The lowest role that may make the call.
+    /// The lowest role that may call the method.
     pub(super) role: UserRole,
-    /// The narrowest scope that may make the call.
+    /// The narrowest scope that may call the method.
     extent: Extent,
-    /// What the call names, if it needs a gateway with a tunnel of that group.
+    /// What the request refers to, if it must be handled by a gateway with a tunnel to that group.
     pub(super) subject: Option<Subject>,
-    /// Each gateway knows a part of the answer.
+    /// Whether the request is sent to all gateways, each of which has part of the result.
     pub(super) is_wide: bool,
-    /// The call may change something.
+    /// Whether the method can change state.
     pub(super) is_change: bool,
 }
 
-/// What a call names, always as the first field of its message.
+/// What a request refers to. Its name is always the first field of the message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Subject {
     Group,
     Agent,
-    /// An agent that must answer itself, not just any of its group.
+    /// An agent that must be connected itself. Another agent of its group is not enough.
     AgentItself,
 }
 
@@ -115,7 +115,7 @@ impl Verb {
         Self { extent, ..self }
     }
 
-    /// The call changes nothing, although it needs more than a viewer.
+    /// Marks a method as read-only even though it needs more than the viewer role.
     const fn reading(self) -> Self {
         Self { is_change: false, ..self }
     }
@@ -128,7 +128,7 @@ impl Verb {
         Self { is_wide: true, ..self }
     }
 
-    /// Why `user` may not make this call.
+    /// Returns the reason why `user` may not call this method, or `None` if the user may.
     pub(super) fn refusal(&self, user: &UserRecord) -> Option<String> {
         let Self { role, extent, .. } = self;
         let (action, name) = (self.action(), user.label());
@@ -149,7 +149,7 @@ impl Verb {
         ))
     }
 
-    /// The method's name in the audit log, such as `agents.set-weight`.
+    /// Returns the method's name in the audit log, such as `agents.set-weight`.
     pub(super) fn action(&self) -> String {
         let mut action = String::new();
         for letter in self.method.replace('/', ".").chars() {
@@ -168,7 +168,7 @@ mod tests {
 
     use super::*;
 
-    /// A call that is missing in the table would always be refused.
+    /// A method that is missing from the table would always be rejected.
     #[test]
     fn every_call_of_the_protocol_is_listed() {
         let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../proto/admin.proto");

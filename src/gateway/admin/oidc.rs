@@ -1,13 +1,13 @@
-//! People sign in at the console with their company's login (OpenID Connect).
+//! Single sign-on for the console, using the authorization code flow (OpenID Connect Core 1.0, section 3.1).
 //!
 //! ```text
-//! browser ── /console/login ──▶ gateway: a cookie, and on to the login
-//!         ── signs in there, and comes back to /console/signed-in with a code
-//!         ── code, cookie ──▶ gateway ── code, secret ──▶ login: who it is
-//!         ◀── a page with the session's token ── rules give a role, the store gets a user
+//! browser ── /console/login ──▶ gateway: sets a cookie and redirects to the identity provider
+//!         ── signs in there, and returns to /console/signed-in with a code
+//!         ── code, cookie ──▶ gateway ── code, client secret ──▶ provider: ID token
+//!         ◀── page with a session token ── role rules are applied, and the user is stored
 //! ```
-//! From then on the session is a user's token like any other: the page sends it itself, so no other page can make the
-//! browser call the API. The gateway remembers nothing of an attempt, so any gateway of the store may finish it.
+//! The session token then works like any API token. The page sends it in a header, so other sites cannot make
+//! the browser call the API. An attempt's state is in its cookie, so any gateway can complete it.
 
 use std::sync::Arc;
 
@@ -44,9 +44,9 @@ use error::LoginError;
 use exchange_queue::ExchangeQueue;
 use provider::Provider;
 
-/// Where people begin.
+/// The path that starts a sign-in.
 const BEGIN: &str = "/console/login";
-/// Where the login sends them back.
+/// The path to which the identity provider redirects the browser.
 const END: &str = "/console/signed-in";
 
 #[derive(Debug, Clone)]
@@ -54,11 +54,11 @@ struct Login {
     door: Door,
     provider: Arc<Provider>,
     exchanges: Arc<ExchangeQueue>,
-    /// As it is registered at the login.
+    /// The redirect URI, as registered with the identity provider.
     return_to: String,
 }
 
-/// What the login says in the address to which it sends people back.
+/// The query of an authorization response (RFC 6749, section 4.1.2).
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Said {
@@ -68,7 +68,7 @@ struct Said {
     error_description: String,
 }
 
-/// Where people begin, if the gateway has a login.
+/// Returns the URL that starts a sign-in, if SSO is configured.
 pub(super) fn address(config: Option<&OidcConfig>, url: Option<&PublicUrl>) -> Option<String> {
     config.and(url).map(|url| format!("{url}{BEGIN}"))
 }
@@ -83,7 +83,7 @@ pub(super) fn router(door: &Door) -> Router {
     Router::new().route(BEGIN, get(begin)).route(END, get(end)).with_state(login)
 }
 
-/// Tells at the start what would keep people out.
+/// Checks the SSO configuration at startup and logs the result.
 async fn try_out(login: Login) {
     let issuer = &login.provider.config.issuer;
     match login.provider.try_out().await {
@@ -132,7 +132,7 @@ async fn end(
 
 fn refuse(caller: &Requester, error: &LoginError) -> Response {
     let (from, status) = (caller.address, error.status());
-    // Strangers must not fill the log.
+    // Unauthenticated clients must not be able to flood the log.
     match status.is_server_error() {
         true => sampled!(warn, remote_addr = %from, %error, "SSO sign-in failed"),
         false => debug!(remote_addr = %from, %error, "SSO sign-in rejected"),
@@ -140,21 +140,21 @@ fn refuse(caller: &Requester, error: &LoginError) -> Response {
     finished(status, "problem", &error.to_string())
 }
 
-/// The console's page, which is told what has come of it.
+/// Renders the console with the sign-in's result in a `meta` element, and clears the cookie.
 fn finished(status: StatusCode, name: &str, content: &str) -> Response {
     let cookie = (SET_COOKIE, Attempt::no_cookie());
     (status, [cookie], console::page(&[(name, content)], "no-store")).into_response()
 }
 
 impl Login {
-    /// The token of a new session.
+    /// Completes a sign-in and returns the token of the new session.
     async fn sign_in(
         &self,
         caller: &Requester,
         headers: &HeaderMap,
         said: Said,
     ) -> Result<String, LoginError> {
-        // Before anything that the address says is believed, or shown.
+        // Check `state` before trusting or displaying anything else in the query.
         let attempt = Attempt::of(headers).filter(|attempt| attempt.has_state(&said.state));
         let attempt = attempt.ok_or(LoginError::NotBegun)?;
         if !said.error.is_empty() {

@@ -1,11 +1,11 @@
-//! The admin API as REST: JSON over HTTP, for programs without gRPC.
+//! Transcodes REST requests with JSON bodies to gRPC.
 //!
 //! ```text
-//! PATCH /v1/groups/site/resources/db  {"target": …} ─▶ UpdateResourceRequest ─▶ guard, pass_on, services
+//! PATCH /v1/groups/site/resources/db  {"target": …} ─▶ UpdateResourceRequest ─▶ auth, forward, services
 //!                                200  {"name": …}   ◀─ ResourceView          ◀──────────┘
 //! ```
-//! Each request becomes the gRPC call that has its path in `proto/admin.proto`. So both have the same rights, audit
-//! and errors. The body is read only after the guard has identified the user.
+//! Each request becomes the gRPC method that declares its path in `proto/admin.proto`, so both APIs have the
+//! same permissions, audit entries and errors. The body is read only after the user is authenticated.
 
 use std::{
     convert::Infallible,
@@ -53,22 +53,23 @@ pub(super) mod openapi;
 pub(super) mod operations;
 mod problem;
 
-/// Fields with the config's revision, which is the entity tag. What belongs to the config has a revision of its own, too.
+/// The response fields that supply the `ETag`, in order of preference. A resource has its own `revision`
+/// besides the config's.
 const REVISIONS: [&str; 2] = ["config_revision", "revision"];
-/// Answers from this length on, in bytes, are turned into JSON on a thread of their own.
+/// Responses of at least this many bytes are converted to JSON on the blocking thread pool.
 const LONG: usize = 16 << 10;
 const UNKNOWN_PATH: &str = "unknown_path";
 const EXPECTED_REVISION: &str = "expected_revision";
 
-/// The REST paths. `grpc` answers the calls.
+/// Builds the REST routes, which send their transcoded requests to `grpc`.
 pub(super) fn router(grpc: &Router, door: &Door) -> Router {
-    // Anyone may ask for it: an answer must cost next to nothing.
+    // The OpenAPI document needs no authentication, so render it only once.
     let calls = operations::all();
     let described = Bytes::from(openapi::document(&calls).to_string());
     let described = async move || ([(CONTENT_TYPE, "application/json")], described.clone());
     let mut router = Router::new().route("/v1/", any(unknown)).route("/v1/{*path}", any(unknown));
     for call in calls {
-        // Every verb in the protocol has a filter, which a test checks.
+        // A test checks that this conversion succeeds for every operation.
         let Ok(filter) = MethodFilter::try_from(call.verb.clone()) else { continue };
         let (grpc, path, call) = (grpc.clone(), call.path.clone(), Arc::new(call));
         let once = from_fn_with_state((door.clone(), call.clone()), idempotency::guard);
@@ -81,7 +82,7 @@ pub(super) fn router(grpc: &Router, door: &Door) -> Router {
         };
         router = router.route(&path, on(filter, handler).route_layer(once));
     }
-    // A stream can watch the calls, and nothing else.
+    // An event stream can watch only the operations that were added so far.
     let events = events::route(door.clone(), router.clone().method_not_allowed_fallback(other_method));
     router
         .route(events::PATH, events)
@@ -119,7 +120,7 @@ async fn answer(call: Arc<Call>, grpc: Router, named: Vec<(String, String)>, req
     };
     head.headers = grpc_headers(&head);
     (head.method, head.uri, head.version) = (Method::POST, call.rpc.clone(), Version::HTTP_2);
-    // The guard refuses strangers before this is polled.
+    // The auth middleware rejects unauthenticated clients before this future is polled.
     let fault = Arc::new(OnceLock::new());
     let message = {
         let (call, fault) = (call.clone(), fault.clone());
@@ -148,9 +149,9 @@ fn grpc_headers(head: &Parts) -> HeaderMap {
     headers
 }
 
-/// A request that is still to be read.
+/// A REST request whose body has not been read yet.
 struct Asked {
-    /// Fields in the path.
+    /// The path parameters.
     named: Vec<(String, String)>,
     query: String,
     revision: Option<HeaderValue>,
@@ -158,7 +159,7 @@ struct Asked {
 }
 
 impl Asked {
-    /// Reads the request as the call's message, with the bytes that gRPC puts in front.
+    /// Reads the request and encodes it as a gRPC frame with the operation's input message.
     async fn message(self, call: &Call) -> Result<Bytes, Problem> {
         let (body, query) = (read_body(self.body).await?, &*self.query);
         // Fields in the wrong place must not be silently ignored.
@@ -219,13 +220,13 @@ impl Asked {
     }
 }
 
-/// The revision in an entity tag. Quotation marks belong to one, but are easily lost in a shell.
+/// Parses the revision in an entity tag. The quotes are optional, because shells easily strip them.
 fn revision(tag: &str) -> Option<u64> {
     let bare = tag.strip_prefix('"').and_then(|tag| tag.strip_suffix('"')).unwrap_or(tag);
     bare.parse().ok()
 }
 
-/// An empty body has no fields.
+/// Reads the body as a JSON object. An empty body has no fields.
 async fn read_body(body: Body) -> Result<Map<String, Value>, Problem> {
     let body = Limited::new(body, REQUEST_BYTES_MAX).collect().await;
     let body = body.map_err(|_| unreadable_body())?.to_bytes();
@@ -251,7 +252,7 @@ async fn read_body(body: Body) -> Result<Map<String, Value>, Problem> {
     }
 }
 
-/// The call's answer as JSON.
+/// Converts a gRPC response to a JSON response.
 async fn reply(call: &Call, response: Response) -> Result<Response, Status> {
     let (head, body) = response.into_parts();
     let cut = |error| Status::internal(format!("failed to read the gRPC response: {error}"));
@@ -268,7 +269,7 @@ async fn reply(call: &Call, response: Response) -> Result<Response, Status> {
     }
     let (kind, body) = (call.output.clone(), body.to_bytes());
     let shown = match body.len() {
-        // A long list would keep sessions on this thread waiting.
+        // Converting a long list would stall the sessions on this thread.
         LONG.. => spawn_blocking(move || show(kind, &body)).await,
         _ => Ok(show(kind, &body)),
     };
@@ -279,9 +280,9 @@ async fn reply(call: &Call, response: Response) -> Result<Response, Status> {
     Ok(response)
 }
 
-/// A message as JSON, and the revision in it.
+/// Decodes a gRPC frame, and returns the message's config revision and its JSON form.
 fn show(kind: MessageDescriptor, body: &[u8]) -> Result<(Option<u64>, Vec<u8>), Status> {
-    // The answer may come from another gateway, so its length is checked.
+    // The response may come from a peer gateway, so its length is checked.
     let message =
         body.get(FRAME_HEAD..).ok_or_else(|| Status::internal("the gRPC response has no message"))?;
     let message =

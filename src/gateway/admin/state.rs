@@ -16,12 +16,12 @@ use warren_proxy::tokens::TokenLookup;
 
 use crate::context::Context;
 
-/// Audit entries per second for the failed requests of users at one address, in bursts of twice that.
+/// Audit entries per second for the failed requests of one user at one address. Bursts may be twice that.
 const FAILURES_PER_SECOND: u32 = 5;
-/// Concurrent calls without an API token whose bodies are still being read.
+/// Maximum number of requests without an API token whose bodies are still being read.
 const ANONYMOUS_CALLS_MAX: usize = 4_096;
 
-/// Shared by the guard and the services. Cheap to clone.
+/// State that the middleware and the services share. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(super) struct Door {
     pub(super) context: Context,
@@ -53,12 +53,12 @@ impl Door {
         }
     }
 
-    /// Counts a failure for the audit; false when there were too many already.
+    /// Counts a failed request, and returns whether it is within the limit for audit entries.
     pub(super) fn writes_failure(&self, user: UserId, from: IpAddr) -> bool {
         self.limits.lock().user_failures.admit((user, source_of(from)), Instant::now())
     }
 
-    /// Counts a failed sign-in. If it gets an audit entry, returns how many earlier ones got none.
+    /// Counts a failed sign-in. If it is to be audited, returns how many earlier ones were not.
     pub(super) fn sample_sign_in_failure(&self, from: IpAddr) -> Option<u64> {
         let (mut limits, now) = (self.limits.lock(), Instant::now());
         let similar = limits.sign_in_failures.sample(source_of(from), now)?;

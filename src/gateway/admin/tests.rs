@@ -1,3 +1,4 @@
+//! Tests of the admin API against an in-process gateway.
 use tonic::{Code, Status};
 use warren_api::{
     enums::ApiEnum,
@@ -453,7 +454,7 @@ async fn a_call_about_agents_that_are_elsewhere_is_answered_there() {
     let denied = here.client(&made.token).resources().create(create("")).await.unwrap_err();
     assert_eq!(reason(&denied), (Code::PermissionDenied, "permission_denied"));
 
-    // Once no gateway has a member, the error says that, and the status shows what is known here.
+    // Once no gateway has a tunnel, the error says so, and the status falls back to local data.
     site.stop().await;
     until("its tunnel is gone", || !there.context.registry.has_tunnels(site.group)).await;
     let config = GetConfigRequest { group: "site".into(), revision: None };

@@ -9,7 +9,7 @@ use warren_store::{Creator, Scope, TokenState, clock::now_s};
 use super::Api;
 use crate::error::Problem;
 
-/// The value of a `created_by` field.
+/// Returns the value of a `created_by` field.
 pub(crate) fn creator_name(creator: Option<&Creator>) -> String {
     creator.map(|creator| creator.name.clone()).unwrap_or_default()
 }

@@ -1,6 +1,4 @@
-//! Finds the records for what people type: an id or a name. The error is clear when a name fits several.
-//!
-//! Only records in the user's scope are searched.
+//! Resolves the IDs and names in requests to records. Only the user's scope is searched.
 
 use warren_core::id::{AgentId, GroupId, Name, TokenId};
 use warren_store::{
@@ -24,19 +22,20 @@ impl Api {
         Ok(found)
     }
 
-    /// By id, by `CUSTOMER/NAME`, or by name where only one group has it.
+    /// Finds a group by ID, by `CUSTOMER/NAME`, or by a name that only one group has.
     pub(crate) async fn find_group(&self, text: &str) -> Result<GroupRecord, Problem> {
         let group = self.search_group(text).await?;
         self.notes.about(Scope::from(&group));
         let registry = &self.context.registry;
         if !self.context.neighbours.is_alone() && registry.has_tunnels(group.id) {
-            // Another gateway may have told of a change a moment ago.
+            // A change may just have been acknowledged by a peer gateway.
             views::catch_up(registry, self.records.within(&Scope::from(&group))?, group.id).await?;
         }
         Ok(group)
     }
 
-    /// Like [`Self::find_group`], for what cannot be undone: a bare name does not reach into a customer.
+    /// Like [`Self::find_group`], but a bare name never matches a group of a narrower scope. Used for
+    /// deletion.
     pub(crate) async fn find_group_strictly(&self, text: &str) -> Result<GroupRecord, Problem> {
         let group = scoped_name::pick(self.records.groups().await?, text, self.records.scope())?;
         self.find_group(&group.id.to_string()).await
@@ -57,7 +56,7 @@ impl Api {
         match groups.len() {
             0 => Err(Problem::unknown("group", text)),
             1 => Ok(groups.remove(0)),
-            // A group without a customer has no longer name than its own, but its id is unique.
+            // A group without a customer has no qualified name, so list the IDs too.
             _ => {
                 let names = groups.iter().zip(labels).map(|(group, label)| format!("{label} ({})", group.id));
                 Err(Problem::ambiguous("group", text, &names.collect::<Vec<_>>()))
@@ -65,14 +64,14 @@ impl Api {
         }
     }
 
-    /// By id, also a revoked one; or by name where only one agent that is not revoked has it.
+    /// Finds an agent by ID, even a revoked one, or by a name that only one unrevoked agent has.
     pub(crate) async fn find_agent(&self, text: &str) -> Result<AgentRecord, Problem> {
         if let Ok(id) = text.parse::<AgentId>() {
             let agent = self.records.agent(id).await?;
             return agent.ok_or_else(|| Problem::unknown("agent", text));
         }
         let agents = self.records.agents().await?;
-        // The machine may write its name differently, for example in capitals.
+        // Normalize the name as enrollment does, so that a host name in upper case matches.
         let name = Name::slug(text).ok();
         let is_named = |agent: &&AgentRecord| Some(&agent.name) == name.as_ref() && agent.revoked_s.is_none();
         let mut agents: Vec<_> = agents.iter().filter(is_named).cloned().collect();
@@ -95,7 +94,7 @@ impl Api {
         }
     }
 
-    /// Returns the token's group, too.
+    /// Finds a registration token by ID, and its group.
     pub(crate) async fn find_token(&self, text: &str) -> Result<(TokenRecord, GroupRecord), Problem> {
         let unknown = || Problem::unknown("token", text);
         let id: TokenId = text.parse().map_err(|_| unknown())?;
@@ -105,14 +104,14 @@ impl Api {
         Ok((token, group))
     }
 
-    /// See [`scoped_name::pick`].
+    /// Finds a caller by ID or scoped name. See [`scoped_name::pick`].
     pub(crate) async fn find_caller(&self, text: &str) -> Result<CallerRecord, Problem> {
         let caller = scoped_name::pick(self.records.callers().await?, text, self.records.scope())?;
         self.notes.about(caller.scope.clone());
         Ok(caller)
     }
 
-    /// See [`scoped_name::pick`].
+    /// Finds a user by ID or scoped name. See [`scoped_name::pick`].
     pub(crate) async fn find_user(&self, text: &str) -> Result<UserRecord, Problem> {
         let user = scoped_name::pick(self.records.users().await?, text, self.records.scope())?;
         self.notes.about(user.scope.clone());

@@ -1,6 +1,7 @@
-//! Lists in pages.
+//! Keyset pagination for list methods.
 //!
-//! A page ends with a key, not with a position: entries that come and go meanwhile neither repeat nor hide others.
+//! A page token holds the last key instead of an offset, so concurrent inserts and deletes never cause other
+//! entries to be repeated or skipped.
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use warren_core::id::Name;
@@ -11,8 +12,8 @@ use crate::{error::Problem, validate};
 /// Distinguishes a page token from arbitrary base64 text.
 const TOKEN_PREFIX: &str = "after:";
 
-/// Sorts `all` by key and keeps the page after `token`, with at most `limit` entries (0 for no limit). Returns the token
-/// of the next page, which is empty after the last page.
+/// Sorts `all` by key and keeps the page after `token`, with at most `limit` entries (0 for no limit).
+/// Returns the token of the next page, which is empty after the last page.
 ///
 /// # Errors
 /// Fails if `token` is neither empty nor a token that this function returned.
@@ -52,17 +53,17 @@ pub(crate) fn count(all: impl IntoIterator) -> u32 {
     u32::try_from(all.into_iter().count()).unwrap_or(u32::MAX)
 }
 
-/// Groups of no customer come first.
+/// Returns the sort key for a group label. Groups without a customer sort first.
 pub(crate) fn group_key(label: &str) -> String {
     if label.contains('/') { label.to_owned() } else { format!("/{label}") }
 }
 
-/// The [`group_key`] of the group's label.
+/// Returns the same key as [`group_label_key`], from a record.
 pub(crate) fn key_of(group: &GroupRecord) -> String {
     [group.customer.as_ref().map_or("", |customer| customer.name.as_str()), "/", group.name.as_str()].concat()
 }
 
-/// Sorts by customer, group and name. The comma comes before every character of a name.
+/// Returns a key that sorts by customer, group and name. A comma sorts before every character of a name.
 pub(crate) fn key_in(scope: &Scope, name: &Name) -> String {
     let (customer, group) = match scope {
         Scope::All => (None, ""),
@@ -82,7 +83,7 @@ mod tests {
         let mut first = there(&["b", "acme/a", "c", "a"]);
         let next = cut(&mut first, 2, "", |name| group_key(name)).unwrap();
         assert_eq!((first, decode_token(&next).unwrap().as_str()), (there(&["a", "b"]), "/b"));
-        // `b` is gone, and `aa` came in front of it.
+        // `b` was deleted, and `aa` was inserted before it.
         let mut second = there(&["acme/a", "c", "aa", "a"]);
         let next = cut(&mut second, 2, &next, |name| group_key(name)).unwrap();
         assert_eq!((second, next.as_str()), (there(&["c", "acme/a"]), ""));

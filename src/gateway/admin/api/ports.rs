@@ -1,7 +1,7 @@
-//! The ports that people choose for their resources.
+//! Manages the listen ports that users choose for resources.
 //!
-//! Ports are bound before the group is asked for a change, and opened once the group has agreed. A port that
-//! is in use elsewhere makes the whole change fail.
+//! A port is bound before the change is proposed, and accepts callers only after the group has committed it.
+//! If any port is unavailable, the whole change fails.
 
 use std::net::SocketAddr;
 
@@ -17,12 +17,12 @@ use warren_store::{GroupRecord, Scope, UserRole};
 use super::Api;
 use crate::{auth::Actor, error::Problem};
 
-/// A port that is bound but not open yet.
+/// A port that is prepared but does not accept callers yet.
 pub(crate) enum Port {
-    /// For a resource that had none.
+    /// The resource had no port before.
     New(Reservation),
     Moved(Name, Move),
-    /// Another resource of the group has the port, and is removed by the change.
+    /// The port belongs to another resource of the group, which the same change removes.
     Inherited {
         by: Name,
         from: Name,
@@ -31,14 +31,14 @@ pub(crate) enum Port {
 }
 
 impl Api {
-    /// An address to listen on as a document has it, too: a port alone is one at the usual host.
+    /// Expands a bare port to an address on the gateway's default listen host.
     pub(crate) fn whole_address(&self, listen: &str) -> String {
         let address = listen.parse::<Listen>().map(|listen| listen.on(self.context.config.ingress.host));
-        // What is no address is refused where it is bound.
+        // An invalid address is reported when it is bound.
         address.map_or_else(|_| listen.to_owned(), |address| address.to_string())
     }
 
-    /// Binds the ports that a document names.
+    /// Binds the ports that a config document specifies.
     pub(crate) fn prepare_ports(
         &self,
         group: &GroupRecord,
@@ -61,7 +61,7 @@ impl Api {
         Ok(ports)
     }
 
-    /// Binds a port for a resource; `None` when the resource has it already.
+    /// Binds a port for a resource. Returns `None` if the resource already has that port.
     pub(crate) fn prepare_port(
         &self,
         group: &GroupRecord,
@@ -87,7 +87,7 @@ impl Api {
         }))
     }
 
-    /// Opens a port to callers, once the group has the resource.
+    /// Opens a port to callers after the group has committed the resource.
     pub(crate) async fn open_port(
         &self,
         group: &GroupRecord,
@@ -103,7 +103,7 @@ impl Api {
             }
             Port::Inherited { by, from, address } => {
                 self.context.ingress.close(group.id, &from).await;
-                // The resource may have got another port automatically when it appeared.
+                // The resource may have been assigned another port automatically when it appeared.
                 if let Some(port) = self.prepare_port(group, actor, &by, &address.to_string())? {
                     Box::pin(self.open_port(group, actor, port)).await?;
                 }
@@ -112,7 +112,7 @@ impl Api {
         Ok(())
     }
 
-    /// Reserves a port for a resource that is about to be made.
+    /// Reserves a port for a resource that is about to be created.
     pub(crate) fn reserve(
         &self,
         group: &GroupRecord,
@@ -152,11 +152,11 @@ impl Api {
         Err(Problem::new(Code::PermissionDenied, "listen_denied", message))
     }
 
-    /// The group's config with the ports that its resources have here.
+    /// Renders the group's config as YAML, with each resource's listen address on this gateway.
     pub(crate) fn document(&self, group: &GroupRecord, view: &Snapshot) -> String {
-        // Listen addresses that the agents report are discarded; see `without_listen`.
+        // Listen addresses that the agents report are discarded. See `strip_listen_addresses`.
         let Ok(Document { config, .. }) = Document::parse("config", &view.document) else {
-            // A document of a newer release is returned unchanged.
+            // A document from a newer release is returned unchanged.
             return view.document.to_string();
         };
         let own = self.context.config.ingress.host;

@@ -1,4 +1,4 @@
-//! Asks a group for a change on a user's behalf, and waits until this gateway has seen the change.
+//! Proposes changes to a group's Raft log, and waits until this gateway has seen them.
 
 use std::time::Duration;
 
@@ -22,15 +22,15 @@ use warren_store::{GroupRecord, Scope};
 use super::Api;
 use crate::{auth::Actor, error::Problem};
 
-/// A group elects a new leader well within this time.
+/// Timeout for a proposal. It leaves ample time for a leader election.
 pub(crate) const PROPOSE_MAX: Duration = Duration::from_secs(8);
-/// A group whose members all support a feature level uses that level within this time.
+/// How long a group may take to activate a feature level that all its members support.
 const RAISED_WITHIN: Duration = Duration::from_secs(3);
 const RAISED_POLL: Duration = Duration::from_millis(300);
-/// Members report a change within a fraction of this.
+/// How long to wait for a committed change to be reported to this gateway.
 const SEEN_MAX: Duration = Duration::from_secs(1);
 
-/// Asks a group for a change in the name of `author`. Returns the config's revision after the change.
+/// Proposes `command` in the name of `author`. Returns the config revision after the change.
 pub(crate) async fn propose(
     registry: &Registry,
     group: GroupId,
@@ -55,7 +55,7 @@ pub(crate) async fn propose(
 }
 
 impl Api {
-    /// Returns the config's revision after the change.
+    /// Proposes `command` on behalf of `actor`. Returns the config revision after the change.
     pub(crate) async fn propose(
         &self,
         group: &GroupRecord,
@@ -65,7 +65,7 @@ impl Api {
         let (until, author) = (Instant::now() + RAISED_WITHIN, actor.0.label());
         loop {
             match propose(&self.context.registry, group.id, &author, command.clone(), PROPOSE_MAX).await {
-                // A group that was just founded needs a moment to learn which level all its members support.
+                // A new group needs a moment to learn which feature level all its members support.
                 Err(problem) if problem.reason == "feature_level_too_low" && Instant::now() < until => {
                     sleep(RAISED_POLL).await
                 }
@@ -75,7 +75,7 @@ impl Api {
         }
     }
 
-    /// Changes the config, and returns when this gateway's next session follows the change.
+    /// Changes a group's config, and returns the new revision once this gateway applies it to new sessions.
     pub(crate) async fn change_config(
         &self,
         group: &GroupRecord,
@@ -102,8 +102,8 @@ impl Api {
         Ok(revision)
     }
 
-    /// Waits until the group's view here fits. The change is made already, so nothing is lost when the wait
-    /// times out.
+    /// Waits until the group's snapshot on this gateway satisfies `predicate`. A timeout is not an error,
+    /// because the change is already committed.
     pub(crate) async fn until_seen(&self, group: GroupId, fits: impl Fn(&Snapshot) -> bool) {
         let mut changes = self.context.registry.changes_of(group);
         let seen = async {
@@ -121,13 +121,13 @@ impl Api {
     }
 }
 
-/// What `revision` changed. Empty when others changed the config at the same time, since their part would be
-/// included.
+/// Describes what `revision` changed, for the audit log. Returns nothing if other changes were made at the
+/// same time, since the diff would include them.
 fn differences(before: &Snapshot, after: &Snapshot, revision: u64) -> Vec<String> {
     if (before.revision + 1, after.revision) != (revision, revision) {
         return Vec::new();
     }
-    // Parsing a long document keeps a thread from serving callers, and most edits concern one resource.
+    // Parsing a long document would stall sessions on this thread, and most edits touch only resources.
     let rules =
         |view: &Snapshot| view.document.split_once("\ndestinations:").map(|(_, rules)| rules.to_owned());
     if rules(before) == rules(after) {
@@ -137,7 +137,7 @@ fn differences(before: &Snapshot, after: &Snapshot, revision: u64) -> Vec<String
     read(before).zip(read(after)).map(|(before, after)| before.diff(&after)).unwrap_or_default()
 }
 
-/// The resources that differ from those in `other`.
+/// Returns the resources in `view` that are absent or different in `other`.
 fn resources(view: &Snapshot, other: &Snapshot) -> GroupConfig {
     let same = |name| other.resources.get(name).map(|known| &known.resource);
     let differ = view.resources.iter().filter(|(name, known)| same(*name) != Some(&known.resource));

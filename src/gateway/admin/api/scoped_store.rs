@@ -1,7 +1,7 @@
-//! The data of the store and the sessions, limited to what one user may see.
+//! Access to the store and the session log, filtered by a user's scope.
 //!
-//! Services have no other way to this data, so a new one cannot forget to check the user's scope. What is
-//! outside of the scope is left out here, and calls about it are answered as if it did not exist.
+//! Services cannot reach this data in any other way, so they cannot forget the scope check. Records outside
+//! the scope behave as if they did not exist.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -35,12 +35,13 @@ impl Records {
         &self.scope
     }
 
-    /// The whole store, to read or change what is in the scope `whose`.
+    /// Returns the unfiltered store, for reading or changing records that belong to `owner`. Fails if `owner`
+    /// is outside the user's scope.
     pub(crate) fn within(&self, whose: &Scope) -> Result<&Store, Problem> {
         if self.scope.has(whose) {
             return Ok(&self.store);
         }
-        // Calls that find their records here never get this far.
+        // Unreachable for handlers that got their records from this type.
         Err(Problem::unknown("scope", &whose.label().unwrap_or_default()))
     }
 
@@ -60,7 +61,7 @@ impl Records {
         Ok(self.store.groups().get(id).await?.filter(|group| self.scope.has_group(group)))
     }
 
-    /// The agents of all groups in the scope.
+    /// Lists the agents of all groups in the scope.
     pub(crate) async fn agents(&self) -> Result<Arc<[AgentRecord]>> {
         let agents = self.store.agents().list().await?;
         let Some(groups) = self.bounds().await? else { return Ok(agents) };
@@ -72,7 +73,7 @@ impl Records {
         Ok(self.has(agent.group).await?.then_some(agent))
     }
 
-    /// The tokens of all groups in the scope.
+    /// Lists the registration tokens of all groups in the scope.
     pub(crate) async fn tokens(&self) -> Result<Vec<TokenRecord>> {
         let mut tokens = self.store.tokens().list().await?;
         if let Some(groups) = self.bounds().await? {
@@ -98,7 +99,8 @@ impl Records {
         Ok(callers)
     }
 
-    /// Shows what users outside of the scope did to things in it, but not their ids and addresses.
+    /// Queries the audit log within the scope. Actions by users outside the scope are included, but without
+    /// their IDs and addresses.
     pub(crate) async fn audit(&self, filter: AuditFilter) -> Result<Vec<AuditRecord>> {
         let mut entries =
             self.store.audit_log().query(&AuditFilter { within: self.scope.clone(), ..filter }).await?;
@@ -115,18 +117,18 @@ impl Records {
         Ok(entries)
     }
 
-    /// Other gateways are visible in every scope.
+    /// Lists all gateways, which are visible in every scope.
     pub(crate) async fn gateways(&self) -> Result<Vec<GatewayRecord>> {
         self.store.gateways().list().await
     }
 
-    /// Sessions of this gateway, and how many of its callers have one open.
+    /// Returns this gateway's sessions that match `filter`, and the total number of open ones.
     pub(crate) async fn sessions(&self, filter: SessionFilter) -> Result<(Vec<SessionRecord>, usize)> {
         let filter = SessionFilter { within: self.bounds().await?, ..filter };
         Ok(self.search(&filter).await)
     }
 
-    /// Lets sessions use the thread meanwhile.
+    /// Searches the session log, yielding regularly so that sessions on this thread make progress.
     async fn search(&self, filter: &SessionFilter) -> (Vec<SessionRecord>, usize) {
         let mut search = self.sessions.search(filter);
         while search.step() {
@@ -140,7 +142,7 @@ impl Records {
     }
 
     pub(crate) async fn session_of_trace(&self, trace: TraceId) -> Result<Option<SessionRecord>> {
-        // The newest: there are several when another gateway asked this one again.
+        // Take the newest. A trace has several records if a peer gateway retried the session.
         let filter = SessionFilter { trace: Some(trace), ended: true, limit: 1, ..Default::default() };
         self.seen(self.search(&filter).await.0.pop()).await
     }
@@ -150,12 +152,12 @@ impl Records {
         Ok(self.has(session.group).await?.then_some(session))
     }
 
-    /// A deleted group is visible only to users without a scope.
+    /// Whether a group is in the scope. A deleted group is visible only with global scope.
     async fn has(&self, group: GroupId) -> Result<bool> {
         Ok(self.scope == Scope::All || self.group(group).await?.is_some())
     }
 
-    /// The groups in the user's scope; `None` for all.
+    /// Returns the IDs of the groups in the scope, or `None` for global scope.
     async fn bounds(&self) -> Result<Option<BTreeSet<GroupId>>> {
         match self.scope {
             Scope::All => Ok(None),

@@ -1,4 +1,4 @@
-//! The status of groups and agents, as people see it.
+//! Computes the status of groups and agents from the store and the registry.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,7 +25,7 @@ use warren_store::{AgentRecord, GroupRecord, Scope, clock::now_ms};
 use super::Api;
 use crate::error::{NO_MEMBER, Problem};
 
-/// Everything known about a group at one moment.
+/// Everything that this gateway knows about a group at one point in time.
 pub(crate) struct Gathered {
     pub(crate) group: GroupRecord,
     /// Includes revoked agents.
@@ -35,13 +35,13 @@ pub(crate) struct Gathered {
     troubles: OnceLock<BTreeMap<Name, Vec<String>>>,
 }
 
-/// The reason of calls for a group that has no agents.
+/// The reason code for a group that has no enrolled agents.
 pub(crate) const NO_AGENTS: &str = "no_agents";
-/// Groups that are judged before others may use the thread. A session must not wait for a list.
+/// How many groups are evaluated before yielding, so that a long list does not stall sessions.
 const AT_ONCE: usize = 64;
 
 impl Api {
-    /// Like [`Self::gather`], with one read of the store for all of the groups.
+    /// Like [`Self::load_overview`] for several groups, with a single store query.
     pub(crate) async fn gather_all(&self, groups: Vec<GroupRecord>) -> Result<Vec<Gathered>, Problem> {
         if let [group] = groups.as_slice() {
             return Ok(vec![self.gather(group.clone()).await?]);
@@ -49,7 +49,7 @@ impl Api {
         Ok(self.gather_among(groups, &self.records.agents().await?).await)
     }
 
-    /// Like [`Self::gather_all`], for a caller that has read the agents already.
+    /// Like [`Self::load_overviews`], with agents that are already loaded.
     pub(crate) async fn gather_among(
         &self,
         groups: Vec<GroupRecord>,
@@ -77,7 +77,7 @@ impl Api {
         Ok(self.gather_with(group, agents))
     }
 
-    /// Like [`Self::gather`], for a caller that has the group's agents already.
+    /// Like [`Self::load_overview`], with agents that are already loaded.
     pub(crate) fn gather_with(&self, group: GroupRecord, agents: Vec<AgentRecord>) -> Gathered {
         let observed = self.context.registry.group(group.id);
         let enrolled = agents.iter().filter(|agent| agent.is_in());
@@ -87,7 +87,7 @@ impl Api {
         Gathered { group, agents, observed, standing, troubles: OnceLock::new() }
     }
 
-    /// Like [`Self::view`]. For a group without agents, the error says so.
+    /// Like [`Self::cached_snapshot`], with a more specific error for a group that has no agents.
     pub(crate) async fn seen(&self, group: &GroupRecord) -> Result<Arc<Snapshot>, Problem> {
         match self.view(group) {
             Err(problem) => Err(self.explained(group, problem).await),
@@ -95,7 +95,7 @@ impl Api {
         }
     }
 
-    /// The problem itself, or that the group cannot have a member with a tunnel, since no agent is enrolled.
+    /// Replaces a "no agent available" error with "no agents" if the group has none enrolled.
     pub(crate) async fn explained(&self, group: &GroupRecord, problem: Problem) -> Problem {
         if problem.reason != NO_MEMBER {
             return problem;
@@ -112,7 +112,7 @@ impl Api {
         Problem::new(Code::FailedPrecondition, NO_AGENTS, message)
     }
 
-    /// The group's current view.
+    /// Returns the group's latest snapshot on this gateway. Fails if there is none.
     pub(crate) fn view(&self, group: &GroupRecord) -> Result<Arc<Snapshot>, Problem> {
         let observed = self.context.registry.group(group.id);
         observed.and_then(|observed| observed.view.clone()).ok_or_else(|| {
@@ -130,7 +130,7 @@ impl Gathered {
         self.observed.as_ref()?.view.as_deref()
     }
 
-    /// The status for people: the judged one, or that the agent was revoked.
+    /// Returns an agent's status. Revocation and pending approval take precedence over its health.
     pub(crate) fn status_of(&self, agent: &AgentRecord) -> AgentStatus {
         if agent.revoked_s.is_some() {
             return AgentStatus::Revoked;
@@ -155,15 +155,15 @@ impl Gathered {
         self.judged(agent).is_some_and(|judged| judged.status.serves())
     }
 
-    /// Whether a member has checked every resource as of `revision`. A member that does not report this
-    /// counts as done.
+    /// Whether an agent has probed every resource as of `revision`. An agent that does not report its
+    /// progress counts as done.
     pub(crate) fn has_looked(&self, agent: AgentId, revision: Revision) -> bool {
         let member = self.observed.as_ref().and_then(|observed| observed.members.get(&agent));
         let own = member.and_then(|member| member.snapshot.as_deref());
         own.and_then(|own| own.own.probed_revision).is_none_or(|looked| looked >= revision)
     }
 
-    /// What members with a tunnel here report of their site keys.
+    /// Returns the site keys that the connected agents report, sorted by agent name.
     pub(crate) fn site_keys(&self) -> Vec<v1::AgentSiteKey> {
         let members = self.observed.iter().flat_map(|observed| &observed.members);
         let reported = members.filter_map(|(id, member)| {
@@ -179,9 +179,9 @@ impl Gathered {
         keys
     }
 
-    /// Why members do not reach the resource, by the members' names.
+    /// Returns one message for each agent that cannot reach `resource`.
     pub(crate) fn troubles_of(&self, resource: &Name) -> Vec<String> {
-        // A group may have a thousand resources: its verdicts are read once for all of them.
+        // A group may have a thousand resources, so scan its health reports only once.
         let told = self.troubles.get_or_init(|| self.view().map(unreached).unwrap_or_default());
         told.get(resource).cloned().unwrap_or_default()
     }
@@ -212,8 +212,8 @@ impl Gathered {
         }
     }
 
-    /// Members of the group, and agents that may become members. A revoked agent is included only while the
-    /// group still has it.
+    /// Returns the group's members and the agents that may still join. A revoked agent is included until the
+    /// group has removed it.
     fn shown_members(&self) -> BTreeSet<AgentId> {
         let enrolled = self.agents.iter().filter(|agent| agent.revoked_s.is_none()).map(|agent| agent.id);
         let members = self.view().into_iter().flat_map(|view| view.members.keys().copied());
@@ -226,7 +226,7 @@ impl Gathered {
         let known = view.and_then(|view| view.members.get(&id));
         let seen = self.observed.as_ref().and_then(|observed| observed.members.get(&id));
         let own = seen.and_then(|seen| seen.snapshot.as_deref());
-        // The same name as in lists and commands.
+        // Prefer the enrolled name, which lists and commands also use.
         let name = record.map(|record| record.name.to_string());
         let version = known.map(|known| known.version.clone()).filter(|version| !version.is_empty());
         let expires = own.map(|own| own.own.certificate_expires_s).filter(|&expires| expires > 0);
@@ -315,7 +315,7 @@ fn troubles(view: &Snapshot, id: AgentId) -> Vec<ResourceHealth> {
     .collect()
 }
 
-/// Why members do not reach resources.
+/// Collects, per resource, the errors of the agents that cannot reach it.
 fn unreached(view: &Snapshot) -> BTreeMap<Name, Vec<String>> {
     let mut told = BTreeMap::<_, Vec<_>>::new();
     for ((member, resource), judged) in &view.verdicts {

@@ -1,17 +1,17 @@
-//! Details of a change, collected while it is made, for its entry in the audit.
+//! Collects the details of a change for its audit entry while the change is being made.
 
 use std::{fmt, sync::Arc};
 
 use parking_lot::Mutex;
 use warren_store::Scope;
 
-/// Belongs to one call.
+/// A shared handle to the [`AuditDetails`] of one request.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Notes(Arc<Mutex<Noted>>);
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Noted {
-    /// The customer or group that the change concerns.
+    /// The customer or group that the change affects.
     pub(super) scope: Option<Scope>,
     pub(super) changes: Vec<String>,
 }
@@ -21,17 +21,17 @@ impl Notes {
         self.0.lock().scope = Some(scope);
     }
 
-    /// Notes what no longer holds.
+    /// Records a value that was replaced or removed.
     pub(crate) fn was(&self, what: impl fmt::Display) {
         self.change(format!("- {what}"));
     }
 
-    /// Notes what holds from now on.
+    /// Records a value that was added.
     pub(crate) fn is(&self, what: impl fmt::Display) {
         self.change(format!("+ {what}"));
     }
 
-    /// Adds one line with its mark.
+    /// Records a line as it is, including its `+`, `-` or `?` prefix.
     pub(crate) fn change(&self, line: String) {
         self.0.lock().changes.push(line);
     }

@@ -1,13 +1,13 @@
-//! Limits the audit entries of clients that are refused again and again.
+//! Deduplicates the audit entries of clients that are rejected repeatedly.
 
 use std::{
     collections::BTreeMap,
     time::{Duration, Instant},
 };
 
-/// The same refusal gets another entry after this time.
+/// How long an identical rejection gets no further entry.
 const AGAIN_AFTER: Duration = Duration::from_secs(3_600);
-/// Refusals that are remembered. When there are more, new ones get no entry until old ones are forgotten.
+/// Maximum number of tracked rejections. Beyond it, new ones get no entry until old ones expire.
 const REMEMBERED_MAX: usize = 4_096;
 
 #[derive(Debug, Default)]
@@ -16,7 +16,7 @@ pub(super) struct Repeats {
 }
 
 impl Repeats {
-    /// Whether the refusal of `call` to `who` for `reason` needs an entry; if so, it counts as written.
+    /// Returns whether this rejection needs an audit entry, and if so, remembers it.
     pub(super) fn is_news(&mut self, who: &str, call: &'static str, reason: &str, now: Instant) -> bool {
         let refusal = (who.to_owned(), call, reason.to_owned());
         let is_old = |at: &Instant| now.duration_since(*at) >= AGAIN_AFTER;

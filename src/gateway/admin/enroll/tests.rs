@@ -1,3 +1,4 @@
+//! Tests of the `Enrollment` service.
 use tonic::{Code, Status};
 use warren_api::v1::{
     ApproveAgentRequest, CreateGroupRequest, CreateTokenRequest, GetAgentRequest, ListAgentsRequest,
@@ -154,7 +155,7 @@ async fn a_copied_identity_gets_no_other_certificate_and_people_see_it() {
         let renewed = world.agent(with.clone()).renew(asked).await?;
         Ok::<_, Status>(read(&renewed.into_inner().certificate))
     };
-    // Two renewals with one certificate look like a lost answer, and may be that.
+    // Two renewals with one certificate are allowed, because the first response may have been lost.
     let (owner, thief) = (renew(&first).await.unwrap(), renew(&first).await.unwrap());
     world.agent(owner.clone()).confirm(ConfirmRequest {}).await.unwrap();
     renew(&thief).await.unwrap();

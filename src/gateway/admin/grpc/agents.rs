@@ -1,3 +1,5 @@
+//! The `Agents` service: inspects, configures, approves and revokes agents.
+
 use tonic::{Code, Request, Response, Status};
 use tracing::info;
 use warren_api::{
@@ -34,7 +36,7 @@ impl Agents for Services {
         request: Request<ListAgentsRequest>,
     ) -> Result<Response<ListAgentsResponse>, Status> {
         let api = self.api(&request)?;
-        // For one group, `forward::pass_on` has asked the other gateways already.
+        // For a single group, the forwarding middleware has already tried the peer gateways.
         let asked = Asked::of(&request).filter(|_| request.get_ref().group.is_empty());
         Ok(Response::new(api.list_agents(asked, request.into_inner()).await?))
     }
@@ -66,7 +68,7 @@ impl Agents for Services {
             let command =
                 SetIntent { member: agent.id.to_string(), intent: asked.admin_state, force: asked.force };
             let revision = api.propose(&group, &actor, Command::Intent(command)).await?;
-            // When this returns, this gateway follows the new intent for new sessions.
+            // Wait until this gateway routes new sessions according to the new admin state.
             let fits = |view: &convert::Snapshot| {
                 view.members.get(&agent.id).is_some_and(|member| member.intent == intent)
             };
@@ -153,7 +155,7 @@ impl Agents for Services {
                 info!(agent = %agent.id, name = %agent.name, actor = actor.0.label(), "agent approved");
                 return Ok(ApproveAgentResponse {});
             }
-            // Read again: another admin may have been faster.
+            // Reload the record, which another admin may have changed meanwhile.
             let now = api.records.agent(agent.id).await?.unwrap_or(agent);
             let (reason, message) = match now {
                 AgentRecord { id, revoked_s: Some(_), .. } => {
@@ -162,7 +164,7 @@ impl Agents for Services {
                 AgentRecord { id, approved_s: None, .. } => {
                     ("not_pending_approval", format!("agent {id} does not need approval"))
                 }
-                // Approved before; a second approval changes nothing.
+                // Approving an agent twice is not an error.
                 AgentRecord { .. } => return Ok(ApproveAgentResponse {}),
             };
             Err(Problem::new(Code::FailedPrecondition, reason, message))
@@ -189,15 +191,16 @@ impl Agents for Services {
 }
 
 impl Api {
-    /// First the store refuses the agent, and its tunnels are cut. Only then is the group asked to remove it,
-    /// which may fail for lack of a quorum. A second revocation asks the group again.
+    /// Revokes the agent in the store and closes its tunnels, then asks the group to remove it.
+    ///
+    /// The removal can fail for lack of a quorum. Revoking the agent again retries it.
     async fn revoke_agent(&self, actor: &Actor, agent: AgentRecord) -> Result<RevokeAgentResponse, Problem> {
         let group = self.group_of(&agent).await?;
         self.records.within(&Scope::from(&group))?.agents().revoke(agent.id, now_s()).await?;
         let cut = self.context.registry.cut_agent(group.id, agent.id, CloseReason::Revoked);
         info!(agent = %agent.id, group = group.label(), actor = actor.0.label(), closed_tunnels = cut, "agent revoked");
-        // Also for an agent that has not joined yet: while its certificate is valid it still could, through a
-        // member that does not know of the revocation.
+        // Also needed for an agent that has not joined yet. While its certificate is valid, it could still
+        // join through a member that has not learned of the revocation.
         let command = Command::Remove(RemoveMember { member: agent.id.to_string() });
         let removal_error = match self.propose(&group, actor, command).await {
             Ok(_) => String::new(),
@@ -207,7 +210,8 @@ impl Api {
         Ok(RevokeAgentResponse { removal_error })
     }
 
-    /// The group guards its last healthy member too, but does not know about tunnels.
+    /// Fails if `agent` is the last one in its group that accepts sessions. The group has a similar check,
+    /// but cannot see tunnels.
     async fn guard_last(&self, group: &GroupRecord, agent: &AgentRecord) -> Result<(), Problem> {
         let gathered = self.gather(group.clone()).await?;
         let another_serves =
@@ -222,7 +226,7 @@ impl Api {
         Err(Problem::new(Code::FailedPrecondition, "last_healthy_agent", message))
     }
 
-    /// Notes a member's old and new value for the audit.
+    /// Records the old and the new value of an agent's setting in the audit entry.
     fn note_member(
         &self,
         agent: &AgentRecord,
@@ -262,7 +266,7 @@ fn shown(gathered: &Gathered, agent: &AgentRecord) -> Agent {
     Agent {
         id: agent.id.to_string(),
         name: agent.name.to_string(),
-        // With its customer: groups of several customers may have the same name.
+        // The label includes the customer, because group names are unique only per customer.
         group: gathered.group.label(),
         status: gathered.status_of(agent).into(),
         enroll_time: time::from_seconds(agent.enrolled_s),

@@ -26,7 +26,7 @@ impl Audit for Services {
                 .map_err(|_| validate::invalid_page_token())?,
             since_ms: validate::millis("since_time", asked.since_time)?,
             group: match asked.group.parse() {
-                // Not looked up: the group may have been deleted since.
+                // An ID is not looked up, because the group may have been deleted.
                 Ok(id) => Some(id),
                 Err(_) if asked.group.is_empty() => None,
                 Err(_) => Some(api.find_group(&asked.group).await?.id),

@@ -1,3 +1,5 @@
+//! The `Callers` service: manages callers, their tokens and their grants.
+
 use std::{net::SocketAddr, time::Duration};
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -159,7 +161,7 @@ impl Callers for Services {
 }
 
 impl Api {
-    /// When a token that is issued at `now_s` expires. `default_s` is its lifetime if `ttl` is absent.
+    /// Returns when a token issued at `now_s` expires. `default_s` is its lifetime if `ttl` is absent.
     ///
     /// # Errors
     /// Fails if `ttl` exceeds the gateway's maximum.
@@ -179,7 +181,8 @@ impl Api {
         Ok(cap_expiry(end(ttl_s.or(default_s), now_s), max, now_s))
     }
 
-    /// Reads the rights that a new caller asks for. Fails when a group is outside of `scope`, or a resource does not exist.
+    /// Parses a caller's `GROUP/RESOURCE` grants. Fails if a group is outside `scope` or a resource does not
+    /// exist.
     async fn rights(&self, asked: &[String], scope: &Scope) -> Result<Vec<Right>, Problem> {
         if asked.is_empty() || asked.len() > RIGHTS_MAX {
             return Err(Problem::field("allow", format!("must have between 1 and {RIGHTS_MAX} entries")));
@@ -201,7 +204,7 @@ impl Api {
                 "*" => None,
                 name => Some(validate::parse::<Name>(&field, name)?),
             };
-            // While the group's resources are not known here, any name is accepted.
+            // Any name is accepted while this gateway does not know the group's resources.
             if let (Some(name), Ok(view)) = (&resource, self.view(&group))
                 && !view.resources.contains_key(name)
             {
@@ -218,13 +221,13 @@ impl Api {
         Ok(CallerToken { caller: Some(shown(&caller, &groups)), token, endpoints })
     }
 
-    /// Where callers reach an address of this gateway.
+    /// Returns the host through which callers reach a local listen address.
     fn host_of(&self, at: SocketAddr) -> String {
         let url = self.context.config.public_url.as_ref().filter(|_| at.ip().is_unspecified());
         url.map_or_else(|| at.ip().to_string(), |url| url.host().to_owned())
     }
 
-    /// Host name and port by which callers with a token reach the resource from anywhere.
+    /// Returns the host name and port of a resource under the gateway's domain, if it has one.
     pub(crate) fn host_name(
         &self,
         group: &GroupRecord,
@@ -246,14 +249,14 @@ impl Api {
             let Ok(view) = self.view(group) else { continue };
             let may_use = |name: &&Name| caller.allow.iter().any(|right| right.covers(group.id, name));
             for name in view.resources.keys().filter(may_use) {
-                // A port that refuses all callers is not listed.
+                // Omit a port that rejects all callers.
                 let resource = view.resources.get(name).map(|known| &known.resource);
                 let at = self.context.ingress.address(group.id, name);
                 let at = at.filter(|_| resource.is_some_and(|resource| !resource.has_no_port()));
                 let speaks = resource.and_then(|resource| resource.speaks());
                 let named = resource.and_then(|resource| self.host_name(group, name, resource));
                 let at = at.map(|at| (self.host_of(at), at.port()));
-                // Other programs have to be told to use TLS.
+                // Plain TCP clients do not use TLS by default, which a host name requires.
                 let named = named.filter(|_| speaks.is_some());
                 // A host name requires a token, unless the gateway trusts the resource's allowed source networks.
                 let is_trusted = |resource: &Resource| {
@@ -299,7 +302,7 @@ fn cap_expiry(expires_s: Option<u64>, max: Option<Duration>, now_s: u64) -> Opti
     expires_s.into_iter().chain(max.map(|max| now_s + max.as_secs())).min()
 }
 
-/// The URL that a client library needs to connect to an endpoint.
+/// Builds the connection URL that a client library needs for an endpoint.
 fn url(endpoint: &Endpoint, protocol: Option<Speaks>, token: &str) -> String {
     let Endpoint { host, port, user, database, .. } = endpoint;
     let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };

@@ -1,3 +1,5 @@
+//! The `Config` service: reads, replaces and rolls back a group's config.
+
 use tonic::{Request, Response, Status};
 use warren_api::v1::{
     ChangeResponse, ConfigDocument, ConfigHistory, GetConfigHistoryRequest, GetConfigRequest,
@@ -38,15 +40,14 @@ impl Config for Services {
     async fn set(&self, request: Request<SetConfigRequest>) -> Result<Response<ChangeResponse>, Status> {
         let work = |api: Api, actor, asked: SetConfigRequest| async move {
             let group = api.find_group(&asked.group).await?;
-            // Parsed here already, so that all mistakes are reported at once, even while the group cannot be
-            // asked.
+            // Parse it here too, so that all errors are reported at once, even if the group is unreachable.
             let document = Document::parse("config", &asked.document)
                 .map_err(|error| Problem { field: Some("document".into()), ..Problem::invalid(error) })?;
             let ports = api.prepare_ports(&group, &actor, &document)?;
             let change = Change::Replace(document.config.to_yaml());
             let revision = match api.change_config(&group, &actor, asked.expected_revision, change).await {
                 Ok(revision) => Ok(revision),
-                // The change may still be made, and then its resources need their ports.
+                // The change may still be applied, in which case its resources need their ports.
                 Err(problem) if problem.unsure => Err(problem),
                 Err(problem) => return Err(problem),
             };

@@ -1,3 +1,5 @@
+//! The `Customers` service: manages the tenants that own groups.
+
 use rand::Rng;
 use tonic::{Request, Response, Status};
 use warren_api::{

@@ -1,3 +1,5 @@
+//! The `Groups` service: manages groups and reports their status.
+
 use rand::Rng;
 use tonic::{Code, Request, Response, Status};
 use warren_api::v1::{
@@ -20,7 +22,7 @@ mod list;
 
 use list::Row;
 
-/// The generation of a group's first tokens.
+/// The token generation of a new group.
 const FIRST_GENERATION: u32 = 1;
 
 #[tonic::async_trait]
@@ -28,7 +30,7 @@ impl Groups for Services {
     async fn create(&self, request: Request<CreateGroupRequest>) -> Result<Response<Group>, Status> {
         let work = |api: Api, _, asked: CreateGroupRequest| async move {
             let customer = match (asked.customer.as_str(), api.records.scope()) {
-                // A user of one customer can only create groups of that customer.
+                // A user with customer scope can only create groups for that customer.
                 ("", Scope::Customer(own)) => Some(own.clone()),
                 ("", _) => None,
                 (text, _) => {
@@ -100,7 +102,7 @@ impl Api {
             );
             return Err(Problem::new(Code::FailedPrecondition, "group_has_agents", message));
         }
-        // The store first: from here on no agent of the group is let in, even if this process dies.
+        // Update the store first. From then on the group's agents are rejected, even if this process dies.
         let revoked = store.groups().delete(group.id, now_s()).await?;
         self.notes.was(format_args!("group {}, agents {live}", group.id));
         for agent in revoked {

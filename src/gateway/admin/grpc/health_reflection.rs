@@ -1,15 +1,15 @@
-//! gRPC's standard services: reflection, by which tools learn the calls, and health, for load balancers. Both answer
-//! anyone, as `/v1/openapi.json` does.
+//! The standard gRPC health checking and reflection services. Like `/v1/openapi.json`, they need no
+//! authentication.
 
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic_health::{ServingStatus, server::health_reporter};
 use tonic_reflection::server::Builder;
 
-/// The longest request, in bytes: the name of a service, a call or a file.
+/// Maximum request size in bytes. A request holds only the name of a service, method or file.
 const REQUEST_BYTES_MAX: usize = 4 << 10;
 
-/// Adds the services. Health tells that the gateway does not serve from `drain` on.
+/// Adds both services to `routes`. Health checks report `NOT_SERVING` once `drain` is canceled.
 pub(crate) fn mount(routes: Routes, descriptors: &[u8], drain: CancellationToken) -> Routes {
     let (reporter, health) = health_reporter();
     tokio::spawn(async move {
@@ -23,7 +23,7 @@ pub(crate) fn mount(routes: Routes, descriptors: &[u8], drain: CancellationToken
             .register_encoded_file_descriptor_set(descriptors)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
-    // Older tools ask by the first version only. A test checks that the descriptors can be read.
+    // Older tools support only v1alpha. A test checks that the descriptors are valid.
     match (reflection().build_v1alpha(), reflection().build_v1()) {
         (Ok(first), Ok(second)) => routes
             .add_service(first.max_decoding_message_size(REQUEST_BYTES_MAX))

@@ -1,3 +1,5 @@
+//! The `Notifications` service: lists and tests the receivers of alerts.
+
 use tonic::{Code, Request, Response, Status};
 use warren_alerting::{State, TestError};
 use warren_api::{

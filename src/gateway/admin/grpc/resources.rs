@@ -1,3 +1,5 @@
+//! The `Resources` service: manages a group's resources and their listen ports.
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
@@ -35,11 +37,11 @@ use crate::{
 
 mod probe;
 
-/// The longest description. Gateways cut what members report beyond it.
+/// Maximum length of a description, in bytes. Gateways truncate longer ones that agents report.
 pub(crate) const DESCRIPTION_BYTES_MAX: usize = 1_000;
-/// Tries of an update while others change the config.
+/// How often an update is attempted when it conflicts with concurrent config changes.
 const UPDATES_MAX: u32 = 5;
-/// How long to wait for the members' first check of a new resource before it is shown.
+/// How long the response to a create request waits for the agents' first health check.
 const LOOKED_WITHIN: Duration = Duration::from_secs(3);
 const LOOKED_POLL: Duration = Duration::from_millis(20);
 const UPDATE_PAUSE: Duration = Duration::from_millis(100);
@@ -69,7 +71,7 @@ impl Resources for Services {
                 let group = api.find_group(text).await?;
                 match api.seen(&group).await {
                     Ok(_) => vec![group],
-                    // A group without agents has no resources, either.
+                    // A group without agents has no resources.
                     Err(problem) if problem.reason == NO_AGENTS => Vec::new(),
                     Err(problem) => return Err(problem.into()),
                 }
@@ -148,8 +150,8 @@ impl Resources for Services {
 }
 
 impl Api {
-    /// Binds and saves the port before the group is asked. So a resource that exists can be reached there,
-    /// even if this process dies in between. Gives the port up when the group refuses.
+    /// Binds and saves the port before proposing the resource, so that a committed resource has its port even
+    /// if this process dies in between. Releases the port if the group rejects the change.
     async fn create_resource(
         &self,
         actor: &Actor,
@@ -176,7 +178,7 @@ impl Api {
             Ok(revision) => revision,
             Err(problem) => {
                 if problem.unsure {
-                    // If the resource is never made, its port is given up like that of a deleted one.
+                    // If the change is never applied, the port is released like that of a deleted resource.
                     reservation.commit().await?;
                 } else {
                     reservation.release().await;
@@ -191,8 +193,7 @@ impl Api {
         Ok(ResourceView { listen: address.to_string(), ..shown })
     }
 
-    /// Members know whether a resource is up once they have checked it. That takes a moment, and longer when
-    /// it is down.
+    /// Describes a resource once all agents have probed it, or after a timeout.
     async fn show_looked_at(
         &self,
         group: GroupRecord,
@@ -211,8 +212,8 @@ impl Api {
         }
     }
 
-    /// Changes the requested fields of a resource. When the config has changed meanwhile and the request
-    /// names no expected revision, reads the config and tries again.
+    /// Updates the requested fields of a resource. Retries after a revision conflict, unless the request
+    /// specifies an expected revision.
     async fn update_resource(
         &self,
         actor: &Actor,
@@ -327,7 +328,7 @@ pub(crate) fn shown(
             .map(|(host, port)| format!("{host}:{port}"))
             .unwrap_or_default(),
         problems: gathered.troubles_of(name),
-        // The group's view may be behind what has just been changed.
+        // The group's snapshot may lag behind the change that was just made.
         config_revision: gathered.view().map_or(0, |view| view.revision).max(resource.revision),
         ..Default::default()
     };

@@ -1,3 +1,5 @@
+//! The `Secrets` service: manages secrets that are encrypted for a site's key.
+
 use tonic::{Request, Response, Status};
 use warren_api::{
     time,
@@ -65,7 +67,8 @@ impl Secrets for Services {
 }
 
 impl Api {
-    /// Has the group keep the secret, or forget it without a text. Returns when it shows here.
+    /// Stores an encrypted secret in the group, or deletes it if `sealed` is empty. Waits until this gateway
+    /// has seen the change.
     async fn set_secret(
         &self,
         group: &GroupRecord,

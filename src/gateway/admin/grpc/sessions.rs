@@ -1,4 +1,4 @@
-//! Sessions of this gateway and, where there are several, of the others.
+//! The `Sessions` service: lists and terminates the sessions of all gateways.
 
 use std::{
     collections::BTreeMap,
@@ -36,7 +36,7 @@ use id::SessionId;
 
 const LIMIT_DEFAULT: usize = 100;
 const LIMIT_MAX: usize = 1_000;
-/// Records that are converted before others may use the thread.
+/// How many records are converted before yielding to other tasks.
 const AT_ONCE: usize = 200;
 
 #[tonic::async_trait]
@@ -135,7 +135,7 @@ impl Sessions for Services {
                     return Ok(TerminateSessionResponse {});
                 }
             }
-            // The gateway of its member knows a session that was passed on by its trace.
+            // The gateway that has the agent's tunnel knows a forwarded session by its trace ID.
             let id = own.as_ref().map(|own| TraceId(own.trace).to_string());
             let (mut ended, mut missing) = (false, Missing::new());
             if let Some(others) = others {
@@ -181,7 +181,8 @@ impl Api {
         })
     }
 
-    /// An id is not looked up: sessions of an agent that is gone are still remembered.
+    /// Resolves the agent filter. An ID is not looked up, because sessions of a deleted agent stay in the
+    /// log.
     async fn member_filter(&self, text: &str) -> Result<Option<AgentId>, Problem> {
         match (text, text.parse()) {
             ("", _) => Ok(None),

@@ -1,3 +1,5 @@
+//! The `Tokens` service: manages the registration tokens with which agents enroll.
+
 use std::time::Duration;
 
 use rand::Rng;
@@ -55,7 +57,7 @@ impl Tokens for Services {
         });
         let mut tokens: Vec<_> = tokens.collect();
         let (asked, total) = (request.get_ref(), pagination::count(&tokens));
-        // The newest first.
+        // Sort the newest first.
         let key =
             |token: &Token| format!("{:016x},{}", u64::MAX - time::to_millis(token.create_time), token.id);
         let next = pagination::cut(&mut tokens, asked.page_size, &asked.page_token, key)?;
@@ -141,7 +143,7 @@ impl Api {
     }
 }
 
-/// An owner named in the request must be the owner of the group.
+/// Checks that the customer in the request, if any, owns the group.
 fn check_owner(asked: &CreateTokenRequest, group: &GroupRecord) -> Result<(), Problem> {
     let field = if asked.org_only { "org_only" } else { "customer" };
     let wrong = |message: String| Err(Problem::field(field, message).with_reason("wrong_customer"));

@@ -1,3 +1,5 @@
+//! The `Users` service: manages users and their API tokens.
+
 use std::time::Duration;
 
 use rand::Rng;
@@ -27,7 +29,7 @@ use crate::{
 };
 
 pub(crate) const LIFETIME_MAX: Duration = Duration::from_secs(3_650 * 86_400);
-/// How long the former token may be valid beside a new one.
+/// Maximum time for which a renewed user's previous token stays valid.
 pub(crate) const OVERLAP_MAX: Duration = Duration::from_secs(30 * 86_400);
 
 #[tonic::async_trait]
@@ -150,7 +152,7 @@ impl Users for Services {
 
     async fn sign_out(&self, request: Request<SignOutRequest>) -> Result<Response<SignOutResponse>, Status> {
         let Actor(user) = Actor::of(&request)?;
-        // The guard has found the user by it.
+        // The auth middleware has already verified this token.
         let token =
             auth::bearer(request.metadata().get("authorization").and_then(|value| value.to_str().ok()));
         let hash = secret::hash_secret(token.unwrap_or_default());
@@ -166,7 +168,7 @@ impl Users for Services {
 }
 
 impl Api {
-    /// The scope of a new user: the requested one, else that of the user who makes the call.
+    /// Returns the scope of a new user, which defaults to that of its creator.
     async fn scope_of(&self, asked: &CreateUserRequest) -> Result<Scope, Problem> {
         match (asked.customer.as_str(), asked.group.as_str()) {
             ("", "") => Ok(self.records.scope().clone()),
@@ -180,8 +182,7 @@ impl Api {
     }
 }
 
-/// A bearer token that is valid for so many seconds (0: as long as its user exists), and what the store keeps
-/// of it.
+/// Generates a bearer token and its stored form. A `lifetime_s` of 0 means that it never expires.
 fn new_token(lifetime_s: u64, now_s: u64) -> (String, UserToken) {
     let secret = secret::new_secret();
     let expires_s = (lifetime_s > 0).then_some(now_s + lifetime_s);

@@ -1,4 +1,5 @@
-//! One attempt to sign in. The browser keeps its seed in a cookie, and all else follows from that.
+//! A sign-in attempt. The browser holds a random seed in a cookie, from which the `state`, the nonce and the
+//! PKCE verifier are derived.
 
 use std::time::Duration;
 
@@ -6,7 +7,7 @@ use axum::http::{HeaderMap, header::COOKIE};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use warren_identity::secret;
 
-/// `__Host-`: no other host can set it, such as that of a resource below the gateway's domain.
+/// The `__Host-` prefix stops other hosts, such as a resource under the gateway's domain, from setting it.
 const NAME: &str = "__Host-warren-login";
 const SEED_BYTES_MAX: usize = 64;
 pub(super) const ATTEMPT_LIFETIME: Duration = Duration::from_secs(600);
@@ -20,7 +21,7 @@ impl Attempt {
         Self { seed: secret::new_secret() }
     }
 
-    /// The one that this browser has begun.
+    /// Reads the attempt from the browser's cookie.
     pub(super) fn of(headers: &HeaderMap) -> Option<Self> {
         let cookies = headers.get_all(COOKIE).iter().filter_map(|value| value.to_str().ok());
         let mut pairs = cookies.flat_map(|cookies| cookies.split(';')).filter_map(|one| one.split_once('='));
@@ -29,7 +30,7 @@ impl Attempt {
         is_seed.then(|| Self { seed: seed.trim().to_owned() })
     }
 
-    /// Lax: the browser comes back from another site.
+    /// Returns the `Set-Cookie` value. It is `SameSite=Lax` because the browser returns from another site.
     pub(super) fn cookie(&self) -> String {
         let max_age = ATTEMPT_LIFETIME.as_secs();
         format!("{NAME}={}; Path=/; Max-Age={max_age}; Secure; HttpOnly; SameSite=Lax", self.seed)
@@ -39,7 +40,7 @@ impl Attempt {
         format!("{NAME}=; Path=/; Max-Age=0; Secure; HttpOnly; SameSite=Lax")
     }
 
-    /// Comes back in an address, so that nobody can end another one's attempt in this browser.
+    /// The `state` parameter, which binds the callback to this browser (RFC 6749, section 10.12).
     pub(super) fn state(&self) -> String {
         self.derived("state")
     }
@@ -48,12 +49,12 @@ impl Attempt {
         secret::matches(said, &secret::hash_secret(&self.state()))
     }
 
-    /// Stands in the ID token.
+    /// The nonce that the ID token must contain.
     pub(super) fn nonce(&self) -> String {
         self.derived("nonce")
     }
 
-    /// Proves that who brings the code has begun the attempt (PKCE).
+    /// The PKCE code verifier (RFC 7636, section 4.1).
     pub(super) fn verifier(&self) -> String {
         self.derived("verifier")
     }
@@ -62,7 +63,7 @@ impl Attempt {
         URL_SAFE_NO_PAD.encode(secret::hash_secret(&self.verifier()))
     }
 
-    /// The seed cannot be found from it.
+    /// Derives a value from the seed with a one-way hash.
     fn derived(&self, purpose: &str) -> String {
         URL_SAFE_NO_PAD.encode(secret::hash_secret(&format!("{purpose} {}", self.seed)))
     }

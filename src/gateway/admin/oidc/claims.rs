@@ -1,4 +1,4 @@
-//! What the login says of a person, and the role that follows from it.
+//! Maps OIDC claims to a user identity and a role.
 
 use serde_json::Value;
 use warren_core::id::UserId;
@@ -6,20 +6,22 @@ use warren_gateway_config::config::{OidcConfig, RoleRule};
 use warren_identity::{id_token::Claims, secret};
 use warren_store::{Scope, UserRecord, UserRole, UserToken};
 
-/// A longer name is cut, in letters.
+/// Maximum length of a user name, in characters.
 const NAME_MAX: usize = 100;
-/// Ends the claims `email_verified` and `phone_number_verified` (OpenID Connect Core 1.0, section 5.1).
+/// The suffix of the claims `email_verified` and `phone_number_verified` (OpenID Connect Core 1.0, section
+/// 5.1).
 const VERIFIED_SUFFIX: &str = "_verified";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Person {
     id: UserId,
-    /// `HOST:NAME`: no user with a token can have such a name.
+    /// `HOST:NAME`, which cannot collide with the name of a user who has an API token.
     pub(super) name: String,
 }
 
 impl Person {
-    /// People may change their names, but not what the id is made of.
+    /// Derives the ID from the issuer and `sub`, which are stable even if the user's name changes. Returns
+    /// `None` if `sub` is missing.
     pub(super) fn of(claims: &Claims, config: &OidcConfig) -> Option<Self> {
         let subject = text(claims, "sub")?;
         let email = text(claims, "email").filter(|_| !is_unverified(claims, "email"));
@@ -46,7 +48,7 @@ impl Person {
     }
 }
 
-/// The first rule that fits.
+/// Returns the first role rule that matches the claims.
 pub(super) fn rule<'a>(claims: &Claims, rules: &'a [RoleRule]) -> Option<&'a RoleRule> {
     rules.iter().find(|rule| {
         !is_unverified(claims, &rule.claim)
@@ -54,7 +56,8 @@ pub(super) fn rule<'a>(claims: &Claims, rules: &'a [RoleRule]) -> Option<&'a Rol
     })
 }
 
-/// Adds the claims of a userinfo response to those of the ID token. A claim that either of them marks as unverified stays unverified.
+/// Adds the claims of a userinfo response to those of the ID token. A claim that either of them marks as
+/// unverified stays unverified.
 pub(super) fn merge(claims: &mut Claims, userinfo: Claims) {
     for (name, value) in userinfo {
         if !claims.contains_key(&name) || name.ends_with(VERIFIED_SUFFIX) && !has(&value, "true") {
@@ -63,13 +66,13 @@ pub(super) fn merge(claims: &mut Claims, userinfo: Claims) {
     }
 }
 
-/// Whether the provider says that it has not verified a claim, so that the user may have chosen it. Some providers send the flag as
-/// a string.
+/// Whether the provider marks a claim as unverified, meaning that the user may have chosen it. Some providers
+/// send the flag as a string.
 fn is_unverified(claims: &Claims, name: &str) -> bool {
     claims.get(&format!("{name}{VERIFIED_SUFFIX}")).is_some_and(|flag| !has(flag, "true"))
 }
 
-/// A claim by its name, or by its path: `realm_access.roles`.
+/// Finds a claim by name, or by a dotted path such as `realm_access.roles`.
 pub(super) fn find<'a>(claims: &'a Claims, name: &str) -> Option<&'a Value> {
     claims.get(name).or_else(|| {
         let (first, rest) = name.split_once('.')?;

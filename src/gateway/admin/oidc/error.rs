@@ -1,4 +1,4 @@
-//! Why somebody could not sign in, in words for that person and for whoever runs the gateway.
+//! Sign-in errors, worded for both the user and the gateway's operator.
 
 use axum::http::StatusCode;
 use thiserror::Error;
@@ -47,7 +47,7 @@ pub(super) enum LoginError {
 }
 
 impl LoginError {
-    /// What the login says about a failure.
+    /// Converts the provider's `error` and `error_description` (RFC 6749, sections 4.1.2.1 and 5.2).
     pub(super) fn refused(error: &str, description: &str) -> Self {
         match error {
             "invalid_client" | "unauthorized_client" => Self::Secret,

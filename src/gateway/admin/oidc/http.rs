@@ -1,4 +1,4 @@
-//! One request to the company's login, and its answer.
+//! JSON requests to the identity provider.
 
 use axum::http::{
     HeaderValue, Method, Request, StatusCode, Uri,
@@ -9,9 +9,9 @@ use thiserror::Error;
 use warren_gateway_config::config::OidcConfig;
 use warren_net::http_client::{self, HttpError, ProxySelection, ServerTrust};
 
-/// Longest answer, in bytes.
+/// Maximum response size in bytes.
 const ANSWER_MAX: usize = 1 << 20;
-/// A longer message is cut, in letters.
+/// Maximum length, in characters, of external text in an error message.
 const TOLD_MAX: usize = 300;
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -43,7 +43,7 @@ impl From<HttpError> for AskError {
 
 pub(super) struct Question<'a> {
     pub(super) address: &'a str,
-    /// `None` for a GET.
+    /// The form body of a POST, or `None` for a GET.
     pub(super) form: Option<String>,
     pub(super) authorization: Option<String>,
 }
@@ -54,7 +54,7 @@ impl<'a> Question<'a> {
     }
 }
 
-/// The answer's status, and what it says in JSON. Has no deadline of its own.
+/// Sends a request and returns the status and the JSON body. The caller must apply a timeout.
 pub(super) async fn ask(
     config: &OidcConfig,
     question: Question<'_>,
@@ -85,7 +85,7 @@ pub(super) async fn ask(
     }
 }
 
-/// Like [`ask`], for an answer that must be a success.
+/// Like [`send`], but fails unless the status is 200.
 pub(super) async fn fetch(config: &OidcConfig, question: Question<'_>) -> Result<Value, AskError> {
     let at = plain(question.address);
     match ask(config, question).await? {
@@ -94,7 +94,7 @@ pub(super) async fn fetch(config: &OidcConfig, question: Question<'_>) -> Result
     }
 }
 
-/// A text from outside, on one line.
+/// Makes untrusted text safe to display: one line of limited length, without control characters.
 pub(super) fn plain(text: &str) -> String {
     let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
     words.chars().filter(|letter| !letter.is_control()).take(TOLD_MAX).collect()

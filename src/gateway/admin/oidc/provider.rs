@@ -1,4 +1,4 @@
-//! Asks the company's login who somebody is.
+//! The OIDC client: discovery, code exchange, ID token verification and userinfo.
 
 use std::{
     sync::Arc,
@@ -25,11 +25,11 @@ use super::{
     http::{Question, ask, fetch},
 };
 
-/// For all that the login is asked during one request of a browser.
+/// Deadline for all requests to the provider that one browser request causes.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(9);
-/// How long addresses and keys are believed.
+/// How long the discovery document and the signing keys are cached.
 const KNOWN_FOR: Duration = Duration::from_secs(3_600);
-/// Tokens with unknown keys cannot make the gateway ask for keys more often.
+/// Minimum interval between refreshes that an unknown key ID triggers.
 const KEYS_AFTER: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
@@ -45,7 +45,7 @@ struct Known {
     keys: LoginKeys,
 }
 
-/// The parts of the login's description of itself that matter here.
+/// The fields of the discovery document that Warren uses (OpenID Connect Discovery 1.0, section 3).
 #[derive(Debug, Deserialize)]
 struct Endpoints {
     issuer: String,
@@ -62,13 +62,13 @@ impl Provider {
         Self { config, known: Mutex::default() }
     }
 
-    /// Whether the login answers, and the gateway can read its own secret.
+    /// Checks that the client secret is readable and that discovery succeeds.
     pub(super) async fn try_out(&self) -> Result<(), LoginError> {
         self.secret().await?;
         self.within(self.known(KNOWN_FOR)).await.map(drop)
     }
 
-    /// Where the browser signs in.
+    /// Builds the URL of the authorization request (OpenID Connect Core 1.0, section 3.1.2.1).
     pub(super) async fn address(&self, attempt: &Attempt, return_to: &str) -> Result<String, LoginError> {
         let known = self.within(self.known(KNOWN_FOR)).await?;
         let at = &known.endpoints.authorization_endpoint;
@@ -85,7 +85,7 @@ impl Provider {
         Ok(format!("{at}{}{}", if at.contains('?') { '&' } else { '?' }, query.finish()))
     }
 
-    /// What the login says of whoever has come back with `code`.
+    /// Exchanges `code` for an ID token, verifies it and returns the user's claims.
     pub(super) async fn claims(
         &self,
         code: &str,
@@ -113,7 +113,7 @@ impl Provider {
         timeout(ANSWERS_WITHIN, work).await.unwrap_or(Err(LoginError::Late))
     }
 
-    /// Asks again if what is known is older than `age`.
+    /// Returns the provider's metadata, fetching it if the cached copy is older than `max_age`.
     async fn known(&self, age: Duration) -> Result<Arc<Known>, LoginError> {
         let mut known = self.known.lock().await;
         if let Some(known) = known.as_ref().filter(|known| known.at.elapsed() < age) {
@@ -135,7 +135,7 @@ impl Provider {
         Ok(fresh)
     }
 
-    /// Gives the code for tokens.
+    /// Sends the token request (RFC 6749, section 4.1.3).
     async fn redeem(
         &self,
         endpoints: &Endpoints,
@@ -189,7 +189,7 @@ impl Provider {
         Question { address: &endpoints.token_endpoint, form: Some(form.finish()), authorization }
     }
 
-    /// Some logins put names and groups elsewhere than into the ID token.
+    /// Adds claims from the userinfo endpoint, since some providers omit names and groups from the ID token.
     async fn complete(&self, endpoints: &Endpoints, mut claims: Claims, tokens: &Value) -> Claims {
         let has_names = ["email", "preferred_username"].iter().any(|name| claims.contains_key(*name));
         let has_all = self.config.roles.iter().all(|rule| claims::find(&claims, &rule.claim).is_some());
@@ -209,7 +209,7 @@ impl Provider {
                 return claims;
             }
         };
-        // Else it could be about somebody else.
+        // The response must describe the same user (OpenID Connect Core 1.0, section 5.3.2).
         if more.get("sub") == claims.get("sub") {
             claims::merge(&mut claims, more);
         }

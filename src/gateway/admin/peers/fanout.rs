@@ -1,9 +1,10 @@
-//! Answers that need several gateways. In a list over all groups, the data of a group without a tunnel here
-//! comes from a gateway that has one. Sessions are known where their callers connected, and where they were
-//! passed on to.
+//! Sends a request to all peer gateways and combines their responses.
 //!
-//! Each other gateway is asked once, all at the same time, whatever the number of groups. A gateway that does
-//! not answer soon is left out: then the list shows what is known here.
+//! Lists need this for groups that have no tunnel here. Sessions need it because only the gateways that carry
+//! a session know about it.
+//!
+//! All peers are queried concurrently, once each, regardless of the number of groups. A peer that does not
+//! respond in time is left out.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,18 +33,18 @@ use crate::{
     framing::{ANSWER_BYTES_MAX, FRAME_HEAD, encode_frame},
 };
 
-/// A list waits no longer than this for other gateways.
+/// How long a request waits for peer gateways.
 const WITHIN: Duration = Duration::from_secs(3);
 
-/// The gateways that did not answer.
+/// The peer gateways that returned no result, with the cause for each.
 pub(crate) type Missing = BTreeMap<GatewayId, Untold>;
 
-/// Why a gateway did not answer.
+/// Why a peer gateway returned no result.
 #[derive(Debug)]
 pub(crate) struct Untold {
-    /// It refused, with this identifier for programs.
+    /// The reason code, if the peer rejected the request.
     pub(crate) reason: Option<String>,
-    /// Text for people.
+    /// A human-readable description.
     pub(crate) why: String,
 }
 
@@ -61,13 +62,13 @@ impl Untold {
     }
 }
 
-/// A list in which the entries of one group can be replaced.
+/// A list response whose entries can be replaced group by group.
 pub(crate) trait List: Message + Default {
     type Entry;
 
     fn entries(&mut self) -> &mut Vec<Self::Entry>;
     fn group(entry: &Self::Entry) -> &str;
-    /// Whether the entry can only be from a gateway with a tunnel of the group.
+    /// Whether the entry shows that its gateway has a tunnel to the group.
     fn is_seen(entry: &Self::Entry) -> bool;
 }
 
@@ -104,8 +105,8 @@ impl List for ListAgentsResponse {
 }
 
 impl Api {
-    /// Completes `list`, the answer to a request for all groups or agents, for the groups that are `unseen`
-    /// here.
+    /// Replaces the entries of the `remote_groups` in `list` with those from peer gateways that have a tunnel
+    /// to them.
     pub(crate) async fn complete<M: Message, L: List>(
         &self,
         asked: Option<Asked>,
@@ -118,8 +119,8 @@ impl Api {
         self.ask(&asked, request, others, |_, answer| take_over(list, answer, &mut unseen)).await;
     }
 
-    /// Sends the same request to every other gateway, and passes the answers to `hear`. Returns the gateways
-    /// without an answer.
+    /// Sends `request` to every peer gateway and passes each response to `on_response`. Returns the peers
+    /// that failed.
     pub(crate) async fn ask_every<M: Message, A: Message + Default>(
         &self,
         asked: &Asked,
@@ -136,7 +137,7 @@ impl Api {
         Ok(missing)
     }
 
-    /// Like [`Self::ask_every`], for one gateway.
+    /// Like [`Self::query_all_peers`], for one gateway.
     pub(crate) async fn ask_one<M: Message, A: Message + Default>(
         &self,
         asked: &Asked,
@@ -178,13 +179,14 @@ impl Api {
         missing
     }
 
-    /// Whether no member of the group is connected here.
+    /// Whether none of the group's agents is connected to this gateway.
     pub(crate) fn is_unseen(&self, group: GroupId) -> bool {
         !self.context.registry.has_tunnels(group)
     }
 }
 
-/// Each group keeps its place in the list.
+/// Replaces the entries of each group in `remote_groups` that `other` has a tunnel to, keeping the list's
+/// order. Removes those groups from the set.
 fn take_over<L: List>(list: &mut L, mut other: L, unseen: &mut BTreeSet<String>) {
     let mut theirs = BTreeMap::<String, Vec<L::Entry>>::new();
     for entry in std::mem::take(other.entries()) {

@@ -1,14 +1,13 @@
-//! Passes calls about a group without a tunnel here to a gateway that has one.
+//! Forwards requests about a group that has no tunnel here to a peer gateway that has one.
 //!
 //! ```text
-//! caller ─▶ guard ─▶ has the group a tunnel here? ─ yes ─▶ services
-//!                          │ no, and there are other gateways
-//!                          ▼
-//!             the others, one after the other ─ all: no_member ─▶ services, with what is known here
+//! client ─▶ auth ─▶ does the group have a tunnel here? ─ yes ─▶ services
+//!                         │ no, and there are peer gateways
+//!                         ▼
+//!               each peer in turn ─ none has a tunnel ─▶ services, with local data only
 //! ```
-//! A call is passed on unchanged, with its bearer token, through the tunnels between gateways. The other
-//! gateway identifies the user, does the call and writes the audit entry, as if it had been called directly.
-//! No call is passed on twice.
+//! The request travels unchanged, with its bearer token, through the tunnel between the gateways. The peer
+//! authenticates the user, handles the request and writes the audit entry. No request is forwarded twice.
 
 use std::{fmt, time::Duration};
 
@@ -47,37 +46,38 @@ use crate::{
     state::Door,
 };
 
-/// Marks a call that another gateway has passed on.
+/// Marks a request that a peer gateway has forwarded.
 const PASSED_ON: HeaderName = HeaderName::from_static("warren-forwarded");
-/// Another gateway must be reached within this time,
+/// Timeout for opening a connection to a peer gateway.
 const REACH_WITHIN: Duration = Duration::from_secs(3);
-/// and answer within this one: longer than any change of a group takes.
+/// Timeout for a peer gateway's response. It exceeds the timeout of any proposal.
 const ANSWER_WITHIN: Duration = Duration::from_secs(12);
 
-/// The headers of a list's request. Each such request carries them, unless another gateway has sent it.
+/// A request extension with the headers needed to repeat the request on peer gateways. It is absent if there
+/// are no peers or a peer sent the request.
 #[derive(Clone)]
 pub(crate) struct Asked(pub(crate) Parts);
 
 impl Asked {
-    /// `None` when no other gateways are to be asked.
+    /// Returns `None` if the request is not to be sent to peer gateways.
     pub(crate) fn of<M>(request: &tonic::Request<M>) -> Option<Self> {
         request.extensions().get().cloned()
     }
 }
 
-/// Why another gateway has not answered.
+/// Why a forwarded request got no response.
 pub(crate) enum Unanswered {
-    /// The gateway was not asked.
+    /// The request was not sent.
     Unreached(String),
-    /// The gateway may still do what was asked.
+    /// The request was sent, and the peer may still carry it out.
     Lost(String),
 }
 
-/// Lets a call through to the services here, or has another gateway answer it.
+/// Middleware that passes a request to the local services or forwards it to a peer gateway.
 pub(crate) async fn pass_on(State(door): State<Door>, mut request: Request, next: Next) -> Response {
     let neighbours = door.context.neighbours.clone();
     let is_passed_on = request.headers().contains_key(PASSED_ON);
-    // Enrollment calls are not in the table.
+    // Enrollment methods are not in the table.
     let Some(verb) = methods::find(auth::method_of(request.uri())) else { return next.run(request).await };
     if verb.is_wide && !is_passed_on && !neighbours.is_alone() {
         let (mut head, body) = request.into_parts();
@@ -94,7 +94,7 @@ pub(crate) async fn pass_on(State(door): State<Door>, mut request: Request, next
         return auth::failed(unreadable_body());
     };
     let here = |head, body: Bytes| next.run(Request::from_parts(head, Body::from(body)));
-    // The service reports what cannot be found.
+    // If the target does not exist, the local service reports that.
     let actor = head.extensions.get::<Actor>().cloned();
     let Some((group, agent)) = group_of(&door, actor, subject, &body).await else {
         return here(head, body).await;
@@ -132,7 +132,7 @@ pub(crate) async fn pass_on(State(door): State<Door>, mut request: Request, next
     here(head, body).await
 }
 
-/// Finds the group, and the agent if one is named, with the rights of the calling user.
+/// Resolves the group that a request names, and its agent if it names one, within the user's scope.
 async fn group_of(
     door: &Door,
     actor: Option<Actor>,
@@ -144,7 +144,7 @@ async fn group_of(
     match subject {
         Subject::Group => {
             let name = GetGroupStatusRequest::decode(message).ok()?.group;
-            // Without a name the call is about all groups.
+            // A request without a group name covers all groups.
             if name.is_empty() {
                 None
             } else {
@@ -158,7 +158,7 @@ async fn group_of(
     }
 }
 
-/// Whether another gateway has sent the call.
+/// Whether a peer gateway forwarded this request.
 pub(crate) fn is_passed_on<M>(request: &tonic::Request<M>) -> bool {
     request.metadata().contains_key(PASSED_ON.as_str())
 }
@@ -188,7 +188,7 @@ pub(crate) async fn ask(tunnel: &Handle, head: &Parts, body: Bytes) -> Result<Re
     answer.map_err(|_| Unanswered::Lost(format!("no response within {}s", ANSWER_WITHIN.as_secs())))?
 }
 
-/// The same call, marked as passed on.
+/// Copies a request and marks it as forwarded.
 fn again(head: &Parts, body: Bytes) -> hyper::Request<Full<Bytes>> {
     let mut request = hyper::Request::new(Full::new(body));
     *request.method_mut() = head.method.clone();
@@ -198,7 +198,7 @@ fn again(head: &Parts, body: Bytes) -> hyper::Request<Full<Bytes>> {
     (uri.scheme, uri.authority) =
         (Some(Scheme::HTTP), Some(Authority::from_static("gateway.warren.internal")));
     uri.path_and_query = head.uri.path_and_query().cloned();
-    // Without a path, the other gateway refuses the call.
+    // The fallback has no path, so the peer rejects it.
     *request.uri_mut() = Uri::from_parts(uri).unwrap_or_default();
     request
 }

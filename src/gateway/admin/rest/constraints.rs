@@ -1,18 +1,18 @@
-//! What the fields of requests may be, where their types in the protocol do not say it. Clients read it in the OpenAPI document.
+//! Constraints on request fields that protobuf types cannot express, for the OpenAPI document.
 
 use serde_json::{Value, json};
 use warren_core::state::{TIER_MAX, WEIGHT_MAX};
 
 use crate::grpc::{callers, resources};
 
-/// As `warren_core::id::Name` takes them.
+/// The pattern that `warren_core::id::Name` accepts.
 const NAME: &str = "^[a-z0-9][a-z0-9._-]{0,62}$";
 const NAME_OR_NONE: &str = "^([a-z0-9][a-z0-9._-]{0,62})?$";
-/// Digits of a revision between the quotation marks of an entity tag, or without them.
+/// A revision as an entity tag, with or without quotes.
 pub(super) const REVISION: &str = "^(\"[0-9]{1,18}\"|[0-9]{1,18})$";
 
-/// JSON Schema's words for a field of a call, such as `{"maximum": 9}`. A text with a grammar of its own has a `format` that
-/// tells which one.
+/// Returns the JSON Schema keywords for a field of an operation, such as `{"maximum": 9}`. A string with its
+/// own syntax gets a `format`.
 pub(super) fn of(call: &str, field: &str) -> Value {
     let (service, _) = call.split_once('/').unwrap_or_default();
     match (service, field) {

@@ -1,7 +1,9 @@
-//! `GET /v1/events`: the answers of calls as server-sent events, at once and again when they have changed.
+//! `GET /v1/events`: streams the responses of GET operations as server-sent events, first immediately and
+//! then whenever they change.
 //!
-//! The gateway makes each watched call again and again with the user's token. So a stream has the rights and the scope of
-//! these calls, and knows what other gateways know. Nothing on a session's path works for it.
+//! The gateway polls each watched operation with the user's token. A stream therefore has the same
+//! permissions and scope as those operations, includes data from peer gateways, and adds no work to the data
+//! path.
 
 use std::{
     convert::Infallible,
@@ -41,16 +43,16 @@ use limits::{Seat, Seats};
 pub(super) const PATH: &str = "/v1/events";
 pub(super) const WATCH: &str = "watch";
 pub(super) const WATCHES_MAX: usize = 8;
-/// A call that every user may make.
+/// The method as which opening a stream is authorized. Every role may call it.
 const AS_CALL: &str = "Groups/List";
-/// The least time between two looks at one call.
+/// Minimum interval between two polls of one watch.
 const REST: Duration = Duration::from_secs(1);
-/// A stream ends when its reader takes nothing for so long.
+/// A stream ends if its client reads nothing for this long.
 const READ_WITHIN: Duration = Duration::from_secs(10);
-/// The status of a group with a thousand resources fits.
+/// Maximum size of an event in bytes. The status of a group with a thousand resources fits.
 const EVENT_BYTES_MAX: usize = 1 << 20;
 
-/// `calls` answers what is watched.
+/// Builds the route. `operations` serves the watched requests.
 pub(super) fn route(door: Door, calls: Router) -> MethodRouter {
     let seats = Arc::new(Seats::default());
     get(async move |request: Request| {
@@ -67,7 +69,7 @@ async fn open(door: &Door, calls: Router, seats: &Arc<Seats>, request: Request) 
     let (events, mut told) = mpsc::channel(1);
     let (token, from) = (head.headers.remove(AUTHORIZATION), head.extensions.remove());
     let watcher = Watcher { calls, token, from, seat: seat.clone(), events };
-    // A task of its own: a reader that stalls must not stop a watcher that others wait for.
+    // Poll in a separate task, so that a stalled client cannot hold up the polls of other streams.
     tokio::spawn(async move {
         let all: FuturesUnordered<_> = watches.iter().map(|(name, uri)| watcher.follow(name, uri)).collect();
         tokio::select! {
@@ -77,16 +79,16 @@ async fn open(door: &Door, calls: Router, seats: &Arc<Seats>, request: Request) 
         }
     });
     let told = stream::poll_fn(move |context| {
-        // Events that nobody reads take memory, so they keep the seat.
+        // Unread events use memory, so the permit is held until the response is dropped.
         let _seat = &seat;
         told.poll_recv(context)
     });
     let events = Sse::new(told.map(Ok::<_, Infallible>)).keep_alive(KeepAlive::new());
-    // nginx would hold events back.
+    // Without this header, nginx would buffer the events.
     Ok(([("x-accel-buffering", "no"), ("cache-control", "no-store")], events).into_response())
 }
 
-/// Each call as the user has named it, and its address.
+/// Parses the `watch` parameters into each one's text and URI.
 fn watches(query: &str) -> Result<Vec<(String, Uri)>, Problem> {
     if let Some((name, _)) = form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name != WATCH) {
         return Err(Problem::field(&name, format!("unknown parameter; did you mean `{WATCH}`?")));
@@ -132,14 +134,14 @@ impl Watcher {
                     return Ended::Stream;
                 }
             }
-            // An address that is no call has asked for no token, and would outlast it.
+            // An unknown path is not authenticated, so its watch would outlive the token.
             let is_no_call = status == StatusCode::NOT_FOUND
                 && serde_json::from_slice::<Value>(&body)
                     .is_ok_and(|said| said["reason"] == super::UNKNOWN_PATH);
             drop(body);
             match status {
                 StatusCode::UNAUTHORIZED | StatusCode::TOO_MANY_REQUESTS => return Ended::Stream,
-                // These stay as they are, and each refusal would stand in the audit.
+                // These errors are permanent, and each denied poll would write an audit entry.
                 StatusCode::BAD_REQUEST | StatusCode::FORBIDDEN | StatusCode::METHOD_NOT_ALLOWED => {
                     return Ended::Watch;
                 }

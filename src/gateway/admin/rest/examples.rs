@@ -10,14 +10,14 @@ use serde_json::Value;
 static EXAMPLES: LazyLock<Value> =
     LazyLock::new(|| serde_json::from_str(include_str!("examples.json")).unwrap_or_default());
 
-/// The example of a message, or `Null` if there is none.
+/// Returns the example of a message, or `Null` if there is none.
 pub(super) fn of(message: &str) -> Value {
     let mut example = EXAMPLES[message].clone();
     expand(&mut example);
     example
 }
 
-/// The example of a path parameter, or `Null` if there is none.
+/// Returns the example of a path parameter, or `Null` if there is none.
 pub(super) fn parameter(service: &str, name: &str) -> Value {
     let all = &EXAMPLES["parameters"];
     all.get(format!("{service}.{name}")).unwrap_or(&all[name]).clone()

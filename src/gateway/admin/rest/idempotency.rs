@@ -1,6 +1,7 @@
-//! A change with an `Idempotency-Key` is made once, however often it is sent, and to whichever gateway.
+//! Applies a request with an `Idempotency-Key` header only once, even if it is retried on another gateway.
 //!
-//! An answer may hold a new token. So the store gets it sealed under the token that asked, of which it has a hash only.
+//! A response may contain a new token. It is therefore stored encrypted with a key derived from the request's
+//! bearer token, of which the store has only a hash.
 
 use std::{error::Error, sync::Arc};
 
@@ -31,7 +32,7 @@ use crate::{
 pub(super) const KEY: &str = "Idempotency-Key";
 const REPLAYED: &str = "idempotent-replayed";
 const PURPOSE: &str = "answer to a change with an idempotency key";
-/// A longer answer is not kept. Its change is not made again all the same.
+/// Larger responses are not saved. Their key still prevents the change from being repeated.
 const KEPT_BYTES_MAX: usize = 64 << 10;
 
 pub(super) async fn guard(
@@ -65,7 +66,7 @@ async fn once(
     let change = Repeatable { user: user.id, key, request: hash_secret(&asked) };
     let seal = OperatorKey::from_text(&format!("{PURPOSE} {token}")).map_err(internal)?;
     let (store, request) = (door.context.store.clone(), Request::from_parts(head, body.into()));
-    // This goes on when the program hangs up: it will ask again.
+    // Use a separate task, so that the response is saved even if the client disconnects.
     let work = tokio::spawn(async move {
         match store.idempotency_keys().claim(&change, now_ms()).await? {
             Repeat::First => {}
@@ -118,7 +119,7 @@ impl Answer {
         let header = |(name, value): (&HeaderName, &HeaderValue)| {
             Some((name.to_string(), value.to_str().ok()?.to_owned()))
         };
-        // It is in memory already.
+        // The body is already in memory.
         let body = String::from_utf8(to_bytes(body, usize::MAX).await.map_err(internal)?.into())
             .map_err(internal)?;
         Ok(Self {
@@ -128,7 +129,7 @@ impl Answer {
         })
     }
 
-    /// A request that has surely changed nothing may be tried again under its key.
+    /// Whether the request may have changed anything. If it has not, its key is released for a retry.
     fn may_have_changed(&self) -> bool {
         let said: Value = serde_json::from_str(&self.body).unwrap_or_default();
         let is_refused = StatusCode::from_u16(self.status).is_ok_and(|status| status.is_client_error())

@@ -167,7 +167,7 @@ pub(crate) fn write(message: &DynamicMessage) -> Result<Vec<u8>, serde_json::Err
         .use_proto_field_name(true)
         .stringify_64_bit_integers(false)
         .skip_default_fields(false);
-    // The long lists have no words to change, and need no tree in between.
+    // Without enums to shorten, serialize directly. This saves building a tree for long lists.
     if !has_enum(&message.descriptor()) {
         let mut text = serde_json::Serializer::new(Vec::new());
         message.serialize_with_options(&mut text, &options)?;
@@ -178,7 +178,7 @@ pub(crate) fn write(message: &DynamicMessage) -> Result<Vec<u8>, serde_json::Err
     serde_json::to_vec(&value)
 }
 
-/// No message of the API contains itself.
+/// Whether a message contains an enum at any depth. No API message is recursive.
 fn has_enum(kind: &MessageDescriptor) -> bool {
     kind.fields().any(|field| match field.kind() {
         Kind::Enum(_) => true,

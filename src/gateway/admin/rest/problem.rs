@@ -1,4 +1,4 @@
-//! Errors as RFC 9457 has them, with the reason that gRPC callers get.
+//! Converts gRPC errors to problem details (RFC 9457), keeping their reason codes.
 
 use axum::{
     Json,
@@ -16,16 +16,16 @@ use crate::error::{FIELD, UNSURE};
 
 const PROBLEM: HeaderValue = HeaderValue::from_static("application/problem+json");
 
-/// The reason of a request with the wrong method.
+/// The reason code for an unsupported HTTP method.
 pub(super) const METHOD: &str = "method_not_allowed";
 
-/// `is_conditional`: the request was for a certain revision only.
+/// Builds the error response. `is_conditional` says whether the request had an `If-Match` header.
 pub(super) fn respond(status: Status, is_conditional: bool) -> Response {
     let reason = status.metadata().get(REASON).and_then(|reason| reason.to_str().ok()).unwrap_or_default();
     let code = match status.code() {
         _ if reason == "revision_conflict" && is_conditional => StatusCode::PRECONDITION_FAILED,
         _ if reason == METHOD => StatusCode::METHOD_NOT_ALLOWED,
-        // It passes, unlike what else forbids a change.
+        // Unlike other failed preconditions, this one is temporary.
         _ if reason == "no_quorum" => StatusCode::SERVICE_UNAVAILABLE,
         Code::InvalidArgument | Code::OutOfRange => StatusCode::BAD_REQUEST,
         Code::Unauthenticated => StatusCode::UNAUTHORIZED,

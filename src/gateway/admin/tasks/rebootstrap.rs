@@ -1,11 +1,11 @@
-//! Founds a group again whose members are all gone.
+//! Bootstraps a group again after all of its members were lost.
 //!
-//! The group's log was on its members' disks, which are lost: a container without its volume, a replaced
-//! machine, the only agent revoked. This gateway still knows the group's config and ports. So once people
-//! have revoked every agent that had the log, the next agent founds the group again and gets the config.
+//! The Raft log lives on the members' disks and is lost with them, for example when a container has no volume
+//! or the only agent is revoked. The gateway still has the group's config and ports. Once an admin has
+//! revoked every agent that had the log, the next agent bootstraps the group and the config is restored.
 //!
 //! ```text
-//! introduce without a log ─ all that had it revoked ─▶ founder ─▶ it serves ─▶ config put back ─▶ as before
+//! discover without a log ─ all former members revoked ─▶ bootstrap ─▶ group connects ─▶ config restored
 //! ```
 
 use std::{error::Error, sync::Arc, time::Duration};
@@ -33,7 +33,8 @@ const ASK_WITHIN: Duration = Duration::from_secs(5);
 const WHO: &str = "gateway";
 const RESTORE: &str = "config.restore";
 
-/// Makes `agent`, which has no log, the new founder of its group if every agent that had the log was revoked.
+/// Lets `agent`, which has no Raft log, bootstrap its group again if every agent that had the log is revoked.
+/// Returns whether it may.
 pub(crate) async fn succeed(store: &Store, agent: &AgentRecord) -> Result<bool> {
     let group = agent.group;
     let view = store.snapshots().get(group).await?;
@@ -43,7 +44,7 @@ pub(crate) async fn succeed(store: &Store, agent: &AgentRecord) -> Result<bool> 
         Some(view) => view.members.iter().filter_map(|member| member.id.parse().ok()).collect(),
         None => founder.and_then(|known| known.founder).into_iter().collect(),
     };
-    // Without a saved view it is unknown which agents have the log: any other one may.
+    // Without a snapshot, any other agent might have the log.
     let may_have_it = |other: &AgentRecord| {
         let named = had_it.contains(&other.id) || view.is_none() && other.id != agent.id;
         named && other.revoked_s.is_none()
@@ -55,7 +56,7 @@ pub(crate) async fn succeed(store: &Store, agent: &AgentRecord) -> Result<bool> 
     store.bootstrap().rebootstrap(group, agent.id, &document).await
 }
 
-/// Puts back the config of groups that were founded again, through whichever gateway. Never ends by itself.
+/// Restores the configs of re-bootstrapped groups that connect to this gateway. Runs until it is dropped.
 pub async fn run(registry: Registry, store: Store) {
     loop {
         match store.bootstrap().pending_restores().await {
@@ -76,10 +77,10 @@ pub async fn run(registry: Registry, store: Store) {
     }
 }
 
-/// Puts a group's former config back, if the group serves here by now.
+/// Restores a group's saved config if the new group is connected and ready.
 async fn restore(registry: &Registry, store: &Store, group: GroupId) {
     let view = registry.group(group).and_then(|observed| observed.view.clone());
-    // The former members' view stays until the founder has reported.
+    // The registry keeps the former members' snapshot until the new agent has reported.
     let serves = |view: &Arc<Snapshot>| {
         let lives = view.members.keys().any(|member| !registry.is_revoked(*member));
         lives && registry.is_settled(group) && registry.has_tunnels(group)
@@ -113,8 +114,8 @@ async fn restore(registry: &Registry, store: &Store, group: GroupId) {
     }
 }
 
-/// Merges the former config with what the group has got since, which wins: the founder declares its quick
-/// start at once, and people may have made changes, too.
+/// Merges the saved config into the current one, which takes precedence. The first agent declares its
+/// quick-start resources immediately, and users may have made changes too.
 fn together(inherited: &str, since: &str) -> Result<String, ConfigError> {
     let mut config = GroupConfig::parse("saved config", inherited)?;
     let since = GroupConfig::parse("config", since)?;

@@ -1,8 +1,8 @@
-//! Removes revoked agents from their groups, even if a group could not be asked at once.
+//! Removes revoked agents from their groups' Raft membership.
 //!
-//! A revocation takes effect as soon as it is in the store. Removing the member from the group takes a
-//! majority, which may be missing just then: a dead member is a common reason to revoke one. So revoked
-//! agents that are still members are searched again and again, and the group is asked once it can decide.
+//! A revocation takes effect as soon as it is stored, but removing the member needs a quorum. That is often
+//! missing, because dead agents are the ones that get revoked. This task retries the removal once the group
+//! has a quorum again.
 
 use std::{
     collections::BTreeMap,
@@ -19,17 +19,17 @@ use warren_store::{Store, audit};
 use crate::api::propose::{PROPOSE_MAX, propose};
 
 const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// Pause after a group has refused, or has not answered.
+/// How long to wait after a removal was rejected or failed.
 const AGAIN_AFTER: Duration = Duration::from_secs(30);
-/// The author of the request, in the history and the audit.
+/// The author of removals in the config history and the audit log.
 const AUTHOR: &str = "gateway";
 
-/// Checks the groups for as long as it is polled.
+/// Periodically removes revoked members from all groups.
 #[derive(Debug)]
 pub struct Leavers {
     registry: Registry,
     store: Store,
-    /// Members that a group has not removed, and when to ask again.
+    /// The members whose removal failed, and when to retry each.
     later: BTreeMap<AgentId, Instant>,
 }
 
@@ -38,6 +38,7 @@ impl Leavers {
         Self { registry, store, later: BTreeMap::new() }
     }
 
+    /// Runs until the future is dropped.
     pub async fn run(mut self) {
         let mut looks = interval(LOOK_EVERY);
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -47,7 +48,7 @@ impl Leavers {
         }
     }
 
-    /// Asks each group to remove one member at most, all groups at once.
+    /// Proposes at most one removal per group, for all groups concurrently.
     pub(crate) async fn look(&mut self, now: Instant) {
         self.later.retain(|_, again| *again > now);
         let due =
@@ -62,7 +63,7 @@ impl Leavers {
         self.later.extend(kept.map(|((_, member), _)| (*member, now + AGAIN_AFTER)));
     }
 
-    /// Returns whether the group has removed the member.
+    /// Proposes a removal, and returns whether the member is gone.
     async fn ask(&self, group: GroupId, member: AgentId) -> bool {
         let command = Command::Remove(RemoveMember { member: member.to_string() });
         match propose(&self.registry, group, AUTHOR, command, PROPOSE_MAX).await {

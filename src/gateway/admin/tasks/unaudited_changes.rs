@@ -1,8 +1,8 @@
-//! Finds revisions of a group's config that no gateway asked for.
+//! Detects config revisions that no gateway requested.
 //!
-//! The log belongs to the members, so a compromised leader could write changes that no user wanted. A change
-//! that a gateway asked for is in the audit, with the revision that it made. So each new revision is looked
-//! up there. A missing one gets an entry, with the member that made it.
+//! Agents own the Raft log, so a compromised leader could commit changes that no user made. Every change that
+//! a gateway requests has an audit entry with its revision. This task looks up each new revision there, and
+//! writes an entry for any that is missing, naming the agent that made it.
 
 use std::{collections::BTreeMap, error::Error, time::Duration};
 
@@ -18,13 +18,13 @@ mod audit_scan;
 
 use audit_scan::Asked;
 
-/// A change has its entry in the audit well within this time.
+/// Long enough for a change's audit entry to be written before its revision is checked.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
-/// How far back the audit is searched for a gateway's request.
+/// How far back the audit log is searched, in milliseconds.
 const LOOK_BACK_MS: u64 = 86_400_000;
-/// The outcome of a change that a member may make by itself.
+/// The outcome of a change that an agent is allowed to make in its own name.
 const OK: &str = "ok";
-/// Prefix of the author when a member asks in its own name.
+/// The prefix of the author of a change that an agent made in its own name.
 const MEMBER: &str = "agent ";
 
 #[derive(Debug, Error)]
@@ -35,7 +35,7 @@ enum LookError {
     History(#[from] ProposeError),
 }
 
-/// Checks the view that most voters of each group report. Never ends by itself.
+/// Checks the revisions that a majority of each group's voters report. Runs until it is dropped.
 pub async fn run(registry: Registry, store: Store) {
     let (mut seen, mut looked) = (BTreeMap::new(), BTreeMap::new());
     loop {
@@ -64,11 +64,11 @@ async fn look(registry: &Registry, store: &Store, group: GroupId, to: u64) -> Re
     }
     let since_ms = now_ms().saturating_sub(LOOK_BACK_MS);
     if from == 0 && store.groups().get(group).await?.is_none_or(|group| group.created_s * 1_000 < since_ms) {
-        // Changes before the first check are not in the audit in this form, or not any more.
+        // The entries of older changes may have expired, so start checking from here.
         store.snapshots().advance_audited_revision(group, from, to).await?;
         return Ok(());
     }
-    // The revision is the members' own claim, so the number of entries is limited.
+    // Agents report the revision and could inflate it, so limit the number of entries.
     let revisions = from.max(to.saturating_sub(HISTORY_MAX as u64)) + 1..=to;
     let asked = Asked::read(store, group, since_ms, revisions.clone()).await?;
     if asked.has_all() {
@@ -76,7 +76,7 @@ async fn look(registry: &Registry, store: &Store, group: GroupId, to: u64) -> Re
         return Ok(());
     }
     let history = registry.history(group, 0).await?;
-    // Only one of several gateways writes the entries.
+    // Only the gateway that advances the revision writes the entries.
     if !store.snapshots().advance_audited_revision(group, from, to).await? {
         return Ok(());
     }
@@ -94,7 +94,7 @@ async fn look(registry: &Registry, store: &Store, group: GroupId, to: u64) -> Re
     Ok(())
 }
 
-/// The author of `revision`, and the outcome to record; `None` when a gateway asked for it.
+/// Returns the actor and the outcome to audit for `revision`, or `None` if a gateway requested it.
 fn unasked(revision: u64, made: Option<&HistoryEntry>, asked: &Asked) -> Option<(String, String)> {
     let author = made.map_or("", |made| made.author.as_str());
     if asked.explains(revision, author) {

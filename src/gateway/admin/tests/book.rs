@@ -1,4 +1,4 @@
-//! What the audit contains, and who may read it.
+//! Tests of the audit log's content and visibility.
 
 use warren_api::v1::{
     AuditEntry, CreateCustomerRequest, CreateGroupRequest, CreateTokenRequest, CreateUserRequest,

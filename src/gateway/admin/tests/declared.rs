@@ -1,4 +1,4 @@
-//! What tools need that keep a declared state, such as Terraform and Ansible.
+//! Tests of the behavior that declarative tools such as Terraform and Ansible rely on.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,4 @@
-//! The same call by gRPC, as REST, and as the console makes it.
+//! Calls a method through gRPC, through REST, or the way the console does.
 
 use std::sync::LazyLock;
 
@@ -18,7 +18,7 @@ static CALLS: LazyLock<Vec<Call>> = LazyLock::new(operations::all);
 pub(super) enum By {
     Grpc,
     Rest,
-    /// Reads by a stream of events, and changes by REST.
+    /// Reads through an event stream and writes through REST.
     Console,
 }
 
@@ -39,7 +39,7 @@ impl By {
     }
 }
 
-/// Path with query, and body.
+/// Converts a request message to a REST path with its query, and a body.
 fn as_rest(call: &Call, message: &[u8]) -> (String, Value) {
     let message = DynamicMessage::decode(call.input.clone(), message).unwrap();
     let options = SerializeOptions::new().use_proto_field_name(true).skip_default_fields(false);

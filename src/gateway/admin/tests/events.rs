@@ -1,4 +1,4 @@
-//! Streams of events.
+//! Tests of `GET /v1/events`.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ impl Events {
         Self(answer.into_body().into_data_stream())
     }
 
-    /// `Null` at the end.
+    /// Returns the next event, or `Null` once the stream has ended.
     pub(super) async fn next(&mut self) -> Value {
         let next = async {
             while let Some(event) = self.0.next().await {
@@ -54,7 +54,7 @@ async fn a_stream_tells_what_changes_until_its_token_ends() {
     assert_eq!(events.next().await, json!({ "watch": "groups/site", "status": 200, "body": made }));
     ask("DELETE /v1/users/ann", Value::Null).await;
     assert_eq!(events.next().await["status"], 401);
-    // The other watch may have found out at the same time.
+    // The other watch may have reported the same error.
     assert!(events.next().await.is_null() || events.next().await.is_null());
 }
 

@@ -1,11 +1,12 @@
-//! Idempotency keys.
+//! Tests of idempotency keys.
 
 use axum::body::{Body, to_bytes};
 use serde_json::{Value, json};
 
 use super::{rest::ask, world::World};
 
-/// Asks for a registration token, always under the same key. Returns the status, whether it is a replay, and the body.
+/// Creates a registration token, always with the same idempotency key. Returns the status, whether the
+/// response is a replay, and the body.
 async fn token(world: &World, user: &str, group: &str) -> (u16, bool, Value) {
     let request = hyper::Request::post("/v1/tokens")
         .header("authorization", format!("Bearer {user}"))
@@ -28,7 +29,7 @@ async fn a_repeat_gets_the_first_answer_at_any_gateway() {
     assert_eq!(world.context.store.tokens().list().await.unwrap().len(), 1);
     assert_eq!(token(&world, admin, "annex").await.2["reason"], "idempotency_key_reused");
 
-    // The key gives nobody else the answer, and neither does the store.
+    // Another user cannot get the response with the key, and the store holds it only in encrypted form.
     assert_eq!(token(&world, "wrn_guess", "site").await.0, 401);
     let (_, _, ann) = ask(&world, admin, "POST /v1/users", json!({ "name": "ann", "role": "admin" })).await;
     let (status, is_replay, _) = token(&world, ann["token"].as_str().unwrap(), "site").await;

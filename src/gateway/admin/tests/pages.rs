@@ -1,4 +1,4 @@
-//! Long lists: their pages make up the whole.
+//! Tests that the pages of each list add up to the whole list.
 
 use serde_json::{Value, json};
 use warren_proxy::sessions::{Failure, Outcome, SessionMeters, Wanted};
@@ -11,7 +11,7 @@ async fn get(world: &World, call: &str) -> Value {
     body
 }
 
-/// Reads a list of `count` entries at once, and in pages of several sizes.
+/// Reads a list of `count` entries at once and with several page sizes, and compares the results.
 async fn pages_agree(world: &World, call: &str, count: usize) {
     let (list, _) = call.split_once('?').unwrap();
     let whole = get(world, call).await;

@@ -1,4 +1,4 @@
-//! The same API as REST.
+//! Tests of the REST transcoding.
 
 use std::sync::{
     Arc,
@@ -12,10 +12,10 @@ use serde_json::{Value, json};
 
 use super::world::World;
 
-/// Status, entity tag and body of an answer.
+/// The status, entity tag and body of a response.
 type Answer = (u16, String, Value);
 
-/// `request` is such as `GET /v1/groups`.
+/// Sends a REST request. `request` is a method and a path, such as `GET /v1/groups`.
 pub(super) async fn ask(world: &World, token: &str, request: &str, body: Value) -> Answer {
     let body = if body.is_null() { Body::empty() } else { Body::from(body.to_string()) };
     ask_if(world, token, request, body, "").await
@@ -49,7 +49,7 @@ async fn a_resource_lives_from_post_to_delete() {
         (201, Some("db.corp:5432"), Some(1))
     );
     assert_eq!(tag, format!("\"{}\"", made["revision"]));
-    // The tag is of the whole config: a change elsewhere counts as well.
+    // The tag covers the whole config, so a change to another resource invalidates it.
     let other = json!({ "name": "web", "target": "web.corp:80" });
     assert_eq!(ask("POST /v1/groups/site/resources", other).await.0, 201);
 
@@ -124,7 +124,7 @@ async fn long_lists_come_in_parts() {
     for name in ["db", "web", "web-2"] {
         ask("POST /v1/groups/site/resources", json!({ "name": name, "target": "a.corp:1" })).await;
     }
-    // The words of a list's entries, part by part.
+    // Returns the names and the total size on each page of a list.
     let parts = async |list: &str, query: &str| {
         let (mut parts, mut after) = (Vec::new(), String::new());
         loop {
@@ -145,7 +145,7 @@ async fn long_lists_come_in_parts() {
     };
     assert_eq!(parts("groups", "").await, told(&[("annex plant", 4), ("site yard", 4)]));
     assert_eq!(parts("groups", "&search=an").await, told(&[("annex plant", 2)]));
-    // A group of one member is at risk.
+    // A group with one agent is at risk.
     let troubled = ask("GET /v1/groups?unhealthy=true&search=s", json!(null)).await;
     assert_eq!(
         (&troubled["unhealthy_size"], &troubled["groups"][0]["message"]),

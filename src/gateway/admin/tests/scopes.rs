@@ -1,5 +1,5 @@
-//! Users of one customer, or of one group, beside others: they make every call of the API, with names that
-//! they might know.
+//! Tests of tenant isolation: users with customer or group scope call every method with other tenants' names
+//! and IDs.
 
 use prost::Message;
 use warren_api::v1::{self, *};
@@ -17,7 +17,7 @@ use super::{
 };
 use crate::methods::VERBS;
 
-/// The ids or names of one customer's things.
+/// The IDs or the names of one tenant's records.
 #[derive(Debug, Clone, Default)]
 struct Names {
     customer: String,
@@ -30,7 +30,7 @@ struct Names {
     session: String,
 }
 
-/// A group with one thing of each kind.
+/// A group with one record of each kind.
 struct Estate {
     site: Site,
     ids: Names,
@@ -105,14 +105,14 @@ impl Estate {
         }
     }
 
-    /// Text that no other customer should ever read.
+    /// Returns strings that must never appear in a response to another tenant.
     fn secrets(&self) -> Vec<&str> {
         let Names { group, agent, resource, token, user, caller, .. } = &self.ids;
         let (_, name) = self.names.group.split_once('/').unwrap();
         vec![group, agent, resource, token, user, caller, name]
     }
 
-    /// All that the store and the group have about this group.
+    /// Dumps everything that the store and the group hold about this tenant.
     async fn kept(&self, store: &Store) -> String {
         let mut tokens = store.tokens().list().await.unwrap();
         tokens.retain(|token| token.group == self.site.group);
@@ -127,7 +127,7 @@ impl Estate {
     }
 }
 
-/// Names or ids that do not exist, in the same form as `names`.
+/// Returns names or IDs of the same form as `names` that do not exist.
 fn nothing_like(names: &Names) -> Names {
     let is_id = names.group.starts_with(GroupId::PREFIX);
     let pick = |id: String, name: &str| if is_id { id } else { name.to_owned() };
@@ -143,7 +143,7 @@ fn nothing_like(names: &Names) -> Names {
     }
 }
 
-/// A request of each call, about the things in `names`.
+/// Builds a request for `method` that refers to the records in `names`.
 fn request(method: &str, names: &Names) -> Vec<u8> {
     let Names { customer, group, agent, resource, token, user, caller, session } = names.clone();
     match method {
@@ -168,7 +168,7 @@ fn request(method: &str, names: &Names) -> Vec<u8> {
         "Agents/SetWeight" => SetAgentWeightRequest { agent, weight: 7 }.encode_to_vec(),
         "Agents/SetTier" => SetAgentTierRequest { agent, tier: 1 }.encode_to_vec(),
         "Agents/GetLog" => GetAgentLogRequest { agent, ..Default::default() }.encode_to_vec(),
-        // Its only member may not be taken out.
+        // Only stop a drill, since starting one on a group's only agent is rejected.
         "Agents/Drill" => DrillAgentRequest { agent, duration: None, disconnect: false }.encode_to_vec(),
         "Agents/Approve" => ApproveAgentRequest { agent }.encode_to_vec(),
         "Agents/Revoke" => RevokeAgentRequest { agent, force: true }.encode_to_vec(),
@@ -226,7 +226,7 @@ fn request(method: &str, names: &Names) -> Vec<u8> {
         "Callers/Delete" => DeleteCallerRequest { caller }.encode_to_vec(),
         "Secrets/Set" => {
             let policy = SecretPolicy::from_json(br#"{"for":["db:5432"],"use":["database"]}"#).unwrap();
-            // Only an agent can tell that the place is wrong.
+            // Only an agent can detect that the secret was sealed for another group.
             let sealed_value = site_public_key().seal("any/password", b"value", &policy).unwrap();
             SetSecretRequest { group, name: "password".into(), sealed_value }.encode_to_vec()
         }
@@ -239,7 +239,7 @@ fn request(method: &str, names: &Names) -> Vec<u8> {
     }
 }
 
-/// For fields where an empty name means the user's own customer or group.
+/// Avoids an empty name in fields where it would mean the user's own customer or group.
 fn or(text: String, other: &str) -> String {
     if text.is_empty() { other.to_owned() } else { text }
 }
@@ -274,7 +274,7 @@ async fn scopes_hold_in_the_console() {
 
 async fn what_is_outside_of_a_scope_does_not_exist_for_its_users(by: By) {
     let there = World::new().await;
-    // A second gateway, which passes on what it cannot answer.
+    // A second gateway, which has no tunnels and forwards requests.
     let here = there.beside().await;
     for customer in ["acme", "zulu"] {
         there.admin().customers().create(CreateCustomerRequest { name: customer.into() }).await.unwrap();
@@ -286,7 +286,7 @@ async fn what_is_outside_of_a_scope_does_not_exist_for_its_users(by: By) {
     for role in UserRole::ALL {
         users.push((user(&there, role, "acme", "").await, vec![&stranger]));
     }
-    // Tokens that were valid before are looked up, however many calls fail later.
+    // Use each token once before the failing requests begin.
     for (token, _) in &users {
         for world in [&there, &here] {
             assert_eq!(by.call(world, token, "Groups/List", Vec::new()).await.reason, "");
@@ -329,8 +329,8 @@ async fn what_is_outside_of_a_scope_does_not_exist_for_its_users(by: By) {
         VERBS.iter().map(|verb| verb.method).partition(|method| ends(method));
     for method in first.into_iter().chain(last.into_iter().rev()) {
         let done = by.call(&there, there.admin_token(), method, request(method, &stranger.names)).await;
-        // A group made here remains, its agent did not wait for approval, no member carries the session, and
-        // nobody is told of trouble.
+        // Expected errors: the customer still has a group, the agent needs no approval, no agent carries the
+        // session, and no receiver is configured.
         assert!(
             ["", "customer_in_use", "not_pending_approval", "unknown_session", "unknown_receiver"]
                 .contains(&&*done.reason),
@@ -339,7 +339,7 @@ async fn what_is_outside_of_a_scope_does_not_exist_for_its_users(by: By) {
     }
 }
 
-/// The answer as it would be with the other names in the request.
+/// Rewrites a response as if the request had contained the `other` names.
 fn named_as(answer: Answer, typed: &Names, other: &Names) -> Answer {
     let pairs = [
         (&typed.user, &other.user),

@@ -1,3 +1,4 @@
+//! Tests of the `Sessions` service across gateways.
 use tonic::Code;
 use warren_api::v1::{GetSessionRequest, ListSessionsRequest};
 use warren_core::id::GatewayId;
@@ -36,7 +37,7 @@ async fn sessions_of_all_gateways_are_told_by_each() {
     assert_eq!((listed.total_open, listed.unreachable.len()), (2, 0));
     assert_eq!(sessions.clone().list(list(false, 1)).await.unwrap().into_inner().sessions.len(), 1);
 
-    // The store has a gateway whose tunnel has ended.
+    // Register a gateway whose tunnel has closed.
     let (gone, _far_end) = testing::tunnel(Hello::new(1, 1, 0));
     gone.ready().await.unwrap();
     gone.close(CloseReason::Shutdown, "gateway stops");

@@ -1,4 +1,4 @@
-//! A site of one agent: a real tunnel and the real group state machine, but no log.
+//! A fake site with one agent. It has a real tunnel and the real group state machine, but no Raft log.
 
 use std::{
     collections::BTreeMap,
@@ -113,7 +113,7 @@ impl Site {
         });
     }
 
-    /// Waits until the member has been told to refuse `agent`.
+    /// Waits until the agent has been notified that `agent` is revoked.
     pub(crate) async fn is_told_to_refuse(&self, agent: &str) {
         let mut informed = self.member.informed.subscribe();
         let told = informed.wait_for(|notice| notice.revoked.iter().any(|revoked| revoked == agent));

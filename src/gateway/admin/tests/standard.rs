@@ -1,4 +1,4 @@
-//! gRPC's standard services.
+//! Tests of gRPC health checking and reflection.
 
 use tonic_health::pb::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,

@@ -1,3 +1,4 @@
+//! Tests of the `Users` service.
 use tonic::Code;
 use warren_api::{
     time,

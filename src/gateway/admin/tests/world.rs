@@ -1,5 +1,4 @@
-//! A gateway's services without its sockets: the real store, keys and registry, with calls in the same form
-//! as the listener's.
+//! An in-process gateway without sockets, with a real store, real keys and a real registry.
 
 use std::{fs, net::SocketAddr, sync::Arc, time::SystemTime};
 
@@ -53,7 +52,7 @@ impl World {
         Self::on(Arc::new(tempfile::tempdir().unwrap()), GatewayId::from_random(7)).await
     }
 
-    /// Another gateway on the same store, which passes calls on to this one.
+    /// Starts a second gateway on the same store, which forwards requests to this one.
     pub(crate) async fn beside(&self) -> Self {
         let other = Self::on(self.folder.clone(), GatewayId::from_random(8)).await;
         let (near, far) = testing::tunnel(Hello::new(1, 1, 0));
@@ -110,7 +109,7 @@ impl World {
         Self { routes: routes(context.clone()), context, tunnels, admin_token, folder }
     }
 
-    /// Blocks writes to the store for as long as the value lives.
+    /// Blocks writes to the store until the returned connection is dropped.
     pub(crate) async fn lock_store(&self) -> SqliteConnection {
         let file = self.folder.path().join("gateway.db");
         let options = SqliteConnectOptions::new().filename(file);
@@ -127,12 +126,12 @@ impl World {
         &self.admin_token
     }
 
-    /// A client with a bearer token; without one if `token` is empty.
+    /// Returns a client with this bearer token, or with none if `token` is empty.
     pub(crate) fn client(&self, token: &str) -> Client {
         self.caller(token, None)
     }
 
-    /// A client with an agent's certificate.
+    /// Returns an enrollment client that presents an agent's certificate.
     pub(crate) fn agent(&self, identity: PeerIdentity) -> EnrollmentClient<Calls> {
         EnrollmentClient::new(self.caller("", Some(identity)).calls)
     }
@@ -143,7 +142,7 @@ impl World {
         Client { calls: InterceptedService::new(self.routes.clone(), badge) }
     }
 
-    /// A registration token for a group.
+    /// Creates a registration token for a group.
     pub(crate) async fn token(&self, group: &str, max_uses: u32) -> String {
         let asked = CreateTokenRequest { group: group.into(), max_uses, ..Default::default() };
         self.admin().tokens().create(asked).await.unwrap().into_inner().token
@@ -165,19 +164,19 @@ impl World {
         client.enroll(asked).await.map(tonic::Response::into_inner)
     }
 
-    /// Enrols a new agent in an existing group.
+    /// Enrolls a new agent in an existing group.
     pub(crate) async fn enrol(&self, group: &str, name: &str) -> AgentId {
         let token = self.token(group, 1).await;
         let key = PrivateKey::generate().unwrap();
         self.enrol_with(&token, name, &key).await.unwrap().agent_id.parse().unwrap()
     }
 
-    /// A new group with one agent, `first`, which has a tunnel and is the leader.
+    /// Creates a group with one connected agent, `first`, which is the leader.
     pub(crate) async fn site(&self, group: &str) -> Site {
         self.site_of("", group, "first").await
     }
 
-    /// Like [`Self::site`], for an existing customer, and with another name for the agent.
+    /// Like [`Self::start_site`], with an existing customer and a given agent name.
     pub(crate) async fn site_of(&self, customer: &str, group: &str, agent: &str) -> Site {
         let asked = CreateGroupRequest { name: group.into(), customer: customer.into() };
         let id = self.admin().groups().create(asked).await.unwrap().into_inner().id;
@@ -187,13 +186,13 @@ impl World {
         Site::start(self, &enrolled).await
     }
 
-    /// Answers a request of a client without a certificate.
+    /// Handles an HTTP request from a client without a certificate.
     pub(super) async fn answer(&self, mut request: hyper::Request<Body>) -> axum::response::Response {
         request.extensions_mut().insert(stranger(Err(IdentityError::NoCertificate)));
         self.routes.clone().into_axum_router().oneshot(request).await.unwrap()
     }
 
-    /// Makes a call, and returns the answer as sent over the wire.
+    /// Calls a gRPC method with an encoded message and returns the raw response.
     pub(super) async fn call(&self, token: &str, method: &str, message: Vec<u8>) -> Answer {
         let mut body = vec![0];
         body.extend(u32::try_from(message.len()).unwrap().to_be_bytes());
@@ -217,7 +216,7 @@ impl World {
     }
 }
 
-/// The identifier for programs, and everything else in the answer.
+/// A response's reason code, and all of its other content as text.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Answer {
     pub(super) reason: String,
@@ -235,7 +234,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// For services that are not of the admin API.
+    /// Returns the transport, for clients of services outside the admin API.
     pub(super) fn calls(self) -> Calls {
         self.calls
     }
@@ -264,7 +263,7 @@ services! {
     callers: CallersClient,
 }
 
-/// Adds a connection's client and token to each request.
+/// Adds the bearer token and the client's address and identity to each request.
 #[derive(Clone)]
 pub(crate) struct Badge {
     token: String,

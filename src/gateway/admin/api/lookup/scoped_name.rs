@@ -1,20 +1,24 @@
-//! Names that count from the scope of who asks. A call that is repeated must not find a namesake of what it has deleted.
+//! Resolves names relative to the user's scope.
+//!
+//! A name never matches a record in a narrower scope, so a repeated delete cannot hit another record with the
+//! same name.
 
 use warren_store::{CallerRecord, GroupRecord, Scope, UserRecord};
 
 use crate::error::Problem;
 
-/// Namesakes that an error lists.
+/// Maximum number of suggestions in a "not found" error.
 const HINTS_MAX: usize = 5;
 
 pub(super) trait Named {
     const KIND: &'static str;
 
-    /// The id and the whole name, such as `acme/site-1/ann`.
+    /// Returns the ID and the qualified name, such as `acme/site-1/ann`.
     fn names(&self) -> (String, String);
 }
 
-/// The record with this id or whole name. The user who asks may leave out the own scope, and no more.
+/// Returns the record whose ID or qualified name is `text`. The user's own scope may be omitted from the
+/// name.
 pub(super) fn pick<T: Named>(all: Vec<T>, text: &str, own: &Scope) -> Result<T, Problem> {
     let ending = format!("/{text}");
     let within = own.label().map(|own| own + &ending);

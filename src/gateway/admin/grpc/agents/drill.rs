@@ -1,7 +1,8 @@
-//! Takes a working member out on purpose, at every gateway.
+//! Failover drills, which temporarily take a healthy agent out of service on every gateway.
 //!
-//! Each gateway that has the member looks for itself whether the others could stand in, since each has tunnels of
-//! its own. The gateways without it only keep it out: a member that is cut dials them next.
+//! Each gateway that is connected to the agent checks for itself that other agents can take over, because
+//! each has its own tunnels. The remaining gateways only refuse the agent, which dials them next once it is
+//! disconnected.
 
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ use crate::{
 
 /// The maximum duration of a drill.
 pub(crate) const DURATION_MAX: Duration = Duration::from_secs(300);
-/// An agent may need this long for its next tunnel once it may have one.
+/// How long an agent may need to reconnect after a drill ends.
 const RETURNS_WITHIN: Duration = Duration::from_secs(10);
 
 impl Api {
@@ -73,7 +74,7 @@ impl Api {
         Ok(DrillAgentResponse { unreachable: missing.collect(), was_connected: had_tunnel })
     }
 
-    /// Open sessions on a member that is cut wait for its return, and must not have waited in vain.
+    /// Rejects a disconnect that would outlast the resume timeout of the agent's open sessions.
     fn guard_sessions(&self, out: Out, time: Duration) -> Result<(), Problem> {
         let most = self.context.config.tunnel.resume_timeout.saturating_sub(RETURNS_WITHIN);
         if out == Out::Drained || time <= most {
@@ -86,7 +87,7 @@ impl Api {
         Err(Problem::new(Code::FailedPrecondition, "active_sessions", message))
     }
 
-    /// Nothing may become unreachable by a drill.
+    /// Rejects a drill that would make any resource unreachable.
     async fn guard_drill(&self, group: &GroupRecord, agent: &AgentRecord) -> Result<(), Problem> {
         let gathered = self.gather(group.clone()).await?;
         let name = &agent.name;
@@ -122,7 +123,8 @@ impl Api {
     }
 }
 
-/// No gateway that took part had the agent. One that has it may have refused.
+/// The error for a drill on an agent that no gateway reported as connected. A peer gateway's rejection, if
+/// there is one, becomes the reason.
 fn nobody_had(agent: &AgentRecord, missing: Missing) -> Problem {
     let refused = missing.into_iter().find_map(|(gateway, untold)| Some((gateway, untold.reason?)));
     let (reason, why) = match refused {

@@ -1,4 +1,4 @@
-//! The list of agents. Only the groups of the wanted page are judged.
+//! Lists agents. Status is computed only for the groups on the requested page.
 
 use std::collections::BTreeMap;
 
@@ -55,21 +55,22 @@ impl Api {
     }
 }
 
-/// Groups with the page's agents and one more, which tells that a next page exists. `counts` are of the wanted agents.
+/// Selects the groups that hold the page's agents, plus one more agent to show whether a next page exists.
+/// `counts` has the number of matching agents per group.
 fn of_the_page(
     groups: Vec<GroupRecord>,
     counts: &BTreeMap<GroupId, u32>,
     after: &str,
     page_size: u32,
 ) -> Vec<GroupRecord> {
-    // With what the keys of each group's agents begin.
+    // Keyed by the prefix that the sort keys of the group's agents share.
     let sorted: BTreeMap<_, _> =
         groups.into_iter().map(|group| (pagination::key_of(&group) + "/", group)).collect();
     let (mut taken, mut agents) = (Vec::new(), 0);
     for (prefix, group) in sorted {
         let Some(count) = counts.get(&group.id) else { continue };
         if after.starts_with(&prefix) {
-            // The page before may have had all of its agents.
+            // The previous page may have used up this group, so its agents are not counted.
             taken.push(group);
         } else if prefix.as_str() > after {
             taken.push(group);

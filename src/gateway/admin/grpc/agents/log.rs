@@ -1,4 +1,4 @@
-//! Agents' own logs, for people who cannot log in to their machines.
+//! Fetches an agent's recent log lines, for users who cannot log in to its host.
 
 use tonic::Code;
 use warren_api::v1::{AgentLog, GetAgentLogRequest, LogRequest};
@@ -8,7 +8,7 @@ use crate::{api::Api, error::Problem};
 
 const LINES_DEFAULT: u32 = 100;
 const LINES_MAX: u32 = 1_000;
-/// The longest line that is passed on, bytes. An agent may say anything.
+/// Maximum length of a returned line, in bytes. Agents are not trusted to limit it.
 const LINE_MAX: usize = 4_200;
 
 impl Api {

@@ -1,4 +1,5 @@
-//! The list of groups. Each page counts all groups in trouble, so a group outside of the page must cost little.
+//! Lists groups. Every page reports the total of unhealthy groups, so groups outside the page must be cheap
+//! to evaluate.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,14 +20,14 @@ use crate::{
     peers::forward::Asked,
 };
 
-/// A list of more groups shows them as the gateway has judged them last.
+/// Longer lists use each group's cached health instead of evaluating it again.
 const JUDGED_ANEW_MAX: usize = 100;
 
-/// A group before it is put into words.
+/// The data of a list entry, before conversion to protobuf.
 pub(super) struct Row {
     group: GroupRecord,
     judged: GroupJudged,
-    /// Without revoked ones.
+    /// The number of agents that are not revoked.
     agents: u32,
 }
 
@@ -54,7 +55,7 @@ impl Api {
         let unseen: BTreeSet<_> = unseen.map(|id| id.to_string()).collect();
         let mut list =
             ListGroupsResponse { groups: rows.iter().map(Row::shown).collect(), ..Default::default() };
-        // Other gateways know other groups in trouble, so pages are cut here.
+        // Peers may see different groups as unhealthy, so fetch their whole lists and paginate here.
         let whole =
             ListGroupsRequest { unhealthy: false, page_size: 0, page_token: String::new(), ..asked.clone() };
         self.complete(others, &whole, unseen, &mut list).await;
@@ -63,7 +64,7 @@ impl Api {
         cut(list.groups, &asked, is_troubled, key, |group| group)
     }
 
-    /// In no order.
+    /// Summarizes `groups`, in no particular order.
     async fn rows(&self, groups: Vec<GroupRecord>) -> Result<Vec<Row>, Problem> {
         if groups.len() <= JUDGED_ANEW_MAX {
             return Ok(self.gather_all(groups).await?.iter().map(Row::from).collect());
@@ -110,7 +111,7 @@ impl Row {
     }
 }
 
-/// The page that was asked for.
+/// Filters and paginates `all` as the request specifies.
 fn cut<T>(
     mut all: Vec<T>,
     asked: &ListGroupsRequest,

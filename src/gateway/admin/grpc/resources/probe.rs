@@ -1,4 +1,4 @@
-//! Tries of a resource through every member of its group.
+//! Tests a resource by probing it from every agent in its group.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,7 +8,7 @@ use warren_core::{id::Name, text::cut_short};
 use crate::{api::Api, error::Problem};
 
 const NO_TUNNEL: &str = "no_tunnel";
-/// The longest reason that is passed on, bytes.
+/// Maximum length of an agent's message, in bytes.
 const DETAIL_MAX: usize = 500;
 /// Caps the duration that an agent reports. Very large values cannot be encoded as JSON.
 const DURATION_MAX: Duration = Duration::from_secs(3_600);
@@ -38,7 +38,7 @@ impl Api {
                     duration: None,
                 };
             };
-            // An agent may say anything.
+            // The agent's result is untrusted, so accept only a short identifier.
             let is_word = found.result.len() <= 20
                 && found.result.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
             let result = if is_word { found.result } else { "unknown".to_owned() };

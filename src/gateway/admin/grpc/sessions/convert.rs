@@ -1,4 +1,4 @@
-//! Converts session records for the API.
+//! Converts session records to their API messages.
 
 use std::{collections::BTreeMap, time::SystemTime};
 
@@ -47,7 +47,7 @@ impl Live {
         if self.neighbours.is_alone() { session } else { named(session, self.gateway) }
     }
 
-    /// Names of the group's agents: those in its replicated state, and those that are enrolled.
+    /// Returns the names of a group's agents, from its replicated state and from the enrollment records.
     fn agent_names(&self, group: GroupId) -> BTreeMap<AgentId, String> {
         let view = self.registry.group(group).and_then(|observed| observed.view.clone());
         let members =
@@ -58,8 +58,7 @@ impl Live {
     }
 }
 
-/// Adds the gateway to the session's id where other gateways have sessions, too. A gateway of an earlier
-/// release, or one that knows of no others, sends only a number.
+/// Appends `@GATEWAY` to a session ID that is only a number, as it is on a gateway that knows no peers.
 pub(super) fn named(mut session: Session, gateway: GatewayId) -> Session {
     if !session.id.contains('@') {
         session.id = format!("{}@{gateway}", session.id);

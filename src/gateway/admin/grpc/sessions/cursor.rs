@@ -1,4 +1,4 @@
-//! Where a list of sessions goes on: behind the last session that each gateway had in it.
+//! The page token of the session list.
 
 use std::{collections::BTreeMap, fmt, str::FromStr};
 
@@ -9,7 +9,7 @@ use warren_proxy::sessions::Mark;
 use super::id::SessionId;
 use crate::{error::Problem, validate};
 
-/// As a text `GATEWAY.NUMBER.CLOSED_MS`, joined by `_`.
+/// The last listed session of each gateway. Encoded as `GATEWAY.NUMBER.CLOSED_MS` entries joined by `_`.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Cursor(BTreeMap<GatewayId, Mark>);
 
@@ -18,7 +18,7 @@ impl Cursor {
         self.0.get(&gateway).copied()
     }
 
-    /// Moves behind the sessions of a page.
+    /// Advances the cursor past the sessions in `page`.
     pub(super) fn pass(&mut self, page: &[Session]) {
         self.0
             .extend(page.iter().filter_map(|session| Some((session.gateway.parse().ok()?, mark(session)?))));

@@ -1,4 +1,4 @@
-//! Ids of sessions in requests.
+//! Parses the session IDs in requests.
 
 use std::str::FromStr;
 
@@ -7,10 +7,10 @@ use warren_core::{id::GatewayId, trace::TraceId};
 
 use crate::error::Problem;
 
-/// The argument of `warren sessions show`.
+/// A reference to a session: `NUMBER`, `NUMBER@GATEWAY` or a trace ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SessionId {
-    /// A number on one gateway; without `at`, on the gateway that is asked.
+    /// A session number on the given gateway, which defaults to this one.
     Number {
         number: u64,
         at: Option<GatewayId>,

@@ -1,4 +1,4 @@
-//! Combines what several gateways know about sessions.
+//! Merges session records from several gateways.
 
 use std::{cmp::Reverse, iter, mem};
 
@@ -15,8 +15,8 @@ use crate::{
     peers::fanout::{Missing, Untold},
 };
 
-/// Adds another gateway's sessions, and keeps at most `limit`: the newest, open ones before those that have
-/// ended.
+/// Merges a peer gateway's sessions into `list` and keeps at most `limit`. Open sessions sort before closed
+/// ones, and newer before older.
 pub(super) fn join(
     list: &mut ListSessionsResponse,
     gateway: GatewayId,
@@ -30,14 +30,14 @@ pub(super) fn join(
         0 => (false, Reverse(time::to_millis(session.start_time))),
         closed => (true, Reverse(closed)),
     };
-    // Not sorted anew: the next page relies on each gateway's own order.
+    // Merge instead of sorting: the next page relies on each gateway's own order.
     let merged = iter::from_fn(|| {
         theirs.next_if(|other| ours.peek().is_none_or(|own| key(other) < key(own))).or_else(|| ours.next())
     });
     list.sessions = merged.take(limit).collect();
 }
 
-/// Returns the more useful of two records of one trace: one that was tried on a member, then the newer.
+/// Returns the more informative of two records of one trace. One with attempts wins, and otherwise the newer.
 pub(super) fn better(one: Option<Session>, other: Session) -> Session {
     let tells = |session: &Session| (!session.attempts.is_empty(), time::to_millis(session.start_time));
     match one {
@@ -46,7 +46,7 @@ pub(super) fn better(one: Option<Session>, other: Session) -> Session {
     }
 }
 
-/// No gateway that answered has the session.
+/// The error for a session that no gateway reported. It is "not found" only if all gateways responded.
 pub(super) fn not_found(id: &str, missing: &Missing) -> Problem {
     let unheard: Vec<_> = missing
         .iter()
@@ -63,7 +63,7 @@ pub(super) fn not_found(id: &str, missing: &Missing) -> Problem {
     Problem::new(Code::Unavailable, "unreachable", message)
 }
 
-/// For people who read a list.
+/// Converts failed peer requests for a response's `unreachable` field.
 pub(super) fn told(missing: Missing) -> Vec<UnreachableGateway> {
     let told = |(gateway, Untold { why, .. }): (GatewayId, _)| UnreachableGateway {
         gateway: gateway.to_string(),

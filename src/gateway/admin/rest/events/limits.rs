@@ -1,7 +1,7 @@
-//! Bounds the number of streams, and the work that all of them cause together.
+//! Limits the number of event streams and the CPU time that their polls use.
 //!
-//! Looks begin one after the other. The next one waits until the work of those before it is paid for with a pause. Customers
-//! take turns, so one with many streams makes mainly its own ones late.
+//! Polls start one at a time, with a delay proportional to the cost of earlier polls. Tenants take turns, so
+//! one with many streams mostly delays its own.
 
 use std::{
     collections::BTreeMap,
@@ -26,11 +26,12 @@ use crate::error::Problem;
 const STREAMS_MAX: usize = 256;
 const OF_PARTY_MAX: usize = 64;
 const OF_USER_MAX: usize = 16;
-/// Streams get this part of one of the threads that carry sessions. The test of scopes would mostly wait.
+/// Polls may use one part in this many of a runtime thread. Tests use no throttling, which would make them
+/// slow.
 const SHARE: u32 = if cfg!(test) { 1 } else { 20 };
-/// The next look begins after this time, also when this one still waits for an agent or another gateway.
+/// After this time the next poll may start, even if this one still waits for an agent or a peer gateway.
 const ALONE_MAX: Duration = Duration::from_millis(50);
-/// A gateway that was frozen in a look has not worked for so long.
+/// Caps the time charged for one step, in case the process was suspended during it.
 const STEP_MAX: Duration = Duration::from_millis(100);
 
 /// The unit of fairness among event streams.
@@ -52,7 +53,7 @@ pub(super) struct Seats {
     paid_at: Mutex<Option<Instant>>,
 }
 
-/// The place of one stream.
+/// Permission to keep one event stream open.
 #[derive(Debug)]
 pub(super) struct Seat {
     seats: Arc<Seats>,
@@ -86,7 +87,7 @@ impl Seats {
 }
 
 impl Seat {
-    /// Runs `look` when it is its turn.
+    /// Runs `poll` when it is this stream's turn, and charges its CPU time.
     pub(super) async fn in_turn<T>(&self, look: impl Future<Output = T>) -> T {
         let turn = (self.turn.lock().await, self.seats.turn.lock().await);
         let paid_at = *self.seats.paid_at.lock();

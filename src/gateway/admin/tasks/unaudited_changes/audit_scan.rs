@@ -1,23 +1,24 @@
-//! What the audit says of some revisions of a group's config. Any member can cause a search, so it must cost little.
+//! Searches the audit log for a range of config revisions. Any agent can trigger a search, so its cost is
+//! bounded.
 
 use std::{collections::BTreeSet, ops::RangeInclusive};
 
 use warren_core::id::GroupId;
 use warren_store::{AuditFilter, AuditRecord, Store, StoreError, audit};
 
-/// Entries in memory at once.
+/// Number of entries read per query.
 const PAGE: u32 = 200;
 const PAGES_MAX: usize = 50;
-/// Entries follow the order of their revisions, except within this time. It allows for slow calls and for gateways' clocks.
+/// How far entries can be out of revision order, in milliseconds, because of slow requests and clock skew.
 const DISORDER_MS: u64 = 300_000;
 
 pub(super) struct Asked {
     first: u64,
-    /// Revisions without an entry.
+    /// The revisions for which no entry has been found.
     missing: BTreeSet<u64>,
-    /// Users whose change got no answer.
+    /// Users with a change whose outcome is unknown.
     unsure: BTreeSet<String>,
-    /// Entries before this time are about earlier revisions.
+    /// Entries before this time belong to earlier revisions.
     since_ms: u64,
 }
 
@@ -26,7 +27,7 @@ impl Asked {
         Self { first: *revisions.start(), missing: revisions.collect(), unsure: BTreeSet::new(), since_ms: 0 }
     }
 
-    /// Reads the group's entries from the newest on, as far as they can be about these revisions.
+    /// Scans the group's entries, newest first, until none can belong to `revisions` any more.
     pub(super) async fn read(
         store: &Store,
         group: GroupId,
@@ -44,7 +45,7 @@ impl Asked {
         Ok(asked)
     }
 
-    /// Takes entries from the newest to the oldest.
+    /// Processes one entry. Entries must be passed newest first.
     pub(super) fn note(&mut self, entry: &AuditRecord) {
         for line in &entry.changes {
             match audit::revision_in(line) {
@@ -64,7 +65,7 @@ impl Asked {
         self.missing.is_empty()
     }
 
-    /// Whether a gateway has asked for this revision, or may have in this author's name.
+    /// Whether a gateway requested `revision`, or may have done so on behalf of `author`.
     pub(super) fn explains(&self, revision: u64, author: &str) -> bool {
         !self.missing.contains(&revision) || self.unsure.contains(author)
     }
