@@ -272,7 +272,7 @@ fn a_database_has_a_host_name_of_its_own() {
 
 /// What the gateway has in memory, on disk and in its log while the password is in use.
 #[test]
-#[ignore = "needs PostgreSQL"]
+#[ignore = "needs PostgreSQL and root"]
 fn the_password_is_nowhere_at_the_gateway() {
     let world = World::new(&[PASSWORD]);
     let mut session = world.psql(&world.token, "", "SELECT pg_sleep(30)").spawn().unwrap();
@@ -298,7 +298,7 @@ fn the_password_is_nowhere_at_the_gateway() {
 }
 
 #[test]
-#[ignore = "needs PostgreSQL"]
+#[ignore = "needs PostgreSQL and root"]
 fn a_secret_that_the_group_keeps_is_for_agents_with_the_sites_key() {
     let mut world = World::new(&[PASSWORD]);
     let key = world.site.path("site.key");

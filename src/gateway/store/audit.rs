@@ -1,4 +1,4 @@
-//! Records who changed what.
+//! Builds and writes audit log entries.
 
 use std::net::SocketAddr;
 
@@ -15,49 +15,51 @@ mod retention;
 
 pub use retention::keep;
 
-/// Counts entries missing from the audit.
+/// Name of the metric that counts dropped audit entries.
 pub const AUDIT_ENTRIES_DROPPED_TOTAL: &str = "warren_gateway_audit_entries_dropped_total";
-/// Longer texts are cut: subjects and outcomes contain what callers typed, and there are many entries.
+/// Longer fields are truncated, because subjects and outcomes contain user input.
 const FIELD_BYTES_MAX: usize = 1_024;
 const CHANGES_BYTES_MAX: usize = 4_096;
 const MADE: &str = "+ revision ";
 
-/// Marks a change that got no answer: it may have been made.
+/// The change line that marks a request whose outcome is unknown.
 pub const UNSURE: &str = "? may have been applied";
 
-/// The line in the audit that names the new revision of a config.
+/// Formats the change line that records a new config revision.
 pub fn made(revision: u64) -> String {
     format!("{MADE}{revision}")
 }
 
-/// The revision in a line of [`made`].
+/// Parses a line produced by [`revision_line`].
 pub fn revision_in(line: &str) -> Option<u64> {
     line.strip_prefix(MADE)?.parse().ok()
 }
 
 tokio::task_local! {
-    /// The address of the caller whose request is being handled, so that every audit entry has it.
+    /// The client address of the request that this task is handling.
     static FROM: SocketAddr;
 }
 
-/// The address of the caller whose request is being handled, if any.
+/// Returns the client address of the current request, if there is one.
 pub fn caller() -> Option<SocketAddr> {
     FROM.try_with(|from| *from).ok()
 }
 
-/// Runs `work`; its audit entries have `address` as the caller's.
+/// Runs `future` with `address` as the client address in its audit entries.
 pub async fn called_from<T>(address: SocketAddr, work: impl Future<Output = T>) -> T {
     FROM.scope(address, work).await
 }
 
-/// Adds an entry for an action without a user: `who` is `token tok-…`, `agent agt-…` or the gateway. The
-/// entry belongs to the group of the first id in `who` and `subject`. If the audit cannot be written, the
-/// entry goes to the log; the action has happened all the same.
+/// Writes an entry for an action that no user performed. `actor` is `token tok-…`, `agent agt-…` or the
+/// gateway.
+///
+/// The entry belongs to the group of the first ID in `actor` or `subject`. Errors are handled as in
+/// [`append`].
 pub async fn write(store: &Store, who: &str, action: &str, subject: &str, outcome: &str) {
     write_changes(store, who, action, subject, outcome, Vec::new()).await;
 }
 
-/// Like `write`, with old and new values, one line each.
+/// Like [`write()`], with one line for each old and new value.
 pub async fn write_changes(
     store: &Store,
     who: &str,
@@ -68,7 +70,7 @@ pub async fn write_changes(
 ) {
     let group = group_of(store, who.split(' ').chain(subject.split(' '))).await;
     let scope = match group {
-        // The customer of a deleted group is no longer known.
+        // The customer of a deleted group is unknown.
         Some(id) => store.groups().get(id).await.ok().flatten().map(|group| Scope::from(&group)),
         None => None,
     };
@@ -105,6 +107,7 @@ async fn group_of<'a>(store: &Store, words: impl Iterator<Item = &'a str> + Send
     None
 }
 
+/// Creates an entry with the current time and client address. Each field is truncated to 1 KiB.
 pub fn entry(who: &str, action: &str, subject: &str, outcome: &str) -> AuditRecord {
     let [who, action, subject, outcome] =
         [who, action, subject, outcome].map(|text| cut_short(text, FIELD_BYTES_MAX).into_owned());
@@ -112,10 +115,13 @@ pub fn entry(who: &str, action: &str, subject: &str, outcome: &str) -> AuditReco
     AuditRecord { at_ms: now_ms(), who, address, action, subject, outcome, ..AuditRecord::default() }
 }
 
+/// Truncates change lines to 4 KiB in total.
 pub fn cut(changes: &[String]) -> Vec<String> {
     cut_short(&changes.join("\n"), CHANGES_BYTES_MAX).lines().map(str::to_owned).collect()
 }
 
+/// Stores an entry. If that fails, logs the entry and counts it as dropped, since the action has already
+/// happened.
 pub async fn add(store: &Store, entry: AuditRecord) {
     if let Err(error) = store.audit_log().append(&entry).await {
         audit_lost(AuditLost::Store, 1);
@@ -133,7 +139,7 @@ pub async fn add(store: &Store, entry: AuditRecord) {
     }
 }
 
-/// The customer and the group of a scope.
+/// Returns the customer and group IDs of a scope.
 pub fn ids(scope: Option<&Scope>) -> (Option<CustomerId>, Option<GroupId>) {
     match scope {
         None | Some(Scope::All) => (None, None),
@@ -142,7 +148,7 @@ pub fn ids(scope: Option<&Scope>) -> (Option<CustomerId>, Option<GroupId>) {
     }
 }
 
-/// Why an entry is missing from the audit.
+/// Why an audit entry was dropped.
 #[derive(Debug, Clone, Copy)]
 pub enum AuditLost {
     Limited,
@@ -154,6 +160,7 @@ impl AuditLost {
     pub const ALL: [Self; 3] = [Self::Limited, Self::Store, Self::Crowded];
 }
 
+/// Adds `entries` to the metric of dropped audit entries.
 pub fn audit_lost(reason: AuditLost, entries: u64) {
     let reason = match reason {
         AuditLost::Limited => "rate_limited",

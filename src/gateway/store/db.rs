@@ -1,4 +1,7 @@
-//! One interface for both databases, with a deadline for each call.
+//! Runs statements and transactions on SQLite or PostgreSQL.
+//!
+//! Each statement is written once, in SQL that both databases accept, and has a deadline. Errors distinguish
+//! an unavailable database ([`StoreError::Unavailable`]) from one that rejects the statement.
 
 use std::{io, time::Duration};
 
@@ -23,22 +26,22 @@ pub(crate) use row::{Row, taken, unknown};
 pub(crate) use statement::{On, Statement, Value, sql};
 use wal::Wal;
 
-/// The pool must provide a connection within this time.
+/// Timeout for getting a connection from the pool.
 pub(crate) const LEND_WITHIN: Duration = Duration::from_secs(4);
-/// The server cancels a statement after this time, if it can.
+/// Server-side timeout for a statement on PostgreSQL.
 pub(crate) const STATEMENT_MAX: Duration = Duration::from_secs(5);
-/// The gateway gives up after this time, in case the server does not answer.
+/// Client-side timeout for a statement, in case the server does not respond at all.
 const ANSWER_WITHIN: Duration = Duration::from_secs(7);
-/// The same for statements that read or write a whole store.
+/// Timeout for the statements of an export or import.
 const WHOLE_WITHIN: Duration = Duration::from_secs(600);
 
-/// Only one transaction writes at a time, as in SQLite. So the data that a change has read is still valid
-/// when it commits, and numbers rise in the order of the commits. The number of the lock is arbitrary.
+/// Serializes write transactions, as SQLite does. What a transaction has read is then still valid when it
+/// commits, and sequence numbers increase in commit order. The lock ID is arbitrary.
 const WRITE: &str = "BEGIN ISOLATION LEVEL READ COMMITTED; SELECT pg_advisory_xact_lock(7022364301)";
 const WHOLE_READ: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
 
-/// PostgreSQL's codes for an unavailable database, besides connection exceptions: too many connections, a
-/// server that starts, stops or is a standby, a statement, a lock or a transaction that took too long.
+/// The SQLSTATE codes besides class 08 that mean "unavailable": too many connections; a server that is
+/// starting, stopping or a standby; and a statement, lock or transaction timeout.
 const AWAY: [&str; 8] = ["53300", "57P01", "57P02", "57P03", "25006", "57014", "55P03", "25P03"];
 
 #[derive(Debug, Clone)]
@@ -47,11 +50,13 @@ pub(crate) enum Database {
     Postgres(PgPool),
 }
 
-/// A connection of either pool.
+/// A connection from either pool.
 type Connection = Either<PoolConnection<Sqlite>, PoolConnection<Postgres>>;
 
-/// A connection that a pool has lent. It goes back only if no work is running on it. Otherwise, also when the
-/// caller has stopped waiting for an answer, it is closed: then the server ends that work.
+/// A connection that returns to its pool only if it is idle.
+///
+/// If it is dropped during a statement or transaction, it is closed instead, which makes the server abort
+/// that work.
 #[derive(Debug)]
 pub(crate) struct Lent {
     connection: Option<Connection>,
@@ -60,7 +65,7 @@ pub(crate) struct Lent {
     patience: Duration,
 }
 
-/// A transaction; rolled back unless [`Work::commit`] succeeds.
+/// A transaction, which is rolled back unless [`Transaction::commit`] succeeds.
 #[derive(Debug)]
 pub(crate) struct Work {
     lent: Lent,
@@ -94,8 +99,8 @@ impl Database {
         })
     }
 
-    /// Begins a transaction that will write. It takes the write lock at once and waits for others. A
-    /// transaction that reads first might have to be repeated.
+    /// Begins a write transaction. It takes the write lock up front, so it never has to be retried after a
+    /// conflict.
     pub(crate) async fn begin(&self, act: &'static str) -> Result<Work> {
         let begin = match self {
             Self::Sqlite(..) => "BEGIN IMMEDIATE",
@@ -104,7 +109,7 @@ impl Database {
         Work::begin(self.clone(), act, begin).await
     }
 
-    /// Begins to read a consistent snapshot of everything.
+    /// Begins a transaction that reads a consistent snapshot, with a timeout long enough for an export.
     pub(crate) async fn begin_whole_read(&self, act: &'static str) -> Result<Work> {
         let begin = match self {
             Self::Sqlite(..) => "BEGIN",
@@ -115,7 +120,7 @@ impl Database {
         Ok(work)
     }
 
-    /// Like [`Self::begin`], to write a whole store: rows may come before the rows that they refer to.
+    /// Begins a write transaction for an import, with a long timeout and deferred foreign key checks.
     pub(crate) async fn begin_whole_write(&self, act: &'static str) -> Result<Work> {
         let mut work = self.begin(act).await?;
         work.be_patient().await?;
@@ -127,7 +132,7 @@ impl Database {
         Ok(work)
     }
 
-    /// Seconds since the epoch by the database's own clock: the gateways' clocks may differ.
+    /// Returns an SQL expression for the Unix time by the database's clock. Gateways' clocks may disagree.
     pub(crate) const fn clock(&self) -> &'static str {
         match self {
             Self::Sqlite(..) => "unixepoch()",
@@ -139,7 +144,7 @@ impl Database {
         matches!(self, Self::Sqlite(..))
     }
 
-    /// Returns when everything that was committed is on disk. A server sees to that itself.
+    /// Waits until all committed changes are on disk. PostgreSQL already guarantees that on commit.
     pub(crate) async fn settle(&self, act: &'static str) -> Result<()> {
         match self {
             Self::Sqlite(_, wal) => wal.sync().await.map_err(|error| failed(act, error.into())),
@@ -165,7 +170,7 @@ impl Work {
 
     pub(crate) async fn commit(self) -> Result<()> {
         let (database, act) = (self.database.clone(), self.act);
-        // Gives its connection back first, so that others write while this change waits for the disk.
+        // Release the connection first, so that others can write while this change waits for the disk.
         self.end("COMMIT").await?;
         database.settle(act).await
     }
@@ -240,7 +245,7 @@ impl Lent {
         })
     }
 
-    /// Runs a command without values, and without preparing it.
+    /// Runs SQL without parameters and without preparing it.
     fn command<'a>(&'a mut self, act: &'static str, text: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let (patience, command) = (self.patience, sqlx::raw_sql(AssertSqlSafe(text)));
@@ -258,7 +263,7 @@ impl Lent {
     }
 
     fn end_one<T>(&mut self, act: &'static str, done: sqlx::Result<T>) -> Result<T> {
-        // After an answer, even an error, the connection is still usable.
+        // The connection is reusable after any response from the database, even an error.
         self.under_way = !matches!(done, Ok(_) | Err(sqlx::Error::Database(_)));
         done.map_err(|error| failed(act, error))
     }
@@ -284,7 +289,7 @@ async fn within<T>(patience: Duration, answer: impl Future<Output = sqlx::Result
     timeout(patience, answer).await.map_err(silent)?
 }
 
-/// The error of a statement for `act`. An unavailable database is distinguished from one that refuses.
+/// Converts the error of a failed `operation`, distinguishing an unavailable database from a rejection.
 pub(crate) fn failed(act: &'static str, source: sqlx::Error) -> StoreError {
     match source {
         sqlx::Error::PoolTimedOut => {

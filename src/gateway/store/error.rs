@@ -2,7 +2,7 @@
 
 use thiserror::Error;
 
-/// Why the store refused or failed. Nothing was changed, except perhaps with `Away`.
+/// A store error. Nothing was changed, except possibly after [`StoreError::Unavailable`].
 #[derive(Debug, Error)]
 pub enum StoreError {
     #[error("{what} `{name}` already exists")]
@@ -13,7 +13,7 @@ pub enum StoreError {
     CustomerInUse { name: String },
     #[error("`{name}` is the last admin; create another admin first")]
     LastAdmin { name: String },
-    /// The database was not reached, or did not answer in time. The request may still have been carried out.
+    /// The database was unreachable or timed out. The statement may still have been executed.
     #[error("failed to {act}: the store's database is unavailable")]
     Away {
         act: &'static str,
@@ -53,4 +53,5 @@ pub enum StoreError {
     },
 }
 
+/// The result of a store operation.
 pub type Result<T, E = StoreError> = std::result::Result<T, E>;

@@ -1,4 +1,4 @@
-//! Exports a whole store as one text, and imports it into another store of either kind.
+//! Exports the whole store as JSON Lines, and imports it into an empty store on either database.
 //!
 //! ```text
 //! {"format":"warren-store","version":1,"warren_version":"0.1.0","created_s":1800000000}
@@ -6,8 +6,7 @@
 //! …
 //! {"end":{"rows":57}}
 //! ```
-//! Secrets stay sealed under the operator key, and tokens are only hashes. The gateways' short-lived status
-//! is left out.
+//! Secrets stay encrypted with the operator key, and tokens are only hashes. Ephemeral tables are omitted.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +26,7 @@ const VERSION: u32 = 1;
 /// The number of rows in each table.
 pub type Counts = BTreeMap<&'static str, usize>;
 
-/// Why a text is not a valid export.
+/// Why a file is not a valid export.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum WholeError {
     #[error("is not a store export: the header line is missing or invalid")]
@@ -42,7 +41,7 @@ pub enum WholeError {
     Line { line: usize, why: String },
 }
 
-/// The content of a store at one moment.
+/// The content of a store at one point in time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Whole {
     rows: Vec<(&'static Table, Vec<Value>)>,
@@ -53,7 +52,7 @@ struct Table {
     name: &'static str,
     order: &'static str,
     columns: &'static [(&'static str, Kind)],
-    /// The database assigns its `number`.
+    /// Whether the table has an auto-incremented `number` column.
     numbered: bool,
 }
 
@@ -202,7 +201,7 @@ static TABLES: [Table; 12] = [
     ),
 ];
 
-/// Tables with the gateways' short-lived status.
+/// The ephemeral tables, which are not exported.
 #[cfg(test)]
 const LEFT_OUT: [&str; 6] = [
     "list_version",
@@ -227,7 +226,11 @@ struct End {
 }
 
 impl Store {
-    /// Reads a consistent snapshot of the whole store. Writers continue meanwhile.
+    /// Reads a consistent snapshot of the whole store without blocking writers.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
     pub async fn export(&self) -> Result<Whole> {
         let act = "export the store";
         let mut work = self.database.begin_whole_read(act).await?;
@@ -240,7 +243,11 @@ impl Store {
         Ok(Whole { rows })
     }
 
-    /// Writes everything or nothing. Refused if the store contains anything already.
+    /// Imports `export` in one transaction.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`StoreError::NotEmpty`] if the store already has data, or a database error.
     pub async fn import(&self, whole: &Whole) -> Result<()> {
         let act = "import into the store";
         let mut work = self.database.begin_whole_write(act).await?;
@@ -263,7 +270,7 @@ impl Store {
     }
 }
 
-/// SQLite continues after a table's highest number. PostgreSQL has its own counter, which must be set.
+/// Advances a PostgreSQL sequence past the imported rows. SQLite does that by itself.
 async fn count_on(work: &mut Work, act: &'static str, table: &str) -> Result<()> {
     let text = format!(
         "SELECT setval(pg_get_serial_sequence('{table}', 'number'), \
@@ -341,7 +348,7 @@ impl Whole {
         counts
     }
 
-    /// The text of the export, created at `now_s`.
+    /// Serializes the export, with `now_s` as its creation time.
     pub fn to_text(&self, now_s: u64) -> String {
         let head = Line::Head {
             format: FORMAT.to_owned(),
@@ -358,7 +365,11 @@ impl Whole {
         lines.map(|line| serde_json::to_string(&line).unwrap_or_default() + "\n").collect()
     }
 
-    /// Reads and checks the whole text first.
+    /// Parses and validates an export.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the text is truncated or malformed, or has another format version.
     pub fn from_text(text: &str) -> Result<Self, WholeError> {
         let mut lines = text.lines().enumerate().map(|(number, line)| (number + 1, line));
         let head = lines.next().and_then(|(_, line)| serde_json::from_str(line).ok());
@@ -426,7 +437,7 @@ mod tests {
         }
     }
 
-    /// A column that is added to a table but not here would be missing in exports.
+    /// A column that is added to the schema but not to `TABLES` would be missing from exports.
     #[tokio::test]
     async fn every_column_of_every_table_is_there() {
         let folder = tempfile::tempdir().unwrap();

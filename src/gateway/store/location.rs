@@ -1,4 +1,4 @@
-//! The location of a store.
+//! Parses the store URL.
 
 use std::{fmt, path::PathBuf, str::FromStr};
 
@@ -9,7 +9,7 @@ mod postgres_url;
 pub use postgres_url::PostgresUrl;
 pub(crate) use postgres_url::Secret;
 
-/// Why a text is not a store location. No variant repeats a password.
+/// An invalid store URL. No variant contains a password.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum LocationError {
     #[error("invalid store URL `{0}`: expected sqlite:PATH or postgres://USER@HOST:PORT/DATABASE")]
@@ -18,7 +18,7 @@ pub enum LocationError {
     Postgres(&'static str),
 }
 
-/// The location of a store.
+/// Where the store is: a SQLite file or a PostgreSQL database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StoreLocation {
     Sqlite(PathBuf),

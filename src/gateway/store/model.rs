@@ -1,4 +1,4 @@
-//! The records that the store keeps.
+//! The record types in the store. Times are Unix seconds unless their name ends in `_ms`.
 
 use std::{
     fmt,
@@ -21,7 +21,7 @@ pub use idempotency::{Repeat, Repeatable};
 pub use scope::{Extent, GroupRef, Scope};
 pub use user::{Creator, FormerToken, UserRecord, UserRole, UserRoleError, UserToken};
 
-/// An owner of groups.
+/// A tenant, which owns groups.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CustomerRecord {
     pub id: CustomerId,
@@ -29,18 +29,19 @@ pub struct CustomerRecord {
     pub created_s: u64,
 }
 
+/// A group of agents that serve one site.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupRecord {
     pub id: GroupId,
     pub name: Name,
-    /// `None` for an org-only group.
+    /// `None` if the group belongs to no customer.
     pub customer: Option<CustomerRef>,
     pub created_s: u64,
-    /// Tokens of another generation do not enrol.
+    /// The current token generation. Tokens of earlier generations cannot enroll agents.
     pub generation: u32,
 }
 
-/// The customer of a group.
+/// A customer's ID and name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CustomerRef {
     pub id: CustomerId,
@@ -48,7 +49,8 @@ pub struct CustomerRef {
 }
 
 impl GroupRecord {
-    /// `NAME`, or `CUSTOMER/NAME`: unique among the groups that exist, fit for people and for metric labels.
+    /// Returns `NAME` or `CUSTOMER/NAME`, which is unique among existing groups. Used in messages and
+    /// metrics.
     pub fn label(&self) -> String {
         match &self.customer {
             Some(customer) => format!("{}/{}", customer.name, self.name),
@@ -61,27 +63,27 @@ impl GroupRecord {
     }
 }
 
-/// What the store knows about a group's voters.
+/// A group's bootstrap state and the version of its stored snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VoterRecord {
     pub group: GroupId,
-    /// The first voter, `None` before there is one.
+    /// The agent that was chosen to create the Raft log, if any.
     pub founder: Option<AgentId>,
-    /// Whether the group's log exists.
+    /// Whether the group's Raft log exists.
     pub founded: bool,
-    /// The epoch of the stored view, 0 without one.
+    /// The epoch of the stored snapshot, or 0 if there is none.
     pub epoch: u64,
     pub applied: u64,
 }
 
-/// What most voters of a group have reported.
+/// A group's state as reported by a majority of its voters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ViewRecord {
     pub group: GroupId,
     pub epoch: u64,
-    /// Index of the last log entry in the view.
+    /// Index of the last Raft log entry that the snapshot includes.
     pub applied: u64,
-    /// A `GroupSnapshot` of the protocol.
+    /// An encoded `warren.v1.GroupSnapshot`.
     pub snapshot: Vec<u8>,
 }
 
@@ -90,44 +92,44 @@ pub struct ViewRecord {
 pub struct AgentRecord {
     pub id: AgentId,
     pub group: GroupId,
-    /// The name for people; several agents may share one.
+    /// The display name, which need not be unique.
     pub name: Name,
-    /// Serial of its newest certificate, lower-case hex.
+    /// Serial of the newest certificate issued to it, in lowercase hex.
     pub serial: String,
     pub not_after_s: u64,
-    /// Where its peers reach it; empty until the agent has reported it.
+    /// The address that the group's other agents dial. Empty until the agent reports it.
     pub peer_address: String,
     pub version: String,
     pub enrolled_s: u64,
     pub revoked_s: Option<u64>,
-    /// Serial of the certificate that the agent last connected with. Before its first connection, the token
-    /// that it enrolled with. Empty if it has not connected since this is recorded.
+    /// Serial of the certificate that the agent last presented, or the ID of its registration token until it
+    /// has presented one.
     pub held: String,
     pub held_s: u64,
-    /// Since when its identity is known to be copied.
+    /// When its identity was detected as cloned.
     pub copied_s: Option<u64>,
-    /// When it was approved; 0 while it waits for approval, `None` if its token needs none.
+    /// When it was approved. 0 while it awaits approval, and `None` if it needs none.
     pub approved_s: Option<u64>,
-    /// Generation of the certificate authority whose roots the agent knows, judging by its certificate.
+    /// The CA generation that the agent is known to trust, judging by the certificate it presented.
     pub generation: u64,
 }
 
 impl AgentRecord {
-    /// Whether it waits for approval. Until then it has no certificate and cannot join its group.
+    /// Whether the agent awaits approval. Until then it has no certificate and cannot join its group.
     pub fn awaits_approval(&self) -> bool {
         self.approved_s == Some(0) && self.revoked_s.is_none()
     }
 
-    /// Neither revoked nor waiting to be approved.
+    /// Whether the agent is neither revoked nor awaiting approval.
     pub fn is_in(&self) -> bool {
         self.revoked_s.is_none() && self.approved_s != Some(0)
     }
 }
 
-/// An agent that is about to enrol.
+/// An agent that is about to enroll.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewAgent {
-    /// Used unless this key has enrolled before.
+    /// The ID to assign, unless this key is already enrolled.
     pub id: AgentId,
     pub group: GroupId,
     pub name: Name,
@@ -136,18 +138,18 @@ pub struct NewAgent {
     pub key_hash: [u8; 32],
 }
 
-/// The result of an enrolment. The agent has no certificate yet: `record_certificate` records that.
+/// The result of an enrollment. The agent's certificate is issued and recorded afterward.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Enrolled {
     pub agent: AgentId,
     pub group: GroupRecord,
-    /// The same key had enrolled before.
+    /// Whether the key was already enrolled.
     pub again: bool,
-    /// It gets a certificate only after its approval.
+    /// Whether the agent must be approved before it gets a certificate.
     pub awaits_approval: bool,
 }
 
-/// Why a correctly signed token does not enrol an agent.
+/// Why an enrollment with a correctly signed token was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum EnrolRefusal {
     #[error("the registration token is unknown to this gateway; create a new one")]
@@ -176,10 +178,10 @@ pub enum EnrolRefusal {
     TooManyWait(u32),
 }
 
-/// A revoked agent.
+/// An entry in the list of revoked agents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Revocation {
-    /// Rises with each revocation.
+    /// A sequence number that increases with each revocation.
     pub number: u64,
     pub group: GroupId,
     pub agent: AgentId,
@@ -190,21 +192,21 @@ pub struct Revocation {
 pub struct TokenRecord {
     pub id: TokenId,
     pub group: GroupId,
-    /// `None` for an org-only token.
+    /// `None` if the group belongs to no customer.
     pub customer: Option<CustomerId>,
     pub created_s: u64,
     pub expires_s: u64,
-    /// `None` for any number.
+    /// `None` means unlimited.
     pub max_uses: Option<u32>,
     pub uses: u32,
     pub generation: u32,
     pub revoked_s: Option<u64>,
-    /// Agents that enrol with it must wait for approval.
+    /// Whether an admin must approve each agent that enrolls with this token.
     pub approve: bool,
     pub creator: Option<Creator>,
 }
 
-/// Whether a token can enrol agents.
+/// Whether a token can enroll agents, and if not, why.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TokenState {
     Active,
@@ -215,7 +217,7 @@ pub enum TokenState {
 }
 
 impl TokenRecord {
-    /// The state of the token while its group is at `generation`.
+    /// Returns the token's state, given its group's current token `generation`.
     pub fn state(&self, generation: u32, now_s: u64) -> TokenState {
         if self.revoked_s.is_some() {
             TokenState::Revoked
@@ -243,7 +245,7 @@ impl TokenState {
     }
 }
 
-/// The address where callers of a resource connect.
+/// The address on which gateways accept callers for a resource.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListenerRecord {
     pub group: GroupId,
@@ -251,8 +253,7 @@ pub struct ListenerRecord {
     pub at: ListenAt,
 }
 
-/// Where every gateway listens for a resource: `IP:PORT`, or `:PORT` on the host that each gateway has for
-/// its callers.
+/// A listen address that all gateways share: `IP:PORT`, or `:PORT` for each gateway's default listen host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ListenAt {
     pub host: Option<IpAddr>,
@@ -260,13 +261,13 @@ pub struct ListenAt {
 }
 
 impl ListenAt {
-    /// Converts the `address` of a gateway that listens on `host` for callers. That host then means each
-    /// gateway's own one.
+    /// Converts a local socket address. If its IP is the default `host`, the result refers to each gateway's
+    /// own default.
     pub fn of(address: SocketAddr, host: IpAddr) -> Self {
         Self { host: Some(address.ip()).filter(|ip| *ip != host), port: address.port() }
     }
 
-    /// The address on a gateway that listens on `host` for callers.
+    /// Returns the socket address on a gateway whose default listen host is `host`.
     pub fn on(self, host: IpAddr) -> SocketAddr {
         SocketAddr::new(self.host.unwrap_or(host), self.port)
     }
@@ -292,21 +293,21 @@ impl fmt::Display for ListenAt {
     }
 }
 
-/// A gateway that uses this store, as it reports itself.
+/// A gateway that uses this store, as described by its heartbeats.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GatewayRecord {
     pub id: GatewayId,
-    /// Where agents and people reach it.
+    /// The public URL for agents and users.
     pub url: String,
-    /// Where it listens, as far as it knows.
+    /// The listen address that it reports.
     pub address: String,
     pub version: String,
-    /// Seconds since its last report, by the store's clock.
+    /// Seconds since its last heartbeat, by the database's clock.
     pub silent_s: u64,
 }
 
 impl GatewayRecord {
-    /// A healthy gateway is never silent for longer.
+    /// A gateway counts as dead after this many seconds without a heartbeat.
     pub const SILENT_S_MAX: u64 = 10;
 
     pub fn is_alive(&self) -> bool {
@@ -314,7 +315,7 @@ impl GatewayRecord {
     }
 }
 
-/// When a gateway that serves last said what it sees of its groups; `None` if it never did.
+/// When a live gateway last saved its observations. The time is `None` if it never has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SightRecord {
     pub gateway: GatewayId,

@@ -1,4 +1,4 @@
-//! For tests: names, and a store with a group and agents.
+//! Fixtures for the tests of other crates: IDs, names, and a store with a group and agents.
 #![allow(clippy::unwrap_used, missing_debug_implementations, reason = "only tests use it")]
 
 use warren_core::id::{AgentId, GroupId, Name, TokenId};
@@ -17,7 +17,7 @@ pub fn name(text: &str) -> Name {
     text.parse().unwrap()
 }
 
-/// A store that knows the group.
+/// Opens a SQLite store in `dir` that contains the test group.
 pub async fn store(folder: &tempfile::TempDir) -> Store {
     let place = StoreLocation::Sqlite(folder.path().join("gateway.db"));
     let store = Store::open(&place).await.unwrap();
@@ -28,7 +28,8 @@ pub async fn store(folder: &tempfile::TempDir) -> Store {
     store
 }
 
-/// Enrols agents in the group, without certificates. Creates the group if needed. Returns their token.
+/// Enrolls agents in the test group, without certificates, and creates the group if needed. Returns their
+/// token's ID.
 pub async fn enrol(store: &Store, agents: &[AgentId]) -> TokenId {
     let record = GroupRecord { id: group(), name: name("site"), customer: None, created_s: 1, generation: 1 };
     if store.groups().get(group()).await.unwrap().is_none() {

@@ -21,7 +21,7 @@ mod whole;
 
 const NOW: u64 = 1_800_000_000;
 
-/// An empty store, and the folder or server below it.
+/// An empty store, with the directory or server that holds it.
 struct Opened {
     store: Store,
     location: StoreLocation,
@@ -64,13 +64,13 @@ fn shared_server() -> Arc<Postgres> {
     server
 }
 
-/// A new database for one test.
+/// Creates a new database for one test.
 fn database(server: &Postgres) -> StoreLocation {
     static MADE: AtomicU32 = AtomicU32::new(0);
     server.database(&format!("t{}", MADE.fetch_add(1, Relaxed))).parse().unwrap()
 }
 
-/// Runs each test on both databases. The compiler reports a test that is missing here.
+/// Runs each test on both databases. A test that is missing from the list causes a dead code warning.
 macro_rules! on_each_store {
     ($($test:ident),+ $(,)?) => {
         mod sqlite {
@@ -603,7 +603,7 @@ async fn people_have_two_sessions_at_most_and_are_gone_after_them(opened: Opened
     assert_eq!([is_in(2).await, is_in(3).await, is_in(4).await], [false, true, true]);
     let last = store.users().delete(admin.id, NOW).await;
     assert!(matches!(last, Err(StoreError::LastAdmin { .. })), "the login may be down");
-    // Whoever signs out leaves the other session alone, and nobody else loses a token.
+    // Signing out ends only that SSO session, and never an API token.
     for (byte, left) in [(4, [true, false]), (1, [true, false]), (3, [false, false])] {
         store.users().sign_out(&[byte; 32], NOW + 20).await.unwrap();
         assert_eq!([is_in(3).await, is_in(4).await], left);
@@ -750,7 +750,7 @@ async fn one_gateway_at_a_time_tells_people(opened: Opened) {
     }
     assert!(!store.notifier().acquire_lease(two, 60).await.unwrap());
     assert!(!store.notifier().save_state(two, &[put("a", "3")]).await.unwrap());
-    // The first one stops, or was silent for as long as its turn lasted.
+    // The first gateway releases its lease.
     store.notifier().release_lease(two).await.unwrap();
     assert!(!store.notifier().acquire_lease(two, 60).await.unwrap(), "only the holder ends its turn");
     store.notifier().release_lease(one).await.unwrap();
@@ -796,7 +796,7 @@ async fn another_gateways_news_are_heard_at_once() {
     let opened = Opened::postgres().await;
     let other = Store::open(&opened.location).await.unwrap();
     let mut bell = other.changes().subscribe();
-    // The bell rings once at the start.
+    // A notification is always sent once the listener has connected.
     bell.changed().await.unwrap();
     bell.mark_unchanged();
     let before = std::time::Instant::now();

@@ -1,4 +1,4 @@
-//! Deletes old audit entries. If far too many are left, the source with the most loses its oldest first.
+//! Deletes expired audit entries, and evicts entries if the log is full.
 
 use std::{error::Error, time::Duration};
 
@@ -12,14 +12,14 @@ use crate::{
 };
 
 const LOOK_EVERY: Duration = Duration::from_secs(3_600);
-/// A pause between two steps, so that writers get their turn.
+/// Pause between two batches, which lets other writers proceed.
 const PAUSE: Duration = Duration::from_millis(50);
 /// About half a gigabyte.
 const ENTRIES_MAX: u64 = 2_000_000;
 
-/// Never returns.
+/// Deletes entries older than `retention` every hour. Runs until it is dropped.
 pub async fn keep(store: Store, lifetime: Duration) {
-    // A counter that first appears with a loss hides that loss from every rate: start it at 0.
+    // Initialize the counters. Prometheus cannot compute a rate from a counter's first sample.
     AuditLost::ALL.into_iter().for_each(|reason| audit_lost(reason, 0));
     let mut looks = interval(LOOK_EVERY);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -38,7 +38,7 @@ pub async fn keep(store: Store, lifetime: Duration) {
     }
 }
 
-/// Deletes entries that are too old, then surplus ones; returns the number of surplus ones.
+/// Deletes expired entries, then evicts any above the limit. Returns the number evicted.
 async fn trim(store: &Store, before_ms: u64, entries_max: u64) -> Result<u64> {
     while store.audit_log().delete_expired(before_ms).await? > 0 {
         sleep(PAUSE).await;

@@ -1,8 +1,8 @@
-//! Keeps the lists of all groups and all agents for as long as they do not change.
+//! Caches the lists of all groups and all agents, on SQLite only.
 //!
-//! SQLite hands its rows over from another thread one by one, and most calls of the API need one of these lists. Triggers
-//! count the changes of every process. So a kept list is never stale. With PostgreSQL the store keeps no list: all
-//! gateways would wait for each other at such a counter.
+//! Most API requests need one of these lists, and SQLite passes rows from its worker thread one at a time.
+//! Triggers increment a version on every change by any process, so a cached list is never stale. On
+//! PostgreSQL, such a counter would make all gateways wait for each other.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ pub(crate) struct Lists {
     pub(crate) agents: Kept<AgentRecord>,
 }
 
-/// A list, and the edition at which it was read.
+/// A cached list and the version at which it was read.
 #[derive(Debug)]
 pub(crate) struct Kept<T>(Mutex<Option<(u64, Arc<[T]>)>>);
 
@@ -30,7 +30,7 @@ impl<T> Kept<T> {
         if !on.is_sqlite() {
             return read.await.map(Arc::from);
         }
-        // The edition is read first: a change in between only makes the next call read again.
+        // Read the version first. A concurrent change then only causes another read next time.
         let edition = sql("check whether a list has changed", "SELECT number FROM list_version")
             .one(on, |row| row.number("number"))
             .await?;

@@ -1,8 +1,7 @@
-//! Learns at once that another gateway has changed something.
+//! Receives change notifications from other gateways through PostgreSQL's `LISTEN` and `NOTIFY`.
 //!
-//! PostgreSQL notifies all connections that listen. A broken or silent connection is replaced by a new one,
-//! which waits for nothing from the old one. Callers find out what they missed if they read
-//! the change counter from time to time.
+//! A broken or unresponsive connection is replaced without waiting for it to close. Notifications can
+//! be lost meanwhile, so subscribers must also poll the change counter.
 
 use std::{convert::Infallible, io, sync::Arc, time::Duration};
 
@@ -22,14 +21,14 @@ use crate::PostgresUrl;
 pub(super) const CHANNEL: &str = "warren_news";
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
 
-/// How long to wait for a connection.
+/// Timeouts for the listening connection.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Patience {
-    /// It must listen within this time.
+    /// Deadline for connecting and executing `LISTEN`.
     listen_within: Duration,
-    /// After this long without a notification, the connection is tested,
+    /// The connection is pinged after this long without a notification.
     prove_every: Duration,
-    /// and must answer within this time.
+    /// Deadline for the reply to a ping.
     prove_within: Duration,
 }
 
@@ -56,7 +55,7 @@ impl Default for Bell {
 }
 
 impl Bell {
-    /// Starts to listen, on a connection of its own.
+    /// Starts listening on a dedicated connection, and reconnects whenever it fails.
     pub(crate) fn hang(&self, url: PostgresUrl, patience: Patience) {
         let rings = self.rings.clone();
         let task = tokio::spawn(async move {
@@ -91,7 +90,8 @@ async fn listen(
     rings: &watch::Sender<u64>,
 ) -> sqlx::Result<Infallible> {
     let silent = |_| sqlx::Error::PoolTimedOut;
-    // A shared pool would keep a dropped listener's connection until the server answers, perhaps forever.
+    // A shared pool would hold on to a dropped listener's connection until the server responds, possibly
+    // forever.
     let pool = postgres::lone_connection(url)?;
     let begin = async {
         let mut listener = PgListener::connect_with(&pool).await?;
@@ -100,7 +100,7 @@ async fn listen(
     };
     let mut listener = timeout(patience.listen_within, begin).await.map_err(silent)??;
     listener.eager_reconnect(false);
-    // A notification may have been missed before.
+    // Notifications may have been missed while there was no connection.
     rings.send_modify(|rings| *rings += 1);
     loop {
         match timeout(patience.prove_every, listener.try_recv()).await {
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
     use crate::StoreLocation;
 
-    /// Forwards all connections. After `frozen`, the first one transfers nothing more.
+    /// Starts a TCP relay. Once `frozen` is set, its first connection stops transferring data.
     async fn relay(to: u16, frozen: watch::Receiver<bool>) -> (u16, Arc<AtomicUsize>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (port, count) = (listener.local_addr().unwrap().port(), Arc::new(AtomicUsize::new(0)));
@@ -139,7 +139,7 @@ mod tests {
                     let freeze = async { drop(frozen.wait_for(|frozen| *frozen && is_first).await) };
                     tokio::select! {
                         _ = tokio::io::copy_bidirectional(&mut near, &mut far) => {}
-                        // Neither side learns of this.
+                        // Keep both sockets open, so that neither side notices.
                         () = freeze => std::future::pending().await,
                     }
                 });

@@ -1,4 +1,4 @@
-//! The steps that bring a database's tables up to date. They are in the program, which needs no other files.
+//! The schema migrations, which are embedded in the binary.
 
 use std::sync::LazyLock;
 
@@ -10,8 +10,8 @@ use sqlx::{
 use super::{Database, sql};
 use crate::Result;
 
-/// Name of a file in `migrations/DATABASE`, and its text. A released step never changes: a database with
-/// another text of the same step is refused.
+/// The name and content of a file in `migrations/DATABASE`. A released migration must never change, because a
+/// database with a different checksum for it is rejected.
 type Step = (&'static str, &'static str);
 
 macro_rules! steps {
@@ -60,7 +60,7 @@ mod tests {
 
     use super::*;
 
-    /// The files as sqlx itself reads them. Both ways must give a database the same record of each step.
+    /// The embedded migrations must have the versions and checksums that sqlx computes from the files.
     #[tokio::test]
     async fn each_file_is_a_step_under_its_own_number() {
         for (folder, ours) in [("sqlite", &OF_SQLITE), ("postgres", &OF_POSTGRES)] {

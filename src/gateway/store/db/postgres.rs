@@ -1,4 +1,4 @@
-//! A database that several gateways may share.
+//! Connects to PostgreSQL.
 
 use std::{io, str::FromStr, time::Duration};
 
@@ -12,9 +12,9 @@ use tracing::warn;
 use super::{LEND_WITHIN, STATEMENT_MAX};
 use crate::location::{PostgresUrl, Secret};
 
-/// Few statements run at once, and connections are expensive for a server.
+/// Few statements run concurrently, and connections are expensive for the server.
 const CONNECTIONS_MAX: u32 = 8;
-/// The first connection, name lookup and TLS included, must be there within this time.
+/// Timeout for the first connection, including DNS and TLS.
 const CONNECT_WITHIN: Duration = Duration::from_secs(10);
 const IDLE_MAX: Duration = Duration::from_secs(300);
 const LIFE_MAX: Duration = Duration::from_secs(1_800);
@@ -24,7 +24,7 @@ pub(crate) async fn open(url: &PostgresUrl) -> sqlx::Result<PgPool> {
     if matches!(options.get_ssl_mode(), PgSslMode::Require | PgSslMode::Prefer) && url.is_remote() {
         warn!(store = %url, "the PostgreSQL server's certificate is not being verified; set sslmode=verify-full");
     }
-    // A pool would hide the cause behind a timeout.
+    // Connect once without the pool, which would report any error as a timeout.
     let first = timeout(CONNECT_WITHIN, PgConnection::connect_with(&options)).await;
     let silent = |_| {
         let told = format!("connection timed out after {}s", CONNECT_WITHIN.as_secs());
@@ -36,7 +36,7 @@ pub(crate) async fn open(url: &PostgresUrl) -> sqlx::Result<PgPool> {
         .acquire_timeout(LEND_WITHIN)
         .idle_timeout(IDLE_MAX)
         .max_lifetime(LIFE_MAX)
-        // A gateway that freezes during a change must not block the others with its lock.
+        // A gateway that hangs in a transaction must not hold the write lock forever.
         .after_connect(|connection, _| {
             Box::pin(async move {
                 let limit = STATEMENT_MAX.as_millis();
@@ -51,7 +51,7 @@ pub(crate) async fn open(url: &PostgresUrl) -> sqlx::Result<PgPool> {
     pool.connect_with(options).await
 }
 
-/// For a listener, which keeps its connection open.
+/// Creates a pool with one connection that never expires, for `LISTEN`.
 pub(crate) fn lone_connection(url: &PostgresUrl) -> sqlx::Result<PgPool> {
     let pool = PgPoolOptions::new().max_connections(1).acquire_timeout(LEND_WITHIN);
     Ok(pool.idle_timeout(None).max_lifetime(None).connect_lazy_with(options(url)?))

@@ -1,4 +1,4 @@
-//! Rows of either database, and how to read their columns.
+//! Reads typed columns from the rows of either database.
 
 use std::{fmt, str::FromStr};
 
@@ -74,7 +74,7 @@ impl fmt::Debug for Row {
     }
 }
 
-/// Turns the error for a name in use into [`StoreError::Taken`].
+/// Converts a unique constraint violation to [`StoreError::AlreadyExists`], and passes other errors through.
 pub(crate) fn taken(error: StoreError, what: &'static str, name: impl fmt::Display) -> StoreError {
     match &error {
         StoreError::Database { source: sqlx::Error::Database(refused), .. }

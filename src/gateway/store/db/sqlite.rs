@@ -1,4 +1,4 @@
-//! A store in one file: the default, for one gateway.
+//! Opens a SQLite file, which is the default store for a single gateway.
 
 use std::{path::Path, time::Duration};
 
@@ -10,13 +10,14 @@ use warren_identity::keyfile;
 
 use super::LEND_WITHIN;
 
-/// SQLite allows only one writer at a time. More connections let readers continue meanwhile.
+/// SQLite has only one writer at a time. The other connections serve readers meanwhile.
 const CONNECTIONS_MAX: u32 = 4;
 const BUSY_MAX: Duration = Duration::from_secs(5);
 
-/// Opens or creates the file, with mode 0600. A change is on disk once [`Wal::sync`](super::wal::Wal::sync) has returned.
+/// Opens or creates the file with mode 0600. A commit is durable only after
+/// [`Wal::sync`](super::wal::Wal::sync) returns.
 pub(crate) async fn open(path: &Path) -> sqlx::Result<SqlitePool> {
-    // SQLite gives its side files the mode of the main file, so that one is created first, and private.
+    // SQLite copies the main file's mode to its `-wal` and `-shm` files, so create that file first.
     keyfile::create_private(path, b"").map_err(|error| sqlx::Error::Configuration(error.into()))?;
     let options = SqliteConnectOptions::new()
         .filename(path)

@@ -1,4 +1,4 @@
-//! An SQL statement with its values, for both databases.
+//! Parameterized SQL statements that run on either database.
 
 use std::borrow::Cow;
 
@@ -7,7 +7,7 @@ use sqlx::{AssertSqlSafe, Database as Kind, Encode, Type, query::Query};
 use super::{Database, Row, Work};
 use crate::Result;
 
-/// The text refers to the values as `$1`, `$2`, ..., also more than once.
+/// SQL text with its parameters. The text refers to them as `$1`, `$2` and so on, any number of times.
 #[derive(Debug)]
 pub(crate) struct Statement {
     act: &'static str,
@@ -15,7 +15,7 @@ pub(crate) struct Statement {
     values: Vec<Value>,
 }
 
-/// The types that columns can have. Absent values have a type too, which PostgreSQL needs.
+/// A parameter value. NULL is typed, as PostgreSQL requires.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Value {
     Text(Option<String>),
@@ -23,14 +23,15 @@ pub(crate) enum Value {
     Bytes(Vec<u8>),
 }
 
-/// Where a statement runs.
+/// Where a statement runs: on its own, or in a transaction.
 #[derive(Debug)]
 pub(crate) enum On<'a> {
     Database(&'a Database),
     Work(&'a mut Work),
 }
 
-/// A statement for `act`, the words that errors use. The text is fixed; outside input comes only as values.
+/// Creates a statement. `operation` describes it in error messages. External input must be bound as
+/// parameters and never be part of `text`.
 pub(crate) fn sql(act: &'static str, text: impl Into<Cow<'static, str>>) -> Statement {
     Statement { act, text: text.into(), values: Vec::new() }
 }
@@ -57,7 +58,7 @@ impl Statement {
         match on.into() {
             On::Database(database) => {
                 let rows = database.lend(self.act).await?.rows(&self).await?;
-                // A change may return rows, too.
+                // Writes can return rows too, and need a sync.
                 if !self.text.trim_start().starts_with("SELECT") {
                     database.settle(self.act).await?;
                 }
@@ -67,7 +68,7 @@ impl Statement {
         }
     }
 
-    /// For a statement that returns at most one row.
+    /// Runs a statement that returns at most one row.
     pub(crate) async fn row(self, on: impl Into<On<'_>>) -> Result<Option<Row>> {
         Ok(self.rows(on).await?.pop())
     }
@@ -137,7 +138,7 @@ impl From<Option<String>> for Value {
     }
 }
 
-/// The store's numbers never come near the limit of a column.
+/// Saturates at `i64::MAX`, which stored numbers never approach.
 impl From<u64> for Value {
     fn from(number: u64) -> Self {
         Self::Number(Some(i64::try_from(number).unwrap_or(i64::MAX)))

@@ -1,10 +1,11 @@
-//! Syncs SQLite's log to disk once for all changes that wait for it.
+//! Group commit for SQLite's write-ahead log.
 //!
-//! SQLite would sync after each commit, and only one change can commit at a time: at 3 ms a sync, no more than 300
-//! changes a second. Here it writes without a sync, and each change then waits until its bytes are on disk. One sync
-//! serves all changes that were written before it began.
+//! SQLite commits one transaction at a time and would sync after each, which at 3 ms per sync allows about
+//! 300 changes per second. Instead, it commits without syncing, and each change then waits here. One sync
+//! covers all changes that were committed before it began.
 //!
-//! SQLite takes its locks in another file (`-shm`), so opening and closing the log here releases none of them.
+//! SQLite keeps its locks in another file (`-shm`), so opening and closing the log here releases none of
+//! them.
 
 use std::{
     fs::File,
@@ -18,36 +19,37 @@ use std::{
 
 use tokio::{sync::Mutex, task::spawn_blocking};
 
-/// Cheap to clone.
+/// A handle to a database's write-ahead log. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Wal(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
     log: PathBuf,
-    /// Changes written so far.
+    /// Number of changes committed so far.
     written: AtomicU64,
-    /// Its holder syncs.
+    /// Locked during a sync.
     synced: Mutex<Synced>,
 }
 
 #[derive(Debug, Default)]
 struct Synced {
-    /// Changes on disk so far.
+    /// Number of changes that are on disk.
     changes: u64,
-    /// The log whose name is on disk, too. SQLite begins a new one when all connections were closed.
+    /// The inode of the log whose directory entry is on disk. SQLite creates a new log after all connections
+    /// have closed.
     log: Option<u64>,
 }
 
 impl Wal {
-    /// Of the database in this file.
+    /// Returns the log of the database at this path.
     pub(crate) fn of(database: &Path) -> Self {
         let mut log = database.as_os_str().to_owned();
         log.push("-wal");
         Self(Arc::new(Shared { log: log.into(), written: AtomicU64::new(0), synced: Mutex::default() }))
     }
 
-    /// Returns when everything that was committed before the call is on disk.
+    /// Waits until everything that was committed before the call is on disk.
     pub(crate) async fn sync(&self) -> io::Result<()> {
         let mine = self.0.written.fetch_add(1, SeqCst) + 1;
         let mut synced = self.0.synced.lock().await;
@@ -62,11 +64,11 @@ impl Wal {
     }
 }
 
-/// Returns the log's identity.
+/// Syncs the log, and its directory if the file is new. Returns the file's inode.
 fn sync(log: &Path, known: Option<u64>) -> io::Result<Option<u64>> {
     let file = match File::options().write(true).open(log) {
         Ok(file) => file,
-        // SQLite has moved everything into the database, and synced that.
+        // SQLite has checkpointed the whole log into the database and synced that.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     };
@@ -83,13 +85,13 @@ fn identity(file: &File) -> io::Result<Option<u64>> {
     Ok(Some(std::os::unix::fs::MetadataExt::ino(&file.metadata()?)))
 }
 
-/// The log must be found again after a power cut.
+/// Syncs the directory entry, so that the log can be found after a power failure.
 #[cfg(unix)]
 fn sync_name(log: &Path) -> io::Result<()> {
     log.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
 }
 
-/// Windows has no call to sync a name.
+/// Windows cannot sync a directory, so the file's identity is not needed.
 #[cfg(not(unix))]
 #[expect(clippy::unnecessary_wraps, reason = "as on Unix")]
 fn identity(_: &File) -> io::Result<Option<u64>> {

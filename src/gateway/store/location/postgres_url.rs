@@ -1,13 +1,14 @@
-//! The URL of a PostgreSQL database, whose password is never shown.
+//! Parses PostgreSQL URLs and keeps their passwords out of logs and errors.
 
 use std::{fmt, path::PathBuf, str::FromStr};
 
 use super::LocationError;
 
-/// The parameters allowed after the `?`, with the same meaning as in libpq.
+/// The supported query parameters, which mean the same as in libpq.
 const PARAMETERS: [&str; 6] = ["host", "application_name", "sslmode", "sslrootcert", "sslcert", "sslkey"];
 
-/// `postgres://USER:PASSWORD@HOST:PORT/DATABASE?sslmode=…`. It is always shown without the password.
+/// A URL of the form `postgres://USER:PASSWORD@HOST:PORT/DATABASE?sslmode=…`. `Display` and `Debug` omit the
+/// password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PostgresUrl {
     shown: String,
@@ -18,26 +19,27 @@ pub struct PostgresUrl {
 
 #[derive(Clone, PartialEq, Eq)]
 enum Password {
-    /// As in a URL, percent-encoded.
+    /// From the URL, still percent-encoded.
     Encoded(String),
     Text(String),
     File(PathBuf),
 }
 
-/// The password for a connection, once its file was read.
+/// The password for a connection, after any password file was read.
 pub(crate) enum Secret {
-    /// No password was given: PostgreSQL's own sources (`PGPASSWORD`, `~/.pgpass`) apply.
+    /// No password was given, so `PGPASSWORD` and `~/.pgpass` apply.
     None,
     Encoded(String),
     Text(String),
 }
 
 impl PostgresUrl {
-    /// The same URL with a password that replaces its own.
+    /// Replaces the password.
     pub fn with_password(self, text: String) -> Self {
         Self { password: Some(Password::Text(text)), ..self }
     }
 
+    /// Replaces the password with the content of `file`, which is read when the store connects.
     pub fn with_password_file(self, file: PathBuf) -> Self {
         Self { password: Some(Password::File(file)), ..self }
     }
@@ -49,12 +51,12 @@ impl PostgresUrl {
         }
     }
 
-    /// Whether the given URL contains a password.
+    /// Whether the password comes from the URL itself.
     pub fn has_password(&self) -> bool {
         matches!(self.password, Some(Password::Encoded(_)))
     }
 
-    /// Reads the password's file, if there is one.
+    /// Returns the password, reading it from its file if necessary.
     pub(crate) fn secret(&self) -> std::io::Result<Secret> {
         Ok(match &self.password {
             None => Secret::None,
@@ -67,12 +69,12 @@ impl PostgresUrl {
         })
     }
 
-    /// Without the password.
+    /// Returns the URL without the password.
     pub(crate) fn shown(&self) -> &str {
         &self.shown
     }
 
-    /// The full URL, with the password.
+    /// Returns the URL with `encoded_password` inserted.
     pub(crate) fn with_login(&self, encoded_password: &str) -> String {
         match self.shown.split_once('@') {
             Some((user, rest)) => format!("{user}:{encoded_password}@{rest}"),
@@ -80,12 +82,12 @@ impl PostgresUrl {
         }
     }
 
-    /// Whether the database is on another machine.
+    /// Whether the database is on another host.
     pub(crate) fn is_remote(&self) -> bool {
         self.remote
     }
 
-    /// Whether the database is on another machine and the URL does not say how to check TLS.
+    /// Whether TLS must default to `verify-full`, because the host is remote and the URL has no `sslmode`.
     pub(crate) fn needs_tls(&self) -> bool {
         self.remote && !self.says_sslmode
     }
@@ -94,7 +96,7 @@ impl PostgresUrl {
 impl FromStr for PostgresUrl {
     type Err = LocationError;
 
-    /// Errors never repeat the text: it may hold a password.
+    /// Errors never quote the input, which may contain a password.
     fn from_str(text: &str) -> Result<Self, LocationError> {
         let wrong = |why: &'static str| LocationError::Postgres(why);
         let rest = text.strip_prefix("postgres://").or_else(|| text.strip_prefix("postgresql://"));
@@ -106,7 +108,7 @@ impl FromStr for PostgresUrl {
             Some((user, password)) => (user, Some(password)),
             None => (login, None),
         };
-        // Otherwise, parts of a password with a `/`, `?`, `#` or `@` in it would be shown.
+        // Otherwise, part of a password that contains `/`, `?`, `#` or `@` would be displayed.
         let odd = |part: &str| part.contains(['@', '/', '#']);
         let parts = [user, password.unwrap_or_default(), host, database];
         if parts.into_iter().any(odd) || query.contains(['@', '#']) {
@@ -127,7 +129,7 @@ impl FromStr for PostgresUrl {
             }
             says_sslmode |= key == "sslmode";
             if key == "host" {
-                // A machine named here would replace the host before the `/`, and evade the checks below.
+                // A host name here would override the URL's host and evade the check for a remote database.
                 let folder = ["/", "%2F", "%2f"].iter().any(|root| value.starts_with(root));
                 if !folder {
                     return Err(wrong("the host parameter must be a Unix socket directory, not a hostname"));

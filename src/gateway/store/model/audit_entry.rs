@@ -1,56 +1,57 @@
-//! The audit: who changed what.
+//! Audit log entries and the filter for querying them.
 
 use warren_core::id::{CustomerId, GroupId};
 
 use super::Scope;
 
-/// One action, or one attempt.
+/// An action that was performed or attempted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AuditRecord {
-    /// Assigned by the store; rises.
+    /// A sequence number that the store assigns.
     pub number: u64,
     pub at_ms: u64,
     /// A user, `token tok-…`, `agent agt-…` or `gateway`.
     pub who: String,
-    /// The id of `who`: names may be reused.
+    /// The actor's ID. Unlike a name, it is never reused.
     pub who_id: String,
-    /// The caller's address, empty for the gateway itself.
+    /// The client's address, or empty for the gateway's own actions.
     pub address: String,
     /// `noun.verb`.
     pub action: String,
     pub subject: String,
-    /// `ok`, or why it failed.
+    /// `ok`, or the error message.
     pub outcome: String,
-    /// Old values after `- `, new ones after `+ `; never a secret.
+    /// Old values prefixed with `- ` and new ones with `+ `. Never contains a secret.
     pub changes: Vec<String>,
-    /// The customer that it concerns.
+    /// The affected customer.
     pub customer: Option<CustomerId>,
     pub group: Option<GroupId>,
-    /// Whose entries it counts among: a user's id, or that of the group of an agent or a token.
+    /// The key under which the entry counts for eviction: the user's ID, or the group ID of an agent or
+    /// token.
     pub source: String,
 }
 
-/// Selects entries; by default all.
+/// Selects audit entries. All conditions must match.
 #[derive(Debug, Clone)]
 pub struct AuditFilter {
-    /// Only entries that concern this scope.
+    /// Only entries that affect this scope.
     pub within: Scope,
-    /// Only lower numbers.
+    /// Only entries with a lower sequence number.
     pub before: Option<u64>,
     pub since_ms: u64,
-    /// Name or id.
+    /// The actor's name or ID.
     pub who: Option<String>,
     /// `noun` or `noun.verb`.
     pub action: Option<String>,
     pub group: Option<GroupId>,
     /// Only failures.
     pub failed: bool,
-    /// The most entries to return.
+    /// Maximum number of entries to return.
     pub limit: u32,
 }
 
 impl AuditFilter {
-    /// The newest entries.
+    /// Selects the newest `limit` entries.
     pub const fn newest(limit: u32) -> Self {
         Self {
             within: Scope::All,

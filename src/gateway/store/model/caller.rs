@@ -1,4 +1,4 @@
-//! Programs and people that may use resources.
+//! Callers, which are the clients that may use resources.
 
 use std::{fmt, str::FromStr};
 
@@ -6,21 +6,21 @@ use warren_core::id::{CallerId, GroupId, Name};
 
 use super::{Creator, Scope};
 
-/// A program or person that may use resources, with a token of its own. Its rights never change.
+/// A client that has its own token and may use the resources it was granted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CallerRecord {
     pub id: CallerId,
     /// Unique among the callers of the same scope.
     pub name: Name,
-    /// The owner.
+    /// The scope that owns the caller.
     pub scope: Scope,
-    /// At least one.
+    /// The caller's grants. Never empty.
     pub allow: Vec<Right>,
-    /// When its token was made.
+    /// When its current token was issued.
     pub created_s: u64,
     /// SHA-256 of the token, which itself is not stored.
     pub token_hash: [u8; 32],
-    /// By which a proof of the token is judged that does not show it. `None` for tokens of earlier versions.
+    /// The token's SCRAM verifier, for logins that do not send the token itself.
     pub verifier: Option<String>,
     /// `None` if it does not expire.
     pub expires_s: Option<u64>,
@@ -28,17 +28,17 @@ pub struct CallerRecord {
     pub creator: Option<Creator>,
 }
 
-/// The right to use one resource, or all present and future resources of a group. Written
-/// `grp-0123456789/orders`, or `grp-0123456789/*`.
+/// Permission to use one resource, or all present and future resources of a group. Written as
+/// `grp-0123456789/orders` or `grp-0123456789/*`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Right {
     pub group: GroupId,
-    /// `None` for all.
+    /// `None` means all resources.
     pub resource: Option<Name>,
 }
 
 impl CallerRecord {
-    /// `NAME`, or `SCOPE/NAME`.
+    /// Returns `NAME` or `SCOPE/NAME`.
     pub fn label(&self) -> String {
         match self.scope.label() {
             Some(scope) => format!("{scope}/{}", self.name),

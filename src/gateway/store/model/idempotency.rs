@@ -1,25 +1,25 @@
-//! Changes that a program may send again.
+//! Records for requests with an idempotency key.
 
 use warren_core::id::UserId;
 
-/// A change with an idempotency key.
+/// Identifies a request that has an idempotency key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Repeatable {
     pub user: UserId,
     /// Hash of the key.
     pub key: [u8; 32],
-    /// Hash of what was asked.
+    /// Hash of the request.
     pub request: [u8; 32],
 }
 
-/// What is known of a key.
+/// The state of an idempotency key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Repeat {
-    /// Nothing: the change is to be made now.
+    /// The key is new, so the request is to be handled now.
     First,
-    /// The key came with another request.
+    /// The key was used for a different request.
     Other,
-    /// The change has begun, and has no answer.
+    /// The request was started, and no response has been saved.
     Begun,
     Answered(String),
 }

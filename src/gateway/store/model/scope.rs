@@ -1,20 +1,20 @@
-//! The part of a gateway that belongs to a user.
+//! Scopes, which limit users and callers to a customer or a group.
 
 use warren_core::id::{CustomerId, GroupId, Name};
 
 use super::{CustomerRef, GroupRecord};
 
-/// What a user belongs to. Anything outside is invisible to the user.
+/// The part of the system that a user can see. Everything outside it appears not to exist.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Scope {
     All,
-    /// A customer, its groups, and the users of all of these.
+    /// A customer with its groups, and the users of both.
     Customer(CustomerRef),
     /// One group and its users.
     Group(GroupRef),
 }
 
-/// A group, as part of a scope.
+/// A group's ID, name and customer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupRef {
     pub id: GroupId,
@@ -22,7 +22,7 @@ pub struct GroupRef {
     pub customer: Option<CustomerRef>,
 }
 
-/// How wide a scope is, the narrowest first.
+/// The kind of a scope, ordered from narrowest to widest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Extent {
     Group,
@@ -43,7 +43,7 @@ impl Scope {
         self.has(&Self::from(group))
     }
 
-    /// Whether all of `other` is inside this scope.
+    /// Whether `other` lies entirely within this scope.
     pub fn has(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::All, _) => true,
@@ -64,7 +64,8 @@ impl Scope {
         }
     }
 
-    /// `CUSTOMER`, `CUSTOMER/GROUP`, or `GROUP` of one without a customer; `None` for all.
+    /// Returns `CUSTOMER`, `CUSTOMER/GROUP`, or `GROUP` for a group without a customer. The global scope has
+    /// no label.
     pub fn label(&self) -> Option<String> {
         match self {
             Self::All => None,

@@ -1,4 +1,4 @@
-//! People and programs that call the admin API.
+//! Users of the admin API, with their roles and tokens.
 
 use std::{fmt, str::FromStr};
 
@@ -13,8 +13,8 @@ pub struct UserRecord {
     pub id: UserId,
     /// Unique among the users of the same scope.
     pub name: Name,
-    /// `HOST:NAME`, as the company's login names a person who signs in there. Such a user has sessions of the console
-    /// in place of tokens, and is gone when they have ended.
+    /// `HOST:NAME` for a user who signs in with SSO. Such a user has session tokens instead of an API token,
+    /// and is deleted after they expire.
     pub person: Option<String>,
     pub role: UserRole,
     pub scope: Scope,
@@ -40,17 +40,17 @@ impl From<&UserRecord> for Creator {
     }
 }
 
-/// A bearer token. The token text itself is not stored.
+/// The stored form of a bearer token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UserToken {
-    /// SHA-256.
+    /// SHA-256 of the token, which itself is not stored.
     pub hash: [u8; 32],
     pub created_s: u64,
-    /// `None` if it is valid as long as its user exists.
+    /// `None` if the token never expires.
     pub expires_s: Option<u64>,
 }
 
-/// A bearer token that another one has replaced.
+/// A bearer token that has been replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FormerToken {
     pub hash: [u8; 32],
@@ -58,12 +58,12 @@ pub struct FormerToken {
 }
 
 impl UserRecord {
-    /// The name to show.
+    /// Returns the SSO name if there is one, and otherwise the user name.
     pub fn called(&self) -> &str {
         self.person.as_deref().unwrap_or(self.name.as_str())
     }
 
-    /// `NAME`, or `SCOPE/NAME`: for people, and for the history of changes.
+    /// Returns `NAME` or `SCOPE/NAME`, as used in messages, the audit log and the config history.
     pub fn label(&self) -> String {
         match self.scope.label() {
             Some(scope) => format!("{scope}/{}", self.called()),
@@ -71,8 +71,8 @@ impl UserRecord {
         }
     }
 
-    /// When the token with the hash that `is_shown` accepts expires: `u64::MAX` for never, `None` if this
-    /// user has no such token.
+    /// Returns when the token whose hash satisfies `matches` expires, with `u64::MAX` for never. Returns
+    /// `None` if neither the current nor the previous token matches.
     pub fn end_of(&self, is_shown: impl Fn(&[u8; 32]) -> bool) -> Option<u64> {
         if is_shown(&self.token.hash) {
             return Some(self.token.expires_s.unwrap_or(u64::MAX));
@@ -80,7 +80,7 @@ impl UserRecord {
         self.former.filter(|former| is_shown(&former.hash)).map(|former| former.expires_s)
     }
 
-    /// Replaces the current token. The old one stays valid for `overlap_s`, at most until it expires.
+    /// Replaces the current token. The old one stays valid for `overlap_s` seconds, unless it expires sooner.
     pub fn renew(&mut self, token: UserToken, overlap_s: u64) {
         let ends_s = token.created_s.saturating_add(overlap_s).min(self.token.expires_s.unwrap_or(u64::MAX));
         self.former = Some(FormerToken { hash: self.token.hash, expires_s: ends_s });
@@ -88,7 +88,7 @@ impl UserRecord {
     }
 }
 
-/// What a user may do; each includes those before it.
+/// A user's role. Each role includes the permissions of those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum UserRole {
     Viewer,

@@ -226,7 +226,7 @@ impl Agents<'_> {
     }
 }
 
-/// Part of a transaction: `false` when there was nothing to revoke.
+/// Revokes an agent within a transaction. Returns `false` if it is unknown or already revoked.
 pub(super) async fn revoke_on(work: &mut Work, id: AgentId, now_s: u64) -> Result<bool> {
     let revoked = sql(REVOKE, "UPDATE agents SET revoked_s = $1 WHERE id = $2 AND revoked_s IS NULL")
         .bind(now_s)
@@ -241,7 +241,7 @@ pub(super) async fn revoke_on(work: &mut Work, id: AgentId, now_s: u64) -> Resul
         .bind(now_s)
         .execute(&mut *work)
         .await?;
-    // A founder that was revoked before it founded its group must not block that group.
+    // An agent that is revoked before it has bootstrapped its group must not block that group.
     sql(REVOKE, "UPDATE groups SET bootstrap_agent = NULL WHERE bootstrap_agent = $1 AND bootstrapped = 0")
         .bind(id.to_string())
         .execute(&mut *work)

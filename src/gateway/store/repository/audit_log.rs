@@ -5,7 +5,7 @@ use crate::{
     db::{Database, Row, Value, sql},
 };
 
-/// Entries deleted in one statement, so that others wait only milliseconds.
+/// Number of entries deleted per statement, which keeps other writers waiting only for milliseconds.
 const BATCH: u64 = 1_000;
 
 /// Repository returned by [`Store::audit_log`](crate::Store::audit_log).

@@ -92,7 +92,7 @@ impl Bootstrap<'_> {
             .bind(group.to_string())
             .execute(&mut work)
             .await?;
-        // If a founder is lost before the config was restored, the next founder gets that config.
+        // If this agent is also lost before the config is restored, the next one gets the same config.
         sql(act, "INSERT INTO settings (key, value) VALUES ($1, $2) ON CONFLICT (key) DO NOTHING")
             .bind(key(group))
             .bind(document)
@@ -140,7 +140,7 @@ impl Bootstrap<'_> {
     }
 }
 
-/// The key of the setting that holds the config until the group has it back.
+/// Returns the key of the setting that holds a group's config until it is restored.
 fn key(group: GroupId) -> String {
     format!("inheritance {group}")
 }

@@ -10,11 +10,11 @@ use crate::{
     db::{Database, Row, sql, taken, unknown},
 };
 
-/// Callers, with the names of their owners.
+/// Selects callers together with the names of their customer and group.
 const SELECT: &str = "SELECT u.*, c.name AS customer_name, g.name AS group_name, o.id AS owner, o.name AS owner_name \
      FROM callers u LEFT JOIN customers c ON c.id = u.customer LEFT JOIN groups g ON g.id = u.group_id \
      LEFT JOIN customers o ON o.id = g.customer";
-/// The most hashes in one statement.
+/// Maximum number of hashes per statement.
 const HASHES_MAX: usize = 500;
 
 /// Repository returned by [`Store::callers`](crate::Store::callers).
@@ -34,7 +34,7 @@ impl Callers<'_> {
         let mut work = self.db.begin(act).await?;
         let (customer, group) = users::ids(&caller.scope);
         let whose = group.clone().or_else(|| customer.clone()).unwrap_or_default();
-        // An expired caller leaves its name to the new one.
+        // An expired caller gives up its name.
         sql(
             act,
             "DELETE FROM callers WHERE name = $1 AND coalesce(group_id, customer, '') = $2 AND expires_s <= $3",

@@ -9,7 +9,7 @@ use crate::{
 };
 
 const ACT: &str = "enroll an agent";
-/// The most agents of one group that may wait for approval. Anybody with the token can add some.
+/// Maximum number of agents per group that may await approval. Anyone with the token can add more.
 const WAITING_MAX: u32 = 1_000;
 
 impl Agents<'_> {
@@ -71,7 +71,7 @@ async fn enrol_on(
     if known.approve && count_waiting(work, agent.group).await? >= WAITING_MAX {
         return Ok(Err(EnrolRefusal::TooManyWait(WAITING_MAX)));
     }
-    // The statement itself checks the count again: no use may be lost, whatever the isolation.
+    // The statement checks the limit again, so it holds at any isolation level.
     let used =
         sql(ACT, "UPDATE tokens SET uses = uses + 1 WHERE id = $1 AND (max_uses IS NULL OR uses < max_uses)")
             .bind(token.to_string())
@@ -98,7 +98,7 @@ async fn enrol_on(
     Ok(Ok(Enrolled { agent: agent.id, group, again: false, awaits_approval: known.approve }))
 }
 
-/// Enrols an agent whose key the group already knows.
+/// Handles an enrollment with a key that the group already knows.
 async fn again(
     work: &mut Work,
     before: Before,
@@ -133,28 +133,28 @@ async fn count_waiting(work: &mut Work, group: GroupId) -> Result<u32> {
     Ok(count.unwrap_or_default())
 }
 
-/// The agent that already has this key.
+/// The agent that is already enrolled with a given key.
 struct Before {
     id: AgentId,
     token: TokenId,
     revoked: bool,
     copied: bool,
-    /// The token, until the agent has connected with a certificate.
+    /// The token's ID, until the agent has presented a certificate.
     held: String,
     approved_s: Option<u64>,
     awaits_approval: bool,
 }
 
 impl Before {
-    /// Whether it enrolled with this token, needed approval, and has not used a certificate yet.
+    /// Whether the agent enrolled with this token, needed approval and has not presented a certificate yet.
     fn waited_with(&self, token: TokenId) -> bool {
         let has_come = self.held != token.to_string();
         self.token == token && self.approved_s.is_some() && !has_come && !self.revoked
     }
 }
 
-/// The agent of the group that already has this key, whatever its token. An agent that was away until its
-/// certificate expired returns under its id with a new token.
+/// Finds the group's agent with this key, regardless of its token. An agent whose certificate has expired can
+/// thus enroll with a new token and keep its ID.
 async fn same_key(work: &mut Work, agent: &NewAgent) -> Result<Option<Before>> {
     let read = |row: &Row| {
         let is = |column| Ok::<_, StoreError>(row.number_optional::<u64>(column)?.is_some());

@@ -97,7 +97,7 @@ impl Gateways<'_> {
 }
 
 fn read(row: &Row) -> Result<GatewayRecord> {
-    // Clocks may be set back.
+    // The database's clock may have been set back.
     let silent_s: i64 = row.number("silent_s")?;
     Ok(GatewayRecord {
         id: row.parse("id")?,

@@ -24,7 +24,7 @@ impl Groups<'_> {
     pub async fn create(self, group: &GroupRecord) -> Result<()> {
         let act = "create a group";
         let mut work = self.db.begin(act).await?;
-        // The customer may have been deleted a moment ago, which a foreign key alone would not see.
+        // The customer may just have been soft-deleted, which the foreign key would not catch.
         let created = sql(
             act,
             "INSERT INTO groups (id, name, customer, created_s, generation) SELECT $1, $2, $3, $4, $5 \

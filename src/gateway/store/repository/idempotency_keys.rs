@@ -6,7 +6,7 @@ use crate::{
 };
 
 const KEPT_MS: u64 = 24 * 3_600 * 1_000;
-/// Keys of one user. The oldest gives way.
+/// Maximum number of keys per user. Beyond it, the oldest are deleted.
 const KEPT_MAX: u64 = 1_000;
 
 /// Repository returned by [`Store::idempotency_keys`](crate::Store::idempotency_keys).

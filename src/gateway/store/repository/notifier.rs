@@ -73,7 +73,7 @@ impl Notifier<'_> {
         let act = "save notification state";
         let mut work = self.db.begin(act).await?;
         if !self.db.is_sqlite() {
-            // Locks the row: no other gateway gets the turn before this is committed.
+            // Lock the row, so that no other gateway can acquire the lease before this commits.
             let held = format!(
                 "UPDATE notifier_lease SET gateway = gateway WHERE gateway = $1 AND expires_s > {}",
                 self.db.clock()

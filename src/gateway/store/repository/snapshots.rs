@@ -104,7 +104,7 @@ impl Snapshots<'_> {
             work.undo().await?;
             return Ok(false);
         }
-        // A group whose voters report anything has a log, and no agent may found it again.
+        // A group that reports a snapshot has a Raft log, so no agent may bootstrap it again.
         sql(act, "UPDATE groups SET bootstrapped = 1 WHERE id = $1 AND bootstrapped = 0")
             .bind(view.group.to_string())
             .execute(&mut work)

@@ -24,7 +24,7 @@ impl Tokens<'_> {
     pub async fn create(self, token: &TokenRecord) -> Result<()> {
         let act = "create a token";
         let mut work = self.db.begin(act).await?;
-        // The group may have been deleted or rotated a moment ago.
+        // The group may just have been deleted, or its tokens rotated.
         let created = sql(
             act,
             "INSERT INTO tokens (id, group_id, customer, created_s, expires_s, max_uses, generation, require_approval, \
@@ -109,7 +109,7 @@ impl Tokens<'_> {
             .bind(id.to_string())
             .execute(&mut work)
             .await?;
-        // These agents have no certificate yet, so gateways need no notice.
+        // These agents have no certificate yet, so gateways need no notification.
         sql(
             act,
             "UPDATE agents SET revoked_s = $1 WHERE token = $2 AND approved_s = 0 AND revoked_s IS NULL",

@@ -7,12 +7,12 @@ use crate::{
     db::{Database, On, Row, Statement, Work, sql, taken, unknown},
 };
 
-/// Users that can create any other user at the time `$2`. The last one cannot be deleted. People who sign in do not
-/// count: the company's login may be down.
+/// Matches the users who can create any other user at time `$2`. The last of them cannot be deleted. SSO
+/// users do not count, because the identity provider may be down.
 const CHIEF: &str = "(role = 'admin' AND customer IS NULL AND group_id IS NULL AND sso_subject IS NULL \
      AND (expires_s IS NULL OR expires_s > $2))";
 
-/// Users, with the names of their owners.
+/// Selects users together with the names of their customer and group.
 const SELECT: &str = "SELECT u.*, c.name AS customer_name, g.name AS group_name, o.id AS owner, o.name AS owner_name \
      FROM users u LEFT JOIN customers c ON c.id = u.customer LEFT JOIN groups g ON g.id = u.group_id \
      LEFT JOIN customers o ON o.id = g.customer";
@@ -108,7 +108,7 @@ impl Users<'_> {
     pub async fn sign_out(self, token_hash: &[u8; 32], now_s: u64) -> Result<()> {
         let act = "sign out a user";
         let mut work = self.db.begin(act).await?;
-        // The person's other session stays.
+        // If the user has a second session, it becomes the current one.
         let other = "UPDATE users SET token_hash = previous_token_hash, expires_s = previous_expires_s, previous_token_hash = $3, previous_expires_s = 0 \
                      WHERE sso_subject IS NOT NULL AND token_hash = $1 AND previous_expires_s > $2";
         sql(act, other).bind(token_hash).bind(now_s).bind(&[][..]).execute(&mut work).await?;
@@ -168,7 +168,7 @@ async fn fetch_all(on: impl Into<On<'_>>) -> Result<Vec<UserRecord>> {
     sql("list users", format!("{SELECT} {order}")).all(on, read).await
 }
 
-/// The user's customer or group may have been deleted a moment ago, which a foreign key alone would not see.
+/// Inserts a user, unless its customer or group was just soft-deleted, which the foreign key would not catch.
 async fn insert(work: &mut Work, act: &'static str, user: &UserRecord) -> Result<()> {
     let insert = "INSERT INTO users (id, name, role, customer, group_id, created_s, token_hash, token_created_s, expires_s, \
                   previous_token_hash, previous_expires_s, sso_subject, creator_id, creator_name) \
@@ -197,7 +197,7 @@ async fn insert(work: &mut Work, act: &'static str, user: &UserRecord) -> Result
     }
 }
 
-/// The customer and the group of a scope.
+/// Returns the values of the `customer` and `group_id` columns for a scope.
 pub(super) fn ids(scope: &Scope) -> (Option<String>, Option<String>) {
     match scope {
         Scope::All => (None, None),
@@ -206,7 +206,8 @@ pub(super) fn ids(scope: &Scope) -> (Option<String>, Option<String>) {
     }
 }
 
-/// Binds five values.
+/// Binds five values: the current token's hash, creation time and expiry, and the previous token's hash and
+/// expiry.
 fn bind_token(statement: Statement, user: &UserRecord) -> Statement {
     let former = user.former.as_ref();
     statement
@@ -231,7 +232,7 @@ pub(super) fn creator(row: &Row) -> Result<Option<Creator>> {
     Ok(Some(Creator { id, name: row.text("creator_name")? }))
 }
 
-/// The scope in a row that also has the names of customer and group.
+/// Reads the scope from a row that is joined with the names of its customer and group.
 pub(super) fn scope(row: &Row) -> Result<Scope> {
     let customer = |id, name| match row.parse_optional(id)? {
         Some(id) => Ok::<_, StoreError>(Some(CustomerRef { id, name: row.parse(name)? })),

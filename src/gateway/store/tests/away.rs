@@ -1,4 +1,4 @@
-//! A database that goes away and comes back.
+//! Tests of database outages and timeouts.
 
 use sqlx::{Connection, Executor, PgConnection};
 
@@ -30,7 +30,7 @@ async fn a_database_that_is_away_is_told_and_found_again() {
 async fn a_change_that_nobody_waits_for_any_more_holds_up_no_other() {
     let opened = Opened::postgres().await;
     let given_up = async {
-        // Dropped halfway, as when a caller disconnects.
+        // Drop the future halfway, as happens when a client disconnects.
         tokio::select! {
             biased;
             done = opened.store.settings().get_or_insert("a", "1") => drop(done),

@@ -1,4 +1,4 @@
-//! The connection to a database on another machine: verified TLS, and a password that is never shown.
+//! Tests of TLS verification and password handling for PostgreSQL.
 
 use std::{
     fs,
@@ -43,7 +43,7 @@ async fn a_password_travels_over_tls_that_is_checked() {
     };
     let checked = format!("sslmode=verify-full&sslrootcert={}", root.display());
     let good = Some("open sesame");
-    // The server applies new settings a moment after the request.
+    // The server applies new settings asynchronously.
     let mut opened = open(url("localhost", &checked), good).await;
     for _ in 0..500 {
         if opened.is_ok() {

@@ -1,4 +1,4 @@
-//! Copies a store into another one.
+//! Tests of export and import.
 
 use std::fmt::Debug;
 
@@ -42,7 +42,7 @@ async fn fill(store: &Store) {
     assert!(store.notifier().save_state(GatewayId::from_random(1), &told).await.unwrap());
 }
 
-/// The data that people and gateways read from it.
+/// Reads everything that the repositories expose, for comparison.
 async fn seen(store: &Store) -> impl PartialEq + Debug {
     let settled = store.settings().get("authority").await.unwrap();
     let owners = (store.customers().list().await.unwrap(), store.groups().list().await.unwrap());
@@ -70,7 +70,7 @@ async fn carry(from: Opened, to: Opened) {
     assert_eq!(target.export().await.unwrap(), whole);
     assert!(matches!(target.import(&whole).await, Err(StoreError::NotEmpty { .. })), "never twice");
 
-    // The copy works like any other store: numbers continue, the founder is known.
+    // The copy is fully usable: sequence numbers continue after the imported rows.
     let one = AgentId::from_random(1);
     let before = to.store.agents().revocations_after(0).await.unwrap();
     to.store.agents().revoke(one, NOW).await.unwrap();
@@ -100,15 +100,18 @@ async fn from_server_to_file() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL"]
 async fn a_store_that_is_not_there_is_not_made_by_looking() {
     let folder = tempfile::tempdir().unwrap();
     let location = StoreLocation::Sqlite(folder.path().join("mistyped.db"));
     let refused = Store::open_existing(&location).await;
     assert!(matches!(refused, Err(StoreError::NoTables { .. })));
     assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
-    if let Some(server) = shared_server() {
-        let refused = Store::open_existing(&database(&server)).await;
-        assert!(matches!(refused, Err(StoreError::NoTables { .. })));
-    }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn open_existing_rejects_empty_postgres_database() {
+    let server = shared_server();
+    let refused = Store::open_existing(&database(&server)).await;
+    assert!(matches!(refused, Err(StoreError::NoTables { .. })));
 }
