@@ -74,6 +74,7 @@ mod status_page;
 mod strangers;
 mod targets;
 mod traces;
+mod upgrade_baseline;
 mod vault;
 
 /// Tests that `.ci/run` skips by this module's name. The scheduled workflow runs them.

@@ -2,7 +2,7 @@
 
 use std::{
     io::{self, BufRead, BufReader, Read, Write, copy},
-    net::{SocketAddr, TcpStream},
+    net::{SocketAddr, TcpListener, TcpStream},
     sync::atomic::{AtomicU32, Ordering::Relaxed},
 };
 
@@ -14,15 +14,22 @@ pub const LARGE: usize = 4_000_000;
 /// Answers each request with its own head, as it came. `/away` leads to another page of the application, `/never` has no answer, `/locked`
 /// has 401, and `/large` has 4 MB. A request for another protocol gets an echo.
 pub fn mirror() -> SocketAddr {
-    target::serve(|socket| {
-        let mut reader = BufReader::new(socket.try_clone()?);
-        while let Some(head) = read_head(&mut reader)? {
-            if !answer(&mut reader, &socket, &head)? {
-                return Ok(());
-            }
+    target::serve(serve_mirror)
+}
+
+/// Like [`mirror`], at a given free address.
+pub fn mirror_at(address: SocketAddr) {
+    target::serve_at(TcpListener::bind(address).expect("the address is free"), serve_mirror);
+}
+
+fn serve_mirror(socket: TcpStream) -> io::Result<()> {
+    let mut reader = BufReader::new(socket.try_clone()?);
+    while let Some(head) = read_head(&mut reader)? {
+        if !answer(&mut reader, &socket, &head)? {
+            return Ok(());
         }
-        Ok(())
-    })
+    }
+    Ok(())
 }
 
 /// A login server that knows one account, as the header of a request has it. It numbers the tokens that it gives.

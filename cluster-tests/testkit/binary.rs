@@ -33,7 +33,7 @@ pub fn warren() -> Command {
 }
 
 /// Like [`warren`], in another place.
-pub(crate) fn warren_in(place: &Place) -> Command {
+pub fn warren_in(place: &Place) -> Command {
     let binary = place.binary.as_deref().unwrap_or_else(|| warren_binary());
     let mut command = match &*place.prefix {
         [] => Command::new(binary),

@@ -42,7 +42,7 @@ pub mod tools;
 pub mod tunnel;
 pub mod wait;
 
-pub use binary::{cargo, warren, warren_binary};
+pub use binary::{cargo, warren, warren_binary, warren_in};
 pub use clock::Clock;
 pub use kubernetes::Kubernetes;
 pub use mariadb::{MariaDb, is_mysql};

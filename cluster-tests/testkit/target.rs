@@ -146,7 +146,10 @@ pub(crate) fn serve(handle: impl Fn(TcpStream) -> io::Result<()> + Clone + Send 
     address
 }
 
-fn serve_at(listener: TcpListener, handle: impl Fn(TcpStream) -> io::Result<()> + Clone + Send + 'static) {
+pub(crate) fn serve_at(
+    listener: TcpListener,
+    handle: impl Fn(TcpStream) -> io::Result<()> + Clone + Send + 'static,
+) {
     thread::spawn(move || {
         for socket in listener.incoming().flatten() {
             let handle = handle.clone();

@@ -12,3 +12,4 @@ mod replaced;
 mod rogues;
 mod seven;
 mod sim;
+mod upgrade_baseline;

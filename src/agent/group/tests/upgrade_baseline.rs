@@ -1,0 +1,148 @@
+//! Compares the JSON in Raft log entries, snapshots and peer messages with the upgrade baseline.
+//!
+//! Most of these types reject unknown fields, so an agent of the baseline version can only read this version's
+//! messages if they are identical. See `cluster-tests/upgrade/README.md`.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    env, fs,
+};
+
+use openraft::{
+    CommittedLeaderId, EntryPayload, Membership,
+    raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse},
+};
+use serde::{Serialize, de::DeserializeOwned};
+use serde_json::{Value, json};
+use warren_core::{
+    id::AgentId,
+    state::{Change, Command, GroupState, Intent, Level, Proposal, RequestId, Verdict, VerdictChange},
+};
+
+use crate::{
+    network::SnapshotHead,
+    raft::{Entry, LogId, Seat, SnapshotMeta, StoredMembership, Types, Vote},
+    request::{Ask, Told},
+};
+
+const BASELINE: &str =
+    concat!(env!("CARGO_MANIFEST_DIR"), "/../../../cluster-tests/upgrade/baseline/raft-messages.json");
+const MEMBER: AgentId = AgentId::from_random(2);
+
+/// An encoded message, and a function that decodes and re-encodes messages of its type.
+struct Sample {
+    name: &'static str,
+    encoded: Value,
+    round_trip: fn(&Value) -> serde_json::Result<Value>,
+}
+
+#[test]
+fn raft_messages_are_unchanged() {
+    let samples = samples();
+    if env::var_os("WARREN_REPIN").is_some() {
+        let current: Value = samples.iter().map(|sample| (sample.name, sample.encoded.clone())).collect();
+        fs::write(BASELINE, format!("{current:#}\n")).unwrap();
+    }
+    let baseline: Value = serde_json::from_slice(&fs::read(BASELINE).unwrap()).unwrap();
+    for Sample { name, encoded, round_trip } in samples {
+        let stored = &baseline[name];
+        assert_eq!(&encoded, stored, "the encoding of {name} changed; see cluster-tests/upgrade/README.md");
+        assert_eq!(&round_trip(stored).unwrap(), stored, "decoding {name} loses information");
+    }
+}
+
+fn samples() -> Vec<Sample> {
+    let (id, proposals) = (MEMBER.number(), proposals());
+    let log_id = |index| LogId::new(CommittedLeaderId::new(1, id), index);
+    let (vote, last_log_id) = (Vote::new_committed(1, id), Some(log_id(1)));
+    let node = Seat { address: "10.0.0.1:7000".into(), name: "agent-1".into(), log: 3 };
+    let membership = Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, node)]));
+
+    let payloads = [EntryPayload::Blank, EntryPayload::Membership(membership.clone())]
+        .into_iter()
+        .chain(proposals.iter().cloned().map(EntryPayload::Normal));
+    let entries = payloads.zip(2..).map(|(payload, index)| Entry { log_id: log_id(index), payload });
+    let append = AppendEntriesRequest::<Types> {
+        vote,
+        prev_log_id: last_log_id,
+        entries: entries.collect(),
+        leader_commit: last_log_id,
+    };
+    let append_responses = [
+        AppendEntriesResponse::Success,
+        AppendEntriesResponse::PartialSuccess(last_log_id),
+        AppendEntriesResponse::Conflict,
+        AppendEntriesResponse::HigherVote(vote),
+    ];
+
+    let mut state = GroupState::default();
+    let mut leader_responses: Vec<_> =
+        proposals.iter().map(|proposal| Told::Answer(state.apply(proposal))).collect();
+    leader_responses.push(Told::ReadIndex { index: 4 });
+    let remove = Ask::Remove { request: RequestId(5), author: "ann".into(), member: MEMBER };
+    let leader_requests = [Ask::Propose(proposals[0].clone()), remove, Ask::ReadIndex];
+
+    let last_membership = StoredMembership::new(last_log_id, membership);
+    let meta = SnapshotMeta { last_log_id, last_membership, snapshot_id: "1".into() };
+    vec![
+        sample("append_request", &append),
+        sample("append_responses", &append_responses),
+        sample("vote_request", &VoteRequest { vote, last_log_id }),
+        sample("vote_response", &VoteResponse { vote, vote_granted: true, last_log_id }),
+        sample("snapshot_header", &SnapshotHead { vote, meta }),
+        sample("snapshot_state", &state),
+        sample("snapshot_response", &SnapshotResponse { vote }),
+        sample("leader_requests", &leader_requests),
+        sample("leader_responses", &leader_responses),
+    ]
+}
+
+/// One proposal for each kind of command.
+fn proposals() -> Vec<Proposal> {
+    let (member, departed) = (MEMBER, AgentId::from_random(3));
+    let join = |member| Command::Join {
+        member,
+        name: format!("host-{member}"),
+        peer_address: "10.0.0.1:7000".into(),
+        version: "0.1.0".into(),
+    };
+    let config = |change| Command::Config { expected: None, change };
+    let name = || "db".parse().unwrap();
+    let resource = |target| serde_json::from_value(json!({ "target": target })).unwrap();
+    let document = json!({ "resources": { "wiki": { "target": "wiki.corp:80" } } });
+    let health =
+        VerdictChange { member, resource: Some(name()), verdict: Verdict::Down, detail: "refused".into() };
+    let commands = [
+        join(member),
+        join(departed),
+        config(Change::CreateResource { name: name(), resource: resource("db.corp:5432") }),
+        config(Change::PutResource { name: name(), resource: resource("db.corp:5433") }),
+        config(Change::DeleteResource { name: name() }),
+        config(Change::Replace { config: serde_json::from_value(document).unwrap() }),
+        config(Change::Rollback { to: 2 }),
+        Command::Config { expected: Some(1), change: Change::Rollback { to: 1 } },
+        Command::Intent { member, intent: Intent::Draining, force: true },
+        Command::Weight { member, weight: 50 },
+        Command::Tier { member, tier: 1 },
+        Command::Verdicts { changes: vec![health] },
+        Command::Level { level: Level::OLDEST },
+        Command::Secret { name: name(), sealed: Some("ciphertext".into()) },
+        Command::Leave { member: departed },
+    ];
+    let proposal = |(command, number): (Command, u64)| Proposal {
+        request: RequestId(number.into()),
+        author: "ann".into(),
+        through: Some(member),
+        at_ms: number,
+        command,
+    };
+    commands.into_iter().zip(1..).map(proposal).collect()
+}
+
+fn sample<T: Serialize + DeserializeOwned>(name: &'static str, value: &T) -> Sample {
+    Sample {
+        name,
+        encoded: serde_json::to_value(value).unwrap(),
+        round_trip: |stored| serde_json::to_value(serde_json::from_str::<T>(&stored.to_string())?),
+    }
+}
