@@ -1,6 +1,6 @@
 //! The site's account at a target, and why a login there fails.
 
-use std::{fmt, io};
+use std::{fmt, io, time::Duration};
 
 use bytes::Bytes;
 use thiserror::Error;
@@ -24,6 +24,27 @@ pub struct Account<'a> {
 impl fmt::Debug for Account<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Account").field("user", &self.user).finish_non_exhaustive()
+    }
+}
+
+/// An owned [`Account`].
+pub struct SiteAccount {
+    pub user: String,
+    pub password: Box<dyn Password + Send>,
+    pub database: Option<String>,
+    pub caller: String,
+}
+
+impl SiteAccount {
+    pub fn as_account(&self) -> Account<'_> {
+        let (user, database, caller) = (&self.user, self.database.as_deref(), &self.caller);
+        Account { user, password: &*self.password, database, caller }
+    }
+}
+
+impl fmt::Debug for SiteAccount {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&self.as_account(), f)
     }
 }
 
@@ -91,6 +112,14 @@ pub enum LoginError {
     Refused(String),
     #[error("connection lost during login")]
     Io(#[from] io::Error),
+    #[error("the server did not respond in time")]
+    Timeout(Duration),
+    /// The session's preface is malformed or unsafe.
+    #[error("{0}")]
+    InvalidPreface(String),
+    /// A failure of the [`BackendContext`](crate::backend::BackendContext), which the backend passes on.
+    #[error(transparent)]
+    Context(Box<dyn std::error::Error + Send + Sync>),
 }
 
 /// An error that the server sent.

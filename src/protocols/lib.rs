@@ -1,23 +1,66 @@
-//! Protocols in which Warren takes part for the length of a login.
+//! The application protocols that Warren terminates, and the registry of login protocols.
 //!
 //! ```text
-//! caller ── its token ──▶ FRONT (gateway) ══ tunnel ══▶ END (agent) ── the site's account ──▶ target
-//!    ◀──────────────────── after the login: bytes, copied unread ────────────────────────▶
+//! client ── token ──▶ Frontend (gateway) ══ tunnel ══▶ Backend (agent) ── site's account ──▶ server
+//!    ◀───────────────────────── after the login, bytes are copied ──────────────────────────▶
 //! ```
-//! The front asks a caller for its token in the caller's own protocol. The end logs in at the target with an account whose password
-//! never leaves the site. What the caller said first, such as the database that it wants, travels from one to the other as the
-//! session's preface. Gateways and agents use this crate; it knows neither.
 //!
-//! HTTP has no login: there both ends read each request, see [`http`].
+//! A [`Frontend`] authenticates a client by its caller token, in the client's own protocol. A [`Backend`] logs
+//! in to the server with an account whose password never leaves the site. The client's login parameters, such as
+//! its database, travel from one to the other as the session's preface.
+//!
+//! Each login protocol has one directory. [`frontend_for`] and [`backend_for`] are the only places that select
+//! one. This crate depends on neither the gateway nor the agent.
+//!
+//! HTTP has no login. Both sides process every request instead; see [`http`].
+
+use warren_core::config::Engine;
+
+use crate::{backend::Backend, frontend::Frontend};
 
 pub mod account;
+pub mod backend;
 pub mod commands;
+pub mod frontend;
 pub mod http;
 pub mod local_proxy;
 pub mod mysql;
 pub mod ntlm;
 mod parts;
 pub mod postgres;
+pub mod rejection;
 pub mod s3;
 pub mod sqlserver;
-pub mod target;
+pub mod stream;
+
+/// Creates the gateway's side of a protocol. It may hold caches, so a gateway creates it once.
+pub fn frontend_for(protocol: Engine) -> Box<dyn Frontend> {
+    match protocol {
+        Engine::Postgres => Box::new(postgres::PostgresFrontend),
+        Engine::Mysql => Box::new(mysql::MysqlFrontend::default()),
+        Engine::Sqlserver => Box::new(sqlserver::SqlServerFrontend),
+    }
+}
+
+/// Returns the agent's side of a protocol.
+pub fn backend_for(protocol: Engine) -> &'static dyn Backend {
+    match protocol {
+        Engine::Postgres => &postgres::PostgresBackend,
+        Engine::Mysql => &mysql::MysqlBackend,
+        Engine::Sqlserver => &sqlserver::SqlServerBackend,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_first_byte_selects_at_most_one_protocol_and_tls_selects_none() {
+        let frontends = Engine::ALL.map(frontend_for);
+        for byte in 0..=u8::MAX {
+            let matches = frontends.iter().filter(|frontend| frontend.detect(byte)).count();
+            assert!(matches <= usize::from(byte != frontend::TLS_HANDSHAKE), "{byte:#04x}");
+        }
+    }
+}

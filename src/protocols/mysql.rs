@@ -12,18 +12,25 @@
 //! copy of an earlier greeting, with an alias in place of the connection ID. [`KillScanner`] finds the alias when the
 //! client cancels a query.
 
-mod end;
-mod front;
+mod backend;
+mod error;
+mod exchange;
+mod frontend;
 mod greeting;
 mod kill;
+mod kill_rewriter;
+mod ok_cache;
 mod packet;
 mod proof;
 mod response;
 #[cfg(test)]
 mod tests;
 
-pub use end::{greeted, leave, log_in};
-pub use front::{Front, error, no_greeting, refuse_at_once};
+pub(crate) use backend::MysqlBackend;
+pub use backend::{greeted, log_in};
+pub use error::parse_greeting_error;
+pub use exchange::Front;
+pub(crate) use frontend::MysqlFrontend;
 pub use greeting::{Greeting, nonce};
 pub use kill::{Kill, KillScanner};
 pub use packet::{read, split, write};
@@ -31,9 +38,6 @@ pub use response::Response;
 
 /// Asks an agent for the greeting of a server.
 pub const GREET: &[u8] = b"greet";
-/// Asks an agent for the latest greeting that it has seen, without a connection to the server. The answer is one packet,
-/// which is empty if the agent has none.
-pub const CACHED_GREETING: &[u8] = b"cached-greeting";
 /// The longest packet of a login, bytes: programs may tell much of themselves.
 pub const PACKET_MAX: usize = 70_000;
 

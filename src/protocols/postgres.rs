@@ -13,23 +13,25 @@
 //! any member.
 
 mod answer;
-mod end;
-mod front;
+mod auth;
+mod backend;
+mod error;
+mod frontend;
 mod message;
-mod refusal;
 mod scram;
 mod startup;
 #[cfg(test)]
 mod tests;
 
-pub use answer::{Answer, TOO_MANY, cancel_key};
-pub use end::{cancel, log_in, secure};
-pub use front::{FrontError, ask_token, read_first, refuse};
-pub use refusal::Refusal;
+pub use answer::{Answer, cancel_key};
+pub use auth::{FrontError, ask_token, read_first};
+pub(crate) use backend::PostgresBackend;
+pub use backend::log_in;
+pub(crate) use frontend::PostgresFrontend;
 pub use scram::{Proof, SCRAM_USER, Verifier, ask_proof};
 pub use startup::{First, Startup, StartupError};
 
 /// Ends a session.
-pub const TERMINATE: [u8; 5] = [b'X', 0, 0, 0, 4];
+const TERMINATE: [u8; 5] = [b'X', 0, 0, 0, 4];
 /// The name of this protocol in TLS, for clients that begin with TLS at once.
-pub const ALPN: &str = "postgresql";
+const ALPN: &str = "postgresql";

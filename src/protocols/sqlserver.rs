@@ -13,24 +13,25 @@
 //! has named for that.
 
 mod answer;
-mod end;
-mod front;
+mod backend;
+mod error;
+mod frontend;
+mod handshake;
 mod login;
 mod packet;
 mod prelogin;
 mod records;
-mod refusal;
 #[cfg(test)]
 mod tests;
 
 pub use answer::Elsewhere;
-pub use end::{Reached, Way, Wish, log_in};
-pub use front::{FrontError, Stand, greet, read_login, refuse, secure};
+pub(crate) use backend::SqlServerBackend;
+pub use backend::{Reached, Way, Wish, log_in};
+pub(crate) use frontend::SqlServerFrontend;
+pub use handshake::{FrontError, Stand, greet, read_login};
 pub use login::Login;
 pub use prelogin::Prelogin;
 pub use records::InRecords;
 
 /// The name of this protocol in TLS, for clients that begin with TLS at once.
-pub const ALPN: &str = "tds/8.0";
-/// What a connection begins with that does not begin with TLS.
-pub const FIRST_BYTE: u8 = packet::PRELOGIN;
+const ALPN: &str = "tds/8.0";

@@ -1,6 +1,9 @@
 //! The MySQL and MariaDB login.
 
-use warren_protocols::mysql::{self, Front, Greeting, KillScanner, Response};
+use warren_protocols::{
+    backend::TlsSettings,
+    mysql::{self, Front, Greeting, KillScanner, Response},
+};
 
 use super::account::Policy;
 use crate::{Target, input::Input, stream::parse_whole_and_split};
@@ -62,14 +65,15 @@ fn check_server(input: &[u8]) -> bool {
     let (write_size, policy) = (input.read_size(), Policy::from_flags(input.byte()));
     // The gateway reads the first packet too.
     if let Some(payload) = mysql::split(&mut input.0.into()) {
-        let _ = mysql::no_greeting(&payload);
+        let _ = mysql::parse_greeting_error(&payload);
     }
     let result = policy.log_in_whole_and_split(input.0, write_size, async |mut socket| {
         let greeting = mysql::greeted(&mut socket).await.map_err(|error| error.to_string())?;
         assert_eq!(Greeting::parse(&greeting.to_payload()).as_ref(), Some(&greeting));
         let response = Response::parse(&response("", "libmysql")).expect("a valid response");
         let _ = response.clone().adapt(&Greeting::fallback(), &greeting);
-        let result = mysql::log_in(socket, &greeting, response, policy.account(), ("db", None, false)).await;
+        let result =
+            mysql::log_in(socket, &greeting, response, policy.account(), "db", &TlsSettings::default()).await;
         result.map(|(_, ok_packet)| ok_packet).map_err(|error| error.to_string())
     });
     result.inspect(|ok_packet| assert_eq!(ok_packet.first(), Some(&0))).is_ok()

@@ -7,7 +7,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, duplex};
 use warren_protocols::{
     account::Rules,
     postgres::{Answer, First, Startup, Verifier, ask_proof, ask_token, cancel_key, log_in, read_first},
-    target::TargetStream,
+    stream::TargetStream,
 };
 
 use super::account::Policy;

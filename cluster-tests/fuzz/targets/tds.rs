@@ -50,7 +50,7 @@ fn check_server(input: &[u8]) -> bool {
     let (write_size, policy) = (input.read_size(), Policy::from_flags(input.byte()));
     let (bytes, request) = (frame(input, [RESPONSE; 2]), Wish::of_program("fuzz"));
     let result = policy.log_in_whole_and_split(&bytes, write_size, async |socket| {
-        match log_in(socket, &request, policy.account(), ("db", None), Way::Packets).await {
+        match log_in(socket, &request, policy.account(), "db", None, Way::Packets).await {
             Ok(Reached::LoggedIn { told, .. }) => Ok((Some(told), None)),
             Ok(Reached::Elsewhere(redirect)) => Ok((None, Some(request.clone().at(&redirect).to_preface()))),
             Ok(Reached::WantsTlsFirst) => Err(String::new()),

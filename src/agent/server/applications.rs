@@ -13,7 +13,7 @@ use warren_core::{
     secret_policy::{PolicyRefusal, Recipient},
 };
 use warren_net::tls::{self, Judgement, TargetTlsError};
-use warren_protocols::{account::LoginError, http::Preface, target::TargetStream};
+use warren_protocols::{account::LoginError, http::Preface, stream::TargetStream};
 use warren_secrets::{Secret, Secrets};
 
 use crate::{

@@ -1,43 +1,37 @@
-//! Logs in at targets with the site's own accounts.
+//! Logs in to targets with the site's accounts, by running the [`Backend`] of each resource's protocol.
+//!
+//! [`Backend`]: warren_protocols::backend::Backend
 
-use std::{
-    io,
-    time::{Duration, Instant},
-};
+use std::{io, time::Duration};
 
-use bytes::Bytes;
 use thiserror::Error;
-use tokio::{io::AsyncWriteExt, net::TcpStream, time::timeout};
-use warren_core::{
-    config::{Database, Engine, Login, TargetTls},
-    id::Name,
-    judge::Evidence,
-    text,
-};
-use warren_net::tls::{Judgement, OwnCertificateError};
+use tokio::{net::TcpStream, time::timeout};
+use warren_core::{config::Database, id::Name, judge::Evidence, text};
+use warren_net::{sampled, tls::OwnCertificateError};
 use warren_protocols::{
-    account::{Fault, LoginError, Rules, SecretNotAllowed, ServerError},
-    postgres::{self, First, Startup, StartupError},
-    sqlserver::Wish,
-    target::TargetStream,
+    account::{Fault, LoginError, SecretNotAllowed, ServerError},
+    backend::LoginOutcome,
+    backend_for,
+    rejection::{Rejection, RejectionKind},
+    stream::ProxyStream,
 };
-use warren_secrets::{Secret, SecretError, Secrets};
-use warren_tunnel::OpenResult;
+use warren_secrets::{SecretError, Secrets};
+use warren_tunnel::{OpenResult, SessionStream};
 
-use crate::targets::{DialFailure, Targets};
+use crate::{
+    cloud::causes,
+    targets::{DialFailure, Targets},
+};
 
-mod greeted;
+mod context;
 mod greeting_cache;
-mod password;
 mod refusals;
-mod sqlserver;
 
-pub(crate) use greeted::Greeted;
+use context::LoginContext;
 use greeting_cache::GreetingCache;
-use password::DatabasePassword;
 use refusals::Refusals;
 
-/// Opens connections to targets that want a login. Cheap to clone.
+/// Performs logins and login health checks. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Logins {
     targets: Targets,
@@ -46,15 +40,12 @@ pub(crate) struct Logins {
     pub(crate) greetings: GreetingCache,
 }
 
-/// What a login came to.
+/// A login that has progressed far enough for the agent to accept its session.
 #[derive(Debug)]
-pub(crate) enum Reached {
-    /// The caller reads `told` first.
-    LoggedIn { stream: TargetStream, told: Bytes },
-    /// The caller gets the server's error, and nothing else.
-    Refused(ServerError),
-    /// There is nothing to say to a cancel.
-    Cancelled,
+pub(crate) struct TargetLogin {
+    /// An error here does not concern the password, so the client receives it.
+    outcome: Result<LoginOutcome, ServerError>,
+    context: LoginContext,
 }
 
 /// Why nobody is logged in.
@@ -65,7 +56,7 @@ pub(crate) enum LoginFailure {
     #[error(transparent)]
     Secret(#[from] SecretError),
     #[error("{target} rejected the login for user `{user}`: {error}")]
-    Refused { target: String, user: String, error: ServerError },
+    Refused { target: String, user: String, error: Box<ServerError> },
     #[error("failed to log in to {target}: {source}")]
     Login { target: String, source: LoginError },
     #[error(transparent)]
@@ -75,7 +66,7 @@ pub(crate) enum LoginFailure {
     #[error("{0}")]
     NotOffered(String),
     #[error("invalid login request from the gateway: {0}")]
-    Preface(#[from] StartupError),
+    Preface(String),
     #[error("login to {target} timed out after {}", text::duration(*after))]
     Timeout { target: String, after: Duration },
 }
@@ -114,174 +105,101 @@ impl Logins {
         Self { targets, secrets, refusals: Refusals::default(), greetings: GreetingCache::default() }
     }
 
-    /// Logs in on `socket`, as the caller's first packet asks. `caller` is the caller's name.
+    /// Logs in on `socket` as requested by the gateway's `preface`, on behalf of the caller named `caller`.
     pub(crate) async fn log_in(
         &self,
         socket: TcpStream,
-        (resource, login): (&Database, &Login),
-        (preface, caller): (&[u8], &str),
-        within: Duration,
-    ) -> Result<Reached, LoginFailure> {
-        let work = async {
-            if resource.engine == Engine::Sqlserver {
-                return self.log_in_sqlserver(socket, (resource, login), (preface, caller), within).await;
-            }
-            match First::parse(preface)? {
-                First::Startup(startup) => {
-                    self.start(socket, (resource, login), (startup, caller), within).await
-                }
-                First::Cancel(packet) => {
-                    let failed = |source| failed(resource, source);
-                    let (mut stream, _) = self.secure(socket, resource, login).await?;
-                    postgres::cancel(&mut stream, &packet).await.map_err(|error| failed(error.into()))?;
-                    Ok(Reached::Cancelled)
-                }
-                First::Tls | First::Gss => Err(StartupError::Malformed.into()),
-            }
-        };
-        let late = |_| LoginFailure::Timeout { target: resource.target.to_string(), after: within };
-        timeout(within, work).await.map_err(late)?
-    }
-
-    /// Whether the site's account can log in.
-    pub(crate) async fn look(
-        &self,
         resource: &Database,
-        login: &Login,
-        within: Duration,
-    ) -> Result<(), LoginFailure> {
-        DatabasePassword::new(&self.password(&login.password.secret, false).await?, resource)?;
-        let socket = self.targets.dial(&resource.target, within).await?;
-        if resource.engine == Engine::Mysql {
-            return match self.greet(socket, (resource, login), within).await? {
-                Ok(greeted) => greeted.look().await,
-                // A server that is full answers: it is up.
-                Err(_) => Ok(()),
-            };
-        }
-        let (preface, goodbye) = if resource.engine == Engine::Sqlserver {
-            (Wish::of_program("warren-probe").to_preface(), &[][..])
-        } else {
-            let mut startup = Startup::new("warren");
-            startup.set("application_name", "warren-probe");
-            (startup.to_packet(), &postgres::TERMINATE[..])
-        };
-        let reached = self.log_in(socket, (resource, login), (&preface, ""), within).await?;
-        match reached {
-            Reached::LoggedIn { mut stream, .. } => {
-                // The server logs a connection that just breaks off.
-                let _ = stream.write_all(goodbye).await;
-                let _ = stream.shutdown().await;
-                Ok(())
-            }
-            Reached::Refused(error) if error.fault != Fault::Other => {
-                let (target, user) = (resource.target.to_string(), login.user.as_str().to_owned());
-                Err(LoginFailure::Refused { target, user, error })
-            }
-            // A server that is full, or has no such database, answers: it is up.
-            Reached::Refused(_) | Reached::Cancelled => Ok(()),
-        }
+        preface: &[u8],
+        caller: &str,
+        time_limit: Duration,
+    ) -> Result<TargetLogin, LoginFailure> {
+        let context = LoginContext::new(self, resource, caller, time_limit);
+        run_backend(socket, Operation::LogIn { preface }, context, time_limit).await
     }
 
-    async fn start(
-        &self,
-        mut socket: TcpStream,
-        (resource, login): (&Database, &Login),
-        (startup, caller): (Startup, &str),
-        within: Duration,
-    ) -> Result<Reached, LoginFailure> {
-        let secret = &login.password.secret;
-        let target = resource.target.to_string();
-        let known = (target.clone(), login.user.as_str().to_owned());
-        let mut password = self.password(secret, false).await?;
-        let mut is_first = true;
+    /// Checks that the site's account can log in.
+    pub(crate) async fn probe(&self, resource: &Database, time_limit: Duration) -> Result<(), LoginFailure> {
+        let context = LoginContext::new(self, resource, "", time_limit);
+        context.precheck().await?;
+        let socket = self.targets.dial(&resource.target, time_limit).await?;
+        let login = run_backend(socket, Operation::Probe, context, time_limit).await?;
+        match login.outcome {
+            Err(error) if error.fault != Fault::Other => Err(login.context.rejected(error)),
+            // A server that is full or lacks the database is still up.
+            _ => Ok(()),
+        }
+    }
+}
+
+impl TargetLogin {
+    /// Completes the login and sends its result on `session`. Returns the server's stream, or `None` if the request
+    /// needs none. On an error, the client has been sent the reason.
+    pub(crate) async fn complete(self, session: &mut SessionStream) -> io::Result<Option<ProxyStream>> {
+        let Self { mut outcome, mut context } = self;
+        let (response, reason) = loop {
+            let pending = match outcome {
+                Ok(LoginOutcome::LoggedIn { stream, response }) => {
+                    // If this fails, so does the copy that follows.
+                    let _ = session.send_bytes(response).await;
+                    return Ok(Some(stream));
+                }
+                Ok(LoginOutcome::Done) => return Ok(None),
+                Ok(LoginOutcome::Pending(pending)) => pending,
+                Err(error) => break (error.raw.clone(), error.to_string()),
+            };
+            let result = pending.finish(session, &mut context).await;
+            outcome = match context.classify(result) {
+                Ok(outcome) => outcome,
+                Err(failure) => {
+                    let resource = context.configured();
+                    sampled!(warn, target = %resource.target, error = causes(&failure), "target login failed");
+                    let rejection = Rejection::new(RejectionKind::Unavailable, failure.to_string());
+                    break (backend_for(resource.engine).encode_rejection(&rejection), rejection.message);
+                }
+            };
+        };
+        let _ = session.send_bytes(response).await;
+        Err(io::Error::new(io::ErrorKind::ConnectionRefused, reason))
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Operation<'a> {
+    LogIn { preface: &'a [u8] },
+    Probe,
+}
+
+/// Runs `operation`, and retries once if the server rejects the password and the secret has changed since.
+async fn run_backend(
+    mut socket: TcpStream,
+    operation: Operation<'_>,
+    mut context: LoginContext,
+    time_limit: Duration,
+) -> Result<TargetLogin, LoginFailure> {
+    let (backend, target) =
+        (backend_for(context.configured().engine), context.configured().target.to_string());
+    let attempts = async move {
+        let mut may_retry = true;
         loop {
-            let error = match self.refusals.rests(&known, &password, Instant::now()) {
-                Some(error) => error,
-                None => {
-                    let guarded = DatabasePassword::new(&password, resource)?;
-                    let (mut stream, rules) = self.secure(socket, resource, login).await?;
-                    let mut account = guarded.account(login, caller);
-                    // Not that of a user with a name of Vault's.
-                    account.database.get_or_insert(login.user.as_str());
-                    match postgres::log_in(&mut stream, startup.clone(), account, rules).await {
-                        Ok(told) => return Ok(Reached::LoggedIn { stream, told }),
-                        Err(LoginError::Server(error)) if error.fault == Fault::Password => {
-                            self.refusals.note(
-                                known.clone(),
-                                password.clone(),
-                                error.clone(),
-                                Instant::now(),
-                            );
-                            error
-                        }
-                        Err(LoginError::Server(error)) => return Ok(Reached::Refused(error)),
-                        Err(error) => return Err(failed(resource, error)),
-                    }
-                }
+            let result = match operation {
+                Operation::LogIn { preface } => backend.log_in(socket, preface, &mut context).await,
+                Operation::Probe => backend.probe(socket, &mut context).await.map(|()| LoginOutcome::Done),
             };
-            // The password may have been changed a moment ago.
-            let newer = self.password(secret, true).await?;
-            if !std::mem::take(&mut is_first) || newer == password {
-                let user = user_of(login, &password).to_owned();
-                return Err(LoginFailure::Refused { target, user, error });
+            let is_wrong_password =
+                matches!(&result, Err(LoginError::Server(error)) if error.fault == Fault::Password);
+            let failure = match context.classify(result) {
+                Ok(outcome) => return Ok(TargetLogin { outcome, context }),
+                Err(failure) => failure,
+            };
+            if !(is_wrong_password && context.has_new_password().await? && may_retry) {
+                return Err(failure);
             }
-            password = newer;
-            socket = self.targets.dial(&resource.target, within).await?;
+            may_retry = false;
+            socket = context.restart().await?;
         }
-    }
-
-    async fn password(&self, name: &Name, afresh: bool) -> Result<Secret, LoginFailure> {
-        Ok(self.secrets.get(name, afresh).await?)
-    }
-
-    /// TLS as the resource wants it, and what follows from that for the login.
-    async fn secure(
-        &self,
-        socket: TcpStream,
-        resource: &Database,
-        login: &Login,
-    ) -> Result<(TargetStream, Rules), LoginFailure> {
-        let Terms { judgement, required, rules } = self.terms(resource, login).await?;
-        let stream = postgres::secure(socket, resource.target.host(), judgement.as_ref(), required).await;
-        Ok((stream.map_err(|source| failed(resource, source))?, rules))
-    }
-
-    async fn terms(&self, resource: &Database, login: &Login) -> Result<Terms, LoginFailure> {
-        let (judgement, required) = match &login.tls {
-            TargetTls::Off => (None, false),
-            TargetTls::Prefer => (Some(Judgement::Unjudged), false),
-            TargetTls::Require => (Some(Judgement::Unjudged), true),
-            TargetTls::Pin(digest) => (Some(Judgement::Pin(*digest)), true),
-            TargetTls::Ca(secret) => {
-                let roots = self.secrets.get(secret, false).await?;
-                (Some(roots.ca_bundle(&resource.target)?), true)
-            }
-        };
-        let rules = Rules { needs_proof: login.tls == TargetTls::Require };
-        Ok(Terms { judgement, required, rules })
-    }
-}
-
-/// On which terms a server gets a login.
-struct Terms {
-    /// `None` for no TLS.
-    judgement: Option<Judgement>,
-    /// Not without TLS.
-    required: bool,
-    rules: Rules,
-}
-
-/// Whoever keeps the password may know its user better than the resource.
-fn user_of<'a>(login: &'a Login, password: &'a Secret) -> &'a str {
-    password.user().unwrap_or(login.user.as_str())
-}
-
-fn failed(resource: &Database, source: LoginError) -> LoginFailure {
-    match source {
-        LoginError::NotAllowed(refused) => refused.into(),
-        source => LoginFailure::Login { target: resource.target.to_string(), source },
-    }
+    };
+    timeout(time_limit, attempts).await.unwrap_or(Err(LoginFailure::Timeout { target, after: time_limit }))
 }
 
 impl From<io::Error> for LoginFailure {

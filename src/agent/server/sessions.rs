@@ -1,7 +1,7 @@
 //! Serves what gateways request over the tunnels: sessions to targets, the control rpc, the echo.
 
 use std::{
-    fmt, io,
+    fmt,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -18,17 +18,17 @@ use tokio::{
     time::timeout,
 };
 use warren_core::{
-    config::{Database, Engine, Resource, ResourceKind},
+    config::{Database, Resource, ResourceKind},
     id::Name,
     state::Revision,
     trace::{TraceId, Tracer},
     view::GroupView,
 };
-use warren_protocols::{account::ServerError, http::Preface, mysql, sqlserver::Wish, target::TargetStream};
+use warren_protocols::{backend::CACHED_GREETING, backend_for, http::Preface};
 use warren_tunnel::{
     Incoming, OpenRequest, OpenResult, ResetReason, SessionKind, SessionStream,
     echo::serve_echo,
-    splice::{SpliceEnd, SpliceReport, splice, splice_stream},
+    splice::{SpliceEnd, SpliceReport, splice},
 };
 
 use crate::{
@@ -36,7 +36,7 @@ use crate::{
     cloud::causes,
     config::Live,
     control::Desk,
-    logins::{Greeted, LoginFailure, Logins, Reached},
+    logins::{LoginFailure, Logins, TargetLogin},
     metrics,
     proof::Proof,
     spans::{Dial, End, Followed},
@@ -253,34 +253,17 @@ impl Sessions {
         }
         let socket = dialled?;
         self.0.meters.dial.record(took);
-        let Some((resource, login)) =
-            resource.as_ref().and_then(Resource::database).map(|database| (database, &database.login))
-        else {
+        let Some(resource) = resource.as_ref().and_then(Resource::database) else {
             // The gateway has heard of a login that is not here any more, or not yet.
             return if request.preface == 0 { Ok((seat, Target::Socket(socket))) } else { Err(differs()) };
         };
         let preface = incoming.preface().await.map_err(|cut| busy(&cut.to_string()))?;
         let left = within.saturating_sub(begun.elapsed());
-        let reached = match resource.engine {
-            Engine::Mysql if *preface == *mysql::GREET => {
-                let greeted = self.0.logins.greet(socket, (resource, login), left).await;
-                greeted.map(|greeted| match greeted {
-                    Ok(greeted) => Target::Greeted(Box::new(greeted)),
-                    Err(error) => {
-                        let raw = mysql::write(0, &error.raw);
-                        Target::LoggedIn(Reached::Refused(ServerError { raw, ..error }))
-                    }
-                })
-            }
-            engine @ (Engine::Postgres | Engine::Sqlserver)
-                if *preface != *mysql::GREET && Wish::is_in(&preface) == (engine == Engine::Sqlserver) =>
-            {
-                let caller = (&*preface, &*request.caller_name);
-                self.0.logins.log_in(socket, (resource, login), caller, left).await.map(Target::LoggedIn)
-            }
-            _ => return Err(differs()),
-        };
-        reached.map(|reached| (seat, reached)).map_err(|failure| No::of(&name, &failure))
+        if !backend_for(resource.engine).accepts(&preface) {
+            return Err(differs());
+        }
+        let login = self.0.logins.log_in(socket, resource, &preface, &request.caller_name, left).await;
+        login.map(|login| (seat, Target::Login(Box::new(login)))).map_err(|failure| No::of(&name, &failure))
     }
 
     /// Handles a request for a database that names no authenticated caller. Never connects to the database.
@@ -289,13 +272,11 @@ impl Sessions {
             return Err(differs());
         }
         let preface = incoming.preface().await;
-        if !preface.is_ok_and(|preface| *preface == *mysql::CACHED_GREETING) {
+        if !preface.is_ok_and(|preface| *preface == *CACHED_GREETING) {
             let detail = "database sessions require an authenticated caller".to_owned();
             return Err(No { result: OpenResult::Denied, detail });
         }
-        let greeting = self.0.logins.greetings.get(&database.target).await;
-        let payload = greeting.map(|greeting| greeting.to_payload()).unwrap_or_default();
-        Ok(Target::Reply(mysql::write(0, &payload)))
+        Ok(Target::Reply(self.0.logins.greetings.get(&database.target).await.unwrap_or_default()))
     }
 
     /// For a request to an HTTP application.
@@ -368,9 +349,7 @@ impl Sessions {
 #[derive(Debug)]
 enum Target {
     Socket(TcpStream),
-    LoggedIn(Reached),
-    /// The caller's login is still to come.
-    Greeted(Box<Greeted>),
+    Login(Box<TargetLogin>),
     Application(Box<Exchange>),
     /// The agent answers by itself and ends the session.
     Reply(Bytes),
@@ -380,35 +359,20 @@ impl Target {
     async fn carry(self, mut session: SessionStream) -> SpliceReport {
         match self {
             Self::Socket(socket) => splice(session, socket, ResetReason::TargetReset).await,
-            Self::LoggedIn(Reached::LoggedIn { stream, told }) => {
-                // If this fails, so does what follows.
-                let _ = session.send_bytes(told).await;
-                join(session, stream).await
+            Self::Login(login) => {
+                let completed = Box::pin(login.complete(&mut session)).await;
+                match completed {
+                    Ok(Some(stream)) => stream.splice(session, ResetReason::TargetReset).await,
+                    Ok(None) => end(session).await,
+                    Err(error) => SpliceReport { end: SpliceEnd::Socket(error), ..end(session).await },
+                }
             }
-            Self::LoggedIn(Reached::Refused(error)) => {
-                let _ = session.send_bytes(error.raw.clone()).await;
-                end_refused(session, error.to_string()).await
-            }
-            Self::LoggedIn(Reached::Cancelled) => end(session).await,
-            Self::Greeted(greeted) => match Box::pin(greeted.finish(&mut session)).await {
-                Ok(Some(stream)) => join(session, stream).await,
-                Ok(None) => end(session).await,
-                Err(why) => end_refused(session, why).await,
-            },
             Self::Reply(reply) => {
                 let _ = session.send_bytes(reply).await;
                 end(session).await
             }
             Self::Application(exchange) => Box::pin(exchange.serve(session)).await,
         }
-    }
-}
-
-async fn join(session: SessionStream, stream: TargetStream) -> SpliceReport {
-    match stream {
-        TargetStream::Plain(socket) => splice(session, socket, ResetReason::TargetReset).await,
-        TargetStream::Tls(stream) => splice_stream(session, *stream, ResetReason::TargetReset).await,
-        TargetStream::Packets(stream) => splice_stream(session, *stream, ResetReason::TargetReset).await,
     }
 }
 
@@ -420,12 +384,6 @@ async fn end(session: SessionStream) -> SpliceReport {
     let rest = async { while let Ok(Some(_)) = session.recv_bytes().await {} };
     let _ = timeout(ANSWERED_WITHIN, rest).await;
     SpliceReport { to_socket: 0, from_socket: meter.sent(), end: SpliceEnd::Finished }
-}
-
-/// For a caller that has been told why there was no login.
-async fn end_refused(session: SessionStream, why: String) -> SpliceReport {
-    let refusal = io::Error::new(io::ErrorKind::ConnectionRefused, why);
-    SpliceReport { end: SpliceEnd::Socket(refusal), ..end(session).await }
 }
 
 /// One place of the sessions that may be open at once.

@@ -9,16 +9,7 @@
 //! The gateway checks the tokens of connected callers twice a second. When a token was deleted or replaced, or has expired, its
 //! sessions are cut. Every gateway does this for itself.
 
-use std::{
-    collections::BTreeMap,
-    hash::RandomState,
-    net::{IpAddr, SocketAddr},
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use axum::{
     body::Body,
@@ -26,19 +17,21 @@ use axum::{
 };
 use hyper::body::Incoming;
 use rustls::ServerConfig;
-use tokio::{sync::Semaphore, time::timeout};
+use tokio::{net::TcpStream, time::timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use warren_core::{domain::Domain, rate_limit::RateLimit};
-use warren_identity::{AccessKeys, CookieKey, access_key::access_key_of};
-use warren_net::{
-    admission::{Pool, Ticket},
-    limiter::KeyedLimiter,
+use warren_core::{
+    config::{Engine, Speaks},
+    domain::Domain,
 };
-use warren_store::{Store, clock::now_ms};
-use warren_tunnel::{Budget, Bundles, Config, Handle, Role, websocket::Side};
+use warren_identity::{AccessKeys, CookieKey};
+use warren_net::admission::{Pool, Ticket};
+use warren_protocols::frontend::ClientConnection;
+use warren_store::Store;
+use warren_tunnel::{Budget, Config};
 
-use crate::{dispatch::Dispatcher, ends, registry::Registry, requester::Requester, tokens::TokenLookup};
+use crate::{dispatch::Dispatcher, ends, registry::Registry, requester::Requester, sessions::Wanted};
 
+mod authn;
 mod connect;
 mod logins;
 mod names;
@@ -52,144 +45,166 @@ mod tunnel;
 mod web;
 mod who;
 
-use names::CallerTls;
+use authn::Authenticator;
+use logins::LoginServer;
 pub(crate) use names::Named;
-use passes::Passes;
+use places::ResourceResolver;
 use refused::Refused;
+use rejections::RejectionReporter;
+use tunnel::CallerTunnels;
+use web::HttpFrontend;
 use who::Who;
 
-/// Path where callers ask which resources they may use.
+/// The path at which callers list the resources that they may use.
 pub(crate) const ENDPOINTS_PATH: &str = "/endpoints";
-/// Tunnels of callers at once.
-const TUNNELS_MAX: usize = 10_000;
-/// Tunnels of one caller at once. A process has one.
-const TUNNELS_EACH_MAX: usize = 100;
-const CLOSE_WITHIN: Duration = Duration::from_secs(2);
+/// How long shutdown waits for the callers' tasks to end.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Lets callers in by their tokens. Cheap to clone.
+/// Routes each caller's connection to the component that serves it. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Callers {
-    shared: Arc<Shared>,
-}
-
-#[derive(Debug)]
-struct Shared {
-    store: Store,
-    registry: Registry,
-    dispatcher: Dispatcher,
-    passes: Passes,
-    /// For programs that sign, and send no token.
-    access_keys: AccessKeys,
-    cookie_key: CookieKey,
-    tokens: TokenLookup,
-    bundles: Bundles,
-    /// Random for each process, so that no caller can ask for another one's sessions.
-    keys: RandomState,
-    /// Grows from one start of the gateway to the next.
-    boot: u64,
-    connections: AtomicU64,
-    /// By connection, with the hash of the caller's token.
-    tunnels: Mutex<BTreeMap<u64, ([u8; 32], Handle)>>,
+    services: Services,
+    logins: Arc<LoginServer>,
+    http: Arc<HttpFrontend>,
+    tunnels: Arc<CallerTunnels>,
+    /// For TCP resources that are selected by SNI.
+    tcp_tls: Arc<ServerConfig>,
     /// Connections that have not authenticated yet, on all of the gateway's ports.
     unauthenticated: Pool,
-    greetings: logins::Greetings,
-    ahead: logins::Ahead,
-    answers: logins::Answers,
-    cancels: Mutex<RateLimit<IpAddr>>,
-    /// Connections to HTTP applications. One address gets four fifths of the places.
-    visitors: KeyedLimiter<IpAddr>,
-    kept: web::Kept,
-    /// `None` where nobody can log in.
-    tls: Option<CallerTls>,
-    domain: Option<Domain>,
+}
+
+/// The settings of [`Callers`].
+#[derive(Debug)]
+pub struct CallersConfig {
+    /// Derives S3 secret keys from token hashes.
+    pub access_keys: AccessKeys,
+    /// Encrypts browser session cookies.
+    pub cookie_key: CookieKey,
+    /// Must have no ALPN IDs and request no client certificates. Each protocol derives its own from it.
+    pub tls: Arc<ServerConfig>,
+    /// The protocol settings of caller tunnels.
+    pub tunnel: Config,
+    /// The memory that all caller tunnels share.
+    pub tunnel_budget: Budget,
+    /// The parent domain of the resources' host names.
+    pub domain: Option<Domain>,
+    /// Whether clients from a resource's allowed networks need no token at its host name.
+    pub trust_source_networks: bool,
     /// The port of the gateway's public URL, which a load balancer may map to the listening port.
-    public_port: Option<u16>,
-    /// Whether callers from a resource's networks need no token at its host name.
-    admits_networks: bool,
-    room: Arc<Semaphore>,
+    pub public_port: Option<u16>,
+    /// Limits the connections that have not authenticated yet.
+    pub unauthenticated: Pool,
+    /// Maximum number of preconnected sessions per caller and set of login parameters. 0 disables them.
+    pub max_preconnected: usize,
+}
+
+/// What the login server, the HTTP frontend and caller tunnels all depend on. Cheap to clone.
+#[derive(Debug, Clone)]
+struct Services {
+    authenticator: Arc<Authenticator>,
+    resolver: Arc<ResourceResolver>,
+    rejections: Arc<RejectionReporter>,
+    dispatcher: Dispatcher,
     tasks: TaskTracker,
     draining: CancellationToken,
 }
 
-/// The domain of resource host names, and whether callers from a resource's allowed networks need no token there.
-type HostNames = (Domain, bool);
-
 impl Callers {
-    /// `machine` and `budget` are for the callers' tunnels. `tls` is for logins. Resources have host names below `domain`, where
-    /// callers from their networks need no token if the flag beside it says so. After `draining`, no caller is let in.
+    /// Creates the components. After `draining` is canceled, new tunnels and `CONNECT` requests are rejected.
     pub fn new(
-        (store, access_keys, cookie_key): (Store, AccessKeys, CookieKey),
+        config: CallersConfig,
+        store: Store,
         registry: Registry,
         dispatcher: Dispatcher,
-        (machine, budget): (Config, Budget),
-        (tls, domain, public_port): (Option<Arc<ServerConfig>>, Option<HostNames>, Option<u16>),
-        unauthenticated: Pool,
         draining: CancellationToken,
     ) -> Self {
-        let (domain, admits_networks) =
-            domain.map_or((None, false), |(domain, admits)| (Some(domain), admits));
-        let shared = Shared {
-            tokens: TokenLookup::new(store.clone()),
-            store,
-            registry,
-            dispatcher,
-            passes: Passes::default(),
-            access_keys,
-            cookie_key,
-            bundles: Bundles::on(Side::Server, Role::Agent, machine, budget),
-            keys: RandomState::new(),
-            boot: now_ms(),
-            connections: AtomicU64::new(0),
-            tunnels: Mutex::default(),
-            greetings: logins::Greetings::default(),
-            ahead: logins::Ahead::default(),
-            answers: logins::Answers::default(),
-            cancels: Mutex::new(RateLimit::per_second(logins::CANCELS_PER_SECOND)),
-            // Unauthenticated connections hold these slots too, and must not use up those of valid callers.
-            visitors: KeyedLimiter::fair_share(web::VISITORS_MAX + unauthenticated.capacity(), 4),
-            unauthenticated,
-            kept: web::Kept::default(),
-            tls: tls.map(CallerTls::new),
-            domain,
-            public_port,
-            admits_networks,
-            room: Arc::new(Semaphore::new(TUNNELS_MAX)),
-            tasks: TaskTracker::new(),
-            draining,
-        };
-        Self { shared: Arc::new(shared) }
+        let authenticator = Arc::new(Authenticator::new(store, config.access_keys));
+        let resolver = Arc::new(ResourceResolver {
+            registry: registry.clone(),
+            dispatcher: dispatcher.clone(),
+            passes: authenticator.passes.clone(),
+            domain: config.domain,
+            trust_source_networks: config.trust_source_networks,
+        });
+        let rejections = Arc::new(RejectionReporter { registry, sessions: dispatcher.sessions().clone() });
+        let services =
+            Services { authenticator, resolver, rejections, dispatcher, tasks: TaskTracker::new(), draining };
+        let logins = Arc::new(LoginServer::new(services.clone(), &config.tls, config.max_preconnected));
+        let http = Arc::new(HttpFrontend::new(
+            services.clone(),
+            &config.tls,
+            config.cookie_key,
+            config.public_port,
+            config.unauthenticated.capacity(),
+        ));
+        let tunnels = Arc::new(CallerTunnels::new(
+            services.clone(),
+            logins.clone(),
+            http.clone(),
+            config.tunnel,
+            config.tunnel_budget,
+        ));
+        Self { services, logins, http, tunnels, tcp_tls: config.tls, unauthenticated: config.unauthenticated }
     }
 
     /// The pool of connections that have not authenticated yet.
     pub(crate) fn unauthenticated(&self) -> &Pool {
-        &self.shared.unauthenticated
+        &self.unauthenticated
     }
 
     /// Admits a connection that was just accepted. It holds the ticket until it authenticates or closes.
     pub(crate) fn admit(&self, from: SocketAddr) -> Ticket {
-        self.shared.unauthenticated.admit(from.ip())
+        self.unauthenticated.admit(from.ip())
     }
 
-    /// Keeps up to `each_max` sessions ready for a program that logs in again and again.
-    pub fn keep_ahead(&self, each_max: usize) {
-        self.shared.ahead.keep(each_max);
+    /// Returns the login protocol of a connection to the main port that starts with `first_byte`.
+    pub(crate) fn detect(&self, first_byte: u8) -> Option<Engine> {
+        self.logins.detect(first_byte)
+    }
+
+    /// Spawns a task to serve a connection to the main port whose protocol was [detected](Self::detect).
+    pub(crate) fn serve_detected(
+        &self,
+        socket: TcpStream,
+        from: SocketAddr,
+        protocol: Engine,
+        ticket: Ticket,
+    ) {
+        let client = ClientConnection::Tcp(socket);
+        self.services.tasks.spawn(self.logins.clone().serve(protocol, client, from, None, ticket));
+    }
+
+    /// Spawns a task to serve a connection to the port of a login or HTTP resource.
+    pub(crate) fn log_in(&self, socket: TcpStream, from: SocketAddr, wanted: Wanted, ticket: Ticket) {
+        let tasks = &self.services.tasks;
+        match self.services.dispatcher.speaks(&wanted) {
+            Some(Speaks::Login(protocol)) => {
+                let client = ClientConnection::Tcp(socket);
+                tasks.spawn(self.logins.clone().serve(protocol, client, from, Some(wanted), ticket));
+            }
+            Some(Speaks::Http) => {
+                tasks.spawn(self.http.clone().serve_port(socket, from, wanted, ticket));
+            }
+            // The resource has just been changed or deleted.
+            None => {}
+        }
     }
 
     /// Ends the sessions of callers whose tokens are no longer valid. Never ends by itself.
     pub async fn watch(&self) {
-        self.shared.passes.watch(&self.shared.store).await;
+        self.services.authenticator.run_revocation().await;
     }
 
     /// Takes no new sessions, and lets open ones end until `deadline`. Returns how many were cut.
     pub async fn drain(&self, deadline: Duration) -> usize {
-        ends::drain(&self.shared.bundles, &self.shared.handles(), deadline).await
+        self.tunnels.drain(deadline).await
     }
 
     /// Closes every tunnel, and waits briefly until the callers are notified.
     pub async fn close(&self) {
-        ends::close(&self.shared.handles());
-        self.shared.tasks.close();
-        drop(timeout(CLOSE_WITHIN, self.shared.tasks.wait()).await);
+        self.tunnels.close();
+        self.services.tasks.close();
+        drop(timeout(CLOSE_TIMEOUT, self.services.tasks.wait()).await);
     }
 
     /// Whether a request is a caller's. Requests of agents and gateways bring a certificate, and no token.
@@ -212,27 +227,33 @@ impl Callers {
         }
         let answered = match self.let_in(request.headers(), from).await {
             Ok(who) => match asks {
-                Asks::Session => self.shared.connect(request, who, from.address).await,
-                Asks::Tunnel => self.shared.clone().tunnel(request, who, from.address),
-                Asks::Ways => Ok(self.shared.ways(&who)),
+                Asks::Session => self.connect(request, who, from.address).await,
+                Asks::Tunnel => self.tunnels.accept(request, who, from.address),
+                Asks::Ways => Ok(self.endpoints_response(&who)),
             },
             Err(refused) => Err(refused),
         };
         answered.unwrap_or_else(|refused| {
             let host = request.uri().host().filter(|_| asks == Asks::Session);
-            let wanted = host.and_then(|host| self.shared.resource_named(host));
-            self.shared.report_http(&refused, from.address, wanted.as_ref());
+            let wanted = host.and_then(|host| self.services.resolver.resource_named(host));
+            self.services.rejections.report_http(&refused, from.address, wanted.as_ref());
             refused.into_response(matches!(asks, Asks::Session))
         })
     }
 
     async fn let_in(&self, headers: &HeaderMap, from: &Requester) -> Result<Who, Refused> {
-        if self.shared.draining.is_cancelled() {
+        if self.services.draining.is_cancelled() {
             return Err(Refused::Stopping);
         }
-        let who = self.shared.identify(headers).await?;
+        let who = self.services.authenticator.identify(headers).await?;
         from.standing.prove();
         Ok(who)
+    }
+
+    fn endpoints_response(&self, who: &Who) -> Response<Body> {
+        let mut response = Response::new(Body::from(self.services.resolver.endpoints_json(who) + "\n"));
+        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        response
     }
 }
 
@@ -242,35 +263,4 @@ pub(crate) enum Asks {
     Session,
     Tunnel,
     Ways,
-}
-
-impl Shared {
-    fn handles(&self) -> Vec<Handle> {
-        self.lock().values().map(|(_, handle)| handle.clone()).collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, ([u8; 32], Handle)>> {
-        self.tunnels.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn next_connection(&self) -> u64 {
-        self.connections.fetch_add(1, Relaxed) + 1
-    }
-
-    /// What the caller may use, as JSON.
-    fn told_ways(&self, who: &Who) -> String {
-        serde_json::json!({ "caller": &*who.name, "endpoints": self.ways_of(who) }).to_string()
-    }
-
-    /// The keys by which programs of S3 sign, as JSON.
-    fn told_keys(&self, who: &Who) -> String {
-        let (access, secret) = (access_key_of(&who.token_hash), self.access_keys.secret_of(&who.token_hash));
-        serde_json::json!({ "access_key": access, "secret_key": secret }).to_string()
-    }
-
-    fn ways(&self, who: &Who) -> Response<Body> {
-        let mut response = Response::new(Body::from(self.told_ways(who) + "\n"));
-        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        response
-    }
 }

@@ -296,7 +296,7 @@ impl Shared {
                     && shared.dispatcher.speaks(&wanted).is_some()
                     && shared.dispatcher.lets_in(&wanted, from.ip())
                 {
-                    return callers.log_in(socket, from, Some(wanted), callers.admit(from));
+                    return callers.log_in(socket, from, wanted, callers.admit(from));
                 }
                 shared.dispatcher.take(socket, from, wanted, meters.clone());
             };

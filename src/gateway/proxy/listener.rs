@@ -39,9 +39,9 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::Code;
 use tower::ServiceExt;
 use tracing::{debug, trace};
+use warren_core::config::Engine;
 use warren_identity::{GatewayIdentity, IdentityError, PeerIdentity, tls::failure_reason};
 use warren_net::{admission::Ticket, tls::TlsStream};
-use warren_protocols::sqlserver;
 use warren_tunnel::upgrade;
 
 use crate::{
@@ -145,7 +145,9 @@ impl Front {
         };
         let stream = match handshake {
             Ok(Ok(Greeted::Tls(stream))) => *stream,
-            Ok(Ok(Greeted::Login(socket))) => return self.callers.log_in(socket, from, None, ticket),
+            Ok(Ok(Greeted::Login(socket, protocol))) => {
+                return self.callers.serve_detected(socket, from, protocol, ticket);
+            }
             Ok(Ok(Greeted::Named(stream, named))) => {
                 return self.callers.take_named(*stream, from, named, ticket);
             }
@@ -164,8 +166,10 @@ impl Front {
 
     async fn greet(&self, socket: TcpStream, from: SocketAddr) -> io::Result<Greeted> {
         let mut first = [u8::MAX];
-        if socket.peek(&mut first).await? == 1 && matches!(first, [0 | sqlserver::FIRST_BYTE]) {
-            return Ok(Greeted::Login(socket));
+        if socket.peek(&mut first).await? == 1
+            && let Some(protocol) = self.callers.detect(first[0])
+        {
+            return Ok(Greeted::Login(socket, protocol));
         }
         if !self.callers.has_names() {
             return Ok(Greeted::Tls(Box::new(TlsStream::accept(self.tls.clone(), socket).await?)));
@@ -309,8 +313,8 @@ enum Greeted {
     Tls(Box<TlsStream>),
     /// A caller that asks for a resource by its host name.
     Named(Box<TlsStream>, Named),
-    /// A client of PostgreSQL. Its first packet begins with a length, and TLS never does with a zero.
-    Login(TcpStream),
+    /// A client of a login protocol that was detected by its first byte.
+    Login(TcpStream, Engine),
 }
 
 fn refuse(reason: Rejected, peer: &Peer) {

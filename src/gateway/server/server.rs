@@ -41,9 +41,8 @@ use warren_identity::{
     tls::{self, Faces},
 };
 use warren_net::admission::Pool;
-use warren_protocols::postgres;
 use warren_proxy::{
-    callers::Callers,
+    callers::{Callers, CallersConfig},
     dispatch::{DispatchLimits, Dispatcher, Stages},
     follow::Follower,
     ingress::{Ingress, IngressError, bind},
@@ -295,8 +294,7 @@ impl Certificates {
     fn new(config: &GatewayConfig, certificate: ServerCertificate) -> Result<Self, StartError> {
         let caller_certificate = config.caller_certificate.clone().map(CallerCertificate::open).transpose();
         let caller_certificate = caller_certificate.map_err(SetupError::from)?;
-        let login_tls =
-            tls::caller_server(faces(&certificate, caller_certificate.as_ref()), &[postgres::ALPN])?;
+        let login_tls = tls::caller_server(faces(&certificate, caller_certificate.as_ref()), &[])?;
         Ok(Self { certificate, caller_certificate, login_tls })
     }
 }
@@ -358,20 +356,25 @@ impl Parts {
             budget.clone(),
             tokens.drain.clone(),
         );
+        let callers_config = CallersConfig {
+            access_keys: foundation.tokens.access_keys(),
+            cookie_key: foundation.tokens.cookie_key(),
+            tls: login_tls,
+            tunnel: machine.clone(),
+            tunnel_budget: Budget::new(CALLERS_BUDGET),
+            domain: config.domain.clone(),
+            trust_source_networks: config.trust_source_networks,
+            public_port: config.public_url.as_ref().map(|url| url.port()),
+            unauthenticated: unauthenticated_pool(config.limits.unauthenticated_connections),
+            max_preconnected: config.limits.preconnect,
+        };
         let callers = Callers::new(
-            (foundation.store.clone(), foundation.tokens.access_keys(), foundation.tokens.cookie_key()),
+            callers_config,
+            foundation.store.clone(),
             registry.clone(),
             dispatcher.clone(),
-            (machine.clone(), Budget::new(CALLERS_BUDGET)),
-            (
-                Some(login_tls),
-                config.domain.clone().map(|domain| (domain, config.trust_source_networks)),
-                config.public_url.as_ref().map(|url| url.port()),
-            ),
-            unauthenticated_pool(config.limits.unauthenticated_connections),
             tokens.drain.clone(),
         );
-        callers.keep_ahead(config.limits.preconnect);
         let ingress = ingress.with_logins(callers.clone());
         let limits = TunnelLimits {
             gateway: foundation.gateway,

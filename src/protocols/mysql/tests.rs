@@ -6,7 +6,8 @@ use tokio::{
 use super::*;
 use crate::{
     account::{Account, Fault, LoginError, StrongOnly},
-    postgres::Refusal,
+    backend::TlsSettings,
+    rejection::{Rejection, RejectionKind},
 };
 
 /// As MariaDB 10.11 greets.
@@ -95,19 +96,18 @@ fn a_response_reads_back_what_it_shows() {
 /// Computed with Python's hashlib, by the descriptions of both ways.
 #[test]
 fn proofs_are_those_of_the_descriptions() {
-    let hex = |bytes: Vec<u8>| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     assert_eq!(
-        hex(proof::native(b"secret", b"12345678abcdefghijkl")),
+        hex::encode(proof::native(b"secret", b"12345678abcdefghijkl")),
         "4f1522d6eb54737eda413b3e219ca6caebe3df2c"
     );
     assert_eq!(
-        hex(proof::sha2(b"secret", b"12345678abcdefghijkl")),
+        hex::encode(proof::sha2(b"secret", b"12345678abcdefghijkl")),
         "7f7e3878fe488ed45081455d0d6e89e26d4ef86ef6c6aeed02397b6fe8ad5422"
     );
     // What the command line client of MariaDB 10.11.19 answered to this nonce.
     let nonce: Vec<u8> = (1..=32).collect();
     assert_eq!(
-        hex(proof::ed25519(b"only-the-site-knows-this", &nonce)),
+        hex::encode(proof::ed25519(b"only-the-site-knows-this", &nonce)),
         "518a6f0bc62075f36b8719ebdab78563dce01d6c64606ae7b33b2a6f7e1f5175\
          4a95157bf634acc397be0faf3398122656ecb0a45aa263339b3a9839ad7b1809"
     );
@@ -115,9 +115,12 @@ fn proofs_are_those_of_the_descriptions() {
 
 #[test]
 fn errors_have_a_state_only_after_the_greeting() {
-    let refusal = Refusal { detail: "session 7".into(), ..Refusal::new("28P01", "token is not known") };
-    assert_eq!(front::error_with(&refusal, true), b"\xff\x15\x04#28000token is not known (session 7)");
-    assert_eq!(front::error_with(&refusal, false), b"\xff\x15\x04token is not known (session 7)");
+    let refusal = Rejection {
+        detail: "session 7".into(),
+        ..Rejection::new(RejectionKind::InvalidToken, "token is not known")
+    };
+    assert_eq!(error::encode_rejection(&refusal), b"\xff\x15\x04#28000token is not known (session 7)");
+    assert_eq!(error::encode_greeting_error(&refusal), b"\xff\x15\x04token is not known (session 7)");
 }
 
 #[tokio::test]
@@ -153,7 +156,7 @@ async fn log_in_at(plugin: &'static str, then: &'static [u8]) -> Result<Vec<u8>,
         let (_, payload) = read(&mut socket, 1_000).await.unwrap();
         let response = Response::parse(&payload).unwrap();
         assert_eq!(response.plugin, plugin);
-        assert_eq!(response.proof, end::prove(plugin, b"secret", &greeting.nonce).unwrap());
+        assert_eq!(response.proof, backend::prove(plugin, b"secret", &greeting.nonce).unwrap());
         socket.write_all(&write(2, then)).await.unwrap();
         let mut rest = Vec::new();
         let _ = socket.read_to_end(&mut rest).await;
@@ -162,7 +165,7 @@ async fn log_in_at(plugin: &'static str, then: &'static [u8]) -> Result<Vec<u8>,
     let mut socket = TcpStream::connect(at).await.unwrap();
     let greeting = greeted(&mut socket).await?;
     let account = Account { user: "app", password: &StrongOnly, database: None, caller: "" };
-    let done = log_in(socket, &greeting, Response::of_probe(), account, ("db", None, false)).await;
+    let done = log_in(socket, &greeting, Response::of_probe(), account, "db", &TlsSettings::default()).await;
     let told = done.map(|(_, told)| told.to_vec());
     assert!(server.await.unwrap().is_empty(), "nothing in clear text without TLS");
     told

@@ -12,9 +12,6 @@ pub enum Answer {
     Refused(String),
 }
 
-/// The server lets nobody in since it is full.
-pub const TOO_MANY: &str = "53300";
-
 /// Returns the process ID and secret key from the `BackendKeyData` message among the server's first messages. A
 /// `CancelRequest` repeats these bytes after its length and request code.
 pub fn cancel_key(mut messages: &[u8]) -> Option<&[u8]> {

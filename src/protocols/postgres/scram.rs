@@ -10,7 +10,7 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
-use super::{FrontError, front::hear, message};
+use super::{FrontError, auth::hear, message};
 
 /// Callers that want SCRAM have this before their name, as the user.
 pub const SCRAM_USER: &str = "scram.";

@@ -2,6 +2,7 @@ use bytes::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
 use super::*;
+use crate::rejection::{Rejection, RejectionKind};
 
 fn packet(code: u32, rest: &[u8]) -> Vec<u8> {
     let length = u32::try_from(rest.len() + 8).unwrap();
@@ -68,13 +69,10 @@ async fn a_token_is_asked_for_as_a_password() {
     assert!(ask(b"p\x7f\xff\xff\xff").await.is_err());
 }
 
-#[tokio::test]
-async fn a_refusal_is_an_error_of_the_server_kind() {
-    let (mut near, mut far) = duplex(256);
-    let refusal = Refusal { detail: "session 7".into(), ..Refusal::new("28P01", "token is not\0 known") };
-    refuse(&mut far, &refusal).await.unwrap();
-    let mut told = Vec::new();
-    near.read_to_end(&mut told).await.unwrap();
+#[test]
+fn a_refusal_is_an_error_of_the_server_kind() {
+    let rejection = Rejection::new(RejectionKind::InvalidToken, "token is not\0 known");
+    let told = error::encode_rejection(&Rejection { detail: "session 7".into(), ..rejection });
     assert_eq!(told[0], b'E');
     assert_eq!(&told[5..], b"SFATAL\0VFATAL\0C28P01\0Mtoken is not known\0Dsession 7\0\0");
 }

@@ -11,6 +11,8 @@ use warren_net::tls::Judgement;
 
 use super::{
     answer::Answer,
+    error::encode_rejection,
+    handshake::secure,
     login::{Proof, VERSION_80},
     packet::{Message, wide},
     prelogin::Encryption,
@@ -19,8 +21,8 @@ use super::{
 };
 use crate::{
     account::{Account, Fault, LoginError},
-    postgres::Refusal,
-    target::TargetStream,
+    backend::Backend,
+    rejection::{Rejection, RejectionKind},
 };
 
 const ACCOUNT: Account<'static> =
@@ -125,7 +127,7 @@ fn noise(seed: &mut u64) -> u8 {
 async fn no_bytes_are_too_odd() {
     let good = login("wrn_token", [0xe0, 3, 0, 0x10], &[0x0a, 1, 0, 0, 0, 1, 0xff]);
     let prelogin = [&[0, 0, 11, 0, 6, 1, 0, 17, 0, 1, 255][..], &[11, 0, 0, 0, 0, 0, 1]].concat();
-    let answer = refusal::to_packets(&Refusal::new("28P01", "no"), true)[8..].to_vec();
+    let answer = encode_rejection(&Rejection::new(RejectionKind::InvalidToken, "no"), true)[8..].to_vec();
     let (mut seed, mut taken) = (7, 0);
     for _ in 0..20_000 {
         let mut bytes = [&good, &prelogin, &answer][usize::from(noise(&mut seed) % 3)].clone();
@@ -197,7 +199,11 @@ async fn a_wish_travels_as_a_preface_without_the_password() {
     let prelogin = Prelogin::parse(&[4, 0, 6, 0, 1, 255, 1]).unwrap();
     let login = Login::parse(&login("wrn_token", [0; 4], &[])).unwrap();
     let preface = Wish::new(prelogin, login).to_preface();
-    assert!(Wish::is_in(&preface) && !Wish::is_in(b"greet") && !holds(&preface, &wide("wrn")));
+    assert!(
+        SqlServerBackend.accepts(&preface)
+            && !SqlServerBackend.accepts(b"greet")
+            && !holds(&preface, &wide("wrn"))
+    );
     let read = Wish::from_preface(&preface).await.unwrap();
     assert_eq!(read.to_preface(), preface);
     assert!(Wish::from_preface(&[&preface[..], b"x"].concat()).await.is_none());
@@ -214,9 +220,12 @@ async fn the_agent_rejects_password_changes_and_oversized_fields() {
 
 #[test]
 fn an_answer_tells_who_is_in_and_why_not() {
-    let refusal = Refusal { detail: "session 7".into(), ..Refusal::new("28P01", "token is not known") };
+    let refusal = Rejection {
+        detail: "session 7".into(),
+        ..Rejection::new(RejectionKind::InvalidToken, "token is not known")
+    };
     for is_long in [true, false] {
-        let answer = Answer::parse(&refusal::to_packets(&refusal, is_long)[8..], is_long).unwrap();
+        let answer = Answer::parse(&encode_rejection(&refusal, is_long)[8..], is_long).unwrap();
         assert_eq!(answer.error, Some((18_456, "token is not known (session 7)".to_owned())));
         assert_eq!(answer.version_at, None);
     }
@@ -233,7 +242,7 @@ fn an_answer_tells_who_is_in_and_why_not() {
 async fn server(listener: TcpListener, tls: Arc<ServerConfig>, tokens: Vec<u8>) -> (TlsOf, Login) {
     let (mut socket, _) = listener.accept().await.unwrap();
     greet(&mut socket, Stand::Clear).await.unwrap();
-    let mut stream = secure(socket, tls, &Refusal::new("28000", "no")).await.unwrap();
+    let mut stream = secure(socket, tls).await.unwrap();
     let login = read_login(&mut stream).await.unwrap();
     stream.write_all(&packet::write(packet::ANSWER, &tokens)).await.unwrap();
     (stream, login)
@@ -254,8 +263,8 @@ async fn logged_in(tokens: Vec<u8>, version: u32) -> (Result<Reached, LoginError
     let mut login = Login::new("test");
     login.set_version(version);
     let wish = Wish::new(Prelogin::new(), login);
-    let place = ("db.corp", Some(&Judgement::Unjudged));
-    let log_in = log_in(socket, &wish, ACCOUNT, place, Way::Packets);
+    let verification = Judgement::Unjudged;
+    let log_in = log_in(socket, &wish, ACCOUNT, "db.corp", Some(&verification), Way::Packets);
     let (reached, (stream, login)) = tokio::join!(log_in, server(listener, tls(), tokens));
     (reached, stream, login)
 }
@@ -267,7 +276,7 @@ async fn an_agent_logs_in_and_its_packets_stay_whole() {
     assert_eq!((login.version(), &*login.take_password()), (0x7400_0004, "only-the-site"));
     let Ok(Reached::LoggedIn { mut stream, told }) = reached else { panic!("{reached:?}") };
     assert_eq!(told[12..16], VERSION_80.to_be_bytes(), "the version that the caller's driver expects");
-    assert!(matches!(stream, TargetStream::Packets(_)));
+    assert!(matches!(stream, tokio_util::either::Either::Right(_)));
 
     // Two packets in one write, and one in three.
     let packet = |length: u8, fill: u8| {

@@ -1,52 +1,48 @@
-//! Passwords that a server has refused a moment ago.
+//! Remembers passwords that a server has recently rejected.
 //!
-//! Servers lock an account after a few wrong passwords. Probes and callers would cause that within seconds, so a refused
-//! password rests, and a new one is tried at once.
+//! Servers lock an account after a few failed logins, which health checks and callers would cause within seconds.
+//! A rejected password is therefore not retried for a while. A new password is tried at once.
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use warren_protocols::account::ServerError;
 use warren_secrets::Secret;
 
-/// How long a refused password rests.
-const REST: Duration = Duration::from_secs(60);
+/// How long a rejected password is not retried.
+const RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// Cheap to clone. Holds one entry for each account at most.
-#[derive(Clone, Default)]
-pub(super) struct Refusals {
-    of: Arc<Mutex<BTreeMap<Account, Refused>>>,
+/// Holds at most one entry per account. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Refusals(Arc<Mutex<BTreeMap<AccountKey, RejectedPassword>>>);
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct AccountKey {
+    pub(super) target: String,
+    pub(super) user: String,
 }
 
-/// The target, and the user's name there.
-pub(super) type Account = (String, String);
-
-struct Refused {
+#[derive(Debug)]
+struct RejectedPassword {
     password: Secret,
     error: ServerError,
-    at: Instant,
+    rejected_at: Instant,
 }
 
 impl Refusals {
-    /// What the server said to this password, if it still rests.
-    pub(super) fn rests(&self, account: &Account, password: &Secret, now: Instant) -> Option<ServerError> {
-        let mut all = self.of.lock().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|_, refused| now.duration_since(refused.at) < REST);
-        all.get(account).filter(|refused| refused.password == *password).map(|refused| refused.error.clone())
+    /// Returns the server's error if it rejected this password less than [`RETRY_DELAY`] ago.
+    pub(super) fn get(&self, account: &AccountKey, password: &Secret, now: Instant) -> Option<ServerError> {
+        let mut entries = self.0.lock();
+        entries.retain(|_, entry| now.duration_since(entry.rejected_at) < RETRY_DELAY);
+        entries.get(account).filter(|entry| entry.password == *password).map(|entry| entry.error.clone())
     }
 
-    pub(super) fn note(&self, account: Account, password: Secret, error: ServerError, now: Instant) {
-        let refused = Refused { password, error, at: now };
-        self.of.lock().unwrap_or_else(PoisonError::into_inner).insert(account, refused);
-    }
-}
-
-impl std::fmt::Debug for Refusals {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Refusals").finish_non_exhaustive()
+    pub(super) fn record(&self, account: AccountKey, password: Secret, error: ServerError, now: Instant) {
+        self.0.lock().insert(account, RejectedPassword { password, error, rejected_at: now });
     }
 }
 
@@ -55,17 +51,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refused_password_rests_and_another_one_does_not() {
+    fn only_the_rejected_password_is_blocked_until_the_delay_expires() {
         let secret = Secret::for_test;
         let fault = warren_protocols::account::Fault::Password;
         let error =
             ServerError { fault, code: "28P01".into(), message: "no".into(), raw: bytes::Bytes::new() };
-        let (refusals, account) = (Refusals::default(), ("db:5432".to_owned(), "orders".to_owned()));
-        let now = Instant::now();
-        refusals.note(account.clone(), secret("old"), error.clone(), now);
-        assert_eq!(refusals.rests(&account, &secret("old"), now), Some(error));
-        assert_eq!(refusals.rests(&account, &secret("new"), now), None);
-        assert_eq!(refusals.rests(&("db:5433".into(), "orders".into()), &secret("old"), now), None);
-        assert_eq!(refusals.rests(&account, &secret("old"), now + REST), None);
+        let account = |target: &str| AccountKey { target: target.to_owned(), user: "orders".to_owned() };
+        let (rejected, now) = (Refusals::default(), Instant::now());
+        rejected.record(account("db:5432"), secret("old"), error.clone(), now);
+        assert_eq!(rejected.get(&account("db:5432"), &secret("old"), now), Some(error));
+        assert_eq!(rejected.get(&account("db:5432"), &secret("new"), now), None);
+        assert_eq!(rejected.get(&account("db:5433"), &secret("old"), now), None);
+        assert_eq!(rejected.get(&account("db:5432"), &secret("old"), now + RETRY_DELAY), None);
     }
 }

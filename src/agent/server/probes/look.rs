@@ -41,7 +41,7 @@ impl Looker {
         let applications = &self.applications;
         match &resource.kind {
             ResourceKind::Tcp(target) => Ok(self.targets.look(target, within).await?),
-            ResourceKind::Database(database) => self.logins.look(database, &database.login, within).await,
+            ResourceKind::Database(database) => self.logins.probe(database, within).await,
             ResourceKind::Http(target, http) => applications.look(target, http, within).await,
             ResourceKind::Folder(name) => {
                 applications.check_offer(Offer::Folder(name.as_str()), within).await

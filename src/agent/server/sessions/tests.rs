@@ -91,7 +91,7 @@ async fn bytes_reach_the_target_and_come_back() {
 #[tokio::test]
 async fn database_is_not_contacted_without_an_authenticated_caller() {
     use warren_core::{
-        config::{Login, SecretRef, TargetTls},
+        config::{Engine, Login, SecretRef, TargetTls},
         state::Level,
     };
 
@@ -120,9 +120,12 @@ async fn database_is_not_contacted_without_an_authenticated_caller() {
         answer.await.map(|()| session)
     };
     assert_eq!(refused(&agent, OpenRequest::resource("shop")).await.0, OpenResult::Unknown);
-    assert!(matches!(open(mysql::GREET).await, Err(OpenError::Answered { result: OpenResult::Denied, .. })));
-    let mut session = open(mysql::CACHED_GREETING).await.unwrap();
-    assert!(mysql::read(&mut session, 100).await.unwrap().1.is_empty(), "no health check has run");
+    assert!(matches!(
+        open(warren_protocols::mysql::GREET).await,
+        Err(OpenError::Answered { result: OpenResult::Denied, .. })
+    ));
+    let session = open(CACHED_GREETING).await.unwrap();
+    assert!(session.recv_bytes().await.unwrap().is_none(), "no health check has run");
     assert!(server.accept().now_or_never().is_none());
     agent.member.shutdown().await;
 }

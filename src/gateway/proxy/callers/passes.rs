@@ -3,16 +3,19 @@
 use std::{
     collections::BTreeMap,
     error::Error,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    net::SocketAddr,
+    sync::{Arc, Weak},
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 use warren_store::{Right, Store, clock::now_s};
 
-use super::{Who, who::Rights};
+use super::who::{Rights, Who};
+use crate::{dispatch::Calling, sessions::Wanted};
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Callers whose tokens have ended are listed for another day.
@@ -34,6 +37,21 @@ struct Inside {
 #[derive(Debug)]
 pub(super) struct Pass(CancellationToken);
 
+/// An authenticated caller that is authorized to use a resource.
+#[derive(Debug, Clone)]
+pub(super) struct ResourceAccess {
+    pub(super) who: Who,
+    pub(super) pass: Arc<Pass>,
+    pub(super) from: SocketAddr,
+    pub(super) wanted: Wanted,
+}
+
+impl ResourceAccess {
+    pub(super) fn calling(&self) -> Calling {
+        Calling { from: self.from, name: self.who.name.clone() }
+    }
+}
+
 impl Pass {
     /// Waits until the caller's sessions must end.
     pub(super) async fn ended(&self) {
@@ -47,7 +65,7 @@ impl Pass {
 
 impl Passes {
     pub(super) fn enter(&self, who: &Who) -> Arc<Pass> {
-        let mut inside = self.lock();
+        let mut inside = self.inside.lock();
         if let Some(pass) = inside.get(&who.token_hash).and_then(|inside| inside.pass.upgrade()) {
             return pass;
         }
@@ -57,7 +75,8 @@ impl Passes {
     }
 
     pub(super) fn who(&self, token_hash: &[u8; 32]) -> Option<Who> {
-        self.lock()
+        self.inside
+            .lock()
             .get(token_hash)
             .filter(|inside| inside.pass.strong_count() > 0)
             .map(|inside| inside.who.clone())
@@ -82,7 +101,7 @@ impl Passes {
     /// While the store does not answer, connected callers stay.
     async fn look(&self, store: &Store) {
         let hashes: Vec<_> = {
-            let mut inside = self.lock();
+            let mut inside = self.inside.lock();
             inside.retain(|_, inside| inside.pass.strong_count() > 0);
             inside.keys().copied().collect()
         };
@@ -116,7 +135,7 @@ impl Passes {
 
     /// Takes over what a caller may use. Returns whether it may no more use something that it could.
     fn may_less(&self, hash: &[u8; 32], now: &[Right]) -> bool {
-        let mut inside = self.lock();
+        let mut inside = self.inside.lock();
         let Some(Rights::Named(rights)) = inside.get_mut(hash).map(|inside| &mut inside.who.may) else {
             return false;
         };
@@ -132,16 +151,10 @@ impl Passes {
 
     /// Ends a caller's sessions.
     fn end(&self, hash: &[u8; 32], why: &str) {
-        {
-            let Some(Inside { who, pass }) = self.lock().remove(hash) else { return };
-            if let Some(pass) = pass.upgrade() {
-                info!(caller = &*who.name, "{why}");
-                pass.0.cancel();
-            }
+        let Some(Inside { who, pass }) = self.inside.lock().remove(hash) else { return };
+        if let Some(pass) = pass.upgrade() {
+            info!(caller = &*who.name, "{why}");
+            pass.0.cancel();
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<[u8; 32], Inside>> {
-        self.inside.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

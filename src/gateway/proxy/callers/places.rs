@@ -3,22 +3,40 @@
 //! A resource is named `GROUP/RESOURCE`, or `GROUP.RESOURCE` where a host name is expected. The address of
 //! its target works too: programs that know a server by that address need no other name.
 
-use std::net::IpAddr;
+use std::{net::IpAddr, sync::Arc};
 
 use serde::Serialize;
 use warren_core::{
-    config::Resource,
+    config::{Resource, Speaks},
+    domain::{Domain, HostLabel},
     id::{GroupId, Name},
 };
 
-use super::{Refused, Shared, Who, who::Rights};
-use crate::sessions::Wanted;
+use super::{
+    passes::Passes,
+    refused::Refused,
+    who::{Rights, Who},
+};
+use crate::{dispatch::Dispatcher, registry::Registry, sessions::Wanted};
+
+/// Resolves names and host names to resources, and checks callers' permissions.
+#[derive(Debug)]
+pub(super) struct ResourceResolver {
+    pub(super) registry: Registry,
+    pub(super) dispatcher: Dispatcher,
+    /// Has the current permissions of connected callers.
+    pub(super) passes: Arc<Passes>,
+    /// The parent domain of the resources' host names.
+    pub(super) domain: Option<Domain>,
+    /// Whether clients from a resource's allowed networks need no token at its host name.
+    pub(super) trust_source_networks: bool,
+}
 
 /// A resource that a caller may use.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq)]
 pub(super) struct Way {
     /// `GROUP/RESOURCE`.
-    pub(super) resource: String,
+    resource: String,
     /// The target's port, so that programs may use the port that they know.
     port: u16,
     /// The target is on the agent's own machine. On that machine `warren connect` must not listen on the
@@ -42,7 +60,7 @@ enum NameMatch {
     Short,
 }
 
-impl Shared {
+impl ResourceResolver {
     /// `port` is from a proxy request. It matters only when `text` is a target's address.
     pub(super) fn find(&self, who: &Who, text: &str, port: Option<u16>) -> Result<Wanted, Refused> {
         let text = text.trim_start_matches('/');
@@ -72,7 +90,7 @@ impl Shared {
     }
 
     /// Returns whether `text` is a full name, and the allowed resources of `groups` that it names most specifically.
-    pub(super) fn best_matches(
+    fn best_matches(
         &self,
         text: &str,
         groups: Vec<GroupId>,
@@ -89,16 +107,81 @@ impl Shared {
         (best != NameMatch::Short, found)
     }
 
+    /// Returns the caller's name and the resources that it may use, as JSON.
+    pub(super) fn endpoints_json(&self, who: &Who) -> String {
+        serde_json::json!({ "caller": &*who.name, "endpoints": self.ways_of(who) }).to_string()
+    }
+
     /// All usable resources, sorted.
     pub(super) fn ways_of(&self, who: &Who) -> Vec<Way> {
         self.resources_of(who, |_| true)
     }
 
-    /// Each resource that the caller may use, with its name.
-    pub(super) fn places_of(&self, who: &Who) -> Vec<(String, Wanted)> {
-        let ways = self.resources_of(who, |_| true).into_iter();
-        ways.map(|Way { resource, wanted: (group, name), .. }| (resource, Wanted { group, resource: name }))
-            .collect()
+    /// Returns the resource that has this host name.
+    pub(super) fn by_host(&self, host: &str) -> Option<Wanted> {
+        let (domain, host) = (self.domain.as_ref()?, host.to_ascii_lowercase());
+        let mut groups = self.registry.named().into_iter();
+        let (group, candidates) = match domain.parse_host(&host)? {
+            HostLabel::Readable { group, resource } => {
+                (groups.find(|id| *self.registry.label(*id) == *group)?, vec![resource])
+            }
+            HostLabel::Generated(group) => {
+                let group = groups.find(|id| *id == group)?;
+                (group, self.registry.entry(group).view()?.resources.keys().cloned().collect())
+            }
+        };
+        let label = self.registry.label(group);
+        let resource =
+            candidates.into_iter().find(|resource| domain.host(group, &label, resource) == host)?;
+        let wanted = Wanted { group, resource };
+        self.dispatcher.with_resource(&wanted, |_| ())?;
+        Some(wanted)
+    }
+
+    /// Returns whether `host` is directly below the resources' parent domain.
+    pub(super) fn is_in_domain(&self, host: &str) -> bool {
+        self.domain.as_ref().is_some_and(|domain| domain.before(host).is_some())
+    }
+
+    /// Returns whether a client at `from` may use the resource's host name without a token.
+    pub(super) fn trusts_source(&self, resource: &Resource, from: IpAddr) -> bool {
+        self.trust_source_networks && resource.name_lets_in(from)
+    }
+
+    /// The resource that a rejected caller named as `GROUP.RESOURCE` or `GROUP/RESOURCE`. Returns `None` if several
+    /// customers have such a group, because the record could then go to the wrong one.
+    pub(super) fn resource_named(&self, text: &str) -> Option<Wanted> {
+        let mut matches = self.best_matches(text, self.registry.named(), |_, _| true).1.into_iter();
+        let wanted = matches.next().map(|(group, resource)| Wanted { group, resource })?;
+        (matches.next().is_none() && self.dispatcher.with_resource(&wanted, |_| ()).is_some())
+            .then_some(wanted)
+    }
+
+    /// Returns the caller's only resource with this protocol. `requested` is for the error message.
+    pub(super) fn find_only_resource(
+        &self,
+        who: &Who,
+        protocol: Speaks,
+        requested: &str,
+    ) -> Result<Wanted, Refused> {
+        let mut candidates = self.resources_of(who, |resource| resource.speaks() == Some(protocol));
+        match candidates.len() {
+            0 => Err(Refused::NoRights { who: who.name.to_string(), wanted: requested.to_owned() }),
+            1 => {
+                let (group, resource) = candidates.remove(0).wanted;
+                Ok(Wanted { group, resource })
+            }
+            _ => {
+                let names: Vec<_> =
+                    candidates.iter().map(|candidate| candidate.resource.replace('/', ".")).collect();
+                Err(Refused::Database { all: names.join(", ") })
+            }
+        }
+    }
+
+    /// Returns `GROUP/RESOURCE`, preceded by the customer if the group has one.
+    pub(super) fn full_name(&self, wanted: &Wanted) -> String {
+        format!("{}/{}", self.registry.label(wanted.group), wanted.resource)
     }
 
     fn resources_of(&self, who: &Who, is_wanted: impl Fn(&Resource) -> bool) -> Vec<Way> {
@@ -131,7 +214,7 @@ impl Shared {
 
     /// Why the caller gets nothing of a resource that it may not use.
     pub(super) fn no_right(&self, who: &Who, wanted: &Wanted) -> Refused {
-        self.refusal(who, format!("{}/{}", self.registry.label(wanted.group), wanted.resource))
+        self.refusal(who, self.full_name(wanted))
     }
 
     fn refusal(&self, who: &Who, wanted: String) -> Refused {
@@ -154,16 +237,6 @@ impl Shared {
             Rights::Within(scope) => self.registry.is_within(*group, scope),
         });
         groups
-    }
-}
-
-impl Rights {
-    /// `group` must be one of the caller's groups.
-    fn covers(&self, group: GroupId, resource: &Name) -> bool {
-        match self {
-            Self::Named(rights) => rights.iter().any(|right| right.covers(group, resource)),
-            Self::Within(_) => true,
-        }
     }
 }
 

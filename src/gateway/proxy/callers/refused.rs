@@ -5,7 +5,10 @@ use axum::{
     http::{HeaderValue, Response, StatusCode, header},
 };
 use thiserror::Error;
-use warren_protocols::s3::SignatureError;
+use warren_protocols::{
+    rejection::{Rejection, RejectionKind},
+    s3::SignatureError,
+};
 use warren_store::StoreError;
 use warren_tunnel::upgrade::UpgradeError;
 
@@ -85,6 +88,20 @@ impl Refused {
             Self::Full => "tunnel_limit",
             Self::Store(_) => "store_unavailable",
             Self::Upgrade(_) => "invalid_upgrade",
+        }
+    }
+
+    /// Converts this error for a client of a login protocol.
+    pub(super) fn to_rejection(&self) -> Rejection {
+        let kind = match self {
+            Self::Full => RejectionKind::Overloaded,
+            Self::Stopping | Self::Store(_) => RejectionKind::Unavailable,
+            _ if self.status() == StatusCode::UNAUTHORIZED => RejectionKind::InvalidToken,
+            _ => RejectionKind::Forbidden,
+        };
+        match self {
+            Self::NoToken => Rejection::new(kind, "token required; use a caller token as the password"),
+            _ => Rejection::new(kind, self.to_string()),
         }
     }
 

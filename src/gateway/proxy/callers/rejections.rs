@@ -4,10 +4,20 @@ use std::{error::Error, net::SocketAddr};
 
 use warren_net::sampled;
 
-use super::{Refused, Shared};
-use crate::{metrics::refused_call, sessions::Wanted};
+use super::refused::Refused;
+use crate::{
+    metrics::refused_call,
+    registry::Registry,
+    sessions::{SessionLog, Wanted},
+};
 
-impl Shared {
+#[derive(Debug)]
+pub(super) struct RejectionReporter {
+    pub(super) registry: Registry,
+    pub(super) sessions: SessionLog,
+}
+
+impl RejectionReporter {
     /// Reports a rejected caller in the metrics, the log and the list of failed sessions.
     pub(super) fn report(&self, refused: &Refused, from: SocketAddr, wanted: Option<&Wanted>) {
         let reason = refused.reason();
@@ -22,7 +32,7 @@ impl Shared {
             "caller rejected"
         );
         if let Some(detail) = detail_of(refused) {
-            self.dispatcher.sessions().reject(wanted, from, reason, &detail);
+            self.sessions.reject(wanted, from, reason, &detail);
         }
     }
 
@@ -33,15 +43,6 @@ impl Shared {
             Refused::NoToken => refused_call(refused.reason()),
             _ => self.report(refused, from, wanted),
         }
-    }
-
-    /// The resource that a rejected caller named as `GROUP.RESOURCE` or `GROUP/RESOURCE`. Returns `None` if several
-    /// customers have such a group, because the record could then go to the wrong one.
-    pub(super) fn resource_named(&self, text: &str) -> Option<Wanted> {
-        let mut matches = self.best_matches(text, self.registry.named(), |_, _| true).1.into_iter();
-        let wanted = matches.next().map(|(group, resource)| Wanted { group, resource })?;
-        (matches.next().is_none() && self.dispatcher.with_resource(&wanted, |_| ()).is_some())
-            .then_some(wanted)
     }
 }
 

@@ -14,7 +14,13 @@ use crate::{
 
 const RESOURCES: usize = 50;
 
-async fn callers(folder: &tempfile::TempDir) -> Callers {
+struct Fixture {
+    store: Store,
+    authenticator: Authenticator,
+    resolver: ResourceResolver,
+}
+
+async fn fixture(folder: &tempfile::TempDir) -> Fixture {
     let (registry, store) = (Registry::default(), store(folder).await);
     let record = store.groups().get(group()).await.unwrap().unwrap();
     registry.name_group(&record);
@@ -30,20 +36,14 @@ async fn callers(folder: &tempfile::TempDir) -> Callers {
         DispatchLimits::default(),
         Default::default(),
     );
-    let tunnels = (Config::default(), Budget::new(1 << 20));
-    let key = TokenKey::generate().unwrap();
-    Callers::new(
-        (store, key.access_keys(), key.cookie_key()),
-        registry,
-        dispatcher,
-        tunnels,
-        (None, None, None),
-        Pool::new(9),
-        CancellationToken::new(),
-    )
+    let authenticator = Authenticator::new(store.clone(), TokenKey::generate().unwrap().access_keys());
+    let passes = authenticator.passes.clone();
+    let resolver =
+        ResourceResolver { registry, dispatcher, passes, domain: None, trust_source_networks: false };
+    Fixture { store, authenticator, resolver }
 }
 
-async fn enter(callers: &Callers, number: u64, allow: Vec<Right>, expires_s: Option<u64>) -> HeaderMap {
+async fn enter(fixture: &Fixture, number: u64, allow: Vec<Right>, expires_s: Option<u64>) -> HeaderMap {
     let token = secret::new_secret();
     let caller = CallerRecord {
         id: CallerId::from_random(number),
@@ -56,7 +56,7 @@ async fn enter(callers: &Callers, number: u64, allow: Vec<Right>, expires_s: Opt
         expires_s,
         creator: None,
     };
-    callers.shared.store.callers().create(&caller).await.unwrap();
+    fixture.store.callers().create(&caller).await.unwrap();
     bearer(&token)
 }
 
@@ -68,7 +68,7 @@ fn bearer(token: &str) -> HeaderMap {
 #[tokio::test]
 async fn each_caller_finds_what_it_may_use_and_nothing_else() {
     let folder = tempfile::tempdir().unwrap();
-    let callers = callers(&folder).await;
+    let fixture = fixture(&folder).await;
     let mut random = StdRng::seed_from_u64(7);
     for number in 1..=20 {
         let own: BTreeSet<usize> = (0..RESOURCES).filter(|_| random.random_ratio(1, 4)).collect();
@@ -78,20 +78,20 @@ async fn each_caller_finds_what_it_may_use_and_nothing_else() {
             .collect();
         // A right for another group is worth nothing here.
         allow.push(Right { group: GroupId::from_random(99), resource: None });
-        let headers = enter(&callers, number, allow, None).await;
-        let who = callers.shared.identify(&headers).await.unwrap();
-        assert_eq!(callers.shared.ways_of(&who).len(), own.len());
+        let headers = enter(&fixture, number, allow, None).await;
+        let who = fixture.authenticator.identify(&headers).await.unwrap();
+        assert_eq!(fixture.resolver.ways_of(&who).len(), own.len());
         for resource in 0..RESOURCES {
             for text in
                 [format!("site/r{resource}"), format!("site.r{resource}"), format!("{}/r{resource}", group())]
             {
-                let found = callers.shared.find(&who, &text, Some(443)).map(|wanted| wanted.resource);
+                let found = fixture.resolver.find(&who, &text, Some(443)).map(|wanted| wanted.resource);
                 let right: Option<Name> = own.contains(&resource).then(|| name(&format!("r{resource}")));
                 assert_eq!(found.ok(), right, "{text}");
             }
         }
         // All resources have one target, so its address is ambiguous.
-        let shared = callers.shared.find(&who, "db.corp", Some(5432)).unwrap_err();
+        let shared = fixture.resolver.find(&who, "db.corp", Some(5432)).unwrap_err();
         assert!(matches!(shared, Refused::Ambiguous { .. }), "{shared}");
     }
 }
@@ -99,16 +99,16 @@ async fn each_caller_finds_what_it_may_use_and_nothing_else() {
 #[tokio::test]
 async fn wrong_and_expired_tokens_never_lock_out_a_valid_one() {
     let folder = tempfile::tempdir().unwrap();
-    let callers = callers(&folder).await;
+    let fixture = fixture(&folder).await;
     let all = || vec![Right { group: group(), resource: None }];
-    let expired = enter(&callers, 1, all(), Some(now_s() - 1)).await;
-    assert!(matches!(callers.shared.identify(&HeaderMap::new()).await, Err(Refused::NoToken)));
+    let expired = enter(&fixture, 1, all(), Some(now_s() - 1)).await;
+    assert!(matches!(fixture.authenticator.identify(&HeaderMap::new()).await, Err(Refused::NoToken)));
     let attempts = (0..200).map(|_| async {
         let wrong = bearer(&secret::new_secret());
-        assert!(matches!(callers.shared.identify(&wrong).await, Err(Refused::UnknownToken)));
-        assert!(matches!(callers.shared.identify(&expired).await, Err(Refused::Ended { .. })));
+        assert!(matches!(fixture.authenticator.identify(&wrong).await, Err(Refused::UnknownToken)));
+        assert!(matches!(fixture.authenticator.identify(&expired).await, Err(Refused::Ended { .. })));
     });
     futures_util::future::join_all(attempts).await;
-    let valid = enter(&callers, 2, all(), None).await;
-    assert!(callers.shared.identify(&valid).await.is_ok());
+    let valid = enter(&fixture, 2, all(), None).await;
+    assert!(fixture.authenticator.identify(&valid).await.is_ok());
 }

@@ -10,7 +10,7 @@
 use std::{
     convert::Infallible,
     error::Error,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     pin::pin,
     sync::{
         Arc, Mutex, PoisonError,
@@ -29,6 +29,7 @@ use hyper_util::{
     rt::{TokioExecutor, TokioIo, TokioTimer},
     server::conn::auto,
 };
+use rustls::ServerConfig;
 use tokio::{
     net::TcpStream,
     time::{sleep, timeout},
@@ -39,14 +40,15 @@ use warren_core::{
     admission::source_of,
     config::{Resource, ResourceKind},
 };
-use warren_identity::secret;
-use warren_net::{admission::Ticket, tls::TlsStream};
+use warren_identity::{CookieKey, secret, tls};
+use warren_net::{admission::Ticket, limiter::KeyedLimiter, tls::TlsStream};
 use warren_protocols::{
-    http::{Credential, Faces, Origin, is_refused_method, sandbox_response},
+    frontend::TLS_HANDSHAKE,
+    http::{ALPN, Credential, Faces, Origin, is_refused_method, sandbox_response},
     s3::is_signed,
 };
 
-use super::{Named, Refused, Shared, Who, logins::TLS_RECORD, passes::Pass};
+use super::{Refused, Services, Who, passes::Pass};
 use crate::{dispatch::DENIED, ends, metrics::refused_call, sessions::Wanted};
 
 mod browser;
@@ -61,12 +63,12 @@ mod token;
 mod upload;
 
 use door::{Door, Leaves};
-pub(super) use kept::Kept;
+use kept::Kept;
 use token::Shown;
 use upload::Upload;
 
 /// Connections at once.
-pub(super) const VISITORS_MAX: usize = 50_000;
+const VISITORS_MAX: usize = 50_000;
 /// A TLS handshake must be done within this time.
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
 /// A caller is cut off after this time unless one of its requests was let in.
@@ -82,9 +84,22 @@ const PING_WITHIN: Duration = Duration::from_secs(20);
 const HEAD_BYTES_MAX: usize = 64 << 10;
 const REQUESTS_AT_ONCE_MAX: u32 = 128;
 
+/// Serves the connections of HTTP resources, folders and commands.
+#[derive(Debug)]
+pub(super) struct HttpFrontend {
+    services: Services,
+    tls: Arc<ServerConfig>,
+    cookie_key: CookieKey,
+    /// The port of the gateway's public URL.
+    public_port: Option<u16>,
+    /// Limits connections. One source address can take at most four fifths of the permits.
+    visitors: KeyedLimiter<IpAddr>,
+    kept: Kept,
+}
+
 /// One connection of a caller.
-pub(super) struct Visit {
-    shared: Arc<Shared>,
+struct Visit {
+    frontend: Arc<HttpFrontend>,
     wanted: Wanted,
     from: SocketAddr,
     is_tls: bool,
@@ -128,11 +143,35 @@ enum Proof<'a> {
     Signed([u8; 32]),
 }
 
-impl Shared {
+impl HttpFrontend {
+    pub(super) fn new(
+        services: Services,
+        base_tls: &ServerConfig,
+        cookie_key: CookieKey,
+        public_port: Option<u16>,
+        max_unauthenticated: usize,
+    ) -> Self {
+        // Unauthenticated connections hold these permits too, and must not use up those of valid callers.
+        let visitors = KeyedLimiter::fair_share(VISITORS_MAX + max_unauthenticated, 4);
+        Self {
+            services,
+            tls: tls::resumable(base_tls, &ALPN),
+            cookie_key,
+            public_port,
+            visitors,
+            kept: Kept::default(),
+        }
+    }
+
+    pub(super) fn tls_config(&self) -> Arc<ServerConfig> {
+        self.tls.clone()
+    }
+
     /// Takes a caller at the port of an application.
-    pub(super) async fn serve_web(
+    pub(super) async fn serve_port(
         self: Arc<Self>,
-        (socket, from): (TcpStream, SocketAddr),
+        socket: TcpStream,
+        from: SocketAddr,
         wanted: Wanted,
         mut ticket: Ticket,
     ) {
@@ -146,7 +185,7 @@ impl Shared {
         };
         let visit = |is_tls| Visit {
             ports: vec![local.port()],
-            shares_host_with_customers: self.registry.has_multiple_customers(),
+            shares_host_with_customers: self.services.resolver.registry.has_multiple_customers(),
             ..Visit::new(&self, wanted, from, is_tls, None)
         };
         match greeted {
@@ -168,18 +207,20 @@ impl Shared {
     }
 
     /// Takes a caller that came by the application's host name.
-    pub(super) async fn serve_web_by_name(
+    pub(super) async fn serve_sni(
         self: Arc<Self>,
-        (stream, from): (TlsStream, SocketAddr),
-        named: Named,
+        stream: TlsStream,
+        from: SocketAddr,
+        host: String,
+        wanted: Wanted,
         ticket: Ticket,
     ) {
         let Ok(stays) = self.visitors.try_acquire(source_of(from.ip())) else {
             return refused_call("http_connection_limit");
         };
         limit_unsent(stream.socket());
-        let mut visit = Visit::new(&self, named.wanted, from, true, None);
-        visit.name = Some(named.host);
+        let mut visit = Visit::new(&self, wanted, from, true, None);
+        visit.name = Some(host);
         let Ok(local) = stream.socket().local_addr() else { return refused_call("handshake_failed") };
         visit.ports = std::iter::once(local.port()).chain(self.public_port).collect();
         Arc::new(visit).serve(Door::new(stream, Bytes::new()), Some(ticket)).await;
@@ -190,12 +231,10 @@ impl Shared {
         limit_unsent(&socket);
         let mut first = [0];
         socket.peek(&mut first).await?;
-        match &self.tls {
-            Some(tls) if first == [TLS_RECORD] => {
-                Ok(Greeted::Tls(Box::new(TlsStream::accept(tls.web.clone(), socket).await?)))
-            }
-            _ => Ok(Greeted::Plain(socket)),
+        if first == [TLS_HANDSHAKE] {
+            return Ok(Greeted::Tls(Box::new(TlsStream::accept(self.tls_config(), socket).await?)));
         }
+        Ok(Greeted::Plain(socket))
     }
 }
 
@@ -216,17 +255,17 @@ enum Greeted {
 
 impl Visit {
     /// `known` is for a caller that has shown its token already.
-    pub(super) fn new(
-        shared: &Arc<Shared>,
+    fn new(
+        frontend: &Arc<HttpFrontend>,
         wanted: Wanted,
         from: SocketAddr,
         is_tls: bool,
         known: Option<Known>,
     ) -> Self {
-        let (shared, is_known, last) = (shared.clone(), known.is_some(), Mutex::new(known));
+        let (frontend, is_known, last) = (frontend.clone(), known.is_some(), Mutex::new(known));
         let (welcome, busy) = (CancellationToken::new(), Arc::default());
         Self {
-            shared,
+            frontend,
             wanted,
             from,
             is_tls,
@@ -239,6 +278,10 @@ impl Visit {
             busy,
             asked: AtomicU64::new(0),
         }
+    }
+
+    fn services(&self) -> &Services {
+        &self.frontend.services
     }
 
     /// Answers requests until the caller leaves. `ticket` is held until the first request is accepted.
@@ -303,7 +346,7 @@ impl Visit {
             }
         };
         tokio::select! {
-            () = self.shared.draining.cancelled() => {}
+            () = self.services().draining.cancelled() => {}
             () = idle => {}
         }
     }
@@ -335,7 +378,8 @@ impl Visit {
         let shown = Shown::take(request.headers_mut());
         let host = host_of(&request);
         let origin = Origin::new(self.is_tls, &host);
-        let aim = self.shared.dispatcher.with_resource(&self.wanted, |resource| self.aim(resource, &origin));
+        let aim =
+            self.services().dispatcher.with_resource(&self.wanted, |resource| self.aim(resource, &origin));
         let Some(Some(aim)) = aim else {
             return ends::refused(
                 StatusCode::BAD_GATEWAY,
@@ -356,8 +400,13 @@ impl Visit {
         }
         // The resource may have been changed since the caller connected.
         let is_at_port = !self.is_known && self.name.is_none();
-        if is_at_port && !self.shared.dispatcher.lets_in(&self.wanted, self.from.ip()) {
-            self.shared.dispatcher.sessions().reject(Some(&self.wanted), self.from, "caller_denied", DENIED);
+        if is_at_port && !self.services().dispatcher.lets_in(&self.wanted, self.from.ip()) {
+            self.services().dispatcher.sessions().reject(
+                Some(&self.wanted),
+                self.from,
+                "caller_denied",
+                DENIED,
+            );
             return ends::refused(StatusCode::FORBIDDEN, "caller_denied", DENIED);
         }
         if self.is_known && !aim.is_own_host {
@@ -402,7 +451,7 @@ impl Visit {
         let known = match known {
             Ok(known) => known,
             Err(refused) => {
-                self.shared.report_http(&refused, self.from, Some(&self.wanted));
+                self.services().rejections.report_http(&refused, self.from, Some(&self.wanted));
                 return refused.into_response(false);
             }
         };
@@ -445,12 +494,12 @@ impl Visit {
             ResourceKind::Tcp(_) | ResourceKind::Database(_) => return None,
         };
         let faces = faces.with_cookie_scope(self.cookie_scope(origin));
-        let label = self.shared.registry.label(self.wanted.group);
+        let label = self.services().resolver.registry.label(self.wanted.group);
         let full_name = format!("{}.{}", label.replace('/', "."), self.wanted.resource);
         let name = format!("{}.{}", label.rsplit('/').next().unwrap_or_default(), self.wanted.resource);
         let is_own_host =
             faces.is_own_host(&[&name, &full_name, resource.target().map_or(&name, |target| target.host())]);
-        let is_welcome = self.shared.admits_networks && resource.name_lets_in(self.from.ip());
+        let is_welcome = self.services().resolver.trusts_source(resource, self.from.ip());
         let is_stranger = self.name.is_some() && !is_welcome;
         let is_folder = matches!(resource.kind, ResourceKind::Folder(_));
         let has_commands = matches!(resource.kind, ResourceKind::Commands(_));
@@ -481,13 +530,13 @@ impl Visit {
             return Ok(Some(known));
         }
         let who = match proof {
-            Some(Proof::Token(token)) => self.shared.identify_token(token).await?,
-            _ => self.shared.identify_signer(hash).await?,
+            Some(Proof::Token(token)) => self.services().authenticator.identify_token(token).await?,
+            _ => self.services().authenticator.identify_signer(hash).await?,
         };
-        if !self.shared.covers(&who, &self.wanted) {
-            return Err(self.shared.no_right(&who, &self.wanted));
+        if !self.services().resolver.covers(&who, &self.wanted) {
+            return Err(self.services().resolver.no_right(&who, &self.wanted));
         }
-        let known = (who.clone(), self.shared.passes.enter(&who));
+        let known = (who.clone(), self.services().authenticator.passes.enter(&who));
         *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some(known.clone());
         Ok(Some(known))
     }

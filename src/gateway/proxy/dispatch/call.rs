@@ -10,12 +10,11 @@ use bytes::Bytes;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tracing::debug;
 use warren_core::{id::AgentId, state::Revision, trace::TraceId};
-use warren_net::tls::OverSocket;
-use warren_protocols::mysql;
+use warren_protocols::{backend, stream::ProxyStream};
 use warren_tunnel::{
     Incoming, ResetReason, SessionStream,
     relay::{RelayEnd, relay},
-    splice::{SpliceEnd, splice_stream},
+    splice::SpliceEnd,
 };
 
 use super::{
@@ -25,7 +24,7 @@ use super::{
 use crate::sessions::{Entry, Failure, Outcome, Wanted};
 
 const CANCEL_WITHIN: Duration = Duration::from_secs(1);
-static CACHED_GREETING: Bytes = Bytes::from_static(mysql::CACHED_GREETING);
+static CACHED_GREETING: Bytes = Bytes::from_static(backend::CACHED_GREETING);
 /// Why a session of a caller without a valid token is cut.
 pub(crate) const GONE: &str = "the caller's token is no longer valid";
 
@@ -48,7 +47,7 @@ pub(crate) enum Kind {
     Request { preface: Bytes, may_repeat: bool },
     /// A login whose caller has not come yet. Failures are held against nobody.
     Ahead(Bytes),
-    /// A request for the MySQL greeting in an agent's cache. It reaches no target and is not listed.
+    /// A request for the server greeting in an agent's cache. It reaches no target and is not listed.
     CachedGreeting,
 }
 
@@ -234,14 +233,14 @@ impl Shared {
 impl Call {
     /// Carries the caller's stream until both sides are done, or until `ended` resolves. `early` holds bytes that
     /// were already read from the stream.
-    pub(crate) async fn join(self, stream: impl OverSocket, early: Bytes, ended: impl Future<Output = ()>) {
+    pub(crate) async fn join(self, stream: ProxyStream, early: Bytes, ended: impl Future<Output = ()>) {
         let Self { carried: Carried { session, held }, entry, .. } = self;
         if !early.is_empty() {
             // If this fails, so does what follows.
             let _ = session.send_bytes(early).await;
         }
         let (outcome, detail) = tokio::select! {
-            report = splice_stream(session, stream, ResetReason::CallerGone) => match report.end {
+            report = stream.splice(session, ResetReason::CallerGone) => match report.end {
                 SpliceEnd::Finished => (Outcome::Closed, String::new()),
                 SpliceEnd::Session(cut) => (Outcome::Cut(cut.reason), cut.detail),
                 SpliceEnd::Socket(error) => (Outcome::Cut(ResetReason::CallerGone), error.to_string()),

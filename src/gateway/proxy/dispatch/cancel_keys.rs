@@ -38,7 +38,7 @@ const MESSAGE_MAX: u64 = 1_024;
 pub(crate) struct CancelTarget {
     pub(crate) wanted: Wanted,
     pub(crate) caller: Arc<str>,
-    /// The server's connection ID for MySQL, and 0 for PostgreSQL.
+    /// The server's connection ID if the key is an alias for it, and otherwise 0.
     pub(crate) connection_id: u32,
 }
 

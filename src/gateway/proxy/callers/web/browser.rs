@@ -42,12 +42,12 @@ impl Visit {
     /// Refuses a request that reached this resource's port under another resource's host name. The gateway's certificate is valid
     /// for that name on every port, and browsers would send that resource's cookies.
     pub(super) fn refuse_foreign_host(&self, origin: &Origin) -> Option<Response<Body>> {
-        let (domain, host) = (self.shared.domain.as_ref()?, origin.host());
+        let (domain, host) = (self.services().resolver.domain.as_ref()?, origin.host());
         if self.name.is_some() || !domain.is_reserved(host) {
             return None;
         }
         let group = self.wanted.group;
-        let own = domain.host(group, &self.shared.registry.label(group), &self.wanted.resource);
+        let own = domain.host(group, &self.services().resolver.registry.label(group), &self.wanted.resource);
         let text = "this hostname does not belong to the resource on this port";
         (host != own).then(|| self.refuse(StatusCode::MISDIRECTED_REQUEST, "host_mismatch", text))
     }
@@ -81,7 +81,7 @@ impl Visit {
         let value = cookies.find_map(|cookie| {
             cookie.trim_ascii().strip_prefix(SESSION_COOKIE.as_bytes())?.strip_prefix(b"=")
         })?;
-        self.shared.cookie_key.open(str::from_utf8(value).ok()?, &self.audience(origin), now_s())
+        self.frontend.cookie_key.open(str::from_utf8(value).ok()?, &self.audience(origin), now_s())
     }
 
     /// Returns a `Set-Cookie` value for a caller that sent its token with Basic authentication, unless `current` is still fresh.
@@ -101,7 +101,7 @@ impl Visit {
             return None;
         }
         let session = BrowserSession { token_hash, expires_s: now_s + SESSION_LIFETIME_S };
-        let value = self.shared.cookie_key.seal(&session, &self.audience(origin))?;
+        let value = self.frontend.cookie_key.seal(&session, &self.audience(origin))?;
         format!("{SESSION_COOKIE}={value}; Path=/; Secure; HttpOnly; SameSite=Lax").parse().ok()
     }
 
@@ -119,7 +119,7 @@ impl Visit {
     pub(super) fn refuse(&self, status: StatusCode, reason: &'static str, text: &str) -> Response<Body> {
         refused_call(reason);
         sampled!(info, remote_addr = %self.from, resource = self.wanted.resource.as_str(), reason, "request rejected");
-        self.shared.dispatcher.sessions().reject(Some(&self.wanted), self.from, reason, text);
+        self.services().dispatcher.sessions().reject(Some(&self.wanted), self.from, reason, text);
         ends::refused(status, reason, text)
     }
 }

@@ -113,7 +113,7 @@ impl Visit {
         let body = match (application, reply) {
             (Some(application), reply) => {
                 let busy = self.busy.clone();
-                self.shared.tasks.spawn(async move {
+                self.services().tasks.spawn(async move {
                     join(upgrading, application, (lent, said), pass).await;
                     // The client hands the connection over.
                     drop((reply, busy));
@@ -142,7 +142,7 @@ impl Visit {
         calling: &Calling,
         preface: Preface,
     ) -> Result<Answered, Failed> {
-        if preface.may_repeat && !preface.is_http2 && self.shared.kept.has(&self.wanted) {
+        if preface.may_repeat && !preface.is_http2 && self.frontend.kept.has(&self.wanted) {
             let request = Request::from_parts(head.clone(), Body::empty());
             // A session that waited may have ended meanwhile. Then the request gets one of its own.
             if let Some(answered) = self.send_on_kept(request, calling).await {
@@ -166,11 +166,11 @@ impl Visit {
     /// Sends the request over a session that is open already. `None` if there is none on the right member, or it was lost.
     async fn send_on_kept(&self, request: Request<Body>, calling: &Calling) -> Option<Answered> {
         let take = |on| {
-            let session = self.shared.kept.take(&self.wanted, on)?;
+            let session = self.frontend.kept.take(&self.wanted, on)?;
             let carriage = session.carriage.clone();
             Some((session, carriage))
         };
-        let (mut session, lent) = self.shared.dispatcher.carry_on(&self.wanted, calling, take)?;
+        let (mut session, lent) = self.services().dispatcher.carry_on(&self.wanted, calling, take)?;
         lent.asks_for(asked(request.method(), request.uri()));
         let answered = async {
             session.sender.ready().await?;
@@ -201,7 +201,8 @@ impl Visit {
             preface: Bytes::copy_from_slice(&preface.to_bytes()),
             may_repeat: preface.may_repeat,
         };
-        let opened = self.shared.dispatcher.request(&leg, self.wanted.clone(), calling.clone(), kind).await;
+        let opened =
+            self.services().dispatcher.request(&leg, self.wanted.clone(), calling.clone(), kind).await;
         let lent = opened.map_err(Failed::NotOpened)?;
         lent.asks_for(said);
         drop(leg);
@@ -236,7 +237,7 @@ impl Visit {
             return Ok(Response::from_parts(head, Reply::Coming(body, session.client, session.taker)));
         }
         let bytes = body.collect().await?.to_bytes();
-        self.shared.kept.put(&self.wanted, session);
+        self.frontend.kept.put(&self.wanted, session);
         Ok(Response::from_parts(head, Reply::Whole(bytes)))
     }
 }

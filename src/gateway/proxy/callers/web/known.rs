@@ -3,7 +3,7 @@
 //! Such a caller may speak TLS with the application itself, as it would without Warren. Its bytes then pass unread, and the
 //! site's secrets are not used.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use tokio::{
@@ -12,78 +12,70 @@ use tokio::{
 };
 use tracing::debug;
 use warren_net::tls::TlsStream;
+use warren_protocols::{frontend::TLS_HANDSHAKE, stream::ProxyStream};
 use warren_tunnel::{Incoming, upgrade::Upgrading};
 
 use super::{
-    Known, Visit,
+    HttpFrontend, Visit,
     door::{Door, Leaves},
 };
 use crate::{
-    callers::{Shared, logins::TLS_RECORD},
-    dispatch::{Call, Calling, Kind},
-    sessions::Wanted,
+    callers::passes::ResourceAccess,
+    dispatch::{Call, Kind},
 };
 
 /// A connection may be opened some time before it is used.
 const FIRST_WITHIN: Duration = Duration::from_secs(75);
 const FIRST_MAX: usize = 4 << 10;
 
-impl Shared {
-    /// Serves a caller that uses the gateway as a proxy.
-    pub(in crate::callers) async fn connect_web(
-        self: &Arc<Self>,
+impl HttpFrontend {
+    /// Serves a connection after an HTTP `CONNECT` request.
+    pub(in crate::callers) async fn serve_connect(
+        self: Arc<Self>,
         upgrading: Upgrading,
-        known: Known,
-        from: SocketAddr,
-        wanted: Wanted,
+        access: ResourceAccess,
     ) {
         let Ok(upgraded) = upgrading.stream::<TlsStream>().await else { return };
         let mut stream = upgraded.stream;
         let Some(first) = first(&mut stream, upgraded.read_buf).await else { return };
-        if !first.starts_with(&[TLS_RECORD]) {
-            return self.visit(stream, first, known, (from, wanted)).await;
+        if !first.starts_with(&[TLS_HANDSHAKE]) {
+            return self.visit(stream, first, access).await;
         }
-        let pass = known.1.clone();
-        if let Some(call) = self.pass_unread(known, from, wanted).await {
-            call.join(stream, first, pass.ended()).await;
+        if let Some(call) = self.pass_unread(&access).await {
+            call.join(ProxyStream::new(stream), first, access.pass.ended()).await;
         }
     }
 
-    /// Serves a caller with a tunnel of its own.
-    pub(in crate::callers) async fn serve_known_web(
-        self: &Arc<Self>,
+    /// Serves a session on a caller tunnel.
+    pub(in crate::callers) async fn serve_tunneled(
+        self: Arc<Self>,
         incoming: Incoming,
-        known: Known,
-        from: SocketAddr,
-        wanted: Wanted,
+        access: ResourceAccess,
     ) {
         let mut session = incoming.accept();
         let Some(first) = first(&mut session, Bytes::new()).await else { return };
-        if !first.starts_with(&[TLS_RECORD]) {
-            return self.visit(session, first, known, (from, wanted)).await;
+        if !first.starts_with(&[TLS_HANDSHAKE]) {
+            return self.visit(session, first, access).await;
         }
-        let pass = known.1.clone();
-        if let Some(mut call) = self.pass_unread(known, from, wanted).await {
+        if let Some(mut call) = self.pass_unread(&access).await {
             // If this fails, so does what follows.
             let _ = call.agent().send_bytes(first).await;
-            call.relay(session, pass.ended()).await;
+            call.relay(session, access.pass.ended()).await;
         }
     }
 
-    async fn visit(
-        self: &Arc<Self>,
-        stream: impl Leaves,
-        first: Bytes,
-        known: Known,
-        (from, wanted): (SocketAddr, Wanted),
-    ) {
+    async fn visit(self: &Arc<Self>, stream: impl Leaves, first: Bytes, access: ResourceAccess) {
+        let ResourceAccess { who, pass, from, wanted } = access;
         let door = Door::new(stream, first);
-        Arc::new(Visit::new(self, wanted, from, false, Some(known))).serve(door, None).await;
+        Arc::new(Visit::new(self, wanted, from, false, Some((who, pass)))).serve(door, None).await;
     }
 
-    async fn pass_unread(&self, (who, _): Known, from: SocketAddr, wanted: Wanted) -> Option<Call> {
-        let called = self.dispatcher.call(wanted, Calling { from, name: who.name }, Kind::Plain).await;
-        called.inspect_err(|failed| debug!(remote_addr = %from, detail = failed.detail, "failed to open session for caller")).ok()
+    async fn pass_unread(&self, access: &ResourceAccess) -> Option<Call> {
+        let call = self.services.dispatcher.call(access.wanted.clone(), access.calling(), Kind::Plain).await;
+        if let Err(error) = &call {
+            debug!(remote_addr = %access.from, detail = error.detail, "failed to open session for caller");
+        }
+        call.ok()
     }
 }
 

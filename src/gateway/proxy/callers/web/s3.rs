@@ -36,7 +36,7 @@ impl Visit {
         let hash = token_hash_of(&signature.access_key).ok_or(Refused::AccessKey)?;
         let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
         let host = uri.authority().map(|host| host.as_str()).or(host).unwrap_or_default();
-        let secret = self.shared.access_keys.secret_of(&hash);
+        let secret = self.services().authenticator.access_keys.secret_of(&hash);
         signature.check(&secret, (request.method(), uri, headers), host, SystemTime::now())?;
         Ok(hash)
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use super::{First, Refusal, StartupError, message, startup::PACKET_MAX};
+use super::{First, StartupError, message, startup::PACKET_MAX};
 
 /// The longest answer to the question for a password, bytes.
 const PASSWORD_MAX: usize = 4_096;
@@ -50,12 +50,6 @@ pub async fn ask_token(
     let Some(body) = hear(stream).await? else { return Ok(None) };
     let password = body.strip_suffix(&[0]).ok_or(FrontError::NoPassword)?;
     Ok(Some(String::from_utf8_lossy(password).into_owned()))
-}
-
-/// Tells the caller why it gets nothing, and ends the stream.
-pub async fn refuse(stream: &mut (impl AsyncWrite + Unpin), refusal: &Refusal) -> io::Result<()> {
-    stream.write_all(&refusal.to_message()).await?;
-    stream.shutdown().await
 }
 
 /// What the caller answers to a question for a password or a proof. `None` when it hangs up instead.

@@ -13,16 +13,15 @@ use tokio::{
     net::TcpStream,
 };
 use warren_net::tls::{OverSocket, TlsStream};
-use warren_protocols::mysql::{Kill, KillScanner};
 
-/// Looks up the server's connection ID for an alias. An unknown alias is forwarded, and the server rejects it.
-pub(super) type Resolver = Box<dyn Fn(u32) -> BoxFuture<'static, Option<u32>> + Send>;
+use super::{Kill, KillScanner};
+use crate::frontend::AliasResolver;
 
-/// Rewrites what is read from the stream. Writes pass through.
+/// Rewrites what is read from the stream. Writes pass through, and so do unknown aliases.
 pub(super) struct KillRewriter<S> {
     stream: S,
     scanner: KillScanner,
-    resolve: Resolver,
+    resolve: AliasResolver,
     /// Bytes that were read but not returned yet. At most one read and one short packet.
     held: BytesMut,
     /// How many leading bytes of `held` have been scanned.
@@ -33,7 +32,7 @@ pub(super) struct KillRewriter<S> {
 
 impl<S> KillRewriter<S> {
     /// The next byte of `stream` must be the start of a command.
-    pub(super) fn new(stream: S, scanner: KillScanner, resolve: Resolver) -> Self {
+    pub(super) fn new(stream: S, scanner: KillScanner, resolve: AliasResolver) -> Self {
         Self { stream, scanner, resolve, held: BytesMut::new(), scanned: 0, pending: None }
     }
 }
@@ -124,9 +123,9 @@ impl OverSocket for KillRewriter<Box<TlsStream>> {
 mod tests {
     use futures_util::FutureExt;
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
-    use warren_protocols::mysql::{Greeting, Response, write};
 
     use super::*;
+    use crate::mysql::{Greeting, Response, write};
 
     #[tokio::test]
     async fn only_known_aliases_change_and_no_byte_is_lost() {
@@ -136,7 +135,7 @@ mod tests {
         };
         for (write_len, read_len) in [(1, 1), (3, 4_096), (4_096, 5), (4_096, 4_096)] {
             let (mut client, gateway) = duplex(write_len);
-            let resolve: Resolver = Box::new(|alias| {
+            let resolve: AliasResolver = Box::new(|alias| {
                 async move {
                     tokio::task::yield_now().await;
                     (alias == 1_234_567_890).then_some(42)

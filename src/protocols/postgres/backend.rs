@@ -2,6 +2,7 @@
 
 use std::io;
 
+use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use postgres_protocol::authentication::{
     md5_hash,
@@ -11,14 +12,14 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
 };
+use warren_core::{config::TargetTls, secret_policy::AuthMethod};
+use warren_net::tls;
 
-use warren_core::secret_policy::AuthMethod;
-use warren_net::tls::{self, Judgement};
-
-use super::{ALPN, Startup, message};
+use super::{ALPN, First, Startup, StartupError, TERMINATE, message};
 use crate::{
     account::{Account, Fault, LoginError, Password, Rules, ServerError},
-    target::TargetStream,
+    backend::{Backend, BackendContext, LoginOutcome},
+    stream::TargetStream,
 };
 
 /// The longest message of a login, bytes: an error with all its fields.
@@ -27,18 +28,78 @@ const MESSAGE_MAX: usize = 30_000;
 const SCRAM_ITERATIONS_MIN: u32 = 4_096;
 const TLS_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 
-/// Asks the server for TLS. `judgement` is `None` where there shall be none; `required` fails where the server has none.
-pub async fn secure(
+#[derive(Debug)]
+pub(crate) struct PostgresBackend;
+
+#[async_trait]
+impl Backend for PostgresBackend {
+    fn safest_method(&self) -> AuthMethod {
+        AuthMethod::ChallengeResponse
+    }
+
+    fn accepts(&self, preface: &[u8]) -> bool {
+        preface.first() == Some(&0)
+    }
+
+    async fn log_in(
+        &self,
+        socket: TcpStream,
+        preface: &[u8],
+        agent: &mut dyn BackendContext,
+    ) -> Result<LoginOutcome, LoginError> {
+        let packet = First::parse(preface).map_err(|error| LoginError::InvalidPreface(error.to_string()))?;
+        match packet {
+            First::Startup(startup) => {
+                let (stream, response) = start_session(socket, startup, agent).await?;
+                Ok(LoginOutcome::LoggedIn { stream: stream.into(), response })
+            }
+            First::Cancel(packet) => {
+                let mut stream = negotiate_tls(socket, agent).await?;
+                cancel(&mut stream, &packet).await?;
+                Ok(LoginOutcome::Done)
+            }
+            First::Tls | First::Gss => Err(LoginError::InvalidPreface(StartupError::Malformed.to_string())),
+        }
+    }
+
+    async fn probe(&self, socket: TcpStream, agent: &mut dyn BackendContext) -> Result<(), LoginError> {
+        let mut startup = Startup::new("warren");
+        startup.set("application_name", "warren-probe");
+        let (mut stream, _) = start_session(socket, startup, agent).await?;
+        // The server logs connections that close without `Terminate`.
+        let _ = stream.write_all(&TERMINATE).await;
+        let _ = stream.shutdown().await;
+        Ok(())
+    }
+}
+
+async fn start_session(
+    socket: TcpStream,
+    startup: Startup,
+    agent: &mut dyn BackendContext,
+) -> Result<(TargetStream, Bytes), LoginError> {
+    let mut account = agent.account().await?;
+    let mut stream = negotiate_tls(socket, agent).await?;
+    let settings = &agent.resource().login;
+    // The default database is named after the configured user, not after a dynamic user from Vault.
+    account.database.get_or_insert_with(|| settings.user.as_str().to_owned());
+    let rules = Rules { needs_proof: settings.tls == TargetTls::Require };
+    let response = log_in(&mut stream, startup, account.as_account(), rules).await?;
+    Ok((stream, response))
+}
+
+/// Sends an `SSLRequest` and performs the TLS handshake, unless the resource disables TLS.
+async fn negotiate_tls(
     mut socket: TcpStream,
-    host: &str,
-    judgement: Option<&Judgement>,
-    required: bool,
+    agent: &dyn BackendContext,
 ) -> Result<TargetStream, LoginError> {
-    let Some(judgement) = judgement else { return Ok(TargetStream::Plain(socket)) };
+    let settings = agent.tls().await?;
+    let Some(judgement) = &settings.verification else { return Ok(TargetStream::Plain(socket)) };
+    let host = agent.resource().target.host();
     socket.write_all(&TLS_REQUEST).await?;
     match socket.read_u8().await? {
         b'S' => Ok(TargetStream::Tls(Box::new(tls::connect(socket, host, judgement, Some(ALPN)).await?))),
-        b'N' if !required => Ok(TargetStream::Plain(socket)),
+        b'N' if !settings.required => Ok(TargetStream::Plain(socket)),
         b'N' => Err(LoginError::NoTls),
         _ => Err(LoginError::Protocol),
     }
@@ -102,7 +163,7 @@ pub async fn log_in(
 }
 
 /// Passes a cancel on, and waits until the server has taken it.
-pub async fn cancel(stream: &mut TargetStream, packet: &[u8]) -> io::Result<()> {
+async fn cancel(stream: &mut TargetStream, packet: &[u8]) -> io::Result<()> {
     stream.write_all(packet).await?;
     stream.flush().await?;
     // The server answers by closing.

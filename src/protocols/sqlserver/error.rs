@@ -3,28 +3,24 @@
 use bytes::Bytes;
 
 use super::packet::{self, wide};
-use crate::postgres::Refusal;
+use crate::rejection::{Rejection, RejectionKind};
 
 /// The longest message of an error, UTF-16 units. Clients read longer ones, people do not.
 const TEXT_MAX: usize = 1_000;
 
 /// A whole answer to a login or to what comes before it. `is_long`: the client speaks version 7.2 or later.
-pub(super) fn to_packets(refusal: &Refusal, is_long: bool) -> Bytes {
+pub(super) fn encode_rejection(rejection: &Rejection, is_long: bool) -> Bytes {
     // Numbers by which drivers decide whether to try again.
-    let (number, class) = match refusal.code {
-        "28P01" | "28000" => (18_456_u32, 14),
+    let (number, class) = match rejection.kind {
+        RejectionKind::InvalidToken | RejectionKind::Forbidden => (18_456_u32, 14),
         // A limit has been reached.
-        "53300" => (10_928, 16),
+        RejectionKind::Overloaded => (10_928, 16),
         // The login is malformed.
-        "08P01" => (17_832, 20),
+        RejectionKind::Protocol => (17_832, 20),
         // The database is not there at the moment.
-        _ => (40_613, 17),
+        RejectionKind::Unavailable => (40_613, 17),
     };
-    let mut text = refusal.message.clone();
-    if !refusal.detail.is_empty() {
-        text = format!("{text} ({})", refusal.detail);
-    }
-    let text: String = text.chars().take(TEXT_MAX / 2).collect();
+    let text: String = rejection.full_message().chars().take(TEXT_MAX / 2).collect();
     let counted = |text: &str| (text.encode_utf16().count(), wide(text));
     let ((length, text), (name_length, name)) = (counted(&text), counted("warren"));
     let mut error = Vec::from(number.to_le_bytes());

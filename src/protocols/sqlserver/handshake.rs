@@ -12,12 +12,12 @@ use warren_net::tls::{Handshake, TlsStream};
 
 use super::{
     Login, Prelogin,
+    error::encode_rejection,
     login::Proof,
     packet::{self, Message},
     prelogin::Encryption,
-    refusal,
 };
-use crate::postgres::Refusal;
+use crate::rejection::Rejection;
 
 /// The longest message of a caller before its login, bytes.
 const PRELOGIN_MAX: usize = 4_096;
@@ -89,18 +89,14 @@ pub async fn greet(
 /// Shakes hands inside of packets. The stream goes on without packets around its TLS.
 ///
 /// The caller gets told why if it logs in without TLS instead. Its token was on the network in clear text then.
-pub async fn secure(
-    mut socket: TcpStream,
-    tls: Arc<ServerConfig>,
-    refusal: &Refusal,
-) -> Result<TlsStream, FrontError> {
+pub(super) async fn secure(mut socket: TcpStream, tls: Arc<ServerConfig>) -> Result<TlsStream, FrontError> {
     let mut handshake = Handshake::server(tls)?;
     loop {
         let message = Message::read(&mut socket, HANDSHAKE_MAX).await?;
         match message.kind {
             packet::PRELOGIN => {}
             packet::LOGIN => {
-                refuse(&mut socket, refusal, true).await?;
+                socket.write_all(&encode_rejection(&Rejection::tls_required(), true)).await?;
                 return Err(FrontError::Clear);
             }
             _ => return Err(FrontError::Foreign),
@@ -130,14 +126,4 @@ pub async fn read_login(stream: &mut (impl AsyncRead + Unpin)) -> Result<Login, 
         Proof::Federated => Err(FrontError::Federated),
         Proof::OldPassword => Err(FrontError::NewPassword),
     }
-}
-
-/// Tells the caller why it gets nothing. `is_long`: it speaks version 7.2 or later, as all do since 2005.
-pub async fn refuse(
-    stream: &mut (impl AsyncWrite + Unpin),
-    refusal: &Refusal,
-    is_long: bool,
-) -> io::Result<()> {
-    stream.write_all(&refusal::to_packets(refusal, is_long)).await?;
-    stream.flush().await
 }

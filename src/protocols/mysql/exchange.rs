@@ -6,10 +6,6 @@ use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use super::{CLEAR, Greeting, NATIVE, PACKET_MAX, Response, SHA2, flag, packet};
-use crate::postgres::{FrontError, Refusal};
-
-/// The longest message of an error that clients read, bytes.
-const MESSAGE_MAX: usize = 500;
 
 /// The exchange of one login. It counts the packets, as both sides must.
 #[derive(Debug)]
@@ -33,16 +29,13 @@ impl Front {
     }
 
     /// Reads the caller's answer to the greeting. `None` if it asks for TLS, which begins with the next byte.
-    pub async fn response(
-        &mut self,
-        stream: &mut (impl AsyncRead + Unpin),
-    ) -> Result<Option<Response>, FrontError> {
+    pub async fn response(&mut self, stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Response>> {
         let payload = self.hear(stream).await?;
         let flags = payload.first_chunk().map(|flags| u32::from_le_bytes(*flags));
         if payload.len() == 32 && flags.is_some_and(|flags| flags & flag::TLS != 0) {
             return Ok(None);
         }
-        Response::parse(&payload).map(Some).ok_or(FrontError::NoPassword)
+        Response::parse(&payload).map(Some).ok_or_else(malformed_response)
     }
 
     /// Asks for the password in clear text, which only belongs into TLS. Empty if the caller has none.
@@ -53,7 +46,7 @@ impl Front {
         &mut self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
         response: &Response,
-    ) -> Result<String, FrontError> {
+    ) -> io::Result<String> {
         let said = if is_connector_j(response) {
             self.switch(stream, CLEAR).await?
         } else {
@@ -72,7 +65,7 @@ impl Front {
         &mut self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
         response: &Response,
-    ) -> Result<(), FrontError> {
+    ) -> io::Result<()> {
         if response.plugin == NATIVE {
             return Ok(());
         }
@@ -90,7 +83,7 @@ impl Front {
         &mut self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
         response: &Response,
-    ) -> Result<Bytes, FrontError> {
+    ) -> io::Result<Bytes> {
         if response.plugin == SHA2 {
             Ok(response.proof.clone().into())
         } else {
@@ -103,7 +96,7 @@ impl Front {
         &mut self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
         plugin: &str,
-    ) -> Result<Bytes, FrontError> {
+    ) -> io::Result<Bytes> {
         self.say(stream, &[&[0xfe][..], plugin.as_bytes(), &[0], &self.nonce, &[0]].concat()).await?;
         self.hear(stream).await
     }
@@ -115,56 +108,15 @@ impl Front {
         stream.flush().await
     }
 
-    /// Tells the caller why it gets nothing.
-    pub async fn refuse(
-        &mut self,
-        stream: &mut (impl AsyncWrite + Unpin),
-        refusal: &Refusal,
-    ) -> io::Result<()> {
-        self.say(stream, &error(refusal)).await
-    }
-
-    async fn hear(&mut self, stream: &mut (impl AsyncRead + Unpin)) -> Result<Bytes, FrontError> {
+    async fn hear(&mut self, stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Bytes> {
         let (number, payload) = packet::read(stream, PACKET_MAX).await?;
         self.number = number.wrapping_add(1);
         Ok(payload)
     }
 }
 
-/// What a server says instead of its greeting, for the caller to read.
-pub fn no_greeting(payload: &[u8]) -> Option<Refusal> {
-    let ([0xff, a, b], message) = payload.split_first_chunk()? else { return None };
-    let code = if u16::from_le_bytes([*a, *b]) == 1_040 { "53300" } else { "57P03" };
-    Some(Refusal::new(code, String::from_utf8_lossy(message)))
-}
-
-/// Says instead of a greeting why there is none.
-pub async fn refuse_at_once(stream: &mut (impl AsyncWrite + Unpin), refusal: &Refusal) -> io::Result<()> {
-    stream.write_all(&packet::write(0, &error_with(refusal, false))).await?;
-    stream.flush().await
-}
-
-/// The payload of an error.
-pub fn error(refusal: &Refusal) -> Vec<u8> {
-    error_with(refusal, true)
-}
-
-/// Errors before the greeting have no SQLSTATE.
-pub(super) fn error_with(refusal: &Refusal, has_state: bool) -> Vec<u8> {
-    // Numbers and states by which clients decide whether to try again.
-    let (number, state) = match refusal.code {
-        "28P01" | "28000" => (1_045_u16, "#28000"),
-        "53300" => (1_040, "#08004"),
-        "08P01" => (1_043, "#08S01"),
-        _ => (1_053, "#08S01"),
-    };
-    let mut text = refusal.message.clone();
-    if !refusal.detail.is_empty() {
-        text = format!("{text} ({})", refusal.detail);
-    }
-    text.truncate(text.floor_char_boundary(MESSAGE_MAX));
-    let state = if has_state { state } else { "" };
-    [&[0xff][..], &number.to_le_bytes(), state.as_bytes(), text.as_bytes()].concat()
+pub(super) fn malformed_response() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "expected a handshake response from the client")
 }
 
 fn is_connector_j(response: &Response) -> bool {

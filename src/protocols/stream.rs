@@ -1,26 +1,76 @@
-//! A connection from an agent to a target, with or without TLS.
+//! Stream types that the protocols share with the gateway and the agent.
 
 use std::{
-    io,
+    fmt, io,
     pin::Pin,
     task::{Context, Poll},
 };
 
+use futures_util::future::BoxFuture;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpStream,
 };
 use warren_net::tls::{OverSocket, TlsPeer, TlsStream, end_point};
+use warren_tunnel::{
+    ResetReason, SessionStream,
+    splice::{SpliceReport, splice, splice_stream},
+};
 
-use crate::sqlserver::InRecords;
+/// A bidirectional byte stream.
+pub trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send {}
 
-/// A connection to a target.
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> ByteStream for S {}
+
+/// Any byte stream, for the duration of a login.
+pub type DynStream = dyn ByteStream;
+
+/// A connection whose login is complete, ready to be spliced to a session.
+///
+/// It erases the type of the copy loop instead of the stream's, so reads and writes are statically dispatched.
+pub struct ProxyStream(Box<SpliceFn>);
+
+type SpliceFn = dyn FnOnce(SessionStream, ResetReason) -> BoxFuture<'static, SpliceReport> + Send;
+
+impl ProxyStream {
+    /// `stream` may be a wrapper that reframes or filters the bytes.
+    pub fn new(stream: impl OverSocket + Send + 'static) -> Self {
+        Self(Box::new(move |session, reason| Box::pin(splice_stream(session, stream, reason))))
+    }
+
+    /// Copies both ways until each direction has ended. If the connection breaks, the session is reset with
+    /// `on_socket_loss`.
+    pub fn splice(
+        self,
+        session: SessionStream,
+        on_socket_loss: ResetReason,
+    ) -> BoxFuture<'static, SpliceReport> {
+        (self.0)(session, on_socket_loss)
+    }
+}
+
+impl From<TargetStream> for ProxyStream {
+    fn from(stream: TargetStream) -> Self {
+        match stream {
+            TargetStream::Plain(socket) => {
+                Self(Box::new(move |session, reason| splice(session, socket, reason)))
+            }
+            TargetStream::Tls(stream) => Self::new(*stream),
+        }
+    }
+}
+
+impl fmt::Debug for ProxyStream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ProxyStream").finish_non_exhaustive()
+    }
+}
+
+/// A connection from an agent to a target, with or without TLS.
 #[derive(Debug)]
 pub enum TargetStream {
     Plain(TcpStream),
     Tls(Box<TlsStream>),
-    /// With a record for each packet.
-    Packets(Box<InRecords>),
 }
 
 impl TargetStream {
@@ -29,7 +79,6 @@ impl TargetStream {
         match self {
             Self::Plain(_) => None,
             Self::Tls(stream) => Some(TlsPeer::of(stream)),
-            Self::Packets(stream) => Some(stream.peer()),
         }
     }
 
@@ -45,7 +94,6 @@ impl OverSocket for TargetStream {
         match self {
             Self::Plain(socket) => socket,
             Self::Tls(stream) => stream.socket(),
-            Self::Packets(stream) => stream.socket(),
         }
     }
 }
@@ -55,7 +103,6 @@ impl AsyncRead for TargetStream {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_read(cx, out),
             Self::Tls(stream) => Pin::new(stream).poll_read(cx, out),
-            Self::Packets(stream) => Pin::new(stream).poll_read(cx, out),
         }
     }
 }
@@ -65,7 +112,6 @@ impl AsyncWrite for TargetStream {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_write(cx, bytes),
             Self::Tls(stream) => Pin::new(stream).poll_write(cx, bytes),
-            Self::Packets(stream) => Pin::new(stream).poll_write(cx, bytes),
         }
     }
 
@@ -77,7 +123,6 @@ impl AsyncWrite for TargetStream {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_write_vectored(cx, slices),
             Self::Tls(stream) => Pin::new(stream).poll_write_vectored(cx, slices),
-            Self::Packets(stream) => Pin::new(stream).poll_write_vectored(cx, slices),
         }
     }
 
@@ -90,7 +135,6 @@ impl AsyncWrite for TargetStream {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_flush(cx),
             Self::Tls(stream) => Pin::new(stream).poll_flush(cx),
-            Self::Packets(stream) => Pin::new(stream).poll_flush(cx),
         }
     }
 
@@ -98,7 +142,6 @@ impl AsyncWrite for TargetStream {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_shutdown(cx),
             Self::Tls(stream) => Pin::new(stream).poll_shutdown(cx),
-            Self::Packets(stream) => Pin::new(stream).poll_shutdown(cx),
         }
     }
 }

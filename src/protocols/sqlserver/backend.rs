@@ -2,12 +2,14 @@
 
 use std::io;
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
     net::TcpStream,
 };
-use warren_core::secret_policy::AuthMethod;
+use tokio_util::either::Either;
+use warren_core::{destination::Target, secret_policy::AuthMethod};
 use warren_net::tls::{self, Handshake, Judgement, TlsStream, describe_tls_error};
 
 use super::{
@@ -19,11 +21,90 @@ use super::{
 };
 use crate::{
     account::{Account, Fault, LoginError},
-    target::TargetStream,
+    backend::{Backend, BackendContext, LoginOutcome},
+    stream::{ProxyStream, TargetStream},
 };
 
 /// The longest message of a server up to the end of the login, bytes.
 const ANSWER_MAX: usize = 256 * 1024;
+
+/// A connection to a server, without or with TLS.
+pub(super) type ServerStream = Either<TcpStream, Box<InRecords>>;
+
+#[derive(Debug)]
+pub(crate) struct SqlServerBackend;
+
+#[async_trait]
+impl Backend for SqlServerBackend {
+    fn safest_method(&self) -> AuthMethod {
+        AuthMethod::Cleartext
+    }
+
+    fn accepts(&self, preface: &[u8]) -> bool {
+        preface.first() == Some(&packet::PRELOGIN)
+    }
+
+    async fn log_in(
+        &self,
+        socket: TcpStream,
+        preface: &[u8],
+        agent: &mut dyn BackendContext,
+    ) -> Result<LoginOutcome, LoginError> {
+        let Some(request) = Wish::from_preface(preface).await else {
+            return Err(LoginError::InvalidPreface("malformed startup packet".to_owned()));
+        };
+        let (stream, response) = start_session(socket, request, agent).await?;
+        let stream = match stream {
+            Either::Left(socket) => TargetStream::Plain(socket).into(),
+            Either::Right(stream) => ProxyStream::new(*stream),
+        };
+        Ok(LoginOutcome::LoggedIn { stream, response })
+    }
+
+    async fn probe(&self, socket: TcpStream, agent: &mut dyn BackendContext) -> Result<(), LoginError> {
+        let (mut stream, _) = start_session(socket, Wish::of_program("warren-probe"), agent).await?;
+        let _ = stream.shutdown().await;
+        Ok(())
+    }
+}
+
+/// Logs in, reconnecting if a server requires TDS 8.0, and follows at most one redirect.
+async fn start_session(
+    mut socket: TcpStream,
+    mut request: Wish,
+    agent: &mut dyn BackendContext,
+) -> Result<(ServerStream, Bytes), LoginError> {
+    let mut server = agent.resource().target.host().to_owned();
+    let (mut tls_mode, mut is_redirected) = (Way::Packets, false);
+    loop {
+        let account = agent.account().await?;
+        let verification = agent.tls().await?.verification;
+        let login = log_in(socket, &request, account.as_account(), &server, verification.as_ref(), tls_mode);
+        let outcome = login.await?;
+        let target = match outcome {
+            Reached::LoggedIn { stream, told } => return Ok((stream, told)),
+            Reached::WantsTlsFirst => {
+                tls_mode = Way::First;
+                agent.resource().target.clone()
+            }
+            Reached::Elsewhere(_) if is_redirected => {
+                return Err(LoginError::Refused("too many redirects (only one is allowed)".to_owned()));
+            }
+            Reached::Elsewhere(redirect) => {
+                let host = redirect.server.split('\\').next().unwrap_or_default();
+                let Ok(target) = format!("{host}:{}", redirect.port).parse::<Target>() else {
+                    return Err(LoginError::Refused("the server redirected to an invalid host".to_owned()));
+                };
+                let origin = &agent.resource().target;
+                tracing::debug!(target = %origin, redirect = %target, "following a redirect from SQL Server");
+                request = request.at(&redirect);
+                (server, tls_mode, is_redirected) = (redirect.server, Way::Packets, true);
+                target
+            }
+        };
+        socket = agent.connect(target).await?;
+    }
+}
 
 /// What a caller said before its login, and the login without the password.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,7 +126,7 @@ pub enum Way {
 #[derive(Debug)]
 pub enum Reached {
     /// The caller reads `told` first.
-    LoggedIn { stream: TargetStream, told: Bytes },
+    LoggedIn { stream: ServerStream, told: Bytes },
     /// The server hangs up on whoever does not begin with TLS.
     WantsTlsFirst,
     /// The server sends its clients on.
@@ -66,11 +147,6 @@ impl Wish {
     /// As a session's preface.
     pub fn to_preface(&self) -> Bytes {
         [self.prelogin.to_packet(), self.login.to_packet()].concat().into()
-    }
-
-    /// Whether a preface is one of this protocol.
-    pub fn is_in(preface: &[u8]) -> bool {
-        preface.first() == Some(&packet::PRELOGIN)
     }
 
     pub async fn from_preface(mut preface: &[u8]) -> Option<Self> {
@@ -99,7 +175,8 @@ pub async fn log_in(
     socket: TcpStream,
     wish: &Wish,
     account: Account<'_>,
-    (server, judgement): (&str, Option<&Judgement>),
+    server: &str,
+    judgement: Option<&Judgement>,
     way: Way,
 ) -> Result<Reached, LoginError> {
     let host = server.split('\\').next().unwrap_or_default();
@@ -107,7 +184,7 @@ pub async fn log_in(
         (Way::First, Some(judgement)) => {
             let mut stream = tls::connect(socket, host, judgement, Some(ALPN)).await?;
             hear_prelogin(&mut stream, &wish.prelogin, Encryption::On).await?;
-            TargetStream::Packets(Box::new(InRecords::new(stream)))
+            Either::Right(Box::new(InRecords::new(stream)))
         }
         (Way::First, None) => return Err(LoginError::Refused(ONLY_TLS.to_owned())),
         (Way::Packets, judgement) => {
@@ -120,17 +197,21 @@ pub async fn log_in(
             match (judgement, told) {
                 (Some(judgement), Encryption::On | Encryption::Required) => {
                     let stream = secure(socket, host, judgement).await?;
-                    TargetStream::Packets(Box::new(InRecords::new(stream)))
+                    Either::Right(Box::new(InRecords::new(stream)))
                 }
                 (Some(_), _) => return Err(LoginError::NoTls),
-                (None, Encryption::Never) => TargetStream::Plain(socket),
+                (None, Encryption::Never) => Either::Left(socket),
                 (None, _) => return Err(LoginError::Refused(ONLY_TLS.to_owned())),
             }
         }
     };
     let mut login = wish.login.clone();
+    let peer = match &stream {
+        Either::Left(_) => None,
+        Either::Right(stream) => Some(stream.peer()),
+    };
     // LOGIN7 only obfuscates the password (MS-TDS, section 2.2.6.4).
-    let password = account.password.release(AuthMethod::Cleartext, stream.peer().as_ref())?;
+    let password = account.password.release(AuthMethod::Cleartext, peer.as_ref())?;
     login.adopt(account, password, server);
     let asked = login.version();
     match way {

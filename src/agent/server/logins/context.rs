@@ -1,0 +1,218 @@
+//! The agent's [`BackendContext`], which applies the egress policy, the secret policy and lockout protection.
+
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use tokio::net::TcpStream;
+use warren_core::{
+    config::{Database, TargetTls},
+    destination::Target,
+    secret_policy::{AuthMethod, Recipient, SecretUse},
+};
+use warren_net::tls::{Judgement, TlsPeer};
+use warren_protocols::{
+    account::{Fault, LoginError, Password, SecretNotAllowed, ServerError, SiteAccount},
+    backend::{BackendContext, LoginOutcome, TlsSettings},
+    backend_for,
+};
+use warren_secrets::{Channel, Purpose, Secret};
+
+use super::{LoginFailure, Logins, refusals::AccountKey};
+
+/// The state of one login.
+#[derive(Debug)]
+pub(super) struct LoginContext {
+    logins: Logins,
+    configured: Database,
+    /// The same as `configured`, except that a redirect changes its target.
+    current: Database,
+    caller: String,
+    dial_timeout: Duration,
+    /// The password that the backend was given last.
+    password: Option<Secret>,
+}
+
+/// A secret, and the server that is about to request it.
+#[derive(Debug)]
+struct TargetPassword {
+    secret: Secret,
+    target: Target,
+}
+
+impl LoginContext {
+    pub(super) fn new(logins: &Logins, resource: &Database, caller: &str, dial_timeout: Duration) -> Self {
+        Self {
+            logins: logins.clone(),
+            configured: resource.clone(),
+            current: resource.clone(),
+            caller: caller.to_owned(),
+            dial_timeout,
+            password: None,
+        }
+    }
+
+    pub(super) const fn configured(&self) -> &Database {
+        &self.configured
+    }
+
+    /// Fails if the password is unavailable or its policy rules out any login.
+    pub(super) async fn precheck(&self) -> Result<(), LoginFailure> {
+        let secret = self.load_password(false).await?;
+        TargetPassword::new(secret, &self.current)?;
+        Ok(())
+    }
+
+    /// Separates server errors that the client should receive (the inner error) from the site's own failures.
+    /// Records a rejected password.
+    pub(super) fn classify(
+        &self,
+        result: Result<LoginOutcome, LoginError>,
+    ) -> Result<Result<LoginOutcome, ServerError>, LoginFailure> {
+        let error = match result {
+            Ok(outcome) => return Ok(Ok(outcome)),
+            Err(error) => error,
+        };
+        let target = self.current.target.to_string();
+        Err(match error {
+            LoginError::Server(error) if error.fault == Fault::Password => {
+                if let Some(password) = self.password.clone() {
+                    self.logins.refusals.record(self.account_key(), password, error.clone(), Instant::now());
+                }
+                self.rejected(error)
+            }
+            LoginError::Server(error) => return Ok(Err(error)),
+            LoginError::NotAllowed(refusal) => refusal.into(),
+            LoginError::InvalidPreface(reason) => LoginFailure::Preface(reason),
+            LoginError::Timeout(after) => LoginFailure::Timeout { target, after },
+            LoginError::Context(error) => match error.downcast::<LoginFailure>() {
+                Ok(failure) => *failure,
+                Err(error) => LoginFailure::Login { target, source: LoginError::Context(error) },
+            },
+            source => LoginFailure::Login { target, source },
+        })
+    }
+
+    /// Returns the failure for a server that has rejected the site's account.
+    pub(super) fn rejected(&self, error: ServerError) -> LoginFailure {
+        let target = self.configured.target.to_string();
+        LoginFailure::Refused { target, user: self.user(), error: Box::new(error) }
+    }
+
+    /// Reloads the password, and returns whether it differs from the one that the backend was given.
+    pub(super) async fn has_new_password(&self) -> Result<bool, LoginFailure> {
+        Ok(Some(self.load_password(true).await?) != self.password)
+    }
+
+    /// Connects to the configured target for another attempt.
+    pub(super) async fn restart(&mut self) -> Result<TcpStream, LoginFailure> {
+        self.current.target = self.configured.target.clone();
+        self.password = None;
+        Ok(self.logins.targets.dial(&self.current.target, self.dial_timeout).await?)
+    }
+
+    async fn load_password(&self, bypass_cache: bool) -> Result<Secret, LoginFailure> {
+        Ok(self.logins.secrets.get(&self.configured.login.password.secret, bypass_cache).await?)
+    }
+
+    /// Returns the user that the password's source names, such as a dynamic Vault user, or else the resource's.
+    fn user(&self) -> String {
+        self.password
+            .as_ref()
+            .and_then(Secret::user)
+            .unwrap_or(self.configured.login.user.as_str())
+            .to_owned()
+    }
+
+    fn account_key(&self) -> AccountKey {
+        let user = self.configured.login.user.as_str().to_owned();
+        AccountKey { target: self.configured.target.to_string(), user }
+    }
+}
+
+#[async_trait]
+impl BackendContext for LoginContext {
+    fn resource(&self) -> &Database {
+        &self.current
+    }
+
+    async fn connect(&mut self, target: Target) -> Result<TcpStream, LoginError> {
+        let socket =
+            self.logins.targets.dial(&target, self.dial_timeout).await.map_err(LoginFailure::from)?;
+        self.current.target = target;
+        Ok(socket)
+    }
+
+    async fn tls(&self) -> Result<TlsSettings, LoginError> {
+        let (verification, required) = match &self.current.login.tls {
+            TargetTls::Off => return Ok(TlsSettings::default()),
+            TargetTls::Prefer => (Judgement::Unjudged, false),
+            TargetTls::Require => (Judgement::Unjudged, true),
+            TargetTls::Pin(digest) => (Judgement::Pin(*digest), true),
+            TargetTls::Ca(secret) => {
+                let roots = self.logins.secrets.get(secret, false).await.map_err(LoginFailure::from)?;
+                (roots.ca_bundle(&self.current.target)?, true)
+            }
+        };
+        Ok(TlsSettings { verification: Some(verification), required })
+    }
+
+    async fn account(&mut self) -> Result<SiteAccount, LoginError> {
+        let mut secret = self.load_password(false).await?;
+        let is_first_use = self.password.replace(secret.clone()).is_none();
+        if is_first_use
+            && let Some(error) = self.logins.refusals.get(&self.account_key(), &secret, Instant::now())
+        {
+            // The password may have been changed a moment ago.
+            let reloaded = self.load_password(true).await?;
+            if reloaded == secret {
+                return Err(self.rejected(error).into());
+            }
+            secret = reloaded;
+            self.password = Some(secret.clone());
+        }
+        Ok(SiteAccount {
+            user: self.user(),
+            password: Box::new(TargetPassword::new(secret, &self.current)?),
+            database: self.current.login.database.as_ref().map(|database| database.as_str().to_owned()),
+            caller: self.caller.clone(),
+        })
+    }
+
+    fn record_greeting(&self, greeting: Bytes) {
+        self.logins.greetings.insert(&self.configured.target, greeting);
+    }
+}
+
+/// Carries the agent's failure through a backend. [`LoginContext::classify`] unwraps it.
+impl From<LoginFailure> for LoginError {
+    fn from(failure: LoginFailure) -> Self {
+        Self::Context(Box::new(failure))
+    }
+}
+
+impl TargetPassword {
+    /// Fails if the policy refuses every method that the resource's server could choose.
+    fn new(secret: Secret, resource: &Database) -> Result<Self, SecretNotAllowed> {
+        let password = Self { secret, target: resource.target.clone() };
+        let method = backend_for(resource.engine).safest_method();
+        password.secret.precheck(&password.purpose(method), resource.login.tls != TargetTls::Off)?;
+        Ok(password)
+    }
+
+    /// The TLS server name is always the target's host, so there is no virtual host to check.
+    const fn purpose(&self, method: AuthMethod) -> Purpose<'_> {
+        Purpose {
+            recipient: Recipient::Server(&self.target),
+            usage: SecretUse::Database,
+            virtual_hosts: &[],
+            method,
+        }
+    }
+}
+
+impl Password for TargetPassword {
+    fn release(&self, method: AuthMethod, peer: Option<&TlsPeer>) -> Result<&[u8], SecretNotAllowed> {
+        self.secret.release(&self.purpose(method), Channel::to(peer, self.target.host()))
+    }
+}

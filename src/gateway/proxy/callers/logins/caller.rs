@@ -1,0 +1,153 @@
+//! The gateway's [`AuthorizedCaller`] and [`AgentSession`], on top of the dispatcher.
+
+use std::{fmt, sync::Arc};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::{FutureExt, future::BoxFuture};
+use warren_core::config::Engine;
+use warren_protocols::{
+    frontend::{AgentSession, AliasResolver, AuthorizedCaller, PreconnectOptions, SessionRoute},
+    rejection::{Rejection, RejectionKind},
+    stream::ProxyStream,
+};
+use warren_tunnel::{OpenResult, SessionStream};
+
+use super::{LoginServer, scoped_cancel_key};
+use crate::{
+    callers::passes::ResourceAccess,
+    dispatch::{Call, CancelTarget, Dispatcher, Kind, NotOpened},
+    sessions::{Failure, Wanted},
+};
+
+pub(super) struct LoginCaller {
+    pub(super) server: Arc<LoginServer>,
+    pub(super) protocol: Engine,
+    pub(super) access: ResourceAccess,
+    pub(super) is_routed_by_database: bool,
+}
+
+struct LoginSession {
+    call: Call,
+    dispatcher: Dispatcher,
+    protocol: Engine,
+    access: ResourceAccess,
+}
+
+impl LoginCaller {
+    fn wrap_session(&self, call: Call) -> Box<dyn AgentSession> {
+        let dispatcher = self.server.services.dispatcher.clone();
+        Box::new(LoginSession { call, dispatcher, protocol: self.protocol, access: self.access.clone() })
+    }
+}
+
+#[async_trait]
+impl AuthorizedCaller for LoginCaller {
+    fn name(&self) -> &str {
+        &self.access.who.name
+    }
+
+    fn is_routed_by_database(&self) -> bool {
+        self.is_routed_by_database
+    }
+
+    async fn open_session(&self, preface: Bytes) -> Result<Box<dyn AgentSession>, Rejection> {
+        let dispatcher = &self.server.services.dispatcher;
+        let call =
+            dispatcher.call(self.access.wanted.clone(), self.access.calling(), Kind::Login(preface)).await;
+        Ok(self.wrap_session(call.map_err(open_rejection)?))
+    }
+
+    fn update_greeting(&self, greeting: Bytes) {
+        self.server.greetings.update(&self.access.wanted, greeting);
+    }
+
+    fn take_preconnected(&self, options: &PreconnectOptions) -> Option<(Box<dyn AgentSession>, Bytes)> {
+        let (call, received) = self.server.preconnector.take(&self.access, options)?;
+        Some((self.wrap_session(call), received))
+    }
+
+    fn preconnect(&self, options: PreconnectOptions, was_hit: bool) {
+        self.server.preconnector.record_login(&self.access, options, was_hit);
+    }
+
+    fn has_preconnected(&self) -> bool {
+        self.server.preconnector.has_sessions(&self.access.wanted)
+    }
+
+    async fn release_preconnected(&self) -> bool {
+        self.server.preconnector.release(&self.access.wanted).await
+    }
+}
+
+impl LoginSession {
+    fn register_key(&mut self, key: Bytes, connection_id: u32) {
+        let (wanted, caller) = (self.access.wanted.clone(), self.access.who.name.clone());
+        self.dispatcher.register_cancel_key(
+            &mut self.call,
+            key,
+            CancelTarget { wanted, caller, connection_id },
+        );
+    }
+}
+
+impl AgentSession for LoginSession {
+    fn stream(&mut self) -> &mut SessionStream {
+        self.call.agent()
+    }
+
+    fn route(&self) -> Option<SessionRoute> {
+        let Wanted { group, resource } = self.access.wanted.clone();
+        Some(SessionRoute { group, resource, agent: self.call.member()? })
+    }
+
+    fn register_cancel_key(&mut self, key: &[u8]) {
+        self.register_key(scoped_cancel_key(self.protocol, key), 0);
+    }
+
+    fn register_alias(&mut self, alias: u32, connection_id: u32) -> AliasResolver {
+        let (wanted, caller) = (self.access.wanted.clone(), self.access.who.name.clone());
+        // The prefix keeps these guessable keys apart from the cancel keys of unauthenticated clients.
+        let key_of = move |alias: u32| {
+            Bytes::from(format!("alias/{}/{}/{alias}/{caller}", wanted.group, wanted.resource))
+        };
+        self.register_key(key_of(alias), connection_id);
+        let dispatcher = self.dispatcher.clone();
+        Box::new(move |alias| {
+            let (dispatcher, key) = (dispatcher.clone(), key_of(alias));
+            async move { dispatcher.find_cancel_target(&key).await.map(|target| target.connection_id) }
+                .boxed()
+        })
+    }
+
+    fn finish(self: Box<Self>) {
+        self.call.finish();
+    }
+
+    fn splice(self: Box<Self>, client: ProxyStream) -> BoxFuture<'static, ()> {
+        let (call, pass) = (self.call, self.access.pass);
+        async move { call.join(client, Bytes::new(), pass.ended()).await }.boxed()
+    }
+
+    fn relay(self: Box<Self>, client: SessionStream) -> BoxFuture<'static, ()> {
+        let (call, pass) = (self.call, self.access.pass);
+        async move { call.relay(client, pass.ended()).await }.boxed()
+    }
+}
+
+impl fmt::Debug for LoginSession {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LoginSession").field("resource", &self.access.wanted).finish_non_exhaustive()
+    }
+}
+
+/// Converts a failure to open a session into the client's error.
+fn open_rejection(error: NotOpened) -> Rejection {
+    let kind = match error.failure {
+        Failure::Answered(OpenResult::Busy) | Failure::GatewayFull => RejectionKind::Overloaded,
+        Failure::Answered(OpenResult::Denied) | Failure::CallerDenied => RejectionKind::Forbidden,
+        _ => RejectionKind::Unavailable,
+    };
+    let detail = format!("Reason: {}. Warren session ID: {}.", error.failure.as_str(), error.session);
+    Rejection { kind, message: error.detail, detail }
+}

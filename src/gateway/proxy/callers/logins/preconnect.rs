@@ -1,0 +1,215 @@
+//! Opens sessions before their callers log in.
+//!
+//! A login takes several round trips to the site. A caller that logs in repeatedly gets a session in which the
+//! server has already responded to the preface. Each protocol describes such sessions with [`PreconnectOptions`].
+//!
+//! The pool is sized by recent misses. An unused session is closed after a few seconds, or as soon as its agent
+//! would no longer be chosen for the resource.
+
+use std::{
+    fmt,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use bytes::{Bytes, BytesMut};
+use futures_util::{FutureExt, future::join_all};
+use parking_lot::Mutex;
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use warren_core::{config::Resource, state::Revision};
+use warren_protocols::frontend::{PreconnectOptions, Readiness};
+use warren_tunnel::SessionStream;
+
+use crate::{
+    callers::{Services, passes::ResourceAccess},
+    dispatch::{Call, Calling, Dispatcher, Kind},
+    sessions::Wanted,
+};
+
+mod pool;
+
+use pool::{PoolKey, PreconnectPool};
+
+/// How long a server may take to make a session ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a server may take to close an unused session.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of bytes that a session can receive before it is ready.
+const MAX_RECEIVED_LEN: usize = 32 << 10;
+
+/// Owns the preconnected sessions and the tasks that replace them.
+pub(super) struct Preconnector {
+    pool: Mutex<PreconnectPool<IdleSession>>,
+    dispatcher: Dispatcher,
+    tasks: TaskTracker,
+    draining: CancellationToken,
+}
+
+struct IdleSession {
+    call: Call,
+    /// What the server has sent so far.
+    received: Bytes,
+    /// The resource's revision when the session was opened.
+    revision: Revision,
+    terminate: &'static [u8],
+}
+
+impl Preconnector {
+    pub(super) fn new(services: &Services, max_per_key: usize) -> Self {
+        Self {
+            pool: Mutex::new(PreconnectPool::new(max_per_key)),
+            dispatcher: services.dispatcher.clone(),
+            tasks: services.tasks.clone(),
+            draining: services.draining.clone(),
+        }
+    }
+
+    /// Takes a usable session for this caller, and the bytes that it has received.
+    pub(super) fn take(&self, access: &ResourceAccess, options: &PreconnectOptions) -> Option<(Call, Bytes)> {
+        let key = pool_key(access, options);
+        loop {
+            let mut idle = self.pool.lock().take(&key)?;
+            let is_eligible = self.dispatcher.serves(&access.wanted, idle.call.member(), idle.revision);
+            if is_eligible && !idle.is_stale() {
+                self.dispatcher.give(&idle.call, &access.wanted, access.from);
+                return Some((idle.call, idle.received));
+            }
+            self.tasks.spawn(idle.close());
+        }
+    }
+
+    /// Records a successful login. After a miss, starts a worker that keeps one more session ready.
+    pub(super) fn record_login(
+        self: &Arc<Self>,
+        access: &ResourceAccess,
+        options: PreconnectOptions,
+        was_hit: bool,
+    ) {
+        // With the PROXY protocol, the server must see each connection's own source address and port.
+        let uses_proxy_protocol = |resource: &Resource| resource.proxy_protocol;
+        if self.dispatcher.with_resource(&access.wanted, uses_proxy_protocol) != Some(false) {
+            return;
+        }
+        let key = pool_key(access, &options);
+        let Some(stop) = self.pool.lock().record_request(&key, was_hit, Instant::now()) else { return };
+        let (preconnector, calling) = (self.clone(), access.calling());
+        self.tasks.spawn(async move { preconnector.run_worker(key, calling, options, stop).await });
+    }
+
+    /// Returns whether any sessions to the resource are idle or being opened.
+    pub(super) fn has_sessions(&self, wanted: &Wanted) -> bool {
+        self.pool.lock().has_workers(wanted)
+    }
+
+    /// Closes the resource's sessions and waits up to [`CLOSE_TIMEOUT`] for the server to close its side. Returns
+    /// whether there were any.
+    pub(super) async fn release(&self, wanted: &Wanted) -> bool {
+        let signals = self.pool.lock().stop_workers(wanted);
+        let _ = timeout(CLOSE_TIMEOUT, join_all(signals.iter().map(watch::Sender::closed))).await;
+        !signals.is_empty()
+    }
+
+    /// Keeps one session ready, and replaces it whenever it is taken.
+    async fn run_worker(
+        &self,
+        key: PoolKey,
+        calling: Calling,
+        options: PreconnectOptions,
+        mut stop: watch::Receiver<bool>,
+    ) {
+        let wanted = Wanted { group: key.group, resource: key.resource.clone() };
+        while !*stop.borrow() {
+            let Some((revision, mut changes)) = self.dispatcher.follow(&wanted) else { break };
+            let Some(idle) = self.open(&wanted, revision, &calling, &options).await else { break };
+            let agent = idle.call.member();
+            let mut on_taken = self.pool.lock().put(&key, idle);
+            let became_ineligible = async {
+                while self.dispatcher.serves(&wanted, agent, revision) && changes.changed().await.is_ok() {}
+            };
+            let taken = tokio::select! {
+                taken = &mut on_taken => Some(taken.is_ok()),
+                () = sleep(options.idle_timeout) => None,
+                () = became_ineligible => None,
+                _ = stop.changed() => None,
+                () = self.draining.cancelled() => None,
+            };
+            let unused = self.pool.lock().withdraw(&key, &mut on_taken);
+            let was_taken = taken.unwrap_or_else(|| on_taken.try_recv().is_ok());
+            match unused {
+                Some(unused) => unused.close().await,
+                None if was_taken && !self.draining.is_cancelled() => continue,
+                None => break,
+            }
+            if self.draining.is_cancelled() || !options.renew_when_idle {
+                break;
+            }
+            if !self.pool.lock().retain_idle_worker(&key, Instant::now()) {
+                return;
+            }
+        }
+        self.pool.lock().remove_worker(&key);
+    }
+
+    async fn open(
+        &self,
+        wanted: &Wanted,
+        revision: Revision,
+        calling: &Calling,
+        options: &PreconnectOptions,
+    ) -> Option<IdleSession> {
+        let kind = Kind::Ahead(options.preface.clone());
+        let mut call = self.dispatcher.call(wanted.clone(), calling.clone(), kind).await.ok()?;
+        let received = timeout(READY_TIMEOUT, read_until_ready(call.agent(), options)).await;
+        let Ok(Some(received)) = received else {
+            call.finish();
+            return None;
+        };
+        Some(IdleSession { call, received, revision, terminate: options.terminate })
+    }
+}
+
+impl IdleSession {
+    /// Returns whether the server has sent more data or closed the connection since the session became ready.
+    fn is_stale(&mut self) -> bool {
+        self.call.agent().recv_bytes().now_or_never().is_some()
+    }
+
+    /// Waits for the server to close its side, because only that frees its connection slot.
+    async fn close(mut self) {
+        let stream = self.call.agent();
+        if !self.terminate.is_empty() {
+            let _ = stream.send_bytes(Bytes::from_static(self.terminate)).await;
+        }
+        stream.finish();
+        let _ = timeout(CLOSE_TIMEOUT, async { while let Ok(Some(_)) = stream.recv_bytes().await {} }).await;
+        self.call.finish();
+    }
+}
+
+impl fmt::Debug for Preconnector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Preconnector").finish_non_exhaustive()
+    }
+}
+
+fn pool_key(access: &ResourceAccess, options: &PreconnectOptions) -> PoolKey {
+    let Wanted { group, resource } = access.wanted.clone();
+    PoolKey { group, resource, caller: access.who.name.clone(), preface: options.preface.clone() }
+}
+
+async fn read_until_ready(stream: &SessionStream, options: &PreconnectOptions) -> Option<Bytes> {
+    let mut received = BytesMut::new();
+    while received.len() < MAX_RECEIVED_LEN {
+        received.extend_from_slice(&stream.recv_bytes().await.ok()??);
+        match (options.readiness)(&received) {
+            Readiness::Pending => {}
+            Readiness::Ready => return Some(received.freeze()),
+            Readiness::Failed => return None,
+        }
+    }
+    None
+}

@@ -1,0 +1,140 @@
+//! The agent's side of a login protocol.
+//!
+//! A protocol implements [`Backend`], and the agent implements [`BackendContext`]. The agent keeps control of
+//! the egress policy, the secret policy and account lockout protection.
+
+use std::fmt::Debug;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use tokio::net::TcpStream;
+use warren_core::{config::Database, destination::Target, secret_policy::AuthMethod};
+use warren_net::tls::Judgement;
+use warren_tunnel::SessionStream;
+
+use crate::{
+    account::{LoginError, SiteAccount},
+    rejection::Rejection,
+    stream::ProxyStream,
+};
+
+/// The preface that requests an agent's [recorded greeting](BackendContext::record_greeting). The agent
+/// responds with the greeting, or with nothing if it has none, and never connects to the server.
+pub const CACHED_GREETING: &[u8] = b"cached-greeting";
+
+/// Plays the client's role in a login, with the site's account.
+///
+/// A session goes through these phases:
+///
+/// 1. **Connect.** The agent connects to the target and checks the preface with [`Self::accepts`].
+/// 2. **Log in.** [`Self::log_in`] negotiates TLS and authenticates, within the session's deadline. The preface
+///    comes from the gateway, which the site does not trust with its secrets, so the backend must validate it.
+///    The backend [releases](crate::account::Password::release) the password only after the server has chosen
+///    a method, and sends nothing derived from it if that fails.
+/// 3. **Proxy.** The agent sends the server's response to the client and then copies bytes.
+///
+/// If the server rejects the password, the agent reloads it and retries once if it has changed. A rejected
+/// password is not sent again for a minute, so that the account is not locked.
+#[async_trait]
+pub trait Backend: Debug + Send + Sync {
+    /// Returns the protocol's safest authentication method. If a secret's policy refuses even that one, the
+    /// login fails early.
+    fn safest_method(&self) -> AuthMethod;
+
+    /// Returns whether the preface belongs to this protocol. If not, the gateway has another revision of the
+    /// resource.
+    fn accepts(&self, preface: &[u8]) -> bool;
+
+    /// Logs in on behalf of the caller whose request is in `preface`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`LoginError::Server`] if the server rejects the login. The client receives that error unless it
+    /// concerns the password. After any other error, the gateway may try another agent.
+    async fn log_in(
+        &self,
+        socket: TcpStream,
+        preface: &[u8],
+        agent: &mut dyn BackendContext,
+    ) -> Result<LoginOutcome, LoginError>;
+
+    /// Logs in and out again, as a health check.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::log_in`]. A server error that concerns neither the password nor the account counts as
+    /// healthy.
+    async fn probe(&self, socket: TcpStream, agent: &mut dyn BackendContext) -> Result<(), LoginError>;
+
+    /// Encodes the failure of a [`PendingLogin`] for the client. Other backends need not implement this.
+    fn encode_rejection(&self, _rejection: &Rejection) -> Bytes {
+        Bytes::new()
+    }
+}
+
+/// What the agent offers a backend. There is one per login.
+#[async_trait]
+pub trait BackendContext: Send + Sync {
+    /// Returns the resource's settings. Its target is the server that was connected last.
+    fn resource(&self) -> &Database;
+
+    /// Opens another connection, for example to follow a redirect. The other methods then apply to `target`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the egress policy denies the target or the connection fails.
+    async fn connect(&mut self, target: Target) -> Result<TcpStream, LoginError>;
+
+    /// Returns the resource's TLS settings.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the resource's CA bundle is unavailable or its policy refuses this use.
+    async fn tls(&self) -> Result<TlsSettings, LoginError>;
+
+    /// Returns the site's account, with a password that enforces its secret policy.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the secret is unavailable or its policy refuses every method. The first call also fails if the
+    /// server recently rejected the password.
+    async fn account(&mut self) -> Result<SiteAccount, LoginError>;
+
+    /// Stores the server's greeting, which gateways send to clients that have not authenticated yet.
+    fn record_greeting(&self, greeting: Bytes);
+}
+
+/// The second half of a login that needs an exchange with the frontend, because the server speaks first.
+#[async_trait]
+pub trait PendingLogin: Debug + Send {
+    /// Completes the login on the accepted session. Sets its own timeouts.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Backend::log_in`], but the login is not retried.
+    async fn finish(
+        self: Box<Self>,
+        session: &mut SessionStream,
+        agent: &mut dyn BackendContext,
+    ) -> Result<LoginOutcome, LoginError>;
+}
+
+/// The result of [`Backend::log_in`].
+#[derive(Debug)]
+pub enum LoginOutcome {
+    /// The client receives `response`, and then whatever the server sends on `stream`.
+    LoggedIn { stream: ProxyStream, response: Bytes },
+    /// The agent accepts the session and then completes the login.
+    Pending(Box<dyn PendingLogin>),
+    /// The request is complete and has no response, like a query cancellation.
+    Done,
+}
+
+/// How to secure the connection to a target. The default is no TLS.
+#[derive(Debug, Default)]
+pub struct TlsSettings {
+    /// How to verify the server's certificate, or `None` to connect without TLS.
+    pub verification: Option<Judgement>,
+    /// Whether the login fails if the server does not support TLS.
+    pub required: bool,
+}

@@ -1,0 +1,255 @@
+//! The agent's side: the server's greeting, TLS, and the login with the site's account.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+    time::timeout,
+};
+use warren_core::secret_policy::AuthMethod;
+use warren_net::tls;
+use warren_tunnel::SessionStream;
+
+use super::{
+    CLEAR, ED25519, GREET, Greeting, NATIVE, PACKET_MAX, Response, SHA2, error, flag, packet, proof,
+};
+use crate::{
+    account::{Account, Fault, LoginError, ServerError},
+    backend::{Backend, BackendContext, LoginOutcome, PendingLogin, TlsSettings},
+    parts::Parts,
+    rejection::Rejection,
+    stream::TargetStream,
+};
+
+/// How long the frontend has to send the handshake response. Servers wait 10 seconds by default.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(9);
+/// Timeout for TLS and authentication with the server.
+const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait for the server to close the connection after `COM_QUIT`.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
+
+#[derive(Debug)]
+pub(crate) struct MysqlBackend;
+
+/// A connection whose server has sent its greeting and waits for the handshake response.
+#[derive(Debug)]
+struct GreetedConnection {
+    socket: TcpStream,
+    greeting: Greeting,
+}
+
+#[async_trait]
+impl Backend for MysqlBackend {
+    fn safest_method(&self) -> AuthMethod {
+        AuthMethod::ChallengeResponse
+    }
+
+    fn accepts(&self, preface: &[u8]) -> bool {
+        preface == GREET
+    }
+
+    async fn log_in(
+        &self,
+        socket: TcpStream,
+        _preface: &[u8],
+        agent: &mut dyn BackendContext,
+    ) -> Result<LoginOutcome, LoginError> {
+        let connection = GreetedConnection::new(socket, agent).await?;
+        Ok(LoginOutcome::Pending(Box::new(connection)))
+    }
+
+    async fn probe(&self, socket: TcpStream, agent: &mut dyn BackendContext) -> Result<(), LoginError> {
+        let connection = GreetedConnection::new(socket, agent).await?;
+        connection.log_in_and_quit(agent).await
+    }
+
+    fn encode_rejection(&self, rejection: &Rejection) -> Bytes {
+        packet::write(0, &error::encode_rejection(rejection))
+    }
+}
+
+#[async_trait]
+impl PendingLogin for GreetedConnection {
+    /// Sends the greeting to the frontend, which needs its connection ID to cancel queries. The frontend responds
+    /// with two packets: the caller's name and the client's handshake response.
+    async fn finish(
+        self: Box<Self>,
+        session: &mut SessionStream,
+        agent: &mut dyn BackendContext,
+    ) -> Result<LoginOutcome, LoginError> {
+        let connection = *self;
+        let greeting = packet::write(0, &connection.greeting.to_payload());
+        let request = async {
+            session.write_all(&greeting).await.ok()?;
+            let (_, caller) = packet::read(session, PACKET_MAX).await.ok()?;
+            let (_, response) = packet::read(session, PACKET_MAX).await.ok()?;
+            Some((String::from_utf8_lossy(&caller).into_owned(), Response::parse(&response)?))
+        };
+        let Ok(Some((caller, response))) = timeout(RESPONSE_TIMEOUT, request).await else {
+            // Servers block a host after too many aborted handshakes (`max_connect_errors`).
+            return match connection.log_in_and_quit(agent).await {
+                Err(LoginError::Server(error)) if error.fault == Fault::Password => {
+                    Err(LoginError::Server(error))
+                }
+                _ => Ok(LoginOutcome::Done),
+            };
+        };
+        let (stream, ok_packet) = connection.authenticate(response, &caller, agent).await?;
+        Ok(LoginOutcome::LoggedIn { stream: stream.into(), response: packet::write(0, &ok_packet) })
+    }
+}
+
+impl GreetedConnection {
+    async fn new(mut socket: TcpStream, agent: &mut dyn BackendContext) -> Result<Self, LoginError> {
+        // An unusable password must fail now, while the gateway can still try another agent.
+        agent.account().await?;
+        let greeting = greeted(&mut socket).await.map_err(|error| match error {
+            // The same applies if the server blocks this agent's host.
+            LoginError::Server(error) if error.fault != Fault::Other => {
+                LoginError::Refused(error.to_string())
+            }
+            error => error,
+        })?;
+        agent.record_greeting(packet::write(0, &greeting.to_payload()));
+        Ok(Self { socket, greeting })
+    }
+
+    async fn authenticate(
+        self,
+        response: Response,
+        caller: &str,
+        agent: &mut dyn BackendContext,
+    ) -> Result<(TargetStream, Bytes), LoginError> {
+        // The password may have changed while the server waited for the client.
+        let site_account = agent.account().await?;
+        let settings = agent.tls().await?;
+        let account = Account { caller, ..site_account.as_account() };
+        let host = agent.resource().target.host();
+        let login = log_in(self.socket, &self.greeting, response, account, host, &settings);
+        timeout(AUTHENTICATION_TIMEOUT, login)
+            .await
+            .unwrap_or(Err(LoginError::Timeout(AUTHENTICATION_TIMEOUT)))
+    }
+
+    async fn log_in_and_quit(self, agent: &mut dyn BackendContext) -> Result<(), LoginError> {
+        const COM_QUIT: u8 = 1;
+        let (mut stream, _) = self.authenticate(Response::of_probe(), "", agent).await?;
+        let _ = say(&mut stream, 0, &[COM_QUIT]).await;
+        let _ = stream.shutdown().await;
+        // The server's connection slot is free only after it has closed the connection.
+        let _ = timeout(CLOSE_TIMEOUT, stream.read(&mut [0])).await;
+        Ok(())
+    }
+}
+
+/// Reads the server's greeting.
+pub async fn greeted(socket: &mut TcpStream) -> Result<Greeting, LoginError> {
+    let (_, payload) = packet::read(socket, PACKET_MAX).await?;
+    if payload.first() == Some(&0xff) {
+        return Err(LoginError::Server(read_error(&payload)));
+    }
+    Greeting::parse(&payload).ok_or(LoginError::Protocol)
+}
+
+/// Logs in with what the caller asked for, but for the account. Gives the server's last word, without the packet around it; all that
+/// follows is between the two.
+pub async fn log_in(
+    mut socket: TcpStream,
+    greeting: &Greeting,
+    mut response: Response,
+    account: Account<'_>,
+    host: &str,
+    settings: &TlsSettings,
+) -> Result<(TargetStream, Bytes), LoginError> {
+    response.adopt(account.user, account.database, account.caller);
+    response.flags &= !flag::TLS;
+    let mut number = 1;
+    let mut stream = match &settings.verification {
+        Some(judgement) if greeting.flags & flag::TLS != 0 => {
+            response.flags |= flag::TLS;
+            socket.write_all(&packet::write(number, &response.to_tls_request())).await?;
+            number += 1;
+            TargetStream::Tls(Box::new(tls::connect(socket, host, judgement, None).await?))
+        }
+        _ if settings.required => return Err(LoginError::NoTls),
+        _ => TargetStream::Plain(socket),
+    };
+    // A server that wants another way asks for it.
+    let plugin = if greeting.plugin == SHA2 { SHA2 } else { NATIVE };
+    response.plugin = plugin.to_owned();
+    let peer = stream.peer();
+    let password = account.password.release(AuthMethod::ChallengeResponse, peer.as_ref())?;
+    let in_clear = || -> Result<Vec<u8>, LoginError> {
+        Ok([account.password.release(AuthMethod::Cleartext, peer.as_ref())?, &[0]].concat())
+    };
+    let mut sent_cleartext = false;
+    response.proof = prove(plugin, password, &greeting.nonce)?;
+    say(&mut stream, number, &response.to_payload()).await?;
+    loop {
+        let (last, payload) = packet::read(&mut stream, PACKET_MAX).await?;
+        number = last.wrapping_add(1);
+        match payload.split_first() {
+            Some((0, _)) => return Ok((stream, payload)),
+            Some((0xff, _)) => {
+                let error = read_error(&payload);
+                let may_quote = sent_cleartext && error.fault == Fault::Password;
+                return Err(LoginError::Server(if may_quote { error.without_message() } else { error }));
+            }
+            _ if sent_cleartext => return Err(LoginError::Protocol),
+            // Another way, with a nonce of its own.
+            Some((0xfe, asked)) => {
+                let mut parts = Parts(asked);
+                let plugin = String::from_utf8_lossy(parts.text()).into_owned();
+                sent_cleartext = plugin == CLEAR;
+                let answer = if sent_cleartext { in_clear()? } else { prove(&plugin, password, parts.0)? };
+                say(&mut stream, number, &answer).await?;
+            }
+            // The server knows the password's digest, and is content.
+            Some((1, [3])) => {}
+            // It does not, and wants the password itself.
+            Some((1, [4])) => {
+                let answer = in_clear()?;
+                sent_cleartext = true;
+                say(&mut stream, number, &answer).await?;
+            }
+            _ => return Err(LoginError::Protocol),
+        }
+    }
+}
+
+async fn say(stream: &mut TargetStream, number: u8, payload: &[u8]) -> std::io::Result<()> {
+    stream.write_all(&packet::write(number, payload)).await?;
+    stream.flush().await
+}
+
+pub(super) fn prove(plugin: &str, password: &[u8], nonce: &[u8]) -> Result<Vec<u8>, LoginError> {
+    // Servers end theirs with a zero.
+    // A response to a short nonce would be easier to replay or to look up.
+    let first = |length: usize| nonce.get(..length).ok_or(LoginError::Protocol);
+    match plugin {
+        NATIVE => Ok(proof::native(password, first(20)?)),
+        SHA2 => Ok(proof::sha2(password, first(20)?)),
+        ED25519 => Ok(proof::ed25519(password, first(32)?)),
+        other => Err(LoginError::Unknown(other.to_owned())),
+    }
+}
+
+fn read_error(payload: &Bytes) -> ServerError {
+    let mut parts = Parts(payload.get(1..).unwrap_or_default());
+    let number = parts.array().map(u16::from_le_bytes).unwrap_or_default();
+    if parts.0.first() == Some(&b'#') {
+        parts.take(6);
+    }
+    let fault = match number {
+        // Access denied.
+        1045 | 1698 => Fault::Password,
+        // The host is blocked or not allowed; the password has expired; the account is locked.
+        1129 | 1130 | 1820 | 1862 | 3118 | 4151 => Fault::Account,
+        _ => Fault::Other,
+    };
+    let message = String::from_utf8_lossy(parts.0).into_owned();
+    ServerError { fault, code: number.to_string(), message, raw: packet::write(0, payload) }
+}

@@ -1,0 +1,307 @@
+//! The gateway's side of a PostgreSQL login.
+
+use std::{sync::OnceLock, time::Duration};
+
+use async_trait::async_trait;
+use bytes::{Bytes, BytesMut};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt},
+    net::TcpStream,
+    time::timeout,
+};
+use warren_net::tls::{TlsStream, end_point};
+
+use super::{
+    ALPN, TERMINATE,
+    answer::{Answer, cancel_key},
+    auth::{FrontError, ask_token, read_first},
+    error::{TOO_MANY_CONNECTIONS, encode_rejection},
+    scram::{Proof, SCRAM_USER, Verifier, ask_proof},
+    startup::{First, Startup},
+};
+use crate::{
+    frontend::{
+        AUTHENTICATION_TIMEOUT, AgentSession, AuthorizedCaller, ClientConnection, ClientCredential,
+        Established, Frontend, FrontendContext, HandshakeError, HandshakeFailure, LOGIN_TIMEOUT,
+        PreconnectOptions, Readiness, ResourceHint, TLS_HANDSHAKE, TokenProof, close_gracefully,
+        send_rejection, timeout_rejection,
+    },
+    rejection::{Rejection, RejectionKind},
+    stream::{DynStream, ProxyStream},
+};
+
+/// Maximum number of packets that a client can use to negotiate encryption and start up.
+const MAX_STARTUP_PACKETS: usize = 3;
+/// How long the gateway waits for `ReadyForQuery`. A slower session works, but its queries cannot be canceled.
+const READY_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum number of bytes that are buffered while waiting for `ReadyForQuery`.
+const MAX_RESPONSE_LEN: usize = 32 << 10;
+/// Maximum size, in bytes, of a startup message for which sessions are preconnected.
+const MAX_PRECONNECT_STARTUP_LEN: usize = 2_000;
+/// `DROP DATABASE` waits 5 seconds for open sessions to end, so an idle one must close sooner.
+const PRECONNECT_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Debug)]
+pub(crate) struct PostgresFrontend;
+
+/// What a client requests on a TLS connection.
+enum ClientRequest {
+    Session(Box<dyn AuthorizedCaller>, Startup),
+    Cancel(Bytes),
+}
+
+/// A SCRAM proof, which keeps the `server-final-message` for the verifier that it matches.
+struct ScramExchange {
+    proof: Proof,
+    server_final: OnceLock<Bytes>,
+}
+
+#[async_trait]
+impl Frontend for PostgresFrontend {
+    /// The first packet starts with its length, whose high byte is zero.
+    fn detect(&self, first_byte: u8) -> bool {
+        first_byte == 0
+    }
+
+    fn alpn(&self) -> &'static [&'static str] {
+        &[ALPN]
+    }
+
+    async fn handshake(
+        &self,
+        client: ClientConnection,
+        gateway: &dyn FrontendContext,
+    ) -> Result<Option<Established>, HandshakeError> {
+        let stream = match client {
+            ClientConnection::Tcp(socket) => negotiate_tls(socket, gateway).await?,
+            ClientConnection::Tls(stream) => Some(*stream),
+        };
+        let Some(mut stream) = stream else { return Ok(None) };
+        let request = timeout(AUTHENTICATION_TIMEOUT, authenticate(&mut stream, gateway)).await;
+        match request.unwrap_or_else(|_| Err(timeout_rejection(gateway))) {
+            Ok(Some(ClientRequest::Session(caller, startup))) => {
+                let session = start_session(&mut stream, &*caller, &startup).await;
+                return Ok(session.map(|session| Established { session, client: ProxyStream::new(stream) }));
+            }
+            Ok(Some(ClientRequest::Cancel(packet))) => {
+                forward_cancel(packet, gateway).await;
+                close_gracefully(&mut stream).await;
+            }
+            Ok(None) => {}
+            Err(rejection) => send_rejection(&mut stream, &encode_rejection(&rejection)).await,
+        }
+        Ok(None)
+    }
+
+    async fn handshake_tunneled(
+        &self,
+        mut client: &mut DynStream,
+        caller: &dyn AuthorizedCaller,
+        gateway: &dyn FrontendContext,
+    ) -> Result<Option<Box<dyn AgentSession>>, HandshakeError> {
+        let request = timeout(LOGIN_TIMEOUT, read_startup(&mut client)).await;
+        match request {
+            Ok(Ok(First::Startup(startup))) => return Ok(start_session(&mut client, caller, &startup).await),
+            Ok(Ok(First::Cancel(packet))) => forward_cancel(packet, gateway).await,
+            Ok(Ok(First::Tls | First::Gss)) => {}
+            Ok(Err(error)) => {
+                let rejection = protocol_rejection(&error, gateway);
+                send_rejection(&mut client, &encode_rejection(&rejection)).await;
+            }
+            Err(_) => gateway.count_failure(HandshakeFailure::Timeout),
+        }
+        Ok(None)
+    }
+}
+
+impl TokenProof for ScramExchange {
+    fn verify(&self, token_hash: &[u8; 32], verifier: &str) -> bool {
+        let verifier = Verifier::parse(verifier).filter(|verifier| verifier.is_of(token_hash));
+        let Some(message) = verifier.and_then(|verifier| self.proof.answer(&verifier)) else { return false };
+        self.server_final.get_or_init(|| message);
+        true
+    }
+}
+
+/// Accepts TLS, either directly or after an `SSLRequest`. Returns `None` after a `CancelRequest`, which clients
+/// send without TLS.
+async fn negotiate_tls(
+    mut socket: TcpStream,
+    gateway: &dyn FrontendContext,
+) -> Result<Option<TlsStream>, HandshakeError> {
+    for _ in 0..MAX_STARTUP_PACKETS {
+        let mut first_byte = [0];
+        socket.peek(&mut first_byte).await?;
+        if first_byte == [TLS_HANDSHAKE] {
+            return Ok(Some(gateway.accept_tls(socket).await?));
+        }
+        let packet = read_first(&mut socket).await?;
+        match packet {
+            First::Tls => {
+                socket.write_all(b"S").await?;
+                return Ok(Some(gateway.accept_tls(socket).await?));
+            }
+            First::Gss => socket.write_all(b"N").await?,
+            First::Cancel(packet) => {
+                forward_cancel(packet, gateway).await;
+                close_gracefully(&mut socket).await;
+                return Ok(None);
+            }
+            First::Startup(_) => {
+                let message = "this gateway requires TLS; connect with sslmode=require or stricter";
+                let rejection = Rejection::new(RejectionKind::Forbidden, message);
+                send_rejection(&mut socket, &encode_rejection(&rejection)).await;
+                return Err("the client did not request TLS".into());
+            }
+        }
+    }
+    Err(FrontError::NoPassword.into())
+}
+
+/// Reads a startup message or a `CancelRequest`, and declines encryption because the stream already has it.
+async fn read_startup(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> Result<First, FrontError> {
+    for _ in 0..MAX_STARTUP_PACKETS {
+        match read_first(stream).await? {
+            First::Tls | First::Gss => {
+                stream.write_all(b"N").await?;
+                stream.flush().await?;
+            }
+            packet => return Ok(packet),
+        }
+    }
+    Err(FrontError::NoPassword)
+}
+
+/// Returns `None` if the client disconnects instead of authenticating, as `psql` does to prompt for a password.
+async fn authenticate(
+    stream: &mut TlsStream,
+    gateway: &dyn FrontendContext,
+) -> Result<Option<ClientRequest>, Rejection> {
+    let reject = |error: FrontError| protocol_rejection(&error, gateway);
+    let mut startup = match read_startup(stream).await.map_err(reject)? {
+        First::Startup(startup) => startup,
+        First::Cancel(packet) => return Ok(Some(ClientRequest::Cancel(packet))),
+        First::Tls | First::Gss => return Ok(None),
+    };
+    let hint = ResourceHint { host: "", database: startup.get("database").unwrap_or_default() };
+    let scram_user = startup.get("user").unwrap_or_default().strip_prefix(SCRAM_USER);
+    let caller = if let Some(name) = scram_user {
+        let binding = stream.shown().and_then(|certificate| end_point(certificate));
+        let Some(proof) = ask_proof(stream, binding.as_deref()).await.map_err(reject)? else {
+            return Ok(None);
+        };
+        let exchange = ScramExchange { proof, server_final: OnceLock::new() };
+        let caller =
+            gateway.authenticate(ClientCredential::Proof { caller: name, proof: &exchange }, hint).await?;
+        let server_final = exchange.server_final.into_inner().unwrap_or_default();
+        stream.write_all(&server_final).await.map_err(FrontError::from).map_err(reject)?;
+        caller
+    } else {
+        let Some(token) = ask_token(stream).await.map_err(reject)? else { return Ok(None) };
+        gateway.authenticate(ClientCredential::Token(&token), hint).await?
+    };
+    if caller.is_routed_by_database() {
+        startup.set("database", "");
+    }
+    Ok(Some(ClientRequest::Session(caller, startup)))
+}
+
+/// Opens a session and sends the client the server's response, or else a rejection.
+async fn start_session(
+    client: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    caller: &dyn AuthorizedCaller,
+    startup: &Startup,
+) -> Option<Box<dyn AgentSession>> {
+    match acquire_session(caller, startup).await {
+        Ok((mut session, response)) => {
+            if let Some(key) = cancel_key(&response) {
+                session.register_cancel_key(key);
+            }
+            // If this fails, so does the copy that follows.
+            let _ = client.write_all(&response).await;
+            Some(session)
+        }
+        Err(rejection) => {
+            send_rejection(client, &encode_rejection(&rejection)).await;
+            None
+        }
+    }
+}
+
+/// Takes a preconnected session or opens a new one. Also returns the server's response to the login.
+async fn acquire_session(
+    caller: &dyn AuthorizedCaller,
+    startup: &Startup,
+) -> Result<(Box<dyn AgentSession>, Bytes), Rejection> {
+    let preconnect = preconnect_options(startup);
+    if let Some(options) = &preconnect
+        && let Some(preconnected) = caller.take_preconnected(options)
+    {
+        caller.preconnect(options.clone(), true);
+        return Ok(preconnected);
+    }
+    // Preconnected sessions that fill the server now may be gone when its error arrives.
+    let had_preconnected = caller.has_preconnected();
+    let (session, response) = open_session(caller, startup).await?;
+    if let Answer::Refused(sqlstate) = Answer::read(&response) {
+        if sqlstate == TOO_MANY_CONNECTIONS && (caller.release_preconnected().await || had_preconnected) {
+            session.finish();
+            return open_session(caller, startup).await;
+        }
+    } else if let Some(options) = preconnect {
+        caller.preconnect(options, false);
+    }
+    Ok((session, response))
+}
+
+async fn open_session(
+    caller: &dyn AuthorizedCaller,
+    startup: &Startup,
+) -> Result<(Box<dyn AgentSession>, Bytes), Rejection> {
+    let mut session = caller.open_session(startup.to_packet()).await?;
+    let mut response = BytesMut::new();
+    let read_until_ready = async {
+        while response.len() < MAX_RESPONSE_LEN && readiness(&response) == Readiness::Pending {
+            // If the session has ended, the copy that follows reports it.
+            let Ok(Some(chunk)) = session.stream().recv_bytes().await else { break };
+            response.extend_from_slice(&chunk);
+        }
+    };
+    let _ = timeout(READY_TIMEOUT, read_until_ready).await;
+    Ok((session, response.freeze()))
+}
+
+/// Returns `None` for logins that must not be preconnected.
+fn preconnect_options(startup: &Startup) -> Option<PreconnectOptions> {
+    let preface = startup.to_packet();
+    if startup.is_for_replication() || preface.len() > MAX_PRECONNECT_STARTUP_LEN {
+        return None;
+    }
+    Some(PreconnectOptions {
+        preface,
+        readiness,
+        idle_timeout: PRECONNECT_IDLE_TIMEOUT,
+        // Otherwise the database could never be dropped.
+        renew_when_idle: false,
+        terminate: &TERMINATE,
+    })
+}
+
+fn readiness(response: &[u8]) -> Readiness {
+    match Answer::read(response) {
+        Answer::Unfinished => Readiness::Pending,
+        Answer::Ready => Readiness::Ready,
+        Answer::Refused(_) => Readiness::Failed,
+    }
+}
+
+async fn forward_cancel(packet: Bytes, gateway: &dyn FrontendContext) {
+    // The key follows the packet's length and request code.
+    gateway.forward_cancel(packet.get(8..).unwrap_or_default(), packet.clone()).await;
+}
+
+/// Counts a protocol violation and returns its rejection.
+fn protocol_rejection(error: &FrontError, gateway: &dyn FrontendContext) -> Rejection {
+    gateway.count_failure(HandshakeFailure::Protocol);
+    Rejection::new(RejectionKind::Protocol, error.to_string())
+}

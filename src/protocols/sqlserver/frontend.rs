@@ -1,0 +1,181 @@
+//! The gateway's side of a SQL Server login.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+    time::timeout,
+};
+use warren_net::tls::TlsStream;
+
+use super::{
+    ALPN, InRecords, Login, Prelogin, Wish,
+    error::encode_rejection,
+    handshake::{FrontError, Stand, greet, read_login, secure},
+    packet,
+};
+use crate::{
+    frontend::{
+        AgentSession, AuthorizedCaller, ClientConnection, ClientCredential, Established, Frontend,
+        FrontendContext, HandshakeError, HandshakeFailure, LOGIN_TIMEOUT, ResourceHint, TLS_HANDSHAKE,
+        send_rejection,
+    },
+    rejection::{Rejection, RejectionKind},
+    stream::{DynStream, ProxyStream},
+};
+
+/// How long a client has to send its first byte.
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+pub(crate) struct SqlServerFrontend;
+
+#[async_trait]
+impl Frontend for SqlServerFrontend {
+    fn detect(&self, first_byte: u8) -> bool {
+        first_byte == packet::PRELOGIN
+    }
+
+    fn alpn(&self) -> &'static [&'static str] {
+        &[ALPN]
+    }
+
+    async fn handshake(
+        &self,
+        client: ClientConnection,
+        gateway: &dyn FrontendContext,
+    ) -> Result<Option<Established>, HandshakeError> {
+        let (mut stream, prelogin) = negotiate_tls(client, gateway).await?;
+        let Some(mut login) = read_password_login(&mut stream, gateway).await? else { return Ok(None) };
+        let session = match authenticate(&mut login, gateway).await {
+            Ok(caller) => start_session(&mut stream, &*caller, prelogin, login).await,
+            Err(rejection) => {
+                send_rejection(&mut stream, &encode_rejection(&rejection, login.is_long())).await;
+                None
+            }
+        };
+        Ok(session.map(|session| Established { session, client: ProxyStream::new(InRecords::new(stream)) }))
+    }
+
+    async fn handshake_tunneled(
+        &self,
+        mut client: &mut DynStream,
+        caller: &dyn AuthorizedCaller,
+        gateway: &dyn FrontendContext,
+    ) -> Result<Option<Box<dyn AgentSession>>, HandshakeError> {
+        let request = async {
+            let prelogin = greet(&mut client, Stand::Known).await?;
+            Ok::<_, FrontError>((prelogin, read_password_login(&mut client, gateway).await?))
+        };
+        let Ok(request) = timeout(LOGIN_TIMEOUT, request).await else {
+            gateway.count_failure(HandshakeFailure::Timeout);
+            return Ok(None);
+        };
+        let (prelogin, Some(login)) = request? else { return Ok(None) };
+        Ok(start_session(&mut client, caller, prelogin, login).await)
+    }
+}
+
+/// Exchanges `PRELOGIN` messages and accepts TLS. TDS 8.0 starts with TLS, and earlier versions with `PRELOGIN`.
+async fn negotiate_tls(
+    client: ClientConnection,
+    gateway: &dyn FrontendContext,
+) -> Result<(TlsStream, Prelogin), FrontError> {
+    let mut stream = match client {
+        ClientConnection::Tls(stream) => *stream,
+        ClientConnection::Tcp(mut socket) => {
+            if peek_first_byte(&socket).await? != TLS_HANDSHAKE {
+                let prelogin = greet(&mut socket, Stand::Clear).await?;
+                return Ok((secure(socket, gateway.tls12_config()).await?, prelogin));
+            }
+            gateway.accept_tls(socket).await?
+        }
+    };
+    let prelogin = greet(&mut stream, Stand::Inside).await?;
+    Ok((stream, prelogin))
+}
+
+async fn peek_first_byte(socket: &TcpStream) -> Result<u8, FrontError> {
+    let mut first_byte = [0];
+    let peeked = timeout(FIRST_BYTE_TIMEOUT, socket.peek(&mut first_byte)).await;
+    match peeked.map_err(|_| FrontError::Foreign)?? {
+        0 => Err(FrontError::Foreign),
+        _ => Ok(first_byte[0]),
+    }
+}
+
+/// Reads the `LOGIN7` message. Rejects the client and returns `None` if it is not a valid login with a password.
+async fn read_password_login(
+    client: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    gateway: &dyn FrontendContext,
+) -> Result<Option<Login>, FrontError> {
+    match read_login(client).await {
+        Ok(login) => Ok(Some(login)),
+        Err(error @ (FrontError::Io(_) | FrontError::Foreign)) => Err(error),
+        Err(error) => {
+            gateway.count_failure(HandshakeFailure::Protocol);
+            let rejection = Rejection::new(RejectionKind::Forbidden, error.to_string());
+            send_rejection(client, &encode_rejection(&rejection, true)).await;
+            Ok(None)
+        }
+    }
+}
+
+/// Takes the token out of `login` and verifies it.
+async fn authenticate(
+    login: &mut Login,
+    gateway: &dyn FrontendContext,
+) -> Result<Box<dyn AuthorizedCaller>, Rejection> {
+    let (token, host, database) = (login.take_password(), parse_host(&login.server()), login.database());
+    let hint = ResourceHint { host: &host, database: &database };
+    if token.is_empty() {
+        // Some clients send an empty password instead of one that is too long for them.
+        let message = "empty password; use a caller token as the password".to_owned();
+        let result = gateway.authenticate(ClientCredential::Missing, hint).await;
+        return result.map_err(|rejection| Rejection { message, ..rejection });
+    }
+    let caller = gateway.authenticate(ClientCredential::Token(&token), hint).await?;
+    if caller.is_routed_by_database() {
+        login.forget_database();
+    }
+    Ok(caller)
+}
+
+/// Opens a session, or else sends the client a rejection. The server's response is the session's first data.
+async fn start_session(
+    client: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    caller: &dyn AuthorizedCaller,
+    prelogin: Prelogin,
+    login: Login,
+) -> Option<Box<dyn AgentSession>> {
+    let is_tds72 = login.is_long();
+    match caller.open_session(Wish::new(prelogin, login).to_preface()).await {
+        Ok(session) => Some(session),
+        Err(rejection) => {
+            send_rejection(client, &encode_rejection(&rejection, is_tds72)).await;
+            None
+        }
+    }
+}
+
+/// Extracts the host from a server name of the form `[tcp:]HOST[\INSTANCE][,PORT]`.
+fn parse_host(server: &str) -> String {
+    let host = server.split([',', '\\']).next().unwrap_or_default();
+    host.strip_prefix("tcp:").unwrap_or(host).trim().to_ascii_lowercase()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_is_extracted_from_every_form_of_server_name() {
+        for name in
+            ["DB--site.example.com", "tcp:db--site.example.com,443", "db--site.example.com\\SQLEXPRESS"]
+        {
+            assert_eq!(parse_host(name), "db--site.example.com");
+        }
+    }
+}
