@@ -1,4 +1,4 @@
-//! The life of one agent: build, serve, drain.
+//! The agent's lifecycle: startup, serving, and graceful shutdown.
 
 use std::{sync::Arc, time::Duration};
 
@@ -33,19 +33,19 @@ pub use build::StartError;
 pub(crate) use build::{extra_roots, read_roots};
 pub use readiness::Readiness;
 
-/// How long the tunnels may take to tell the gateways that they close.
+/// Time allowed for telling the gateways that the tunnels are closing.
 const CLOSE_WITHIN: Duration = Duration::from_secs(1);
-/// How long sessions may take to end after the drain's deadline has cut them.
+/// Time allowed for sessions to end after the drain deadline has reset them.
 const SETTLE: Duration = Duration::from_secs(1);
-/// How long the messages about cut sessions may take to leave.
+/// Time allowed for flushing the reset frames of terminated sessions.
 const LAST_WORDS: Duration = Duration::from_millis(200);
-/// How long the parts may take to stop.
+/// Time allowed for background tasks to stop.
 const STOP_WITHIN: Duration = Duration::from_secs(5);
 
-/// An enrolled agent with its log open and its peer port bound, about to serve.
+/// An enrolled agent that has opened its Raft log and bound its peer port, but is not serving yet.
 ///
-/// [`build`](Self::build), take [`ready`](Self::ready), [`readiness`](Self::readiness) and
-/// [`live`](Self::live) as needed, then [`run`](Self::run).
+/// Call [`build`](Self::build), take the [`ready`](Self::ready), [`readiness`](Self::readiness) and
+/// [`reloadable_config`](Self::reloadable_config) handles as needed, then call [`run`](Self::run).
 #[derive(Debug)]
 pub struct Agent {
     config: AgentConfig,
@@ -61,7 +61,7 @@ pub struct Agent {
     parts: Parts,
 }
 
-/// The parts that run in parallel once the agent serves.
+/// The components that run as background tasks while the agent serves.
 #[derive(Debug)]
 struct Parts {
     listener: Listener,
@@ -75,15 +75,26 @@ struct Parts {
 }
 
 impl Agent {
-    /// Reads the identity or enrols for one, binds the peer port and opens the group's log. Only an agent
-    /// that is not enrolled waits for a gateway, without a time limit. The future may be dropped at any time.
-    /// Spans of the agent's sessions go to `tracer`.
+    /// Loads the agent's identity or enrolls to obtain one, binds the peer port and opens the Raft log.
+    ///
+    /// Only an agent that is not enrolled yet waits for a gateway, and it waits indefinitely. The future is
+    /// cancel-safe. Session spans are sent to `tracer`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the data directory, a CA file, the peer port or the Raft log cannot be used, or if a gateway
+    /// rejects the registration token.
     pub fn build(config: AgentConfig, tracer: Tracer) -> BoxFuture<'static, Result<Self, StartError>> {
         Self::build_telling(config, tracer, Journal::default(), watch::Sender::default())
     }
 
-    /// Like [`Self::build`]. While the agent waits for people to approve it, `awaited` says this, with the
-    /// command that approves. Gateways may read `journal`.
+    /// Like [`Self::build`], with hooks for the binary. Gateways can read recent log lines from `log_buffer`.
+    /// While enrollment waits for an operator's approval, `pending_approval` holds a message with the command
+    /// that grants it.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::build`].
     pub fn build_telling(
         config: AgentConfig,
         tracer: Tracer,
@@ -93,7 +104,7 @@ impl Agent {
         Box::pin(build::build(config, tracer, journal, awaited))
     }
 
-    /// The agent's identity and address, known before it serves.
+    /// Returns the agent's identity and peer address.
     pub fn facts(&self) -> &Ready {
         &self.facts
     }
@@ -111,25 +122,26 @@ impl Agent {
         }
     }
 
-    /// Whether the agent should count as ready, for `/readyz`.
+    /// Subscribes to the agent's readiness, as reported at `/readyz`.
     pub fn readiness(&self) -> watch::Receiver<Readiness> {
         self.readiness.watch()
     }
 
-    /// What the agent knows of its group, for people at the site.
+    /// Returns a handle that reads the data for the agent's local status page.
     pub fn sight(&self) -> Sight {
         self.sight.clone()
     }
 
-    /// The settings that may change while the agent runs. The binary takes its log filter from here.
+    /// Subscribes to the settings that a reload can change. The binary takes its log filter from them.
     pub fn live(&self) -> watch::Receiver<Arc<Live>> {
         self.live.subscribe()
     }
 
-    /// Serves until `drain`, then finishes open sessions, at most until the drain's deadline. `stop` ends the
-    /// agent at once. Each message on `reload` makes the agent read its configuration file again. The agent
-    /// stays a member of its group, unless its StatefulSet was scaled down and has no place for it, or its
-    /// data folder holds [`LEAVE_NOTE`](crate::LEAVE_NOTE).
+    /// Serves until `drain` is canceled, then waits up to the drain timeout for open sessions to finish.
+    ///
+    /// Canceling `stop` ends the agent immediately. Each message on `reload` reloads the config file. The
+    /// agent remains a member of its group, unless its StatefulSet was scaled down to exclude it or its data
+    /// directory contains [`LEAVE_REQUEST_FILE`](crate::LEAVE_REQUEST_FILE).
     pub fn run(
         self,
         drain: CancellationToken,
@@ -196,8 +208,8 @@ impl Agent {
                     () = stop.cancelled() => {}
                 }
             };
-            // Hand the lead over while the sessions end: edits need not wait for them. The successor is
-            // elected while this member answers.
+            // Transfer leadership while sessions drain, so that config changes do not have to wait, and so
+            // that this member can still vote for its successor.
             let resigned = stop.run_until_cancelled(group.resign());
             let leaving = departure::is_due(&departure.folder, config.kubernetes.as_ref());
             (_, _, leaves) = tokio::join!(finished, resigned, leaving);
@@ -207,7 +219,8 @@ impl Agent {
             0 => tracing::info!("shutting down without interrupting any sessions"),
             cut => {
                 tracing::warn!(sessions = cut, "shutting down, terminating open sessions");
-                // Closing drops what is queued. The callers of cut sessions should first learn why.
+                // Closing a tunnel discards queued frames. Let the resets go out first, so that callers learn
+                // why.
                 sleep(LAST_WORDS).await;
             }
         }
@@ -229,7 +242,7 @@ impl Agent {
     }
 }
 
-/// An invalid file changes nothing.
+/// Reloads the config file. If the file is invalid, the current config stays in effect.
 fn reread(config: &AgentConfig, live: &watch::Sender<Arc<Live>>) {
     match config.reload() {
         Ok(reload) => {
@@ -251,7 +264,7 @@ fn reread(config: &AgentConfig, live: &watch::Sender<Arc<Live>>) {
 }
 
 fn tell_log_stopped(cause: Option<String>) {
-    // The process continues: sessions matter more than edits.
+    // Keep running: serving sessions matters more than accepting config changes.
     let cause = cause.unwrap_or_else(|| "shutdown requested".to_owned());
     tracing::error!(
         error = cause,

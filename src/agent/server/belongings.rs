@@ -1,13 +1,17 @@
-//! Which files in a folder belong to an agent. So a misspelt path does not delete other files.
+//! Recognizes the files that an agent owns, so that uninstalling with a mistyped path deletes nothing else.
 
 use std::{fs, io, path::Path};
 
-/// Prefixes of files that an agent or its group makes.
+/// Name prefixes of the files that an agent or its Raft store creates.
 const OURS: [&str; 3] = ["agent.", "peer.", "group."];
-/// Other files of an agent.
+/// Full names of an agent's other files.
 const WHOLE: [&str; 5] = ["ca-bundle.pem", "boot-id", "pending-approval", "left-group", "leave-requested"];
 
-/// Whether everything in `folder` belongs to an agent. Also true if the folder does not exist.
+/// Returns whether every entry in `dir` belongs to an agent. Also true if `dir` does not exist.
+///
+/// # Errors
+///
+/// Fails if the directory exists but cannot be listed.
 pub fn is_agents(folder: &Path) -> io::Result<bool> {
     let entries = match fs::read_dir(folder) {
         Ok(entries) => entries.collect::<Result<Vec<_>, _>>()?,
@@ -18,7 +22,7 @@ pub fn is_agents(folder: &Path) -> io::Result<bool> {
 }
 
 fn is_ours(name: &str) -> bool {
-    // A file's new content is first written to a draft beside it, which a crash may leave behind.
+    // Files are replaced through a temporary file (`NAME.RANDOM.new`), which a crash can leave behind.
     let draft = name.strip_suffix(".new").and_then(|name| name.rsplit_once('.')).map(|(name, _)| name);
     OURS.iter().any(|begin| name.starts_with(begin)) || WHOLE.contains(&draft.unwrap_or(name))
 }
@@ -27,7 +31,7 @@ fn is_ours(name: &str) -> bool {
 mod tests {
     use super::*;
 
-    /// The table in `identity.rs` lists the files of an identity.
+    /// Checks against the table of files in the header of `identity.rs`.
     #[test]
     fn every_file_of_an_agent_is_known() {
         let table = include_str!("identity.rs").lines().filter_map(|line| line.strip_prefix("//! | `"));

@@ -1,4 +1,5 @@
-//! Calls to the gateway outside the tunnels: enrolment, renewal, introduction.
+//! The gRPC client for the gateway's Enrollment service: enrollment, certificate renewal and peer discovery.
+//! These calls use their own connections rather than a tunnel.
 
 use std::{error::Error, future, io, sync::Arc, time::Duration};
 
@@ -25,38 +26,37 @@ use crate::{
     inspection::{self, GatewayTls, Opened},
 };
 
-/// How long TLS may take, and then HTTP/2. Dialling has its own timeout.
+/// Timeout for each of the TLS and HTTP/2 handshakes. Dialing has its own timeout.
 const STEP_WITHIN: Duration = Duration::from_secs(5);
-/// How long one call may take.
+/// Timeout for one RPC.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
-/// Metadata key for the reason of a gateway's refusal.
+/// The gRPC metadata key that carries the gateway's reason code.
 const REASON: &str = "warren-reason";
-/// The reason that stands for a revoked agent.
+/// Reason code: the agent has been revoked.
 const REVOKED: &str = "revoked";
-/// The reason when people have to approve this agent first.
+/// Reason code: an operator must approve the agent first.
 const AWAITING_APPROVAL: &str = "awaiting_approval";
-/// Only gRPC is spoken here.
+/// The Enrollment service uses gRPC, so only HTTP/2 is offered.
 pub(crate) const ALPN: &[&str] = &["h2"];
 
-/// Why a request to a gateway failed.
+/// A request to the gateway's Enrollment service failed.
 #[derive(Debug, Error)]
 pub enum CloudError {
-    /// The gateway refused. Repeating the same request is of no use.
+    /// The gateway rejected the request. Retrying will not help.
     #[error("{gateway} rejected the request: {message} ({reason})")]
     Refused { gateway: String, reason: String, message: String },
-    /// People have to approve this agent first. The agent should repeat its request until they have.
+    /// An operator must approve this agent first. Retry until then.
     #[error("{message}")]
     Awaiting { message: String },
-    /// The gateway was not reached, or could not decide. The request may be repeated.
+    /// The gateway was unreachable or had a transient failure. The request can be retried.
     #[error("cannot reach {gateway}: {why}")]
     Unreachable { gateway: String, why: String },
-    /// A proxy does not let this agent through. The request may be repeated, but people have to change
-    /// something first.
+    /// The outbound proxy rejected the connection. Retrying helps only after an operator fixes the cause.
     #[error("cannot reach {gateway}: {why}")]
     Barred { gateway: String, why: String },
 }
 
-/// The gateways, and how they are reached.
+/// Calls the Enrollment service, failing over between the configured gateways.
 #[derive(Debug, Clone)]
 pub(crate) struct Cloud {
     gateways: Vec<GatewayUrl>,
@@ -70,9 +70,11 @@ impl Cloud {
         Self { gateways, connector, tls }
     }
 
-    /// Sends a request to one gateway after the other until one accepts; each takes 35 s at most, behind a
-    /// proxy. Otherwise returns the first refusal, or if there is none, the last connection error. A
-    /// revocation is final, whatever other gateways would answer.
+    /// Tries the gateways in order until one accepts the request. Each attempt takes at most 35 s, including
+    /// a proxy.
+    ///
+    /// If all fail, returns the first rejection or, if there was none, the last connection error. A
+    /// revocation is returned immediately.
     pub(crate) async fn ask<T, F>(
         &self,
         call: impl Fn(EnrollmentClient<Channel>) -> F,
@@ -145,18 +147,17 @@ impl Cloud {
     }
 }
 
-/// Whether a proxy blocks this agent until people change something.
+/// Returns whether the proxy will keep rejecting this agent until an operator intervenes.
 pub(crate) fn needs_people(error: &DialError) -> bool {
     matches!(error, DialError::Proxy(error) if error.failure.needs_people())
 }
 
-/// HTTP/2 over an existing connection. It serves one call and does not reconnect.
+/// Starts HTTP/2 on an existing connection. The channel serves one call and does not reconnect.
 async fn channel(
     gateway: &GatewayUrl,
     stream: TlsStream<TcpStream>,
 ) -> Result<Channel, tonic::transport::Error> {
-    // http:// because tonic would put a TLS of its own under https://; the name is for the :authority header
-    // only.
+    // Use http://, because tonic would add its own TLS layer for https://. The URL only sets `:authority`.
     let authority = format!("http://{}:{}", bracketed(gateway.host()), gateway.port());
     let mut stream = Some(TokioIo::new(stream));
     let hand_over = service_fn(move |_| {
@@ -165,10 +166,10 @@ async fn channel(
     Endpoint::from_shared(authority)?.connect_with_connector(hand_over).await
 }
 
-/// Said when no root vouches for the gateway's certificate.
+/// The hint shown when the gateway's certificate is not signed by a trusted CA.
 pub const NEEDS_CA: &str = "pass the gateway's CA certificate with --ca";
 
-/// Adds a remedy to the most common mistake of a first start.
+/// Adds a hint to the most common first-start error, an unknown CA.
 fn with_advice(error: io::Error) -> io::Error {
     match tls::failure_reason(&error) {
         "unknown_issuer" => {
@@ -178,7 +179,7 @@ fn with_advice(error: io::Error) -> io::Error {
     }
 }
 
-/// An error with all of its causes, each once.
+/// Formats an error and its chain of sources as `a: b: c`, omitting repeated messages.
 pub(crate) fn causes(error: &dyn Error) -> String {
     let mut told = error.to_string();
     let mut source = error.source();
@@ -231,7 +232,7 @@ fn with_approval_hint(message: &str) -> String {
     format!("{message} (run `warren agents approve {agent}`)")
 }
 
-/// The message and causes of a gRPC status. Its own `Display` contains `Debug` output.
+/// Formats a gRPC status with its sources. Its own `Display` implementation contains `Debug` output.
 fn describe_status(status: &Status) -> String {
     let message = if status.message().is_empty() { status.code().description() } else { status.message() };
     match status.source().map(causes) {
@@ -325,7 +326,7 @@ mod tests {
         tokio::spawn(async move {
             while let Ok((mut socket, _)) = listener.accept().await {
                 socket.write_all(b"HTTP/1.1 407 No\r\nProxy-Authenticate: Basic\r\n\r\n").await.unwrap();
-                // Wait until it has been read.
+                // Keep the connection open until the client has read the response.
                 let _ = tokio::io::copy(&mut socket, &mut tokio::io::sink()).await;
             }
         });

@@ -1,7 +1,7 @@
-//! The site admin's settings: one file. Flags and environment variables override it.
+//! The agent's configuration: one file, overridden by flags and environment variables.
 //!
-//! The agent reads all settings before it does anything, and reports all mistakes together. [`Live`] holds
-//! the settings that may change while the agent runs; [`AgentConfig::reload`] reads the file again for them.
+//! The agent validates all settings at startup and reports all errors together. [`ReloadableConfig`] holds
+//! the settings that can change at run time, which [`AgentConfig::reload`] reads again.
 
 use std::{
     collections::BTreeMap,
@@ -50,71 +50,72 @@ pub use kubernetes::{Kubernetes, Pod, PodError};
 pub use proxy::{ProxyUrl, Way};
 pub use status_page::StatusPage;
 
-/// The default folder for an agent's identity and its group's log.
+/// Default data directory, which holds the agent's identity and its Raft log.
 #[cfg(unix)]
 pub const DATA_DIR_DEFAULT: &str = "/var/lib/warren/agent";
 #[cfg(windows)]
 pub const DATA_DIR_DEFAULT: &str = r"C:\ProgramData\Warren\agent";
-/// The default address where an agent listens for its group.
+/// Default listen address for connections from peers.
 pub const PEER_LISTEN_DEFAULT: &str = "0.0.0.0:7400";
-/// The most parallel tunnels.
+/// Maximum number of parallel tunnels.
 pub const TUNNELS_MAX: u64 = 8;
 
-/// An agent's configuration, checked.
+/// An agent's validated configuration.
 #[derive(Debug, Clone, Serialize)]
 pub struct AgentConfig {
-    /// Holds the private key, the certificate and the group's log. Default [`DATA_DIR_DEFAULT`].
+    /// Holds the private key, the certificate and the Raft log. Default: [`DEFAULT_DATA_DIR`].
     pub data_dir: PathBuf,
-    /// At least one; tunnels are spread over them.
+    /// The gateways to connect to (at least one). Tunnels are spread across them.
     pub gateways: Vec<GatewayUrl>,
-    /// PEM file with the root certificates for the gateways. Default: the system's.
+    /// PEM file with the CA certificates that verify gateways. Default: the system's CA store.
     pub ca: Option<PathBuf>,
-    /// PEM files with further root certificates, for proxies that inspect the TLS between agent and gateway.
-    /// Default: none.
+    /// PEM files with the CA certificates of TLS inspection proxies. Default: none.
     pub extra_ca: Vec<PathBuf>,
-    /// How the agent reaches gateways, and nothing else. Default: as the environment says, else directly.
+    /// The outbound proxy, used only for gateway connections. Default: taken from the environment, or none.
     #[serde(rename = "proxy")]
     pub way: Way,
     /// The file from which [`SecretsConfig::site_key`] was loaded at startup. Default: none.
     pub site_key: Option<PathBuf>,
-    /// Needed by the first start only.
+    /// The registration token, needed for enrollment.
     pub token: Option<Token>,
-    /// The agent's name for people. Default: the host's name.
+    /// The agent's display name. Default: the hostname.
     pub name: String,
-    /// Where the group's other members connect. Default [`PEER_LISTEN_DEFAULT`]; port 0 picks one and keeps
-    /// it.
+    /// Listen address for peers. With port 0, the agent picks a port and reuses it on later starts. Default:
+    /// [`DEFAULT_PEER_LISTEN`].
     pub peer_listen: SocketAddr,
-    /// The `host:port` that the agent announces to other members. Default: the listen address, or if that is
-    /// unspecified, the address of the interface towards the gateway.
+    /// The `host:port` advertised to peers. Default: the listen address or, if that is unspecified, the
+    /// address of the interface that routes to the gateway.
     pub peer_advertise: Option<Target>,
-    /// Where the binary serves metrics. Default: nowhere.
+    /// Listen address for metrics. Default: disabled.
     pub metrics: Option<SocketAddr>,
     /// The address that the binary bound for `metrics`, with the actual port. The agent refuses it as a target.
     #[serde(skip)]
     pub metrics_bound: Option<SocketAddr>,
-    /// Parallel tunnels, 1 to [`TUNNELS_MAX`]. Default 2.
+    /// Number of parallel tunnels, from 1 to [`MAX_TUNNELS`]. Default: 2.
     pub tunnels: usize,
-    /// Worker threads of the process. Default: as suits the machine.
+    /// Number of worker threads. Default: based on the number of CPUs.
     pub threads: Option<Threads>,
-    /// How long sessions wait for another tunnel when theirs breaks; zero resets them at once. Default 30 s.
+    /// How long sessions wait to resume on another tunnel after theirs breaks. Zero resets them immediately.
+    /// Default: 30 s.
     #[serde(serialize_with = "config_dump::duration")]
     pub resume_timeout: Duration,
     /// Leaves all TLS records to rustls, instead of using Warren's record layer on tunnels.
     pub rustls_only: bool,
-    /// Timing of the group's log. Default `lan`.
+    /// The Raft timing profile. Default: `lan`.
     #[serde(serialize_with = "serialize_profile")]
     pub raft_profile: Profile,
-    /// Most sessions at once; further ones are refused as busy. Default 16,384.
+    /// Maximum number of concurrent sessions. Further sessions are rejected as busy. Default: 16,384.
     #[serde(rename = "limits.sessions")]
     pub sessions_max: usize,
-    /// Most dials at once; further ones are refused as busy. Default 1,024.
+    /// Maximum number of concurrent connection attempts. Further sessions are rejected as busy. Default:
+    /// 1,024.
     #[serde(rename = "limits.pending_dials")]
     pub pending_dials_max: usize,
-    /// The resource of the quick start, put into the group's config once this agent is a member.
+    /// The quick-start resource, which the agent adds to the group's config after joining.
     pub app: Option<App>,
-    /// Where spans of sessions are exported, and for how many sessions. Default: nowhere.
+    /// The OTLP collector and sampling ratio for session traces. Default: disabled.
     pub otlp: Otlp,
-    /// Where a stopping agent asks whether to leave its group. Default: nowhere, the agent stays.
+    /// Lets a stopping agent detect a StatefulSet scale-down and leave its group. Default: disabled.
     pub kubernetes: Option<Kubernetes>,
     /// Default: text.
     #[serde(rename = "log.format")]
@@ -125,47 +126,46 @@ pub struct AgentConfig {
     source: Source,
 }
 
-/// The part that may change while the agent runs.
+/// The settings that a reload can change without a restart.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Live {
-    /// Destinations that this site never allows, or the only ones that it allows, whatever the group's config
-    /// says. Default: all are allowed, except addresses where clouds provide credentials. Only the allow list
-    /// opens those.
+    /// The site's egress policy, which applies whatever the group's config says. By default, everything is
+    /// allowed except cloud metadata endpoints, which only the allow list can open.
     #[serde(serialize_with = "serialize_egress")]
     pub egress: Rules,
-    /// Where the group's other members may be dialled. Default: everywhere that the veto allows.
+    /// Addresses at which peers may be dialed. Default: whatever the egress policy allows.
     #[serde(rename = "egress.peers")]
     pub peers: Vec<Pattern>,
-    /// How long a drain waits for sessions. Default 30 s.
+    /// How long a drain waits for sessions to finish. Default: 30 s.
     #[serde(serialize_with = "config_dump::duration")]
     pub drain_timeout: Duration,
-    /// How long one dial may take. Default 5 s.
+    /// Timeout for connecting to a target. Default: 5 s.
     #[serde(serialize_with = "config_dump::duration")]
     pub dial_timeout: Duration,
-    /// Time between two probes of a resource. Default 10 s.
+    /// Interval between health checks of a resource. Default: 10 s.
     #[serde(rename = "health_check.interval", serialize_with = "config_dump::duration")]
     pub probe_interval: Duration,
-    /// How long one probe may take. Default 3 s.
+    /// Timeout for one health check. Default: 3 s.
     #[serde(rename = "health_check.timeout", serialize_with = "config_dump::duration")]
     pub probe_timeout: Duration,
-    /// How long an idle session's target may leave everything unanswered before it counts as gone. Default
-    /// [`warren_net::keepalive::GONE_AFTER`].
+    /// How long the target of an idle session may ignore TCP keepalives before the connection is considered
+    /// dead. Default: [`warren_net::keepalive::GONE_AFTER`].
     #[serde(serialize_with = "config_dump::duration")]
     pub dead_peer_timeout: Duration,
     #[serde(flatten, serialize_with = "secrets::serialize")]
     pub secrets: Arc<SecretsConfig>,
-    /// Programs that callers may run, by the name of their set.
+    /// The command sets that callers may run, by name.
     #[serde(serialize_with = "commands::serialize")]
     pub commands: BTreeMap<Name, CommandSet>,
-    /// Folders that callers may use.
+    /// The folders that callers may access, by name.
     #[serde(serialize_with = "folders::serialize")]
     pub folders: BTreeMap<Name, Folder>,
     /// Log filter such as `info` or `warren_agent=debug`; the binary applies it.
     #[serde(rename = "log.filter", serialize_with = "serialize_log_filter")]
     pub log: Option<String>,
-    /// Whether gateways may read the last lines of the log. Default: yes.
+    /// Whether gateways may read the agent's recent log lines. Default: true.
     pub remote_logs: bool,
-    /// Who may see the agent's own page, at the address of its metrics.
+    /// Who may view the agent's status page, which is served at the metrics address.
     pub status_page: StatusPage,
 }
 
@@ -198,7 +198,7 @@ impl Default for Live {
     }
 }
 
-/// One resource declared by the agent itself.
+/// The quick-start resource, which the agent declares itself from `APP_HOST` and `APP_PORT`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct App {
     pub name: Name,
@@ -213,8 +213,8 @@ impl App {
     }
 }
 
-/// Settings that override the file: flags, then environment variables. Texts are checked together with the
-/// file's, so that all mistakes are reported at once.
+/// Flags and environment variables that override the config file. They are kept as unparsed text and
+/// validated together with the file, so that all errors are reported at once.
 #[derive(Debug, Clone, Default)]
 pub struct Overrides {
     pub data_dir: Option<PathBuf>,
@@ -255,7 +255,7 @@ pub struct Overrides {
     pub kubernetes_port: Option<String>,
 }
 
-/// The result of a reload.
+/// The result of [`AgentConfig::reload`].
 #[derive(Debug)]
 pub struct Reload {
     pub live: Live,
@@ -265,11 +265,19 @@ pub struct Reload {
 
 impl AgentConfig {
     /// Reads `file`, if there is one, and applies `overrides`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be read or any setting is invalid. The error lists every problem.
     pub fn load(file: Option<&Path>, overrides: Overrides) -> Result<Self, ConfigError> {
         read::load(Source { file: file.map(Path::to_owned), overrides }, None)
     }
 
     /// Reads the same file with the same overrides again.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::load`].
     pub fn reload(&self) -> Result<Reload, ConfigError> {
         let newer = read::load(self.source.clone(), Some(self))?;
         let needs_restart = self.fixed_differences(&newer);
@@ -309,7 +317,7 @@ impl AgentConfig {
     }
 }
 
-/// Where a config came from, to read it again.
+/// The file and overrides from which a config was loaded, kept for reloading.
 #[derive(Debug, Clone)]
 struct Source {
     file: Option<PathBuf>,
@@ -358,17 +366,21 @@ impl fmt::Display for GatewayUrl {
     }
 }
 
-/// A registration token, or `@FILE` that holds one. Never shown.
+/// A registration token, or `@FILE` to read it from a file. Redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token(String);
 
 impl Token {
-    /// The file that holds the token, if it was given as one.
+    /// Returns the file's path if the token was given as `@FILE`.
     pub fn file(&self) -> Option<&Path> {
         self.0.strip_prefix('@').map(Path::new)
     }
 
-    /// The token itself. Only this reads the file, which may be gone once the agent is enrolled.
+    /// Returns the token. The file is read only here, because it may be deleted once the agent is enrolled.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be read, or if the value is a file's path without the `@` prefix.
     pub fn read(&self) -> std::io::Result<String> {
         match self.file() {
             Some(path) => Ok(std::fs::read_to_string(path)?.trim().to_owned()),

@@ -1,5 +1,5 @@
-//! The control rpc, which a gateway uses over an internal session of a tunnel: it gets this member's view of
-//! the group, and proposes changes.
+//! The Control gRPC service, which a gateway calls over a tunnel's control session to watch the group,
+//! propose config changes, read logs and run health checks.
 
 use std::{
     sync::Arc,
@@ -43,22 +43,22 @@ use crate::{
     system,
 };
 
-/// Changes within this time are sent as one.
+/// Minimum interval between snapshots. Changes within it are coalesced.
 const COALESCE: Duration = Duration::from_millis(50);
-/// The snapshot is sent again after this time even without a change, with a new self report.
+/// Interval at which a snapshot with a fresh self-report is sent even if nothing has changed.
 const REPEAT: Duration = Duration::from_secs(5);
-/// How long a proposal may take by default, and at most.
+/// Timeout for a proposal whose request does not specify one.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
 const TIMEOUT_MAX: Duration = Duration::from_secs(30);
-/// How long an accepted change may take to show on this member. After that it is answered anyway.
+/// How long to wait for a committed change to be applied on this member before responding anyway.
 const SHOWN_WITHIN: Duration = Duration::from_millis(500);
 
-/// Most lines of the log in one answer.
+/// Maximum number of log lines in one response.
 const LINES_MAX: u32 = 1_000;
-/// Most resources that gateways have this agent try at the same time.
+/// Maximum number of concurrent on-demand health checks.
 const LOOKS_MAX: usize = 16;
 
-/// What the control rpc of every tunnel reports on. Cheap to clone.
+/// The agent state that the Control services of all tunnels share. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Desk {
     group: Group,
@@ -101,18 +101,18 @@ impl Desk {
         Self { live, ..self }
     }
 
-    /// Lets gateways ask for a look at a resource.
+    /// Enables on-demand health checks.
     pub(crate) fn with_looker(self, looker: Looker) -> Self {
         Self { looker: Some(looker), ..self }
     }
 
-    /// Lets gateways read the log, while the site's settings allow it.
+    /// Lets gateways read recent log lines while `remote_logs` is enabled.
     pub(crate) fn with_journal(self, journal: Journal, live: watch::Receiver<Arc<Live>>) -> Self {
         Self { journal: Some((journal, live)), ..self }
     }
 
-    /// Starts to serve one gateway, as long as the session lasts. `proof` is given when the gateway watches:
-    /// by then the tunnel has carried data in both directions.
+    /// Starts serving one gateway's control session. The tunnel is marked as verified when the gateway calls
+    /// `Watch`, because it has then carried data in both directions.
     pub(crate) async fn serve<S>(self, session: S, proof: Proof)
     where
         S: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
@@ -150,7 +150,7 @@ impl Desk {
         report
     }
 
-    /// Sends snapshots until the gateway or the group has ended.
+    /// Streams snapshots until the gateway disconnects or the group shuts down.
     async fn tell(
         mut self,
         asked: v1::WatchRequest,
@@ -159,7 +159,7 @@ impl Desk {
         let (mut views, mut sent) = (self.group.watch(), convert::SentConfig::default());
         let mut repeat = interval_at(tokio::time::Instant::now() + REPEAT, REPEAT);
         loop {
-            // Reserve room first, so that a slow gateway gets the newest view and not a queue of old ones.
+            // Reserve capacity first, so that a slow gateway gets the latest view rather than a backlog.
             let Ok(room) = snapshots.reserve().await else { return };
             let view: Arc<GroupView> = views.borrow_and_update().clone();
             self.looked.mark_unchanged();
@@ -167,7 +167,7 @@ impl Desk {
             let whole = convert::snapshot(&view, self.report());
             room.send(Ok(if asked.accept_deltas { sent.shorten(whole) } else { whole }));
             drop(view);
-            // The first change is sent at once. Changes soon after it are sent together.
+            // Send the first change immediately, and coalesce the ones that follow closely.
             let next = tokio::time::Instant::now() + COALESCE;
             tokio::select! {
                 changed = views.changed() => match changed {
@@ -183,7 +183,7 @@ impl Desk {
     }
 }
 
-/// One tunnel's control service.
+/// The Control service of one tunnel.
 #[derive(Debug)]
 struct Service {
     desk: Desk,
@@ -217,10 +217,10 @@ impl Control for Service {
         let asked = warrant.request();
         tracing::info!(request_id = %asked.id, actor = asked.author, outcome = told(&answer), "processed a config change requested by a gateway");
         if let Ok(Ok(accepted)) = &answer {
-            // The next request to this member should see the change that was just accepted.
+            // Read-your-writes: the next request to this member should see the change.
             let mut views = group.watch();
             let shown = views.wait_for(|view| view.state.revision >= accepted.revision);
-            // A member that lags shows the change later; the answer is valid anyway.
+            // A lagging member applies the change later. The response is valid either way.
             let _ = timeout(SHOWN_WITHIN, shown).await;
         }
         Ok(Response::new(response(answer)))
@@ -286,7 +286,7 @@ impl Control for Service {
     }
 }
 
-/// Ids that cannot be read are skipped; the others still count.
+/// Converts a trust update. Malformed IDs are skipped, so that the valid ones still take effect.
 fn notice(told: &v1::UpdateTrustRequest) -> Notice {
     let read = |ids: &[String]| ids.iter().filter_map(|id| id.parse().ok()).collect::<Vec<AgentId>>();
     Notice {

@@ -1,9 +1,8 @@
-//! Leaves the group permanently, when the agent will not return: it is uninstalled, or its StatefulSet was
-//! scaled down.
+//! Permanently removes an agent from its group when it is uninstalled or its StatefulSet is scaled down.
 //!
-//! First the group: its members decide whether they can do without this one, and bar its id. Then the
-//! gateway, which revokes the id. If no gateway answers, people may revoke the id later; nothing waits for
-//! that. A note in the data folder makes the next start enrol again, as an agent with an empty folder does.
+//! The agent first leaves the Raft group, which decides whether it can spare this member and then bans its
+//! ID. It then asks a gateway to revoke the ID. If no gateway responds, an operator can revoke it later. A
+//! marker file in the data directory makes the next start enroll as a new agent.
 
 use std::time::{Duration, SystemTime};
 
@@ -19,16 +18,16 @@ use crate::{
     stateful_set,
 };
 
-/// How long the group may take: several members may leave at the same moment, and the group releases one at a
-/// time.
+/// Total time allowed for leaving the group. Several members may leave at once, and the group removes one at
+/// a time.
 const GROUP_WITHIN: Duration = Duration::from_secs(8);
-/// One request to the group.
+/// Timeout for one leave request to the group.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
-/// Pause before the next request.
+/// Delay between leave requests.
 const AGAIN_AFTER: Duration = Duration::from_millis(250);
 const GATEWAY_WITHIN: Duration = Duration::from_secs(5);
 
-/// How one agent leaves.
+/// Removes this agent from its group and has its ID revoked.
 #[derive(Debug)]
 pub(crate) struct Departure {
     pub(crate) group: Group,
@@ -37,7 +36,8 @@ pub(crate) struct Departure {
     pub(crate) me: AgentId,
 }
 
-/// Whether a stopping member will not return, and so must leave. False if this is not known.
+/// Returns whether this stopping agent will not come back, and so must leave its group. Returns `false` if
+/// that cannot be determined.
 pub(crate) async fn is_due(folder: &Folder, kubernetes: Option<&Kubernetes>) -> bool {
     match folder.take_leave_note(SystemTime::now()) {
         Ok(true) => return true,
@@ -62,7 +62,8 @@ pub(crate) async fn is_due(folder: &Folder, kubernetes: Option<&Kubernetes>) -> 
 }
 
 impl Departure {
-    /// The peer port must still be served. The group of a revoked agent answers it no more, and needs no word of it.
+    /// Leaves the group and notifies a gateway. The peer listener must still be running. A revoked agent
+    /// skips the first step, because its peers no longer accept it.
     pub(crate) async fn leave(&self, is_revoked: bool) {
         if !is_revoked && self.group.has_log() && !self.leave_group().await {
             return;
@@ -89,8 +90,8 @@ impl Departure {
         }
     }
 
-    /// Returns whether the group has certainly released this agent. If this is not known, the agent stays a
-    /// member: the others may need its vote.
+    /// Returns whether the group has definitely removed this agent. If the outcome is unknown, the agent
+    /// stays a member, because the others may need its vote.
     async fn leave_group(&self) -> bool {
         let deadline = Instant::now() + GROUP_WITHIN;
         loop {

@@ -1,4 +1,5 @@
-//! The first start: the agent gets an identity for a token and a certificate request.
+//! Enrollment: on its first start, the agent exchanges a registration token and a certificate signing request
+//! for an identity.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -18,7 +19,7 @@ use crate::{
     identity::{Facts, Folder, Issued, StoredIdentityError},
 };
 
-/// Why an agent did not get an identity.
+/// Enrollment failed.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum EnrolError {
@@ -28,7 +29,7 @@ pub enum EnrolError {
     WrongTokenType,
     #[error("failed to read token file `{}`", path.display())]
     TokenFile { path: PathBuf, source: std::io::Error },
-    /// The gateway refuses this token.
+    /// The gateway rejected the token.
     #[error(transparent)]
     Refused(CloudError),
     #[error("invalid response from the gateway: {0}")]
@@ -37,20 +38,21 @@ pub enum EnrolError {
     Keep(#[from] StoredIdentityError),
 }
 
-/// Pause between attempts while a proxy blocks this agent, so that no account gets locked.
+/// Backoff while the proxy rejects this agent. It is slow so that the proxy account is not locked out.
 const BARRED: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(300), Duration::MAX);
-/// The shortest such wait.
+/// Minimum delay for [`PROXY_REJECTED_BACKOFF`].
 const BARRED_MIN: Duration = Duration::from_secs(5);
 
-/// Pause between checks whether people have approved this agent.
+/// Backoff for polling while an operator's approval is pending.
 const APPROVAL: Backoff = Backoff::new(Duration::from_secs(4), Duration::from_secs(15), Duration::MAX);
-/// The shortest such wait.
+/// Minimum delay for [`APPROVAL_BACKOFF`].
 const APPROVAL_MIN: Duration = Duration::from_secs(1);
 
-/// Enrols with the first gateway that accepts. Unreachable gateways are tried again, without limit and with
-/// full jitter. So are gateways where people have to approve this agent first; `awaited` tells this
-/// meanwhile. A refusal ends the enrolment. The future may be dropped at any await: the key stays for the
-/// next attempt.
+/// Enrolls with the first gateway that accepts the token, and stores the identity.
+///
+/// Retries indefinitely, with full jitter, while gateways are unreachable or approval is pending. In the
+/// latter case, `pending_approval` holds the gateway's message. A rejection is final. The future is
+/// cancel-safe: the next attempt reuses the key.
 pub(crate) async fn enrol(
     cloud: &Cloud,
     folder: &Folder,
@@ -96,12 +98,12 @@ pub(crate) async fn enrol(
     Ok(())
 }
 
-/// The group that a token names. The signature is not checked here.
+/// Returns the group that a token claims, without verifying the signature.
 pub(crate) fn claimed_group(token: &str) -> Option<GroupId> {
     claims(token)?.get("sub")?.as_str()?.parse().ok()
 }
 
-/// When a token expires, seconds since the Unix epoch. Also unchecked.
+/// Returns a token's expiry in seconds since the Unix epoch, without verifying the signature.
 pub(crate) fn claimed_end(token: &str) -> Option<u64> {
     claims(token)?.get("exp")?.as_u64()
 }
@@ -111,14 +113,14 @@ fn claims(token: &str) -> Option<serde_json::Value> {
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(body).ok()?).ok()
 }
 
-/// The enrolment request for `csr`, DER.
+/// Builds the enrollment request. `csr` is DER-encoded.
 pub(crate) fn request(token: &Token, csr: Vec<u8>, name: &str) -> Result<v1::EnrollRequest, EnrolError> {
     let (token, name, version) =
         (read_registration_token(token)?, name.to_owned(), crate::VERSION.to_owned());
     Ok(v1::EnrollRequest { token, csr: csr.into(), name, version })
 }
 
-/// Sends it once.
+/// Sends the enrollment request, without retrying.
 pub(crate) async fn ask(
     cloud: &Cloud,
     request: &v1::EnrollRequest,
@@ -130,7 +132,7 @@ pub(crate) async fn ask(
     cloud.ask(call).await
 }
 
-/// The text of a token.
+/// Returns the token's text, reading its file if necessary. An empty token is an error.
 pub(crate) fn read_token(token: &Token) -> Result<String, EnrolError> {
     let read = token.read().map_err(|source| {
         let path = token.file().unwrap_or(std::path::Path::new("")).to_owned();

@@ -1,15 +1,15 @@
-//! Checks an agent's machine from outside the agent: every hop from its settings to the gateway, then the
-//! running agent and its targets.
+//! The checks behind `warren doctor`: every hop from the agent's config to the gateway, then the running
+//! agent and its targets.
 //!
 //! ```text
 //! config ─▶ data-dir ─▶ identity ─▶ for each gateway: proxy ─▶ dns ─▶ tcp ─▶ proxy-connect ─▶ tls ─▶ auth ─▶ clock
-//!                                └▶ the agent that runs: its tunnels, its group, its targets    └▶ the quick start's target
+//!        ─▶ secrets, folders, commands ─▶ the running agent, its peers and targets ─▶ the quick-start target
 //! ```
-//! The doctor checks the secrets, folders and commands of the agent's file. Then it asks the running agent.
-//! `verdict` and `running::judge` decide what an observation means, without IO; the rest observes. Nothing
-//! here takes a lock, opens the group's log, makes a tunnel or enrols. So an agent that runs or starts
-//! meanwhile is not disturbed. Only the running agent may use the log, so that agent itself reports members
-//! and targets.
+//! The `evaluate` module and `running_agent::evaluate_responses` turn observations into results without I/O.
+//! The other modules collect the observations.
+//!
+//! No check takes a lock, opens the Raft log, creates a tunnel or enrolls, so `doctor` never disturbs a
+//! running agent. The health of peers and resources comes from the running agent's metrics.
 
 use std::time::{Duration, SystemTime};
 
@@ -33,11 +33,13 @@ mod verdict;
 
 pub use check::{Check, Hop, Outcome, Report, Status};
 
-/// How long checking the data folder may take: a network disk may hang.
+/// Timeout for checks that access the disk, since a network file system can hang.
 const FOLDER_WITHIN: Duration = Duration::from_secs(5);
 
-/// Checks every hop in order and passes each check to `tell` when it is done. Takes `within` at most: a check
-/// without time left has failed. Each step also has its own timeout, 15 s through a proxy and 5 s otherwise.
+/// Runs all checks in order, and passes each result to `on_check` as it completes.
+///
+/// Checks that have not finished within `total_timeout` fail. Each step also has its own timeout: 15 s
+/// through a proxy, and 5 s otherwise.
 pub fn examine<'a>(
     config: &'a AgentConfig,
     within: Duration,
@@ -62,12 +64,12 @@ async fn walk(config: &AgentConfig, within: Duration, tell: &mut dyn FnMut(&Chec
     Report::new(sheet.checks)
 }
 
-/// The report on invalid settings, with which nothing else can be checked.
+/// Returns the report for an invalid config, which prevents all other checks.
 pub fn wrong_settings(error: &ConfigError) -> Report {
     Report::new(vec![verdict::wrong_settings(error)])
 }
 
-/// Collects checks, and knows how much time is left for more.
+/// Collects check results and enforces the overall deadline.
 struct Sheet<'a> {
     checks: Vec<Check>,
     tell: &'a mut dyn FnMut(&Check),
@@ -80,7 +82,7 @@ impl Sheet<'_> {
         self.checks.push(check);
     }
 
-    /// Waits for one step, at most `most` and at most the time that is left.
+    /// Runs and times one step, for at most `step_timeout` and no later than the overall deadline.
     async fn step<R>(&self, most: Duration, step: impl Future<Output = R>) -> Result<Timed<R>, Late> {
         let begun = Instant::now();
         let left = self.until.saturating_duration_since(begun);
@@ -102,17 +104,17 @@ struct Timed<R> {
     took: Duration,
 }
 
-/// Why a step has no result.
+/// The timeout that ended a step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Late {
-    /// The time for all checks ended before the step did.
+    /// The overall deadline passed.
     NoTime,
     Silent {
         after: Duration,
     },
 }
 
-/// Seconds since the Unix epoch.
+/// Converts `time` to seconds since the Unix epoch.
 fn seconds(time: SystemTime) -> u64 {
     time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
 }

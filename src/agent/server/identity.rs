@@ -1,19 +1,19 @@
-//! This agent's identity, kept in its data folder.
+//! The agent's identity, and the other state in its data directory.
 //!
-//! | file | holds | made |
+//! | File | Contents | Written |
 //! |---|---|---|
-//! | `agent.key` | the private key | before the first enrolment |
-//! | `agent.crt` | the certificate | by enrolment, replaced by renewals |
-//! | `ca-bundle.pem` | the root certificates for the gateway and for peers | as `agent.crt` |
-//! | `agent.json` | the ids | last: it completes the enrolment |
-//! | `pending-approval` | what people have to approve for a waiting agent | by an enrolment that has to wait; removed when that ends |
-//! | `boot-id` | the number of the last start | by each start |
-//! | `peer.port`, `peer.address` | what other members connect to | by each start that picks or finds it |
-//! | `leave-requested` | the request that the agent leaves its group when it stops | by an uninstall, just before the stop, which removes it |
-//! | `left-group` | the id of an agent that has left its group permanently | by leaving; the next start keeps only `boot-id` and `peer.*` |
+//! | `agent.key` | The private key | Before the first enrollment |
+//! | `agent.crt` | The certificate | At enrollment and on each renewal |
+//! | `ca-bundle.pem` | The CA certificates for gateways and peers | With `agent.crt` |
+//! | `agent.json` | The agent and group IDs | Last, which completes enrollment |
+//! | `pending-approval` | The gateway's message | While enrollment waits for approval |
+//! | `boot-id` | The ID of the last start | On each start |
+//! | `peer.port`, `peer.address` | The address advertised to peers | On each start that detects it |
+//! | `leave-requested` | A request to leave the group on shutdown | By the uninstaller |
+//! | `left-group` | The ID of an agent that has left its group | On leaving; the next start enrolls again |
 //!
-//! All files have mode 0600 in a folder of mode 0700 (on Windows the folder's access list applies to all of
-//! them). Each file is replaced as a whole, so that a crash leaves the old or the new one.
+//! The directory has mode 0700 and its files have mode 0600. On Windows, the files inherit the directory's
+//! ACL. Files are replaced atomically, so a crash leaves either the old or the new version.
 
 use std::{
     fs, io,
@@ -35,13 +35,13 @@ use warren_identity::{
 
 const LEFT: &str = "left-group";
 const AWAITED: &str = "pending-approval";
-/// Name of a file in the data folder of a running agent. It makes the agent leave its group permanently, if
-/// the agent stops within the next minutes.
+/// The name of a file in the data directory that makes the agent leave its group permanently, provided that
+/// the agent stops within five minutes of the file's creation.
 pub const LEAVE_NOTE: &str = "leave-requested";
-/// The stop normally follows the request at once. A later stop, such as the machine's, has another reason.
+/// How long a leave request stays valid. A later stop, such as a reboot, is unrelated to the request.
 const LEAVE_NOTE_COUNTS_FOR: Duration = Duration::from_secs(300);
 
-/// Why an agent's identity cannot be read or kept.
+/// The agent's identity could not be loaded or stored.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum StoredIdentityError {
@@ -65,28 +65,28 @@ pub enum StoredIdentityError {
     Tls(#[from] TlsError),
 }
 
-/// The ids that a gateway gave this agent.
+/// The IDs that the gateway assigned at enrollment, stored in `agent.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Facts {
     pub agent: AgentId,
     pub group: GroupId,
-    /// For people; the group may have been renamed since.
+    /// For display only. The group may have been renamed since.
     pub group_name: String,
 }
 
-/// What a gateway issued, PEM.
+/// A certificate and CA bundle issued by a gateway, in PEM format.
 #[derive(Debug, Clone)]
 pub(crate) struct Issued {
     pub(crate) certificate: String,
     pub(crate) bundle: String,
 }
 
-/// The folder that an identity is kept in.
+/// The agent's data directory.
 #[derive(Debug, Clone)]
 pub(crate) struct Folder(PathBuf);
 
 impl Folder {
-    /// Creates the folder if needed, and closes it to everyone but its owner.
+    /// Creates the directory if necessary, and restricts it to its owner.
     pub(crate) fn open(path: &Path) -> Result<Self, StoredIdentityError> {
         let failed = |act| move |source| StoredIdentityError::Folder { act, path: path.to_owned(), source };
         owner::make_folder(path).map_err(failed("create"))?;
@@ -94,17 +94,17 @@ impl Folder {
         Ok(Self(path.to_owned()))
     }
 
-    /// The folder for reading only: it is neither created nor protected.
+    /// Opens the directory for inspection, without creating it or changing its permissions.
     pub(crate) fn as_it_is(path: &Path) -> Self {
         Self(path.to_owned())
     }
 
-    /// Whether this folder's agent has left its group permanently. The next start then enrols again.
+    /// Returns whether the agent has left its group permanently. If so, the next start enrolls again.
     pub(crate) fn has_left(&self) -> bool {
         self.path(LEFT).exists()
     }
 
-    /// This folder's key, created on first use. After a failed start, the next one uses the same key.
+    /// Loads the private key, or generates and stores one. A retried enrollment therefore uses the same key.
     pub(crate) fn key(&self) -> Result<PrivateKey, StoredIdentityError> {
         let path = self.path("agent.key");
         if let Some(key) = PrivateKey::load(&path)? {
@@ -115,7 +115,7 @@ impl Folder {
         Ok(key)
     }
 
-    /// The identity that is kept here, or `None` before the first enrolment.
+    /// Loads the stored identity, or returns `None` if the agent is not enrolled.
     pub(crate) fn identity(&self, ca: Option<&str>) -> Result<Option<Identity>, StoredIdentityError> {
         let Some(facts) = self.facts()? else { return Ok(None) };
         let key_path = self.path("agent.key");
@@ -143,7 +143,7 @@ impl Folder {
         Ok(keyfile::write_private(&path, &text)?)
     }
 
-    /// The port that an earlier start picked.
+    /// Returns the peer port that an earlier start chose.
     pub(crate) fn remembered_port(&self) -> Option<u16> {
         fs::read_to_string(self.path("peer.port")).ok()?.trim().parse().ok()
     }
@@ -152,7 +152,7 @@ impl Folder {
         Ok(keyfile::write_private(&self.path("peer.port"), format!("{port}\n").as_bytes())?)
     }
 
-    /// The address that was last announced.
+    /// Returns the peer address that was last advertised.
     pub(crate) fn remembered_address(&self) -> Option<IpAddr> {
         fs::read_to_string(self.path("peer.address")).ok()?.trim().parse().ok()
     }
@@ -161,9 +161,11 @@ impl Folder {
         Ok(keyfile::write_private(&self.path("peer.address"), format!("{address}\n").as_bytes())?)
     }
 
-    /// A number for this start, greater than those of all earlier starts from this folder or from an older
-    /// copy of it. The high bits are milliseconds since the Unix epoch, the low bits are random. The clock
-    /// alone is not enough: it may have been set back.
+    /// Returns and stores a boot ID greater than that of every earlier start from this directory or an older
+    /// copy of it.
+    ///
+    /// The high bits are milliseconds since the Unix epoch, and the low bits are random. The stored ID guards
+    /// against a clock that was set back.
     pub(crate) fn next_boot(&self, now: SystemTime, random: u64) -> Result<u64, StoredIdentityError> {
         const CHANCE_BITS: u32 = 20;
         let path = self.path("boot-id");
@@ -175,8 +177,8 @@ impl Folder {
         Ok(boot)
     }
 
-    /// Notes what the enrolment waits for, or that it no longer waits. Other programs can read this in the
-    /// folder.
+    /// Writes the pending-approval message for `doctor` and the installer to read, or removes it if `message`
+    /// is `None`.
     pub(crate) fn note_awaited(&self, message: Option<&str>) -> Result<(), StoredIdentityError> {
         let path = self.path(AWAITED);
         let Some(message) = message else {
@@ -190,31 +192,31 @@ impl Folder {
         Ok(keyfile::write_private(&path, format!("{message}\n").as_bytes())?)
     }
 
-    /// What the enrolment waits for.
+    /// Returns the pending-approval message, if enrollment is waiting for an operator.
     pub(crate) fn awaited(&self) -> Option<String> {
         fs::read_to_string(self.path(AWAITED)).ok().map(|message| message.trim().to_owned())
     }
 
-    /// Whether the agent should leave its group. The request counts for one stop, whatever the result.
+    /// Removes the leave request file, and returns whether it was present and still valid.
     pub(crate) fn take_leave_note(&self, now: SystemTime) -> Result<bool, StoredIdentityError> {
         let path = self.path(LEAVE_NOTE);
         let wished = fs::symlink_metadata(&path).and_then(|about| about.modified());
         match wished.and_then(|wished| fs::remove_file(&path).map(|()| wished)) {
-            // If the clock was set back, the age of the request is unknown: the agent stays.
+            // If the clock was set back, the request's age is unknown, so the agent stays.
             Ok(wished) => Ok(now.duration_since(wished).is_ok_and(|ago| ago <= LEAVE_NOTE_COUNTS_FOR)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             Err(source) => Err(StoredIdentityError::Folder { act: "remove", path, source }),
         }
     }
 
-    /// Notes that the agent has left its group permanently. Its id and its key are of no further use: the
-    /// gateway would assign the same id to the key again.
+    /// Records that the agent has left its group permanently. Its key must not be reused, because the gateway
+    /// would assign it the same ID again.
     pub(crate) fn note_left(&self, agent: AgentId) -> Result<(), StoredIdentityError> {
         Ok(keyfile::write_private(&self.path(LEFT), format!("{agent}\n").as_bytes())?)
     }
 
-    /// Deletes the identity and the log of an agent that has left, and returns its id; `None` if no agent has
-    /// left. After a crash the note still exists, so the next start deletes the rest.
+    /// If the agent has left its group, deletes its identity and Raft log and returns its ID. The marker is
+    /// removed last, so the next start finishes the job after a crash.
     pub(crate) fn forget_left(&self) -> Result<Option<String>, StoredIdentityError> {
         let path = self.path(LEFT);
         let left = match fs::read_to_string(&path) {
@@ -238,7 +240,7 @@ impl Folder {
     }
 
     fn keep_issued(&self, issued: &Issued) -> Result<(), StoredIdentityError> {
-        // Roots first: a certificate without its root certificate would be useless.
+        // Write the CA bundle first: the certificate is useless without it.
         keyfile::write_private(&self.path("ca-bundle.pem"), issued.bundle.as_bytes())?;
         Ok(keyfile::write_private(&self.path("agent.crt"), issued.certificate.as_bytes())?)
     }
@@ -265,16 +267,16 @@ impl Folder {
     }
 }
 
-/// An enrolled agent's identity, ready for TLS. Certificate and roots can be replaced under running
-/// connections.
+/// An enrolled agent's TLS identity. The certificate and CA bundle can be replaced without affecting
+/// established connections.
 #[derive(Debug)]
 pub(crate) struct Identity {
     pub(crate) facts: Facts,
     /// The agent's certificate and key.
     pub(crate) shown: Arc<SwappableKey>,
-    /// Root certificates for members.
+    /// The CA certificates that verify peers.
     pub(crate) peers: Arc<Trust>,
-    /// Root certificates for gateways.
+    /// The CA certificates that verify gateways.
     pub(crate) gateways: Arc<Trust>,
     key: PrivateKey,
     ca: Option<String>,
@@ -282,7 +284,7 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
-    /// A certificate request of this agent's key, DER.
+    /// Creates a DER-encoded certificate signing request for this agent's key.
     pub(crate) fn request(&self) -> Result<Vec<u8>, StoredIdentityError> {
         Ok(self.key.csr_der()?)
     }
@@ -291,8 +293,8 @@ impl Identity {
         Ok(self.shown.validity()?)
     }
 
-    /// Stores a new certificate and presents it from the next handshake on. A certificate that does not fit
-    /// this agent changes nothing.
+    /// Stores a renewed certificate and uses it for new handshakes. A certificate for another agent or key is
+    /// rejected, and nothing changes.
     pub(crate) fn renew(&self, issued: &Issued) -> Result<(), StoredIdentityError> {
         let peers = tls::roots_from_pem(&issued.bundle)?;
         let gateways = tls::gateway_roots(self.ca.as_deref(), Some(&issued.bundle))?;
@@ -304,7 +306,8 @@ impl Identity {
         Ok(self.shown.swap(&issued.certificate, self.key.to_rustls())?)
     }
 
-    /// An expired certificate is accepted here: the group's config can still be read and repaired.
+    /// Checks that the certificate names this agent. An expired one is accepted, so that the agent can still
+    /// open its Raft log and re-enroll.
     fn check_owner(&self, shown: &SwappableKey, now: SystemTime) -> Result<(), StoredIdentityError> {
         let found = match PeerIdentity::from_leaf(&shown.leaf(), now) {
             Ok(peer) => peer.agent,

@@ -1,8 +1,8 @@
-//! TLS towards gateways, and proxies that inspect it.
+//! The TLS client configuration for gateway connections, with detection of TLS inspection.
 //!
-//! An inspecting proxy presents its own certificate for the gateway's name. Its root is in `extra_ca`, so
-//! that the agent can tell such a connection from a broken one. The connection is of little use anyway: the
-//! proxy cannot present the agent's certificate to the gateway, which then does not know the agent.
+//! An inspecting proxy presents its own certificate for the gateway's name. If its CA is in `extra_ca`, the
+//! agent can recognize this and report it. Tunnels still cannot work, because the proxy cannot present the
+//! agent's client certificate to the gateway.
 
 use std::sync::{
     Arc, OnceLock,
@@ -18,25 +18,25 @@ use warren_identity::{SwappableKey, TlsError, Trust, tls};
 
 use crate::config::GatewayUrl;
 
-/// How connections to gateways are secured. Cheap to clone.
+/// Creates the TLS configuration for each gateway connection. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct GatewayTls {
     config: Arc<ClientConfig>,
     ours: Arc<Trust>,
-    /// Roots of proxies that inspect TLS.
+    /// The CA certificates of TLS inspection proxies.
     extra: Option<Arc<Trust>>,
 }
 
-/// The certificates that the other side of one connection presented, leaf first, trusted or not.
+/// The certificate chain that a server presented, leaf first, whether or not it was trusted.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Shown(Arc<OnceLock<Vec<CertificateDer<'static>>>>);
 
-/// Whether a proxy inspected one connection.
+/// Set during a handshake if a TLS inspection proxy intercepted the connection.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Opened(Arc<AtomicBool>);
 
 impl GatewayTls {
-    /// `shown` is the agent's certificate. Before the enrolment there is none.
+    /// `client_cert` is the agent's certificate, or `None` before enrollment.
     pub(crate) fn new(
         ours: Arc<Trust>,
         extra: Option<Arc<Trust>>,
@@ -46,8 +46,8 @@ impl GatewayTls {
         Ok(Self { config: tls::agent_client(ours.clone(), shown, alpn)?, ours, extra })
     }
 
-    /// The configuration for one connection. After the handshake, the second value tells whether a proxy
-    /// inspected it.
+    /// Returns the configuration for one connection, and a flag that shows after the handshake whether the
+    /// connection was inspected.
     pub(crate) fn begin(&self) -> (Arc<ClientConfig>, Opened) {
         if self.extra.is_none() {
             return (self.config.clone(), Opened::default());
@@ -56,7 +56,7 @@ impl GatewayTls {
         (config, opened)
     }
 
-    /// Like [`Self::begin`]. The third value holds the presented certificates as soon as they arrive.
+    /// Like [`Self::client_config`], but also captures the server's certificate chain.
     pub(crate) fn begin_watched(&self) -> (Arc<ClientConfig>, Opened, Shown) {
         let (opened, shown) = (Opened::default(), Shown::default());
         let verifier = Verifier {
@@ -72,7 +72,7 @@ impl GatewayTls {
 }
 
 impl Shown {
-    /// Empty if the handshake did not get that far.
+    /// Returns the chain, which is empty if the handshake did not get that far.
     pub(crate) fn chain(&self) -> &[CertificateDer<'static>] {
         self.0.get().map(Vec::as_slice).unwrap_or_default()
     }
@@ -83,7 +83,7 @@ impl Opened {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Logs a warning if a proxy inspected it.
+    /// Logs a warning if the connection was inspected.
     pub(crate) fn warn(&self, gateway: &GatewayUrl) {
         if self.is_opened() {
             tracing::warn!(
@@ -95,7 +95,7 @@ impl Opened {
     }
 }
 
-/// What to do when a gateway saw no certificate, although the agent presented one.
+/// Returns the hint for a gateway that received no client certificate although the agent presented one.
 pub(crate) fn advice(gateway: &GatewayUrl) -> String {
     format!(
         "the gateway did not receive this agent's client certificate, probably because a proxy or load \
@@ -104,8 +104,8 @@ pub(crate) fn advice(gateway: &GatewayUrl) -> String {
     )
 }
 
-/// Checks our roots first, and the extra roots if ours do not know the issuer. Keeps the presented
-/// certificates.
+/// Verifies against the gateway CAs and, if the issuer is unknown, against `extra_ca`. Records the presented
+/// chain.
 #[derive(Debug)]
 struct Verifier {
     ours: Arc<dyn ServerCertVerifier>,
@@ -131,7 +131,7 @@ impl ServerCertVerifier for Verifier {
         self.shown.0.get_or_init(|| chain.collect());
         let by_ours = self.ours.verify_server_cert(leaf, intermediates, name, ocsp, now);
         let Some(extra) = &self.extra else { return by_ours };
-        // The second error: an authority of the same name with another key.
+        // `BadSignature` means a CA with the same name but a different key.
         let Err(Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature)) =
             by_ours
         else {

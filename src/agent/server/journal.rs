@@ -1,4 +1,4 @@
-//! The last lines of this process's log, for people who cannot log in to the machine.
+//! A ring buffer of recent log lines, which operators without access to the host can read through a gateway.
 
 use std::{
     collections::VecDeque,
@@ -10,21 +10,21 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-/// Lines are forgotten when they take more bytes together.
+/// Maximum total size of the buffered lines, in bytes. The oldest lines are evicted first.
 const BYTES_MAX: usize = 256 << 10;
-/// The longest line that is kept whole, bytes.
+/// Maximum length of a line, in bytes. Longer lines are truncated.
 const LINE_MAX: usize = 4_096;
-/// How long after the last wish for it the journal has more than the log.
+/// How long verbose logging stays enabled after the last request for it.
 const DETAIL_LASTS: Duration = Duration::from_secs(600);
 
-/// Takes the log's lines by [`io::Write`], a whole line each time. Cheap to clone.
+/// The buffer of recent log lines. Each [`io::Write::write`] call must pass one whole line. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Journal {
     kept: Arc<Mutex<Kept>>,
     detail: Arc<Detail>,
 }
 
-/// Whether somebody looks for a fault.
+/// The state of temporary verbose logging.
 #[derive(Default)]
 struct Detail {
     until: Mutex<Option<Instant>>,
@@ -41,13 +41,13 @@ impl fmt::Debug for Detail {
 struct Kept {
     lines: VecDeque<String>,
     bytes: usize,
-    /// Number of the last line.
+    /// Sequence number of the newest line.
     last: u64,
 }
 
 impl Default for Journal {
-    /// The first number is the time in milliseconds. So the numbers of a restarted agent are higher, and a reader
-    /// that follows the log misses no line.
+    /// Starts sequence numbers at the current time in milliseconds. They therefore keep increasing across
+    /// restarts, and a reader that follows the log misses no lines.
     fn default() -> Self {
         let kept =
             Arc::new(Mutex::new(Kept { lines: VecDeque::new(), bytes: 0, last: crate::time::now_ms() }));
@@ -56,12 +56,13 @@ impl Default for Journal {
 }
 
 impl Journal {
-    /// `set` hears when the journal shall have more than the log, and when it no longer needs that. Call this once.
+    /// Registers the callback that turns verbose logging to this buffer on and off. Only the first call has
+    /// an effect.
     pub fn detailed_by(&self, set: impl Fn(bool) + Send + Sync + 'static) {
         let _ = self.detail.set.set(Box::new(set));
     }
 
-    /// Has more lines told, for a while.
+    /// Enables verbose logging for [`VERBOSE_DURATION`], or extends it.
     pub(crate) fn want_detail(&self) {
         let mut until = self.detail.until.lock();
         if until.replace(Instant::now() + DETAIL_LASTS).is_some() {
@@ -77,7 +78,8 @@ impl Journal {
         });
     }
 
-    /// The last `limit` lines after number `after`, oldest first, and the number of the last line.
+    /// Returns the last `limit` lines with sequence numbers above `after`, oldest first, and the newest
+    /// sequence number.
     pub(crate) fn after(&self, after: u64, limit: usize) -> (Vec<String>, u64) {
         let kept = self.kept.lock();
         // A reader is ahead only if the clock was set back.
@@ -88,7 +90,7 @@ impl Journal {
 }
 
 impl Detail {
-    /// How long it is still wanted. `None` once it is not: the next wish begins anew.
+    /// Returns when verbose logging expires. If it has expired, turns it off and returns `None`.
     fn still(&self) -> Option<Instant> {
         let mut until = self.until.lock();
         *until = until.filter(|until| *until > Instant::now());
@@ -98,7 +100,7 @@ impl Detail {
         *until
     }
 
-    /// Call this while `until` is locked, so that the last word is the true one.
+    /// Invokes the callback. `expires_at` must be locked, so that calls are made in order.
     fn tell(&self, is_wanted: bool) {
         if let Some(set) = self.set.get() {
             set(is_wanted);

@@ -1,25 +1,25 @@
-//! The agent: runs behind the firewall, dials out, and carries sessions to the site's targets.
+//! The Warren agent, which runs behind the firewall, dials out to gateways and connects sessions to the
+//! site's targets.
 //!
 //! ```text
-//!              Enrollment (gRPC)                tunnels (WebSocket on 443)
-//!   enrol, renewal, membership ◀──▶ GATEWAY ◀────────────────────────────▶ uplink
-//!                                                                            │ Incoming
-//!                                              echo ◀── sessions ──▶ control ┘ (Watch, Propose, History)
-//!                                                          │             │
-//!   site's file ──▶ config ──▶ veto ──▶ targets ◀──────────┘             ▼
-//!                                          ▲  └──▶ dial, splice        group ◀──▶ peers (mutual TLS) ◀──▶ other members
-//!                                       probes ────── verdicts ──────────▲
+//!               Enrollment (gRPC)                 tunnels (WebSocket on 443)
+//!   enroll, renewal, membership ◀──▶ GATEWAY ◀─────────────────────────────▶ uplink
+//!                                                                              │
+//!                                                echo ◀── sessions ──▶ control ┘ (Watch, Propose, History)
+//!                                                            │            │
+//!           config ──▶ egress policy ──▶ targets ◀───────────┘            ▼
+//!                                           ▲  └──▶ dial, splice        group ◀──▶ peers (mTLS)
+//!                                        probes ─────── health ───────────▲
 //! ```
-//! [`AgentConfig`] holds the settings. [`Agent::build`] enrols and opens the log. [`Agent::run`] serves until
-//! the agent is drained. [`examine`](examine()) checks all of this from outside, for people who must find the
-//! hop that fails.
+//! [`AgentConfig`] holds the settings. [`Agent::build`] enrolls and opens the Raft log, and [`Agent::run`]
+//! serves until the agent is drained. The [`doctor`] module diagnoses an agent from outside its process.
+//! Secrets, folders and commands are implemented in `warren-secrets`, `warren-files` and `warren-exec`.
 //!
-//! Architecture invariants: destinations are dialled only through `targets`, where both the group's rules and
-//! the site's veto must allow the exact address. `warren_core::uplink` decides what to dial next, and
-//! `warren_core::judge` what a probe means. The agent never names the gateway's crate.
+//! Targets are dialed only through the `targets` module, which requires both the group's rules and the site's
+//! egress policy to allow the exact address. Reconnection and health decisions are made by pure state
+//! machines in `warren-core`. This crate never depends on a gateway crate.
 //!
-//! Futures that the program awaits are boxed, so that their code is generated in this crate and not in the
-//! program's.
+//! Futures that the binary awaits are boxed, so that their code is generated in this crate.
 
 mod agent;
 mod applications;
@@ -67,5 +67,5 @@ pub use recover::{RecoverError, Remains};
 pub use sight::{Ready, Seen, SeenConfig, Sight};
 pub use uplink::REVOKED;
 
-/// Version of this program, as other members and gateways see it.
+/// The version that the agent reports to peers and gateways.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

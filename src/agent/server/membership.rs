@@ -1,8 +1,8 @@
-//! How an agent becomes and stays a member: the gateway names members to join through, the group does the
-//! rest.
+//! Joins the agent to its Raft group, and keeps its advertised address current.
 //!
-//! A member that has the group's log can start alone: it serves at once, and only announces its address
-//! again, to the gateway and to the group, when they can be reached.
+//! A new agent asks a gateway for peers to join through. An agent that already has the Raft log can start
+//! without a gateway: it serves immediately, and advertises its address once the gateway and the group are
+//! reachable.
 
 use std::{
     net::{SocketAddr, UdpSocket},
@@ -29,28 +29,28 @@ use crate::{
     peer_address::Whereabouts,
 };
 
-/// How often a member checks its own address.
+/// Interval between checks for a change of this host's address.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// How long one attempt to join through the known members may take.
+/// Timeout for one attempt to join through the known peers.
 const JOIN_WITHIN: Duration = Duration::from_secs(10);
 const PROPOSE_WITHIN: Duration = Duration::from_secs(5);
 
-/// Makes one agent a member and keeps its address known.
+/// The task that joins the group and advertises the agent's address.
 #[derive(Debug)]
 pub(crate) struct Membership {
     pub(crate) group: Group,
     pub(crate) cloud: Cloud,
     pub(crate) me: AgentId,
-    /// For people.
+    /// The agent's display name.
     pub(crate) name: String,
-    /// The announced address, `host:port`.
+    /// The advertised `host:port`.
     pub(crate) address: String,
-    /// Finds the address again, unless people have configured it.
+    /// Detects address changes. `None` if the address is fixed.
     pub(crate) whereabouts: Option<Whereabouts>,
     pub(crate) app: Option<App>,
 }
 
-/// The gateway's way for an agent to join.
+/// The gateway's response to a discovery request: bootstrap the group, or join through these peers.
 #[derive(Debug, PartialEq, Eq)]
 struct Introduction {
     found: bool,
@@ -79,7 +79,7 @@ impl Membership {
             let moved = tokio::select! {
                 () = stop.cancelled() => return,
                 moved = another_address(self.whereabouts.as_ref(), &self.address) => moved,
-                // Even without a gateway, the other members learn this member's address.
+                // This never completes. It is restarted whenever the address changes.
                 () = self.take_part() => return,
             };
             tracing::info!(
@@ -92,7 +92,7 @@ impl Membership {
         }
     }
 
-    /// Becomes a member and announces its address. Never returns.
+    /// Joins the group, advertises the address and declares the quick-start resource. Never returns.
     async fn take_part(&self) {
         self.announce().await;
         joined(self.group.watch(), self.me).await;
@@ -103,7 +103,7 @@ impl Membership {
         std::future::pending().await
     }
 
-    /// Joins, or announces this member's address. Retries until this succeeds.
+    /// Joins the group or updates this member's address, retrying until it succeeds.
     async fn announce(&self) {
         let mut backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(10), Duration::MAX);
         let mut patient = Backoff::new(Duration::from_secs(10), Duration::from_secs(300), Duration::MAX);
@@ -128,8 +128,7 @@ impl Membership {
     async fn try_once(&self) -> Result<(), MembershipError> {
         let has_log = self.group.has_log();
         let introduced = match self.introduce(has_log).await {
-            // The gateway's refusal counts for the group too: a revoked agent must not return through its
-            // peers.
+            // A rejection by the gateway is final: a revoked agent must not rejoin through its peers.
             Err(refused @ CloudError::Refused { .. }) => return Err(refused.into()),
             introduced => introduced,
         };
@@ -148,23 +147,24 @@ impl Membership {
         }
         let view = current_view(&self.group);
         if self.is_known(&view) {
-            // The group has our current data. Introducing ourselves to the gateway only helps new agents.
+            // The group's record is current. Registering with the gateway only helps new agents find this
+            // one.
             return Ok(introduced.map(|_| ())?);
         }
-        // Use both sources: the gateway knows the newest addresses, and our own log works without a gateway.
+        // Use both sources: the gateway has the newest addresses, and the local log works without a gateway.
         let (mut peers, told) = match introduced {
             Ok(introduction) => (introduction.peers, Ok(())),
             Err(why) => (Vec::new(), Err(why)),
         };
         let others = view.state.members.iter().filter(|(id, _)| **id != self.me);
         peers.extend(others.map(|(id, member)| (*id, member.peer_address.clone())));
-        // A member that is alone in its group needs no peer for this.
+        // The only member of a group needs no peers for this.
         self.group.join(&peers, JOIN_WITHIN).await?;
-        // The gateway must know the address too: new agents ask it for members.
+        // Retry until the gateway also has the address, because new agents get their peers from it.
         Ok(told?)
     }
 
-    /// Whether the group has this agent's current name, address and version.
+    /// Returns whether the group's record has this agent's current name, address and version.
     fn is_known(&self, view: &GroupView) -> bool {
         view.state.members.get(&self.me).is_some_and(|member| {
             member.peer_address == self.address
@@ -183,9 +183,8 @@ impl Membership {
         Ok(read_introduction(answer.await?, self.me))
     }
 
-    /// Adds the quick start's resource to the group's config, unless it is there. Everything except the
-    /// target stays as people have set it. If people or another agent changed the resource last, only people
-    /// can change it.
+    /// Adds the quick-start resource to the group's config, or updates its target. Its other settings are
+    /// preserved. If an operator or another agent changed the resource last, the group rejects the update.
     async fn declare(&self, app: &App) {
         let mut backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30), Duration::MAX);
         loop {
@@ -196,7 +195,7 @@ impl Membership {
                 Ok(Ok(_)) => {
                     tracing::info!(resource = %app.name, target = %app.target, "quick-start resource saved");
                 }
-                // Another change was faster: check again.
+                // A concurrent change won. Check again.
                 Ok(Err(Refusal::Stale { .. })) => {}
                 Ok(Err(Refusal::NotPermitted(_))) => {
                     tracing::error!(
@@ -218,11 +217,12 @@ impl Membership {
     }
 }
 
-/// Waits until this machine no longer has the address `current`, and has another one towards a gateway.
+/// Waits until this host has lost the address `current` and routes to a gateway from another one, which it
+/// returns.
 async fn another_address(whereabouts: Option<&Whereabouts>, current: &str) -> String {
     let Some(whereabouts) = whereabouts else { return std::future::pending().await };
-    // An address counts once it was found twice: while an interface starts, another one may lead to the
-    // gateway.
+    // Accept an address only after seeing it twice in a row. While one interface comes up, another may
+    // briefly carry the route.
     let mut seen = None;
     loop {
         sleep(LOOK_EVERY).await;
@@ -237,7 +237,7 @@ async fn another_address(whereabouts: Option<&Whereabouts>, current: &str) -> St
     }
 }
 
-/// Whether an interface of this machine has the address. Another interface may still lead to the gateway.
+/// Returns whether an interface of this host has the IP address in `address`.
 fn is_here(place: &str) -> bool {
     let ip = place.parse().map(|place: SocketAddr| place.ip());
     ip.is_ok_and(|ip| UdpSocket::bind((ip, 0)).is_ok())
@@ -250,7 +250,7 @@ pub(crate) async fn joined(mut view: watch::Receiver<Arc<GroupView>>, me: AgentI
     }
 }
 
-/// The member's current view of the group.
+/// Returns this member's current view of the group.
 pub(crate) fn current_view(group: &Group) -> Arc<GroupView> {
     group.watch().borrow().clone()
 }
@@ -259,13 +259,13 @@ pub(crate) fn is_member(view: &GroupView, me: AgentId) -> bool {
     view.state.members.contains_key(&me)
 }
 
-/// Peers with unreadable ids are skipped: another peer may be enough.
+/// Parses a discovery response, skipping this agent and peers with malformed IDs.
 fn read_introduction(answer: v1::DiscoverResponse, me: AgentId) -> Introduction {
     let peers = answer.peers.into_iter().filter_map(|peer| Some((peer.id.parse().ok()?, peer.address)));
     Introduction { found: answer.bootstrap, peers: peers.filter(|(id, _)| *id != me).collect() }
 }
 
-/// The command that gives the group the app's resource; `None` if the group has it.
+/// Returns the command that saves the quick-start resource, or `None` if the group's config is up to date.
 fn declaration(view: &GroupView, app: &App) -> Option<Command> {
     let resource = match view.state.config.resources.get(&app.name) {
         Some(known) if known.target() == Some(&app.target) => return None,
@@ -313,7 +313,7 @@ mod tests {
         let Some(Command::Config { change: Change::PutResource { resource, .. }, .. }) =
             declaration(&view(state), &app)
         else {
-            panic!("it differs")
+            panic!("expected a command that updates the target")
         };
         assert_eq!(resource, known);
     }

@@ -1,4 +1,4 @@
-//! The agent's metrics.
+//! Names and descriptions of the agent's Prometheus metrics.
 
 use warren_core::catalogue::{Kind, Metric};
 pub use warren_secrets::SECRET_REFUSALS_TOTAL;
@@ -15,7 +15,7 @@ pub const CERTIFICATE_EXPIRY: &str = "warren_agent_certificate_expiry_timestamp_
 pub const EGRESS_DENIED_TOTAL: &str = "warren_agent_egress_denied_total";
 pub const PEER_CONNECTIONS_REJECTED_TOTAL: &str = "warren_agent_peer_connections_rejected_total";
 
-/// All metrics of this crate.
+/// All agent metrics, including the one that `warren-secrets` records.
 pub const CATALOGUE: &[Metric] = &[
     Metric {
         name: INFO,

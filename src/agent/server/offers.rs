@@ -97,7 +97,8 @@ impl Offers {
     }
 }
 
-/// Answers requests on the other side of the connection until that is dropped.
+/// Spawns an HTTP/1.1 server on an in-memory stream, and returns the client's end. The server stops when that
+/// is dropped.
 fn serve<F, B>(answer: impl Fn(Request<Incoming>) -> F + Send + 'static) -> DuplexStream
 where
     F: Future<Output = Response<B>> + Send + 'static,

@@ -1,7 +1,7 @@
-//! The address that this member announces to the other members.
+//! Determines the address that this agent advertises to its peers.
 //!
-//! People may configure it. Otherwise it is the address of the interface towards the gateway. That address
-//! may change while the agent runs: a DHCP lease ends, or the machine is moved.
+//! Unless an operator configures it, this is the address of the interface that routes to the gateway. It can
+//! change at run time, for example when a DHCP lease expires or the host is moved.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -17,13 +17,13 @@ use crate::{
     identity::{Folder, StoredIdentityError},
 };
 
-/// How long finding this machine's address may take.
+/// Timeout for detecting this host's address.
 const ROUTE_WITHIN: Duration = Duration::from_secs(2);
-/// Stands for the internet when no gateway's name resolves. Reserved for documentation; nothing is sent
-/// there.
+/// Used to find the default route when no gateway name resolves. It is a documentation address (RFC 5737),
+/// and nothing is sent to it.
 const ELSEWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 443);
 
-/// Finds this machine's address again.
+/// Detects this host's current address from its route to a gateway.
 #[derive(Debug, Clone)]
 pub(crate) struct Whereabouts {
     gateways: Vec<GatewayUrl>,
@@ -31,7 +31,8 @@ pub(crate) struct Whereabouts {
     port: u16,
 }
 
-/// The address to announce at the start, and how to find it again later, unless people have configured it.
+/// Returns the address to advertise at startup and, unless the address is fixed, a detector for later
+/// changes.
 pub(crate) async fn advertised(
     config: &AgentConfig,
     folder: &Folder,
@@ -50,7 +51,7 @@ pub(crate) async fn advertised(
 }
 
 impl Whereabouts {
-    /// The current `HOST:PORT`; `None` while there is no route to a gateway.
+    /// Returns the current `HOST:PORT`, or `None` while there is no route to a gateway.
     pub(crate) async fn now(&self) -> Option<String> {
         let found = timeout(ROUTE_WITHIN, self.towards_a_gateway()).await.ok().flatten()?;
         Some(SocketAddr::new(found, self.port).to_string())
@@ -70,9 +71,10 @@ impl Whereabouts {
     }
 }
 
-/// The address of the interface towards a gateway, or towards the proxy before it. A failed name service must
-/// not change the member's address. Then this is the address announced before, if the machine still has it,
-/// or that of the interface towards the internet.
+/// Returns the address of the interface that routes to a gateway or its proxy.
+///
+/// A DNS outage must not change the agent's address. If no gateway resolves, this falls back to the
+/// previously advertised address if the host still has it, and then to the address on the default route.
 async fn own_address(whereabouts: &Whereabouts, folder: &Folder) -> Result<IpAddr, StoredIdentityError> {
     if let Ok(Some(found)) = timeout(ROUTE_WITHIN, whereabouts.towards_a_gateway()).await {
         folder.remember_address(found)?;
@@ -90,7 +92,7 @@ async fn own_address(whereabouts: &Whereabouts, folder: &Folder) -> Result<IpAdd
     Ok(Ipv4Addr::LOCALHOST.into())
 }
 
-/// This machine's address on the route to `place`. Nothing is sent: the kernel only chooses a route.
+/// Returns the source address that the kernel would use to reach `destination`. Sends nothing.
 async fn source_towards(place: SocketAddr) -> Option<IpAddr> {
     let any: IpAddr =
         if place.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
@@ -121,10 +123,10 @@ mod tests {
         assert_eq!(
             found.to_string(),
             "127.0.0.1",
-            "the second gateway is asked when the first has no address"
+            "the second gateway is used if the first does not resolve"
         );
         assert_eq!(folder.remembered_address(), Some(found));
-        assert_eq!(at(&[away]).now().await, None, "nothing moves a member whose gateway cannot be looked up");
+        assert_eq!(at(&[away]).now().await, None, "a DNS failure must not change the address");
         assert_eq!(at(&[here]).now().await.as_deref(), Some("127.0.0.1:7400"));
     }
 }

@@ -1,4 +1,4 @@
-//! The other members: a port for their calls, and connections to them. Mutual TLS, this group only.
+//! The transport between the agents of a group: gRPC over mTLS, restricted to that group's certificates.
 
 mod attempts;
 mod dialer;
@@ -7,7 +7,7 @@ mod listener;
 pub(crate) use dialer::Dialer;
 pub(crate) use listener::Listener;
 
-/// Members speak gRPC and nothing else.
+/// Peers use gRPC, so only HTTP/2 is offered.
 const ALPN: &[&str] = &["h2"];
 
 #[cfg(test)]

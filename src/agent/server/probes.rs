@@ -1,8 +1,8 @@
-//! Probes every resource regularly, and tells the group when a verdict has changed.
+//! Runs periodic health checks on every resource, and reports health changes to the group.
 //!
-//! A probe is a connection under the same rules as a session, but the target's program does not notice it.
-//! `warren_core::judge` makes the verdicts. The agent reports the difference between its verdicts and the
-//! replicated ones. So a proposal that was lost, overtaken or wiped by a config change is simply sent again.
+//! A probe is subject to the same destination rules as a session. The agent reports the difference between
+//! its own results and the replicated ones, so a proposal that is lost, superseded or cleared by a config
+//! change is simply sent again.
 
 use std::{
     sync::Arc,
@@ -42,18 +42,18 @@ use board::Board;
 pub(crate) use board::{Findings, Looked};
 pub(crate) use look::Looker;
 
-/// Most probes at once; further ones wait.
+/// Maximum number of concurrent probes. Further probes wait.
 const PROBING_MAX: usize = 32;
-/// Most queued outcomes of sessions; further ones are lost.
+/// Capacity of the queue of session dial outcomes. Further outcomes are dropped.
 const HEARD_MAX: usize = 64;
-/// Changes of verdict are gathered for this long.
+/// Health changes are batched for this long before they are reported.
 const GATHER: Duration = Duration::from_secs(1);
-/// Longest reason of a verdict, in bytes.
+/// Maximum length of a health error message, in bytes.
 const REASON_MAX: usize = 500;
-/// How long one report to the group may take.
+/// Timeout for one health report to the group.
 const REPORT_WITHIN: Duration = Duration::from_secs(5);
 
-/// Probes until it is stopped.
+/// The task that schedules health checks and reports their results.
 #[derive(Debug)]
 pub(crate) struct Probes {
     group: Group,
@@ -66,12 +66,12 @@ pub(crate) struct Probes {
     looked: watch::Sender<Looked>,
 }
 
-/// The other sides of the channels of [`Probes`].
+/// The channels through which other components talk to the [`HealthChecker`].
 #[derive(Debug, Clone)]
 pub(crate) struct Ears {
-    /// Takes the outcomes of sessions; some may be lost when there are many.
+    /// Accepts the outcomes of session dials. Some are dropped under load.
     pub(crate) heard: mpsc::Sender<Heard>,
-    /// Shows a revision once the group knows the findings for it.
+    /// Advances to a config revision once the group has this agent's health results for it.
     pub(crate) looked: watch::Receiver<Looked>,
 }
 
@@ -99,7 +99,7 @@ impl Probes {
         (probes, Ears { heard: hears, looked: seen })
     }
 
-    /// This member's own verdicts, also while the group cannot take them.
+    /// Subscribes to this agent's own health results, which are available even without quorum.
     pub(crate) fn findings(&self) -> watch::Receiver<Findings> {
         self.board.findings()
     }
@@ -159,7 +159,7 @@ impl Probes {
     }
 
     fn next_due(&self) -> Option<Instant> {
-        // While all probe slots are in use, the next probe starts when another ends.
+        // At the concurrency limit, wait for a probe to finish instead.
         if self.looking.len() < PROBING_MAX { self.board.next_due() } else { None }
     }
 
@@ -191,7 +191,7 @@ impl Probes {
     }
 }
 
-/// Tells the group which verdicts differ from its view, until the probes or the group end.
+/// Proposes the health results that differ from the replicated state, until the checker or the group stops.
 async fn report(group: Group, mut findings: watch::Receiver<Findings>, looked: watch::Sender<Looked>) {
     let mut views = group.watch();
     let mut backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10), Duration::ZERO);
@@ -215,7 +215,7 @@ async fn report(group: Group, mut findings: watch::Receiver<Findings>, looked: w
             }
             continue;
         }
-        // After the first change, wait so that others can join it.
+        // Wait after the first change, so that others can be batched with it.
         sleep(GATHER).await;
         let changes = board::differences(&findings.borrow().verdicts, &views.borrow());
         if changes.is_empty() {
@@ -236,7 +236,7 @@ async fn report(group: Group, mut findings: watch::Receiver<Findings>, looked: w
     }
 }
 
-/// The group takes no longer reasons, and would refuse all verdicts that come with one.
+/// Truncates an error message. The group would reject a whole report if one of its messages were too long.
 fn short(mut reason: String) -> String {
     reason.truncate(reason.floor_char_boundary(REASON_MAX));
     reason

@@ -1,10 +1,10 @@
-//! Proof that a tunnel carries data: the gateway has used it.
+//! Records that a tunnel is verified, meaning that the gateway has exchanged data over it.
 
 use std::sync::Arc;
 
 use tokio::sync::watch;
 
-/// Shared by a tunnel and the sessions in it. A proof cannot be taken back.
+/// A one-way flag shared by a tunnel and its sessions.
 #[derive(Debug, Clone)]
 pub(crate) struct Proof(Arc<watch::Sender<bool>>);
 
@@ -17,7 +17,7 @@ impl Proof {
         self.0.send_if_modified(|given| !std::mem::replace(given, true));
     }
 
-    /// Resolves once it is given.
+    /// Resolves once the tunnel is verified.
     pub(crate) async fn given(&self) {
         // This cannot fail: we hold the sender.
         let _ = self.0.subscribe().wait_for(|given| *given).await;

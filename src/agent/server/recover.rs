@@ -1,4 +1,4 @@
-//! What is left of a group in the data folder of a stopped agent, for `warren recover`.
+//! Quorum recovery from the data directory of a stopped agent, for `warren recover`.
 
 use std::{
     path::{Path, PathBuf},
@@ -19,10 +19,10 @@ use crate::{
     time::now_ms,
 };
 
-/// How long the other members may take to answer.
+/// Timeout for reaching the other voters.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 
-/// Why there is nothing to recover from.
+/// Recovery failed.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum RecoverError {
@@ -37,13 +37,14 @@ pub enum RecoverError {
 }
 
 impl RecoverError {
-    /// Whether the admin has to do something else first, so that this is no failure.
+    /// Returns whether a precondition is unmet (the agent is running, or has no Raft log), as opposed to an
+    /// operation having failed.
     pub const fn is_refusal(&self) -> bool {
         matches!(self, Self::Log(OpenError::InUse { .. } | OpenError::NoLog { .. }))
     }
 }
 
-/// An agent's data folder, locked so that no agent starts on it.
+/// A stopped agent's data directory, locked so that no agent can start on it.
 #[derive(Debug)]
 pub struct Remains {
     identity: Identity,
@@ -51,7 +52,11 @@ pub struct Remains {
 }
 
 impl Remains {
-    /// Opens the folder of an agent that is stopped.
+    /// Opens and locks the data directory.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the agent is not enrolled or is running, or if its identity or Raft log cannot be read.
     pub fn open(data_dir: &Path) -> Result<Self, RecoverError> {
         let not_enrolled = || RecoverError::NotEnrolled { path: data_dir.to_owned() };
         if !data_dir.is_dir() {
@@ -62,24 +67,33 @@ impl Remains {
         Ok(Self { identity, survivor })
     }
 
-    /// The group's name, as far as this agent knows.
+    /// Returns the group's name as of this agent's enrollment.
     pub fn group_name(&self) -> &str {
         &self.identity.facts.group_name
     }
 
+    /// Describes the recovery that [`Self::recover`] would perform.
     pub fn recovery(&self) -> &Recovery {
         self.survivor.recovery()
     }
 
-    /// Calls the other voters, and returns those that answer.
+    /// Contacts the other voters, and returns those that respond.
+    ///
+    /// # Errors
+    ///
+    /// Fails if TLS cannot be initialized.
     pub async fn answering(&self) -> Result<Vec<AgentId>, RecoverError> {
-        // This command runs without the agent's settings.
+        // `warren recover` does not load the agent's config, so the default egress policy applies.
         let (_, live) = watch::channel(Arc::default());
         let dialer = Dialer::new(&self.identity, Veto::new(live), "")?;
         Ok(self.survivor.answering(&dialer, ANSWER_WITHIN).await)
     }
 
-    /// Makes this member the whole group, by one transaction on its disk.
+    /// Makes this agent the group's only member, in a single transaction.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the Raft log cannot be updated.
     pub fn recover(self) -> Result<Recovery, RecoverError> {
         Ok(self.survivor.recover(now_ms(), rand::random)?)
     }

@@ -1,4 +1,4 @@
-//! Renews the certificate at half of its life, while tunnels and sessions continue.
+//! Renews the agent's certificate halfway through its lifetime, without interrupting tunnels or sessions.
 
 use std::{
     sync::Arc,
@@ -20,15 +20,15 @@ use crate::{
     metrics,
 };
 
-/// The wall clock may change while we sleep, so it is checked at least this often.
+/// Maximum sleep before checking the wall clock again, since it can jump.
 const LOOK_EVERY: Duration = Duration::from_secs(600);
-/// Shortest time between renewals, however short a certificate's life is.
+/// Minimum interval between renewals, however short the certificate's lifetime.
 const APART: Duration = Duration::from_secs(1);
-/// Attempts to tell a gateway that a certificate was stored. If all fail, the next tunnel tells the gateway.
+/// Number of attempts to confirm a renewal. If all fail, the next tunnel's handshake confirms it.
 const CONFIRM_TRIES: u32 = 3;
 const CONFIRM_AGAIN_AFTER: Duration = Duration::from_secs(5);
 
-/// Renews one agent's certificate for as long as it runs.
+/// The task that keeps the agent's certificate valid.
 #[derive(Debug)]
 pub(crate) struct Renewal {
     identity: Arc<Identity>,
@@ -38,25 +38,24 @@ pub(crate) struct Renewal {
     again: Option<Again>,
 }
 
-/// How an agent with an expired certificate gets a new one: with a token, as on the first start. It uses the
-/// same key and gets the same id back, so that it keeps its log and its place in the group.
+/// What an agent needs to replace an expired certificate by enrolling again. It uses the same key and gets
+/// the same ID, so it keeps its Raft log and its membership.
 #[derive(Debug)]
 pub(crate) struct Again {
-    /// Must present no certificate.
+    /// A client that presents no certificate.
     pub(crate) cloud: Cloud,
-    /// Read at each attempt: its file may hold a new token by then.
+    /// Read on each attempt, because the file may hold a new token by then.
     pub(crate) token: Token,
     pub(crate) name: String,
 }
 
 impl Renewal {
-    /// `cloud` must present the identity's certificate.
+    /// `client` must present the identity's certificate.
     pub(crate) fn new(identity: Arc<Identity>, cloud: Cloud, renewed: mpsc::Sender<()>) -> Self {
         Self { identity, cloud, renewed, again: None }
     }
 
-    /// What to do when the certificate has expired, because the agent was stopped or cut off for longer than
-    /// the certificate's life.
+    /// Enables re-enrollment, for an agent that was stopped or disconnected until its certificate expired.
     pub(crate) fn with_token(self, again: Option<Again>) -> Self {
         Self { again, ..self }
     }
@@ -126,7 +125,8 @@ impl Renewal {
         }
     }
 
-    /// Only after this does the gateway treat the earlier certificate as a copy, if it is presented again.
+    /// Tells a gateway that the new certificate is stored. From then on, the gateway treats any use of the
+    /// previous certificate as a cloned agent.
     async fn confirm(&self) {
         for _ in 0..CONFIRM_TRIES {
             let asked =
@@ -159,8 +159,8 @@ impl Renewal {
         Ok(())
     }
 
-    /// A gateway that assigns another id has forgotten this agent. The agent refuses an id that does not fit
-    /// its log.
+    /// Enrolls again with the registration token. If the gateway has forgotten this agent and assigns another
+    /// ID, the certificate is rejected because it does not match the stored identity.
     async fn enrol_again(&self) -> Result<(), RenewalError> {
         let again = self.again.as_ref().ok_or(RenewalError::NoToken)?;
         let csr = self.identity.request()?;
@@ -193,7 +193,7 @@ enum RenewalError {
     NoToken,
 }
 
-/// When one certificate is renewed, and how urgent this is.
+/// The renewal schedule of one certificate.
 #[derive(Debug, Clone, Copy)]
 struct Plan {
     validity: Validity,
@@ -204,23 +204,23 @@ struct Plan {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Urgency {
     Calm,
-    /// A third of its life or less is left.
+    /// At most a third of the lifetime remains.
     Late,
     Over,
 }
 
 impl Plan {
-    /// Half of the life, or up to a tenth of the life earlier, so that agents that enrolled together do not
-    /// renew together.
+    /// Schedules renewal at 40% to 50% of the lifetime, so that agents that enrolled together do not renew
+    /// together.
     fn new(validity: Validity, random: u64) -> Self {
-        // Certificates are backdated for clocks that are behind; that time is not part of their life.
+        // Certificates are backdated to tolerate clock skew. That margin is not part of the lifetime.
         let born = (validity.not_before + SKEW).min(validity.not_after);
         let life = validity.not_after.duration_since(born).unwrap_or_default();
         let earlier = (life / 10).mul_f64(random as f64 / u64::MAX as f64);
         Self { validity, at: born + life / 2 - earlier, life }
     }
 
-    /// Time until the renewal; `None` when it is due.
+    /// Returns the time until renewal, or `None` if it is due.
     fn wait(&self, now: SystemTime) -> Option<Duration> {
         self.at.duration_since(now).ok().filter(|wait| !wait.is_zero())
     }
@@ -233,7 +233,7 @@ impl Plan {
         }
     }
 
-    /// Several attempts fit into the remaining life, at most about one a minute for certificates of days.
+    /// Returns a retry backoff scaled to the lifetime, so that several attempts fit before expiry.
     fn backoff(&self) -> Backoff {
         let base = (self.life / 50).clamp(APART, Duration::from_secs(30));
         let cap = (self.life / 20).clamp(APART, Duration::from_secs(3_600));

@@ -1,4 +1,5 @@
-//! Serves what gateways request over the tunnels: sessions to targets, the control rpc, the echo.
+//! Serves the sessions that gateways open over tunnels: connections to targets, control sessions and echo
+//! checks.
 
 use std::{
     fmt,
@@ -48,19 +49,19 @@ mod open;
 pub(crate) use open::Latest;
 use open::Open;
 
-/// How long a session waits for a config change that its gateway has seen and this member has not.
+/// How long a session waits for this agent to apply a config revision that the gateway has already seen.
 const REVISION_WITHIN: Duration = Duration::from_millis(500);
-/// How long a caller may take to read an answer that ends its session.
+/// How long a caller has to read a final response and close its side of the session.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(10);
 
-/// How much the agent accepts at once.
+/// The agent's concurrency limits.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Limits {
     pub(crate) sessions: usize,
     pub(crate) pending_dials: usize,
 }
 
-/// Serves the requests of all tunnels. Cheap to clone.
+/// Serves the sessions of all tunnels. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Sessions(Arc<Inner>);
 
@@ -81,7 +82,7 @@ struct Inner {
     tracer: Tracer,
 }
 
-/// The metrics of every session, looked up once.
+/// Metric handles that every session uses, registered once.
 struct Meters {
     carried: Gauge,
     dial: Histogram,
@@ -114,17 +115,17 @@ impl Sessions {
         }))
     }
 
-    /// The number of open sessions to targets. The receiver is notified only when the number reaches zero.
+    /// Subscribes to the number of open target sessions. The receiver is notified only when it reaches zero.
     pub(crate) fn carried(&self) -> watch::Receiver<usize> {
         self.0.carried.subscribe()
     }
 
-    /// Sessions to targets: at most `max` open ones, and the latest that have ended.
+    /// Lists up to `max` open target sessions, and the most recently ended ones.
     pub(crate) fn newest(&self, max: usize) -> Latest {
         self.0.open.newest(max)
     }
 
-    /// Accepts no new sessions to targets from now on.
+    /// Rejects all new target sessions from now on.
     pub(crate) fn drain(&self) {
         self.0.draining.store(true, Ordering::Relaxed);
     }
@@ -135,7 +136,7 @@ impl Sessions {
         let _ = self.0.carried.subscribe().wait_for(|carried| *carried == 0).await;
     }
 
-    /// Starts a task that serves one request of the gateway with the number `gateway`.
+    /// Spawns a task that serves one session. `gateway` is the gateway's numeric ID.
     pub(crate) fn serve(&self, incoming: Incoming, gateway: u64, desk: &Desk, proof: &Proof) {
         let proof = proof.clone();
         match incoming.request().kind {
@@ -162,7 +163,7 @@ impl Sessions {
         }
     }
 
-    /// Answers the request. Returns what carries the session, if it was opened.
+    /// Accepts or rejects a session. If it is accepted, returns the future that relays its data.
     async fn begin(self, incoming: Incoming, gateway: u64) -> Option<impl Future<Output = ()>> {
         let id = incoming.session();
         let trace = TraceId(incoming.request().trace);
@@ -198,7 +199,7 @@ impl Sessions {
         self.0.meters.opened.increment(1);
         let (entry, session) = self.0.open.accept(incoming);
         let carrying = match reached {
-            // Most sessions are such. They need not have the size of all other kinds.
+            // Plain TCP is the common case. Box the other kinds, so that they do not enlarge its future.
             Target::Socket(socket) => splice(session, socket, ResetReason::TargetReset),
             reached => reached.carry(session).boxed(),
         };
@@ -237,7 +238,7 @@ impl Sessions {
             return self.answer_unauthenticated(incoming, database).await.map(|answer| (seat, answer));
         }
         if let Some(resource) = resource.as_ref().filter(|resource| match resource.kind {
-            // There is nothing to dial for what this agent serves itself.
+            // The agent serves these itself, so there is no target to dial.
             ResourceKind::Folder(_) | ResourceKind::Commands(_) => true,
             ResourceKind::Http(..) => request.preface > 0,
             ResourceKind::Tcp(_) | ResourceKind::Database(_) => false,
@@ -254,7 +255,8 @@ impl Sessions {
         let socket = dialled?;
         self.0.meters.dial.record(took);
         let Some(resource) = resource.as_ref().and_then(Resource::database) else {
-            // The gateway has heard of a login that is not here any more, or not yet.
+            // A preface means that the gateway's version of this resource has a login, and this agent's does
+            // not.
             return if request.preface == 0 { Ok((seat, Target::Socket(socket))) } else { Err(differs()) };
         };
         let preface = incoming.preface().await.map_err(|cut| busy(&cut.to_string()))?;
@@ -279,7 +281,7 @@ impl Sessions {
         Ok(Target::Reply(self.0.logins.greetings.get(&database.target).await.unwrap_or_default()))
     }
 
-    /// For a request to an HTTP application.
+    /// Opens a session that carries HTTP requests.
     async fn exchange(
         &self,
         incoming: &Incoming,
@@ -304,7 +306,7 @@ impl Sessions {
         opened.map_err(|failure| No::of(&incoming.request().name, &failure))
     }
 
-    /// What a span reports about a dial.
+    /// Describes a dial for its trace span.
     fn dial(
         &self,
         name: &Name,
@@ -321,7 +323,7 @@ impl Sessions {
         Dial { target, peer, result, detail, start, took }
     }
 
-    /// Whether this member has applied `revision`, or does so shortly.
+    /// Returns whether this agent has applied `revision`, waiting briefly if it has not.
     async fn reach(&self, revision: Revision) -> bool {
         if self.0.view.borrow().state.revision >= revision {
             return true;
@@ -345,13 +347,13 @@ impl Sessions {
     }
 }
 
-/// What a session is joined to.
+/// The agent-side endpoint of an accepted session.
 #[derive(Debug)]
 enum Target {
     Socket(TcpStream),
     Login(Box<TargetLogin>),
     Application(Box<Exchange>),
-    /// The agent answers by itself and ends the session.
+    /// The agent sends this response itself and ends the session.
     Reply(Bytes),
 }
 
@@ -376,17 +378,17 @@ impl Target {
     }
 }
 
-/// For a caller that has got its answer.
+/// Closes a session gracefully after its final response.
 async fn end(session: SessionStream) -> SpliceReport {
     let meter = session.meter();
     session.finish();
-    // A session dropped before its other side is done would be cut.
+    // Wait for the caller to close: dropping the session earlier would reset it.
     let rest = async { while let Ok(Some(_)) = session.recv_bytes().await {} };
     let _ = timeout(ANSWERED_WITHIN, rest).await;
     SpliceReport { to_socket: 0, from_socket: meter.sent(), end: SpliceEnd::Finished }
 }
 
-/// One place of the sessions that may be open at once.
+/// Counts toward the session limit until dropped.
 #[derive(Debug)]
 struct Seat(Arc<Inner>);
 
@@ -400,7 +402,7 @@ impl Drop for Seat {
     }
 }
 
-/// Why a session was not opened.
+/// The reason why a session was not opened, as sent to the gateway.
 #[derive(Debug)]
 struct No {
     result: OpenResult,
@@ -410,7 +412,7 @@ struct No {
 impl No {
     fn of(resource: &dyn fmt::Display, failure: &LoginFailure) -> Self {
         let error = causes(failure);
-        // Each session would tell of a target that is down.
+        // Log dial failures at debug level, or every session to a down target would log a warning.
         if matches!(failure, LoginFailure::Dial(_)) {
             tracing::debug!(%resource, error, "failed to connect to target");
         } else {
@@ -420,7 +422,7 @@ impl No {
     }
 }
 
-/// The gateway has heard of settings that are not here any more, or not yet.
+/// Returns the rejection for a request that does not match this agent's version of the resource.
 fn differs() -> No {
     No {
         result: OpenResult::Unknown,

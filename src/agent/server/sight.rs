@@ -1,4 +1,4 @@
-//! What this member knows of its group, for people at the site. It needs no gateway and no majority.
+//! The data behind the agent's local status page. It is available without a gateway and without quorum.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -18,7 +18,7 @@ use crate::{
     uplink::Away,
 };
 
-/// The page shows at most so many resources, and at most so many sessions.
+/// Maximum number of resources, and of open sessions, on the page.
 const SHOWN_MAX: usize = 500;
 const OTHERS_MAX: usize = 20;
 const HISTORY_MAX: usize = 20;
@@ -34,7 +34,7 @@ pub struct Ready {
     pub peer: String,
 }
 
-/// Reads a running agent. Cheap to clone.
+/// Reads the current status of a running agent. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Sight {
     pub(crate) facts: Ready,
@@ -52,22 +52,22 @@ pub struct Seen {
     group: String,
     agent_id: String,
     gateways: Vec<String>,
-    /// `None` while a gateway carries data.
+    /// `None` while at least one tunnel is verified.
     gateway_outage: Option<Away>,
-    /// Whether a majority is in touch: edits need it.
+    /// Whether the group has quorum, which config changes require.
     quorum: bool,
     leader: Option<String>,
     revision: u64,
-    /// Why this member takes no part in its group, empty while it does.
+    /// Why Raft is not running normally on this agent. Empty if it is.
     raft_error: String,
     agents: Vec<SeenMember>,
-    /// The first ones, by name.
+    /// The first [`MAX_LISTED`] resources, sorted by name.
     resources: Vec<SeenResource>,
     total_resources: usize,
     #[serde(flatten)]
     sessions: Latest,
     total_active_sessions: usize,
-    /// Their names.
+    /// The names of the group's sealed secrets.
     secrets: Vec<String>,
 }
 
@@ -82,13 +82,14 @@ struct SeenMember {
     version: String,
 }
 
-/// A resource, and who reaches it.
+/// A resource and its health as seen by each agent.
 #[derive(Debug, Serialize)]
 struct SeenResource {
     name: String,
     description: String,
     target: String,
-    /// By the ids of members: this one once it has looked, and some others, those with troubles first.
+    /// Keyed by agent ID. Includes this agent once it has probed, and up to [`MAX_PEERS_PER_RESOURCE`]
+    /// others, preferring those that report a problem.
     agent_health: BTreeMap<String, SeenVerdict>,
 }
 
@@ -99,7 +100,7 @@ struct SeenVerdict {
     message: String,
 }
 
-/// The config and its latest changes.
+/// The group's config document and its recent history.
 #[derive(Debug, Serialize)]
 pub struct SeenConfig {
     revision: u64,
@@ -118,11 +119,12 @@ struct SeenChange {
 }
 
 impl Sight {
-    /// Who may look.
+    /// Returns who may view the status page.
     pub fn page(&self) -> StatusPage {
         self.live.borrow().status_page
     }
 
+    /// Returns the status of the group, its resources and this agent's sessions.
     pub fn group(&self) -> Seen {
         let view = self.view.borrow().clone();
         let state = &view.state;
@@ -167,6 +169,7 @@ impl Sight {
         }
     }
 
+    /// Returns the group's config and its recent changes.
     pub fn config(&self) -> SeenConfig {
         let state = self.view.borrow().state.clone();
         let history = state.history.iter().rev().take(HISTORY_MAX).map(|entry| SeenChange {
@@ -188,7 +191,8 @@ impl Sight {
             let troubled = others
                 .clone()
                 .filter_map(|id| told(id).map(|told| (id, (told.verdict, told.detail.clone()))));
-            // Members tell of troubles only, and need a majority for it.
+            // Agents report only problems, and only with quorum. So silence means healthy only if there is
+            // quorum.
             let silent = others
                 .filter(|id| view.quorum && told(id).is_none())
                 .map(|id| (id, (Verdict::Up, String::new())));
@@ -207,7 +211,8 @@ impl Sight {
     }
 }
 
-/// The status of a member as this one sees it. Of the others' tunnels it knows nothing.
+/// Returns a member's status as this agent sees it. Tunnel state is not considered, because an agent knows
+/// only its own.
 fn judge(view: &GroupView, id: AgentId, member: &Member) -> (MemberStatus, String) {
     let told = |status, reason: &str| (status, reason.to_owned());
     match member.intent {
@@ -269,7 +274,11 @@ mod tests {
         };
         let status = |number, intent, verdict| judge(&view, id(number), &member(intent, verdict)).0;
         let (on, up) = (Intent::Enabled, Verdict::Up);
-        assert_eq!(status(1, on, Verdict::Down), MemberStatus::Active, "it knows itself");
+        assert_eq!(
+            status(1, on, Verdict::Down),
+            MemberStatus::Active,
+            "an agent ignores reports about itself"
+        );
         assert_eq!(status(2, on, up), MemberStatus::Active);
         assert_eq!(status(2, on, Verdict::Suspect), MemberStatus::Degraded);
         assert_eq!(status(3, on, up), MemberStatus::NoResponse);

@@ -1,4 +1,4 @@
-//! Turns what an agent sees of a session into trace spans.
+//! Builds the agent's trace spans for a session and its dial.
 
 use std::{
     net::SocketAddr,
@@ -14,21 +14,21 @@ use warren_tunnel::{
     splice::{SpliceEnd, SpliceReport},
 };
 
-/// The gateway gave the session up before its target was reached.
+/// The outcome of a session that the gateway abandoned before the target was reached.
 const CANCELLED: &str = "cancelled";
 const CLOSED: &str = "closed";
 
-/// A session whose trace is followed.
+/// The trace context of a sampled session.
 #[derive(Debug)]
 pub(crate) struct Followed {
     tracer: Tracer,
     request: OpenRequest,
-    /// The id of the gateway's span for its request.
+    /// The ID of the gateway's span for this session.
     asked: SpanId,
     start: SystemTime,
 }
 
-/// A finished dial.
+/// The result and timing of a connection attempt.
 #[derive(Debug)]
 pub(crate) struct Dial {
     /// `None` when the group has no such resource.
@@ -41,7 +41,7 @@ pub(crate) struct Dial {
     pub(crate) took: Duration,
 }
 
-/// How a session ended.
+/// A session's outcome and byte counts.
 #[derive(Debug, Clone, Default, serde::Serialize)]
 pub(crate) struct End {
     pub(crate) outcome: &'static str,
@@ -54,8 +54,8 @@ pub(crate) struct End {
 }
 
 impl Followed {
-    /// The session number `session` that the gateway number `gateway` requests; `None` if its trace is not
-    /// followed. Boxed, so that sessions that are not followed do not reserve memory for it.
+    /// Starts tracing session `session` of gateway `gateway`, or returns `None` if its trace is not sampled.
+    /// The result is boxed to keep unsampled sessions small.
     pub(crate) fn new(
         tracer: &Tracer,
         request: &OpenRequest,
@@ -73,7 +73,7 @@ impl Followed {
         })
     }
 
-    /// Reports the dial at once: the session may be open for days.
+    /// Exports the dial span immediately, since the session may stay open for days.
     pub(crate) fn dialled(&self, dial: &Dial) {
         self.tracer.tell(self.dial(dial));
     }
@@ -144,7 +144,7 @@ impl Followed {
 }
 
 impl End {
-    /// For a session that was open.
+    /// Summarizes a session that was relayed to its end.
     pub(crate) fn of(report: &SpliceReport) -> Self {
         let (outcome, detail) = match &report.end {
             SpliceEnd::Finished => (CLOSED, String::new()),
@@ -157,17 +157,17 @@ impl End {
         Self { outcome, detail, up: report.to_socket, down: report.from_socket }
     }
 
-    /// For a session that never was.
+    /// Summarizes a session that was rejected.
     pub(crate) fn refused(result: OpenResult, detail: &str) -> Self {
         Self { outcome: result.as_str(), detail: detail.to_owned(), ..Self::default() }
     }
 
-    /// For a session that is still open.
+    /// Summarizes a session that is still open.
     pub(crate) fn not_yet(meter: &Meter) -> Self {
         Self { outcome: "open", up: meter.received(), down: meter.sent(), ..Self::default() }
     }
 
-    /// A caller that leaves is no failure.
+    /// Returns whether the session failed. A disconnect by the caller is not a failure.
     pub(crate) fn is_failure(&self) -> bool {
         ![CLOSED, CANCELLED, ResetReason::CallerGone.as_str()].contains(&self.outcome)
     }
@@ -177,7 +177,7 @@ impl End {
     }
 }
 
-/// Adds an error to the attributes, and returns its text.
+/// Adds `detail` and, on failure, `error.type` to `attributes`. Returns the span's error message.
 fn failure(
     is_well: bool,
     word: &'static str,

@@ -1,8 +1,8 @@
-//! Whether this agent's StatefulSet was scaled down and no longer includes its pod.
+//! Detects whether a StatefulSet scale-down has removed this agent's pod.
 //!
-//! Kubernetes does not tell a pod why it ends. A pod whose ordinal the set no longer wants was scaled away,
-//! and does not return soon. Any other pod returns, on any node. So the agent reads the set once, when it has
-//! to stop.
+//! Kubernetes does not tell a pod why it is being terminated. A pod whose ordinal is outside the set's
+//! desired range will not come back, whereas any other pod is rescheduled. The agent therefore reads the
+//! StatefulSet once, at shutdown.
 
 use std::{io, path::PathBuf, time::Duration};
 
@@ -19,12 +19,12 @@ use warren_net::http_client::{self, HttpError, ProxySelection, ServerTrust};
 
 use crate::config::Kubernetes;
 
-/// A pod that ends has little time, and the drain does not wait for this.
+/// Timeout for the API request. It is short because a terminating pod has little time.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-/// A StatefulSet with all of Kubernetes' own notes has some 20 KiB.
+/// Maximum response size, in bytes. A typical StatefulSet is about 20 KiB.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 
-/// Why the wanted pods are not known.
+/// The StatefulSet could not be read.
 #[derive(Debug, Error)]
 pub(crate) enum AskError {
     #[error("failed to read service account file `{}`", path.display())]
@@ -43,7 +43,7 @@ pub(crate) enum AskError {
     Late,
 }
 
-/// Which pods a set wants.
+/// The pods that a StatefulSet should have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Wanted {
     replicas: u32,
@@ -53,15 +53,15 @@ struct Wanted {
     ends: bool,
 }
 
-/// Whether the pod was scaled away. A set without any pods is only stopped, and so is a set that is being
-/// deleted: their members may start again, which a dissolved group could not.
+/// Returns whether a scale-down removed the pod. Scaling to zero and deleting the set do not count: those
+/// pods may start again, which they could not do if the group had been dissolved.
 const fn leaves(ordinal: u32, wanted: Wanted) -> bool {
     let Wanted { replicas, start, ends } = wanted;
     let is_wanted = ordinal >= start && ordinal - start < replicas;
     !ends && replicas > 0 && !is_wanted
 }
 
-/// Asks Kubernetes whether this agent's pod was scaled away.
+/// Asks the API server whether a scale-down has removed this agent's pod.
 pub(crate) async fn scaled_away(kubernetes: &Kubernetes) -> Result<bool, AskError> {
     let wanted = timeout(ANSWER_WITHIN, read(kubernetes)).await.map_err(|_| AskError::Late)??;
     tracing::info!(pod = %kubernetes.pod, replicas = wanted.replicas, start_ordinal = wanted.start, deleting = wanted.ends, "checked whether the StatefulSet is scaling down");
@@ -69,7 +69,7 @@ pub(crate) async fn scaled_away(kubernetes: &Kubernetes) -> Result<bool, AskErro
 }
 
 async fn read(kubernetes: &Kubernetes) -> Result<Wanted, AskError> {
-    // Read each time: Kubernetes renews the token.
+    // Read the files on every call, because Kubernetes rotates the token.
     let (token, roots) = (file(kubernetes, "token").await?, file(kubernetes, "ca.crt").await?);
     let (api, pod) = (&kubernetes.api_server, &kubernetes.pod);
     let tls = tls::agent_client(Trust::from_pem(&roots)?, None, &["http/1.1"])?;
@@ -114,7 +114,7 @@ fn understand(answer: &[u8]) -> Result<Wanted, AskError> {
     }
     let set: StatefulSet = serde_json::from_slice(answer)?;
     Ok(Wanted {
-        // Kubernetes' own default.
+        // The Kubernetes default.
         replicas: set.spec.replicas.unwrap_or(1),
         start: set.spec.ordinals.start,
         ends: set.metadata.deletion_timestamp.is_some(),

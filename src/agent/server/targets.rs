@@ -1,7 +1,8 @@
-//! The only way to a destination: look up the resource, resolve its name, check both sets of rules, connect.
+//! Connects to targets. Every connection to a target goes through this module, which resolves the hostname
+//! and applies both the group's destination rules and the site's egress policy.
 //!
-//! Each resolved address is checked on its own, and exactly the allowed address is dialled. So nothing
-//! changes if the name resolves to another address a moment later.
+//! Each resolved address is checked separately, and only allowed addresses are dialed, so DNS rebinding
+//! cannot bypass the rules.
 
 use std::{
     hash::{DefaultHasher, Hash, Hasher},
@@ -39,12 +40,12 @@ pub(crate) use failure::{DialFailure, List};
 pub(crate) use resolve::Resolver;
 pub(crate) use veto::Veto;
 
-/// Most names of targets that are resolved at once.
+/// Maximum number of concurrent DNS lookups for targets.
 const RESOLVING_MAX: usize = 64;
-/// Most addresses of one name that are tried.
+/// Maximum number of addresses tried for one hostname.
 const ADDRESSES_MAX: usize = 8;
-/// Extra time that a dial gets for resolving its name: the system waits 5 s for a silent name server before
-/// it asks the next one. This is less than what gateways add to the time that they grant.
+/// Extra time allowed for DNS resolution, because the system resolver waits 5 s before it tries the next
+/// server. It is less than the margin that gateways add to a session's deadline.
 const SLOW_NAME: Duration = Duration::from_millis(700);
 
 /// The outcome of a session's connection attempt, used as a passive health check.
@@ -64,7 +65,7 @@ pub(crate) struct Targets {
     resolver: Resolver,
     /// The addresses on which this agent listens. They are never dialed.
     listeners: Arc<[SocketAddr]>,
-    /// Gets the outcome of dials to resources that are not probed.
+    /// Receives dial outcomes for resources whose probes are disabled.
     hears: Option<mpsc::Sender<Heard>>,
 }
 
@@ -78,24 +79,26 @@ impl Targets {
         Self { listeners: listeners.into_iter().collect(), ..self }
     }
 
-    /// Reports the outcome of dials to `hears`, for resources that are not probed.
+    /// Sends dial outcomes to `outcomes` for resources whose probes are disabled.
     pub(crate) fn heard_by(self, hears: mpsc::Sender<Heard>) -> Self {
         Self { hears: Some(hears), ..self }
     }
 
-    /// A number that changes with the group's config and with the site's own file, since both say what may be dialled.
+    /// Returns a value that changes whenever the group's config or the agent's own config does. Pooled
+    /// connections are keyed by it, since either change can alter what may be dialed.
     pub(crate) fn rules(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         self.view.borrow().state.revision.hash(&mut hasher);
-        // Another file is at another place in memory.
+        // Each reloaded config is a new allocation, so its address identifies it.
         Arc::as_ptr(&self.veto.live()).addr().hash(&mut hasher);
         hasher.finish()
     }
 
-    /// Connects the caller with the address `caller` to the target of `found`, which is the config of `resource`.
+    /// Connects to the target of `resource`, whose config is `resource_config`, for the caller at address
+    /// `caller`.
     ///
-    /// The config is not looked up here: a login must use the same version as the dial, or the gateway could swap
-    /// the target between the two.
+    /// The config is passed in rather than looked up, because a login must use the same version as the dial.
+    /// Otherwise the gateway could swap the target between the two.
     pub(crate) async fn connect(
         &self,
         resource: &Name,
@@ -113,14 +116,14 @@ impl Targets {
         }
         if let (Probe::Off, Some(hears)) = (found.probe, &self.hears) {
             let failure = dialled.as_ref().err().map(ToString::to_string);
-            // A full channel already holds enough reports.
+            // Dropping an outcome is harmless when the queue is already full of them.
             let _ = hears.try_send(Heard { resource: resource.clone(), target: target.clone(), failure });
         }
         dialled
     }
 
-    /// Connects to `target` if every rule allows it, at most for `within`. Resolving its name may take
-    /// [`SLOW_NAME`] longer.
+    /// Connects to `target` if all rules allow it. DNS resolution may exceed `timeout` by up to
+    /// [`DNS_GRACE_PERIOD`].
     pub(crate) async fn dial(&self, target: &Target, within: Duration) -> Result<TcpStream, DialFailure> {
         let socket = self.reach(target, within, TcpStream::connect).await?;
         let dead_peer_timeout = self.veto.live().dead_peer_timeout;
@@ -129,7 +132,7 @@ impl Targets {
         Ok(socket)
     }
 
-    /// Checks whether [`Self::dial`] would succeed. The target's program does not notice (see `look`).
+    /// Checks whether [`Self::dial`] would succeed, without completing the TCP handshake (see [`half_open`]).
     pub(crate) async fn look(&self, target: &Target, within: Duration) -> Result<(), DialFailure> {
         self.reach(target, within, look::look).await.map(drop)
     }
@@ -160,7 +163,7 @@ impl Targets {
         connected.map_err(late)?.map_err(|error| DialFailure::of_connect(target, error))
     }
 
-    /// The addresses of `target` that every rule allows.
+    /// Resolves `target` to the addresses that all rules allow.
     async fn places(&self, target: &Target) -> Result<Vec<SocketAddr>, DialFailure> {
         let failed = |source| DialFailure::Dns { host: target.host().to_owned(), source };
         let mut addresses = self.resolver.addresses(target.host()).await.map_err(failed)?;
@@ -173,7 +176,7 @@ impl Targets {
     }
 }
 
-/// The addresses that both sets of rules allow; if there is none, why the first one is denied.
+/// Returns the addresses that both rule sets allow or, if there are none, the denial of the first.
 fn permitted(
     target: &Target,
     addresses: &[IpAddr],
@@ -184,7 +187,7 @@ fn permitted(
     let mut first_denial = None;
     let mut allowed = Vec::with_capacity(addresses.len());
     for &address in addresses {
-        // The site's veto is checked first: it is final, and the site's admin should see that it works.
+        // Check the egress policy first, so that the site's operator sees it named in the error.
         let judged = site.veto(target, address, names).map_err(|denial| (List::Site, denial));
         let judged =
             judged.and_then(|()| group.judge(target, address).map_err(|denial| (List::Group, denial)));
@@ -202,11 +205,11 @@ fn permitted(
     }
 }
 
-/// Tells the target who the caller is.
+/// Sends a PROXY protocol header with the caller's address.
 async fn introduce(socket: &mut TcpStream, caller: &str) -> io::Result<()> {
     let caller = caller.parse().map_err(io::Error::other)?;
     let header = proxy_protocol::header(caller, socket.peer_addr()?);
-    // These are the connection's first bytes, so the system has room for them.
+    // These are the connection's first bytes, so the send buffer has space and this does not block.
     socket.write_all(&header).await
 }
 

@@ -1,5 +1,4 @@
-//! Common parts of this crate's tests: certificates of one authority, members on loopback, and a small
-//! gateway.
+//! Fixtures for this crate's tests: a CA, Raft members on loopback, and a fake gateway.
 
 use std::{
     path::PathBuf,
@@ -29,7 +28,7 @@ pub(crate) mod gateway;
 
 pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
 
-/// One authority and one folder for everything.
+/// A CA and a temporary directory that a test's agents and gateways share.
 #[derive(Debug)]
 pub(crate) struct Site {
     pub(crate) authority: Authority,
@@ -46,7 +45,7 @@ impl Site {
         self.place.path().join(name)
     }
 
-    /// An enrolled agent's identity.
+    /// Creates the identity of an enrolled agent.
     pub(crate) fn identity(&self, agent: u64, group: u64) -> Arc<Identity> {
         let folder = Folder::open(&self.folder(&format!("agent-{agent}-{group}"))).unwrap();
         let (agent, group) = (AgentId::from_random(agent), GroupId::from_random(group));
@@ -60,7 +59,7 @@ impl Site {
         self.issue_at(csr, group, agent, SystemTime::now())
     }
 
-    /// A certificate for an hour from `now`.
+    /// Issues a certificate that is valid for one hour from `now`.
     pub(crate) fn issue_at(&self, csr: &[u8], group: GroupId, agent: AgentId, now: SystemTime) -> Issued {
         let request = AgentRequest::parse(csr).unwrap();
         let lifetime = Duration::from_secs(3_600);
@@ -68,7 +67,7 @@ impl Site {
         Issued { certificate: issued.pem, bundle: self.authority.bundle_pem() }
     }
 
-    /// A member with its peer port open.
+    /// Starts a Raft member with a peer listener.
     pub(crate) async fn member(&self, agent: u64, group: u64) -> Member {
         let identity = self.identity(agent, group);
         let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -90,7 +89,7 @@ impl Site {
     }
 }
 
-/// A member of a group without the rest of an agent.
+/// A Raft member without the rest of an agent.
 #[derive(Debug)]
 pub(crate) struct Member {
     pub(crate) id: AgentId,
@@ -101,7 +100,7 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    /// The group's secrets, without a key to them.
+    /// Returns a handle to the group's sealed secrets.
     pub(crate) fn vault(&self) -> Vault {
         Vault { group: self.identity.facts.group, view: self.group.watch() }
     }
@@ -127,7 +126,7 @@ impl Member {
     }
 }
 
-/// Settings that allow everything, with long timeouts.
+/// Returns settings that allow all destinations and have long timeouts.
 pub(crate) fn live() -> Live {
     Live {
         drain_timeout: PATIENCE,
@@ -138,12 +137,12 @@ pub(crate) fn live() -> Live {
     }
 }
 
-/// The veto of settings that do not change.
+/// Creates an egress policy from fixed settings.
 pub(crate) fn veto(live: Live) -> Veto {
     Veto::new(watch::channel(Arc::new(live)).1)
 }
 
-/// Starts a server that sends back all data.
+/// Starts a TCP echo server and returns its address.
 pub(crate) async fn echo_target() -> std::net::SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

@@ -1,4 +1,5 @@
-//! The agent's tunnels: carries out what `warren_core::uplink` decides.
+//! Maintains the agent's tunnels to gateways by executing the commands of the reconnection state machine in
+//! `warren-core`.
 
 use std::{
     collections::BTreeMap,
@@ -30,29 +31,29 @@ mod tunnel;
 
 use tunnel::{Event, News, Tunnel};
 
-/// Tunnels speak HTTP/1.1 until they are upgraded.
+/// Tunnels start as an HTTP/1.1 WebSocket upgrade.
 pub(crate) const ALPN: &[&str] = &["http/1.1"];
-/// Most queued events of the tunnels. A tunnel has only a few in its life, and waits when the queue is full.
+/// Capacity of the tunnel event queue. Each tunnel sends only a few events, and waits if the queue is full.
 const NEWS_MAX: usize = 64;
 
-/// The tunnels' status, for the rest of the agent.
+/// A summary of the tunnels' state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct UplinkStatus {
-    /// Tunnels through which a gateway has carried data.
+    /// Number of tunnels over which a gateway has exchanged data.
     pub(crate) verified: usize,
-    /// A gateway said that this agent's identity is revoked.
+    /// A gateway reported that this agent has been revoked.
     pub(crate) revoked: bool,
-    /// The last dial ended at a proxy that did not let it through.
+    /// The outbound proxy rejected the last connection attempt.
     pub(crate) barred: bool,
 }
 
-/// No gateway carries data.
+/// A period during which no tunnel is verified.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Away {
     /// Milliseconds since the Unix epoch.
     #[serde(rename = "start_time", serialize_with = "crate::time::rfc3339")]
     since_ms: u64,
-    /// How the last dial ended, empty before that.
+    /// The error of the last connection attempt. Empty until one has failed.
     error: String,
 }
 
@@ -66,12 +67,12 @@ pub(crate) struct Wiring {
     pub(crate) sessions: Sessions,
     pub(crate) desk: Desk,
     pub(crate) bundles: Bundles,
-    /// Grows with each start of the agent, so that gateways know the newer of two processes with one
-    /// identity.
+    /// Increases with every start, so that a gateway can tell which of two processes with the same identity
+    /// is newer.
     pub(crate) boot: u64,
 }
 
-/// The tunnels that are connected, to drain and close them.
+/// The set of connected tunnels, used to drain and close them.
 #[derive(Debug, Clone)]
 pub(crate) struct Tunnels {
     connected: Arc<Mutex<BTreeMap<u64, Handle>>>,
@@ -79,9 +80,9 @@ pub(crate) struct Tunnels {
 }
 
 impl Tunnels {
-    /// Tells every gateway that this agent accepts no new sessions. Waits for all open sessions, including
-    /// those without a tunnel, and cuts the rest at `deadline`. Returns the number of cut sessions. No tunnel
-    /// may be opened meanwhile.
+    /// Tells every gateway that this agent accepts no new sessions, then waits up to `timeout` for open
+    /// sessions, including those waiting to resume. Resets the remaining sessions and returns their number.
+    /// No tunnel may be opened meanwhile.
     pub(crate) async fn drain(&self, deadline: Duration, detail: &str) -> usize {
         let until = tokio::time::Instant::now() + deadline;
         let handles = self.all();
@@ -90,12 +91,12 @@ impl Tunnels {
         cut + self.bundles.drain(until).await
     }
 
-    /// Closes every tunnel and waits until the gateways know, at most `within`.
+    /// Closes every tunnel, and waits up to `timeout` for the close to complete.
     pub(crate) async fn close(&self, within: Duration) {
         let handles = self.all();
         handles.iter().for_each(|handle| handle.close(CloseReason::Shutdown, "agent is shutting down"));
         let closed = futures_util::future::join_all(handles.iter().map(Handle::closed));
-        // What does not close in time closes with the process.
+        // Any tunnel that is still open closes when the process exits.
         let _ = tokio::time::timeout(within, closed).await;
     }
 
@@ -104,7 +105,7 @@ impl Tunnels {
     }
 }
 
-/// Keeps an agent's tunnels up until it is stopped.
+/// The task that opens tunnels and reconnects them.
 #[derive(Debug)]
 pub(crate) struct Uplink {
     wiring: Wiring,
@@ -130,13 +131,13 @@ impl Uplink {
         (uplink, tunnels, seen)
     }
 
-    /// Since when no gateway carries data; `None` while one does.
+    /// Subscribes to the current gateway outage, which is `None` while a tunnel is verified.
     pub(crate) fn away(&self) -> watch::Receiver<Option<Away>> {
         self.away.subscribe()
     }
 
-    /// Serves until `stop`; the tunnels themselves are closed by [`Tunnels::close`]. `renewed` tells of new
-    /// certificates.
+    /// Runs until `stop` is canceled. This does not close the tunnels: see [`Tunnels::close`]. A message on
+    /// `renewed` signals a new certificate.
     pub(crate) async fn run(mut self, mut renewed: mpsc::Receiver<()>, stop: CancellationToken) {
         self.machine.handle_timeout(Instant::now());
         loop {
@@ -235,7 +236,7 @@ impl Away {
     }
 }
 
-/// Said when a gateway refuses the agent for good.
+/// The start of the log message for a revoked agent.
 pub const REVOKED: &str = "this agent has been revoked";
 
 fn tell(slot: usize, ending: Ending, detail: &str, wait: Option<Duration>) {

@@ -1,5 +1,4 @@
-//! Measures what this agent has left: processor, memory, open files, disk. `warren_core::vitals` judges the
-//! values.
+//! Periodically samples CPU, memory, file descriptor and disk usage. `warren-core` applies the thresholds.
 
 use std::{collections::VecDeque, path::PathBuf, time::Duration};
 
@@ -16,17 +15,17 @@ use warren_core::{
 
 use crate::system;
 
-/// Time between two measurements.
+/// Interval between samples.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// Processor time is taken over this many measurements.
+/// Number of sample intervals over which CPU usage is averaged.
 const CPU_LOOKS: usize = 6;
 
-/// Measures until it is stopped.
+/// The task that samples resource usage.
 #[derive(Debug)]
 pub(crate) struct Vitals {
     data_dir: PathBuf,
     judged: Judged,
-    /// Busy and total processor time of the machine at the latest measurements, in milliseconds.
+    /// The host's busy and total CPU time at the latest samples, in milliseconds.
     cpu: VecDeque<(u64, u64)>,
     shown: watch::Sender<Judged>,
 }
@@ -41,7 +40,7 @@ impl Vitals {
         let mut ticks = interval(LOOK_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while stop.run_until_cancelled(ticks.tick()).await.is_some() {
-            // A file system that does not answer, for example on a network, delays nothing but this.
+            // Use a blocking thread, so that a hung network file system delays nothing else.
             let looked = spawn_blocking(move || {
                 self.look();
                 self
@@ -51,7 +50,7 @@ impl Vitals {
         }
     }
 
-    /// A value that cannot be read is reported as unknown, and keeps its verdict.
+    /// Takes one sample. A value that cannot be read is reported as unknown, and its health stays unchanged.
     fn look(&mut self) {
         let now_ms = crate::time::now_ms();
         let readings = [
@@ -105,6 +104,6 @@ mod tests {
             let reading = judged.of(vital);
             assert!(reading.used > 0 && reading.used <= reading.limit, "{vital:?} {reading:?}");
         }
-        assert_eq!(judged.cpu.limit, 0, "one look says nothing yet");
+        assert_eq!(judged.cpu.limit, 0, "CPU usage needs two samples");
     }
 }

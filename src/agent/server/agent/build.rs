@@ -1,4 +1,4 @@
-//! Turns a configuration into an agent that is about to serve.
+//! Builds an [`Agent`] from its configuration: enrolls if necessary, then connects the components.
 
 use std::{
     fs, io,
@@ -46,7 +46,7 @@ use crate::{
     vitals::Vitals,
 };
 
-/// Why an agent cannot start.
+/// The agent failed to start.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum StartError {
@@ -65,8 +65,8 @@ pub enum StartError {
 }
 
 impl StartError {
-    /// The process's exit code: 2 for errors that the admin must correct, 3 for a refused token and for a
-    /// group that was recovered without this agent, otherwise 1.
+    /// Returns the process exit code: 2 for a configuration error, 3 if the token was rejected or the group
+    /// was recovered without this agent, and 1 otherwise.
     pub const fn exit_code(&self) -> u8 {
         match self {
             Self::Ca { .. } | Self::Enrol(EnrolError::NoToken | EnrolError::TokenFile { .. }) => 2,
@@ -90,11 +90,11 @@ pub(super) async fn build(
             "enrolling with a new ID because this agent has left its group"
         );
     }
-    // A leave note from before this start is void: it was for a stop that did not act on it.
+    // Discard a stale leave request, which was meant for an earlier shutdown.
     folder.take_leave_note(SystemTime::now())?;
     config.way.tell(&config.gateways);
     let (connector, extra) = (config.way.connector(), extra_roots(&config)?);
-    // Before enrolling: a port that is taken should not cost a use of the token.
+    // Bind before enrolling, so that a port conflict does not use up the token.
     let socket = bind(&config, &folder).await?;
     let identity = Arc::new(identify(&config, &folder, &connector, extra.clone(), &awaited).await?);
     let peer_bound =
@@ -130,7 +130,7 @@ pub(super) async fn build(
     let (renewed_tx, renewed) = mpsc::channel(1);
     let again = match config.token.clone() {
         Some(token) => {
-            // Presenting an expired certificate would end the handshake.
+            // Re-enrollment presents no certificate, because an expired one would fail the handshake.
             let cloud = Cloud::new(config.gateways.clone(), connector.clone(), tls(None, cloud::ALPN)?);
             Some(Again { cloud, token, name: config.name.clone() })
         }
@@ -200,7 +200,7 @@ pub(super) async fn build(
     })
 }
 
-/// Monitoring must also see an agent that has no tunnel yet, and its group.
+/// Publishes the metrics that identify this agent, so that monitoring sees it before it has a tunnel.
 fn tell_metrics(facts: &Ready, name: &str) {
     let labels =
         [("group", facts.group_name.clone()), ("agent", name.to_owned()), ("id", facts.id.to_string())];
@@ -218,7 +218,7 @@ async fn bind(config: &AgentConfig, folder: &Folder) -> Result<TcpListener, Star
     Ok(socket)
 }
 
-/// Reads the identity on disk, or gets a new one with the token.
+/// Loads the identity from disk, or enrolls with the registration token to obtain one.
 async fn identify(
     config: &AgentConfig,
     folder: &Folder,
@@ -239,7 +239,8 @@ async fn identify(
     Ok(folder.identity(ca.as_deref())?.ok_or(StoredIdentityError::Missing { path })?)
 }
 
-/// The identity wins over the token: an agent needs an empty data folder to move to another group.
+/// Warns if the token is for another group. The stored identity takes precedence, so moving an agent to
+/// another group requires an empty data directory.
 fn warn_of_other_group(identity: &Identity, token: Option<&Token>) {
     let claimed = token.and_then(|token| token.read().ok()).and_then(|text| enrol::claimed_group(&text));
     let own = identity.facts.group;
@@ -248,7 +249,7 @@ fn warn_of_other_group(identity: &Identity, token: Option<&Token>) {
     }
 }
 
-/// The roots of all proxies that inspect TLS, combined.
+/// Loads the `extra_ca` certificates, which belong to TLS inspection proxies, into one trust store.
 pub(crate) fn extra_roots(config: &AgentConfig) -> Result<Option<Arc<Trust>>, StartError> {
     let files = config.extra_ca.iter().map(|path| read_roots(path));
     let pem = files.collect::<Result<Vec<_>, _>>()?;

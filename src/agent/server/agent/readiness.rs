@@ -1,4 +1,4 @@
-//! Whether an agent should get traffic, and if not, why.
+//! Tracks whether the agent is ready for traffic and, if it is not, why.
 
 use std::sync::Arc;
 
@@ -8,29 +8,31 @@ use warren_core::view::GroupView;
 
 use crate::{membership::is_member, uplink::UplinkStatus};
 
-/// The facts that readiness is judged by.
+/// The conditions that determine whether the agent is ready.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Readiness {
-    /// Tunnels through which a gateway has carried data.
+    /// Number of verified tunnels.
     pub tunnels: usize,
     /// The agent is a member of its group and has applied its config.
     pub member: bool,
     pub draining: bool,
-    /// A gateway said that this agent's identity was revoked.
+    /// A gateway reported that this agent has been revoked.
     pub revoked: bool,
-    /// There is no tunnel, and a proxy does not let this agent through to a gateway.
+    /// There is no tunnel, and the outbound proxy rejects connections to the gateway.
     pub barred: bool,
 }
 
 impl Readiness {
-    /// A verified tunnel or an applied config is enough: a rollout must not wait for an unreachable gateway,
-    /// nor traffic for a group without a quorum. A proxy that refuses this agent is a local problem, and
-    /// stops a rollout.
+    /// Returns whether the agent is ready.
+    ///
+    /// Either a verified tunnel or an applied config is enough: a rollout must not wait for an unreachable
+    /// gateway, and traffic must not wait for quorum. A proxy rejection is a local problem, so it does stop a
+    /// rollout.
     pub const fn is_ready(&self) -> bool {
         !self.draining && !self.revoked && !self.barred && (self.tunnels > 0 || self.member)
     }
 
-    /// Why it is not ready; empty when it is.
+    /// Returns the reasons why the agent is not ready, or nothing if it is ready.
     pub fn reasons(&self) -> Vec<&'static str> {
         let reasons = [
             (self.draining, "draining"),
@@ -45,7 +47,7 @@ impl Readiness {
     }
 }
 
-/// Where the facts are gathered. Cheap to clone.
+/// Maintains the current [`Readiness`]. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(super) struct Board(Arc<watch::Sender<Readiness>>);
 
@@ -62,7 +64,7 @@ impl Board {
         self.0.send_modify(|readiness| readiness.draining = true);
     }
 
-    /// Follows tunnels and membership until `stop`.
+    /// Updates readiness from tunnel status and group membership until `stop` is canceled.
     pub(super) async fn run(
         self,
         mut views: watch::Receiver<Arc<GroupView>>,

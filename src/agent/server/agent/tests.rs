@@ -1,3 +1,5 @@
+//! Lifecycle tests that run a complete agent against a fake gateway.
+
 use std::sync::Arc;
 
 use tokio::{
@@ -57,7 +59,7 @@ async fn an_agent_enrols_serves_drains_and_comes_back() {
     let mut over = overrides(&gateway, &site, "db", Some(TOKEN));
     over.app_host = Some(target.ip().to_string());
     over.app_port = Some(target.port().to_string());
-    // The gateway verifies the tunnels while the agent waits for this.
+    // `start` waits for a verified tunnel, so the gateway must verify concurrently.
     let (running, (tunnel, _second)) =
         tokio::join!(start(over), async { (gateway.tunnel().await, gateway.tunnel().await) });
     assert!(running.readiness.borrow().is_ready());
@@ -90,7 +92,7 @@ async fn an_agent_enrols_serves_drains_and_comes_back() {
     timeout(PATIENCE, again.task).await.unwrap().unwrap();
 }
 
-/// Opens a resource that may not be declared yet.
+/// Opens a session, retrying until the resource has been declared.
 async fn open_soon(tunnel: &warren_tunnel::Handle, request: OpenRequest) -> warren_tunnel::SessionStream {
     let deadline = tokio::time::Instant::now() + PATIENCE;
     loop {
@@ -161,8 +163,8 @@ async fn a_gateway_that_is_away_is_waited_for() {
     let mut over = overrides(&gateway, &site, "a", Some(TOKEN));
     over.gateways = vec![format!("https://{}", closed_port().await)];
     let build = Agent::build(AgentConfig::load(None, over.clone()).unwrap(), Tracer::default());
-    assert!(timeout(Duration::from_secs(2), build).await.is_err(), "still asking");
-    // The second gateway answers.
+    assert!(timeout(Duration::from_secs(2), build).await.is_err(), "enrollment should still be retrying");
+    // With a second, reachable gateway, enrollment succeeds.
     over.gateways.push(gateway.url.clone());
     timeout(PATIENCE, Agent::build(AgentConfig::load(None, over).unwrap(), Tracer::default()))
         .await

@@ -1,4 +1,4 @@
-//! Reads the programs that callers may run.
+//! Parses the `commands` section of the config file.
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
@@ -13,7 +13,7 @@ use warren_exec::{Command, CommandSet, Limits, MCP, find_user};
 const WITHIN_MAX: Duration = Duration::from_secs(3_600);
 const AT_ONCE_MAX: u64 = 1_000;
 
-/// Sets, each with its commands.
+/// Parses all command sets.
 pub(super) fn read(section: Fields<'_>) -> BTreeMap<Name, CommandSet> {
     let problems = section.problems();
     let mut sets = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! Reads the folders that callers may use.
+//! Parses the `folders` section of the config file.
 
 use std::{collections::BTreeMap, path::PathBuf};
 

@@ -1,4 +1,4 @@
-//! Which StatefulSet this agent's pod belongs to, and where to ask how many pods the set should have.
+//! Parses the `kubernetes` section, which identifies the agent's pod and the API server.
 
 use std::{path::PathBuf, str::FromStr};
 
@@ -8,17 +8,17 @@ use warren_core::{config_dump, destination::Target, fields::Fields};
 
 use super::Overrides;
 
-/// Where Kubernetes puts a pod's credentials for the API.
+/// Where Kubernetes mounts a pod's service account credentials.
 const ACCOUNT_DEFAULT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
-/// What the agent needs to ask Kubernetes about its StatefulSet.
+/// The settings that the agent needs to look up its StatefulSet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Kubernetes {
     #[serde(serialize_with = "config_dump::display")]
     pub pod: Pod,
-    /// Host and port of the API.
+    /// Host and port of the API server.
     pub api_server: Target,
-    /// Folder with `token` and `ca.crt`. Default: where Kubernetes puts it.
+    /// The directory that contains `token` and `ca.crt`. Default: the standard mount path.
     pub service_account_dir: PathBuf,
 }
 
@@ -41,7 +41,7 @@ impl FromStr for Pod {
         let refused = || PodError(text.to_owned());
         let (namespace, pod) = text.split_once('/').ok_or_else(refused)?;
         let (set, ordinal) = pod.rsplit_once('-').ok_or_else(refused)?;
-        // Both become parts of a URL's path.
+        // The namespace and the name become URL path segments.
         let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-.".contains(&byte);
         let is_name = |name: &str| !name.is_empty() && name.bytes().all(plain) && !name.starts_with('.');
         if !is_name(namespace) || !is_name(set) || !ordinal.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -58,7 +58,7 @@ impl std::fmt::Display for Pod {
     }
 }
 
-/// Reads the section `kubernetes`.
+/// Parses the `kubernetes` section.
 pub(super) fn read(mut section: Fields<'_>, overrides: &Overrides) -> Option<Kubernetes> {
     let (has_pod, has_api) = (section.has("pod"), section.has("api_server"));
     let pod = section.parse("pod");

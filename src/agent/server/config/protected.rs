@@ -11,7 +11,7 @@ use super::{AgentConfig, Token};
 /// How long the check may take. A network file system can hang.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Gives each folder of `config` the paths that it must not overlap, and reports the folders that do.
+/// Sets the protected paths of each folder in `config`, and reports the folders that overlap one.
 ///
 /// On a reload, the paths of the `running` config stay protected, because some changes need a restart.
 pub(super) fn protect(config: &mut AgentConfig, running: Option<&AgentConfig>, problems: &Problems) {
@@ -42,7 +42,8 @@ pub(super) fn protect(config: &mut AgentConfig, running: Option<&AgentConfig>, p
     }
 }
 
-/// The files that hold credentials, and the files whose replacement would give a caller control of the agent.
+/// Lists the files that hold credentials, and those whose replacement would give a caller control of the
+/// agent.
 fn paths(config: &AgentConfig) -> Vec<ProtectedPath> {
     let (live, mut paths) = (&config.live, Vec::new());
     let mut add = |description: &str, path: Option<&Path>, is_public| {

@@ -1,4 +1,4 @@
-//! Which proxy leads to the gateways, and which setting decided this.
+//! Selects the outbound proxy for gateway connections from flags, the config file and the environment.
 
 use std::{fmt, fs, path::PathBuf, sync::Arc};
 
@@ -8,13 +8,14 @@ use warren_net::dial::{Connector, Direct, Proxy, ProxyUrlError, ViaProxy, proxy_
 
 use super::{GatewayUrl, Overrides};
 
-/// The value that stands for no proxy, whatever the environment says.
+/// The value that disables the proxy, whatever the environment says.
 const NONE: &str = "none";
 
-/// A proxy's URL that does not come from the file. Never shown: it may hold a password.
+/// A proxy URL from a flag or an environment variable. Redacted in `Debug` output, as it may contain a
+/// password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ProxyUrl {
-    /// The flag or variable that it comes from.
+    /// The name of the flag or variable.
     pub from: &'static str,
     pub url: String,
 }
@@ -28,18 +29,17 @@ impl fmt::Debug for ProxyUrl {
 /// How gateways and Vault are reached. Targets, peers and health checks never use a proxy.
 #[derive(Debug, Clone, Default)]
 pub struct Way {
-    /// `None` means directly.
+    /// `None` connects directly.
     pub proxy: Option<Proxy>,
-    /// Gateways that are reached directly despite the proxy.
+    /// Gateways that bypass the proxy.
     pub no_proxy: Vec<Pattern>,
-    /// The flag, variable or file that decided; `None` if nothing was set.
+    /// The flag, variable or file that the setting came from, or `None` if nothing was set.
     pub from: Option<String>,
-    /// Entries of `NO_PROXY` that this program cannot use. They may be for other programs, so they are no
-    /// mistake.
+    /// Unsupported `NO_PROXY` entries. They may be meant for other programs, so they are not errors.
     ignored: Vec<String>,
 }
 
-/// Equal ways may come from different settings.
+/// Compares the effective settings, ignoring where they came from.
 impl PartialEq for Way {
     fn eq(&self, other: &Self) -> bool {
         (&self.proxy, &self.no_proxy) == (&other.proxy, &other.no_proxy)
@@ -61,7 +61,7 @@ impl Way {
         self.proxy.clone().map(|proxy| ViaProxy::new(proxy, self.no_proxy.clone()))
     }
 
-    /// The host and port that a connection to `gateway` goes to first.
+    /// Returns the host and port to dial for `gateway`: the proxy's, or the gateway's own.
     pub(crate) fn first_stop<'a>(&'a self, gateway: &'a GatewayUrl) -> (&'a str, u16) {
         match self.proxy_to(gateway) {
             Some(proxy) => (proxy.place().host(), proxy.place().port()),
@@ -69,12 +69,12 @@ impl Way {
         }
     }
 
-    /// The proxy on the way to `gateway`, if there is one.
+    /// Returns the proxy to use for `gateway`, if any.
     pub(crate) fn proxy_to(&self, gateway: &GatewayUrl) -> Option<&Proxy> {
         self.proxy.as_ref().filter(|_| !self.passes_by(gateway))
     }
 
-    /// Entries of `NO_PROXY` that this program cannot use.
+    /// Returns the unsupported `NO_PROXY` entries.
     pub(crate) fn ignored(&self) -> &[String] {
         &self.ignored
     }
@@ -114,8 +114,8 @@ impl Way {
     }
 }
 
-/// The flag wins over its variable, and both win over the file. If one of them is set, the rest of the
-/// environment is ignored.
+/// Selects the proxy. In order of precedence: `--proxy`, `WARREN_PROXY`, the config file, then standard
+/// variables such as `HTTPS_PROXY`.
 pub(super) fn read(root: &mut Fields<'_>, overrides: &Overrides) -> Way {
     let mut file = File::read(root);
     if let Some(ProxyUrl { from, url }) = &overrides.proxy {
@@ -142,9 +142,9 @@ pub(super) fn read(root: &mut Fields<'_>, overrides: &Overrides) -> Way {
     }
 }
 
-/// The file's settings for a proxy.
+/// The `proxy` section of the config file.
 struct File<'p> {
-    /// The key under which mistakes in the URL are reported.
+    /// The config key under which errors in the URL are reported.
     key: &'static str,
     url: Option<String>,
     password_file: Option<PathBuf>,
@@ -177,8 +177,9 @@ impl<'p> File<'p> {
         Self { key: "proxy.url", url, password_file, no_proxy, problems }
     }
 
-    /// Mistakes are reported under `key`. A password file belongs to the file's URL. A URL from elsewhere
-    /// uses it only if it names a user without a password.
+    /// Builds the settings for `url`, reporting errors under `key`. `proxy.password_file` always applies to
+    /// the file's own URL. It applies to a URL from elsewhere only if that URL has a username but no
+    /// password.
     fn way(&self, key: &str, from: &str, url: &str, is_ours: bool) -> Way {
         let no_proxy = self.no_proxy.clone().unwrap_or_default();
         let mut way = Way { no_proxy, from: Some(from.to_owned()), ..Way::default() };
@@ -188,7 +189,7 @@ impl<'p> File<'p> {
         let parsed = match (Proxy::parse(url, None), self.password_file.clone()) {
             (_, file @ Some(_)) if is_ours => Proxy::parse(url, file),
             (Ok(proxy), file @ Some(_)) if proxy.lacks_password() => Proxy::parse(url, file),
-            // SOCKS5 has no users without a password.
+            // A SOCKS5 URL with a username but no password fails to parse without the file.
             (Err(ProxyUrlError::Socks), file @ Some(_)) => Proxy::parse(url, file),
             (parsed, _) => parsed,
         };

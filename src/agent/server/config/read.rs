@@ -1,4 +1,4 @@
-//! Reads file and overrides into a checked configuration.
+//! Parses the config file and its overrides into a validated [`AgentConfig`].
 
 use std::{
     fs,
@@ -158,7 +158,7 @@ fn read_gateways(root: &mut Fields<'_>) -> Vec<GatewayUrl> {
     let mut gateways = Vec::new();
     let given = root.has("gateways");
     let texts = root.list::<String>("gateways");
-    // A value that is no list has already been reported.
+    // A value that is not a list has already been reported.
     if !given || texts.as_ref().is_some_and(Vec::is_empty) {
         root.note("gateways", "required: at least one gateway URL, such as https://gateway.example.com");
     }
@@ -184,7 +184,7 @@ fn read_name(root: &mut Fields<'_>) -> String {
     }
 }
 
-/// The name in the one form that is used wherever the agent is shown and typed.
+/// Normalizes an agent name to the slug form that the CLI and the API use.
 fn called(root: &Fields<'_>, text: &str) -> String {
     match Name::slug(text) {
         Ok(name) => name.to_string(),
@@ -242,7 +242,7 @@ fn read_app(mut app: Fields<'_>, name: &str) -> Option<App> {
     Some(App { name: slug?, target: target? })
 }
 
-/// A time above zero.
+/// Reads a duration that must be greater than zero.
 fn time(fields: &mut Fields<'_>, key: &'static str, default: Duration) -> Duration {
     match fields.duration(key) {
         Some(Duration::ZERO) => {

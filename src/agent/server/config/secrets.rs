@@ -49,7 +49,7 @@ pub(super) fn serialize<S: Serializer>(config: &SecretsConfig, serializer: S) ->
         .serialize(serializer)
 }
 
-/// `None` if a key is missing or the source is invalid, which has been reported.
+/// Returns `None`, after reporting the problem, if a key is missing or the source is invalid.
 fn read_secret(mut fields: Fields<'_>) -> Result<Option<LocalSecret>, PolicyError> {
     let is_complete = fields.has("source") && fields.has("for");
     if !is_complete {

@@ -1,18 +1,20 @@
-//! Who may see the agent's own page.
+//! The `status_page` setting.
 
 use std::str::FromStr;
 
 use thiserror::Error;
 use warren_core::serialize_as;
 
+/// Who may view the agent's status page.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum StatusPage {
-    /// Callers of a resource that leads to the address count as people on the agent's machine: the agent dials it.
+    /// Nobody. This is the default because callers of a resource that targets the page's address would count
+    /// as local clients: the agent itself dials it.
     #[default]
     Off,
-    /// Whoever is on the agent's machine.
+    /// Clients on the agent's host.
     Local,
-    /// Whoever reaches the address.
+    /// Any client that can reach the metrics address.
     Public,
 }
 

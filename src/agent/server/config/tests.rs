@@ -1,3 +1,5 @@
+//! Tests of config loading, overrides and reloading.
+
 use super::*;
 
 fn overrides() -> Overrides {
@@ -132,7 +134,7 @@ fn a_reload_takes_what_may_change_and_names_the_rest() {
         "{error}"
     );
     std::fs::write(&path, "gateways: {}\n").unwrap();
-    assert!(config.reload().is_err(), "the running config stays");
+    assert!(config.reload().is_err(), "an invalid file must fail the reload");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Reads where Vault is, and how the agent logs in there.
+//! Parses the `vault` section: the server's address and the agent's auth method.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -7,10 +7,9 @@ use warren_core::fields::Fields;
 use warren_net::dial::ViaProxy;
 use warren_secrets::{Method, Place, VaultAccess};
 
-/// Where Kubernetes puts the token of a pod's service account.
+/// Where Kubernetes mounts a pod's service account token.
 const ACCOUNT_TOKEN: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
 
-/// Reads the section `vault`.
 pub(super) fn read(mut section: Fields<'_>, proxy: Option<ViaProxy>) -> Option<Arc<VaultAccess>> {
     let has_address = section.has("address");
     let address = section.parse("address");

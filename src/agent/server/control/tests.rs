@@ -1,3 +1,5 @@
+//! Tests of the Control service, called the way a gateway calls it.
+
 use hyper_util::rt::TokioIo;
 use prost::Message;
 use tokio::io::DuplexStream;
@@ -19,7 +21,7 @@ async fn founder(site: &Site) -> Member {
     member
 }
 
-/// A client for the control rpc over one session, like a gateway's.
+/// Connects a Control client over an in-memory session.
 async fn client(member: &Member, proof: &Proof) -> ControlClient<Channel> {
     let (_, sessions) = watch::channel(7);
     let desk = Desk::new(
@@ -82,7 +84,7 @@ async fn a_watch_tells_the_group_at_once_and_each_change() {
             break;
         }
     }
-    assert!(asked.elapsed() < Duration::from_secs(2), "told long before the next repetition");
+    assert!(asked.elapsed() < Duration::from_secs(2), "the change must be sent before the periodic snapshot");
     member.shutdown().await;
 }
 

@@ -1,40 +1,40 @@
-//! One check, and the result of all checks.
+//! The result types of `warren doctor`.
 
 use std::{fmt, time::Duration};
 
 use serde::{Serialize, Serializer};
 
-/// What is checked, in this order.
+/// The kinds of check, in the order in which they run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Hop {
-    /// The file, flags and environment.
+    /// The config file, flags and environment are valid.
     Config,
-    /// The data folder can be used.
+    /// The data directory is usable.
     DataDir,
-    /// Free space on its disk.
+    /// Free space on the data directory's disk.
     DiskSpace,
-    /// How long its disk takes to sync.
+    /// The fsync latency of the data directory's disk.
     DiskLatency,
-    /// The agent's identity, or its token to enrol.
+    /// The agent's certificate or, before enrollment, its registration token.
     Identity,
-    /// The root certificates for gateways.
+    /// The CA certificates that verify gateways.
     Ca,
-    /// Directly, or through a proxy.
+    /// Which outbound proxy is used, if any.
     Proxy,
-    /// The first stop's name resolves.
+    /// The hostname of the first hop (the proxy or the gateway) resolves.
     Dns,
-    /// The first stop accepts connections.
+    /// The first hop accepts TCP connections.
     Tcp,
-    /// The proxy lets us through.
+    /// The proxy allows a connection to the gateway.
     ProxyConnect,
-    /// A gateway's certificate, and which roots verify it.
+    /// The gateway's certificate, and which CA verifies it.
     Tls,
-    /// The gateway's answer to this agent.
+    /// The gateway accepts this agent's certificate.
     Auth,
-    /// This machine's clock compared with the gateway's.
+    /// The clock skew between this host and the gateway.
     Clock,
-    /// A secret that the agent's file names.
+    /// A secret defined in the agent's config file.
     Secret,
     /// A folder defined in the agent's config file.
     Folder,
@@ -44,13 +44,13 @@ pub enum Hop {
     Egress,
     /// The running agent.
     Agent,
-    /// The group's other members, as that agent sees them.
+    /// The health of the other agents in the group, as the running agent reports it.
     Peers,
-    /// One target.
+    /// The reachability of one target.
     Target,
 }
 
-/// The result of a check.
+/// Whether a check passed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Status {
@@ -75,18 +75,18 @@ pub struct Check {
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "milliseconds")]
     #[serde(rename = "duration_ms")]
     pub duration: Option<Duration>,
-    /// What to do; always present after a failure.
+    /// The suggested fix. Always present if the check failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
-    /// It failed because a gateway cannot be reached.
+    /// The check failed because a gateway is unreachable.
     #[serde(skip)]
     pub(super) is_away: bool,
 }
 
-/// The result of all checks.
+/// The overall result, which determines the exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// There may be warnings.
+    /// No check failed, though there may be warnings.
     Fine,
     Failed,
     WrongSettings,
@@ -94,7 +94,7 @@ pub enum Outcome {
     GatewayAway,
 }
 
-/// All checks; what `warren doctor` prints as JSON.
+/// The results of all checks, as `warren doctor` prints them in JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Report {
     pub checks: Vec<Check>,
@@ -108,7 +108,8 @@ impl Report {
         Self { checks, ok }
     }
 
-    /// Adds that the service of the installed agent does not run. `state` is what the service manager calls it.
+    /// Adds a failed check saying that the agent's service is not running. `state` is the service manager's
+    /// term for its state.
     pub fn add_stopped(&mut self, unit: &str, state: &str) -> &Check {
         let advice =
             format!("run `journalctl -u {unit}` to see why it stopped, then `systemctl start {unit}`");
@@ -117,7 +118,8 @@ impl Report {
         &self.checks[self.checks.len() - 1]
     }
 
-    /// Invalid settings come first, since nothing else was checked then. An unreachable gateway comes next.
+    /// Returns the overall result. An invalid config takes precedence over an unreachable gateway, which
+    /// takes precedence over other failures.
     pub fn outcome(&self) -> Outcome {
         match self.failed().next() {
             None => Outcome::Fine,
@@ -127,7 +129,7 @@ impl Report {
         }
     }
 
-    /// The failed checks, in order. The first one is where to begin.
+    /// Returns the failed checks in order. The first is the most likely root cause.
     pub fn failed(&self) -> impl Iterator<Item = &Check> {
         self.checks.iter().filter(|check| check.status == Status::Failed)
     }
@@ -228,7 +230,7 @@ impl fmt::Display for Hop {
     }
 }
 
-/// One decimal: the measurement is not more exact.
+/// Serializes a duration as milliseconds, rounded to one decimal place.
 fn milliseconds<S: Serializer>(time: &Option<Duration>, serializer: S) -> Result<S::Ok, S::Error> {
     let ms = time.unwrap_or_default().as_secs_f64() * 1_000.0;
     serializer.serialize_f64((ms * 10.0).round() / 10.0)

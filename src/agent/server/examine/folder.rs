@@ -1,4 +1,4 @@
-//! The data folder: who owns it, whether it can be used, and how fast its disk syncs.
+//! Checks the data directory: ownership, writability, free space and fsync latency.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -17,9 +17,9 @@ use super::{
 };
 use crate::{config::AgentConfig, system};
 
-/// Enough for a median that does not depend on one slow sync.
+/// Number of test writes, enough that one slow fsync does not affect the median.
 const SYNCS: usize = 5;
-/// About the size of a log entry, bytes.
+/// Size of each test write in bytes, roughly that of a Raft log entry.
 const WRITE: usize = 4096;
 
 pub(super) async fn look(config: &AgentConfig, sheet: &mut Sheet<'_>) {
@@ -72,7 +72,7 @@ fn see(path: &Path) -> Seen {
     }
 }
 
-/// The owner's user id and ours, if they differ.
+/// Returns the owner's UID and this process's UID, if they differ.
 #[cfg(unix)]
 fn other_owner(facts: &fs::Metadata) -> Option<(u32, u32)> {
     use std::os::unix::fs::MetadataExt;
@@ -81,13 +81,13 @@ fn other_owner(facts: &fs::Metadata) -> Option<(u32, u32)> {
     (owner != we).then_some((owner, we))
 }
 
-/// Other systems have access lists: a test write shows who may write.
+/// Always returns `None`: Windows uses ACLs, so only a test write shows who has access.
 #[cfg(not(unix))]
 fn other_owner(_facts: &fs::Metadata) -> Option<(u32, u32)> {
     None
 }
 
-/// Checks and creates nothing.
+/// Checks for write permission without creating anything.
 #[cfg(unix)]
 fn may_write(folder: &Path) -> io::Result<()> {
     use rustix::fs::{Access, AtFlags, CWD, accessat};
@@ -95,13 +95,13 @@ fn may_write(folder: &Path) -> io::Result<()> {
     Ok(accessat(CWD, folder, Access::WRITE_OK | Access::EXEC_OK, AtFlags::EACCESS)?)
 }
 
-/// Unknown until it is tried.
+/// Always succeeds: on Windows, write permission is unknown until it is tried.
 #[cfg(not(unix))]
 fn may_write(_folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Writes a test file beside the agent's files, and removes it before this returns.
+/// Times several synced writes to a temporary file in `dir`, then removes the file.
 fn syncs_in(folder: &Path) -> io::Result<Vec<Duration>> {
     let path = folder.join(format!("doctor.{:016x}.new", rand::random::<u64>()));
     let mut file = owner::private(OpenOptions::new().write(true).create_new(true)).open(&path)?;

@@ -1,4 +1,4 @@
-//! Checks the way to one gateway, hop by hop, until one fails.
+//! Checks the path to one gateway hop by hop, stopping at the first failure.
 
 use std::{
     net::IpAddr,
@@ -22,12 +22,12 @@ use super::{
 };
 use crate::config::{AgentConfig, GatewayUrl};
 
-/// How long a name lookup may take. Dialling has its own timeout.
+/// Timeout for the DNS lookup. Dialing has its own timeout.
 const NAME_WITHIN: Duration = Duration::from_secs(5);
-/// Longer than any step that has its own timeout.
+/// A backstop for steps that enforce a shorter timeout themselves.
 const BOUND_ELSEWHERE: Duration = Duration::from_secs(60);
 
-/// Notes each hop, and stops at the first that fails.
+/// Records a check for each hop, and stops at the first that fails.
 pub(super) async fn walk(config: &AgentConfig, own: &Own, gateway: &GatewayUrl, sheet: &mut Sheet<'_>) {
     let mut walk = Walk { config, own, gateway, sheet };
     walk.way();
@@ -84,7 +84,7 @@ impl Walk<'_, '_> {
         came.ok()
     }
 
-    /// An address needs no lookup. `None` if the name has no address.
+    /// Checks that `host` resolves, unless it is an IP address. Returns `None` on failure.
     async fn look_up(&mut self, host: &str, port: u16) -> Option<()> {
         if host.parse::<IpAddr>().is_ok() {
             return Some(());

@@ -1,4 +1,4 @@
-//! This agent's identity in its folder, and the roots that it trusts for gateways.
+//! Checks the agent's stored identity, and the CA certificates with which it verifies gateways.
 
 use std::{io, path::PathBuf, sync::Arc, time::SystemTime};
 
@@ -33,16 +33,16 @@ enum CaCheckError {
     Tls(#[from] TlsError),
 }
 
-/// The agent's certificate, and the roots that it trusts.
+/// The agent's certificate and trusted CAs, for use by the gateway checks.
 #[derive(Debug, Default)]
 pub(super) struct Own {
     identity: Option<Identity>,
-    /// `None` if there are no roots to trust.
+    /// `None` if no CA certificates could be loaded.
     pub(super) tls: Option<GatewayTls>,
     vouchers: Vec<Voucher>,
 }
 
-/// Some roots, and where they come from.
+/// A set of CA certificates, with a description of where it came from.
 #[derive(Debug)]
 struct Voucher {
     from: String,
@@ -54,7 +54,7 @@ impl Own {
         self.identity.as_ref().map(|identity| identity.facts.agent)
     }
 
-    /// The source of the first roots that verify `chain`.
+    /// Returns the description of the first CA set that verifies `chain`.
     pub(super) fn voucher(&self, chain: &[CertificateDer<'_>], host: &str) -> Option<&str> {
         let ((leaf, between), name) = (chain.split_first()?, ServerName::try_from(host).ok()?);
         let vouches = |voucher: &&Voucher| {
@@ -112,7 +112,7 @@ fn read(config: &AgentConfig) -> (Known, Check, Own) {
     (known, roots, own)
 }
 
-/// The text of `ca`, with at least one root in it.
+/// Reads the `ca` file, if configured, and checks that it contains a certificate.
 fn given_roots(config: &AgentConfig) -> Result<Option<String>, CaCheckError> {
     let Some(path) = &config.ca else { return Ok(None) };
     let text = read_roots(path)?;
@@ -162,8 +162,8 @@ fn see_token(token: &Token) -> Result<TokenSeen, EnrolError> {
     Ok(TokenSeen { group: enrol::claimed_group(&text), end: enrol::claimed_end(&text) })
 }
 
-/// Trusts what a starting agent would: `given` or the system's roots, those that came with the certificate,
-/// and those of proxies.
+/// Loads the CAs that a starting agent would trust: `configured_ca` or the system store, the bundle received
+/// at enrollment, and `extra_ca`.
 fn trust(config: &AgentConfig, given: Option<&str>, own: &mut Own) -> Result<(), CaCheckError> {
     let mut vouchers = Vec::new();
     let mut add = |from: String, trust| vouchers.push(Voucher { from, trust });
@@ -171,7 +171,7 @@ fn trust(config: &AgentConfig, given: Option<&str>, own: &mut Own) -> Result<(),
         (Some(pem), Some(path)) => add(format!("`{}`", path.display()), Trust::from_pem(pem)?),
         _ => match tls::native_roots() {
             Ok(roots) => add("the system CA store".to_owned(), Trust::new(roots)?),
-            // The roots that came with the certificate are enough.
+            // The bundle received at enrollment is sufficient.
             Err(_) if own.identity.is_some() => {}
             Err(error) => return Err(error.into()),
         },

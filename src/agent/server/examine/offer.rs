@@ -1,4 +1,4 @@
-//! The folders and commands that the agent's file offers, each looked at as a probe would. No program is run.
+//! Checks the folders and command sets in the config file, as a health check would. No command is run.
 
 use std::{path::Path, sync::Arc};
 
@@ -25,7 +25,7 @@ pub(super) async fn look(config: &AgentConfig, sheet: &mut Sheet<'_>) {
             Offer::Folder(name) => (Hop::Folder, name, "readable"),
             Offer::Commands(name) => (Hop::Commands, name, "all executables found"),
         };
-        // The look gives up first, and names the path that hangs.
+        // The inner timeout fires first, and its error names the path that hangs.
         let check = match sheet.step(2 * FOLDER_WITHIN, offers.look(offer, FOLDER_WITHIN)).await {
             Ok(timed) => match timed.came {
                 Ok(()) => Check::ok(hop, good).took(timed.took),
@@ -61,7 +61,8 @@ fn user_warning(set: &CommandSet, agent_uid: Option<u32>) -> Option<Check> {
     (!names.is_empty()).then(|| Check::warn(Hop::Commands, message).advise(advice))
 }
 
-/// The user that the agent runs as, which owns its data directory. It may differ from the user who runs this check.
+/// Returns the agent's UID, taken from the owner of its data directory. It may differ from the user who runs
+/// `doctor`.
 #[cfg(unix)]
 fn agent_uid(data_dir: &Path) -> Option<u32> {
     use std::os::unix::fs::MetadataExt;

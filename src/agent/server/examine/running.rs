@@ -1,5 +1,5 @@
-//! Asks the running agent at its address for metrics and probes: only that agent knows its group's members
-//! and targets.
+//! Queries the running agent's `/readyz` and `/metrics` endpoints, the only sources for the health of its
+//! peers and resources.
 
 use std::{
     io,
@@ -18,26 +18,26 @@ use warren_group::metrics as group;
 use super::{Check, Sheet, check::Hop, verdict};
 use crate::{config::AgentConfig, metrics};
 
-/// How long the agent may take to answer.
+/// Timeout for both requests together.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
-/// More bytes than a thousand resources need.
+/// Maximum response size in bytes, enough for more than 1,000 resources.
 const ANSWER_MAX: usize = 4 << 20;
 
 /// The consequence of not being able to query the agent.
 const NOT_CHECKED: &str = "peers and resources were not checked";
 
-/// The agent's answers.
+/// The running agent's responses.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Told {
-    /// Status of /readyz.
+    /// The HTTP status of `/readyz`.
     pub(super) status: u16,
-    /// Why it is not ready, else `ready`.
+    /// The body of `/readyz`: `ready`, or the reasons why the agent is not.
     pub(super) ready: String,
-    /// The text of /metrics.
+    /// The body of `/metrics`.
     pub(super) metrics: String,
 }
 
-/// `own` is the agent of the data folder.
+/// Checks the running agent. `agent_id` is the ID stored in the data directory, if the agent is enrolled.
 pub(super) async fn look(config: &AgentConfig, own: Option<AgentId>, sheet: &mut Sheet<'_>) {
     let (Some(own), Some(address)) = (own, config.metrics.filter(|address| address.port() > 0)) else {
         let why = match (own, config.metrics) {
@@ -70,7 +70,8 @@ pub(super) async fn look(config: &AgentConfig, own: Option<AgentId>, sheet: &mut
     }
 }
 
-/// Only a warning: it may be stopped on purpose.
+/// Reports an agent that does not respond. This is only a warning, because it may have been stopped on
+/// purpose.
 fn silent(address: SocketAddr, why: &str) -> Check {
     Check::warn(Hop::Agent, format!("no response from {address}: {why}; {NOT_CHECKED}")).advise(
         "check that the agent is running (`systemctl status warren-agent`) and read its log \
@@ -78,7 +79,7 @@ fn silent(address: SocketAddr, why: &str) -> Check {
     )
 }
 
-/// The agent first, then its group, then its targets.
+/// Derives checks for the agent, its peers and its targets, in that order.
 pub(super) fn judge(told: &Told, own: AgentId) -> Vec<Check> {
     let samples = Samples(&told.metrics);
     let Some(id) = samples.label(metrics::INFO, "id") else {
@@ -145,8 +146,8 @@ fn peers(samples: Samples<'_>) -> Check {
     Check::ok(Hop::Peers, seen)
 }
 
-/// `None` for a removed resource, whose value is not a number.
-/// The counter never resets, so it is reported only while a resource is unhealthy.
+/// Warns about uses that a secret's policy refused. The counter never resets, so it is reported only while a
+/// resource is unhealthy.
 fn secret_refusals(samples: Samples<'_>) -> Option<Check> {
     let rules: Vec<&str> =
         samples.all(metrics::SECRET_REFUSALS_TOTAL, "rule").map(|(rule, _)| rule).collect();
@@ -160,6 +161,7 @@ fn secret_refusals(samples: Samples<'_>) -> Option<Check> {
     })
 }
 
+/// Returns `None` for a removed resource, whose gauge is NaN.
 fn target(name: &str, up: f64) -> Option<Check> {
     let advice = "check that the target is running and reachable from this host; search the agent's log \
         for `resource is unhealthy` to see the error";
@@ -174,13 +176,13 @@ fn target(name: &str, up: f64) -> Option<Check> {
     Some(check.of(name))
 }
 
-/// Reads Prometheus' text format, as far as agents write it. Labels that are requested must not contain
-/// quotes.
+/// A minimal parser for the Prometheus text format as agents write it. The values of the labels that are
+/// looked up must not contain quotes.
 #[derive(Debug, Clone, Copy)]
 struct Samples<'a>(&'a str);
 
 impl<'a> Samples<'a> {
-    /// Labels and value of each sample of `name`.
+    /// Returns the raw labels and the value of each sample of metric `name`.
     fn of(self, name: &str) -> impl Iterator<Item = (&'a str, f64)> {
         self.0.lines().filter_map(move |line| {
             let rest = line.strip_prefix(name)?;
@@ -192,7 +194,7 @@ impl<'a> Samples<'a> {
         })
     }
 
-    /// One label and the value of each sample of `name`.
+    /// Returns the value of `label` and the sample value for each sample of metric `name`.
     fn all(self, name: &str, label: &str) -> impl Iterator<Item = (&'a str, f64)> {
         self.of(name).filter_map(move |(labels, value)| Some((label_of(labels, label)?, value)))
     }
@@ -215,7 +217,7 @@ fn label_of<'a>(labels: &'a str, label: &str) -> Option<&'a str> {
     labels[at..].split('"').next()
 }
 
-/// Returns status and body. An unspecified address leads to this machine.
+/// Sends a GET request and returns the status and body. An unspecified address means loopback.
 async fn get(address: SocketAddr, path: &str) -> io::Result<(u16, String)> {
     let own = match address.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
@@ -239,7 +241,7 @@ async fn get(address: SocketAddr, path: &str) -> io::Result<(u16, String)> {
     let mut asking = std::pin::pin!(asking);
     tokio::select! {
         answer = &mut asking => answer,
-        // The connection has passed its data, or its error, to the request.
+        // The connection has finished, so the request already has its data or its error.
         _ = connection => asking.await,
     }
 }

@@ -1,4 +1,4 @@
-//! The secrets that the agent's file names, each read as the agent would read it.
+//! Checks that each secret in the config file can be read from its source.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use super::{
 };
 use crate::config::AgentConfig;
 
-/// A program may take three seconds, and a login at Vault comes on top.
+/// Timeout for one secret: up to 3 s for a command, plus a Vault login.
 const READ_WITHIN: Duration = Duration::from_secs(5);
 
 pub(super) async fn look(config: &AgentConfig, sheet: &mut Sheet<'_>) {

@@ -1,4 +1,4 @@
-//! The quick start's target, dialled as a session would: by name, under the site's veto.
+//! Checks that the quick-start target resolves, passes the egress policy and accepts connections.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,12 +11,12 @@ use crate::{
     targets::{Targets, Veto},
 };
 
-/// Added to the dial's own timeout, which the site sets.
+/// Added to the configured dial timeout, so that the dial's own error is reported.
 const MARGIN: Duration = Duration::from_secs(1);
 
 pub(super) async fn look(config: &AgentConfig, sheet: &mut Sheet<'_>) {
     let Some(app) = &config.app else { return };
-    // The group's own rules are in its log, which is not read here.
+    // The group's destination rules are in the Raft log, which `doctor` does not open.
     let nobody = GroupView::new(AgentId::from_random(0), Arc::default());
     let (_view, view) = watch::channel(Arc::new(nobody));
     let (_live, live) = watch::channel(Arc::new(config.live.clone()));

@@ -1,3 +1,5 @@
+//! Tests that run all `doctor` checks against a fake gateway.
+
 use std::{collections::BTreeSet, fs, path::Path, sync::Arc};
 
 use tokio::{
@@ -15,7 +17,7 @@ use crate::{
     },
 };
 
-/// Settings of an agent with the folder `data`. `more` holds further keys of its file.
+/// Builds a config with data directory `data`. `extra_yaml` is the content of the config file.
 fn config(site: &Site, data: &Path, gateway: &str, ca: &Path, more: &str) -> AgentConfig {
     let file = site.folder("agent.yaml");
     fs::write(&file, more).unwrap();
@@ -28,7 +30,7 @@ fn config(site: &Site, data: &Path, gateway: &str, ca: &Path, more: &str) -> Age
     AgentConfig::load(Some(&file), overrides).unwrap()
 }
 
-/// The folder of an agent that has enrolled.
+/// Creates the data directory of an enrolled agent.
 fn enrolled(site: &Site) -> std::path::PathBuf {
     let facts = &site.identity(1, 1).facts;
     let found = fs::read_dir(site.place.path()).unwrap().map(|entry| entry.unwrap().path());
@@ -39,7 +41,7 @@ fn enrolled(site: &Site) -> std::path::PathBuf {
 async fn examined(config: &AgentConfig) -> Report {
     let mut told = Vec::new();
     let report = examine(config, PATIENCE, &mut |check| told.push(check.clone())).await;
-    assert_eq!(told, report.checks, "each is told as it is done");
+    assert_eq!(told, report.checks, "every check is passed to the callback");
     let advised = |check: &Check| check.status != Status::Failed || check.hint.is_some();
     assert!(report.checks.iter().all(advised), "{report:?}");
     report
@@ -111,7 +113,7 @@ async fn the_hop_that_fails_is_named() {
     tokio::spawn(async move {
         while let Ok((mut socket, _)) = plain.accept().await {
             socket.write_all(b"SSH-2.0-x\r\n").await.unwrap();
-            // Wait until it has been read.
+            // Keep the connection open until the client has read the banner.
             let _ = copy(&mut socket, &mut sink()).await;
         }
     });
@@ -168,7 +170,7 @@ async fn who_is_silent_does_not_outlast_the_time_that_was_given() {
     let second = report.failed().nth(1).unwrap();
     assert!(
         second.name == Hop::Tcp && second.message.contains("the overall timeout expired"),
-        "never begun: {report:?}"
+        "the second gateway must not be checked: {report:?}"
     );
     assert_eq!(report.outcome(), Outcome::GatewayAway);
 }

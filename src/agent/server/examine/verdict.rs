@@ -1,4 +1,4 @@
-//! What an observation means and what to do about it. Pure: no IO, no clock.
+//! Turns observations into check results and hints. These functions perform no I/O and do not read the clock.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ pub(super) fn egress(rules: &Rules) -> Check {
     Check::ok(Hop::Egress, "an allow list is configured")
 }
 
-/// The check for a step that did not finish.
+/// Returns the failed check for a step that timed out.
 pub(super) fn late(hop: Hop, late: Late) -> Check {
     match late {
         Late::NoTime => {
@@ -52,7 +52,7 @@ pub(super) fn late(hop: Hop, late: Late) -> Check {
     }
 }
 
-/// The quick start's target, as a session would dial it.
+/// Evaluates a connection attempt to the quick-start target.
 pub(super) fn target(target: &Target, dialled: Result<(), &DialFailure>) -> Check {
     let failure = match dialled {
         Ok(()) => return Check::ok(Hop::Target, "reachable and allowed by the egress policy").of(target),
@@ -77,7 +77,7 @@ fn ms(time: Duration) -> String {
     format!("{:.1} ms", time.as_secs_f64() * 1_000.0)
 }
 
-/// One unit is exact enough.
+/// Formats a duration in a single unit, such as `3 days`.
 fn span(time: Duration) -> String {
     match time.as_secs() {
         s @ 172_800.. => format!("{} days", s / 86_400),

@@ -1,8 +1,8 @@
-//! Runs many complete agents in one process, each with its own identity, log, peer port and tunnels. `e2e
-//! storm` (cluster-tests) uses it to measure a gateway's load when a thousand agents lose their connection.
+//! Runs many complete agents in one process, each with its own identity, Raft log, peer port and tunnels. The
+//! end-to-end tests use it to measure a gateway's load when 1,000 agents reconnect at once.
 //!
-//! Prints a line of JSON whenever the counts change: running agents, agents with a verified tunnel, tunnels.
-//! Ends when its stdin is closed.
+//! Prints a JSON line whenever one of these counts changes: running agents, agents with a verified tunnel,
+//! and tunnels. Exits when stdin is closed.
 
 #![expect(clippy::print_stdout, reason = "the example reports its counts on stdout")]
 
@@ -24,10 +24,10 @@ const USAGE: &str = "usage: herd GATEWAY CA TOKENS DATA_DIR FIRST COUNT
   FIRST     index of the first agent
   COUNT     number of agents to start";
 const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// So many agents share one thread. A second one would cost them more wakeups than it gains.
+/// Up to this many agents share one worker thread. A second thread would cost more in wakeups than it gains.
 const FEW: usize = 10;
 
-/// That of the real program.
+/// The same allocator as the `warren` binary.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -113,7 +113,7 @@ impl Args {
             token: Some(Token::from(self.tokens[number % self.tokens.len()].clone())),
             peer_listen: Some("127.0.0.1:0".into()),
             name: Some(name),
-            // Members call each other all the time: hundreds of groups would take up the whole machine.
+            // Use slow heartbeats, or hundreds of groups would saturate the machine.
             raft_profile: Some("slow-disk".to_owned()),
             ..Overrides::default()
         };

@@ -1,3 +1,5 @@
+//! Tests of TLS inspection detection, using a real intercepting proxy.
+
 use std::time::{Duration, SystemTime};
 
 use rustls::{ServerConfig, crypto::aws_lc_rs, version::TLS13};
@@ -15,7 +17,7 @@ use crate::{
     uplink,
 };
 
-/// Starts a proxy that inspects the TLS of `gateway`, with certificates of `authority`. Returns its URL.
+/// Starts a proxy that intercepts TLS to `gateway` with a certificate from `authority`. Returns its URL.
 pub(crate) async fn inspector(authority: &Site, gateway: &Gateway, gateways: Arc<Trust>) -> GatewayUrl {
     let (now, day) = (SystemTime::now(), Duration::from_secs(86_400));
     let names = ["127.0.0.1".to_owned()];

@@ -1,8 +1,8 @@
-//! When a member may be dialled again. No sockets, no clock.
+//! Decides when a peer may be dialed again. Performs no I/O and does not read the clock.
 //!
-//! Members' addresses come from others. An address where the member has proved its identity is dialled
-//! whenever it is needed, so that a returning member is found at once. Any other address is dialled less and
-//! less often.
+//! Peer addresses come from untrusted parties. An address at which the peer has authenticated is dialed on
+//! demand, so that a restarted peer is found immediately. Any other address is subject to exponential
+//! backoff.
 
 use std::{
     collections::BTreeMap,
@@ -13,10 +13,10 @@ use warren_core::{backoff::Backoff, id::AgentId};
 
 const FIRST_WAIT: Duration = Duration::from_millis(250);
 const LONGEST_WAIT: Duration = Duration::from_secs(2);
-/// Most members that are remembered. When there are more, members that never proved their identity are
-/// forgotten.
+/// Maximum number of tracked peers. At the limit, peers that never authenticated are evicted.
 const MEMBERS_MAX: usize = 1_024;
 
+/// The dial history of each peer.
 #[derive(Debug, Default)]
 pub(super) struct Attempts(BTreeMap<AgentId, Known>);
 
@@ -25,7 +25,7 @@ struct Known {
     proved_at: Option<String>,
     backoff: Backoff,
     next: Option<Instant>,
-    /// The address for which the veto's denial was last logged.
+    /// The address for which an egress policy denial was last logged.
     told_denied: Option<String>,
 }
 
@@ -40,7 +40,7 @@ impl Attempts {
         let known = self.known(member);
         known.proved_at = Some(address.to_owned());
         (known.next, known.told_denied) = (None, None);
-        // The backoff does not start over: the member may claim another address the next moment.
+        // The backoff is not reset, because the peer could claim another address immediately.
         known.backoff.connected_for(Duration::ZERO);
     }
 
@@ -49,7 +49,8 @@ impl Attempts {
         known.next = Some(now + known.backoff.next_wait(u64::MAX));
     }
 
-    /// Notes that the veto denies the address. Returns whether this is new.
+    /// Records that the egress policy denied `address`. Returns `true` if this should be logged, which is
+    /// once per address.
     pub(super) fn denied(&mut self, member: AgentId, address: &str) -> bool {
         let told = &mut self.known(member).told_denied;
         let is_news = told.as_deref() != Some(address);
@@ -76,7 +77,7 @@ impl Attempts {
 mod tests {
     use super::*;
 
-    /// Dials in half a minute when a member is called every 100 ms and never answers.
+    /// Counts the dials in 30 s if the peer is called every 100 ms and never responds.
     fn dials(attempts: &mut Attempts, member: AgentId, address: &str) -> usize {
         let begun = Instant::now();
         let calls = (0..300).map(|call| begun + Duration::from_millis(100) * call);
@@ -95,8 +96,12 @@ mod tests {
         let (mut attempts, member) = (Attempts::default(), AgentId::from_random(1));
         assert!(dials(&mut attempts, member, "10.0.0.1:22") <= 20);
         attempts.connected(member, "10.0.0.1:7400");
-        assert_eq!(dials(&mut attempts, member, "10.0.0.1:7400"), 300, "it is found as soon as it is back");
-        assert!(dials(&mut attempts, member, "10.0.0.2:22") <= 20, "another address is another matter");
+        assert_eq!(
+            dials(&mut attempts, member, "10.0.0.1:7400"),
+            300,
+            "an authenticated address has no backoff"
+        );
+        assert!(dials(&mut attempts, member, "10.0.0.2:22") <= 20, "a new address is subject to backoff");
     }
 
     #[test]

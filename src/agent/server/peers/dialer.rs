@@ -1,7 +1,7 @@
-//! Connections to other members.
+//! Connects to peers.
 //!
-//! A member's address comes from others, as a target's does: from the gateway, or from the member itself. So
-//! the site's veto checks the address before it is dialled.
+//! Like a target's address, a peer's address comes from the gateway or from the peer itself. The site's
+//! egress policy therefore checks it before it is dialed.
 
 use std::{
     io,
@@ -32,17 +32,17 @@ use crate::{
     targets::{List, Resolver, Veto},
 };
 
-/// For name lookup, TCP and TLS together: members are near each other.
+/// Timeout for DNS, TCP and TLS together. Peers are normally on the same network.
 const CONNECT_WITHIN: Duration = Duration::from_secs(1);
-/// How often a quiet connection is checked, and how long the answer may take.
+/// The HTTP/2 keepalive interval and timeout.
 const KEEPALIVE: Duration = Duration::from_secs(2);
-/// Most names of members that are resolved at once.
+/// Maximum number of concurrent DNS lookups for peers.
 const RESOLVING_MAX: usize = 16;
-/// Most addresses of one name that are tried.
+/// Maximum number of addresses tried for one hostname.
 const ADDRESSES_MAX: usize = 8;
 
-/// Dials members with mutual TLS and checks the member's own name: any other machine at its address is
-/// refused.
+/// Dials peers with mTLS. The certificate must name the expected agent, so any other host at that address is
+/// rejected.
 #[derive(Debug)]
 pub(crate) struct Dialer(Arc<Way>);
 
@@ -50,14 +50,14 @@ pub(crate) struct Dialer(Arc<Way>);
 struct Way {
     tls: Arc<ClientConfig>,
     veto: Veto,
-    /// The port where others reach this member; most likely all members use it.
+    /// This agent's advertised peer port, which the other members most likely use too.
     port: u16,
     resolver: Resolver,
     attempts: Mutex<Attempts>,
 }
 
 impl Dialer {
-    /// `own_address` is the `host:port` that this member announces.
+    /// `own_address` is the `host:port` that this agent advertises.
     pub(crate) fn new(identity: &Identity, veto: Veto, own_address: &str) -> Result<Self, TlsError> {
         let (key, roots) = (identity.shown.clone(), identity.peers.clone());
         Ok(Self(Arc::new(Way {
@@ -73,7 +73,7 @@ impl Dialer {
 impl PeerDialer for Dialer {
     fn channel(&self, peer: AgentId, address: &str) -> Channel {
         let (way, address) = (self.0.clone(), address.to_owned());
-        // The name is for the :authority header only; the connector knows where to go.
+        // The URL only sets `:authority`. The connector supplies the real address.
         Endpoint::from_static("http://peer.warren.internal")
             .connect_timeout(CONNECT_WITHIN)
             .http2_keep_alive_interval(KEEPALIVE)
@@ -106,7 +106,7 @@ impl Way {
 
     async fn dial(&self, peer: AgentId, address: &str) -> io::Result<TlsStream<TcpStream>> {
         let target = address.parse::<Target>().map_err(io::Error::other)?;
-        // Resolved at each dial: members' addresses change.
+        // Resolve on every dial, because peer addresses change.
         let places = self.permitted(&target).await?;
         let places = places.map_err(|denial| self.denied(peer, address, &denial))?;
         let socket = connect_first(places).await?;
@@ -114,7 +114,8 @@ impl Way {
         TlsConnector::from(self.tls.clone()).connect(agent_server_name(peer), socket).await
     }
 
-    /// The addresses of `target` that the veto allows for members; if there is none, why.
+    /// Resolves `target` to the addresses that the egress policy allows for peers. If it allows none, the
+    /// inner error is the first denial.
     async fn permitted(&self, target: &Target) -> io::Result<Result<Vec<SocketAddr>, Denial>> {
         let mut addresses = self.resolver.addresses(target.host()).await?;
         addresses.truncate(ADDRESSES_MAX);

@@ -1,4 +1,4 @@
-//! The port that other members call.
+//! Accepts mTLS connections from peers.
 
 use std::{
     io,
@@ -32,25 +32,25 @@ use warren_net::{
 use super::ALPN;
 use crate::{cloud::causes, identity::Identity, metrics};
 
-/// How long a caller may take to prove that it is a member.
+/// Timeout for the TLS handshake.
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
-/// Concurrent handshakes. One more evicts the oldest handshake of the heaviest source.
+/// Maximum number of concurrent handshakes. At the limit, the oldest handshake of the heaviest source is
+/// evicted.
 const HANDSHAKES_MAX: usize = 256;
-/// How often a quiet connection is checked.
+/// The HTTP/2 keepalive interval and timeout.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 /// A peer keeps one connection, and opens another while an old one is closing.
 const MAX_CONNECTIONS_PER_AGENT: usize = 8;
-/// A connection is replaced after this time, so that certificates are checked again.
+/// Maximum lifetime of a connection, so that certificates are verified again periodically.
 const CONNECTION_AGE_MAX: Duration = Duration::from_secs(3_600);
-/// Most calls at once on one connection: all that a member may have in progress.
+/// Maximum number of concurrent RPCs on one connection, enough for everything that a peer can have in flight.
 const CALLS_MAX: u32 = 300;
-/// The longest that a call may take, including reading it: a whole snapshot, or a proposal that waits for a
-/// quorum.
+/// Timeout for one RPC, long enough to transfer a snapshot or for a proposal to reach quorum.
 const CALL_WITHIN: Duration = Duration::from_secs(90);
-/// Connections whose handshake is done and that wait to be served.
+/// Capacity of the queue of authenticated connections that are waiting to be served.
 const READY_MAX: usize = 16;
 
-/// Accepts members and serves the group's Peer service to them.
+/// Authenticates peers and serves the group's Peer service to them.
 #[derive(Debug)]
 pub(crate) struct Listener {
     socket: TcpListener,
@@ -60,8 +60,8 @@ pub(crate) struct Listener {
 }
 
 impl Listener {
-    /// Binds `address`. If its port is 0, the port `remembered` is tried first, so that a restarted member
-    /// keeps its address.
+    /// Binds `address`. If its port is 0, tries `previous_port` first, so that a restarted agent keeps its
+    /// address.
     pub(crate) async fn bind(address: SocketAddr, remembered: Option<u16>) -> io::Result<TcpListener> {
         if let Some(port) = remembered.filter(|_| address.port() == 0) {
             match TcpListener::bind(SocketAddr::new(address.ip(), port)).await {
@@ -80,7 +80,7 @@ impl Listener {
         Ok(Self { socket, tls, group_id, places: KeyedLimiter::default() })
     }
 
-    /// Serves until `stop`, then cuts the connections.
+    /// Serves until `stop` is canceled, then aborts all connections.
     pub(crate) async fn run(self, group: Group, stop: CancellationToken) {
         let (ready, connections) = mpsc::channel(READY_MAX);
         let serving = Server::builder()
@@ -108,7 +108,7 @@ impl Listener {
             let (socket, from) = match self.socket.accept().await {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    // Probably out of file descriptors: accepting again at once would only spin.
+                    // The likely cause is running out of file descriptors. Retrying immediately would spin.
                     sampled!(warn, %error, "failed to accept peer connection, retrying");
                     sleep(Duration::from_millis(100)).await;
                     continue;
@@ -158,7 +158,7 @@ fn refused(reason: &'static str, from: SocketAddr, detail: &str) {
     tracing::debug!(remote_addr = %from, reason, error = detail, "peer connection rejected");
 }
 
-/// A connection of a verified member. Reads fail once the listener has stopped.
+/// A connection from an authenticated peer. Reads fail once the listener has stopped.
 struct PeerStream {
     stream: TlsStream<TcpStream>,
     caller: Caller,

@@ -1,3 +1,5 @@
+//! Tests of peer authentication and of the egress policy for peer addresses.
+
 use std::{io, time::Duration};
 
 use tokio::{
@@ -47,7 +49,7 @@ async fn strangers_are_refused_in_the_handshake() {
         let socket = TcpStream::connect(&member.address).await.unwrap();
         let refused: io::Result<()> = async {
             let mut stream = TlsConnector::from(tls).connect(agent_server_name(member.id), socket).await?;
-            // In TLS 1.3 a client learns of its refusal with the first read.
+            // In TLS 1.3, a client learns that its certificate was rejected on its first read.
             stream.read_u8().await.map(|_| ())
         }
         .await;
@@ -90,7 +92,7 @@ async fn the_veto_judges_where_a_member_says_it_is() {
     };
     let told = call(closed()).await;
     assert!(told.contains("denied by the agent's egress policy"), "{told}");
-    // No connection has arrived there yet. The first one does now, with the address on the list for members.
+    // Adding the address to `egress.peers` allows the first connection to arrive.
     let peers = vec!["127.0.0.0/8".parse().unwrap()];
     let (told, knocked) = tokio::join!(call(Live { peers, ..closed() }), async {
         let (mut socket, _) = claimed.accept().await.unwrap();

@@ -1,4 +1,4 @@
-//! What this agent knows of each resource, and when it probes again. No tasks, no clock.
+//! Tracks each resource's health and schedules its next probe. Performs no I/O and does not read the clock.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,35 +17,35 @@ use warren_core::{
 
 use crate::targets::Heard;
 
-/// An undecided resource is probed this many times as often.
+/// While a resource's health is changing, the probe interval is divided by this factor.
 const CLOSER: u32 = 5;
-/// How long a failed session counts against a resource that is not probed.
+/// How long a failed session marks a resource as suspect when its probes are disabled.
 const HELD_AGAINST: Duration = Duration::from_secs(30);
 
-/// A verdict per resource, with the reason.
+/// The health and error message of each resource.
 pub(crate) type Verdicts = BTreeMap<Name, (Verdict, String)>;
 
-/// What there is to report.
+/// This agent's current health results.
 #[derive(Debug, Default)]
 pub(crate) struct Findings {
     pub(crate) verdicts: Verdicts,
     pub(crate) looked: Looked,
 }
 
-/// What this member tells gateways about its probes, besides the verdicts.
+/// The progress of health checks, as reported to gateways.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Looked {
-    /// Config revision up to which every resource was probed.
+    /// The latest config revision for which every resource has been probed.
     pub(crate) revision: Revision,
-    /// Resources that are judged down, but accepted a connection at the last probe.
+    /// Resources that are still marked down, but passed their last probe.
     pub(crate) answering: BTreeSet<Name>,
 }
 
-/// All resources of the group as this agent sees them.
+/// The health state and probe schedule of all resources.
 #[derive(Debug, Default)]
 pub(super) struct Board {
     resources: BTreeMap<Name, Watched>,
-    /// The group's rules, as last seen.
+    /// The group's destination rules, kept to detect changes.
     rules: Rules,
     revision: Revision,
     settled: Vec<Name>,
@@ -55,26 +55,26 @@ pub(super) struct Board {
 #[derive(Debug)]
 struct Watched {
     kind: ResourceKind,
-    /// When the group last changed the login's password.
+    /// When one of the resource's sealed secrets last changed, in milliseconds since the Unix epoch.
     password_at: Option<u64>,
     probe: Probe,
     judge: Judge,
-    /// `None` while a probe is running, and when none is planned.
+    /// When the next probe is due. `None` while a probe is running, or if probes are disabled.
     due: Option<Instant>,
-    /// Judged since it was added: before that there is nothing to report.
+    /// Whether the resource has been evaluated since it was added. Until then, there is nothing to report.
     seen: bool,
-    /// When a failed session is forgotten, without probes.
+    /// When the last session failure expires, if probes are disabled.
     forgiven: Option<Instant>,
 }
 
 impl Board {
-    /// What to tell the group.
+    /// Subscribes to the results that should be reported to the group.
     pub(super) fn findings(&self) -> watch::Receiver<Findings> {
         self.told.subscribe()
     }
 
-    /// Adds new and changed resources, which are probed at once. Forgets removed resources, and returns their
-    /// names.
+    /// Applies the group's config. New and changed resources become due immediately. Returns the names of
+    /// removed resources.
     pub(super) fn follow(&mut self, view: &GroupView, now: Instant) -> Vec<Name> {
         let (resources, rules) = (&view.state.config.resources, &view.state.config.destinations);
         if self.rules != *rules {
@@ -98,7 +98,7 @@ impl Board {
                 kind: resource.kind.clone(),
                 password_at: password_at(resource, view),
                 probe: Probe::Usual,
-                // A restarted agent continues from its last reported verdict.
+                // A restarted agent resumes from the health that it last reported.
                 judge: Judge::resume(view.state.resource_verdict(view.me, name)),
                 due: Some(now),
                 seen: false,
@@ -142,12 +142,12 @@ impl Board {
         });
     }
 
-    /// Plans a probe of every resource at once: the rules have changed.
+    /// Makes every scheduled probe due now, for use after the destination rules have changed.
     pub(super) fn look_at_all(&mut self, now: Instant) {
         self.resources.values_mut().filter_map(|watched| watched.due.as_mut()).for_each(|due| *due = now);
     }
 
-    /// Takes a resource whose probe is due at `now`. The probe counts as running from then on.
+    /// Returns a resource whose probe is due at `now`, and marks its probe as running.
     pub(super) fn take_due(&mut self, now: Instant) -> Option<(Name, ResourceKind)> {
         let due = |watched: &Watched| watched.due.is_some_and(|due| due <= now);
         let (name, watched) = self.resources.iter_mut().find(|(_, watched)| due(watched))?;
@@ -155,13 +155,13 @@ impl Board {
         Some((name.clone(), watched.kind.clone()))
     }
 
-    /// When there is something to do next.
+    /// Returns the time of the next probe or failure expiry.
     pub(super) fn next_due(&self) -> Option<Instant> {
         self.resources.values().flat_map(|watched| [watched.due, watched.forgiven]).flatten().min()
     }
 
-    /// Notes that a session reached its target, or failed. Counts only without probes. Returns the new
-    /// verdict if it changed.
+    /// Records a session's dial outcome, which counts only if the resource's probes are disabled. Returns the
+    /// new health if it changed.
     pub(super) fn hear(&mut self, heard: &Heard, now: Instant) -> Option<Verdict> {
         let watched = self.resources.get_mut(&heard.resource)?;
         if watched.kind.target() != Some(&heard.target) || watched.probe != Probe::Off {
@@ -177,8 +177,8 @@ impl Board {
         changed.then_some(verdict)
     }
 
-    /// Forgets old failures of sessions: without probes, the agent would not find out that the target is
-    /// back.
+    /// Expires old session failures. Without probes, the agent could not otherwise learn that a target has
+    /// recovered.
     pub(super) fn forgive(&mut self, now: Instant) {
         for (name, watched) in &mut self.resources {
             if watched.forgiven.take_if(|until| *until <= now).is_some() {
@@ -188,13 +188,13 @@ impl Board {
         }
     }
 
-    /// Resources whose verdict changed without a probe and without a session.
+    /// Takes the resources whose health was reset by a config change or an expired failure.
     pub(super) fn take_settled(&mut self) -> Vec<Name> {
         std::mem::take(&mut self.settled)
     }
 
-    /// Evaluates a probe, and plans the next one after `interval`, plus or minus a fifth. A probe of the
-    /// resource's former target or settings does not count.
+    /// Records a probe's result, and schedules the next probe after `interval` ± 20%. Returns the new health
+    /// if it changed. A result for the resource's previous config is ignored.
     #[expect(clippy::too_many_arguments, reason = "a parameter struct would have only one use")]
     pub(super) fn judge(
         &mut self,
@@ -233,7 +233,7 @@ impl Board {
 }
 
 impl Watched {
-    /// Sets a verdict without a probe.
+    /// Sets the health directly, without a probe.
     fn settle(&mut self, name: &Name, verdict: Verdict, detail: &str, told: &mut Findings) {
         (self.judge, self.seen) = (Judge::resume(verdict), true);
         told.verdicts.insert(name.clone(), (verdict, detail.to_owned()));
@@ -245,7 +245,8 @@ fn password_at(resource: &Resource, view: &GroupView) -> Option<u64> {
     secrets.filter_map(|secret| Some(view.state.secrets.get(secret)?.at_ms)).max()
 }
 
-/// The verdicts that the group does not have yet from this member. Empty before this agent is a member.
+/// Returns the results that differ from the group's replicated state. Returns nothing until this agent is a
+/// member.
 pub(super) fn differences(verdicts: &Verdicts, view: &GroupView) -> Vec<VerdictChange> {
     let state = &view.state;
     if !state.members.contains_key(&view.me) {
@@ -263,7 +264,7 @@ pub(super) fn differences(verdicts: &Verdicts, view: &GroupView) -> Vec<VerdictC
     verdicts.iter().filter(differs).map(change).collect()
 }
 
-/// Four to six fifths of `interval`, so that members do not probe at the same moments.
+/// Returns `interval` ± 20%, so that agents do not probe in lockstep.
 fn jittered(interval: Duration, random: u64) -> Duration {
     interval.mul_f64(0.8 + 0.4 * (random as f64 / u64::MAX as f64))
 }
@@ -370,11 +371,11 @@ mod tests {
         look(&mut board, Evidence::Certain, now);
         let (name, old) = (db(), ResourceKind::Tcp("db:1".parse().unwrap()));
         site.put("db:2");
-        assert_eq!(board.follow(&site.view(), now), [], "changed is not gone");
+        assert_eq!(board.follow(&site.view(), now), [], "a changed resource is not reported as removed");
         assert_eq!(board.verdict(&db()), Some(Verdict::Up));
         assert_eq!(differing(&board, &site), [], "nothing is known of the new target yet");
         let late = board.judge(&name, &old, Evidence::Certain, "", INTERVAL, now, 0);
-        assert_eq!(late, None, "a look at the old target");
+        assert_eq!(late, None, "a result for the old target is ignored");
         assert_eq!(look(&mut board, Evidence::Good, now), None);
     }
 
@@ -393,7 +394,7 @@ mod tests {
         look(&mut board, Evidence::Good, now);
         assert_eq!(differing(&board, &site), []);
         let soon = board.next_due().unwrap();
-        assert!(soon - now < INTERVAL / 2, "one good look is not enough, the next comes soon");
+        assert!(soon - now < INTERVAL / 2, "recovery needs a second probe, which comes early");
         look(&mut board, Evidence::Good, soon);
         assert_eq!(differing(&board, &site), [Verdict::Up]);
     }
@@ -433,7 +434,7 @@ mod tests {
         assert!(wait > Duration::from_secs(99) && wait < Duration::from_secs(101), "{wait:?}");
         site.put("db:1");
         board.follow(&site.view(), now);
-        assert_eq!(board.next_due(), Some(now), "its setting changed");
+        assert_eq!(board.next_due(), Some(now), "a changed interval triggers a probe");
     }
 
     #[test]
@@ -447,7 +448,7 @@ mod tests {
             target: "db:1".parse().unwrap(),
             failure: failure.map(str::to_owned),
         };
-        assert_eq!(board.hear(&heard(None), now), None, "looks tell more");
+        assert_eq!(board.hear(&heard(None), now), None, "sessions are ignored while probes are enabled");
         site.put_probed("db:1", Probe::Off);
         board.follow(&site.view(), now);
         assert_eq!((board.next_due(), board.verdict(&db())), (None, Some(Verdict::Up)));

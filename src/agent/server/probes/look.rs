@@ -1,4 +1,4 @@
-//! One attempt to reach a resource, for probes and for people who ask.
+//! Runs one health check of a resource, either periodic or requested by an operator.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,7 +16,7 @@ use crate::{
     targets::{DialFailure, Targets},
 };
 
-/// Tries resources. Cheap to clone.
+/// Runs individual health checks. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Looker {
     pub(super) targets: Targets,
@@ -27,7 +27,7 @@ pub(crate) struct Looker {
 }
 
 impl Looker {
-    /// Whether the resource can be reached, with its login if it has one.
+    /// Checks that the resource is reachable and, if it has a login, that the login succeeds.
     pub(crate) async fn look(&self, name: &Name) -> Result<(), LoginFailure> {
         let resource = self.view.borrow().state.config.resources.get(name).cloned();
         let within = self.live.borrow().probe_timeout;

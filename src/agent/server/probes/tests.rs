@@ -1,3 +1,5 @@
+//! Tests that health check results reach the group's replicated state.
+
 use tokio::{net::TcpListener, time::timeout};
 use warren_core::id::AgentId;
 use warren_secrets::Secrets;
@@ -39,7 +41,7 @@ async fn the_group_learns_that_a_resource_went_and_came_back() {
     let revision = views.borrow().state.revision;
     timeout(PATIENCE, ears.looked.wait_for(|looked| looked.revision >= revision)).await.unwrap().unwrap();
     let verdict = views.borrow().state.resource_verdict(member.id, &"db".parse().unwrap());
-    assert_ne!(verdict, Verdict::Up, "what was found is told before it is said to be looked at");
+    assert_ne!(verdict, Verdict::Up, "results must be replicated before the revision counts as probed");
     let detail = said(&mut views, member.id, Verdict::Down).await;
     assert_eq!(detail, format!("{address} refused the connection"));
 

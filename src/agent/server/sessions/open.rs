@@ -1,4 +1,4 @@
-//! Which sessions are open, and how the latest ones ended, for people.
+//! Tracks open and recently ended sessions for the agent's status page.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -12,13 +12,13 @@ use warren_tunnel::{Incoming, Meter, OpenRequest, SessionStream, frame::DETAIL_M
 
 use crate::{spans::End, time::now_ms};
 
-/// Ended sessions that are remembered. As many failed ones are kept apart, so that a busy resource does not hide them.
+/// Length of the list of ended sessions. Failed sessions have a second list of the same length, so that a
+/// busy resource cannot displace them.
 const ENDED_MAX: usize = 50;
 
-/// Each list has the newest first.
+/// The session lists on the status page, each newest first.
 #[derive(Debug, Serialize)]
 pub(crate) struct Latest {
-    /// Open ones.
     #[serde(rename = "active_sessions")]
     sessions: Vec<Shown>,
     #[serde(rename = "recent_sessions")]
@@ -39,7 +39,7 @@ struct Shown {
 #[derive(Debug, Clone, Serialize)]
 struct Asked {
     resource: Box<str>,
-    /// Address, as the gateway tells it.
+    /// The caller's address, as reported by the gateway.
     caller_address: Box<str>,
     caller_name: Box<str>,
     /// Milliseconds since the Unix epoch.
@@ -49,7 +49,7 @@ struct Asked {
     trace_id: TraceId,
 }
 
-/// As many as the agent carries. Cheap to clone.
+/// The registry of open and recently ended sessions. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Open(Arc<Mutex<Book>>);
 
@@ -61,7 +61,7 @@ struct Book {
     failed: VecDeque<Shown>,
 }
 
-/// The session is open for as long as this lives.
+/// Keeps a session listed as open until dropped.
 #[derive(Debug)]
 pub(super) struct Entry {
     open: Open,
@@ -69,7 +69,7 @@ pub(super) struct Entry {
 }
 
 impl Open {
-    /// Accepts the session, and lists it.
+    /// Accepts the session and lists it as open.
     pub(super) fn accept(&self, incoming: Incoming) -> (Entry, SessionStream) {
         let (asked, session) = (Asked::by(incoming.request()), incoming.accept());
         let (meter, mut book) = (session.meter(), self.0.lock());
@@ -78,14 +78,14 @@ impl Open {
         (Entry { open: self.clone(), number }, session)
     }
 
-    /// Remembers a session that never was open.
+    /// Records a session that was rejected or canceled before it opened.
     pub(super) fn refused(&self, request: &OpenRequest, end: End) {
         let mut book = self.0.lock();
         let id = book.next();
         book.remember(Shown { id, asked: Asked::by(request), end });
     }
 
-    /// With at most `max` open ones.
+    /// Returns the current lists, with at most `max` open sessions.
     pub(super) fn newest(&self, max: usize) -> Latest {
         let book = self.0.lock();
         let open = book.sessions.iter().rev().take(max);

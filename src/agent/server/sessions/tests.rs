@@ -1,3 +1,5 @@
+//! Tests of session handling over an in-memory tunnel.
+
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use warren_core::trace::{Sample, Sink, Span, SpanId};
 use warren_secrets::Secrets;
@@ -13,17 +15,17 @@ use crate::{
 #[cfg(unix)]
 mod rogue;
 
-/// Both sides of a tunnel, and the sessions behind it.
+/// Both ends of a tunnel, with the agent's session handler behind it.
 struct Agent {
     gateway: Handle,
     sessions: Sessions,
     proof: Proof,
     member: Member,
-    #[cfg_attr(not(unix), expect(dead_code, reason = "only tests with programs change it"))]
+    #[cfg_attr(not(unix), expect(dead_code, reason = "only the Unix-only tests change it"))]
     live: watch::Sender<Arc<Live>>,
 }
 
-/// The number of the requesting gateway.
+/// The numeric ID of the test's gateway.
 const GATEWAY: u64 = 7;
 
 async fn agent(site: &Site, limits: Limits) -> Agent {
@@ -136,7 +138,7 @@ async fn an_echo_proves_the_tunnel() {
     let agent = agent(&site, MANY).await;
     check_echo(&agent.gateway, PATIENCE).await.unwrap();
     timeout(PATIENCE, agent.proof.given()).await.unwrap();
-    assert_eq!(*agent.sessions.carried().borrow(), 0, "an echo is no session of a caller");
+    assert_eq!(*agent.sessions.carried().borrow(), 0, "an echo does not count as a session");
     agent.member.shutdown().await;
 }
 
@@ -179,7 +181,7 @@ async fn a_session_waits_a_moment_for_a_config_that_is_on_its_way() {
     agent.member.shutdown().await;
 }
 
-/// Keeps all spans.
+/// A span sink that records every span.
 #[derive(Debug, Clone, Default)]
 struct Kept(Arc<parking_lot::Mutex<Vec<Span>>>);
 

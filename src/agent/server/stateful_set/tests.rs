@@ -1,3 +1,5 @@
+//! Tests of scale-down detection, including requests to a fake API server.
+
 use std::{
     sync::Arc,
     time::{Duration, SystemTime},
@@ -22,7 +24,7 @@ const fn wanted(replicas: u32) -> Wanted {
 fn only_a_pod_beyond_what_the_set_wants_leaves() {
     // From five pods to three.
     assert_eq!([0, 1, 2, 3, 4].map(|ordinal| leaves(ordinal, wanted(3))), [false, false, false, true, true]);
-    // A restart, an upgrade, a drained node: the set wants as many as before.
+    // On a restart, an upgrade or a node drain, the replica count does not change.
     assert!((0..5).all(|ordinal| !leaves(ordinal, wanted(5))));
     // The set has grown again meanwhile.
     assert!(!leaves(4, wanted(7)));
@@ -53,7 +55,7 @@ fn what_a_set_leaves_out_is_what_kubernetes_takes() {
     assert!(matches!(understand(b"{}"), Err(AskError::Answer(_))));
 }
 
-/// An API that gives every request this answer, or none.
+/// Starts a fake API server that sends `response` to every valid request, or never responds if it is `None`.
 async fn api(site: &Site, answer: Option<&'static str>) -> Kubernetes {
     let names = ["127.0.0.1".to_owned()];
     let (now, hour) = (SystemTime::now(), Duration::from_secs(3_600));

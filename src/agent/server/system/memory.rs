@@ -1,15 +1,14 @@
-//! Memory of the machine, or of the container if that has less.
+//! Reads the memory usage of the host, or of the cgroup if its limit is lower.
 //!
-//! File pages that are cached but no longer used are practically free. Both measurements count them as free:
-//! otherwise a member that writes much to its disk would seem to run out of memory.
+//! Inactive page cache is reclaimable, so both measurements count it as free. Otherwise an agent that writes
+//! a lot to disk would appear to be running out of memory.
 
 use std::{fs, path::Path};
 
-/// Folder with the files of a control group.
+/// The mount point of the cgroup file system.
 const CGROUPS: &str = "/sys/fs/cgroup";
 
-/// Names of the files with the limit and the used memory, and of the line in `stat` with the unused file
-/// pages.
+/// The names of a cgroup version's memory files, and of the `stat` key for inactive page cache.
 struct Layout {
     limit: &'static str,
     used: &'static str,
@@ -17,7 +16,7 @@ struct Layout {
     idle: &'static str,
 }
 
-/// Version 2 and version 1.
+/// The layouts of cgroup v2 and v1.
 const LAYOUTS: [Layout; 2] = [
     Layout { limit: "memory.max", used: "memory.current", stat: "memory.stat", idle: "inactive_file" },
     Layout {
@@ -28,7 +27,7 @@ const LAYOUTS: [Layout; 2] = [
     },
 ];
 
-/// Used and total bytes.
+/// Returns the used and the total memory, in bytes.
 pub(crate) fn read() -> Option<(u64, u64)> {
     let machine = machine(&super::read_proc("meminfo")?)?;
     let container = container(Path::new(CGROUPS)).filter(|(_, limit)| *limit < machine.1);
@@ -44,7 +43,7 @@ fn machine(meminfo: &str) -> Option<(u64, u64)> {
     Some((whole.saturating_sub(available), whole))
 }
 
-/// `None` where there is no limit.
+/// Returns the cgroup's usage and limit in bytes, or `None` if it has no limit.
 fn container(root: &Path) -> Option<(u64, u64)> {
     let text = |name: &str| fs::read_to_string(root.join(name)).ok();
     let number = |name: &str| text(name)?.trim().parse::<u64>().ok();
@@ -63,7 +62,7 @@ fn idle(stat: &str, name: &str) -> u64 {
 mod tests {
     use super::*;
 
-    /// Checks how a control group with these files is read.
+    /// Asserts the usage that is read from a cgroup directory with these files.
     fn check(files: &[(&str, &str)], expected: Option<(u64, u64)>) {
         let place = tempfile::tempdir().unwrap();
         for (name, text) in files {

@@ -1,4 +1,4 @@
-//! Why a target was not reached, as a type for the gateway and as text for people.
+//! Errors from connecting to a target, and their mapping to session results and health evidence.
 
 use std::{io, net::IpAddr, time::Duration};
 
@@ -10,17 +10,17 @@ use warren_core::{
 };
 use warren_tunnel::OpenResult;
 
-/// Whose rules denied a destination.
+/// The rule set that denied a destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum List {
     /// The group's replicated config.
     Group,
-    /// The veto in the agent's own file.
+    /// The egress policy in the agent's config file.
     Site,
 }
 
 impl List {
-    /// Label for metrics.
+    /// Returns the value of the `policy` metric label.
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Group => "group",
@@ -36,6 +36,7 @@ impl List {
     }
 }
 
+/// The agent could not connect to a target.
 #[derive(Debug, Error)]
 pub(crate) enum DialFailure {
     #[error("resource `{0}` not found in this agent's config")]
@@ -61,7 +62,7 @@ pub(crate) enum DialFailure {
 }
 
 impl DialFailure {
-    /// The result that the gateway gets.
+    /// Returns the result code to send to the gateway.
     pub(crate) const fn result(&self) -> OpenResult {
         match self {
             Self::Unknown(_) => OpenResult::Unknown,
@@ -74,7 +75,8 @@ impl DialFailure {
         }
     }
 
-    /// How a probe counts the failure: a denial by a rule is certain, anything else may pass.
+    /// Returns how a health check counts this failure. A policy denial is conclusive, while other errors may
+    /// be transient.
     pub(crate) const fn evidence(&self) -> Evidence {
         match self {
             Self::Denied { .. } | Self::AgentListener { .. } => Evidence::Certain,
@@ -87,7 +89,7 @@ impl DialFailure {
         let target = target.clone();
         match source.kind() {
             Kind::ConnectionRefused | Kind::ConnectionReset => Self::Refused { target, source },
-            // The kernel's own timeout expired. It is longer than ours, unless people have changed it.
+            // The kernel's connect timeout expired. By default it is longer than the agent's.
             Kind::TimedOut => Self::Silent { target, source },
             Kind::NetworkUnreachable
             | Kind::HostUnreachable

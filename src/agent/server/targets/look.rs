@@ -1,18 +1,19 @@
-//! Checks a target without its program noticing, as load balancers do.
+//! Half-open TCP health checks, which the target application does not see. Load balancers use the same
+//! technique.
 //!
-//! The last step of the TCP handshake is held back, and a reset is sent instead: the target's kernel has
-//! answered, but its program gets no connection. A plain connect and close does harm: MariaDB and MySQL block
-//! an address that connects a hundred times without a login, an FTP server's data port takes the connection
-//! for the upload, and other servers log a line for each.
+//! The final ACK of the handshake is delayed, and a reset is sent instead. The target's kernel has responded,
+//! but the application never accepts a connection. A plain connect and close causes problems: MySQL and
+//! MariaDB block a host after 100 connections without a login, an FTP data port treats the connection as an
+//! upload, and other servers log each one.
 
 use std::{io, net::SocketAddr, time::Duration};
 
 use socket2::SockRef;
 use tokio::net::{TcpSocket, TcpStream};
 
-/// Connects to `place`. The connection can only be dropped.
+/// Connects to `address` without sending the final ACK. The returned stream must only be dropped.
 ///
-/// Only Linux can hold the last step back. On other systems the program sees a connection that is reset.
+/// Only Linux can delay the ACK. On other systems, the application sees a connection that is reset.
 pub(super) async fn look(place: SocketAddr) -> io::Result<TcpStream> {
     let socket = if place.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     let options = SockRef::from(&socket);

@@ -1,16 +1,16 @@
-//! Tells targets that expect it who the caller is: a PROXY protocol header, version 2, before the first byte.
+//! Encodes the PROXY protocol version 2 header, which gives a target the caller's address.
 //!
 //! <https://www.haproxy.org/download/3.0/doc/proxy-protocol.txt>, section 2.2.
 
 use std::net::{IpAddr, SocketAddr};
 
 const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
-/// Version 2, on behalf of another node.
+/// Protocol version 2, command PROXY.
 const PROXY: u8 = 0x21;
 const TCP_OVER_IPV4: u8 = 0x11;
 const TCP_OVER_IPV6: u8 = 0x21;
 
-/// The header for a connection from `caller` that reached the target at `target`.
+/// Encodes the header for a connection from `caller` to `target`.
 pub(super) fn header(caller: SocketAddr, target: SocketAddr) -> Vec<u8> {
     let places = [caller, target];
     let mut header = SIGNATURE.to_vec();
@@ -20,7 +20,7 @@ pub(super) fn header(caller: SocketAddr, target: SocketAddr) -> Vec<u8> {
         addresses.extend(from.octets().into_iter().chain(to.octets()));
         TCP_OVER_IPV4
     } else {
-        // Both addresses need one family, so IPv4 is mapped to IPv6.
+        // Both addresses must have the same family, so IPv4 is mapped to IPv6.
         for ip in plain {
             let ip = match ip {
                 IpAddr::V4(ip) => ip.to_ipv6_mapped(),
@@ -46,7 +46,7 @@ mod tests {
         let plain = of("10.1.2.3:258", "10.0.0.9:5432");
         assert_eq!(plain[..12], SIGNATURE);
         assert_eq!(plain[12..], [0x21, 0x11, 0, 12, 10, 1, 2, 3, 10, 0, 0, 9, 1, 2, 21, 56]);
-        // A listener on all IPv6 addresses sees IPv4 callers like this.
+        // A dual-stack listener reports IPv4 callers in this form.
         assert_eq!(of("[::ffff:10.1.2.3]:258", "10.0.0.9:5432"), plain);
         let mixed = of("[2001:db8::1]:258", "10.0.0.9:5432");
         assert_eq!((mixed[13], mixed[15], mixed.len()), (0x21, 36, 16 + 36));

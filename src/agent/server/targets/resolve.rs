@@ -1,4 +1,4 @@
-//! Resolves names to the addresses that the rules check and that are dialled.
+//! Resolves hostnames to canonical addresses, so that rules are checked against what will really be dialed.
 
 use std::{
     collections::BTreeSet,
@@ -6,7 +6,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-/// Looks names up for targets and members. Cheap to clone.
+/// A DNS resolver for targets and peers. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Resolver(warren_net::dial::Resolver);
 
@@ -15,8 +15,7 @@ impl Resolver {
         Self(warren_net::dial::Resolver::new(at_once))
     }
 
-    /// The real destinations of connections to `host`, a name or an address: at least one address, without
-    /// duplicates, in the system's order.
+    /// Resolves a hostname or IP address to one or more distinct canonical addresses, in the system's order.
     pub(crate) async fn addresses(&self, host: &str) -> io::Result<Vec<IpAddr>> {
         let mut found = self.0.addresses(host).await?;
         let mut seen = BTreeSet::new();
@@ -26,8 +25,8 @@ impl Resolver {
     }
 }
 
-/// The real destination of a connection to `address`. Rules about loopback must also match the unspecified
-/// address, and rules about IPv4 must match IPv4 addresses in IPv6 form.
+/// Returns the address that a connection to `address` really reaches: an unspecified address becomes
+/// loopback, and an IPv4-mapped address becomes IPv4.
 pub(super) fn destination(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),

@@ -1,3 +1,5 @@
+//! Tests of target connections and of the rules that restrict them.
+
 use std::{collections::BTreeMap, net::SocketAddr, time::Instant};
 
 use tokio::net::{TcpListener, TcpSocket};
@@ -28,7 +30,7 @@ struct Site {
     live: watch::Sender<Arc<Live>>,
 }
 
-/// A site whose group has one resource, `db`.
+/// Creates a fixture whose group has one resource, `db`.
 fn site(target: &str, group: Rules, veto: Rules) -> Site {
     let resource = Resource::new(target.parse().unwrap());
     let resources = BTreeMap::from([("db".parse().unwrap(), resource)]);
@@ -101,7 +103,7 @@ async fn a_target_that_takes_no_connection_times_out() {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let address = socket.local_addr().unwrap();
-    // One connection fills a queue of this length; the kernel drops what comes after it.
+    // One connection fills a zero-length backlog, after which the kernel drops SYNs.
     let _listener = socket.listen(0).unwrap();
     let _filler = TcpStream::connect(address).await.unwrap();
     let begun = Instant::now();
@@ -149,7 +151,7 @@ async fn a_denied_name_is_not_reached_by_its_address() {
     let site = site(&address.to_string(), Rules::default(), rules(&[], &["localhost"]));
     let denied = connect(&site).await.unwrap_err().to_string();
     assert!(denied.ends_with("is denied by the agent's egress policy (localhost)"), "{denied}");
-    // A name that does not resolve denies only itself, and delays nothing.
+    // A hostname that does not resolve is denied only by name, and does not delay other dials.
     site.live.send_replace(Arc::new(live(rules(&[], &["no-such-host.invalid"]))));
     connect(&site).await.unwrap();
 }
@@ -188,7 +190,7 @@ async fn the_next_address_is_tried_when_the_first_fails() {
     assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
 }
 
-/// A server that counts connections would take probes for failed callers, and lock the agent out.
+/// A server that counts failed connections would otherwise lock the agent out.
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn a_look_is_not_noticed_and_tells_what_a_session_would() {
@@ -200,7 +202,7 @@ async fn a_look_is_not_noticed_and_tells_what_a_session_would() {
     }
     let noticed = tokio::time::timeout(Duration::from_millis(200), listener.accept()).await;
     assert!(noticed.is_err(), "{noticed:?}");
-    // The same listener does notice a session.
+    // The same listener does accept a real session.
     let _session = connect(&site).await.unwrap();
     listener.accept().await.unwrap();
     drop(listener);

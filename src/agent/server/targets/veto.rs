@@ -1,4 +1,4 @@
-//! The site's current veto, with the addresses of the names that it denies.
+//! The site's current egress policy, with the resolved addresses of the hostnames that it denies.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -13,12 +13,13 @@ use warren_core::destination::{NameBook, Names};
 use super::resolve::Resolver;
 use crate::config::Live;
 
-/// Most denied names that are looked up at once.
+/// Maximum number of concurrent lookups of denied hostnames.
 const LOOKING_MAX: usize = 8;
-/// How long one lookup may take.
+/// Timeout for one DNS lookup.
 const LOOK_WITHIN: Duration = Duration::from_secs(3);
 
-/// Looks up denied names as long as a clone of this exists. Cheap to clone.
+/// A handle to the egress policy. A background task re-resolves denied hostnames while any clone exists.
+/// Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Veto {
     live: watch::Receiver<Arc<Live>>,
@@ -33,13 +34,13 @@ impl Veto {
         Self { live, names, _looking: Arc::new(AbortOnDropHandle::new(looking)) }
     }
 
-    /// The current settings.
+    /// Returns the current config.
     pub(crate) fn live(&self) -> Arc<Live> {
         self.live.borrow().clone()
     }
 
-    /// The current settings, and the addresses of their denied names. Waits until each name has been looked
-    /// up once.
+    /// Returns the current config and the addresses of its denied hostnames. Waits until each hostname has
+    /// been looked up once.
     pub(crate) async fn now(&self) -> (Arc<Live>, Arc<Names>) {
         let live = self.live.borrow().clone();
         let mut names = self.names.clone();
@@ -71,13 +72,13 @@ async fn look_up(mut live: watch::Receiver<Arc<Live>>, tell: watch::Sender<Arc<N
                 (name, found.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())))
             });
         }
-        // While all lookup slots are in use, the next lookup starts when another ends.
+        // At the concurrency limit, wait for a lookup to finish instead.
         let due = book.next_due().filter(|_| looking.len() < LOOKING_MAX);
         tokio::select! {
             Ok(()) = live.changed() => {}
             Some(Ok((name, found))) = looking.join_next() => note(&mut book, &name, found),
             () = sleep_until(due.unwrap_or(now).into()), if due.is_some() => {}
-            // The settings have ended, and the agent with them.
+            // The config channel has closed, so the agent has stopped.
             else => return,
         }
     }

@@ -1,4 +1,4 @@
-//! The part of a gateway that an agent uses: enrolment and tunnels on one port. It stores nothing.
+//! A fake gateway that serves enrollment and tunnels on one port, with all state in memory.
 
 use std::{
     net::SocketAddr,
@@ -34,7 +34,7 @@ use warren_tunnel::{Budget, Config, Handle, Hello, Role, echo::check_echo, upgra
 
 use super::{PATIENCE, Site};
 
-/// The one token that enrols.
+/// The only registration token that the gateway accepts.
 pub(crate) const TOKEN: &str = "good";
 
 #[derive(Debug)]
@@ -59,7 +59,7 @@ struct Seen {
     renewed: u64,
     confirmed: u64,
     copied: bool,
-    /// Calls left until people have approved the agent.
+    /// Number of enrollment requests that will still get an "awaiting approval" response.
     unapproved: u32,
     revoked: bool,
     refuses_tokens: bool,
@@ -89,7 +89,7 @@ impl Gateway {
         Self { url, ca, tunnels, facts }
     }
 
-    /// The next tunnel, proven by an echo.
+    /// Waits for the next tunnel and verifies it with an echo.
     pub(crate) async fn tunnel(&mut self) -> Handle {
         let handle = tokio::time::timeout(PATIENCE, self.tunnels.recv()).await.unwrap().unwrap();
         check_echo(&handle, PATIENCE).await.unwrap();
@@ -104,22 +104,22 @@ impl Gateway {
         self.facts.seen.lock().renewed
     }
 
-    /// How often an agent has confirmed that it stored a certificate.
+    /// Returns the number of renewal confirmations received.
     pub(crate) fn confirmed(&self) -> u64 {
         self.facts.seen.lock().confirmed
     }
 
-    /// Makes this many enrolments wait for people.
+    /// Makes the next `calls` enrollment requests wait for approval.
     pub(crate) fn await_approval(&self, calls: u32) {
         self.facts.seen.lock().unapproved = calls;
     }
 
-    /// From now on the gateway issues no new certificate.
+    /// Rejects all further renewals, as if the agent had been cloned.
     pub(crate) fn mark_copied(&self) {
         self.facts.seen.lock().copied = true;
     }
 
-    /// From now on every token is refused.
+    /// Rejects all further enrollment requests.
     pub(crate) fn refuse_tokens(&self) {
         self.facts.seen.lock().refuses_tokens = true;
     }
@@ -283,7 +283,7 @@ impl v1::enrollment_server::Enrollment for Enrollment {
     }
 }
 
-/// A port on which nothing listens.
+/// Returns a loopback address on which nothing listens.
 pub(crate) async fn closed_port() -> SocketAddr {
     TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap()
 }

@@ -1,4 +1,4 @@
-//! One connection to one gateway, from dial to end.
+//! The lifecycle of one tunnel, from dial to close.
 
 use tokio::sync::mpsc;
 use warren_core::uplink::Ending;
@@ -13,11 +13,11 @@ use crate::{
     proof::Proof,
 };
 
-/// The gateway saw no certificate.
+/// The HTTP status with which a gateway reports a missing client certificate.
 const UNAUTHORIZED: u16 = 401;
 const FORBIDDEN: u16 = 403;
 
-/// What happened to a connection.
+/// A tunnel's event, with the slot and connection that it belongs to.
 #[derive(Debug)]
 pub(super) struct News {
     pub(super) slot: usize,
@@ -93,7 +93,7 @@ impl Tunnel {
         }
     }
 
-    /// `gateway` is the number of the gateway on the other side.
+    /// Accepts sessions until the tunnel closes. `gateway` is the gateway's numeric ID.
     async fn serve(&self, handle: &Handle, gateway: u64) {
         let (proof, mut status) = (Proof::absent(), handle.status());
         let (mut verified, mut draining) = (false, false);
@@ -159,7 +159,10 @@ mod tests {
         assert_eq!(rejected(503, "draining"), Ending::Unreachable);
         assert_eq!(of_close(CloseReason::Revoked), Ending::Revoked);
         assert!(of_close(CloseReason::Fenced).needs_people());
-        assert!(of_close(CloseReason::VersionMismatch).needs_people(), "dialling again soon changes nothing");
+        assert!(
+            of_close(CloseReason::VersionMismatch).needs_people(),
+            "reconnecting cannot fix a version mismatch"
+        );
         assert!(Ending::ProxyRefused.needs_people());
     }
 }

@@ -1,3 +1,5 @@
+//! Tests of outbound proxy selection.
+
 use crate::config::AgentConfig;
 
 use super::*;
@@ -26,7 +28,7 @@ fn environment(url: &str, no_proxy: &str) -> Overrides {
     }
 }
 
-/// The proxy, the setting that decided, and the first stop towards both gateways.
+/// Returns the selected proxy, its source, and the first hop toward each of the two gateways.
 fn way(file: &str, overrides: Overrides) -> (Option<String>, Option<String>, [String; 2]) {
     let config = load(file, overrides).unwrap();
     let stop = |index: usize| config.way.first_stop(&config.gateways[index]).0.to_owned();
@@ -46,7 +48,7 @@ fn an_explicit_proxy_wins_over_the_environment() {
     let flag = || Overrides { proxy: given("--proxy", "socks5://flag:2"), ..env() };
     assert_eq!(way("", flag()), through("socks5://flag:2", "--proxy", ["flag", "flag"]));
     assert_eq!(way(file, flag()), through("socks5://flag:2", "--proxy", ["gw.corp", "flag"]));
-    // The file's exceptions also apply to the environment's proxy, and replace the environment's own.
+    // The file's `no_proxy` also applies to the environment's proxy, and replaces `NO_PROXY`.
     let exceptions = "proxy: {no_proxy: ['*.corp:443']}\n";
     assert_eq!(way(exceptions, env()), through("http://env:3", "HTTPS_PROXY", ["gw.corp", "env"]));
     assert_eq!(way("proxy: file:1\n", env()), through("http://file:1", "config file", ["file", "file"]));
@@ -179,7 +181,10 @@ fn a_change_counts_from_the_next_start() {
     let config = AgentConfig::load(Some(&path), environment("env:3", "")).unwrap();
     assert!(config.reload().unwrap().needs_restart.is_empty());
     fs::write(&path, "gateways: [https://gw]\nproxy: http://env:3\n").unwrap();
-    assert!(config.reload().unwrap().needs_restart.is_empty(), "the same proxy, whoever names it");
+    assert!(
+        config.reload().unwrap().needs_restart.is_empty(),
+        "the same proxy from another source is not a change"
+    );
     fs::write(&path, "gateways: [https://gw]\nproxy: http://other:3\n").unwrap();
     assert_eq!(config.reload().unwrap().needs_restart, ["proxy"]);
 }

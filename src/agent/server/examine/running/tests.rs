@@ -1,3 +1,5 @@
+//! Tests of the checks derived from a running agent's metrics.
+
 use super::*;
 use crate::examine::Status;
 

@@ -1,4 +1,4 @@
-//! The hops to a gateway.
+//! Evaluates each hop on the path to a gateway.
 
 use std::{
     io,
@@ -22,12 +22,13 @@ use crate::{
     inspection,
 };
 
-/// A clock that is wrong by this much should be corrected: times in the logs of two machines no longer match.
+/// Clock skew above this triggers a warning, because log timestamps on the two hosts no longer line up.
 const CLOCK_OFF: Duration = Duration::from_secs(5);
-/// The `Date` header has only whole seconds.
+/// The resolution of the `Date` header.
 const DATE_STEP: Duration = Duration::from_secs(1);
 
-/// `from` is the flag, variable or file that decided, `ignored` the unusable entries of NO_PROXY.
+/// Reports the proxy in use. `source` is the flag, variable or file that set it, and `ignored` lists
+/// unsupported `NO_PROXY` entries.
 pub(in crate::examine) fn way(proxy: Option<&Proxy>, from: Option<&str>, ignored: &[String]) -> Check {
     let seen = match (proxy, from) {
         (Some(proxy), Some(from)) => format!("{proxy} (from {from})"),
@@ -61,7 +62,7 @@ pub(in crate::examine) fn name(host: &str, found: &io::Result<Vec<IpAddr>>) -> C
     .away()
 }
 
-/// The connection to the first stop, which is the gateway or a proxy.
+/// Evaluates the TCP connection to the first hop, which is the gateway or a proxy.
 pub(in crate::examine) fn tcp(
     place: &str,
     connected: Result<(), &DialError>,
@@ -127,15 +128,15 @@ pub(super) fn of_proxy(failure: &ProxyFailure) -> &'static str {
     }
 }
 
-/// The certificate that the other side of TLS presented, and who vouches for it.
+/// What was observed about the server's certificate during the TLS handshake.
 #[derive(Debug, Default)]
 pub(in crate::examine) struct TlsSeen {
-    /// Who signed the certificate; `None` if there was none.
+    /// The certificate's issuer, or `None` if no certificate was received.
     pub(in crate::examine) issuer: Option<String>,
     pub(in crate::examine) validity: Option<Validity>,
-    /// The local roots that verify it.
+    /// A description of the local CA that verified it.
     pub(in crate::examine) vouched: Option<String>,
-    /// Only a root of `extra_ca` verifies it.
+    /// Only a CA from `extra_ca` verified it, so a proxy is inspecting TLS.
     pub(in crate::examine) is_opened: bool,
     /// The configured CA certificate file, if any.
     pub(in crate::examine) ca_file: Option<PathBuf>,
@@ -192,8 +193,8 @@ pub(in crate::examine) fn tls(
     Check::failed(Hop::Tls, told, advice).away()
 }
 
-/// Gateways' own roots have a known name. Any other issuer is a proxy, or the authority of a certificate that
-/// was bought.
+/// Returns the hint for an untrusted issuer. A gateway's private CA has a recognizable name. Any other issuer
+/// is a TLS inspection proxy or a third-party CA.
 fn of_issuer(gateway: &GatewayUrl, issuer: &str, ca_file: Option<&Path>) -> String {
     if issuer.contains(authority::ROOT_NAME) {
         let fix = "--ca (to print the certificate, run `warren ca` on the gateway host)";
@@ -225,7 +226,7 @@ fn told_validity(validity: Option<Validity>, now: SystemTime) -> String {
     }
 }
 
-/// The gateway's answer to an agent that is `enrolled`, or has no certificate yet.
+/// Evaluates the gateway's HTTP response. `enrolled` says whether the agent presented a certificate.
 pub(in crate::examine) fn answer(
     gateway: &GatewayUrl,
     greeted: Result<&Greeting, &DialError>,
@@ -274,8 +275,8 @@ pub(in crate::examine) fn answer(
     }
 }
 
-/// `date` is the gateway's clock in whole seconds. Our clock was read at `begun`, before the request, and at
-/// `ended`, after the answer. A difference that these limits can explain does not count.
+/// Evaluates clock skew. `date` is the gateway's `Date` header. `start` and `end` are the local times before
+/// the request and after the response. Skew that latency or rounding can explain is ignored.
 pub(in crate::examine) fn clock(date: SystemTime, begun: SystemTime, ended: SystemTime) -> Check {
     let ahead = begun.duration_since(date + DATE_STEP).unwrap_or_default();
     let behind = date.duration_since(ended).unwrap_or_default();
@@ -300,7 +301,7 @@ pub(in crate::examine) fn clock(date: SystemTime, begun: SystemTime, ended: Syst
     Check::ok(Hop::Clock, format!("within {} of the gateway", span(within.max(DATE_STEP))))
 }
 
-/// Text from others, shortened and on one line.
+/// Truncates untrusted text and replaces its control characters with spaces.
 fn printable(text: &str) -> String {
     const MAX: usize = 200;
     text.chars().map(|letter| if letter.is_control() { ' ' } else { letter }).take(MAX).collect()

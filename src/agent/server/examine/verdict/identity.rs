@@ -1,4 +1,4 @@
-//! The agent's identity, or the token that it would enrol with.
+//! Evaluates the agent's certificate or, before enrollment, its registration token.
 
 use std::time::{Duration, SystemTime};
 
@@ -15,7 +15,7 @@ use crate::{
     },
 };
 
-/// What the data folder contains.
+/// The enrollment state found in the data directory.
 #[derive(Debug)]
 pub(in crate::examine) enum Known {
     Enrolled {
@@ -23,28 +23,28 @@ pub(in crate::examine) enum Known {
         group: GroupId,
         group_name: String,
         validity: Validity,
-        /// There is a token, too.
+        /// A registration token is also available.
         token: bool,
     },
     New {
-        /// An agent of this folder has left its group.
+        /// The directory's previous agent has left its group.
         left: bool,
         token: Result<TokenSeen, EnrolError>,
     },
-    /// People have to approve it first; the gateway's message.
+    /// An operator must approve the agent. Holds the gateway's message.
     Awaiting(String),
     Broken {
         why: String,
-        /// We may not read it.
+        /// The cause is a permission error.
         is_denied: bool,
     },
 }
 
-/// The claims in a token. Only a gateway can verify them.
+/// The unverified claims of a registration token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::examine) struct TokenSeen {
     pub(in crate::examine) group: Option<GroupId>,
-    /// Seconds since the Unix epoch.
+    /// The expiry, in seconds since the Unix epoch.
     pub(in crate::examine) end: Option<u64>,
 }
 
@@ -77,7 +77,8 @@ pub(in crate::examine) fn identity(known: &Known, now: SystemTime) -> Check {
     }
 }
 
-/// An agent with a token enrols again by itself, under the same id.
+/// Evaluates the certificate's validity period. Expiry is only a warning if the agent has a token, because it
+/// then re-enrolls automatically under the same ID.
 pub(super) fn certificate(who: &str, validity: Validity, has_token: bool, now: SystemTime) -> Check {
     let Validity { not_before, not_after } = validity;
     if let Ok(wait) = not_before.duration_since(now)

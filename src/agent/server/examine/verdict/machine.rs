@@ -1,4 +1,4 @@
-//! The agent's settings, and its disk.
+//! Evaluates the agent's config, data directory and disk.
 
 use std::{
     io,
@@ -22,17 +22,17 @@ use crate::{
 /// The state in which `doctor` found the data directory.
 #[derive(Debug)]
 pub(in crate::examine) enum Seen {
-    /// The result of writing a test file, with the time of each sync.
+    /// Owned by the current user. Holds the latency of each test write.
     Ours {
         syncs: io::Result<Vec<Duration>>,
     },
-    /// User ids.
+    /// Owned by another user. Holds both UIDs.
     Others {
         owner: u32,
         we: u32,
     },
     Absent {
-        /// The nearest parent folder that exists.
+        /// The nearest ancestor that exists.
         above: PathBuf,
         would: io::Result<()>,
     },
@@ -88,7 +88,7 @@ pub(in crate::examine) fn folder(path: &Path, seen: &Seen) -> Check {
     }
 }
 
-/// Uses the limits by which a running agent judges its own disk. Sizes in bytes.
+/// Evaluates disk space with the thresholds that a running agent uses. Sizes are in bytes.
 pub(in crate::examine) fn space(used: u64, size: u64) -> Check {
     let mut vitals = Vitals::default();
     vitals.read(Vital::Disk, used, size, 0);
@@ -102,7 +102,7 @@ pub(in crate::examine) fn space(used: u64, size: u64) -> Check {
     }
 }
 
-/// `syncs` are the times of at least one sync.
+/// Evaluates fsync latency against the Raft profile. `latencies` must not be empty.
 pub(in crate::examine) fn sync(mut syncs: Vec<Duration>, profile: Profile) -> Check {
     syncs.sort_unstable();
     let (median, worst) = (syncs[syncs.len() / 2], syncs[syncs.len() - 1]);

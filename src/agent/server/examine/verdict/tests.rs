@@ -1,3 +1,5 @@
+//! Tests of how observations map to statuses and hints.
+
 use std::{io, path::Path, time::SystemTime};
 
 use warren_group::Profile;
@@ -85,7 +87,11 @@ fn a_certificate_is_told_by_its_end() {
     assert!(late.status == Status::Warn && advice(&late).contains("renewed"), "{late:?}");
     let ended = judged(1_000 + 9 * 86_400, false);
     assert_eq!((ended.status, &*ended.message), (Status::Failed, "agt, certificate expired 24 hours ago"));
-    assert_eq!(judged(1_000 + 9 * 86_400, true).status, Status::Warn, "it enrols again by itself");
+    assert_eq!(
+        judged(1_000 + 9 * 86_400, true).status,
+        Status::Warn,
+        "an agent with a token re-enrolls automatically"
+    );
     let early = judged(900, false);
     assert!(early.status == Status::Failed && advice(&early).contains("clock is behind"), "{early:?}");
 }
@@ -115,14 +121,14 @@ fn a_clock_is_judged_by_what_the_header_leaves_out() {
         let check = clock(at(10_000), begun, ended);
         (check.status.as_str(), check.message)
     };
-    // The header says 10000 until that second has ended.
+    // The header reads 10000 for the whole of that second.
     assert_eq!(judged([10_000.9, 10_000.95]).0, "ok");
     assert_eq!(judged([10_005.9, 10_006.0]).0, "ok");
     assert_eq!(judged([10_007.5, 10_007.6]), ("warn", "6 seconds ahead of the gateway".to_owned()));
     assert_eq!(judged([9_990.0, 9_990.0]), ("warn", "10 seconds behind the gateway".to_owned()));
-    assert_eq!(judged([9_990.0, 9_999.0]).0, "ok", "the answer took so long");
+    assert_eq!(judged([9_990.0, 9_999.0]).0, "ok", "latency explains the difference");
     assert_eq!(judged([9_699.0, 9_699.0]), ("failed", "5 minutes behind the gateway".to_owned()));
-    assert_eq!(judged([20_000.0, 20_000.0]).0, "warn", "what it is issued holds already");
+    assert_eq!(judged([20_000.0, 20_000.0]).0, "warn", "new certificates are valid on a clock that is ahead");
 }
 
 #[test]
@@ -198,8 +204,8 @@ fn a_gateways_answer_is_told_from_that_of_others() {
     ] {
         let check = judged(status, reason, enrolled);
         assert!(check.status == Status::Failed && advice(&check).contains(said), "{check:?}");
-        assert!(!check.is_away, "it was reached");
-        assert!(!check.message.contains('\u{1b}'), "what others wrote moves no cursor");
+        assert!(!check.is_away, "the gateway was reachable");
+        assert!(!check.message.contains('\u{1b}'), "escape sequences must be removed");
     }
 }
 

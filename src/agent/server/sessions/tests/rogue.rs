@@ -1,4 +1,5 @@
-//! A gateway in an attacker's hands. It writes the group's config, and says what it likes in the tunnel.
+//! Tests against a compromised gateway, which controls the group's config and everything sent through the
+//! tunnel.
 
 use std::{fs, os::unix::fs::symlink};
 
@@ -9,7 +10,8 @@ use warren_protocols::s3::{BUCKET, PLACE};
 use super::*;
 use crate::config::AgentConfig;
 
-/// Creates a resource such as `folder drop`, and sends one request to it. Returns the answer, or why there is none.
+/// Creates a resource such as `folder drop`, and sends one request to it. Returns the response, or the
+/// rejection.
 async fn send(agent: &Agent, target: &str, line: &str, header: &str, body: &str) -> String {
     let (kind, name) = target.split_once(' ').unwrap();
     let resource = serde_json::from_value(json!({ kind: { "name": name } }));
@@ -47,7 +49,7 @@ async fn a_rogue_gateway_reaches_no_program_and_no_path_that_the_file_does_not_o
     fs::write(&file, text.to_string()).unwrap();
     agent.live.send_replace(Arc::new(AgentConfig::load(Some(&file), Default::default()).unwrap().live));
 
-    // The group's config has no place for a program or a path.
+    // The group's config cannot express an executable or a path.
     for resource in [
         json!({ "commands": { "name": "/bin/sh" } }),
         json!({ "folder": { "name": "../beside" } }),
