@@ -54,7 +54,7 @@ impl Transfer {
         Self { folder, source, operation, result: Arc::default() }
     }
 
-    /// Why the operation failed. `None` if it succeeded or was not attempted.
+    /// Returns why the operation failed, or `None` if it succeeded or was not attempted.
     pub(crate) fn error(&self) -> Option<TransferError> {
         self.result.get()?.err()
     }

@@ -61,21 +61,22 @@ use locks::{Change, LOCKS, Locks};
 pub use protected::{OverlapError, ProtectedPath};
 use temp_file::{Part, rights, settle};
 
-/// How names of files begin that are being written.
+/// The name prefix of temporary files. Names with this prefix are hidden from callers.
 const PART: &str = ".warren-part-";
-/// A file that nobody has written to for so long belongs to no upload any more.
+/// A temporary file that has not been written to for this long is considered abandoned.
 const LEFT_AFTER: Duration = Duration::from_secs(86_400);
 const READ_AT_ONCE: usize = 256 << 10;
-/// Threads that open one folder. If its disk hangs, so do they.
+/// Maximum number of threads that may be opening one folder. They all block if its disk hangs.
 const OPENING_MAX: usize = 8;
-/// Copies within one folder at once. Programs ask for about ten.
+/// Maximum number of concurrent copies in one folder. S3 clients typically run about ten.
 const COPYING_MAX: usize = 32;
 
-/// A folder, as the agent's file has it.
+/// The settings of a folder in the agent's config file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Folder {
+    /// The absolute path of the directory.
     pub path: PathBuf,
-    /// Callers may write, too. Default: no.
+    /// Whether callers may modify the folder. Default: false.
     pub write: bool,
     pub bounds: Bounds,
     /// The agent's own files, which the folder must not overlap.
@@ -145,16 +146,16 @@ impl Folders {
     }
 }
 
-/// What all connections to one folder share.
+/// The state that all connections to one folder share.
 #[derive(Debug)]
 struct Common {
-    /// For threads that open the folder.
+    /// Limits the threads that are opening the folder.
     opening: Arc<Semaphore>,
-    /// For copies, which go on without their callers.
+    /// Limits copies, which continue after their callers disconnect.
     copying: Arc<Semaphore>,
-    /// Held from the look at a file until another one has its name.
+    /// Makes an S3 upload's precondition check and its rename atomic within this agent.
     naming: Mutex<()>,
-    /// Held while the table of locks is changed.
+    /// Serializes this agent's updates to the lock table.
     locking: tokio::sync::Mutex<()>,
 }
 
@@ -165,6 +166,7 @@ impl Default for Common {
     }
 }
 
+/// An open folder directory with its limits and locks, on which both WebDAV and S3 operate.
 #[derive(Debug, Clone)]
 struct Below {
     dir: Arc<Dir>,
@@ -175,10 +177,10 @@ struct Below {
 }
 
 impl Folder {
-    /// Answers requests for the folder. Fails when it cannot be opened.
+    /// Opens the directory and creates a request handler for it.
     fn handler(&self, common: Arc<Common>) -> io::Result<Handler> {
         let dir = Arc::new(self.open()?);
-        // Requests of S3 hold no locks.
+        // S3 requests never hold locks, so the caller name is empty. WebDAV requests substitute their own.
         let locks = Locks::new(dir.clone(), common.clone(), "");
         let below = Below { dir, write: self.write, bounds: self.bounds, common, locks };
         let methods = if self.write { DavMethodSet::WEBDAV_RW } else { DavMethodSet::WEBDAV_RO };
@@ -194,7 +196,7 @@ impl Folder {
     }
 }
 
-/// An open folder, for one connection. Cheap to clone.
+/// Serves the requests of one connection to a folder. Cheap to clone.
 #[derive(Clone)]
 pub struct Handler {
     dav: DavHandler,
@@ -204,7 +206,8 @@ pub struct Handler {
 type Answer = Response<UnsyncBoxBody<Bytes, io::Error>>;
 
 impl Handler {
-    /// `name` is the folder's in the agent's file.
+    /// Serves one WebDAV or S3 request. `name` is the folder's key in the agent's config file, which S3
+    /// clients may use as the bucket name. Failures are reported in the response.
     pub async fn answer(&self, name: &str, request: Request<Incoming>) -> Answer {
         let bucket = request.headers().get(BUCKET).cloned();
         if let Some(bucket) = bucket.filter(|_| request.uri().path().starts_with(PLACE)) {
@@ -230,7 +233,7 @@ impl Below {
         Box::new(Open { file, part, size, meter, locks })
     }
 
-    /// Does something with the folder where waiting for a disk holds nobody up.
+    /// Runs `operation` on the blocking thread pool. Fails with `NotFound` if `path` is hidden.
     async fn work<T: Send + 'static>(
         &self,
         path: &DavPath,
@@ -239,7 +242,7 @@ impl Below {
         self.work_at(inside(path)?, work).await
     }
 
-    /// The same for a path that leads to nothing hidden.
+    /// Like [`Self::run_blocking`], for a path that has already been validated.
     async fn work_at<T: Send + 'static>(
         &self,
         path: PathBuf,
@@ -250,6 +253,7 @@ impl Below {
         spawn_blocking(work).await.map_err(|_| FsError::GeneralFailure)?.map_err(told)
     }
 
+    /// Like [`Self::run_blocking`], but fails with `Forbidden` if the folder is read-only.
     async fn change<T: Send + 'static>(
         &self,
         path: &DavPath,
@@ -259,7 +263,7 @@ impl Below {
     }
 }
 
-/// The path below the folder. Files that are being written are hidden.
+/// Converts a request path to a path relative to the folder. Fails with `NotFound` if a component is hidden.
 fn inside(path: &DavPath) -> FsResult<PathBuf> {
     let path = path.as_rel_ospath();
     if path.iter().any(|name| is_hidden(name.as_encoded_bytes())) {
@@ -268,20 +272,20 @@ fn inside(path: &DavPath) -> FsResult<PathBuf> {
     Ok(if path.as_os_str().is_empty() { PathBuf::from(".") } else { path.to_owned() })
 }
 
-/// Some disks take capital letters for small ones.
+/// Returns whether `name` is reserved for temporary files. Ignores case, because some file systems do.
 fn is_hidden(name: &[u8]) -> bool {
     name.get(..PART.len()).is_some_and(|begin| begin.eq_ignore_ascii_case(PART.as_bytes()))
 }
 
-/// Callers see files and folders only, and no pipes or devices.
+/// Returns the metadata of a regular file or directory. Pipes and devices are reported as not found.
 fn look(dir: &Dir, path: &Path) -> io::Result<Metadata> {
     let found = dir.metadata(path)?;
     if found.is_dir() || found.is_file() { Ok(found) } else { Err(io::ErrorKind::NotFound.into()) }
 }
 
-/// Removes what an agent was writing when it was killed, or what a program has given up, a day later.
+/// Removes a temporary file or directory that a killed agent or a client abandoned more than a day ago.
 fn sweep(dir: &Dir, entry: &DirEntry) {
-    // Somebody may take a lock at this moment.
+    // Never remove the lock table, which may be in use.
     if entry.file_name() == LOCKS {
         return;
     }
@@ -312,12 +316,12 @@ impl DavFileSystem for Below {
     fn open<'a>(&'a self, path: &'a DavPath, options: DavOptions) -> FsFuture<'a, Box<dyn DavFile>> {
         Box::pin(async move {
             if !options.write {
-                // A pipe would hold its reader for ever.
+                // Check the file type first: opening a pipe would block forever.
                 let open = |dir: &Dir, path: &Path| look(dir, path).and_then(|_| dir.open(path));
                 let file = self.work(path, open).await?;
                 return Ok(self.opened(file.into_std(), None, None));
             }
-            // A lock on a name that is free makes an empty file.
+            // `LOCK` on an unmapped URL creates an empty file (RFC 4918, section 7.3).
             if !options.truncate {
                 let bounds = self.bounds;
                 let make = move |dir: &Dir, path: &Path| {
@@ -419,12 +423,12 @@ impl DavFileSystem for Below {
     }
 }
 
-/// A file that is read, or written under another name.
+/// A file that is being read, or an upload that is being written to a temporary file.
 #[derive(Debug)]
 struct Open {
     file: File,
     part: Option<Part>,
-    /// As its writer has announced it.
+    /// The length that the client declared, in bytes.
     size: Option<u64>,
     meter: Meter,
     locks: Locks,
@@ -463,17 +467,17 @@ impl DavFile for Open {
         Box::pin(async move { self.file.seek(to).await.map_err(told) })
     }
 
-    /// The writer has sent all: the file gets its name.
+    /// Completes an upload by syncing the temporary file and renaming it into place.
     fn flush(&mut self) -> FsFuture<'_, ()> {
         Box::pin(async {
             let Some(part) = self.part.take() else { return Ok(()) };
             if self.size.is_some_and(|size| size != self.meter.written) {
                 return Err(FsError::GeneralFailure);
             }
-            // The outcome of the last write is known only after this.
+            // Tokio reports an error from the last write only on flush.
             self.file.flush().await.map_err(told)?;
             self.file.sync_all().await.map_err(told)?;
-            // Somebody may have taken a lock while the file came.
+            // Another client may have locked the path during the upload.
             if !self.locks.allow(part.whole.clone(), Change::Content).await {
                 return Err(FsError::Forbidden);
             }
@@ -490,7 +494,7 @@ struct Entry {
 }
 
 impl Entry {
-    /// `None` for what callers do not see.
+    /// Returns `None` for entries that are hidden from callers.
     fn read(entry: &DirEntry) -> Option<Self> {
         let name = entry.file_name().into_encoded_bytes();
         let found = entry.metadata().ok().filter(|found| found.is_dir() || found.is_file());
@@ -509,6 +513,7 @@ impl DavDirEntry for Entry {
     }
 }
 
+/// The file metadata that callers can see.
 #[derive(Debug, Clone)]
 struct Found {
     length: u64,
@@ -536,7 +541,7 @@ impl DavMetaData for Found {
         self.is_dir
     }
 
-    /// Always with a hyphen, since some programs take a tag without one for an MD5.
+    /// Always includes a hyphen, because some S3 clients treat an ETag without one as an MD5 digest.
     fn etag(&self) -> Option<String> {
         let since = self.modified?.duration_since(SystemTime::UNIX_EPOCH).ok()?;
         Some(format!("{:x}-{:x}", self.length, since.as_micros()))

@@ -1,26 +1,27 @@
-//! How much callers may write.
+//! Limits on what callers may write to a folder.
 //!
-//! Both bounds follow from one file and from the disk. So agents that share a folder need no common count.
+//! Both limits depend only on one file's size and on the disk's free space, so agents that share a folder
+//! need no shared counter.
 
 use std::{io, sync::Arc};
 
 use cap_std::fs::Dir;
 use tokio::task::spawn_blocking;
 
-/// Bytes of an upload between two looks at the disk.
+/// Number of bytes uploaded between checks of the free space.
 const LOOK_EVERY: u64 = 1 << 20;
 
-/// In bytes. Default: none.
+/// A folder's write limits, in bytes. Default: unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Bounds {
-    /// The largest file that callers may write.
+    /// The size of the largest file that callers may write.
     pub max_file_size: Option<u64>,
-    /// What callers must leave free on the folder's disk.
+    /// The free space that writes must leave on the folder's disk.
     pub min_free_space: Option<u64>,
 }
 
 impl Bounds {
-    /// Whether a file of this size may be written now. Waits for the disk.
+    /// Checks that a file of `size` bytes may be written now. Blocks on disk I/O.
     pub(crate) fn admit(self, dir: &Dir, size: u64) -> io::Result<()> {
         self.admit_size(size)?;
         match self.min_free_space {
@@ -37,7 +38,7 @@ impl Bounds {
     }
 }
 
-/// Counts the bytes of an upload, which need not announce its length.
+/// Enforces the write limits while an upload streams in, since it need not declare its length.
 #[derive(Debug)]
 pub(crate) struct Meter {
     dir: Arc<Dir>,
@@ -51,7 +52,7 @@ impl Meter {
         Self { dir, bounds, written: 0, look_at: 0 }
     }
 
-    /// Whether so many more bytes may be written.
+    /// Accounts for `count` more bytes, and fails if that exceeds a limit.
     pub(crate) async fn take(&mut self, count: usize) -> io::Result<()> {
         self.written += count as u64;
         self.bounds.admit_size(self.written)?;

@@ -1,9 +1,10 @@
-//! Locks of WebDAV.
+//! WebDAV write locks (RFC 4918, sections 6 and 7).
 //!
 //! ```text
-//! LOCK ─▶ agent-1 ─▶ the table on the folder's disk ◀─ agent-2 ◀─ PUT
+//! LOCK ─▶ agent 1 ─▶ lock table in the folder ◀─ agent 2 ◀─ PUT
 //! ```
-//! Each request may come by another agent. So no agent keeps a lock in its memory, and none is lost with an agent.
+//! Each request may be routed to a different agent, so locks are stored on the folder's disk rather than in
+//! memory. They also survive the loss of an agent.
 
 use std::{
     io,
@@ -26,12 +27,12 @@ mod table;
 pub(crate) use table::Change;
 use table::{LOCKS_MAX, Table};
 
-/// The folder of the table. Its name hides it from callers.
+/// The directory that holds the lock table. Its prefix hides it from callers.
 pub(crate) const LOCKS: &str = ".warren-part-locks";
-/// What a program may say of a lock's owner, in bytes.
+/// Maximum size of a lock's `owner` element, in bytes.
 const OWNER_MAX: usize = 1_024;
 
-/// The locks of a folder, for one request. Cheap to clone.
+/// One request's view of a folder's locks. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Locks {
     dir: Arc<Dir>,
@@ -42,9 +43,9 @@ pub(crate) struct Locks {
 #[derive(Debug, Default)]
 struct Asking {
     caller: String,
-    /// The tokens that it has shown.
+    /// The lock tokens that the request submitted.
     tokens: OnceLock<Vec<String>>,
-    /// Read once, since a list asks for the locks of each file.
+    /// Read once per request, because a listing looks up the locks of every file.
     table: OnceCell<Result<Table, LockError>>,
     refusal: OnceLock<LockError>,
 }
@@ -72,13 +73,13 @@ impl Locks {
         Self { dir, common, request: Arc::new(Asking { caller: caller.to_owned(), ..Asking::default() }) }
     }
 
-    /// Whether the request may make this change at this moment. Waits for the disk.
+    /// Checks that no lock prevents this request from making `change` at `path`. Blocks on disk I/O.
     pub(crate) fn admit(&self, path: &Path, change: Change) -> Result<(), LockError> {
         let table = storage::read(&self.dir)?;
         if table.locks.is_empty() {
             return Ok(());
         }
-        // The highest name that is missing will be made.
+        // If the path does not exist, the change creates its topmost missing component.
         let on_disk = normalize::on_disk(&self.dir, path);
         let is_missing = |path: &&Path| !path.as_os_str().is_empty() && !self.dir.exists(path);
         let new = on_disk.ancestors().take_while(is_missing).last();
@@ -88,13 +89,13 @@ impl Locks {
         is_allowed.then_some(()).ok_or(LockError::Locked)
     }
 
-    /// The same for WebDAV. The reason is kept for the answer.
+    /// The asynchronous form of [`Self::check_write`]. Records the error for [`Self::error`].
     pub(crate) async fn allow(&self, path: PathBuf, change: Change) -> bool {
         let locks = self.clone();
         self.note(storage::run(&self.dir, move |_| locks.admit(&path, change)).await).is_some()
     }
 
-    /// Why the request was refused. The library that reads WebDAV passes no reasons on.
+    /// Returns the first lock error of this request. dav-server does not pass the reason on.
     pub(crate) fn refusal(&self) -> Option<LockError> {
         self.request.refusal.get().copied()
     }
@@ -110,13 +111,13 @@ impl Locks {
     }
 }
 
-/// Both spellings of a name have the same lock.
+/// Splits `path` into NFC-normalized components, so that both Unicode forms of a name share one lock.
 fn place(path: &Path) -> Vec<String> {
     path.iter().map(|name| name.to_string_lossy().nfc().collect()).collect()
 }
 
 impl LockError {
-    /// `None` where it depends on the method.
+    /// Returns the HTTP status, or `None` if it depends on the method.
     pub(crate) const fn status(self) -> Option<StatusCode> {
         Some(match self {
             Self::Unknown => return None,
@@ -124,7 +125,7 @@ impl LockError {
             Self::Foreign => StatusCode::FORBIDDEN,
             Self::Full => StatusCode::INSUFFICIENT_STORAGE,
             Self::Owner => StatusCode::PAYLOAD_TOO_LARGE,
-            // Never 412, after which programs give their file up.
+            // Never respond with 412, which makes clients discard their changes.
             Self::Late | Self::Disk(_) => StatusCode::SERVICE_UNAVAILABLE,
         })
     }

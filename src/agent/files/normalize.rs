@@ -1,12 +1,15 @@
-//! Names with accents. `Ü` can be written as one character or as two. Macs ask for the second where most disks have the first, and mean
-//! the same file.
+//! Matches file names across Unicode normalization forms.
+//!
+//! `Ü` can be one code point (NFC) or two (NFD). macOS clients send NFD for files that most disks store as
+//! NFC.
 
 use std::path::{Path, PathBuf};
 
 use cap_std::fs::Dir;
 use unicode_normalization::UnicodeNormalization;
 
-/// The path as the disk spells it. What is not there keeps its spelling.
+/// Returns `path` with each component in the form in which it exists on disk. Missing components are
+/// unchanged.
 pub(crate) fn on_disk(dir: &Dir, path: &Path) -> PathBuf {
     if path.to_str().is_none_or(str::is_ascii) {
         return path.to_owned();

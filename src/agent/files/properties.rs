@@ -1,5 +1,6 @@
-//! Properties that programs give to files, such as the times and marks of Windows. They are kept beside the file's content, in an
-//! extended attribute, so that every agent that sees the file sees them.
+//! WebDAV dead properties (RFC 4918, section 4), such as the timestamps and attributes that Windows sets.
+//!
+//! They are stored in an extended attribute of the file, so every agent that shares the folder sees them.
 
 use std::{io, path::Path};
 
@@ -8,7 +9,7 @@ use dav_server::fs::DavProp;
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 
-/// All properties of one file, in bytes. Some file systems take 4 KiB for all attributes.
+/// Maximum size of one file's properties, in bytes. Some file systems allow only 4 KiB for all attributes.
 const LENGTH_MAX: usize = 64 << 10;
 const NAME: &str = "user.warren.properties";
 
@@ -19,7 +20,7 @@ struct Property {
     name: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     prefix: Option<String>,
-    /// The whole element.
+    /// The complete XML element.
     xml: String,
 }
 
@@ -43,7 +44,7 @@ pub(crate) fn one(dir: &Dir, path: &Path, wanted: &DavProp) -> io::Result<Vec<u8
     Ok(found.ok_or(io::ErrorKind::NotFound)?.xml.into_bytes())
 }
 
-/// Sets or removes properties: all of them, or none.
+/// Sets and removes properties atomically.
 pub(crate) fn change(
     dir: &Dir,
     path: &Path,
@@ -68,7 +69,7 @@ pub(crate) fn change(
     Ok(done.into_iter().map(|property| (status, property)).collect())
 }
 
-/// Gives one file the properties of another. What cannot be kept there is left out.
+/// Copies the properties of `from` to `to`, ignoring errors.
 pub(crate) fn copy(dir: &Dir, from: &Path, to: &Path) {
     if let Ok(properties) = read(dir, from)
         && !properties.is_empty()
@@ -79,7 +80,7 @@ pub(crate) fn copy(dir: &Dir, from: &Path, to: &Path) {
 
 fn read(dir: &Dir, path: &Path) -> io::Result<Vec<Property>> {
     let text = attribute::get(dir, path, NAME)?;
-    // Somebody else's, or none.
+    // A missing or unparsable attribute means that there are no properties.
     Ok(serde_json::from_slice(&text).unwrap_or_default())
 }
 
@@ -109,7 +110,7 @@ pub(crate) mod attribute {
     const NONE: Errno = Errno::NOATTR;
 
     fn open(dir: &Dir, path: &Path) -> io::Result<OwnedFd> {
-        // A pipe would hold its reader for ever.
+        // Check the file type first: opening a pipe would block forever.
         if look(dir, path)?.is_dir() {
             Ok(dir.open_dir(path)?.into_std_file().into())
         } else {
@@ -127,7 +128,7 @@ pub(crate) mod attribute {
         Ok(text)
     }
 
-    /// An empty text removes the attribute.
+    /// Sets an extended attribute, or removes it if `value` is empty.
     pub(crate) fn set(dir: &Dir, path: &Path, name: &str, text: &[u8]) -> io::Result<()> {
         let file = open(dir, path)?;
         let done = match text {

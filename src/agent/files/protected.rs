@@ -9,7 +9,7 @@ use thiserror::Error;
 
 use super::Folder;
 
-/// The most symbolic links that are followed for one path, as on Linux.
+/// Maximum number of symbolic links followed for one path, as on Linux.
 const LINKS_MAX: usize = 40;
 
 /// A file or directory that callers must not reach through a folder.
@@ -35,8 +35,9 @@ impl Folder {
     /// Checks the folder against its protected paths, which need not exist yet. Blocks on disk I/O.
     ///
     /// # Errors
-    /// Fails if the folder contains a protected path or is inside one. A symbolic link on the way to a protected path
-    /// counts too, because a caller could replace it.
+    ///
+    /// Fails if the folder contains a protected path or is inside one. A symbolic link on the way to a
+    /// protected path counts too, because a caller could replace it.
     pub fn check_overlap(&self) -> Result<(), OverlapError> {
         let root = resolve(&self.path, &mut Vec::new());
         for protected in self.protected.iter().filter(|protected| self.write || !protected.is_public) {
@@ -51,7 +52,8 @@ impl Folder {
     }
 }
 
-/// Makes `path` absolute and resolves symbolic links as far as it exists. Adds each link's location to `links`.
+/// Makes `path` absolute and resolves symbolic links as far as it exists. Adds each link's location to
+/// `links`.
 fn resolve(path: &Path, links: &mut Vec<PathBuf>) -> PathBuf {
     let mut real = PathBuf::new();
     for component in path::absolute(path).unwrap_or_else(|_| path.to_owned()).components() {

@@ -1,11 +1,14 @@
-//! The folder as a bucket of S3, for AWS' own programs and others that speak like them.
+//! Serves a folder as an S3 bucket (Amazon S3 API Reference, version 2006-03-01).
 //!
 //! ```text
-//! GET /invoices?list-type=2&prefix=may/   ─▶ list       keys in order, in pages
-//! GET, PUT, DELETE /invoices/may/1.pdf    ─▶ objects    one file
-//! POST /invoices/may/1.pdf?uploads …      ─▶ uploads    a file in parts, from several agents if need be
+//! GET /invoices?list-type=2&prefix=may/   ─▶ list        sorted, paginated keys
+//! GET, PUT, DELETE /invoices/may/1.pdf    ─▶ objects     single files
+//! POST /invoices/may/1.pdf?uploads …      ─▶ multipart   uploads in parts, through any agents
 //! ```
-//! The gateway has checked who asks. What this bucket does not do is refused by its name, since programs take silence for success.
+//! Unsupported features are rejected explicitly, because clients would take silence for success.
+//!
+//! The gateway verifies the SigV4 signature, and the agent decodes the body. The `s3s` crate is not used
+//! because it does both in one place.
 
 use std::{collections::BTreeMap, convert::Infallible, io, time::Duration};
 
@@ -40,18 +43,18 @@ use xml::{DECLARATION, Document};
 
 use super::{Answer, Below, Handler, look};
 
-/// Keys in one answer.
+/// Maximum number of entries in one listing response.
 const PAGE_MAX: usize = 1_000;
-/// Programs give up when they hear nothing for 10 s.
+/// Interval between keepalive bytes during a slow operation. Some clients time out after 10 s of silence.
 const SILENT_MAX: Duration = Duration::from_secs(4);
 const REGION: &str = "us-east-1";
 
-/// A request, taken apart.
+/// A parsed S3 request, without its body.
 struct Asked {
     method: Method,
-    /// As the program wrote it.
+    /// The bucket name as the client sent it.
     bucket: String,
-    /// Empty for the bucket itself.
+    /// The object key. Empty for operations on the bucket.
     key: String,
     query: BTreeMap<String, String>,
     headers: HeaderMap,
@@ -59,7 +62,8 @@ struct Asked {
 
 type Answered = Result<Answer, Refused>;
 
-/// `names` are those of the resource and of the folder. Programs may use either for the bucket.
+/// Serves one S3 request. `bucket_names` holds the resource's name and the folder's name, either of which
+/// clients may use.
 pub(crate) async fn answer(folder: &Handler, names: [&[u8]; 2], request: Request<Incoming>) -> Answer {
     let path = request.uri().path();
     let path = path.strip_prefix(PLACE).unwrap_or(path).to_owned();
@@ -125,7 +129,7 @@ async fn bucket_itself(folder: &Handler, asked: Asked, content: Content) -> Answ
             answer.headers_mut().insert("x-amz-bucket-region", HeaderValue::from_static(REGION));
             Ok(answer)
         }
-        // Some programs make the bucket before they write to it.
+        // `CreateBucket` succeeds without effect, because some clients call it before writing.
         Method::PUT => {
             asked.knows(&[])?;
             let mut answer = empty(StatusCode::OK);
@@ -169,13 +173,15 @@ async fn object(folder: &Handler, asked: Asked, content: Content) -> Answered {
 }
 
 impl Asked {
-    /// Refuses a request that asks for more than this. Otherwise `PUT /key?tagging` would write a file.
+    /// Rejects query parameters other than `names`. Otherwise `PUT /key?tagging`, for example, would
+    /// overwrite the object.
     fn knows(&self, names: &[&str]) -> Result<(), Refused> {
         let mut others = self.query.keys().filter(|name| *name != "x-id" && !names.contains(&name.as_str()));
         others.next().map_or(Ok(()), |name| Err(Refused::not_here(format!("`{name}` is not supported"))))
     }
 
-    /// What a program would rely on afterwards.
+    /// Rejects headers that request a feature the client would then rely on, such as encryption or object
+    /// lock.
     fn refuse_what_is_not_done(&self) -> Result<(), Refused> {
         const NOT_DONE: [&str; 5] = [
             "x-amz-server-side-encryption",
@@ -207,7 +213,7 @@ impl Asked {
         self.query.get(name).map(String::as_str).unwrap_or_default()
     }
 
-    /// How many entries the program wants at most.
+    /// Returns the page size in query parameter `name`, capped at [`MAX_PAGE_SIZE`].
     fn count(&self, name: &str) -> Result<usize, Refused> {
         match self.parameter(name) {
             "" => Ok(PAGE_MAX),
@@ -233,6 +239,7 @@ async fn buckets(below: &Below, name: &str) -> Answered {
     Ok(document(told.end()))
 }
 
+/// Serves `ListObjects` and `ListObjectsV2`.
 async fn keys(below: &Below, asked: &Asked) -> Answered {
     let is_second = asked.parameter("list-type") == "2";
     asked.knows(match is_second {
@@ -253,7 +260,7 @@ async fn keys(below: &Below, asked: &Asked) -> Answered {
         "/" => true,
         other => return Err(Refused::not_here(format!("delimiter `{other}` is not supported; use `/`"))),
     };
-    // The token is the last key, in letters that need no care.
+    // The continuation token is the hex-encoded last key, so it needs no escaping.
     let token = asked.parameter("continuation-token");
     let after = match (is_second, token) {
         (false, _) => asked.parameter("marker").to_owned(),
@@ -264,7 +271,7 @@ async fn keys(below: &Below, asked: &Asked) -> Answered {
         }
     };
     let (max, prefix) = (asked.count("max-keys")?, asked.parameter("prefix").to_owned());
-    // A thread that reads a large folder does not notice that its caller has left.
+    // Stop the blocking directory walk if the caller disconnects.
     let left = CancellationToken::new();
     let _leaves = left.clone().drop_guard();
     let wanted = list::Asked {
@@ -326,7 +333,7 @@ async fn run<T: Send + 'static>(
     spawn_blocking(work).await.map_err(|_| Refused::from(io::Error::other("the operation was aborted")))?
 }
 
-/// Sets a header. What cannot stand there is left out.
+/// Sets a response header, unless `value` is not a valid header value.
 fn set<B>(answer: &mut Response<B>, name: HeaderName, value: &str) {
     if let Ok(value) = HeaderValue::from_str(value) {
         answer.headers_mut().insert(name, value);
@@ -339,7 +346,7 @@ fn empty(status: StatusCode) -> Answer {
     answer
 }
 
-/// `text` is the document without its declaration.
+/// Creates an XML response, adding the XML declaration if `text` lacks one.
 fn document(text: String) -> Answer {
     let text =
         if text.is_empty() || text.starts_with("<?xml") { text } else { DECLARATION.to_owned() + &text };
@@ -352,13 +359,14 @@ fn whole(bytes: Bytes) -> http_body_util::combinators::UnsyncBoxBody<Bytes, io::
     Full::new(bytes).map_err(|never: Infallible| match never {}).boxed_unsync()
 }
 
-/// Answers with a document that may take long. Spaces come meanwhile, as S3 sends them. An error can then only stand in the document.
+/// Responds with the XML result of a slow operation. Like S3, this sends whitespace to keep the connection
+/// alive, after which an error can be reported only in the body.
 async fn patiently(
     below: &Below,
     work: impl Future<Output = Result<String, Refused>> + Send + 'static,
 ) -> Answered {
     let turn = below.common.copying.clone().try_acquire_owned().map_err(|_| Refused::busy())?;
-    // It goes on without its caller, who will ask again.
+    // The operation continues if the caller disconnects, because the caller will retry.
     let mut work = tokio::spawn(async move {
         let done = work.await;
         drop(turn);

@@ -1,4 +1,4 @@
-//! Files that are being written. Each has another name until it is whole.
+//! Atomic file replacement: write a temporary file, then rename it.
 
 use std::{
     io,
@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 
 use super::{PART, properties};
 
-/// A file that is not whole yet. Removed when its writer leaves.
+/// A temporary file that is removed on drop, unless it has been renamed into place.
 #[derive(Debug)]
 pub(crate) struct Part {
     pub(crate) dir: Arc<Dir>,
@@ -21,7 +21,8 @@ pub(crate) struct Part {
 }
 
 impl Part {
-    /// Begins to write what will be the file at `path`.
+    /// Creates a temporary file next to `path`. It inherits the permissions and properties of an existing
+    /// file.
     pub(crate) fn begin(dir: Arc<Dir>, path: &Path) -> io::Result<(std::fs::File, Self)> {
         let found = dir.metadata(path);
         if found.as_ref().is_ok_and(Metadata::is_dir) {
@@ -37,7 +38,7 @@ impl Part {
         Ok((file.into_std(), part))
     }
 
-    /// Gives the file its name, for good.
+    /// Renames the file into place, and syncs the directory.
     pub(crate) fn finish(self) -> io::Result<()> {
         let (dir, whole) = (self.dir.clone(), self.whole.clone());
         self.rename()?;
@@ -50,20 +51,21 @@ impl Part {
         Ok(())
     }
 
-    /// Gives the file its name if no file has it.
+    /// Moves the file into place, failing with `AlreadyExists` if the destination exists.
     pub(crate) fn rename_new(self) -> io::Result<()> {
-        // Of two that do so at once, even at different agents, one fails.
+        // Linking is atomic, even between agents: of two concurrent attempts, one fails.
         match self.dir.hard_link(&self.name, &self.dir, &self.whole) {
             Ok(()) => Ok(()),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err(error),
-            // Some disks have no such links.
+            // Fall back to renaming on file systems without hard links.
             Err(_) if self.dir.symlink_metadata(&self.whole).is_err() => self.rename(),
             Err(_) => Err(io::ErrorKind::AlreadyExists.into()),
         }
     }
 }
 
-/// The rights that a file passes on to one that a caller makes. That one must never run as the agent's user, who may be root.
+/// Returns the permissions to copy to a caller's file. The setuid and setgid bits are dropped, so that the
+/// file cannot run as the agent's user, which may be root.
 pub(crate) fn rights(found: &Metadata) -> Permissions {
     #[cfg(unix)]
     {
@@ -74,15 +76,15 @@ pub(crate) fn rights(found: &Metadata) -> Permissions {
     found.permissions()
 }
 
-/// Writes a file's new name down to the disk. A power cut could else take it back.
+/// Syncs the parent directory of `path`, so that a rename survives a power failure.
 pub(crate) fn settle(dir: &Dir, path: &Path) -> io::Result<()> {
-    // Windows opens no folders as files.
+    // Windows cannot open a directory as a file.
     if cfg!(windows) {
         return Ok(());
     }
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     match dir.open(parent).and_then(|parent| parent.sync_all()) {
-        // Some disks cannot do this, and some folders may be written and not read.
+        // Some file systems cannot sync directories, and some directories are writable but not readable.
         Err(error)
             if matches!(
                 error.kind(),
@@ -102,7 +104,7 @@ impl Drop for Part {
         }
         let (dir, name) = (self.dir.clone(), std::mem::take(&mut self.name));
         let remove = move || drop(dir.remove_file(&name));
-        // Writers give up just when a disk hangs.
+        // Do not block the runtime: uploads are most often abandoned when the disk hangs.
         match Handle::try_current() {
             Ok(runtime) => drop(runtime.spawn_blocking(remove)),
             Err(_) => remove(),

@@ -1,4 +1,5 @@
-//! Whole requests. Each has a handler that shares only the disk with the others, as if it came by another agent.
+//! Tests that send complete requests. Each request gets a new handler that shares only the disk with the
+//! others, as if it had been routed to a different agent.
 
 use std::{convert::Infallible, fs};
 
@@ -12,7 +13,7 @@ use super::*;
 const LOCK: &str = "<lockinfo xmlns='DAV:'><lockscope><exclusive/></lockscope><locktype><write/></locktype>\
                     <owner>Ann</owner></lockinfo>";
 
-/// Sends a request to a folder, and returns the status and the text of the answer.
+/// Sends a request to a folder, and returns the response's status and body.
 pub(crate) async fn ask(folder: &Folder, method: &str, path: &str, body: &str) -> (StatusCode, String) {
     ask_with(folder.handler(Arc::default()).unwrap(), method, path, &[], body).await
 }
@@ -181,7 +182,7 @@ async fn what_a_killed_agent_left_goes_with_the_next_listing_a_day_later() {
     }
 }
 
-/// A Mac's disk cannot hold both.
+/// Linux only: macOS file systems cannot hold both forms of a name.
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn either_spelling_finds_a_name_unless_the_disk_has_both() {

@@ -1,4 +1,4 @@
-//! A request of WebDAV, before and after the library that answers it.
+//! Serves WebDAV requests (RFC 4918) through dav-server, adding request validation and descriptive errors.
 
 use dav_server::{DavConfig, body::Body as DavBody, davpath::DavPath};
 use http_body_util::{BodyExt, Collected, Full, Limited};
@@ -11,9 +11,9 @@ use super::{
     copy_move::{Operation, Transfer},
 };
 
-/// Longest document, in bytes.
+/// Maximum size of an XML request body, in bytes.
 const DOCUMENT_MAX: usize = 64 << 10;
-/// Elements within each other.
+/// Maximum nesting depth of an XML request body.
 const DEPTH_MAX: usize = 32;
 
 pub(crate) async fn answer(Handler { dav, below }: &Handler, request: Request<Incoming>) -> Answer {
@@ -34,14 +34,14 @@ pub(crate) async fn answer(Handler { dav, below }: &Handler, request: Request<In
         Method::PUT if !request.headers().contains_key(header::CONTENT_RANGE) => {
             dav.handle_with(own, request).await
         }
-        // Somebody would see half a change.
+        // A partial update cannot be atomic.
         Method::PUT | Method::PATCH => {
             return refuse(
                 StatusCode::NOT_IMPLEMENTED,
                 "partial updates are not supported; upload the entire file",
             );
         }
-        // All others bring a document, if anything.
+        // For all other methods, the body is XML or empty.
         _ => {
             let (head, body) = request.into_parts();
             let Ok(text) = Limited::new(body, DOCUMENT_MAX).collect().await.map(Collected::to_bytes) else {
@@ -82,8 +82,8 @@ fn refuse(status: StatusCode, why: &str) -> Answer {
     answer
 }
 
-/// Whether a document of XML may define something of its own, which no program does here. UTF-16, where that is not found, is
-/// recognised by its zero bytes.
+/// Returns whether an XML document may contain a DOCTYPE, which would allow entity expansion attacks. Zero
+/// bytes count too, because they indicate UTF-16, which would evade the search.
 pub(crate) fn has_definitions(text: &[u8]) -> bool {
     const DOCTYPE: &[u8] = b"<!DOCTYPE";
     text.contains(&0) || text.windows(DOCTYPE.len()).any(|part| part == DOCTYPE)

@@ -1,4 +1,4 @@
-//! Locks as the library that reads WebDAV asks for them.
+//! Implements dav-server's lock system interface on top of the lock table.
 
 use std::time::{Duration, SystemTime};
 
@@ -38,7 +38,7 @@ impl DavLockSystem for Locks {
         let (dir, name) = (self.dir.clone(), path.as_rel_ospath().to_owned());
         let grant = move |table: &mut Table| match &lock.owner {
             Some(owner) if owner.len() > OWNER_MAX => Err(LockError::Owner),
-            // A lock on a name that is free makes a file.
+            // Locking an unmapped URL creates a file, which a lock on the parent directory forbids.
             _ if table.is_in_foreign_folder(&lock) && !dir.exists(name) => Err(LockError::Locked),
             _ => table.grant(lock),
         };
@@ -66,7 +66,8 @@ impl DavLockSystem for Locks {
         }))
     }
 
-    /// The library asks for each token in the header `If` whether it is true. Then it asks once whether the request may write.
+    /// dav-server calls this once for each token in the `If` header to evaluate the condition, and then once
+    /// to authorize the write.
     fn check(
         &self,
         path: &DavPath,
@@ -85,7 +86,7 @@ impl DavLockSystem for Locks {
                 let change = if is_deep { Change::Name } else { Change::Content };
                 self.allow(path.as_rel_ospath().to_owned(), change).await
             };
-            // Nobody reads which lock is in the way.
+            // dav-server does not use the conflicting lock, so a placeholder is enough.
             if is_good { Ok(()) } else { Err(told(&Lock::default(), &path)) }
         })
     }
@@ -102,7 +103,7 @@ impl DavLockSystem for Locks {
         let place = place(path.as_rel_ospath());
         let is_gone = move |lock: &Lock| lock.place.starts_with(&place);
         Box::pin(async move {
-            // A folder in which nobody locks gets no table.
+            // Do not create a lock table in a folder that has no locks.
             if !self.table().await.ok_or(())?.locks.iter().any(&is_gone) {
                 return Ok(());
             }
@@ -128,14 +129,14 @@ fn end_of(life: Option<Duration>) -> u64 {
     now_s() + life.map_or(LIFE_MAX_S, |life| life.as_secs().clamp(1, LIFE_MAX_S))
 }
 
-/// In the form of a UUID.
+/// Formats a lock token as an `opaquelocktoken` URI (RFC 4918, appendix C).
 fn token(random: u128) -> String {
     let digits = format!("{random:032x}");
     format!("opaquelocktoken:{}", [0..8, 8..12, 12..16, 16..20, 20..32].map(|part| &digits[part]).join("-"))
 }
 
 fn written(owner: &Element) -> Option<String> {
-    // The library has given it this prefix, which only the whole answer declares.
+    // dav-server gives the element the `D` prefix, but declares it only on the response's root.
     let mut owner = owner.clone();
     owner.namespaces.get_or_insert_with(xmltree::Namespace::empty).force_put("D", "DAV:");
     let mut text = Vec::new();

@@ -1,8 +1,8 @@
-//! The table of locks on the folder's disk.
+//! Stores the lock table on the folder's disk.
 //!
 //! ```text
-//! .warren-part-locks/table     replaced whole, so that readers need no turn
-//! .warren-part-locks/turn      held by the agent that changes the table; the system frees it when that agent dies
+//! .warren-part-locks/table   replaced atomically, so readers need no lock
+//! .warren-part-locks/turn    file lock held during an update; the OS releases it if the agent dies
 //! ```
 
 use std::{
@@ -39,21 +39,21 @@ pub(super) fn now_s() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 
-/// The locks that hold at this moment. Waits for the disk.
+/// Reads the table and drops expired locks. Blocks on disk I/O.
 pub(super) fn read(dir: &Dir) -> Result<Table, LockError> {
     let read = || {
         let mut text = Vec::new();
         dir.open(Path::new(LOCKS).join(TABLE))?.take(TABLE_BYTES_MAX as u64).read_to_end(&mut text)?;
         io::Result::Ok(text)
     };
-    // On a network share, reading fails when another machine replaces the file meanwhile.
+    // Retry once: on a network share, a read fails if another host replaces the file meanwhile.
     let text = match read() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Table::default()),
         text => text.or_else(|_| read())?,
     };
-    // A broken table would else keep all writers out for ever.
+    // Treat a corrupt table as empty, or it would block all writers forever.
     let mut table: Table = serde_json::from_slice(&text).unwrap_or_else(|error| {
-        // Each request reads the table.
+        // Rate-limit the warning, because every request reads the table.
         static TOLD_S: AtomicU64 = AtomicU64::new(0);
         if now_s().abs_diff(TOLD_S.load(Relaxed)) >= TELL_EVERY_S {
             TOLD_S.store(now_s(), Relaxed);
@@ -65,7 +65,7 @@ pub(super) fn read(dir: &Dir) -> Result<Table, LockError> {
     Ok(table)
 }
 
-/// Changes the table while no other agent does.
+/// Updates the table while holding the file lock that excludes other agents.
 pub(super) async fn change<T: Send + 'static>(
     dir: &Arc<Dir>,
     common: &Common,
@@ -91,7 +91,7 @@ pub(super) async fn change<T: Send + 'static>(
     .await
 }
 
-/// Does what waits for the disk.
+/// Runs disk I/O on the blocking thread pool, with a timeout.
 pub(super) async fn run<T: Send + 'static>(
     dir: &Arc<Dir>,
     work: impl FnOnce(&Arc<Dir>) -> Result<T, LockError> + Send + 'static,
@@ -101,12 +101,12 @@ pub(super) async fn run<T: Send + 'static>(
     done.map_err(|_| LockError::Late)?.map_err(io::Error::from)?
 }
 
-/// `None` while another agent has it.
+/// Takes the file lock for updates, or returns `None` if another agent holds it.
 fn take_turn(dir: &Dir) -> Result<Option<std::fs::File>, LockError> {
     dir.create_dir_all(LOCKS)?;
     let turn = dir.open_with(Path::new(LOCKS).join(TURN), OpenOptions::new().write(true).create(true))?;
     let turn = turn.into_std();
-    // Some disks have no locks.
+    // Proceed without the lock on file systems that do not support locking.
     Ok((!matches!(turn.try_lock(), Err(TryLockError::WouldBlock))).then_some(turn))
 }
 

@@ -1,10 +1,10 @@
-//! The locks of one folder, and whom they hold off. No disk and no clock.
+//! The lock table of one folder, and its conflict rules. Performs no I/O and does not read the clock.
 
 use serde::{Deserialize, Serialize};
 
 use super::LockError;
 
-/// The longest life of a lock that nobody refreshes, in seconds.
+/// Maximum time for which a lock lasts without a refresh, in seconds.
 pub(super) const LIFE_MAX_S: u64 = 600;
 pub(super) const LOCKS_MAX: usize = 1_000;
 
@@ -16,26 +16,26 @@ pub(super) struct Table {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Lock {
     pub(super) token: String,
-    /// The names from the folder down to the file.
+    /// The components of the locked path, relative to the folder.
     pub(super) place: Vec<String>,
-    /// The path as the caller wrote it.
+    /// The locked path as the client sent it.
     pub(super) url: String,
     pub(super) caller: String,
-    /// What the program says of its user, in XML.
+    /// The client's `owner` XML element.
     pub(super) owner: Option<String>,
     pub(super) is_shared: bool,
-    /// It holds for all below its place, too.
+    /// Whether the lock has `Depth: infinity`, and so covers all descendants.
     pub(super) is_deep: bool,
-    /// Seconds since the Unix epoch.
+    /// The expiry, in seconds since the Unix epoch.
     pub(super) until_s: u64,
 }
 
-/// What a request does at a place.
+/// The kind of write that a request makes to a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Change {
-    /// It changes content or properties.
+    /// Modifies the content or the properties.
     Content,
-    /// It makes or removes the name. That changes the folder above, and all below.
+    /// Creates or removes the entry, which also affects its parent and all its descendants.
     Name,
 }
 
@@ -46,7 +46,7 @@ impl Lock {
 }
 
 impl Table {
-    /// Also forgets what an agent wrote whose clock is far ahead.
+    /// Removes expired locks, and those written by an agent whose clock is far ahead.
     pub(super) fn expire(&mut self, now_s: u64) {
         self.locks.retain(|lock| (now_s + 1..=now_s + 2 * LIFE_MAX_S).contains(&lock.until_s));
     }
@@ -63,14 +63,15 @@ impl Table {
         Ok(())
     }
 
-    /// Whether the folder above `new` is locked, and only by other callers.
+    /// Returns whether the parent of `new` is locked, and only by other callers.
     pub(super) fn is_in_foreign_folder(&self, new: &Lock) -> bool {
         let Some((_, above)) = new.place.split_last() else { return false };
         let mut locks = self.locks.iter().filter(|lock| lock.covers(above)).peekable();
         locks.peek().is_some() && locks.all(|lock| lock.caller != new.caller)
     }
 
-    /// Takes a lock out. Everybody can read its token, so it counts for its own caller only.
+    /// Removes and returns a lock. Tokens are visible to everyone, so only the caller that created the lock
+    /// may use one.
     pub(super) fn take(&mut self, place: &[String], caller: &str, token: &str) -> Result<Lock, LockError> {
         let found = self.locks.iter().position(|lock| lock.token == token && lock.covers(place));
         match found.ok_or(LockError::Unknown)? {
@@ -79,7 +80,8 @@ impl Table {
         }
     }
 
-    /// Whether the caller holds a lock on each locked place that the change touches.
+    /// Returns whether the caller has submitted one of its own lock tokens for every locked path that the
+    /// change affects.
     pub(super) fn allows(&self, place: &[String], change: Change, caller: &str, tokens: &[String]) -> bool {
         let is_held = |lock: &&Lock| lock.caller == caller && tokens.contains(&lock.token);
         let held: Vec<_> = self.locks.iter().filter(is_held).collect();

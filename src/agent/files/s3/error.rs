@@ -1,4 +1,4 @@
-//! Errors as programs of S3 know them.
+//! S3 error responses, with the error codes that clients expect.
 
 use dav_server::fs::FsError;
 use hyper::StatusCode;
@@ -6,7 +6,7 @@ use thiserror::Error;
 
 use super::super::locks::LockError;
 
-/// Why a request fails. The first word is S3's own.
+/// An S3 error. `code` is a standard S3 error code, such as `NoSuchKey`.
 #[derive(Debug, Clone, Error)]
 #[error("{code}: {message}")]
 pub(super) struct Refused {

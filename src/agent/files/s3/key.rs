@@ -1,4 +1,4 @@
-//! Keys of S3 as paths below a folder.
+//! Maps S3 object keys to paths inside a folder.
 
 use std::path::PathBuf;
 
@@ -6,18 +6,19 @@ use hyper::StatusCode;
 
 use super::{super::is_hidden, error::Refused};
 
-/// Longest key, in bytes, as S3 has it.
+/// Maximum length of a key, in bytes, as in S3.
 pub(super) const KEY_BYTES_MAX: usize = 1024;
 
-/// Where a file is.
+/// The relative path that an object key refers to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Place {
     pub(super) path: PathBuf,
-    /// Programs make folders by keys that end with a slash.
+    /// Whether the key ends with a slash, which is how clients represent directories.
     pub(super) is_folder: bool,
 }
 
-/// Refuses keys that no path can have: S3 would take `a//b` and `../a` for names like others.
+/// Converts a key to a path. Rejects keys such as `a//b` and `../a`, which S3 allows but a file system cannot
+/// represent.
 pub(super) fn place(key: &str) -> Result<Place, Refused> {
     if key.len() > KEY_BYTES_MAX {
         let message = format!("object key is too long ({} bytes, maximum {KEY_BYTES_MAX})", key.len());

@@ -1,7 +1,7 @@
-//! Files in the order of S3: by the bytes of the whole key.
+//! Lists files in S3 order, which is the byte order of the full key.
 //!
-//! Programs compare two such lists line by line, and take a file in another place for a missing one. `dir-2/x` goes before
-//! `dir.txt`, and that before `dir/x`. So a folder's place among its neighbours is that of its name with a slash.
+//! Sync clients merge two sorted listings, and treat a misplaced key as missing. `dir-2/x` sorts before
+//! `dir.txt`, which sorts before `dir/x`. A directory is therefore sorted by its name with a trailing slash.
 
 use std::{collections::BinaryHeap, io, path::Path};
 
@@ -14,37 +14,38 @@ use super::{
     key::KEY_BYTES_MAX,
 };
 
-/// Names of one folder that are kept at once. A page's worth, as most may lead to a key.
+/// Maximum number of names from one directory that are held in memory at a time, which is about one page.
 const NAMES_AT_ONCE: usize = 1_000;
 
-/// Which part of the folder is listed.
+/// The parameters of a listing.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Asked {
     pub(super) prefix: String,
-    /// Only keys after this one.
+    /// Only keys greater than this are listed.
     pub(super) after: String,
-    /// What is in folders below the prefix is left out, and the folders stand for it.
+    /// Whether subdirectories are listed as common prefixes instead of being traversed (`delimiter=/`).
     pub(super) by_folder: bool,
     pub(super) max: usize,
-    /// What killed agents left is removed.
+    /// Whether to remove abandoned temporary files along the way.
     pub(super) may_clean: bool,
-    /// Cancelled when nobody waits for the list any more.
+    /// Canceled when the caller disconnects.
     pub(super) left: CancellationToken,
 }
 
-/// Some of the keys that were asked for.
+/// One page of a listing.
 #[derive(Debug, Default)]
 pub(super) struct Page {
-    /// In order. Folders have no details, and end with a slash.
+    /// The keys in order. Common prefixes end with a slash and have no metadata.
     pub(super) found: Vec<(String, Option<Found>)>,
-    /// There are more.
+    /// Whether more keys follow.
     pub(super) is_cut: bool,
 }
 
-/// Fails when something cannot be read. Programs remove their own copy of what a list leaves out.
+/// Lists one page. Fails if any entry is unreadable, because sync clients delete their copy of whatever a
+/// listing omits.
 pub(super) fn list(dir: &Dir, asked: &Asked) -> Result<Page, Refused> {
     let mut walk = Walk { asked, page: Page::default() };
-    // Nothing is above the folder of the prefix.
+    // Start at the deepest directory that the prefix names.
     let base = asked.prefix.rfind('/').map_or("", |end| &asked.prefix[..=end]);
     let is_path = |name: &str| !matches!(name, "" | "." | "..") && !is_hidden(name.as_bytes());
     let opened = match base {
@@ -62,7 +63,7 @@ pub(super) fn list(dir: &Dir, asked: &Asked) -> Result<Page, Refused> {
     Ok(walk.page)
 }
 
-/// `None` for what went, or became something else, while the list was made.
+/// Converts the error for an entry that was removed or replaced during the listing into `None`.
 fn unless_gone<T>(found: io::Result<T>, key: &str) -> Result<Option<T>, Refused> {
     match found {
         Ok(found) => Ok(Some(found)),
@@ -82,7 +83,7 @@ struct Walk<'a> {
 }
 
 impl Walk<'_> {
-    /// Adds what is in a folder. Says whether the page is full.
+    /// Adds a directory's keys to the page. Returns whether the page is full.
     fn visit(&mut self, dir: &Dir, base: &str) -> Result<bool, Refused> {
         let mut last = String::new();
         loop {
@@ -113,7 +114,8 @@ impl Walk<'_> {
         }
     }
 
-    /// The first names in a folder after `last` that can lead to a wanted key, folders with a slash. Each call reads the whole folder.
+    /// Returns the next sorted batch of names after `last` that can lead to a matching key. Directory names
+    /// end with a slash. Each call scans the whole directory.
     fn names(&self, dir: &Dir, base: &str, last: &str) -> Result<Vec<String>, Refused> {
         let mut first = BinaryHeap::new();
         for entry in unless_gone(dir.entries(), base)?.into_iter().flatten() {
@@ -121,7 +123,7 @@ impl Walk<'_> {
                 return Err(io::Error::from(io::ErrorKind::Interrupted).into());
             }
             let Some(entry) = unless_gone(entry, base)? else { continue };
-            // S3 has no other keys than text.
+            // S3 keys must be valid UTF-8.
             let Ok(mut name) = entry.file_name().into_string() else { continue };
             if name.starts_with(PART) {
                 if self.asked.may_clean {
@@ -129,7 +131,7 @@ impl Walk<'_> {
                 }
                 continue;
             }
-            // Links are left out, as in all lists.
+            // Symbolic links are omitted, as in WebDAV listings.
             match unless_gone(entry.file_type(), &format!("{base}{name}"))? {
                 Some(kind) if kind.is_dir() => name.push('/'),
                 Some(kind) if kind.is_file() => {}
@@ -175,7 +177,7 @@ mod tests {
         (folder, dir)
     }
 
-    /// All keys, in pages of `max`.
+    /// Collects all keys, using pages of `max` entries.
     fn keys(dir: &Dir, asked: &Asked, max: usize) -> Vec<String> {
         let (mut keys, mut asked) = (Vec::new(), Asked { max, ..asked.clone() });
         loop {
@@ -270,7 +272,7 @@ mod tests {
         let closed = folder.path().join("closed");
         fs::set_permissions(&closed, fs::Permissions::from_mode(0o0)).unwrap();
         let listed = list(&dir, &Asked { max: 9, ..Asked::default() });
-        // Root may read it all the same.
+        // Root can read the directory regardless of its mode.
         let is_closed = fs::read_dir(&closed).is_err();
         fs::set_permissions(&closed, fs::Permissions::from_mode(0o700)).unwrap();
         assert_eq!(listed.err().map(|refused| refused.code), is_closed.then_some("AccessDenied"));

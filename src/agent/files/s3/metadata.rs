@@ -1,5 +1,7 @@
-//! What programs say of a file when they upload it, such as its type and their own time. It is kept beside the content, in an
-//! extended attribute, and counts until somebody changes the file in another way.
+//! S3 object metadata, such as `Content-Type` and `x-amz-meta-*` headers.
+//!
+//! It is stored in an extended attribute of the file, and is ignored once the file has been modified outside
+//! S3.
 
 use std::{collections::BTreeMap, io, path::Path};
 
@@ -26,10 +28,11 @@ const KEPT: [HeaderName; 6] = [
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct About {
-    /// Of the content that this belongs to.
+    /// The ETag of the content that this metadata describes.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     etag: String,
-    /// The upload in parts that the file comes from, for programs that ask for its end again.
+    /// The ID of the multipart upload that created the file, which makes `CompleteMultipartUpload`
+    /// idempotent.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(super) upload: String,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -41,7 +44,7 @@ impl About {
         let is_kept = |name: &HeaderName| KEPT.contains(name) || name.as_str().starts_with(META);
         let kept = headers.iter().filter(|(name, _)| is_kept(name)).filter_map(|(name, value)| {
             let value = String::from_utf8_lossy(value.as_bytes());
-            // It speaks of the request alone.
+            // `aws-chunked` describes the request's framing, not the object.
             let parts = value.split(',').map(str::trim).filter(|part| *part != "aws-chunked");
             let value = if name == header::CONTENT_ENCODING {
                 parts.collect::<Vec<_>>().join(",")
@@ -53,7 +56,7 @@ impl About {
         Self { headers: kept.collect(), ..Self::default() }
     }
 
-    /// What counts for the file as it is.
+    /// Reads a file's metadata. Returns the default if there is none or it is stale.
     pub(super) fn read(dir: &Dir, path: &Path) -> Self {
         let text = attribute::get(dir, path, NAME).unwrap_or_default();
         let about: Self = serde_json::from_slice(&text).unwrap_or_default();
@@ -61,7 +64,7 @@ impl About {
         if is_current { about } else { Self::default() }
     }
 
-    /// Disks without such attributes keep nothing.
+    /// Stores the metadata. It is silently dropped on file systems without extended attributes.
     pub(super) fn write(mut self, dir: &Dir, path: &Path) -> io::Result<()> {
         if self != Self::default() {
             self.etag = etag_of(&look(dir, path)?);
@@ -81,7 +84,7 @@ impl About {
     }
 }
 
-/// The same as WebDAV tells, in quotes.
+/// Returns a file's quoted ETag, which is the same as in WebDAV.
 pub(super) fn etag_of(found: &Metadata) -> String {
     quoted(&Found::of(found))
 }

@@ -1,11 +1,12 @@
-//! Files that come in parts.
+//! S3 multipart uploads.
 //!
 //! ```text
-//! .warren-part-s3-ID/about          the key, and what its program says of the file
-//! .warren-part-s3-ID/00002-TAG      a part that is whole
-//! .warren-part-s3-ID/lock           held by the agent that puts them together
+//! .warren-part-s3-ID/about       the object's key and metadata
+//! .warren-part-s3-ID/00002-TAG   a completed part
+//! .warren-part-s3-ID/lock        locked by the agent that assembles the parts
 //! ```
-//! All is on the folder's disk, so the parts may come by several agents. Like all hidden files it is removed a day later.
+//! All state is on the folder's disk, so parts can arrive through different agents. Like other temporary
+//! files, an abandoned upload is removed after a day.
 
 use std::{
     fs::TryLockError,
@@ -40,17 +41,17 @@ const UPLOAD: &str = "s3-";
 const ABOUT: &str = "about";
 const LOCK: &str = "lock";
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// As S3 has it.
+/// Maximum number of parts, as in S3.
 const PARTS_MAX: u32 = 10_000;
 
-/// What the parts will be.
+/// The object that an upload will create.
 #[derive(Debug, Serialize, Deserialize)]
 struct Upload {
     key: String,
     about: About,
 }
 
-/// The folder of an upload.
+/// Returns the directory of the upload with this ID.
 fn folder_of(id: &str) -> Result<PathBuf, Refused> {
     let is_id = id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
     if is_id { Ok(format!("{PART}{UPLOAD}{id}").into()) } else { Err(Refused::no_upload()) }
@@ -91,7 +92,8 @@ pub(super) async fn begin(below: &Below, asked: &Asked) -> Answered {
     Ok(document(told.field("Key", &asked.key).field("UploadId", id).end()))
 }
 
-/// Begins a part. Its tag is a part of its name, so that nobody finishes the upload with another one.
+/// Creates the temporary file for a part. The part's ETag is included in its file name, so an upload cannot
+/// be completed with a different version of the part.
 async fn begin_part(
     below: &Below,
     asked: &Asked,
@@ -150,7 +152,7 @@ pub(super) async fn copy_part(below: &Below, asked: &Asked, id: &str) -> Answere
     patiently(below, copied).await
 }
 
-/// Puts the parts together, and gives the file its name.
+/// Serves `CompleteMultipartUpload`: concatenates the parts and renames the result into place.
 pub(super) async fn finish(below: &Below, asked: Asked, id: String, content: Content) -> Answered {
     asked.knows(&["uploadId"])?;
     if !below.write {
@@ -177,7 +179,7 @@ pub(super) async fn finish(below: &Below, asked: Asked, id: String, content: Con
     let joined = async move {
         let below = folder;
         let tag = match join(&below, &asked.key, &id, parts, conditions).await {
-            // A program that lost the answer asks again.
+            // A client that lost the response retries, by which time the parts are gone.
             Err(refused) if matches!(refused.code, "NoSuchUpload" | "InvalidPart" | "NoSuchKey") => {
                 finished(&below, &asked.key, &id).await?.ok_or(refused)?
             }
@@ -190,7 +192,8 @@ pub(super) async fn finish(below: &Below, asked: Asked, id: String, content: Con
     patiently(below, joined).await
 }
 
-/// Waits until nobody else puts the upload together, at whichever agent: a program that hears nothing asks again.
+/// Waits until no agent is assembling this upload, and locks it. A client that times out may retry
+/// concurrently.
 async fn alone(dir: &Arc<Dir>, folder: &Path) -> Result<std::fs::File, Refused> {
     let (dir, path) = (dir.clone(), folder.join(LOCK));
     let open = move || match dir.open_with(path, OpenOptions::new().write(true).create(true)) {
@@ -198,7 +201,7 @@ async fn alone(dir: &Arc<Dir>, folder: &Path) -> Result<std::fs::File, Refused> 
         opened => Ok(opened?.into_std()),
     };
     let lock = run(open).await?;
-    // Some disks have no locks.
+    // Proceed without the lock on file systems that do not support locking.
     while matches!(lock.try_lock(), Err(TryLockError::WouldBlock)) {
         sleep(LOOK_EVERY).await;
     }
@@ -233,12 +236,12 @@ async fn join(
                 }
                 _ => error.into(),
             })?;
-            // Within the kernel, where disks can share the bytes.
+            // This copies within the kernel, and shares extents if the file system supports it.
             io::copy(&mut from.into_std(), &mut file)?;
         }
         file.sync_all()?;
         let found = objects::name(&below, part, about, &conditions)?;
-        // Windows removes no open file.
+        // Windows cannot remove an open file.
         drop(alone);
         remove(&dir, &folder);
         Ok(quoted(&found))
@@ -246,7 +249,7 @@ async fn join(
     .await
 }
 
-/// The tag of the file that an upload has become.
+/// Returns the object's ETag if upload `id` has already been completed.
 async fn finished(below: &Below, key: &str, id: &str) -> Result<Option<String>, Refused> {
     let id = id.to_owned();
     let read = move |dir: &Dir, path: &Path| {
@@ -270,7 +273,8 @@ pub(super) async fn give_up(below: &Below, asked: &Asked, id: &str) -> Answered 
     .await
 }
 
-/// A part may arrive at this moment. What is left of it goes a day later.
+/// Removes an upload's directory. This can fail if a part is still arriving, in which case the rest expires
+/// after a day.
 fn remove(dir: &Arc<Dir>, folder: &Path) {
     if let Err(error) = dir.remove_dir_all(folder) {
         tracing::debug!(%error, "failed to remove the parts of a multipart upload; they will be left to expire");
@@ -291,7 +295,7 @@ pub(super) async fn parts(below: &Below, asked: &Asked, id: &str) -> Answered {
                 continue;
             };
             let Ok(found) = entry.metadata() else { continue };
-            // Of a part that came twice, the last one.
+            // If a part was uploaded twice, list the newer one.
             let is_older = |(_, other): &(String, Metadata)| other.modified().ok() > found.modified().ok();
             if !parts.get(&number).is_some_and(is_older) {
                 parts.insert(number, (tag.to_owned(), found));
@@ -321,7 +325,7 @@ pub(super) async fn parts(below: &Below, asked: &Asked, id: &str) -> Answered {
     Ok(document(told.end()))
 }
 
-/// Uploads that nobody has finished yet.
+/// Serves `ListMultipartUploads`.
 pub(super) async fn list(below: &Below, asked: &Asked) -> Answered {
     asked.knows(&[
         "uploads",
@@ -343,7 +347,7 @@ pub(super) async fn list(below: &Below, asked: &Asked) -> Answered {
             };
             let Ok(text) = dir.read(Path::new(&name).join(ABOUT)) else { continue };
             let Ok(upload) = serde_json::from_slice::<Upload>(&text) else { continue };
-            // It may end at this moment.
+            // The upload may have just been completed or aborted.
             let Ok(begun) = look(dir, &Path::new(&name).join(ABOUT)) else { continue };
             if upload.key.starts_with(&prefix) {
                 uploads.push((upload.key, id.to_owned(), Found::of(&begun).modified));

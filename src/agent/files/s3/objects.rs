@@ -1,4 +1,4 @@
-//! One file: read, written, copied, deleted.
+//! S3 operations on single objects: get, put, copy and delete.
 
 use std::{io, path::Path};
 
@@ -26,7 +26,7 @@ use super::{
     xml::{self, Document},
 };
 
-/// What a program asks of a file in its headers, and `WebDAV` answers in the same way.
+/// Range and conditional headers, which are passed to the WebDAV handler because their meaning is the same.
 const ASKS: [HeaderName; 6] = [
     header::RANGE,
     header::IF_RANGE,
@@ -35,7 +35,7 @@ const ASKS: [HeaderName; 6] = [
     header::IF_MODIFIED_SINCE,
     header::IF_UNMODIFIED_SINCE,
 ];
-/// What the address may say of the answer's headers.
+/// Query parameters that override response headers.
 const OVERRIDES: [(&str, HeaderName); 6] = [
     ("response-content-type", header::CONTENT_TYPE),
     ("response-content-disposition", header::CONTENT_DISPOSITION),
@@ -44,7 +44,7 @@ const OVERRIDES: [(&str, HeaderName); 6] = [
     ("response-cache-control", header::CACHE_CONTROL),
     ("response-expires", header::EXPIRES),
 ];
-/// Files in one request for their end.
+/// Maximum number of keys in one `DeleteObjects` request.
 const DELETED_MAX: usize = 1_000;
 
 pub(super) async fn get(folder: &Handler, asked: &Asked) -> Answered {
@@ -62,7 +62,7 @@ pub(super) async fn get(folder: &Handler, asked: &Asked) -> Answered {
             .insert(header::CONTENT_TYPE, HeaderValue::from_static("application/x-directory"));
         return Ok(answer);
     }
-    // Without this, the whole file would come.
+    // The WebDAV handler would answer an unsatisfiable range with the whole file.
     let range = asked.header("range").and_then(|range| range.strip_prefix("bytes=")).unwrap_or_default();
     let begin = range.split_once('-').and_then(|(begin, _)| begin.parse::<u64>().ok());
     if begin.is_some_and(|begin| begin >= found.length) || range == "-0" {
@@ -94,7 +94,7 @@ pub(super) async fn get(folder: &Handler, asked: &Asked) -> Answered {
     Ok(answer.map(BodyExt::boxed_unsync))
 }
 
-/// Under which conditions a file may take the place of another one.
+/// The preconditions of a conditional write.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Conditions {
     is_new: bool,
@@ -112,7 +112,8 @@ impl Conditions {
         Ok(Self { is_new, replaces: text(header::IF_MATCH).map(str::to_owned) })
     }
 
-    /// Whether they hold at this moment.
+    /// Evaluates `If-Match` and `If-None-Match` (RFC 9110, section 13.1). Fails with `NoSuchKey` or
+    /// `PreconditionFailed`.
     pub(super) fn hold(&self, dir: &Dir, path: &Path) -> Result<(), Refused> {
         let found = look(dir, path).ok();
         let is_right = |tag: &str| {
@@ -128,7 +129,8 @@ impl Conditions {
     }
 }
 
-/// Gives a file that is whole on the disk its name. Returns what it is then.
+/// Renames a fully written file into place, if its preconditions and locks still allow it. Returns its new
+/// metadata.
 pub(super) fn name(
     below: &Below,
     part: Part,
@@ -148,7 +150,7 @@ pub(super) fn name(
     Ok(found)
 }
 
-/// Begins a file, and makes the folders of its key.
+/// Creates the temporary file for an upload, and any missing parent directories.
 pub(super) async fn begin(
     below: &Below,
     key: &str,
@@ -188,7 +190,7 @@ pub(super) async fn begin(
     begun.await?
 }
 
-/// Writes what comes, down to the disk. Returns the checksums for the answer.
+/// Writes the request body to `file` and syncs it. Returns the checksum headers for the response.
 pub(super) async fn fill(
     below: &Below,
     file: std::fs::File,
@@ -200,7 +202,7 @@ pub(super) async fn fill(
         file.write_all(&bytes).await?;
     }
     let sums = content.finish()?;
-    // The outcome of the last write is known only after this.
+    // Tokio reports an error from the last write only on flush.
     file.flush().await?;
     file.sync_all().await?;
     Ok(sums)
@@ -235,13 +237,13 @@ pub(super) async fn put(below: &Below, asked: &Asked, content: Content) -> Answe
     Ok(answer)
 }
 
-/// Refuses what a lock of WebDAV holds off.
+/// Fails if a WebDAV lock prevents the change.
 async fn admit(below: &Below, path: &Path, change: Change) -> Result<(), Refused> {
     let (locks, path) = (below.locks.clone(), path.to_owned());
     run(move || Ok(locks.admit(&path, change)?)).await
 }
 
-/// The file that a copy is made of.
+/// Parses the `x-amz-copy-source` header.
 pub(super) fn source(asked: &Asked) -> Result<Place, Refused> {
     let named = asked.header("x-amz-copy-source").unwrap_or_default();
     let (named, version) = named.split_once("?versionId=").unwrap_or((named, "null"));
@@ -256,7 +258,7 @@ pub(super) fn source(asked: &Asked) -> Result<Place, Refused> {
     }
 }
 
-/// Opens the source, if it is as the program wants it.
+/// Opens the source of a copy, after checking its preconditions.
 pub(super) fn open(dir: &Dir, path: &Path, headers: &HeaderMap) -> Result<std::fs::File, Refused> {
     const CONDITIONS: &str = "x-amz-copy-source-if-";
     for (name, value) in headers.iter().filter(|(name, _)| name.as_str().starts_with(CONDITIONS)) {
@@ -266,7 +268,7 @@ pub(super) fn open(dir: &Dir, path: &Path, headers: &HeaderMap) -> Result<std::f
         let replaces = value.to_str().ok().map(str::to_owned);
         Conditions { is_new: false, replaces }.hold(dir, path)?;
     }
-    // A pipe would hold its reader for ever.
+    // Check the file type first: opening a pipe would block forever.
     if look(dir, path)?.is_dir() {
         return Err(Refused::no_key());
     }
@@ -294,7 +296,7 @@ pub(super) async fn copy(below: &Below, asked: &Asked) -> Answered {
     patiently(below, copied).await
 }
 
-/// What is not there counts as deleted. A folder stays while something is in it.
+/// Deletes an object. As in S3, deleting a missing key succeeds. A non-empty directory is left in place.
 pub(super) async fn delete(below: &Below, key: &str) -> Result<(), Refused> {
     if !below.write {
         return Err(Refused::read_only());

@@ -1,4 +1,5 @@
-//! What a program uploads, with the checksums that it sends along.
+//! Reads S3 request bodies: decodes `aws-chunked` framing, and verifies the checksums in headers and
+//! trailers.
 
 use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256, SHA256_OUTPUT_LEN};
 use base64::{Engine, prelude::BASE64_STANDARD};
@@ -21,13 +22,13 @@ static CRC64NVME: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_NVME)
 
 const CHECKSUM: &str = "x-amz-checksum-";
 
-/// The body of an upload. What comes out is the content alone.
+/// A request body that yields the decoded content.
 pub(super) struct Content {
     body: Incoming,
     read: BytesMut,
     chunks: Option<Chunks>,
     sums: Vec<Sum>,
-    /// As it was announced.
+    /// The length declared in `x-amz-decoded-content-length`.
     length: Option<u64>,
     taken: u64,
 }
@@ -35,7 +36,7 @@ pub(super) struct Content {
 struct Sum {
     name: HeaderName,
     running: Running,
-    /// In base64. `None` until the end of the body brings it.
+    /// The expected value in base64, or `None` if it will arrive in a trailer.
     expected: Option<String>,
 }
 
@@ -55,7 +56,7 @@ impl Content {
         Self { body, read: BytesMut::new(), chunks, sums, length, taken: 0 }
     }
 
-    /// The next bytes, `None` after the last ones.
+    /// Returns the next piece of content, or `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Refused> {
         loop {
             if let Some(chunks) = &mut self.chunks {
@@ -83,7 +84,7 @@ impl Content {
         bytes
     }
 
-    /// Compares what came with what was announced. Returns the checksums for the answer.
+    /// Verifies the content's length and checksums. Returns the checksum headers for the response.
     pub(super) fn finish(mut self) -> Result<HeaderMap, Refused> {
         let is_whole = self.chunks.as_ref().is_none_or(Chunks::is_whole);
         if !is_whole || self.length.is_some_and(|length| length != self.taken) {
@@ -110,7 +111,7 @@ impl Content {
         Ok(told)
     }
 
-    /// Reads a short document whole.
+    /// Reads and verifies a body of at most `max_len` bytes.
     pub(super) async fn whole(mut self, length_max: usize) -> Result<Vec<u8>, Refused> {
         let mut whole = Vec::new();
         while let Some(bytes) = self.next().await? {
@@ -125,12 +126,12 @@ impl Content {
     }
 }
 
-/// The checksums of the body, each once, and whether it comes in marked pieces.
+/// Returns the distinct checksums that the headers declare, and whether the body is `aws-chunked`.
 fn announced(headers: &HeaderMap) -> (Vec<Sum>, bool) {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).map(str::trim);
     let mut sums: Vec<Sum> = Vec::new();
     let mut expect = |name: &str, expected: Option<String>| {
-        // Each one costs time for each byte.
+        // Skip duplicates, because every checksum adds work for each byte.
         if sums.iter().any(|sum| sum.name == name) {
             return;
         }
@@ -185,7 +186,7 @@ impl Running {
     }
 }
 
-/// In base64, as the other checksums are. `None` for bodies that are not signed as a whole.
+/// Converts a hex SHA-256 digest to base64. Returns `None` for other values, such as `UNSIGNED-PAYLOAD`.
 fn sha256(digits: &str) -> Option<String> {
     let bytes = hex::decode(digits).ok().filter(|bytes| bytes.len() == SHA256_OUTPUT_LEN)?;
     Some(BASE64_STANDARD.encode(bytes))
@@ -203,7 +204,7 @@ mod tests {
             running.update(b"56789");
             running.finish()
         };
-        // The catalogues' check values of "123456789".
+        // The standard CRC check values for "123456789".
         assert_eq!(sum("x-amz-checksum-crc32"), BASE64_STANDARD.encode(0xcbf4_3926_u32.to_be_bytes()));
         assert_eq!(sum("x-amz-checksum-crc32c"), BASE64_STANDARD.encode(0xe306_9283_u32.to_be_bytes()));
         assert_eq!(

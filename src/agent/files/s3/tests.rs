@@ -1,4 +1,4 @@
-//! Whole requests, as the gateway hands them over.
+//! Tests that send complete S3 requests in the form in which the gateway forwards them.
 
 use std::{fs, sync::Arc};
 

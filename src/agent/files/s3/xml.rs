@@ -1,4 +1,4 @@
-//! The XML that S3's programs send and read.
+//! Writes and parses the XML documents of the S3 API.
 
 use std::{collections::BTreeMap, time::SystemTime};
 
@@ -8,14 +8,14 @@ use xml::reader::{EventReader, XmlEvent};
 
 use super::{super::webdav::has_definitions, error::Refused, request_body::Content, run};
 
-/// Longest document that is read, in bytes.
+/// Maximum size of a request document, in bytes.
 const LENGTH_MAX: usize = 4 << 20;
-/// No program needs more elements within each other.
+/// Maximum nesting depth of a request document.
 const DEPTH_MAX: usize = 8;
 pub(super) const DECLARATION: &str = "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n";
 const SPACE: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
 
-/// A document that is being written, without its declaration.
+/// Builds a response document, without the XML declaration.
 #[derive(Debug)]
 pub(super) struct Document {
     text: String,
@@ -47,7 +47,8 @@ impl Document {
     }
 }
 
-/// S3 has whole seconds. The next one, since a file would else be older than the one that it was made from.
+/// Rounds up to whole seconds, the resolution of S3. Rounding down would make a file appear older than its
+/// source.
 pub(super) fn seconds(time: Option<SystemTime>) -> SystemTime {
     let since = time.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok()).unwrap_or_default();
     let whole = since.as_secs() + u64::from(since.subsec_nanos() > 0);
@@ -59,9 +60,11 @@ pub(super) fn time(time: Option<SystemTime>) -> String {
     time.strftime("%Y-%m-%dT%H:%M:%S.000Z").to_string()
 }
 
+/// The text of an element's children, by name.
 pub(super) type Record = BTreeMap<String, String>;
 
-/// The elements called `name` of the document that a program sends, each with the texts in it; and the texts beside them.
+/// Reads and parses a request document. Returns a record for each child of the root that is called `name`,
+/// and one for the root's own children.
 pub(super) async fn read(content: Content, name: &'static str) -> Result<(Vec<Record>, Record), Refused> {
     let text = content.whole(LENGTH_MAX).await?;
     run(move || parse(&text, name)).await
