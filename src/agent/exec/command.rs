@@ -1,7 +1,7 @@
-//! Programs that a site offers to callers, with what callers may say to them.
+//! Command definitions, and the substitution of callers' values into their arguments.
 //!
-//! Only the agent's own file says what is run. A caller gives values for named parameters. Each value must match its pattern,
-//! and becomes a part of one argument: no shell reads it.
+//! Each value must match its parameter's pattern, and becomes part of exactly one argument. No shell is
+//! involved.
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
@@ -9,41 +9,42 @@ use regex_lite::Regex;
 use serde_json::{Map, Value, json};
 use thiserror::Error;
 
-/// The path of the tools for AI agents. No command can have this name.
+/// The URL path of the MCP endpoint. It is reserved, so no command can have this name.
 pub const MCP: &str = "mcp";
-/// The longest value of a parameter, in bytes.
+/// Maximum length of a parameter value, in bytes.
 const VALUE_MAX: usize = 32 << 10;
 
-/// A program, as the agent's file has it.
+/// A command defined in the agent's config file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Command {
-    /// The program and its arguments. `{table}` stands for the parameter `table`.
+    /// The executable and its arguments. `{table}` is a placeholder for the parameter `table`.
     run: Vec<String>,
-    /// What it does, for people and for AI agents.
+    /// A description for users and MCP clients.
     pub about: String,
-    /// By name, with the pattern of the whole value.
+    /// The regular expression that each parameter's entire value must match, by parameter name.
     parameters: BTreeMap<String, String>,
-    /// It stays, and reads its calls.
+    /// Whether the process keeps running and reads calls from stdin.
     stays: bool,
     pub limits: Limits,
 }
 
-/// What a program may take.
+/// The limits and execution environment of a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
-    /// It is ended after this time, with all that it has started. Default 90 s.
+    /// After this time, the command's process group is killed. Default: 90 s.
     pub within: Duration,
-    /// How often one agent runs it at the same time. Default 10.
+    /// Maximum number of concurrent calls on one agent. Default: 10.
     pub at_once: usize,
-    /// Where it runs. Default: the root of all folders.
+    /// The working directory. Default: `/`.
     pub folder: PathBuf,
-    /// It is ended when its output and its errors have more bytes together. Default: none.
+    /// Maximum combined size of stdout and stderr in bytes, above which the command is killed. Default:
+    /// unlimited.
     pub max_output: Option<u64>,
-    /// As whom it runs. Default: the agent's user.
+    /// The user to run as. Default: the agent's user.
     pub user: Option<User>,
 }
 
-/// A user of the agent's machine.
+/// A Unix user account on the agent's host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct User {
     pub name: String,
@@ -64,7 +65,7 @@ impl Default for Limits {
     }
 }
 
-/// Why the agent's file does not describe a command.
+/// A command's definition is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum CommandError {
     #[error(
@@ -87,7 +88,7 @@ pub enum CommandError {
     Pattern { name: String, why: String },
 }
 
-/// Why a caller's values are not taken.
+/// A caller's parameter values are invalid.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub(crate) enum ValueError {
     #[error("expected a JSON object with {0}")]
@@ -103,6 +104,12 @@ pub(crate) enum ValueError {
 }
 
 impl Command {
+    /// Validates a command definition, and creates the command with default limits.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the executable's path is not absolute, a pattern is invalid, or the placeholders do not match
+    /// the parameters.
     pub fn new(
         run: Vec<String>,
         about: String,
@@ -139,31 +146,33 @@ impl Command {
         Ok(Self { run, about, parameters, stays, limits: Limits::default() })
     }
 
-    /// The program and its arguments, as the file has them.
+    /// Returns the executable and its arguments, with placeholders intact.
     pub fn run(&self) -> &[String] {
         &self.run
     }
 
-    /// By name, with their patterns.
+    /// Returns each parameter's pattern, by name.
     pub fn parameters(&self) -> &BTreeMap<String, String> {
         &self.parameters
     }
 
-    /// Whether the program stays, and reads one call after the other.
+    /// Returns whether the process keeps running between calls.
     pub fn stays(&self) -> bool {
         self.stays
     }
 
+    /// Returns the absolute path of the executable.
     pub fn program(&self) -> &str {
         &self.run[0]
     }
 
     /// Substitutes the caller's values into the program's arguments.
     ///
-    /// Every argument keeps its position. An argument that becomes empty is passed as an empty string, or omitted if no
-    /// other argument follows it.
+    /// Every argument keeps its position. An argument that becomes empty is passed as an empty string, or
+    /// omitted if no other argument follows it.
     ///
     /// # Errors
+    ///
     /// Fails if a value is missing, unknown, does not match its pattern or would be parsed as an option.
     pub(crate) fn arguments(&self, values: &Value) -> Result<Vec<String>, ValueError> {
         let checked = self.check(values)?;
@@ -183,7 +192,8 @@ impl Command {
         Ok(arguments)
     }
 
-    /// The caller's values by their names. One that may be empty and is left out is empty.
+    /// Validates the caller's values and returns them by name. An omitted parameter is empty if its pattern
+    /// allows that.
     pub(crate) fn check(&self, values: &Value) -> Result<BTreeMap<&str, String>, ValueError> {
         let none = Map::new();
         let values = match values {
@@ -201,7 +211,7 @@ impl Command {
         Ok(checked)
     }
 
-    /// The parameters as a JSON schema.
+    /// Returns the JSON Schema of the parameters.
     pub(crate) fn schema(&self) -> Value {
         let property = |(name, pattern): (&String, &String)| {
             (name.clone(), json!({ "type": "string", "pattern": format!("^(?:{pattern})$") }))
@@ -222,7 +232,7 @@ impl Command {
     }
 }
 
-/// Numbers and truth values are taken as JSON writes them.
+/// Validates one value. Values other than strings are converted to their JSON text.
 fn check(name: &str, pattern: &str, value: Option<&Value>) -> Result<String, ValueError> {
     let value = match value {
         None | Some(Value::Null) if matches(pattern, "") => return Ok(String::new()),
@@ -230,14 +240,14 @@ fn check(name: &str, pattern: &str, value: Option<&Value>) -> Result<String, Val
         Some(Value::String(text)) => text.clone(),
         Some(other) => other.to_string(),
     };
-    // No argument can hold a zero.
+    // An argument cannot contain a NUL byte.
     let is_good = value.len() <= VALUE_MAX && !value.contains('\0') && matches(pattern, &value);
     let mismatch = || ValueError::Mismatch { name: name.to_owned(), pattern: pattern.to_owned() };
     if is_good { Ok(value) } else { Err(mismatch()) }
 }
 
 fn whole(pattern: &str) -> Result<Regex, regex_lite::Error> {
-    // Alone first: a bracket too many would end the group.
+    // Compile the pattern alone first: an unbalanced parenthesis could escape the anchored group.
     Regex::new(pattern)?;
     Regex::new(&format!(r"\A(?:{pattern})\z"))
 }
@@ -250,12 +260,12 @@ fn placeholder(name: &str) -> String {
     format!("{{{name}}}")
 }
 
-/// The names in braces.
+/// Returns the names of the placeholders in `argument`.
 fn named(argument: &str) -> impl Iterator<Item = &str> {
     argument.split('{').skip(1).filter_map(|rest| rest.split_once('}')).map(|(name, _)| name)
 }
 
-/// Puts the values in, and looks at none of them for further names.
+/// Replaces the placeholders in `argument`. Substituted values are not scanned for further placeholders.
 fn fill(argument: &str, values: &BTreeMap<&str, String>) -> String {
     let mut filled = String::new();
     let mut rest = argument;

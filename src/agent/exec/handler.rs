@@ -1,4 +1,5 @@
-//! Requests to a set of commands, and their answers in JSON.
+//! The HTTP API of a command set: `GET /` lists the commands, `POST /NAME` runs one, and `POST /mcp` serves
+//! MCP.
 
 use std::{convert::Infallible, time::Instant};
 
@@ -22,27 +23,27 @@ use crate::{
     worker::Failure,
 };
 
-/// Longest request, in bytes.
+/// Maximum size of a request body, in bytes.
 const REQUEST_MAX: usize = 256 << 10;
-/// Bytes that are kept of a program's output, and of its errors.
+/// Maximum number of bytes buffered from each of stdout and stderr. The rest is discarded.
 const OUTPUT_MAX: usize = 1 << 20;
 
-/// Media type of a program's output while it runs: one JSON object for each line.
+/// The media type of streamed output, with one JSON object per line.
 const LINES: &str = "application/x-ndjson";
 const NOT_RUN: &str = "not run";
 
 pub(crate) type Answer = Response<UnsyncBoxBody<Bytes, Infallible>>;
 
-/// Why a program has no result.
+/// The reason why a call produced no result.
 enum Refused {
     Values(String),
-    /// A program that stays has no result for this call.
+    /// A persistent command failed to produce a result.
     Failed(Failure),
     Busy(usize),
     Start(String),
 }
 
-/// What a program said.
+/// The buffered output and exit status of a finished command.
 struct Done {
     end: End,
     output: Said,
@@ -147,7 +148,7 @@ async fn by_mcp(
     with(ran, tell(StatusCode::OK, &call.answer(&text, is_error)))
 }
 
-/// For the record of a call of a program that stays. Its own words are no part of that.
+/// Returns the access log header for a call to a persistent command. It never includes the command's output.
 fn answered(name: &Name, asked: &Result<Value, Refused>) -> HeaderMap {
     match asked {
         Ok(_) => ran(name, "succeeded"),
@@ -202,7 +203,7 @@ fn begin(
     Ok(Running { name: name.clone(), events, begun })
 }
 
-/// Has a program that stays answer a call.
+/// Sends a call to a persistent command, and waits for its result.
 async fn ask(
     executor: &Executor,
     set: &Name,
@@ -265,7 +266,7 @@ impl Done {
         tell(status, &told)
     }
 
-    /// For an AI agent.
+    /// Formats the result as the text of an MCP tool response.
     fn in_words(&self) -> String {
         let mut text = self.output.text();
         let errors = self.errors.text();
@@ -309,7 +310,7 @@ fn refuse(status: StatusCode, why: &str) -> Answer {
     tell(status, &json!({ "error": why }))
 }
 
-/// Nothing is written for null.
+/// Creates a JSON response. `null` produces an empty body.
 fn tell(status: StatusCode, answer: &Value) -> Answer {
     let text = if answer.is_null() { String::new() } else { format!("{answer}\n") };
     let mut response = Response::new(Full::from(text).boxed_unsync());

@@ -1,7 +1,7 @@
-//! Commands as tools for AI agents, by the Model Context Protocol over HTTP.
+//! Exposes commands as tools through the Model Context Protocol (Streamable HTTP transport, JSON-RPC 2.0).
 //!
-//! Each call is one request with a JSON answer. No session is kept, so that any member can answer. Clients of older versions
-//! begin with `initialize`, those of 2026-07-28 with `server/discover`.
+//! Each call is one request with a JSON response. The server keeps no sessions, so any agent can respond.
+//! Clients start with `initialize`, or with `server/discover` from protocol version 2026-07-28.
 
 use std::collections::BTreeMap;
 
@@ -10,25 +10,25 @@ use warren_core::id::Name;
 
 use crate::command::Command;
 
-/// The newest version in which a client begins with `initialize`.
+/// The latest protocol version that starts with `initialize`.
 const NEWEST_WITH_SESSIONS: &str = "2025-11-25";
 const WITH_SESSIONS: [&str; 4] = ["2024-11-05", "2025-03-26", "2025-06-18", NEWEST_WITH_SESSIONS];
 const STATELESS: &str = "2026-07-28";
-/// How long a client may keep the list of tools, in milliseconds.
+/// How long a client may cache the tool list, in milliseconds.
 const KEPT_MS: u32 = 60_000;
 
-/// What a message comes to.
+/// What the server must do for an MCP message.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Reply {
-    /// The answer as it is.
+    /// Send this response.
     Now(Value),
-    /// A message that wants no answer.
+    /// The message is a notification, which has no response.
     Taken,
-    /// The answer follows from what the command says, see [`Call::answer`].
+    /// Run the command, then respond with [`ToolCall::response`].
     Run(Call),
 }
 
-/// A call of a tool.
+/// A `tools/call` request.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Call {
     id: Value,
@@ -36,7 +36,7 @@ pub(crate) struct Call {
     pub(crate) arguments: Value,
 }
 
-/// Reads one message.
+/// Handles one JSON-RPC message.
 pub(crate) fn read(message: &Value, commands: &BTreeMap<Name, Command>) -> Reply {
     let id = message.get("id").cloned().unwrap_or(Value::Null);
     let Some(method) = message.get("method").and_then(Value::as_str) else {
@@ -81,7 +81,8 @@ pub(crate) fn read(message: &Value, commands: &BTreeMap<Name, Command>) -> Reply
 }
 
 impl Call {
-    /// A tool that fails is no failed call: the model reads why, and can try something else.
+    /// Builds the response. A command failure is a tool result rather than a protocol error, so that the
+    /// model can read it.
     pub(crate) fn answer(&self, text: &str, is_error: bool) -> Value {
         let content = json!([{ "type": "text", "text": text }]);
         let result = json!({ "content": content, "isError": is_error, "resultType": "complete" });
@@ -93,7 +94,7 @@ fn tool(name: &Name, command: &Command) -> Value {
     json!({ "name": name, "description": command.about, "inputSchema": command.schema() })
 }
 
-/// An answer to what was no good request.
+/// Builds a JSON-RPC error response.
 pub(crate) fn error(id: &Value, code: i32, message: &str) -> Value {
     json!({ "jsonrpc": "2.0", "id": id, "error": { "code": code, "message": message } })
 }

@@ -1,4 +1,4 @@
-//! A running program, and its output as a stream.
+//! Streams the output of a running command as newline-delimited JSON.
 
 use std::{convert::Infallible, fmt, time::Instant};
 
@@ -13,7 +13,7 @@ use warren_protocols::commands::RAN;
 
 use crate::process::{End, Event};
 
-/// Ends the program when it is dropped.
+/// A running command. Dropping it kills the process.
 pub(crate) struct Running {
     pub(crate) name: Name,
     pub(crate) events: mpsc::Receiver<Event>,
@@ -21,7 +21,7 @@ pub(crate) struct Running {
 }
 
 impl Running {
-    /// The next thing that happens. Its end comes last.
+    /// Waits for the next event. The last event is the command's termination.
     pub(crate) async fn next(&mut self) -> Event {
         self.events.recv().await.unwrap_or(Event::End(End::Exit(None)))
     }
@@ -30,7 +30,7 @@ impl Running {
         u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// A JSON object a line: what the program says, and in the end its exit code.
+    /// Returns a body with one JSON line for each piece of output, and a final line with the exit status.
     pub(crate) fn lines(self) -> UnsyncBoxBody<Bytes, Infallible> {
         let start = Some((self, Text::default(), Text::default()));
         let lines = stream::unfold(start, async |state| {
@@ -58,7 +58,7 @@ impl Running {
     }
 }
 
-/// For the session's record.
+/// Returns the header that reports a command's outcome to the gateway's access log.
 pub(crate) fn ran(name: &Name, end: impl fmt::Display) -> HeaderMap {
     format!("{name}, {end}").parse().into_iter().map(|told| (RAN, told)).collect()
 }
@@ -67,18 +67,18 @@ fn line(value: &Value) -> Frame<Bytes> {
     Frame::data(format!("{value}\n").into())
 }
 
-/// Text in pieces, which may end within a character.
+/// Decodes UTF-8 from chunks that may end in the middle of a character.
 #[derive(Debug, Default)]
 struct Text {
     rest: Vec<u8>,
 }
 
 impl Text {
-    /// What can be read by now.
+    /// Decodes `chunk`, holding back an incomplete trailing character. Invalid bytes become U+FFFD.
     fn hear(&mut self, piece: &[u8]) -> String {
         self.rest.extend_from_slice(piece);
         let whole = match std::str::from_utf8(&self.rest) {
-            // The rest of a character may be in the next piece.
+            // The rest of the character may be in the next chunk.
             Err(error) if error.error_len().is_none() => error.valid_up_to(),
             _ => self.rest.len(),
         };
@@ -96,6 +96,6 @@ mod tests {
         let mut text = Text::default();
         let (first, second) = "né".as_bytes().split_at(2);
         assert_eq!((text.hear(first), text.hear(second)), ("n".to_owned(), "é".to_owned()));
-        assert_eq!(text.hear(b"a\xffb"), "a\u{fffd}b", "what is no text does not wait");
+        assert_eq!(text.hear(b"a\xffb"), "a\u{fffd}b", "invalid bytes are not held back");
     }
 }

@@ -1,15 +1,15 @@
-//! How much a program may still say.
+//! Enforces a command's `max_output` limit.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use tokio_util::sync::CancellationToken;
 
-/// For its output and its errors together.
+/// The byte budget that a command's stdout and stderr share.
 #[derive(Debug)]
 pub(crate) struct Allowance {
     max: u64,
     said: AtomicU64,
-    /// Cancelled by the first byte too many.
+    /// Canceled when the limit is exceeded.
     pub(crate) spent: CancellationToken,
 }
 
@@ -18,7 +18,7 @@ impl Allowance {
         Self { max: max.unwrap_or(u64::MAX), said: AtomicU64::new(0), spent: CancellationToken::new() }
     }
 
-    /// How many of `count` more bytes are passed on.
+    /// Accounts for `count` more bytes, and returns how many of them fit within the limit.
     pub(crate) fn take(&self, count: usize) -> usize {
         let left = self.max.saturating_sub(self.said.fetch_add(count as u64, Relaxed));
         let left = usize::try_from(left).unwrap_or(usize::MAX);

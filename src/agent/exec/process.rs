@@ -1,4 +1,4 @@
-//! Runs one program, and passes its output on.
+//! Spawns and supervises the process of a non-persistent command.
 
 use std::{
     fmt, io,
@@ -20,12 +20,13 @@ use warren_net::limiter::Permit;
 
 use crate::{command, output_limit::Allowance};
 
-/// How long output is still read after the program's own end. A server that it has started may hold the output for ever.
+/// How long to keep reading output after the process exits. A background child may hold the pipes open
+/// forever.
 const REST_WITHIN: Duration = Duration::from_millis(500);
-/// The most that is read then, bytes: more than a pipe holds.
+/// Maximum number of bytes read after the process exits. It exceeds the capacity of a pipe.
 const REST_MAX: usize = 2 << 20;
 const PIECE: usize = 16 << 10;
-/// Pieces that wait for a slow caller; then the program waits, too.
+/// Number of output chunks queued for a slow caller before backpressure reaches the process.
 const PIECES_MAX: usize = 16;
 
 #[derive(Debug)]
@@ -35,18 +36,18 @@ pub(crate) enum Event {
     End(End),
 }
 
-/// How a program ended.
+/// How a command terminated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum End {
-    /// `None` if a signal ended it.
+    /// The process exited with this code, or was killed by a signal (`None`).
     Exit(Option<i32>),
     TooLong,
-    /// It said more than it may.
+    /// The process was killed for exceeding `max_output`.
     TooMuch,
 }
 
 impl End {
-    /// `None` if the program did not end by itself.
+    /// Returns the exit code, or `None` if the process was killed.
     pub(crate) const fn code(self) -> Option<i32> {
         match self {
             Self::Exit(code) => code,
@@ -66,10 +67,10 @@ impl fmt::Display for End {
     }
 }
 
-/// Ends the program with all that it has started. On Windows, what it has started goes on.
+/// Kills a process group when dropped. Does nothing on Windows, where child processes keep running.
 pub(crate) struct Group(pub(crate) Option<u32>);
 
-/// Which command runs, and for whom. Holds the command's turn until the program has ended.
+/// Identifies a call for logging, and holds its concurrency permit until the process exits.
 pub(crate) struct Run {
     pub(crate) set: Name,
     pub(crate) command: Name,
@@ -77,7 +78,7 @@ pub(crate) struct Run {
     pub(crate) turn: Permit<String>,
 }
 
-/// Starts the program. It ends with the receiver.
+/// Spawns the command and returns its events. Dropping the receiver kills the process.
 pub(crate) fn start(
     command: &command::Command,
     arguments: &[String],
@@ -90,10 +91,10 @@ pub(crate) fn start(
     Ok(told)
 }
 
-/// The program in its folder and a process group of its own, without arguments.
+/// Configures the executable, environment, working directory, user and process group, but not the arguments.
 pub(crate) fn prepare(command: &command::Command) -> Command {
     let mut program = Command::new(command.program());
-    // The agent's own environment may hold its token.
+    // The agent's environment may contain its registration token.
     program.env_clear();
     for name in ["PATH", "LANG", "HOME", "TZ"] {
         program.envs(std::env::var_os(name).map(|value| (name, value)));
@@ -104,7 +105,7 @@ pub(crate) fn prepare(command: &command::Command) -> Command {
     program.process_group(0);
     #[cfg(unix)]
     if let Some(user) = &command.limits.user {
-        // The agent's further groups are dropped with its user.
+        // Setting the UID also drops the agent's supplementary groups.
         program.uid(user.id).gid(user.group).env("HOME", &user.home);
     }
     program
@@ -119,12 +120,12 @@ async fn follow(mut child: Child, limits: command::Limits, events: mpsc::Sender<
     let output = tokio::spawn(pass(stdout, events.clone(), Event::Output, ended.clone(), allowance.clone()));
     let errors = tokio::spawn(pass(stderr, events.clone(), Event::Errors, ended.clone(), allowance.clone()));
     let end = tokio::select! {
-        // First, so that its whole group ends.
+        // Check the output limit first, so that the whole process group is killed.
         biased;
         () = allowance.spent.cancelled() => Some(End::TooMuch),
         ended = timeout(limits.within, child.wait()) => match ended {
             Ok(status) => {
-                // What it left in the background goes on.
+                // After a normal exit, leave background children running.
                 group.0 = None;
                 Some(End::Exit(status.ok().and_then(|status: ExitStatus| status.code())))
             }
@@ -136,16 +137,16 @@ async fn follow(mut child: Child, limits: command::Limits, events: mpsc::Sender<
     ended.cancel();
     run.tell(end, begun.elapsed());
     let Some(end) = end else { return };
-    // A slow caller still gets all that was said.
+    // Let a slow caller receive all remaining output.
     let _ = tokio::join!(output, errors);
-    // It may have ended before its last words were read.
+    // The process may have exited before its excess output was read.
     let end = if allowance.spent.is_cancelled() { End::TooMuch } else { end };
-    // Fails only when nobody wants to know.
+    // This fails only if the caller has disconnected.
     let _ = events.send(Event::End(end)).await;
 }
 
 impl Run {
-    /// Also gives the turn back.
+    /// Releases the concurrency permit and logs the outcome.
     fn tell(self, end: Option<End>, took: Duration) {
         let Self { set, command, caller, turn } = self;
         drop(turn);
@@ -161,7 +162,7 @@ impl Run {
     }
 }
 
-/// Passes output on. After the program's end, only what it has left behind is read.
+/// Forwards one output pipe as events. After the process exits, reads only for a limited time and size.
 async fn pass(
     from: Option<impl AsyncRead + Unpin>,
     events: mpsc::Sender<Event>,
@@ -177,7 +178,7 @@ async fn pass(
             biased;
             read = from.read_buf(&mut piece) => read,
             () = ended.cancelled() => {
-                // Waiting for a slow caller does not count.
+                // Time spent waiting for a slow caller does not count toward the timeout.
                 let begun = Instant::now();
                 let read = timeout(patience, from.read_buf(&mut piece)).await;
                 patience = patience.saturating_sub(begun.elapsed());
@@ -199,7 +200,7 @@ impl Drop for Group {
     fn drop(&mut self) {
         #[cfg(unix)]
         if let Some(group) = self.0.and_then(|id| rustix::process::Pid::from_raw(id.cast_signed())) {
-            // Fails when it has ended already.
+            // This fails if the group has already exited.
             let _ = rustix::process::kill_process_group(group, rustix::process::Signal::KILL);
         }
     }

@@ -1,4 +1,4 @@
-//! The user that a program runs as.
+//! Looks up the user that a command runs as, and checks that the agent can switch to it.
 
 use thiserror::Error;
 
@@ -31,7 +31,10 @@ pub fn find_user(name: &str) -> Result<User, UserError> {
     Ok(User { name: name.to_owned(), id, group, home })
 }
 
-/// A capability is not enough: the program would inherit it, and could become anybody. Root loses all by the change.
+/// Checks that the agent can run a process as `user`.
+///
+/// `CAP_SETUID` is not accepted, because the command would inherit it and could become any user. Root loses
+/// all capabilities when it switches.
 #[cfg(unix)]
 pub(crate) fn may_become(user: &User) -> Result<(), UserError> {
     let own = rustix::process::geteuid();

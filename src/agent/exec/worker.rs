@@ -1,10 +1,11 @@
-//! Programs that stay, and answer one call after the other.
+//! Persistent commands: long-running worker processes that exchange JSON lines over stdin and stdout.
 //!
 //! ```text
-//! call ─▶ {"id": 7, "command": "rate", "caller": "etl", "parameters": {"from": "EUR"}}   a line to the program
-//!      ◀─ {"id": 7, "result": 1.08}  or  {"id": 7, "error": "no such currency"}          a line from it, in any order
+//! stdin:   {"id": 7, "command": "rate", "caller": "etl", "parameters": {"from": "EUR"}}
+//! stdout:  {"id": 7, "result": 1.08}  or  {"id": 7, "error": "no such currency"}, in any order
 //! ```
-//! The first call starts the program. It is ended when nobody has called for a while, and started anew when it has ended itself.
+//! The first call starts the worker, and it is killed after an idle period. If it exits, the next call starts
+//! it again.
 
 use std::{collections::BTreeMap, io, process::Stdio, sync::Arc, time::Duration};
 
@@ -25,17 +26,17 @@ use crate::{
     process::{Group, prepare},
 };
 
-/// A program that nobody has called for so long is ended.
+/// A worker that has been idle for this long is killed.
 const IDLE: Duration = Duration::from_secs(600);
-/// How long a program may take to read a call.
+/// Timeout for writing a call to the worker's stdin.
 const READS_WITHIN: Duration = Duration::from_secs(10);
-/// Longest answer, in bytes.
+/// Maximum length of a response line, in bytes.
 const ANSWER_MAX: usize = 4 << 20;
-/// Longest line of its errors that the agent's log shows, in bytes.
+/// Maximum number of bytes of stderr per log entry.
 const ERROR_MAX: u64 = 1_000;
 const CALLS_MAX: usize = 16;
 
-/// Cheap to clone.
+/// The running workers. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Residents(Arc<Mutex<BTreeMap<String, mpsc::Sender<Call>>>>);
 
@@ -45,7 +46,7 @@ struct Call {
     answer: oneshot::Sender<Result<Value, Failure>>,
 }
 
-/// Why a call has no result.
+/// A call to a worker failed.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub(crate) enum Failure {
     #[error("{0}")]
@@ -69,7 +70,7 @@ impl Failure {
 }
 
 impl Residents {
-    /// Asks the program `of`, which runs as `command` says.
+    /// Sends `request` to the worker called `name`, starting it if necessary, and waits for the result.
     pub(crate) async fn ask(&self, of: &str, command: &Command, request: Value) -> Result<Value, Failure> {
         let (answer, told) = oneshot::channel();
         let program = self.find(of, command).map_err(|error| Failure::Start(error.to_string()))?;
@@ -83,7 +84,7 @@ impl Residents {
     fn find(&self, of: &str, command: &Command) -> io::Result<mpsc::Sender<Call>> {
         let mut all = self.0.lock();
         all.retain(|_, program| !program.is_closed());
-        // Other arguments are another program; the former one ends by itself.
+        // A changed definition gets a new worker. The old one stops when it becomes idle.
         let key = format!("{of} {:?} {:?} {:?}", command.run(), command.limits.folder, command.limits.user);
         if let Some(program) = all.get(&key) {
             return Ok(program.clone());
@@ -109,7 +110,7 @@ async fn serve(mut child: Child, mut calls: mpsc::Receiver<Call>, of: String) {
                 let Some(Call { mut request, answer }) = call else { break "shutting down" };
                 number += 1;
                 request["id"] = json!(number);
-                // Callers that have left.
+                // Forget calls whose callers have disconnected.
                 waiting.retain(|_, answer| !answer.is_closed());
                 waiting.insert(number, answer);
                 if !say(&mut input, &request).await {
@@ -130,7 +131,7 @@ async fn serve(mut child: Child, mut calls: mpsc::Receiver<Call>, of: String) {
             () = sleep(IDLE), if waiting.is_empty() => break "idle timeout",
         }
     };
-    // Those who wait are told by that.
+    // Dropping the senders fails all pending calls.
     drop((calls, waiting, group));
     let status = child.wait().await.map(|status| status.to_string()).unwrap_or_default();
     tracing::info!(command = of, reason = why, status, "persistent command stopped");
@@ -159,11 +160,11 @@ fn hear(line: &[u8], waiting: &mut BTreeMap<u64, oneshot::Sender<Result<Value, F
         Value::String(error) => Err(Failure::Told(error.clone())),
         error => Err(Failure::Told(error.to_string())),
     };
-    // Fails when the caller has left.
+    // This fails only if the caller has disconnected.
     let _ = asked.send(result);
 }
 
-/// Shows what the program says of its errors in the agent's log.
+/// Copies the worker's stderr to the agent's log.
 async fn log(errors: Option<impl AsyncRead + Unpin>, of: String) {
     let Some(errors) = errors else { return };
     let (mut errors, mut line) = (BufReader::new(errors), Vec::new());
