@@ -28,24 +28,26 @@ pub struct SecretsConfig {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalSecret {
     pub source: Place,
-    /// If `uses` is empty, the value's kind decides them each time it is read.
+    /// The usage policy. If `uses` is empty, defaults are chosen from the kind of value each time it is read.
     pub policy: SecretPolicy,
     /// The file from which the policy's `server_ca` was read.
     pub server_ca_path: Option<PathBuf>,
 }
 
-/// Where a secret is kept.
+/// Where a secret's value is read from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Place {
+    /// A file, which is read on every lookup.
     File(PathBuf),
-    /// A variable of the agent's environment.
+    /// An environment variable of the agent.
     Env(String),
-    /// A program and its arguments, run without a shell. It prints the secret.
+    /// A command and its arguments, run without a shell. Its stdout is the value.
     Exec(Vec<String>),
-    /// A server of Vault or OpenBao, which the section `vault` names.
+    /// A path on the Vault or OpenBao server that the `vault` section configures.
     Vault(VaultPlace),
 }
 
+/// The text is not a valid [`SecretSource`].
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("invalid secret source: expected file:PATH, env:NAME, exec:COMMAND or vault:PATH#FIELD")]
 pub struct PlaceError;
@@ -80,7 +82,7 @@ impl fmt::Display for Place {
 
 #[cfg(test)]
 impl LocalSecret {
-    /// With a policy that allows nothing.
+    /// Creates a secret whose policy allows nothing.
     pub(crate) fn for_test(source: Place) -> Self {
         Self { source, policy: SecretPolicy::default(), server_ca_path: None }
     }

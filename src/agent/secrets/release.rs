@@ -31,8 +31,8 @@ pub struct SecretValue {
 
 /// A value with its policy. Cheap to clone.
 ///
-/// Caches compare secrets for equality. A secret that the gateway sealed never equals one of the site's, even if
-/// the values match. Otherwise a cache hit would confirm a guessed password.
+/// Caches compare secrets for equality. A secret that the gateway sealed never equals one of the site's, even
+/// if the values match. Otherwise a cache hit would confirm a guessed password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret {
     name: Name,
@@ -69,7 +69,7 @@ pub enum Channel<'a> {
 pub struct VerifiesServer(());
 
 impl<'a> Channel<'a> {
-    /// `peer` is `None` on a connection without TLS.
+    /// Describes a connection. `peer` is `None` if it does not use TLS.
     pub fn to(peer: Option<&'a TlsPeer>, server_name: &'a str) -> Self {
         peer.map_or(Self::Plain, |peer| Self::Tls { peer, server_name })
     }
@@ -90,6 +90,10 @@ impl Secret {
     }
 
     /// Returns the secret's bytes if its policy allows `purpose` on `channel`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the policy rule that refuses the use, and counts the refusal.
     pub fn release(&self, purpose: &Purpose<'_>, channel: Channel<'_>) -> Result<&[u8], SecretNotAllowed> {
         let is_verified = |peer: &TlsPeer, name: &str| {
             self.needs_verified_tls(purpose.method) && peer.is_trusted_by(&self.policy, name)
@@ -104,13 +108,22 @@ impl Secret {
         Ok(self.value.bytes.as_slice())
     }
 
-    /// Fails if [`Self::release`] would fail whatever the server's certificate, so that no connection is opened
-    /// in vain.
+    /// Checks the policy before a connection is opened, assuming that the server's certificate will be
+    /// trusted.
+    ///
+    /// # Errors
+    ///
+    /// Fails if [`Self::release`] would fail whatever certificate the server presents.
     pub fn precheck(&self, purpose: &Purpose<'_>, may_use_tls: bool) -> Result<(), SecretNotAllowed> {
         self.check(purpose, if may_use_tls { Transport::VerifiedTls } else { Transport::Plain })
     }
 
-    /// The secret as a client certificate for one handshake with `target`.
+    /// Releases the secret as a client certificate for one handshake with `target`.
+    ///
+    /// # Errors
+    ///
+    /// The outer error is a policy refusal. The inner one means that the value is not a valid certificate and
+    /// key.
     pub fn client_certificate(
         &self,
         target: &Target,
@@ -123,7 +136,11 @@ impl Secret {
         Ok(OwnCertificate::read(pem, anchors))
     }
 
-    /// The secret as the CA certificates against which a resource verifies `target`.
+    /// Releases the secret as the CA bundle against which a resource verifies `target`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the policy does not allow this use for `target`.
     pub fn ca_bundle(&self, target: &Target) -> Result<Judgement, SecretNotAllowed> {
         let purpose = Purpose {
             recipient: Recipient::Server(target),
@@ -140,7 +157,8 @@ impl Secret {
         Self { value, ..self.clone() }
     }
 
-    /// Whether [`Self::release`] verifies the server against the policy's own CA or pins for `method`.
+    /// Returns whether [`Self::release`] verifies the server against the policy's own CA or pins for
+    /// `method`.
     pub fn verifies_with_own_anchors(&self, method: AuthMethod) -> bool {
         self.needs_verified_tls(method)
             && (self.policy.server_ca.is_some() || !self.policy.server_pins.is_empty())
@@ -150,7 +168,7 @@ impl Secret {
         &self.name
     }
 
-    /// The user whom this password belongs to, if its source names one. It overrides the resource's user.
+    /// Returns the username that came with this password, if any. It overrides the resource's user.
     pub fn user(&self) -> Option<&str> {
         self.value.user()
     }
@@ -182,7 +200,8 @@ impl Secret {
 }
 
 impl<'a> Purpose<'a> {
-    /// The handshake signature is bound to its connection, so the server cannot replay it.
+    /// The purpose of presenting a client certificate to `target`. It counts as challenge-response, because
+    /// the server cannot replay the handshake signature.
     pub const fn client_certificate(target: &'a Target, virtual_hosts: &'a [&'a str]) -> Self {
         Self {
             recipient: Recipient::Server(target),

@@ -15,9 +15,9 @@ use zeroize::Zeroizing;
 
 use crate::config::Place;
 
-/// Longest secret, bytes: a bundle of certificates fits.
+/// Maximum size of a secret, in bytes. It is large enough for a CA bundle.
 const SECRET_MAX: usize = 64 * 1024;
-/// How long a source may take.
+/// Timeout for reading from a source.
 const READ_WITHIN: Duration = Duration::from_secs(3);
 
 /// A secret's source did not provide a value. The message never contains the value.
@@ -63,8 +63,11 @@ pub enum SiteKeyFileError {
     Invalid(PathBuf, EnvelopeError),
 }
 
-/// Reads the site's key. Refuses a file that everybody on the machine can read. Its group may read it, as in volumes of
-/// Kubernetes.
+/// Loads the site key. The file may be group-readable, as it is in Kubernetes secret volumes.
+///
+/// # Errors
+///
+/// Fails if the file is unreadable, world-readable or not a valid key.
 pub fn load_site_key(path: &Path) -> Result<SiteKey, SiteKeyFileError> {
     let text = std::fs::read_to_string(path).map(Zeroizing::new);
     let text = text.map_err(|error| SiteKeyFileError::Read(path.to_owned(), error))?;
@@ -76,6 +79,7 @@ pub fn load_site_key(path: &Path) -> Result<SiteKey, SiteKeyFileError> {
 }
 
 impl Place {
+    /// Describes the kind of source for messages such as "readable from …".
     pub const fn kind(&self) -> &'static str {
         match self {
             Self::File(_) => "file",
@@ -105,10 +109,10 @@ impl Place {
     }
 }
 
-/// A value as it is meant.
+/// Strips trailing newlines, and rejects empty or oversized values.
 pub(crate) fn clean(value: Vec<u8>) -> Result<Zeroizing<Vec<u8>>, SourceError> {
     let mut value = Zeroizing::new(value);
-    // Editors and programs end a line that nobody means.
+    // Editors and commands add a final newline that is not part of the secret.
     while value.last().is_some_and(|byte| matches!(byte, b'\n' | b'\r')) {
         value.pop();
     }

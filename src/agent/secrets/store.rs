@@ -24,12 +24,13 @@ use crate::{
     vault::VaultServer,
 };
 
-/// How long the output of a program is used before the program runs again.
+/// How long the output of an `exec:` source is cached.
 const PROGRAM_AGAIN: Duration = Duration::from_secs(60);
-/// The same after a refused login. Callers can cause one at any time.
+/// Minimum interval between runs of an `exec:` source after a rejected login, which callers can cause at any
+/// time.
 const PROGRAM_REST: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 5 });
 
-/// Why there is no secret.
+/// A secret is unavailable.
 #[derive(Debug, Clone, Error)]
 pub enum SecretError {
     #[error(
@@ -46,25 +47,25 @@ pub enum SecretError {
     Unreadable { name: Name, from: &'static str, why: SourceError },
 }
 
-/// Reads secrets. Cheap to clone.
+/// Looks up secrets by name. Cheap to clone.
 #[derive(Clone)]
 pub struct Secrets {
     config: CurrentConfig,
     sealed: Vault,
     kept: Arc<Mutex<BTreeMap<Name, Kept>>>,
-    /// Opening one takes as long as a hundred look-ups.
+    /// Decrypted sealed secrets. Decryption costs about as much as 100 cache lookups.
     opened: Arc<Mutex<BTreeMap<Name, Opened>>>,
     pub vault_server: VaultServer,
 }
 
-/// The secrets that the group keeps. Has nothing to do with HashiCorp's Vault.
+/// The secrets stored in the group's replicated state, encrypted for the site key.
 #[derive(Debug, Clone)]
 pub struct Vault {
     pub group: GroupId,
     pub view: watch::Receiver<Arc<GroupView>>,
 }
 
-/// A secret of the group that this agent has opened.
+/// A cached, decrypted sealed secret.
 #[derive(Clone)]
 struct Opened {
     sealed: Arc<Sealed>,
@@ -103,11 +104,17 @@ impl Secrets {
         Self { config: Arc::new(config), sealed, kept: Arc::default(), opened: Arc::default(), vault_server }
     }
 
-    /// The secret as its source has it now; if the source fails, as it was last. `again` runs a program that has
-    /// run a moment ago.
+    /// Returns the secret called `name`. If its source fails, returns the last value that was read.
+    ///
+    /// Set `refresh` after a target has rejected the secret. It bypasses the caches of `exec:` and `vault:`
+    /// sources, subject to a rate limit.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the secret is not defined, cannot be decrypted, or has never been read successfully.
     pub async fn get(&self, name: &Name, again: bool) -> Result<Secret, SecretError> {
         let local = (self.config)().local.get(name).cloned();
-        // The site's own word comes first.
+        // The config file takes precedence over the group's sealed secrets.
         let Some(LocalSecret { source, policy, .. }) = local else {
             return self.open(name).map(|opened| opened.secret);
         };

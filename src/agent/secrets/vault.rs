@@ -1,12 +1,13 @@
-//! Secrets that a server of HashiCorp Vault or OpenBao keeps, or makes, for this site.
+//! Static and dynamic secrets from HashiCorp Vault or OpenBao.
 //!
 //! ```text
-//! login at a target ─▶ known? ── yes ─▶ password, maybe with its user
-//!                        └ no, or refused a moment ago ─▶ one request ─▶ Vault
-//! upkeep, each second ─▶ reads stored secrets again, renews tokens and leases, has new users made in time
+//! lookup ─▶ cached? ── yes ─▶ the password, and its username if there is one
+//!              └ no, or just rejected by the target ─▶ one shared request ─▶ Vault
+//! every second ─▶ refresh static secrets, renew the token and leases, replace expiring credentials
 //! ```
-//! No login waits for Vault once its secret is known, so an outage of Vault ends nothing. A request goes on when the login that
-//! caused it is gone: Vault may just be making a user, and would make another one for the next login.
+//! A cached secret never waits for Vault, so a Vault outage does not stop logins. A request continues even if
+//! the login that caused it is canceled. Otherwise Vault might create a database user that nobody receives,
+//! and then another for the next login.
 
 use std::{
     collections::BTreeMap,
@@ -40,31 +41,32 @@ use client::{Answer, AskError, Question};
 use lease::Due;
 use token::Desk;
 
-/// How long a login waits for a secret that is not known yet. Probes have three seconds.
+/// How long a lookup waits for an uncached secret. It is shorter than the default health check timeout of 3
+/// s.
 const LOGIN_WAITS: Duration = Duration::from_millis(if cfg!(test) { 100 } else { 2_000 });
-/// How often the agent looks what is due.
+/// Interval between checks for due refreshes and renewals.
 const LOOKS: Duration = Duration::from_secs(1);
-/// How long a stopping agent may take to give back what Vault has lent.
+/// Timeout for revoking the token and leases at shutdown.
 const END_WITHIN: Duration = Duration::from_secs(2);
 
-/// Cheap to clone.
+/// A caching Vault client that renews its token and leases. Cheap to clone.
 #[derive(Clone)]
 pub struct VaultServer(Arc<Shared>);
 
 struct Shared {
     config: CurrentConfig,
-    /// By their paths: two secrets may be fields of the same user.
+    /// Keyed by Vault path, because two secrets can be fields of the same dynamic credential.
     slots: Mutex<BTreeMap<String, Arc<Slot>>>,
     is_used: Notify,
     desk: tokio::sync::Mutex<Desk>,
 }
 
-/// One path of Vault.
+/// The cache entry for one Vault path.
 struct Slot {
     access: Arc<VaultAccess>,
     path: String,
     known: Mutex<Known>,
-    /// One request at a time.
+    /// Allows only one request for this path at a time.
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -75,25 +77,32 @@ impl VaultServer {
         Self(Arc::new(Shared { config: Arc::new(config), slots, is_used, desk }))
     }
 
-    /// The secret as it is known. `again` asks Vault once more, if the last time was not a moment ago.
+    /// Returns the cached secret, fetching it first if necessary. `refresh` requests a new read, subject to a
+    /// rate limit.
     pub(crate) async fn get(&self, place: &VaultPlace, again: bool) -> Result<SecretValue, SourceError> {
         let slot = self.slot(place)?;
         let who = Who::Login { again };
         if slot.known.lock().due(who, Instant::now()) != Due::Nothing {
-            // What is known afterwards says it all.
+            // The result does not matter, because the cache records both success and failure.
             let _ = match slot.turn.clone().try_lock_owned() {
                 Ok(turn) => {
                     let asking = tokio::spawn(self.clone().work(slot.clone(), who, turn));
                     timeout(LOGIN_WAITS, asking).await.is_ok()
                 }
-                // Somebody asks already.
+                // Another request is in flight, so wait for that one.
                 Err(_) => timeout(LOGIN_WAITS, slot.turn.lock()).await.is_ok(),
             };
         }
         slot.known.lock().secret(place)
     }
 
-    /// Whether the secret can be read. Has no user made for this.
+    /// Checks that `source`, which may be of any kind, is readable. It neither returns the value nor makes
+    /// Vault create dynamic credentials.
+    ///
+    /// # Errors
+    ///
+    /// Returns why the source cannot be read. The error may list the secret's field names, so it must not be
+    /// logged or sent to a gateway.
     pub async fn check_readable(&self, source: &Place) -> Result<(), SourceError> {
         let Place::Vault(place) = source else { return source.read().await.map(drop) };
         let slot = self.slot(place)?;
@@ -114,13 +123,14 @@ impl VaultServer {
         if may_read { Ok(()) } else { Err(told(AskError::Forbidden)) }
     }
 
-    /// Keeps what is known up to date until `stop`, and then gives back what Vault has lent.
+    /// Keeps cached secrets and leases fresh until `stop` is canceled, then calls [`Self::shutdown`].
     pub async fn run(self, stop: CancellationToken) {
         while stop.run_until_cancelled(self.keep_up()).await.is_some() {}
         self.end().await;
     }
 
-    /// Gives back the agent's token, and with it the users that it was lent.
+    /// Revokes the agent's token and, with it, its leases. If the token was provided externally, revokes only
+    /// the leases.
     pub async fn end(&self) {
         let ending = async {
             let Some((access, token)) = self.0.desk.lock().await.close() else { return Ok(()) };
@@ -166,7 +176,7 @@ impl VaultServer {
         }
     }
 
-    /// Does what is due at a path, with the turn to do so.
+    /// Performs the renewal or read that is due for one path, while holding that path's request lock.
     async fn work(self, slot: Arc<Slot>, who: Who, _turn: OwnedMutexGuard<()>) {
         let due = slot.known.lock().due(who, Instant::now());
         let lease = slot.known.lock().lease();
@@ -174,7 +184,7 @@ impl VaultServer {
             let body = json!({ "lease_id": &*lease.id, "increment": lease.life.seconds() });
             match self.ask(&slot.access, &Question::write("sys/leases/renew", body)).await {
                 Ok((answer, _)) => return slot.known.lock().renewed(answer.lease_duration, Instant::now()),
-                // Somebody has ended it. The next one is due at once.
+                // The lease has been revoked, so fetch a new one now.
                 Err(
                     AskError::Invalid(_) | AskError::Forbidden | AskError::Unknown | AskError::Missing(_),
                 ) => {}
@@ -201,7 +211,8 @@ impl VaultServer {
         }
     }
 
-    /// Asks with the agent's token, and gives the token's number. Logs in once more if Vault does not know the token any more.
+    /// Sends an authenticated request, and returns the response with the token's generation. Logs in again
+    /// and retries once if the token is no longer valid.
     async fn ask(
         &self,
         access: &Arc<VaultAccess>,
@@ -237,7 +248,7 @@ impl VaultServer {
         Ok(slot)
     }
 
-    /// Users of secrets that the file does not name any more end with their leases.
+    /// Evicts paths that the config no longer refers to. Their leases are left to expire.
     fn forget_unnamed(&self) {
         let config = (self.0.config)();
         let is_named = |path: &String| {

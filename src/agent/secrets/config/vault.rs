@@ -1,4 +1,4 @@
-//! Where Vault is, how this agent logs in there, and which of its secrets is meant.
+//! Vault settings: the server's address, the auth method, and references to individual secrets.
 
 use std::{fmt, net::IpAddr, path::PathBuf, str::FromStr};
 
@@ -8,31 +8,31 @@ use warren_net::dial::ViaProxy;
 
 use super::Place;
 
-/// The section `vault` of the agent's file.
+/// The `vault` section of the agent's config file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VaultAccess {
     pub address: VaultUrl,
-    /// PEM file with the roots that vouch for Vault. Default: the machine's.
+    /// PEM file with the CA certificates that verify Vault. Default: the system's CA store.
     pub ca: Option<PathBuf>,
     pub namespace: Option<String>,
     pub method: Method,
-    /// Where the method is mounted. Default: at its name.
+    /// The auth method's mount path. Default: the method's name.
     pub mount: Option<String>,
-    /// Role id of AppRole, role's name of Kubernetes.
+    /// The role ID (AppRole) or role name (Kubernetes).
     pub role: Option<String>,
-    /// Where the method's own secret is: a token, a secret id, the token of a service account.
+    /// The source of the login credential: a Vault token, an AppRole secret ID or a service account token.
     pub credential: Option<Place>,
     /// The agent's outbound proxy, from the `proxy` section or the environment.
     pub proxy: Option<ViaProxy>,
 }
 
-/// How the agent logs in at Vault.
+/// The method with which the agent authenticates to Vault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Method {
-    /// Somebody else gives it a token.
+    /// A token that something else provides, such as Vault Agent.
     Token,
     AppRole,
-    /// Also for the method `jwt`, which takes the same.
+    /// Also works with the `jwt` method, which takes the same parameters.
     Kubernetes,
 }
 
@@ -40,12 +40,12 @@ pub enum Method {
 #[error("expected token, approle or kubernetes")]
 pub struct MethodError;
 
-/// `https://HOST[:PORT]`, with a path if Vault is below one. `http://` only on this machine.
+/// A Vault address: `https://HOST[:PORT][/PATH]`. `http://` is allowed only for loopback.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VaultUrl {
     pub(crate) target: Target,
     pub(crate) is_tls: bool,
-    /// Without a slash at its end.
+    /// The path prefix, without a trailing slash.
     pub(crate) base: String,
 }
 
@@ -57,11 +57,11 @@ pub enum VaultUrlError {
     Open(String),
 }
 
-/// A path of Vault's API, such as `kv/data/orders`, and one field of what is there.
+/// A reference to a Vault secret: an API path such as `kv/data/orders`, and optionally one of its fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VaultPlace {
     pub(crate) path: String,
-    /// `None` for an account: user name and password.
+    /// `None` selects an account, which consists of the `username` and `password` fields.
     pub(crate) field: Option<String>,
 }
 

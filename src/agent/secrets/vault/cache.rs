@@ -1,4 +1,4 @@
-//! What the agent knows of one path of Vault, and when it asks there again.
+//! The cached state of one Vault path, and the rules for when to read it again.
 
 use std::{
     collections::BTreeMap,
@@ -19,23 +19,25 @@ use crate::{
     source::{SourceError, clean},
 };
 
-/// How long a stored secret counts before it is read again.
+/// Interval at which a static secret is read again.
 const AGAIN: Duration = Duration::from_secs(60);
-/// The same after a login that was refused. Callers can cause one at any time.
+/// Minimum interval between reads of a static secret after a rejected login, which callers can cause at any
+/// time.
 const REFUSED_RESTS: Duration = Duration::from_secs(5);
-/// The same if each reading makes a user. It doubles each time, up to an hour.
+/// Minimum interval between replacements of dynamic credentials after a rejected login. It doubles each time,
+/// up to about an hour.
 const USER_RESTS: Duration = Duration::from_secs(60);
-/// How long the agent waits after a failure.
+/// Delay before retrying a failed request.
 const FAILED_RESTS: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct Known {
     found: Option<Found>,
-    /// Why the last reading failed.
+    /// The error of the last request, if it failed.
     trouble: Option<String>,
     read: Option<Instant>,
     failed: Option<Instant>,
-    /// Users that were made since a login was refused.
+    /// Number of consecutive reads caused by rejected logins.
     doubts: u32,
 }
 
@@ -47,22 +49,23 @@ struct Found {
 #[derive(Clone)]
 pub(super) struct Lease {
     pub(super) id: Arc<str>,
-    /// Number of the agent's token. The lease ends with it.
+    /// The generation of the token that owns the lease. The lease ends with that token.
     token: u64,
     pub(super) life: Life,
 }
 
-/// Who wants to know.
+/// What prompted a check for due work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Who {
-    /// A login. `again` after the server has refused what is known.
+    /// A login needs the secret. `refresh` is set if the target rejected the cached value.
     Login { again: bool },
-    /// The agent itself, with the number of its token.
+    /// The periodic maintenance task, with the generation of the current token.
     Upkeep { token: Option<u64> },
 }
 
 impl Known {
-    /// What is due now. Nothing that callers do makes it due more often.
+    /// Returns the action that is due now. Callers cannot make actions due more often than the rate limits
+    /// allow.
     pub(super) fn due(&self, who: Who, now: Instant) -> Due {
         let since = |then: Option<Instant>| then.map_or(Duration::MAX, |then| now.duration_since(then));
         if since(self.failed) < FAILED_RESTS {
@@ -85,7 +88,7 @@ impl Known {
         }
     }
 
-    /// Whether this ends a trouble.
+    /// Stores a successful response. Returns whether the previous request had failed.
     pub(super) fn learn(&mut self, answer: Answer, token: u64, who: Who, now: Instant) -> bool {
         let Answer { lease_id, lease_duration, renewable, data, .. } = answer;
         let life = Life::new(lease_duration, renewable, now);
@@ -96,7 +99,8 @@ impl Known {
         self.trouble.take().is_some()
     }
 
-    /// Whether this is news.
+    /// Records a failed request. Returns whether the error differs from the previous one, and so should be
+    /// logged.
     pub(super) fn fail(&mut self, why: String, now: Instant) -> bool {
         self.failed = Some(now);
         self.trouble.replace(why.clone()) != Some(why)
@@ -113,14 +117,14 @@ impl Known {
         self.found.as_ref()?.lease.clone()
     }
 
-    /// The secret, as it was read last.
+    /// Returns the referenced field of the cached secret.
     pub(super) fn secret(&self, place: &VaultPlace) -> Result<SecretValue, SourceError> {
         let unknown = || self.trouble.clone().map_or(SourceError::Timeout, SourceError::VaultRequest);
         let Found { fields, lease } = self.found.as_ref().ok_or_else(unknown)?;
         let field = field_name(place);
         let value = fields.get(field).ok_or_else(|| SourceError::FieldNotFound(field.to_owned()))?;
         let secret = SecretValue::from(clean(value.as_bytes().to_vec())?);
-        // A user that Vault has made is in no resource.
+        // A dynamic credential always includes its username, which no resource can know in advance.
         let is_account = place.field.is_none() || lease.is_some();
         Ok(match fields.get("username").filter(|_| is_account) {
             Some(user) => secret.of_user(user),
@@ -145,7 +149,7 @@ fn field_name(place: &VaultPlace) -> &str {
     place.field.as_deref().unwrap_or("password")
 }
 
-/// Version 2 of the engine for keys and values has them one level deeper, beside their metadata.
+/// Extracts a secret's fields. Version 2 of the KV engine nests them under `data`, next to `metadata`.
 fn fields(mut data: BTreeMap<String, Value>) -> BTreeMap<String, Zeroizing<String>> {
     let is_versioned = data.len() == 2 && data.get("metadata").is_some_and(Value::is_object);
     let inner = if is_versioned { data.remove("data") } else { None };
@@ -218,9 +222,13 @@ mod tests {
             }
             is_due
         });
-        assert_eq!(users.count(), 5, "in an hour");
+        assert_eq!(users.count(), 5, "users created in one hour");
         assert_eq!(lent_now.due(LOGIN, at(9_999)), Due::Nothing);
-        assert_eq!(lent_now.due(Who::Upkeep { token: Some(2) }, at(3_600)), Due::Another, "another token");
+        assert_eq!(
+            lent_now.due(Who::Upkeep { token: Some(2) }, at(3_600)),
+            Due::Another,
+            "a new token needs a new lease"
+        );
     }
 
     #[test]

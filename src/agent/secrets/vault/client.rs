@@ -1,4 +1,4 @@
-//! One request to Vault, and its answer.
+//! Sends one request to the Vault HTTP API, and interprets the response.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -16,16 +16,16 @@ use zeroize::Zeroizing;
 
 use crate::config::{VaultAccess, VaultUrl};
 
-/// Longest answer, in bytes.
+/// Maximum size of a response body, in bytes.
 const ANSWER_MAX: usize = 1 << 20;
-/// To make a user, Vault logs in at a database, which may take a while.
+/// Timeout for a request. It is long because Vault may have to create a database user.
 const ANSWER_WITHIN: Duration = Duration::from_secs(20);
-/// A standby names the active server, and that one may have changed meanwhile.
+/// Maximum number of redirects. A standby redirects to the active server, which may itself have changed.
 const REDIRECTS_MAX: usize = 3;
-/// A longer message is cut, in characters.
+/// Maximum length of a message from Vault, in characters. Longer ones are truncated.
 const TOLD_MAX: usize = 300;
-/// The parts of an auth method's or secrets engine's error that are passed on. Other text may quote a credential:
-/// the database engine, for example, relays SQL errors that contain the new password.
+/// The only phrases from an auth method's or secrets engine's error that are passed on. Other text may quote
+/// a credential: the database engine, for example, relays SQL errors that contain the new password.
 const KNOWN_ERRORS: [&str; 11] = [
     "invalid role or secret ID",
     "invalid role ID",
@@ -40,7 +40,7 @@ const KNOWN_ERRORS: [&str; 11] = [
     "connection refused",
 ];
 
-/// Why there is no answer that can be used.
+/// A request to Vault failed.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub(super) enum AskError {
     #[error(transparent)]
@@ -61,17 +61,17 @@ pub(super) enum AskError {
         "permission denied; either the agent's Vault token has expired or the token's policy does not allow access to this path"
     )]
     Unknown,
-    /// With what Vault says about the path.
+    /// Holds Vault's explanation with a leading `: `, or an empty string.
     #[error("no secret found at this path{0}")]
     Missing(String),
-    /// Vault knows no such thing, such as a lease that has ended.
+    /// Vault returned 400, for example for a lease that has expired.
     #[error("Vault rejected the request: {0}")]
     Invalid(String),
     #[error("Vault request failed: {0}")]
     Refused(String),
     #[error("invalid response from Vault")]
     Unreadable,
-    /// Why the agent has no token.
+    /// The agent could not obtain a token.
     #[error("{0}")]
     Login(String),
 }
@@ -85,7 +85,7 @@ impl From<HttpError> for AskError {
     }
 }
 
-/// What is asked. Its path begins after `/v1/`.
+/// A Vault API request. `path` is relative to `/v1/`.
 #[derive(Debug)]
 pub(super) struct Question<'a> {
     pub(super) method: Method,
@@ -93,12 +93,12 @@ pub(super) struct Question<'a> {
     pub(super) body: Value,
 }
 
-/// The parts of an answer that matter here.
+/// The fields of a Vault response that the agent uses.
 #[derive(Default, Deserialize)]
 pub(super) struct Answer {
     #[serde(default)]
     pub(super) lease_id: String,
-    /// Seconds.
+    /// In seconds.
     #[serde(default)]
     pub(super) lease_duration: u64,
     #[serde(default)]
@@ -109,11 +109,11 @@ pub(super) struct Answer {
     warnings: Option<Vec<String>>,
 }
 
-/// A token that Vault has given.
+/// The token that a login or renewal returned.
 #[derive(Deserialize)]
 pub(super) struct Auth {
     pub(super) client_token: String,
-    /// Seconds. Zero for a token without an end.
+    /// In seconds. Zero if the token never expires.
     #[serde(default)]
     pub(super) lease_duration: u64,
     #[serde(default)]
@@ -130,7 +130,7 @@ impl<'a> Question<'a> {
     }
 }
 
-/// Asks Vault, and follows a standby to the active server.
+/// Sends a request, following redirects from a standby to the active server.
 pub(super) async fn ask(
     access: &VaultAccess,
     token: Option<&str>,
@@ -166,7 +166,7 @@ async fn send(
         .method(question.method.clone())
         .uri(format!("{at}/v1/{}", question.path))
         .header(header::CONTENT_TYPE, "application/json")
-        // Vault's own proxies may insist on it.
+        // Vault Agent and Vault Proxy can be configured to require this header.
         .header("X-Vault-Request", "true");
     if let Some(namespace) = &access.namespace {
         request = request.header("X-Vault-Namespace", namespace);
@@ -181,7 +181,8 @@ async fn send(
     Ok(http_client::send(request, body, ServerTrust::CaFile(access.ca.as_deref()), proxy).await?)
 }
 
-/// The server that another one names. Only its place counts: what is asked there stays the same.
+/// Returns the server that a redirect points to. The redirect's API path is ignored, so it cannot change the
+/// request.
 fn moved(at: &VaultUrl, headers: &HeaderMap) -> Result<VaultUrl, AskError> {
     let to = headers.get(header::LOCATION).and_then(|to| to.to_str().ok()).unwrap_or_default();
     let place = to.split_once("/v1/").map_or(to, |(place, _)| place).parse::<VaultUrl>();
@@ -214,7 +215,7 @@ fn known_error(errors: Option<Vec<String>>) -> &'static str {
     known.unwrap_or("the message is omitted because it may contain credentials; see Vault's audit log")
 }
 
-/// A text from outside, on one line.
+/// Reduces untrusted text to a single line of bounded length.
 fn plain(text: &str) -> String {
     let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
     words.chars().filter(|letter| !letter.is_control()).take(TOLD_MAX).collect()

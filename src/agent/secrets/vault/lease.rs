@@ -1,19 +1,19 @@
-//! When something that Vault lends for a time is renewed, and when another one takes its place.
+//! Decides when to renew or replace a Vault lease or token.
 
 use std::time::{Duration, Instant};
 
-/// The life of a token, or of a user that Vault has made.
+/// The time to live of a token or a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Life {
     since: Instant,
-    /// `None` for no end.
+    /// The current TTL, or `None` if it never expires.
     length: Option<Duration>,
-    /// What Vault grants at most without another one.
+    /// The initial TTL, which each renewal requests again.
     first: Duration,
     is_renewable: bool,
 }
 
-/// What is due.
+/// The action that a token, lease or cached secret needs now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Due {
     Nothing,
@@ -22,7 +22,7 @@ pub(super) enum Due {
 }
 
 impl Life {
-    /// `seconds` is zero for no end.
+    /// Starts a TTL of `seconds`. Zero means that it never expires.
     pub(super) fn new(seconds: u64, is_renewable: bool, now: Instant) -> Self {
         let first = Duration::from_secs(seconds);
         Self { since: now, length: (seconds > 0).then_some(first), first, is_renewable }
@@ -30,25 +30,25 @@ impl Life {
 
     pub(super) fn renewed(&mut self, seconds: u64, now: Instant) {
         self.since = now;
-        // Zero is an end here: Vault gives no more.
+        // Here, zero means that Vault refused to extend the TTL.
         self.length = self.length.map(|_| Duration::from_secs(seconds));
     }
 
-    /// What a renewal asks for.
+    /// Returns the increment to request in a renewal, in seconds.
     pub(super) const fn seconds(&self) -> u64 {
         self.first.as_secs()
     }
 
     pub(super) fn due(&self, now: Instant) -> Due {
         let Some(length) = self.length else { return Due::Nothing };
-        // Vault gives less at a renewal only when the greatest life comes near. The next one begins at once: sessions on the last
-        // one have time left, and Vault answers a further renewal with an error.
+        // A shortened TTL means that the maximum TTL is near, and another renewal would fail. Replace the
+        // lease now, which leaves time for sessions on the old one to finish.
         if length < self.first * 9 / 10 {
             return Due::Another;
         }
         match now.duration_since(self.since) {
             age if age < length * 2 / 3 => Due::Nothing,
-            // After failures, the next one must be there before the end.
+            // If renewals keep failing, obtain a replacement before expiry.
             age if self.is_renewable && age < length * 5 / 6 => Due::Renewal,
             _ => Due::Another,
         }

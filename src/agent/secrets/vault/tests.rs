@@ -1,4 +1,4 @@
-//! What a server of Vault sees of an agent. The scenarios have a real one.
+//! Tests against a fake Vault server. The cluster tests use a real one.
 
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
@@ -13,7 +13,7 @@ use tokio::{net::TcpListener, sync::Semaphore};
 use super::*;
 use crate::config::{LocalSecret, Method};
 
-/// Counts users, and makes one only when it is let.
+/// Counts the credentials that it issues, and delays each response until it gets a permit.
 struct Stand {
     made: AtomicUsize,
     may: Semaphore,
@@ -26,7 +26,7 @@ async fn serve(routes: Router) -> String {
     format!("http://{at}")
 }
 
-/// An agent whose file has a token, and a secret at `place`.
+/// Creates a client with token auth and one secret at `reference`.
 fn agent(address: &str, folder: &tempfile::TempDir, place: &str) -> (VaultServer, VaultPlace) {
     let token = folder.path().join("token");
     std::fs::write(&token, "the-token\n").unwrap();
@@ -75,7 +75,7 @@ async fn one_user_is_made_though_many_ask_and_nobody_waits_for_it() {
     });
     let secret = secret.await.unwrap();
     assert_eq!((secret.user(), secret.as_slice()), (Some("v-0"), &b"made"[..]));
-    // A refused login has no other one made at once.
+    // A rejected login does not immediately create another user.
     assert_eq!(server.get(&place, true).await.unwrap().user(), Some("v-0"));
     assert_eq!(stand.made.load(SeqCst), 1);
 }

@@ -1,4 +1,4 @@
-//! The agent's own token at Vault.
+//! Obtains and renews the agent's Vault token.
 
 use std::{
     sync::Arc,
@@ -18,9 +18,9 @@ use crate::{
     source::SourceError,
 };
 
-/// How long the agent waits after a login that failed, or whose token was refused at once.
+/// Delay before logging in again after a failed login, or after a new token was rejected.
 const LOGIN_RESTS: Duration = Duration::from_secs(10);
-/// How long it waits after a renewal that failed.
+/// Delay before retrying a failed renewal.
 const RENEWAL_RESTS: Duration = Duration::from_secs(10);
 
 /// The agent could not obtain a token.
@@ -54,35 +54,36 @@ impl From<VaultLoginError> for AskError {
 #[derive(Clone)]
 pub(super) struct Token {
     text: Arc<Zeroizing<String>>,
-    /// What Vault lends ends with the token that asked for it, so another number means another user.
+    /// Increases with each new token. Leases end with the token that created them, so a new generation
+    /// requires new leases.
     pub(super) number: u64,
     pub(super) is_own: bool,
-    /// Whether Vault has said anything about it.
+    /// Whether Vault has confirmed that the token is valid. False if it denied the lookup.
     is_known: bool,
     life: Life,
 }
 
-/// The token that is in use, and the last login. Whoever needs a token waits for the one login.
+/// Holds the current token. It is used behind a mutex, so concurrent requests share one login.
 #[derive(Default)]
 pub(super) struct Desk {
     token: Option<(Arc<VaultAccess>, Token)>,
     tried: Option<Instant>,
     trouble: Option<VaultLoginError>,
     count: u64,
-    /// When a renewal failed.
+    /// When the last renewal failed.
     failed: Option<Instant>,
-    /// The agent stops, and makes nothing anew.
+    /// Set at shutdown to prevent new logins.
     is_closed: bool,
 }
 
 impl Desk {
-    /// The current token, or one by a login.
+    /// Returns the current token, logging in if there is none.
     pub(super) async fn token(&mut self, access: &Arc<VaultAccess>) -> Result<Token, VaultLoginError> {
         if self.is_closed {
             return Err(VaultLoginError::ShuttingDown);
         }
         let given = match access.method {
-            // Somebody else may have renewed it.
+            // Read the token every time, because its provider may have replaced it.
             Method::Token => Some(credential(access).await?.ok_or(VaultLoginError::NoCredential)?),
             _ => None,
         };
@@ -104,7 +105,7 @@ impl Desk {
         };
         match made {
             Ok(token) => {
-                // Counts if this token is refused at once.
+                // Returned during the retry delay if this token is rejected immediately.
                 self.trouble = Some(VaultLoginError::NewTokenRejected);
                 self.token = Some((access.clone(), token.clone()));
                 Ok(token)
@@ -117,7 +118,8 @@ impl Desk {
         }
     }
 
-    /// Forgets a token that Vault refuses. A path that is forbidden does not end a token.
+    /// Discards `rejected` if Vault no longer accepts it at all. A 403 for a single path does not invalidate
+    /// a token.
     pub(super) async fn check(&mut self, access: &VaultAccess, refused: &Token) {
         let is_refused = || {
             let asking = Question::read("auth/token/lookup-self");
@@ -130,7 +132,8 @@ impl Desk {
         }
     }
 
-    /// Renews the token in time. One that comes to its end is given up: the next request logs in.
+    /// Renews the token when that is due. A token that cannot be renewed is discarded, so that the next
+    /// request logs in.
     pub(super) async fn keep_up(&mut self) {
         let Some((access, token)) = &mut self.token else { return };
         if self.failed.is_some_and(|failed| failed.elapsed() < RENEWAL_RESTS) {
@@ -144,18 +147,18 @@ impl Desk {
                     Ok(Answer { auth: Some(auth), .. }) => {
                         token.life.renewed(auth.lease_duration, Instant::now());
                     }
-                    // Some versions call it an error of their own that a token has reached its greatest life.
+                    // Some Vault versions report reaching the maximum TTL as a server error.
                     Ok(_) | Err(AskError::Forbidden | AskError::Invalid(_) | AskError::Refused(_)) => {
                         (self.token, self.trouble) = (None, None);
                     }
-                    // It is tried again until the token ends.
+                    // Retry until the token expires.
                     Err(error) => {
                         tracing::warn!(%error, "failed to renew Vault token, retrying");
                         self.failed = Some(Instant::now());
                     }
                 }
             }
-            // Nobody but its giver can replace it.
+            // An externally provided token can be replaced only by its provider.
             Due::Another if !token.is_own => {}
             Due::Another => (self.token, self.trouble) = (None, None),
         }
@@ -165,7 +168,7 @@ impl Desk {
         self.token.as_ref().map(|(_, token)| token.number)
     }
 
-    /// The token, if there is one, for the last request.
+    /// Prevents further logins, and returns the current token for revocation.
     pub(super) fn close(&mut self) -> Option<(Arc<VaultAccess>, Token)> {
         self.is_closed = true;
         self.token.take()
@@ -212,7 +215,7 @@ async fn log_in(access: &VaultAccess, number: u64) -> Result<Token, VaultLoginEr
     })
 }
 
-/// How long a token lives that somebody else gave. Its policy may forbid the question.
+/// Looks up the TTL of an externally provided token. Its policy may forbid the lookup.
 async fn look_up(
     access: &VaultAccess,
     text: Zeroizing<String>,

@@ -26,7 +26,8 @@ impl fmt::Debug for ProxyUrl {
     }
 }
 
-/// How gateways and Vault are reached. Targets, peers and health checks never use a proxy.
+/// The outbound proxy settings for connections to gateways and Vault. Targets, peers and health checks never
+/// use a proxy.
 #[derive(Debug, Clone, Default)]
 pub struct Way {
     /// `None` connects directly.
@@ -56,7 +57,7 @@ impl Way {
         }
     }
 
-    /// The proxy with its bypass list, if there is a proxy.
+    /// Returns the proxy with its bypass list, if there is a proxy.
     pub(super) fn via_proxy(&self) -> Option<ViaProxy> {
         self.proxy.clone().map(|proxy| ViaProxy::new(proxy, self.no_proxy.clone()))
     }
@@ -96,7 +97,7 @@ impl Way {
         }
     }
 
-    /// The setting as a file would contain it.
+    /// Returns the setting in the config file's format, without the password.
     fn dump(&self) -> Option<Value> {
         let Some(proxy) = &self.proxy else { return self.from.is_some().then(|| json!(NONE)) };
         let mut dump = json!({"url": proxy.url_without_password()});
