@@ -3,9 +3,10 @@
 
 use std::{convert::Infallible, fs};
 
+use dav_server::fs::{DavFileSystem, OpenOptions as DavOptions, ReadDirMeta};
 use futures_util::future::join_all;
 use http_body_util::{BodyExt, Full};
-use hyper::{client::conn::http1, server, service::service_fn};
+use hyper::{StatusCode, client::conn::http1, server, service::service_fn};
 use hyper_util::rt::TokioIo;
 
 use super::*;
