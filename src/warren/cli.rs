@@ -1,4 +1,4 @@
-//! The command line's arguments and their help. `commands`, `serve` and `demo` carry the commands out.
+//! The top-level command line: its subcommands and their help. [`dispatch`] runs them.
 
 use clap::{Args, Parser, Subcommand};
 
@@ -161,7 +161,7 @@ pub(crate) enum Command {
     Man(man::ManArgs),
 }
 
-/// Run the gateway, or one of the verbs that make it a service.
+/// Runs the gateway, or installs or uninstalls it as a service.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct GatewayCommand {
@@ -172,7 +172,7 @@ pub(crate) struct GatewayCommand {
     pub(crate) run: GatewayArgs,
 }
 
-/// Run an agent, or one of the verbs that make it a service.
+/// Runs an agent, or installs or uninstalls it as a service.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct AgentCommand {

@@ -1,4 +1,4 @@
-//! The command line's client for the admin API.
+//! The CLI's gRPC client for the admin API.
 
 use std::{future::Future, time::Duration};
 
@@ -20,23 +20,22 @@ pub(crate) use access::{Access, ApiArgs, secret};
 pub(crate) use dial::{tls_of, untrusted_advice};
 pub(crate) use refusal::Refusal;
 
-/// How long one call may take, including the time that the gateway waits for the group.
+/// Deadline of one RPC, including the time that the gateway waits for the group.
 const CALL: Duration = Duration::from_secs(10);
-/// How much longer than the gateway the client waits, so that the gateway's own timeout error arrives.
+/// Extra time that the client waits past the deadline, so that it receives the gateway's own timeout error.
 const GRACE: Duration = Duration::from_secs(1);
 const KEEPALIVE: Duration = Duration::from_secs(5);
 
-/// A connection to one gateway's admin API. Cheap to clone. Connects again by itself after the connection was
-/// lost.
+/// A connection to one gateway's admin API. Cheap to clone, and reconnects automatically.
 #[derive(Debug, Clone)]
 pub(crate) struct Api {
     service: Service,
 }
 
-/// The transport of the generated clients.
+/// The transport used by the generated clients.
 pub(crate) type Service = InterceptedService<Channel, Bearer>;
 
-/// Adds the caller's token and the deadline to every call.
+/// An interceptor that adds the bearer token and the deadline to every RPC.
 #[derive(Debug, Clone)]
 pub(crate) struct Bearer(MetadataValue<Ascii>);
 
@@ -66,7 +65,7 @@ nouns! {
 }
 
 impl Api {
-    /// Connects before the first call, so that an unreachable gateway is reported at once and in plain words.
+    /// Connects eagerly, so that an unreachable gateway is reported before the first RPC and with a hint.
     pub(crate) async fn connect(access: &Access) -> Result<Self, Failure> {
         let mut header: MetadataValue<Ascii> = format!("Bearer {}", access.token)
             .parse()
@@ -74,7 +73,7 @@ impl Api {
         header.set_sensitive(true);
         let dialer = dial::Dialer::new(access)?;
         let connector = dialer.connector().await?;
-        // The connector does TLS itself. With an https URI tonic would require its own TLS.
+        // The connector handles TLS. An https URI would make tonic require its own TLS configuration.
         let endpoint = Endpoint::from_shared(format!("http://{}", access.authority()))
             .map_err(|error| Failure::usage(format!("invalid gateway URL `{}`", access.api)).because(error))?
             .http2_keep_alive_interval(KEEPALIVE)
@@ -94,7 +93,7 @@ impl Interceptor for Bearer {
     }
 }
 
-/// Waits for the answer of one call, within the deadline.
+/// Awaits an RPC and returns its response message, or an error if it fails or exceeds [`RPC_TIMEOUT`].
 pub(crate) async fn answer<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Refusal> {
     match tokio::time::timeout(CALL + GRACE, call).await {
         Ok(Ok(response)) => Ok(response.into_inner()),

@@ -1,5 +1,5 @@
-//! Named gateways, kept in `~/.config/warren/config.yaml` (or under `XDG_CONFIG_HOME`; on Windows under
-//! `APPDATA`).
+//! Saved gateway connections (contexts), stored in `~/.config/warren/config.yaml`. `XDG_CONFIG_HOME`, or
+//! `APPDATA` on Windows, overrides the directory.
 
 use std::{
     collections::BTreeMap,
@@ -14,30 +14,30 @@ use warren_identity::keyfile;
 
 use crate::exit::Failure;
 
-/// The file's whole content. It may contain tokens, so only its owner can read it.
+/// The contents of the context file. It may contain tokens, so only its owner can read it.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Contexts {
-    /// The context that is used when none is named.
+    /// The context that is used by default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) current: Option<String>,
     pub(crate) contexts: BTreeMap<String, Context>,
 }
 
-/// How to talk to one gateway.
+/// The connection settings for one gateway.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Context {
-    /// Such as `https://gateway.example.com`.
+    /// The gateway's URL, such as `https://gateway.example.com`.
     pub(crate) api: String,
-    /// A bearer token, or `@FILE` that holds one.
+    /// A bearer token, or `@FILE` to read it from a file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) token: Option<String>,
-    /// The root certificate to trust, PEM. Without it, the system's roots are trusted.
+    /// Path of the PEM CA certificate. `None` uses the system's roots.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) ca: Option<PathBuf>,
 }
 
 impl Contexts {
-    /// Reads the file. A missing file means no contexts.
+    /// Reads the file. A missing file is treated as empty.
     pub(crate) fn load(path: &Path) -> anyhow::Result<Self> {
         let text = match fs::read_to_string(path) {
             Ok(text) => text,
@@ -71,7 +71,7 @@ impl Contexts {
         problems.into_result(origin, Self { current, contexts }).map_err(|error| error.locate(text))
     }
 
-    /// Replaces the whole file, readable by its owner only. Makes the folder if it is missing.
+    /// Atomically replaces the file, creating its directory if necessary.
     pub(crate) fn save(&self, path: &Path) -> anyhow::Result<()> {
         let folder = path.parent().unwrap_or(Path::new("."));
         fs::create_dir_all(folder)
@@ -81,7 +81,8 @@ impl Contexts {
         Ok(())
     }
 
-    /// The context called `name`, or the current one; `None` when none is named and none is current.
+    /// Returns the context called `name`, or else the current one, if any. Fails if that context does not
+    /// exist.
     pub(crate) fn pick(&self, name: Option<&str>) -> Result<Option<&Context>, Failure> {
         let Some(name) = name.or(self.current.as_deref()) else { return Ok(None) };
         let known = || self.contexts.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
@@ -97,7 +98,7 @@ impl Contexts {
     }
 }
 
-/// The path of the contexts' file.
+/// Returns the path of the context file.
 pub(crate) fn path() -> Result<PathBuf, Failure> {
     let variable = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let folder = variable("XDG_CONFIG_HOME")

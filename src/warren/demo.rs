@@ -1,8 +1,8 @@
 //! `warren demo`: a gateway and three agents as separate processes on loopback.
 //!
-//! With `--target`, `service` publishes the user's own service. Otherwise `story` runs a failover test:
-//! `targets` are the sample services, `load` opens connections, `ledger` counts them, and `report` prints the
-//! result. Both modes use `site` to start the processes and `guide` to print the next steps.
+//! With `--target`, `custom_target` publishes the user's own service. Otherwise `failover` runs a failover
+//! test against `sample_services`: `load` opens connections, `session_stats` counts them, and `report` prints
+//! the result. Both modes use `cluster` to start the processes and `guide` to print the next steps.
 //!
 //! Nothing here has a deadline, because a busy machine can miss any deadline. Each step waits, showing
 //! progress, until it succeeds, gets a definite error, or a child process exits.

@@ -1,4 +1,4 @@
-//! The exit codes, and the errors that carry one.
+//! Process exit codes, and error types that specify one.
 
 use std::{error::Error, fmt, process::ExitCode};
 
@@ -7,11 +7,11 @@ use std::{error::Error, fmt, process::ExitCode};
 pub(crate) enum Exit {
     Done = 0,
     Failed = 1,
-    /// Wrong usage or configuration: the same command fails again until the user changes it.
+    /// A usage or configuration error. Retrying the same command will not help.
     Usage = 2,
-    /// A missing permission, a guard, no quorum, a stale revision, or an invalid registration token.
+    /// Permission denied, a failed safety check, no quorum, a stale revision, or an invalid token.
     Refused = 3,
-    /// The other side was not reachable or did not answer in time.
+    /// The server was unreachable or timed out.
     Unreachable = 4,
 }
 
@@ -21,12 +21,13 @@ impl From<Exit> for ExitCode {
     }
 }
 
-/// A program that Warren ran for the user ended with this code. That program has already printed the reason.
+/// The exit code of a failed child process, which Warren exits with in turn. The child has already printed
+/// its error.
 #[derive(Debug, thiserror::Error)]
 #[error("command exited with code {0}")]
 pub(crate) struct OfProgram(pub(crate) u8);
 
-/// An error with its exit code.
+/// An error message with an exit code.
 #[derive(Debug)]
 pub(crate) struct Failure {
     exit: Exit,

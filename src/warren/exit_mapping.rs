@@ -12,7 +12,7 @@ use crate::{
     exit::{Exit, Failure},
 };
 
-/// The exit code of the outermost cause that has one, else [`Exit::Failed`].
+/// Returns the exit code of the outermost cause that has one, or else [`Exit::Failed`].
 pub(crate) fn exit_code_of(error: &anyhow::Error) -> Exit {
     error.chain().find_map(known).unwrap_or(Exit::Failed)
 }
@@ -66,7 +66,7 @@ fn of_setup(error: &SetupError) -> Exit {
         | SetupError::NoRotation
         | SetupError::RotationEarly { .. }
         | SetupError::Overtaken => Exit::Refused,
-        // A transparent error replaces its source in the chain, so the source's code is looked up here.
+        // A transparent error does not appear in the source chain, so classify it here.
         SetupError::Store(error) => known(error).unwrap_or(Exit::Failed),
         _ => Exit::Failed,
     }
@@ -101,7 +101,7 @@ mod tests {
         assert_eq!(exit_code_of(&error), Exit::Usage);
     }
 
-    /// The error as a gateway's start returns it, whichever secret the start opens first.
+    /// Uses real startup errors, so that the test holds whichever key is decrypted first.
     #[tokio::test]
     async fn what_the_same_start_fails_at_again_is_wrong_configuration() {
         let folder = tempfile::tempdir().unwrap();

@@ -1,18 +1,19 @@
-//! `warren agent install` and `uninstall`: an agent as a service of a machine without Kubernetes.
+//! `warren agent install` and `uninstall`: manage an agent as a systemd service.
 //!
-//! | module | what it is |
+//! The installer inspects the host, computes a plan without side effects, and then prints or applies the
+//! plan.
+//!
+//! | Module | Purpose |
 //! |---|---|
-//! | `flags` | the command line's flags |
-//! | `egress` | the prompt for an egress allow list |
-//! | `place` | paths and names of all that belongs to one agent |
-//! | `gateway` | the same for a gateway |
-//! | `settings` | the new settings over the existing ones, checked by the agent's own reader |
-//! | `unit` | the systemd unit from packaging/systemd, with this machine's paths |
-//! | `found` | what already exists on the machine |
-//! | `plan`, `leave` | the steps to install and to uninstall, as values; making them changes nothing |
-//! | `show`, `act` | print a plan, and carry it out on a `machine` |
-//! | `launchd` | instructions for macOS |
-//! | `hide` | removes secrets from the command line |
+//! | `flags`, `egress` | Command-line flags, and the prompt for an egress allow list |
+//! | `paths` | File, unit and user names of an installation |
+//! | `settings` | Merges new settings into the existing config file |
+//! | `detect` | Inspects the host |
+//! | `plan`, `uninstall` | Compute the steps to install and to uninstall |
+//! | `describe`, `apply` | Print a plan, or apply it through `machine` |
+//! | `systemd_unit`, `launchd` | Render service definitions |
+//! | `gateway` | The same commands for a gateway |
+//! | `redact_args` | Removes secrets from the process's command line |
 
 use std::path::Path;
 
@@ -53,7 +54,7 @@ pub(crate) use flags::ServiceVerb;
 pub(crate) use gateway::{GatewayVerb, run as run_gateway};
 pub(crate) use hide::hide_secrets;
 
-/// The result of an installation.
+/// The JSON output of `agent install`.
 #[derive(Debug, Serialize)]
 struct Installed<'a> {
     unit: &'a str,
@@ -63,7 +64,7 @@ struct Installed<'a> {
     ready: bool,
 }
 
-/// The result of an uninstallation.
+/// The JSON output of `agent uninstall`.
 #[derive(Debug, Serialize)]
 struct Uninstalled<'a> {
     unit: &'a str,
@@ -181,7 +182,7 @@ async fn uninstall(args: UninstallArgs, format: Format) -> anyhow::Result<()> {
     format.done(&view, told)
 }
 
-/// The machine and the agent's paths. Fails if the machine cannot be changed, except for a dry run.
+/// Returns the machine and the agent's paths. Except in a dry run, fails without root privileges or systemd.
 fn where_it_is(which: &WhichService) -> anyhow::Result<(Machine, Place)> {
     let place = Place::agent(which.instance.clone());
     let machine = Machine::new(which.root.clone(), place.user());
@@ -209,7 +210,7 @@ fn read_token(token: &Token) -> anyhow::Result<String> {
     Ok(text)
 }
 
-/// Checked so that a misspelt path costs no other files.
+/// Returns whether `dir` holds only an agent's files, so that a mistyped path never deletes other data.
 fn is_agents(folder: &Path) -> anyhow::Result<bool> {
     warren_agent::is_agents(folder).with_context(|| format!("failed to read `{}`", folder.display()))
 }

@@ -1,4 +1,4 @@
-//! Limits of the process that the servers set at start.
+//! Process limits that the gateway and the agent set at startup.
 
 #[cfg(unix)]
 mod unix;
@@ -6,10 +6,10 @@ mod unix;
 #[cfg(unix)]
 pub(crate) use unix::{keep_memory_private, raise_open_files};
 
-/// Windows has no limit on open files that a program could reach or raise.
+/// Does nothing: Windows has no practical limit on open files.
 #[cfg(windows)]
 pub(crate) fn raise_open_files() {}
 
-/// Windows writes no program's memory to a file unless an administrator has configured that.
+/// Does nothing: Windows writes no crash dumps unless an administrator enables them.
 #[cfg(windows)]
 pub(crate) fn keep_memory_private() {}

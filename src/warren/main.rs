@@ -1,17 +1,16 @@
-//! The one program: gateway, agent, command line and demo.
+//! The `warren` binary: gateway, agent, CLI and demo.
 //!
-//! | module | what it is |
+//! | Module | Purpose |
 //! |---|---|
-//! | `cli` | arguments and help texts |
-//! | `commands` | the admin API's nouns and verbs, through `client`; `views` and `output` print the results |
-//! | `serve` | the two servers, with `telemetry`, `otlp`, `observe`, `status_page`, `signals`, `ready`, `limits` |
-//! | `install`, `service` | installs an agent as a service; runs it under Windows' service manager |
-//! | `demo` | gateway, agents, targets and callers on loopback |
-//! | `runtime` | async runtimes |
-//! | `names` | names that a shell completes |
-//! | `exit` | exit codes, and the errors that carry one |
+//! | `cli` | Defines the command line and dispatches commands |
+//! | `commands` | Admin commands, which call the API through `client` and print `views` through `output` |
+//! | `serve` | Runs a gateway or an agent, with `telemetry`, `otlp`, `metrics_server` and `signals` |
+//! | `install` | Installs a gateway or an agent as a system service |
+//! | `demo` | Runs a gateway, three agents and sample services on loopback |
+//! | `shell_completion` | Completes group, agent and resource names |
+//! | `exit`, `exit_mapping` | Exit codes, and the mapping from errors to them |
 //!
-//! `main` prints each error once.
+//! Commands return their errors, and only `main` prints them.
 
 use std::{env, ffi::OsString, process::ExitCode};
 
@@ -46,8 +45,8 @@ mod tests;
 mod value_parsers;
 mod views;
 
-// glibc's allocator gives tunnel buffers back to the system and soon faults them in again. Under load this
-// costs a tenth of the CPU.
+// glibc's allocator returns tunnel buffers to the OS and soon faults them in again, which costs about 10% of
+// CPU time under load.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -68,8 +67,7 @@ fn main() -> ExitCode {
     exit.into()
 }
 
-/// Treats an environment variable with an empty value as not set. Programs that start Warren often pass such
-/// variables.
+/// Treats empty environment variables as unset. Compose files and service managers often pass them.
 fn without_empty_variables(command: Command) -> Command {
     let is_empty = |arg: &Arg| {
         let value = arg.get_env().and_then(env::var_os);
@@ -80,7 +78,7 @@ fn without_empty_variables(command: Command) -> Command {
         .mut_subcommands(without_empty_variables)
 }
 
-/// Lets commands that have no more to say answer `--help` as they do `-h`.
+/// Makes `--help` use the compact `-h` layout for commands that have no long help.
 fn brief(command: Command) -> Command {
     let command = command.mut_subcommands(brief);
     let has_more = command.get_long_about().is_some()
@@ -93,12 +91,12 @@ fn brief(command: Command) -> Command {
     command.disable_help_flag(true).arg(help)
 }
 
-/// The command line as people see it.
+/// Builds the clap command with Warren's help and environment customizations.
 fn definition() -> Command {
     cli::help::with_sections(brief(without_empty_variables(Cli::command())))
 }
 
-/// Help and version are results, not errors. Everything else that clap reports is wrong usage.
+/// Parses the arguments. If that fails or only prints help or the version, returns the code to exit with.
 fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, ExitCode> {
     let read =
         definition().try_get_matches_from(arguments).and_then(|matches| Cli::from_arg_matches(&matches));

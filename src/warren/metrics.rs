@@ -1,4 +1,4 @@
-//! Metrics of the process itself, and the catalogue of all metrics of the program.
+//! Process-level metrics, and the catalog of all metrics that the binary exports.
 
 use std::path::Path;
 
@@ -6,7 +6,7 @@ use metrics::{counter, describe_counter, describe_gauge, describe_histogram, gau
 use warren_agent::system::{DiskSpace, ProcessUsage};
 use warren_core::catalogue::{Kind, Metric};
 
-// Names that every Prometheus dashboard knows, so they have no `warren_` prefix.
+// The standard Prometheus process metrics have no `warren_` prefix.
 pub(crate) const RESIDENT_BYTES: &str = "process_resident_memory_bytes";
 pub(crate) const OPEN_FDS: &str = "process_open_fds";
 pub(crate) const CPU_SECONDS_TOTAL: &str = "process_cpu_seconds_total";
@@ -64,7 +64,7 @@ pub(crate) const CATALOGUE: &[Metric] = &[
     },
 ];
 
-/// Every metric that the program can show.
+/// Returns the metrics of every crate.
 pub(crate) fn all() -> impl Iterator<Item = &'static Metric> {
     let crates = [
         CATALOGUE,
@@ -88,14 +88,13 @@ pub(crate) fn describe_all() {
     }
 }
 
-/// Log lines that were lost since the start.
+/// Records the total number of log lines dropped since startup.
 pub(crate) fn record_lost_lines(count: usize) {
     counter!(LOG_LINES_DROPPED_TOTAL).absolute(count as u64);
 }
 
-/// Updates the gauges from /proc and from the data folder's file system. Called for each scrape. Returns the
-/// CPU time in Prometheus' text format: the recorder's counters are whole numbers, and CPU time in whole
-/// seconds makes bad rates.
+/// Updates the process and disk gauges for a scrape. Returns the CPU time counter in the Prometheus text
+/// format, because the recorder supports only integer counters and whole seconds are too coarse for rates.
 pub(crate) fn record_process(data_dir: &Path) -> String {
     let (usage, space) = (ProcessUsage::now(), DiskSpace::of(data_dir));
     gauge!(BUILD_INFO, "version" => env!("CARGO_PKG_VERSION")).set(1.0);

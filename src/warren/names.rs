@@ -1,4 +1,4 @@
-//! Names of groups, agents and others for the shell's completion, asked of the gateway while somebody types.
+//! Dynamic shell completion, which fetches the names of groups, agents and other objects from the gateway.
 //!
 //! ```text
 //! bash ─▶ WARREN_COMPLETE=bash warren -- warren agents drain a▏ ─▶ Agents/List ─▶ agent-1 agent-2
@@ -18,13 +18,13 @@ use crate::{
     runtime,
 };
 
-/// In the environment, the shell that asks for words.
+/// The variable that a completion script sets to the name of its shell.
 pub(crate) const VARIABLE: &str = "WARREN_COMPLETE";
-/// Somebody waits with a finger on the key.
+/// Short, because the user's shell blocks until the lookup returns.
 const ANSWERED_WITHIN: Duration = Duration::from_millis(1_500);
 const SHOWN_MAX: u32 = 200;
 
-/// What an argument names.
+/// The kind of object that an argument names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Names {
     Contexts,
@@ -40,7 +40,7 @@ enum Names {
     Receivers,
 }
 
-/// What has been typed and matters for the question.
+/// The flags on a partial command line that affect the lookup.
 #[derive(Debug, Default, Parser)]
 #[command(no_binary_name = true, disable_help_flag = true)]
 struct Typed {
@@ -50,12 +50,13 @@ struct Typed {
     group: Option<String>,
 }
 
-/// Answers a shell that completes a line, and ends the process. Does nothing when no shell asks.
+/// If a completion script started this process, prints the candidates and exits. Otherwise does nothing.
 pub(crate) fn complete(definition: impl Fn() -> Command) {
     CompleteEnv::with_factory(|| with_names(definition(), "")).var(VARIABLE).complete();
 }
 
-/// Has each argument that names something complete such names. `noun` is the command above, empty for the first.
+/// Adds a completer to each argument that names an object. `parent` is the parent command's name, or empty
+/// for the root.
 fn with_names(command: Command, noun: &str) -> Command {
     let own = command.get_name().to_owned();
     command
@@ -81,7 +82,7 @@ impl Names {
             (_, "CALLER") => Self::Callers,
             (_, "USER") => Self::Users,
             (_, "RECEIVER") => Self::Receivers,
-            // A new name.
+            // The object does not exist yet.
             (_, "NAME") if verb == "create" => return None,
             ("resources", "NAME") => Self::Resources,
             ("sessions", "NAME") if arg.get_id() == "resource" => Self::Resources,
@@ -91,7 +92,8 @@ impl Names {
         })
     }
 
-    /// Nothing when the gateway cannot be asked: a line that is being typed is no place for errors.
+    /// Returns the names that start with `prefix`. Errors yield no candidates, to avoid garbling the user's
+    /// command line.
     fn beginning_with(self, begun: &OsStr) -> Vec<CompletionCandidate> {
         let begun = begun.to_string_lossy();
         let named = if self == Self::Contexts {
@@ -107,7 +109,7 @@ impl Names {
         };
         let mut named: Vec<(String, String)> = named.unwrap_or_default();
         named.retain(|(name, _)| name.starts_with(&*begun));
-        // Several groups may have an agent of one name.
+        // Agents in different groups may have the same name.
         named.sort_unstable();
         named.dedup_by(|(name, _), (before, _)| name == before);
         let shown = |(name, about): (String, String)| {
@@ -116,7 +118,7 @@ impl Names {
         named.into_iter().map(shown).collect()
     }
 
-    /// Asks the gateway for names, each with a word on what it is. `begun` is what has been typed of the name.
+    /// Fetches names from the gateway, each with a short description.
     async fn ask(self, api: &Api, typed: &Typed, begun: &str) -> anyhow::Result<Vec<(String, String)>> {
         let (group, limit) = (typed.group.clone().unwrap_or_default(), SHOWN_MAX);
         let search = begun.to_owned();
@@ -153,7 +155,7 @@ impl Names {
                 resources.into_iter().map(|known| (known.name, known.target)).collect()
             }
             Self::Ways => {
-                // The group's part of the name comes first.
+                // Only the part after the group is a search term.
                 let (group, search) = begun.rsplit_once('/').unwrap_or_default();
                 let asked = v1::ListResourcesRequest {
                     group: group.to_owned(),
@@ -193,7 +195,7 @@ impl Names {
 }
 
 impl Typed {
-    /// Reads the flags that it knows, and passes over everything else. A line that is half typed has only some.
+    /// Extracts the relevant flags from a partial command line and ignores everything else.
     fn of(words: impl Iterator<Item = String>) -> Self {
         let command = Self::command();
         let flags: Vec<_> = command.get_arguments().filter_map(Arg::get_long).collect();
@@ -215,7 +217,7 @@ impl Typed {
     }
 }
 
-/// As commands take it: with its customer, if it has one.
+/// Returns `CUSTOMER/GROUP`, or only the group's name if it has no customer.
 pub(crate) fn label(group: &v1::Group) -> String {
     if group.customer.is_empty() { group.name.clone() } else { format!("{}/{}", group.customer, group.name) }
 }

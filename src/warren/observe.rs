@@ -28,24 +28,24 @@ use crate::{
     telemetry::Telemetry,
 };
 
-/// Connections at once. One more evicts the oldest connection of the heaviest source.
+/// Maximum number of connections. At the limit, the oldest connection of the heaviest source is evicted.
 const CONNECTIONS_MAX: usize = 128;
 const HEADER: Duration = Duration::from_secs(5);
-/// A connection is closed after this time. Its scraper connects again.
+/// Connections are closed after this long, and scrapers reconnect.
 const CONNECTION: Duration = Duration::from_secs(300);
-/// How often histograms are folded, also when no scraper calls.
+/// How often histogram samples are aggregated, so that they do not accumulate without a scraper.
 const UPKEEP: Duration = Duration::from_secs(5);
-/// The pause after a failed accept, which means that a resource of the system ran out.
+/// Delay after a failed accept, such as when the process is out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Whether this process can take new work. It can if `against` is empty.
+/// Whether this process can accept new work.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Readiness {
-    /// The reasons against it, as text for people.
+    /// Human-readable reasons why the process is not ready. Empty if it is ready.
     pub(crate) against: Vec<String>,
 }
 
-/// A bound address that is not served yet.
+/// The metrics server, bound but not yet serving.
 #[derive(Debug)]
 pub(crate) struct Observer {
     listener: TcpListener,
@@ -60,7 +60,7 @@ impl Observer {
         Ok(Self { listener, address })
     }
 
-    /// Serves requests until the returned value is dropped. An agent has a page for people there, too.
+    /// Serves requests until the returned guard is dropped. With `site`, also serves the agent's status page.
     pub(crate) fn serve(
         self,
         telemetry: Telemetry,
@@ -80,7 +80,7 @@ impl Observer {
     }
 }
 
-/// Ends its tasks when it is dropped.
+/// Stops the metrics server when dropped.
 #[derive(Debug)]
 pub(crate) struct Serving([JoinHandle<()>; 2]);
 

@@ -1,10 +1,10 @@
-//! Exports spans of sessions to a collector, by OTLP over gRPC, if `--otlp-endpoint` is set.
+//! Exports session spans to an OpenTelemetry collector over OTLP/gRPC, if `--otlp-endpoint` is set.
 //!
 //! ```text
-//! sessions ─▶ Tracer (follows this trace?) ─▶ queue, bounded ─▶ batches ─▶ collector
-//!                                               full: dropped      unreachable: retried, then given up
+//! sessions ─▶ Tracer (sampling) ─▶ bounded queue ─▶ batches ─▶ collector
+//!                                  full: dropped    unreachable: retried, then dropped
 //! ```
-//! A session never waits for the collector. A span that finds the queue full is dropped and counted.
+//! A session never waits for the collector. Dropped spans are counted.
 
 use std::{error::Error, fmt, time::Duration};
 
@@ -26,24 +26,24 @@ pub(crate) use message::Resource;
 use deliver::Delivery;
 use headers::Headers;
 
-/// Spans that can wait for the collector.
+/// Capacity of the export queue.
 const QUEUE_MAX: usize = 4_096;
-/// Spans in one message, at most.
+/// Maximum number of spans in one export request.
 const BATCH_MAX: usize = 512;
-/// How long a batch waits for more spans.
+/// How long a partial batch waits for more spans.
 const FILL_WITHIN: Duration = Duration::from_secs(1);
-/// How long the process's shutdown waits for the last spans.
+/// How long shutdown waits for the remaining spans to be exported.
 const FLUSH_WITHIN: Duration = Duration::from_secs(2);
 
-/// What became of a span, as the metric names it.
+/// The outcome of exporting a span, used as a metric label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fate {
     Exported,
     /// The queue was full.
     Dropped,
-    /// The collector was unreachable for too long, or refused the message.
+    /// The collector was unreachable for too long, or rejected the whole request.
     Failed,
-    /// The collector took the message but not this span.
+    /// The collector accepted the request but rejected this span.
     Rejected,
 }
 
@@ -64,20 +64,19 @@ impl Fate {
     }
 }
 
-/// The tracer for the process's spans, and the exporter, which starts once the process's identity is known.
-/// Without a collector the tracer records nothing and there is no exporter.
+/// Creates the tracer and an exporter to start once the process knows its ID. Without a collector, returns a
+/// tracer that records nothing and no exporter.
 pub(crate) fn set_up(otlp: &Otlp) -> Result<(Tracer, Option<Exporter>), Failure> {
     let Some(collector) = &otlp.endpoint else { return Ok((Tracer::default(), None)) };
     let (sender, queue) = mpsc::channel(QUEUE_MAX);
     let tracer = Tracer::new(otlp.sample_ratio, Queue { sender, dropped: Fate::Dropped.counter() });
     let delivery = Delivery::new(collector, otlp)?;
-    // A counter that first appears with its first failure hides that failure from every rate. So all counters
-    // start at 0.
+    // Initialize every counter, because `rate()` misses the first increment of a new series.
     for fate in Fate::ALL {
         fate.counter().increment(0);
     }
     tracing::info!(%collector, sample_ratio = %otlp.sample_ratio, "trace export enabled");
-    // The header's file may appear later. Sessions work without it.
+    // Only warn: the header's file may appear later, and sessions do not depend on it.
     for error in Headers::new(otlp.headers.clone()).missing() {
         tracing::warn!(%collector, error = &error as &dyn Error, "failed to read OTLP header, pausing trace export");
     }
@@ -100,14 +99,14 @@ impl Sink for Queue {
     }
 }
 
-/// An exporter that is set up but not started.
+/// An exporter that has not been started yet.
 pub(crate) struct Exporter {
     queue: mpsc::Receiver<Span>,
     delivery: Delivery,
 }
 
 impl Exporter {
-    /// Exports until [`Exporting::finish`], or until the returned value is dropped.
+    /// Starts exporting in the background, until the returned handle is shut down or dropped.
     pub(crate) fn start(self, resource: Resource) -> Exporting {
         let closing = CancellationToken::new();
         let task = tokio::spawn(run(self.queue, self.delivery.of(resource), closing.clone()));
@@ -128,7 +127,7 @@ pub(crate) struct Exporting {
 }
 
 impl Exporting {
-    /// Exports the remaining spans, for a short time at most. `stop` ends this early.
+    /// Flushes the remaining spans. Gives up after [`FLUSH_TIMEOUT`] or when `stop` is canceled.
     pub(crate) async fn finish(mut self, stop: &CancellationToken) {
         self.closing.cancel();
         tokio::select! {
@@ -158,7 +157,8 @@ async fn run(mut queue: mpsc::Receiver<Span>, mut delivery: Delivery, closing: C
     }
 }
 
-/// The next spans, once the batch is full or has waited long enough. Empty when the queue has ended.
+/// Collects spans until the batch is full or [`BATCH_DELAY`] has passed. Returns an empty batch once the
+/// queue is closed and drained.
 async fn next_batch(queue: &mut mpsc::Receiver<Span>, closing: &CancellationToken) -> Vec<Span> {
     let mut batch = Vec::new();
     let mut until = None;

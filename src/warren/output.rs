@@ -1,7 +1,7 @@
-//! Writes data to stdout in the chosen format, and messages to stderr.
+//! Prints results to stdout in the selected format, and messages to stderr.
 //!
-//! Much of the text comes from others: names, details of sessions, refusals. A terminal must not take any of
-//! it for control codes, so all text goes through `visible`, here and in [`Page`].
+//! Much of this text is untrusted, such as agent names and error details. It is escaped here and in
+//! [`TextPage`] so that it cannot inject terminal control sequences.
 
 use std::{
     env, fmt,
@@ -36,18 +36,18 @@ pub(crate) enum Format {
     Yaml,
 }
 
-/// A result that a command prints: serialized for programs, or as a page for people.
+/// A command's result, which can be serialized or rendered as human-readable text.
 pub(crate) trait View: Serialize {
     fn page(&self, page: &mut Page);
 }
 
-/// One of many results, printed as one line each.
+/// An item that can be shown as one row of a table.
 pub(crate) trait Row: Serialize {
     const COLUMNS: &'static [&'static str];
     fn cells(&self) -> Vec<String>;
 }
 
-/// A list of results: a JSON array, or a table.
+/// A list of results, printed as a JSON array or a table.
 #[derive(Debug, Serialize)]
 #[serde(transparent)]
 pub(crate) struct List<T>(pub(crate) Vec<T>);
@@ -64,15 +64,14 @@ impl<T> FromIterator<T> for List<T> {
     }
 }
 
-/// Whether the output may contain codes for colour and weight: only on a terminal that supports them, and
-/// only if the user has not switched them off.
+/// Returns whether `stream` is a terminal and styling is not disabled by `NO_COLOR` or `TERM=dumb`.
 pub(crate) fn is_styled(to: &impl IsTerminal) -> bool {
     let is = |name, value: &str| env::var_os(name).is_some_and(|found| found == value);
     let unwanted = env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty()) || is("TERM", "dumb");
     to.is_terminal() && !unwanted
 }
 
-/// The width of the terminal on stdout in columns, if stdout is a terminal.
+/// Returns the terminal's width in columns, or `None` if stdout is not a terminal.
 fn terminal_width() -> Option<usize> {
     #[cfg(unix)]
     let width = rustix::termios::tcgetwinsize(io::stdout()).ok().map(|size| usize::from(size.ws_col));
@@ -82,7 +81,7 @@ fn terminal_width() -> Option<usize> {
 }
 
 impl Format {
-    /// Whether the format is for people: a page on stdout, and messages on stderr.
+    /// Returns whether this is a human-readable format rather than JSON or YAML.
     pub(crate) const fn is_for_people(self) -> bool {
         matches!(self, Self::Table | Self::Wide)
     }
@@ -102,7 +101,7 @@ impl Format {
         }
     }
 
-    /// For actions with little to show: prints one value for programs, or a sentence on stderr for people.
+    /// Reports the result of an action: `message` on stderr in table format, or else `value` on stdout.
     pub(crate) fn done<V: Serialize>(self, value: &V, sentence: impl fmt::Display) -> anyhow::Result<()> {
         match self {
             Self::Table | Self::Wide => {
@@ -126,8 +125,8 @@ impl Format {
     }
 }
 
-/// Writes a document to stdout and adds a missing line end. Programs and files get the text unchanged. A
-/// closed stdout is not an error.
+/// Prints `text` to stdout with a trailing newline. Control characters are escaped only on a terminal. If
+/// stdout is closed, the returned error exits with code 0.
 pub(crate) fn print(text: &str) -> anyhow::Result<()> {
     if io::stdout().is_terminal() { write(&visible(text)) } else { write(text) }
 }
@@ -142,12 +141,12 @@ fn write(text: &str) -> anyhow::Result<()> {
     })
 }
 
-/// Prints a message for people on stderr. A closed stderr is not an error.
+/// Prints a line to stderr, with control characters escaped. Write errors are ignored.
 pub(crate) fn talk(sentence: impl fmt::Display) {
     let _ = writeln!(io::stderr().lock(), "{}", visible(&sentence.to_string()));
 }
 
-/// Asks the user to confirm on a terminal. A script cannot answer: it gets `unasked`.
+/// Prompts for confirmation. Returns `non_interactive_default` if stdin is not a terminal.
 pub(crate) fn confirmed(question: impl fmt::Display, unasked: bool) -> anyhow::Result<bool> {
     if !io::stdin().is_terminal() {
         return Ok(unasked);

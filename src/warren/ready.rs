@@ -1,4 +1,4 @@
-//! Ready files tell a test harness or a script that a process serves, and at which addresses.
+//! Ready files, which tell scripts and tests that a process is ready and which addresses it listens on.
 
 use std::{
     fs, io,
@@ -9,7 +9,7 @@ use std::{
 use anyhow::Context;
 use serde::Serialize;
 
-/// Removes the file of an earlier run, so that it is not taken for this run's.
+/// Removes the ready file if it exists, such as a stale one from a previous run.
 pub(crate) fn clear(path: &Path) -> anyhow::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -19,7 +19,7 @@ pub(crate) fn clear(path: &Path) -> anyhow::Result<()> {
     }
 }
 
-/// Writes `facts` as one JSON object. The file appears only when it is complete.
+/// Atomically writes `contents` as one line of JSON.
 pub(crate) fn write(path: &Path, facts: &impl Serialize) -> anyhow::Result<()> {
     let text = serde_json::to_string(facts).context("failed to serialize the ready file")?;
     let draft = draft_of(path);
@@ -28,7 +28,7 @@ pub(crate) fn write(path: &Path, facts: &impl Serialize) -> anyhow::Result<()> {
         .with_context(|| format!("failed to write ready file `{}`", path.display()))
 }
 
-/// A name in the same folder that no other process uses.
+/// Returns a temporary path in the same directory that is unique to this process.
 fn draft_of(path: &Path) -> PathBuf {
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(format!(".{}.tmp", process::id()));
@@ -52,7 +52,7 @@ mod tests {
         write(&path, &json!({"id": "gwy-1", "metrics": null})).unwrap();
         let read: Value = serde_json::from_str(&fs::read_to_string(&path).unwrap()).unwrap();
         assert_eq!(read["id"], "gwy-1");
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "no draft is left");
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "no temporary file remains");
     }
 
     #[test]

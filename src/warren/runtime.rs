@@ -1,16 +1,15 @@
-//! The async runtimes for servers and for commands.
+//! Builds the Tokio runtimes for servers and CLI commands.
 
 use std::{future::Future, thread};
 
 use tokio::runtime::{Builder, Runtime};
 use warren_core::threads::Threads;
 
-/// How many tasks run before the runtime checks the sockets again. Under bulk load, tasks are always ready,
-/// and new input waits for this many of them. With tokio's default of 61, a keystroke waited for several
-/// milliseconds.
+/// How many tasks run between polls for I/O events. Under bulk load, tasks are always runnable, and Tokio's
+/// default of 61 delayed interactive traffic by several milliseconds.
 const EVENT_INTERVAL: u32 = 8;
 
-/// Runs a server with as many worker threads as configured, or as suits the machine.
+/// Runs a server on `threads` worker threads, by default half of the CPUs.
 pub(crate) fn serve<T>(
     threads: Option<Threads>,
     server: impl Future<Output = anyhow::Result<T>>,
@@ -24,12 +23,12 @@ pub(crate) fn serve<T>(
     run(&mut builder, server)
 }
 
-/// Runs a command that mostly waits.
+/// Runs a CLI command to completion.
 pub(crate) fn wait<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     run(&mut Builder::new_multi_thread(), command)
 }
 
-/// Like [`wait`], but does not wait for blocking calls that still run. These end with the process.
+/// Like [`run_command`], but returns without waiting for blocking tasks that are still running.
 pub(crate) fn wait_and_leave<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let runtime = Builder::new_multi_thread().enable_all().build()?;
     let done = runtime.block_on(command);

@@ -1,5 +1,5 @@
-//! Runs the gateway and the agent as processes: settings, log, metrics, ready file and signals around their
-//! crates.
+//! Runs a gateway or an agent as a process, with its configuration, logging, metrics, ready file and signal
+//! handling.
 
 use std::{
     net::SocketAddr,
@@ -35,12 +35,13 @@ fn not_ready_yet(why: &str) -> Readiness {
     Readiness { against: vec![why.to_owned()] }
 }
 
-/// Makes a path absolute, for readers in another folder.
+/// Makes a path absolute, for readers with a different working directory.
 fn absolute(path: PathBuf) -> PathBuf {
     std::path::absolute(&path).unwrap_or(path)
 }
 
-/// Serves metrics and probes if `address` is set. Returns the bound address, which has the real port.
+/// Starts the metrics server if `address` is set. Returns the bound address and a guard that stops the
+/// server.
 async fn observer(
     address: Option<SocketAddr>,
     telemetry: &Telemetry,
@@ -52,7 +53,7 @@ async fn observer(
     Ok((Some(observer.address), Some(observer.serve(telemetry.clone(), readiness, site))))
 }
 
-/// Translates a crate's readiness into the form that the probes use.
+/// Spawns a task that converts each value of `from` into a report for `/readyz`.
 fn follow<T: Clone + Send + Sync + 'static>(
     mut from: watch::Receiver<T>,
     to: watch::Sender<Readiness>,
@@ -69,7 +70,7 @@ fn follow<T: Clone + Send + Sync + 'static>(
     }))
 }
 
-/// An environment variable. An empty one counts as not set.
+/// Reads an environment variable, treating an empty value as unset.
 fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.trim().is_empty())
 }

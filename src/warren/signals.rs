@@ -1,4 +1,4 @@
-//! Signals from outside the process: drain, stop, read the file again.
+//! Turns operating system signals into requests to drain, stop or reload.
 
 use std::io;
 
@@ -17,28 +17,28 @@ pub(crate) use windows::told_by_service;
 #[cfg(windows)]
 use windows::{Ends, Hangups};
 
-/// How the process is to end.
+/// How a signal asks the process to shut down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum End {
-    /// Drain first. A second request of this kind counts as [`End::AtOnce`].
+    /// Drain sessions first. A second such request counts as [`ShutdownMode::Immediate`].
     Drained,
-    #[cfg_attr(unix, expect(dead_code, reason = "no signal asks for it at first"))]
+    #[cfg_attr(unix, expect(dead_code, reason = "only Windows requests an immediate stop"))]
     AtOnce,
 }
 
-/// Signals for the servers. The first SIGTERM or SIGINT drains, the second stops at once. On Windows, Ctrl-C
-/// and Ctrl-Break do the same.
+/// The first SIGTERM or SIGINT cancels `drain`, and the second also cancels `stop`. On Windows, Ctrl-C and
+/// Ctrl-Break do the same.
 #[derive(Debug)]
 pub(crate) struct Signals {
     pub(crate) drain: CancellationToken,
     pub(crate) stop: CancellationToken,
-    /// One message for each SIGHUP, which Windows does not have. Further signals are dropped while one
-    /// message waits.
+    /// Receives a message for each SIGHUP, coalescing those that arrive while one is pending. Unused on
+    /// Windows.
     pub(crate) reload: mpsc::Receiver<()>,
 }
 
 impl Signals {
-    /// Handles the signals from now on. Needs the runtime.
+    /// Installs the signal handlers. Must be called within a Tokio runtime.
     pub(crate) fn listen() -> anyhow::Result<Self> {
         let (ends, hangups) = (Ends::listen()?, Hangups::listen()?);
         let (drain, stop) = (CancellationToken::new(), CancellationToken::new());
@@ -48,12 +48,10 @@ impl Signals {
         Ok(Self { drain, stop, reload })
     }
 
-    /// Stops at once when stdin ends. This happens when the parent process, which holds the other side of the
-    /// pipe, has ended.
+    /// Stops the process immediately when stdin closes, which happens when the parent process exits.
     pub(crate) fn stop_with_stdin(&self) {
         let (drain, stop) = (self.drain.clone(), self.stop.clone());
-        // Uses a thread of its own, because a blocking read in the runtime would delay the runtime's
-        // shutdown.
+        // Use a plain thread, because a blocking read on the runtime would delay its shutdown.
         std::thread::spawn(move || {
             let _ = io::copy(&mut io::stdin(), &mut io::sink());
             drain.cancel();
@@ -75,7 +73,7 @@ async fn end(mut ends: Ends, drain: CancellationToken, stop: CancellationToken) 
 
 async fn pass_on(mut hangups: Hangups, sender: mpsc::Sender<()>) {
     while hangups.next().await.is_some() {
-        // A full channel means that a reload is already waiting.
+        // If the channel is full, a reload is already pending.
         let _ = sender.try_send(());
     }
 }

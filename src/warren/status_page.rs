@@ -1,6 +1,6 @@
-//! An agent's own page: what the member knows of its group, also while no gateway can be reached. Read only.
+//! The agent's read-only status page, which shows its view of the group even when no gateway is reachable.
 //!
-//! It stands beside the metrics, on plain HTTP, and is made of the console's parts.
+//! The page is served over plain HTTP on the metrics address, and reuses the console's scripts and styles.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -21,10 +21,10 @@ use warren_gateway::console::{file, part};
 const PAGE: &str = include_str!("status_page/index.html");
 const SCRIPT: &str = include_str!("status_page/site.js");
 
-/// Filled once the agent has started.
+/// The source of the page's data, set once the agent has started.
 pub(crate) type Site = Arc<OnceLock<Sight>>;
 
-/// Where a request came from.
+/// The remote address of a request.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Peer(pub(crate) SocketAddr);
 
@@ -79,8 +79,7 @@ fn refusal(page: StatusPage, peer: IpAddr, host: &str) -> Option<&'static str> {
     }
 }
 
-/// A page from elsewhere could have its own name lead here, and then read what is for people at the site. In some
-/// networks that works with a name without a dot, too.
+/// Guards against DNS rebinding, which on some networks also works with unqualified names.
 fn is_loopback(host: &str) -> bool {
     name_in(host).is_some_and(|name| {
         name.eq_ignore_ascii_case("localhost")

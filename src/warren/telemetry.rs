@@ -1,4 +1,4 @@
-//! Logs and metrics of a server process.
+//! Sets up logging and Prometheus metrics for a gateway or an agent.
 
 use std::{
     io,
@@ -23,32 +23,31 @@ mod lines;
 #[cfg(windows)]
 pub(crate) mod output;
 
-/// Buckets from a loopback round trip to the longest deadline in the program.
+/// Histogram buckets, ranging from a loopback round trip to the longest timeout.
 const BUCKETS_SECONDS: [f64; 16] =
     [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0];
-/// A gauge of [`Gauges::Renewed`] is forgotten when it has not been set for this time.
+/// With [`GaugeRetention::ExpireWhenIdle`], gauges that have not been set for this long are removed.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(300);
-/// Log filters for noisy libraries at `info`. A user's filter for one of them overrides this. The group logs
-/// what matters of Raft itself; openraft also warns of every election. Any stranger can cause HTTP/2 warnings
-/// at any rate, so the gateway counts these instead.
+/// Default log levels for noisy libraries, which the user's filter can override. openraft warns about every
+/// election, and the group crate logs the important events itself. Unauthenticated clients can trigger HTTP/2
+/// warnings at any rate, so the gateway counts those instead.
 const QUIET: &str =
     "openraft=off,sqlx=warn,h2=error,hyper=warn,hyper_util=warn,tonic=warn,tower=warn,rustls=warn";
 
-/// How often a process sets its gauges.
+/// How long the recorder keeps a gauge that is no longer being set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Gauges {
-    /// When a value changes. Such gauges are kept for the process's lifetime.
+    /// For processes that set a gauge only when its value changes.
     Lasting,
-    /// Every few seconds. Gauges of deleted groups and members are forgotten, so that old names do not pile
-    /// up.
+    /// For processes that set all gauges every few seconds. The series of deleted groups and agents expire.
     Renewed,
 }
 
-/// The process's log and metrics.
+/// A handle to the process's logging and metrics.
 #[derive(Clone)]
 pub(crate) struct Telemetry {
     filter: reload::Handle<EnvFilter, Registry>,
-    /// What the journal gets besides.
+    /// The filter of the agent's in-memory log buffer.
     more: Option<Arc<Detail>>,
     prometheus: Option<PrometheusHandle>,
     data_dir: PathBuf,
@@ -56,8 +55,8 @@ pub(crate) struct Telemetry {
 }
 
 impl Telemetry {
-    /// Sets up the process's log, and its metrics if `gauges` is set. The metrics include the free space at
-    /// `data_dir`. `journal` gets the log's lines as well. Call this once.
+    /// Initializes logging, and metrics if `gauges` is set. Disk metrics describe `data_dir`. Log lines are
+    /// also written to `journal`. Fails if `filter` is invalid or if called twice.
     pub(crate) fn start(
         filter: &str,
         format: LogFormat,
@@ -93,7 +92,7 @@ impl Telemetry {
             .map_err(|error| Failure::usage("failed to change the log filter").because(error))
     }
 
-    /// All metrics in Prometheus' text format.
+    /// Renders all metrics in the Prometheus text format.
     pub(crate) fn render(&self) -> String {
         let Some(prometheus) = &self.prometheus else { return String::new() };
         let cpu = metrics::record_process(&self.data_dir);
@@ -101,14 +100,15 @@ impl Telemetry {
         without_the_gone(&prometheus.render()) + &cpu
     }
 
-    /// Must be called every few seconds: the recorder keeps every single sample until then.
+    /// Aggregates histogram samples. Call this every few seconds, because the recorder buffers every sample
+    /// until then.
     pub(crate) fn upkeep(&self) {
         if let Some(prometheus) = &self.prometheus {
             prometheus.run_upkeep();
         }
     }
 
-    /// A recorder and a filter that are not connected to the process.
+    /// Creates an instance for tests that is not installed globally.
     #[cfg(test)]
     pub(crate) fn detached() -> Self {
         let (_, filter) = reload::Layer::new(EnvFilter::new("off"));
@@ -125,8 +125,8 @@ fn output() -> output::Lines {
     output::Lines
 }
 
-/// The recorder cannot remove gauges. Gauges of things that no longer exist are set to NaN instead, which
-/// would spoil every sum over them, so this removes their lines.
+/// Removes NaN samples. The recorder cannot delete a gauge, so obsolete ones are set to NaN, which would
+/// break any sum over them.
 fn without_the_gone(rendered: &str) -> String {
     rendered.split_inclusive('\n').filter(|line| !line.trim_end().ends_with(" NaN")).collect()
 }
@@ -139,13 +139,12 @@ fn read_filter(filter: &str) -> Result<EnvFilter, Failure> {
 }
 
 fn recorder() -> PrometheusBuilder {
-    // Building fails only for an empty list of buckets.
     PrometheusBuilder::new()
         .set_buckets_for_metric(Matcher::Suffix("_seconds".into()), &BUCKETS_SECONDS)
         .expect("the list of buckets is not empty")
 }
 
-/// A recorder that drops each gauge that was not set for `after`.
+/// Returns a builder whose recorder removes gauges that have not been set for `idle_timeout`.
 fn forgetting(after: Duration) -> PrometheusBuilder {
     recorder().idle_timeout(MetricKindMask::GAUGE, Some(after))
 }

@@ -1,7 +1,7 @@
-//! What commands print: the API's answers in the names and shapes that scripts rely on.
+//! The types that commands print, converted from the API's responses.
 //!
-//! These types are separate from the protocol's messages on purpose. They are a contract with scripts and
-//! change only by addition.
+//! They are deliberately separate from the protobuf messages: scripts depend on their JSON form, so fields
+//! may only be added.
 
 use serde::Serialize;
 
@@ -36,20 +36,20 @@ pub(crate) use session::{Session, bytes};
 pub(crate) use token::{NewToken, Token};
 pub(crate) use trial::ProbeResult;
 
-/// The result of a change: the changed thing, and the config revision after the change.
+/// The result of a change: the ID of the changed object, and the resulting config revision.
 #[derive(Debug, Serialize)]
 pub(crate) struct Changed<'a> {
     pub(crate) id: &'a str,
     pub(crate) revision: u64,
 }
 
-/// A deleted thing.
+/// The result of a deletion.
 #[derive(Debug, Serialize)]
 pub(crate) struct Gone<'a> {
     pub(crate) deleted: &'a str,
 }
 
-/// The protocol uses an empty text for "none".
+/// Converts protobuf's empty string to `None`.
 fn some(text: String) -> Option<String> {
     Some(text).filter(|text| !text.is_empty())
 }

@@ -45,21 +45,22 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<()> {
         },
         Command::Connect(args) => {
             hide_secrets_if_possible();
-            // A thread may still block on reading stdin. The process does not wait for that thread.
+            // Do not wait for a thread that is still blocked on stdin.
             runtime::wait_and_leave(connect::run(args, cli.output))
         }
         Command::Doctor(args) => {
             hide_secrets_if_possible();
-            // A name lookup without an answer blocks a thread. The process does not wait for that thread.
+            // Do not wait for a thread that is still blocked on a DNS lookup.
             runtime::wait_and_leave(doctor::run(*args, cli.output))
         }
-        // Likewise, a name lookup may still be running after the timeout.
+        // Likewise, a DNS lookup may outlast the timeout.
         Command::Version(args) => runtime::wait_and_leave(version::run(args, cli.output)),
         command => runtime::wait(run_once(command, cli.output)),
     }
 }
 
-/// Hiding a secret restarts the program, which can fail, say without /proc. The command runs all the same.
+/// Hides secrets from the process list, or only warns if re-executing the binary fails (for example, without
+/// /proc).
 fn hide_secrets_if_possible() {
     if let Err(error) = install::hide_secrets() {
         talk(format_args!(

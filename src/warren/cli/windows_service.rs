@@ -1,5 +1,5 @@
-//! `warren agent` under Windows' service manager: reports the service's state to the manager, and drains when
-//! the manager stops the service.
+//! Runs an agent under the Windows Service Control Manager (SCM): reports its status, and drains it when the
+//! service is stopped.
 
 use std::{env, ffi::OsString, process, sync::OnceLock, time::Duration};
 
@@ -23,10 +23,10 @@ use crate::{
     telemetry::output,
 };
 
-/// How long the manager waits for the service to stop: the drain and a margin.
+/// How long the SCM should wait for the service to stop. Covers the drain plus a margin.
 const STOP_WITHIN: Duration = Duration::from_secs(150);
 
-/// The handle for reports to the manager. The handler of the manager's controls needs it, too.
+/// Reports status to the SCM. It is static because the control handler also needs it.
 static STATUS: OnceLock<ServiceStatusHandle> = OnceLock::new();
 
 define_windows_service!(main_of_manager, run_as_service);
@@ -41,7 +41,7 @@ pub(super) fn run_agent(args: &AgentArgs) -> anyhow::Result<()> {
         .context("--service can only be used when the Windows Service Control Manager starts the process")
 }
 
-/// Runs on a thread of the manager. The arguments are those of the process, not the manager's.
+/// The service entry point, called on a thread of the SCM. Parses the process's arguments, not the service's.
 fn run_as_service(_arguments: Vec<OsString>) {
     let Ok(Cli { command: Command::Agent(agent), .. }) = Cli::try_parse_from(env::args_os()) else { return };
     let name = agent.run.service.clone().unwrap_or_default();
@@ -57,11 +57,11 @@ fn run_as_service(_arguments: Vec<OsString>) {
     }
     match exit {
         Exit::Done => tell(ServiceState::Stopped, ServiceExitCode::NO_ERROR),
-        // The same start would fail again. The service stays down until an administrator changes something.
+        // A restart would fail the same way, so stay stopped until an administrator intervenes.
         Exit::Usage | Exit::Refused => {
             tell(ServiceState::Stopped, ServiceExitCode::ServiceSpecific(exit as u32));
         }
-        // The process ends without a report to the manager, so the manager starts the service again.
+        // Exit without reporting a status, so that the SCM restarts the service.
         exit => process::exit(exit as i32),
     }
 }
@@ -73,7 +73,7 @@ fn control(control: ServiceControl) -> ServiceControlHandlerResult {
             tell(ServiceState::StopPending, ServiceExitCode::NO_ERROR);
             signals::told_by_service(signals::End::Drained);
         }
-        // Windows ends services after some seconds, too short for a drain.
+        // At shutdown, Windows kills services after a few seconds, which is too short for a drain.
         ServiceControl::Shutdown => {
             tell(ServiceState::StopPending, ServiceExitCode::NO_ERROR);
             signals::told_by_service(signals::End::AtOnce);

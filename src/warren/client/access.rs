@@ -1,5 +1,6 @@
-//! Which gateway to call, and with which token. Sources in order: flags, a named context, the environment,
-//! the current context.
+//! Resolves the gateway URL, token and CA certificate that a command uses.
+//!
+//! In order of precedence, they come from flags, a named context, the environment and the current context.
 
 use std::{
     env, fs,
@@ -35,15 +36,15 @@ pub(crate) struct ApiArgs {
     pub(crate) context: Option<String>,
 }
 
-/// Everything that a connection needs.
+/// The resolved settings for connecting to a gateway.
 #[derive(Debug, Clone)]
 pub(crate) struct Access {
-    /// The URL as the user gave it, for messages.
+    /// The URL as the user wrote it, for use in messages.
     pub(crate) api: String,
     pub(crate) host: String,
     pub(crate) port: u16,
     pub(crate) token: String,
-    /// As the user gave it. A file may contain another token later.
+    /// The token or `@FILE` as the user wrote it, so that a rotated token file can be read again.
     pub(crate) token_source: String,
     pub(crate) ca: Option<PathBuf>,
 }
@@ -53,7 +54,7 @@ impl ApiArgs {
         Ok(Api::connect(&self.access()?).await?)
     }
 
-    /// The gateway's URL, if one is configured.
+    /// Returns the gateway's URL, if one is configured.
     pub(crate) fn url(&self) -> anyhow::Result<Option<String>> {
         let context = self.resolve(|name| env::var(name).ok(), || Contexts::load(&context::path()?))?;
         Ok(Some(context.api).filter(|api| !api.is_empty()))
@@ -72,7 +73,7 @@ impl ApiArgs {
         Access::new(&api, &token, ca).map_err(Into::into)
     }
 
-    /// Applies the sources in order: flags, a named context, the environment, the current context.
+    /// Merges the settings from all sources in order of precedence.
     fn resolve(
         &self,
         environment: impl Fn(&str) -> Option<String>,
@@ -83,19 +84,18 @@ impl ApiArgs {
             token: self.token.clone(),
             ca: self.ca.clone(),
         };
-        // The contexts' file is read only if it is needed, so that a broken file does not stop other
-        // commands.
+        // Read the context file only if necessary, so that a corrupt file does not break other commands.
         if self.context.is_none() && self.api.is_some() && self.token.is_some() {
             return Ok(given);
         }
         let Some(stored) = load()?.pick(self.context.as_deref())?.cloned() else { return Ok(given) };
         if self.context.is_none() {
-            // A stored token is sent only to the gateway that it was stored for.
+            // Never send a saved token to a gateway other than the one it was saved for.
             let other = self.api.as_ref().is_some_and(|api| *api != stored.api);
             return Ok(if other { given } else { given.or(stored) });
         }
-        // The parser fills missing flags from the environment. A value equal to the environment's was not
-        // typed.
+        // clap fills in missing flags from the environment, so treat a value that equals its variable as not
+        // passed.
         let typed = |name: &str, value: &Option<String>| {
             value.clone().filter(|value| environment(name).as_ref() != Some(value))
         };
@@ -110,7 +110,7 @@ impl ApiArgs {
 }
 
 impl Context {
-    /// Takes absent values from `other`.
+    /// Fills in missing values from `other`.
     fn or(self, other: Self) -> Self {
         let api = if self.api.is_empty() { other.api } else { self.api };
         Self { api, token: self.token.or(other.token), ca: self.ca.or(other.ca) }
@@ -118,7 +118,7 @@ impl Context {
 }
 
 impl Access {
-    /// `token` may be `@FILE`. A URL without a port means 443.
+    /// Parses the URL and reads the token, which may be `@FILE`. The port defaults to 443.
     pub(crate) fn new(api: &str, token: &str, ca: Option<PathBuf>) -> Result<Self, Failure> {
         let wrong = || {
             Failure::usage(format!("invalid gateway URL `{api}`; expected https://HOST or https://HOST:PORT"))
@@ -139,7 +139,7 @@ impl Access {
         })
     }
 
-    /// `host:port`, IPv6 in brackets.
+    /// Returns `host:port`, with an IPv6 address in brackets.
     pub(crate) fn authority(&self) -> String {
         if self.host.contains(':') {
             format!("[{}]:{}", self.host, self.port)
@@ -149,7 +149,7 @@ impl Access {
     }
 }
 
-/// The text itself, or the content of the file after `@`.
+/// Returns the token in `text`, or reads it from the file if `text` is `@FILE`.
 pub(crate) fn secret(text: &str) -> Result<String, Failure> {
     let Some(path) = text.strip_prefix('@') else {
         if Path::new(text).is_file() {
@@ -182,8 +182,7 @@ mod tests {
         }
     }
 
-    /// The values that are used for `given`, with `WARREN_API=https://env` and `WARREN_TOKEN=env` in the
-    /// environment.
+    /// Returns the resolved URL and token, with `WARREN_API=https://env` and `WARREN_TOKEN=env` set.
     fn resolved(given: ApiArgs) -> (String, Option<String>) {
         let context =
             |api: &str, token: &str| Context { api: api.into(), token: Some(token.into()), ca: None };

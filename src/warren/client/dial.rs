@@ -1,4 +1,4 @@
-//! TCP and TLS to the gateway. Errors tell what was tried and what the user can check.
+//! Opens TLS connections to the admin API, with errors that say what the user should check.
 
 use std::{fs, io, sync::Arc, time::Duration};
 
@@ -18,12 +18,11 @@ use warren_net::{
 use super::Access;
 use crate::exit::Failure;
 
-/// How long the TLS handshake may take.
 const SECURE: Duration = Duration::from_secs(5);
 
 type Stream = TokioIo<TlsStream<TcpStream>>;
 
-/// The connector that tonic uses.
+/// The connector in the form that tonic accepts.
 pub(super) type Connector = BoxCloneSyncService<Uri, Stream, Failure>;
 
 #[derive(Clone)]
@@ -36,7 +35,7 @@ pub(super) struct Dialer {
     has_ca: bool,
 }
 
-/// TLS for users' and callers' connections, with their trusted roots.
+/// Builds a client TLS configuration that trusts the configured CA certificate, or else the system's roots.
 pub(crate) fn tls_of(access: &Access) -> Result<Arc<ClientConfig>, Failure> {
     let roots = match &access.ca {
         Some(path) => {
@@ -68,8 +67,7 @@ impl Dialer {
         })
     }
 
-    /// Dials once, then makes a connector. The connector returns that first connection at its first call and
-    /// dials again at later calls.
+    /// Dials once and returns a connector that yields this connection first and dials new ones afterward.
     pub(super) async fn connector(self) -> Result<Connector, Failure> {
         let first = Arc::new(Mutex::new(Some(self.dial().await?)));
         let service = tower::service_fn(move |_: Uri| {
@@ -88,13 +86,13 @@ impl Dialer {
     async fn dial(&self) -> Result<Stream, Failure> {
         let tcp = Direct.connect(&self.host, self.port).await.map_err(|error| match error {
             DialError::Timeout { .. } => self.silent().because(error),
-            // Its source would only repeat the message.
+            // Drop the source error, which only repeats the message.
             DialError::Refused { .. } => {
                 self.failed("check the URL and that the gateway is running").because(error.to_string())
             }
             _ => self.failed("check the URL and that the gateway is running").because(error),
         })?;
-        // Sends small calls without delay. If the option cannot be set, calls are only slower.
+        // Best effort: without TCP_NODELAY, RPCs are only slower.
         let _ = tcp.set_nodelay(true);
         let secured = timeout(SECURE, self.tls.connect(self.name.clone(), tcp)).await;
         let stream = secured.map_err(|_| self.silent())?;
@@ -122,7 +120,8 @@ impl Dialer {
     }
 }
 
-/// Advice for a gateway certificate that is not trusted. `has_ca` is whether the user specified a CA certificate.
+/// Returns the hint for an untrusted gateway certificate. `has_ca` is whether the user specified a CA
+/// certificate.
 pub(crate) const fn untrusted_advice(has_ca: bool) -> &'static str {
     if has_ca {
         "its certificate is not signed by a trusted CA; check that the CA certificate you specified belongs to this gateway"

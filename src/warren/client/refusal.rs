@@ -1,4 +1,4 @@
-//! A failed call, with the reason for people and for scripts.
+//! The error of a failed admin API call, with its reason code, hint and exit code.
 
 use std::{error::Error, time::Duration};
 
@@ -7,17 +7,17 @@ use tonic::{Code, Status};
 
 use crate::exit::Exit;
 
-/// Metadata key of the gateway's stable word for the reason.
+/// The gRPC metadata key that carries the gateway's machine-readable reason code.
 const REASON: &str = "warren-reason";
-/// Reasons that mean that the group cannot decide now, whatever the status code is.
+/// Reason codes that mean the group cannot commit changes. They take precedence over the gRPC status code.
 const UNDECIDED: [&str; 2] = ["no_quorum", "no_leader"];
 
-/// What the gateway answered instead of a result.
+/// An error response from the gateway, or a transport error or timeout.
 #[derive(Debug, Error)]
 #[error("{message}{}", after(.reason))]
 pub(crate) struct Refusal {
     code: Code,
-    /// Stable word such as `no_quorum`. Empty when the answer did not come from a gateway.
+    /// A reason code such as `no_quorum`. Empty if the error did not come from a gateway.
     reason: String,
     message: String,
     #[source]
@@ -25,13 +25,13 @@ pub(crate) struct Refusal {
 }
 
 impl Refusal {
-    /// The gateway did not answer in time.
+    /// Creates the error for a gateway that did not respond within `waited`.
     pub(crate) fn silent(waited: Duration) -> Self {
         let message = format!("the gateway did not respond within {}s", waited.as_secs());
         Self { code: Code::DeadlineExceeded, reason: String::new(), message, source: None }
     }
 
-    /// The message without the reason code and the hint.
+    /// Returns the message without the reason code and the hint.
     pub(crate) fn message(&self) -> &str {
         &self.message
     }
@@ -57,7 +57,7 @@ impl From<Status> for Refusal {
     }
 }
 
-/// The exit code. `transport` means that the connection broke and no gateway answered.
+/// Maps a gRPC status code and reason code to an exit code.
 fn exit_of(code: Code, reason: &str, transport: bool) -> Exit {
     if transport {
         return Exit::Unreachable;
@@ -83,7 +83,7 @@ fn exit_of(code: Code, reason: &str, transport: bool) -> Exit {
     }
 }
 
-/// The stable word, with the next step if there is an obvious one.
+/// Returns the text that follows an error message: the reason code, and a hint if there is one.
 fn after(reason: &str) -> String {
     let next = match reason {
         "" => return String::new(),

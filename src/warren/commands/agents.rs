@@ -1,4 +1,4 @@
-//! `warren agents`
+//! `warren agents`: lists agents, reads their logs, and changes their admin state.
 
 use std::time::Duration;
 
@@ -19,9 +19,9 @@ use crate::{
 
 mod wait;
 
-/// Time between two requests for new lines.
+/// How often `logs --follow` requests new lines.
 const FOLLOW_EVERY: Duration = Duration::from_secs(1);
-/// Lines that one answer may have.
+/// Maximum number of log lines in one response.
 const LINES_MAX: u32 = 1_000;
 
 #[derive(Debug, Subcommand)]
@@ -116,7 +116,7 @@ pub(crate) enum Verb {
     },
 }
 
-/// One agent.
+/// Selects one agent.
 #[derive(Debug, Args)]
 pub(crate) struct Which {
     /// Agent name or ID
@@ -183,7 +183,7 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
             let mut log = answer(api.agents().get_log(request.clone())).await?;
             loop {
                 if level.is_some() {
-                    // The level follows the time. A line without one is shown.
+                    // The level is the second field, after the timestamp. Lines without a level are shown.
                     log.lines.retain(|line| {
                         line.split_whitespace().nth(1).and_then(|word| word.parse().ok()) <= level
                     });
@@ -202,7 +202,7 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
                     match answer(api.agents().get_log(request.clone())).await {
                         Ok(log) if log.lines.is_empty() => {}
                         Ok(log) => break log,
-                        // The agent or the gateway may be starting anew.
+                        // The agent or the gateway may be restarting.
                         Err(error) => talk(format_args!("{error:#}; retrying")),
                     }
                 };
@@ -296,7 +296,7 @@ async fn revoke(api: &Api, which: &Which, force: bool, format: Format) -> anyhow
 }
 
 impl Which {
-    /// The agent's id. Without a group, the gateway finds the agent or reports that the name is ambiguous.
+    /// Returns the agent's ID. Without `--group`, the gateway resolves the name and reports ambiguity.
     async fn find(&self, api: &Api) -> anyhow::Result<String> {
         let Some(group) = &self.group else {
             let agent = self.agent.clone();
@@ -326,7 +326,7 @@ impl Which {
     }
 }
 
-/// Ids of the agents that `text` may mean. Revoked agents count only if no other agent matches.
+/// Returns the IDs of the agents whose name or ID is `text`. Revoked agents match only if no others do.
 fn matching(agents: &[v1::Agent], text: &str) -> Vec<String> {
     let mut ids = Vec::new();
     for revoked in [false, true] {

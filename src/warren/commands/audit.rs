@@ -1,4 +1,4 @@
-//! `warren audit`
+//! `warren audit`: queries the audit log.
 
 use clap::{Args, Subcommand};
 use jiff::Timestamp;

@@ -1,4 +1,4 @@
-//! `warren ca`
+//! `warren ca`: prints the CA certificate from a gateway's data directory.
 
 use std::{fs, path::PathBuf};
 

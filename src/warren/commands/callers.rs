@@ -1,4 +1,4 @@
-//! `warren callers`
+//! `warren callers`: manages callers and their tokens.
 
 use std::time::Duration;
 
@@ -103,8 +103,7 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
     }
 }
 
-/// For people, the bare token goes to stdout, so that it can be redirected to a file. All other text goes to
-/// stderr.
+/// Prints a new token. In table format only the token goes to stdout, so that it can be redirected to a file.
 fn told(new: v1::CallerToken, format: Format) -> anyhow::Result<()> {
     let new = NewCaller::from(new);
     if !format.is_for_people() {

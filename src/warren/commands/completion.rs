@@ -1,4 +1,4 @@
-//! `warren completion`
+//! `warren completion`: prints a shell completion script.
 
 use anyhow::Context;
 use clap::Args;
@@ -16,7 +16,7 @@ pub(crate) struct CompletionArgs {
     shell: Shell,
 }
 
-/// The script asks this program for the words, so that names of groups and agents are among them.
+/// Prints a script that calls back into this binary, so that it can complete group and agent names.
 pub(crate) fn run(args: &CompletionArgs) -> anyhow::Result<()> {
     let (mut script, shell, known) = (Vec::new(), args.shell.to_string(), Shells::builtins());
     known

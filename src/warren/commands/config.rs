@@ -1,4 +1,4 @@
-//! `warren config`
+//! `warren config`: reads, replaces and rolls back a group's configuration.
 
 use std::path::PathBuf;
 
@@ -72,7 +72,7 @@ pub(crate) enum Verb {
     },
 }
 
-/// Whose config.
+/// Selects the group whose configuration to use.
 #[derive(Debug, Args)]
 pub(crate) struct Of {
     /// Group name or ID
@@ -108,7 +108,7 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
         }
         Verb::Edit { of } => edit::run(&noun.api.connect().await?, of.group, format).await,
         Verb::Set { of, file, expect_revision } => {
-            // Mistakes in the document are reported before the command calls the gateway.
+            // Validate the document before connecting to the gateway.
             let text = document::read(&file)?;
             document::check(&document::name_of(&file), &text)?;
             set(&noun.api.connect().await?, of.group, text, expect_revision, format).await
@@ -122,7 +122,7 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
         }
         Verb::Rollback { revision, of, expect_revision } => {
             let api = noun.api.connect().await?;
-            // Only the wording of the result depends on this.
+            // Used only to choose the message, so errors are ignored.
             let before = get(&api, &of.group, None).await.ok().map(|current| current.revision);
             let mut config = api.config();
             let group = of.group.clone();

@@ -1,8 +1,8 @@
-//! `warren connect`
+//! `warren connect`: forwards local connections to resources over one tunnel to the gateway.
 //!
 //! ```text
-//! program ─▶ local port ─┐
-//! browser ─▶ proxy ──────┼─ a session each ─▶ one tunnel to the gateway's 443 ─▶ ...
+//! client ──▶ local port ─┐
+//! browser ─▶ proxy ──────┼─ one session each ─▶ tunnel to the gateway's HTTPS port
 //! ssh ─────▶ stdio ──────┘
 //! ```
 
@@ -34,7 +34,7 @@ mod s3_keys;
 use link::{Link, Offer, Offered};
 pub(crate) use s3_keys::{S3KeysArgs, run as s3_keys};
 
-/// How long the last bytes of a session may take to arrive.
+/// How long to wait for sessions to deliver their remaining data before exiting.
 const SETTLE_WITHIN: Duration = Duration::from_secs(10);
 const STOP_WITHIN: Duration = Duration::from_millis(200);
 
@@ -74,12 +74,11 @@ struct Ready<'a> {
     proxy: Option<SocketAddr>,
 }
 
-/// A resource and its local port.
+/// A resource and the local address that forwards to it.
 #[derive(Debug, Serialize)]
 struct Way {
     resource: String,
     listen: SocketAddr,
-    /// The target's port.
     #[serde(skip)]
     port: u16,
 }
@@ -90,8 +89,7 @@ pub(crate) async fn run(args: ConnectArgs, format: Format) -> anyhow::Result<()>
     }
     let mut link = Link::begin(&args.api.access()?).await?;
     let done = serve(&args, format, &mut link).await;
-    // When a program has ended, its last bytes may still be on the way. When the user stops this command, it
-    // does not wait for them.
+    // After `--exec` or `--stdio`, data may still be in flight. After a signal, exit without waiting for it.
     let within = if args.exec.is_empty() && !args.stdio { STOP_WITHIN } else { SETTLE_WITHIN };
     link.finish(within).await;
     done
@@ -112,7 +110,7 @@ async fn serve(args: &ConnectArgs, format: Format, link: &mut Link) -> anyhow::R
     }
     let mut ways = Vec::new();
     for (number, way) in wanted.into_iter().enumerate() {
-        // If the target runs on the agent's own machine, the target itself uses that port.
+        // Do not reuse the port of a loopback target: if the agent runs on this machine, the target needs it.
         let usual = Some(way.port).filter(|_| !way.target_is_loopback);
         let listen = local::serve(link, &way.resource, usual, args.listen.get(number).copied()).await?;
         ways.push(Way { resource: way.resource.clone(), listen, port: way.port });
@@ -139,7 +137,7 @@ async fn serve(args: &ConnectArgs, format: Format, link: &mut Link) -> anyhow::R
         failure = link.failed() => Err(failure.into()),
         () = signals.drain.cancelled() => {
             let linger = args.linger.unwrap_or_default();
-            // A second signal ends it at once.
+            // A second signal cuts the linger period short.
             let _ = timeout(linger, signals.stop.cancelled()).await;
             Ok(())
         }
@@ -152,13 +150,13 @@ fn wanted<'a>(args: &ConnectArgs, offer: &'a Offer) -> Result<Vec<&'a Offered>, 
             let message = format!("no resources are currently available to `{}`", offer.caller);
             return Err(Failure::usage(message));
         }
-        // The proxy alone needs no local ports.
+        // With `--proxy` and no named resources, open no local ports.
         return Ok(offer.endpoints.iter().filter(|_| args.proxy.is_none()).collect());
     }
     args.resources.iter().map(|name| of(name, offer)).collect()
 }
 
-/// The resource with this name. A group may be named without its customer if that is unambiguous.
+/// Finds a resource by name. The customer prefix may be omitted if the rest is unambiguous.
 fn of<'a>(name: &str, offer: &'a Offer) -> Result<&'a Offered, Failure> {
     if let Some(exact) = offer.endpoints.iter().find(|way| way.resource == name) {
         return Ok(exact);
@@ -184,7 +182,7 @@ fn of<'a>(name: &str, offer: &'a Offer) -> Result<&'a Offered, Failure> {
     }
 }
 
-/// Local ports ask for no credentials, so one that other machines can reach gives them the token's access.
+/// Returns a warning if other machines can reach `address`, because local ports are unauthenticated.
 fn exposure_warning(address: SocketAddr) -> Option<String> {
     (!address.ip().to_canonical().is_loopback()).then(|| {
         format!(
@@ -194,7 +192,7 @@ fn exposure_warning(address: SocketAddr) -> Option<String> {
     })
 }
 
-/// Parses `ADDRESS:PORT`, or a port of this machine.
+/// Parses `IP:PORT`, or a bare port on 127.0.0.1.
 fn address(text: &str) -> Result<SocketAddr, InvalidValue> {
     let port = text.parse().map(|port: u16| (Ipv4Addr::LOCALHOST, port).into());
     port.or_else(|_| text.parse()).map_err(|_| InvalidValue("IP:PORT or PORT, such as 127.0.0.1:5432"))

@@ -1,4 +1,4 @@
-//! `warren context`
+//! `warren context`: manages saved gateway connections.
 
 use std::path::{self, Path};
 
@@ -71,14 +71,15 @@ fn is_set(variable: &str) -> bool {
     std::env::var_os(variable).is_some_and(|value| !value.is_empty())
 }
 
-/// Stores the given values and keeps the others. The first context becomes the current one.
+/// Creates or updates a context, keeping the values that `flags` omits. The first context becomes the current
+/// one.
 fn keep(contexts: &mut Contexts, name: &str, given: &ApiArgs) -> Result<(), Failure> {
     let old = contexts.contexts.get(name).cloned().unwrap_or_default();
     let api = given.api.clone().unwrap_or(old.api);
     if api.is_empty() {
         return Err(Failure::usage(format!("context {name} needs a gateway URL; pass --api URL")));
     }
-    // Later commands may run in other folders.
+    // Later commands may run in another directory.
     let whole = |path: &Path| path::absolute(path).unwrap_or_else(|_| path.to_owned());
     let token = given.token.as_ref().map(|token| match token.strip_prefix('@') {
         Some(file) => format!("@{}", whole(Path::new(file)).display()),

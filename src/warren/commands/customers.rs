@@ -1,4 +1,4 @@
-//! `warren customers`
+//! `warren customers`: manages the tenants that own groups.
 
 use clap::Subcommand;
 use warren_api::v1;

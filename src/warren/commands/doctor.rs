@@ -1,4 +1,4 @@
-//! `warren doctor`
+//! `warren doctor`: runs an agent's diagnostic checks and prints the results.
 
 use std::{
     path::{Path, PathBuf},
@@ -19,12 +19,12 @@ use crate::{
     value_parsers::parse_nonzero_timeout,
 };
 
-/// Where `warren agent install` writes the settings.
+/// The config file that `warren agent install` writes.
 const INSTALLED: &str = "/etc/warren/agent.yaml";
 
-/// systemd may hang on a machine in trouble.
+/// Timeout for `systemctl`, which can hang on an unhealthy machine.
 const SYSTEMD_WITHIN: Duration = Duration::from_secs(3);
-/// The service that uses them.
+/// The systemd unit that uses [`INSTALLED_CONFIG`].
 const UNIT: &str = "warren-agent.service";
 
 /// Diagnoses an agent's host and its connection to the gateway. Changes nothing.
@@ -48,7 +48,7 @@ pub(crate) struct DoctorArgs {
 
 pub(crate) async fn run(args: DoctorArgs, format: Format) -> anyhow::Result<()> {
     let (mut unread, mut layout) = (None, Layout::default());
-    // If stdout is closed, the checks continue, because the exit code still shows the result.
+    // Keep checking if stdout is closed, because the exit code still reports the result.
     let mut tell = |check: &Check| {
         if format.is_for_people() && unread.is_none() {
             let mut page = Page::new(false);
@@ -79,7 +79,7 @@ pub(crate) async fn run(args: DoctorArgs, format: Format) -> anyhow::Result<()> 
     unread.map_or(Ok(()), Err)
 }
 
-/// What systemd calls the state of the installed agent, if that does not run.
+/// Returns systemd's state for the installed agent if it is `inactive` or `failed`.
 async fn stopped() -> Option<String> {
     let asked = Command::new("systemctl").args(["is-active", UNIT]).kill_on_drop(true).output();
     let said = timeout(SYSTEMD_WITHIN, asked).await.ok()?.ok()?;
@@ -87,7 +87,7 @@ async fn stopped() -> Option<String> {
     matches!(&*state, "inactive" | "failed").then_some(state)
 }
 
-/// The settings of this machine's agent, if the user named no others.
+/// Returns the installed agent's config file, unless the flags describe a different agent.
 fn installed(site: &SiteArgs) -> Option<&'static Path> {
     let file = Path::new(INSTALLED);
     let is_meant = site.gateways.is_empty() && site.data_dir.is_none() && file.exists();
@@ -97,7 +97,7 @@ fn installed(site: &SiteArgs) -> Option<&'static Path> {
     })
 }
 
-/// The process's result.
+/// Converts a failed report into an error with the matching exit code.
 fn verdict(report: &Report) -> anyhow::Result<()> {
     let exit = match report.outcome() {
         Outcome::Fine => return Ok(()),
@@ -127,7 +127,7 @@ impl Layout {
     const STATUS_WIDTH: usize = "skipped".len();
     const NAME_WIDTH: usize = "proxy-connect".len();
 
-    /// The lines for one check: a heading if it starts a section, its result, and its hint.
+    /// Returns the lines for one check: a heading if it starts a section, its result, and its hint.
     fn lines(&mut self, check: &Check) -> Vec<String> {
         let mut lines = Vec::new();
         let section = section(check);
@@ -176,7 +176,7 @@ const fn is_gateway_check(name: Hop) -> bool {
     matches!(name, Hop::Proxy | Hop::Dns | Hop::Tcp | Hop::ProxyConnect | Hop::Tls | Hop::Auth | Hop::Clock)
 }
 
-/// The last line of a report in which no check failed.
+/// Returns the last line of a report in which no check failed.
 fn summary(report: &Report) -> String {
     match report.checks.iter().filter(|check| check.status == Status::Warn).count() {
         0 => "No problems found.".to_owned(),

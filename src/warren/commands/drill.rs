@@ -1,8 +1,8 @@
-//! `warren drill`
+//! `warren drill`: takes agents out of service one at a time and measures the impact on test sessions.
 //!
 //! ```text
-//! sessions at a steady rate ─────────────────────────────────────────▶
-//!        │ member taken out │ the gateway takes it back by itself │ it serves again │ next member
+//! test sessions at a steady rate ────────────────────────────────────────────▶
+//!     │ agent taken out │ gateway restores it │ agent serves again │ next agent
 //! ```
 
 use std::time::{Duration, Instant};
@@ -32,12 +32,12 @@ use load::Load;
 use report::{MemberReport, Report};
 use ways::Ways;
 
-/// Callers must get through for this long before a member is taken out.
+/// Test sessions must succeed for this long before an agent is taken out of service.
 const BEFORE: Duration = Duration::from_secs(1);
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// A member that was cut needs up to ten seconds.
+/// How long an agent may take to serve again. A disconnected agent normally needs up to 10 seconds.
 const BACK_WITHIN: Duration = Duration::from_secs(60);
-/// Open sessions that cannot go on end within this time of the member's return.
+/// How long to keep measuring after the agent returns. Sessions that cannot resume fail within this time.
 const SETTLE: Duration = Duration::from_secs(1);
 const CLOSE_WITHIN: Duration = Duration::from_secs(2);
 
@@ -81,7 +81,7 @@ pub(crate) async fn run(args: DrillArgs, format: Format) -> anyhow::Result<()> {
     let mut status =
         answer(api.groups().get_status(v1::GetGroupStatusRequest { group: args.group.clone() })).await?;
     for member in status.members.iter_mut().filter(|member| !serves(member.status())) {
-        // Its tunnels may be at another gateway.
+        // The agent may be connected to another gateway.
         member.status = status_of(&api, &member.id).await.unwrap_or_default().into();
     }
     let members = members(&status, &args.agent)?;
@@ -118,7 +118,7 @@ pub(crate) async fn run(args: DrillArgs, format: Format) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The members to take out, in their order.
+/// Returns the agents to test, in order: those in `requested`, or else all that are serving.
 fn members<'a>(status: &'a v1::GroupStatus, named: &[String]) -> Result<Vec<&'a v1::GroupMember>, Failure> {
     if named.is_empty() {
         let members: Vec<_> = status.members.iter().filter(|member| serves(member.status())).collect();
@@ -144,7 +144,7 @@ fn serves(status: AgentStatus) -> bool {
     matches!(status, AgentStatus::Active | AgentStatus::Degraded)
 }
 
-/// As a gateway sees the agent that has a tunnel of it.
+/// Fetches an agent's status from a gateway that it is connected to.
 async fn status_of(api: &Api, agent: &str) -> anyhow::Result<AgentStatus> {
     Ok(answer(api.agents().get(v1::GetAgentRequest { agent: agent.to_owned() })).await?.status())
 }
@@ -173,7 +173,8 @@ impl Drill<'_> {
         talk(format_args!("{told} {} for {}s...", member.name, time.as_secs()));
         let out = Instant::now();
         if let Err(error) = self.ask(member, self.args.duration).await {
-            // Without an answer, the drill may have begun. A refusal may be about one that somebody else has begun.
+            // Without a response, the outage may have started, so cancel it. After a refusal, do not: the
+            // outage in progress may belong to another drill.
             if exit_code_of(&error) != Exit::Refused
                 && let Err(error) = self.ask(member, 0).await
             {
@@ -199,7 +200,7 @@ impl Drill<'_> {
         Ok(MemberReport::new(member, load.end().await, back))
     }
 
-    /// Takes the member out for `seconds`, or back when they are 0.
+    /// Takes the agent out of service for `seconds`. Zero restores it.
     async fn ask(&self, member: &v1::GroupMember, seconds: u32) -> anyhow::Result<()> {
         let request = v1::DrillAgentRequest {
             agent: member.id.clone(),
@@ -213,12 +214,13 @@ impl Drill<'_> {
         Ok(())
     }
 
-    /// How long the member takes until it serves again; `None` if it does not.
+    /// Waits until the agent serves again and returns how long that took, or `None` after a timeout or a
+    /// second signal.
     async fn back(&self, member: &v1::GroupMember) -> Option<Duration> {
         let since = Instant::now();
         let seen = async {
             loop {
-                // The gateway may be away for a moment.
+                // Ignore errors, because the gateway may be briefly unavailable.
                 if status_of(&self.api, &member.id).await.is_ok_and(serves) {
                     return since.elapsed();
                 }

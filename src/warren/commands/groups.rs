@@ -1,4 +1,4 @@
-//! `warren groups`
+//! `warren groups`: manages groups and shows their health.
 
 use clap::Subcommand;
 use warren_api::v1;

@@ -1,4 +1,4 @@
-//! `warren login` and `warren logout`
+//! `warren login` and `warren logout`: save and remove a context's API token.
 
 use std::{
     env,
@@ -18,7 +18,7 @@ use crate::{
     output::{Format, talk},
 };
 
-/// Far longer than any token. Bounds what is read from stdin.
+/// Maximum size of a token read from stdin.
 const TOKEN_BYTES_MAX: u64 = 4096;
 
 #[derive(Debug, Args)]
@@ -65,12 +65,12 @@ struct LoggedOut<'a> {
 pub(crate) async fn login(args: LoginArgs, format: Format) -> anyhow::Result<()> {
     let file = context::path()?;
     let (name, mut context) = select_context(&args, &Contexts::load(&file)?)?;
-    // Reports a wrong URL or CA certificate before the user is asked for a token.
+    // Detect a wrong URL or CA certificate before prompting for a token.
     let mut access = Access::new(&context.api, "", context.ca.clone())?;
     Api::connect(&access).await?;
     access.token = read_token(args.token.as_deref(), &access.api)?;
     let identity = Identity::fetch(&Api::connect(&access).await?, &access).await.map_err(|error| {
-        // The usual hint for an invalid token is to log in.
+        // Drop the usual hint for an invalid token, which is to log in.
         match error.downcast::<Refusal>() {
             Ok(refusal) => Failure::new(
                 refusal.exit(),

@@ -1,4 +1,4 @@
-//! `warren man`
+//! `warren man`: generates man pages.
 
 use std::{fs, path::PathBuf};
 

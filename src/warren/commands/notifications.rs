@@ -1,4 +1,4 @@
-//! `warren notifications`
+//! `warren notifications`: lists and tests alert receivers.
 
 use clap::Subcommand;
 use warren_api::v1;

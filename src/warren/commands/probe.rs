@@ -1,4 +1,4 @@
-//! `warren probe`
+//! `warren probe`: queries the readiness or liveness endpoint of a gateway or agent.
 
 use std::time::Duration;
 
@@ -15,9 +15,8 @@ use crate::{
     output,
 };
 
-/// Shorter than the default timeout of programs that run health checks.
+/// Shorter than the default health check timeout of container runtimes.
 const ANSWER: Duration = Duration::from_secs(3);
-/// More than an answer to a probe needs.
 const ANSWER_MAX: u64 = 16 * 1024;
 
 /// Checks whether a gateway or agent is ready. Intended for container health checks.
@@ -60,7 +59,8 @@ pub(crate) async fn run(args: ProbeArgs) -> anyhow::Result<()> {
     }
 }
 
-/// Sends one request. The unspecified address, such as 0.0.0.0, leads to this machine.
+/// Sends a GET request and returns the raw response. An unspecified address, such as 0.0.0.0, reaches this
+/// machine.
 async fn ask(place: &str, path: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(place).await?;
     let request = format!("GET {path} HTTP/1.1\r\nhost: {place}\r\nconnection: close\r\n\r\n");
@@ -70,7 +70,7 @@ async fn ask(place: &str, path: &str) -> std::io::Result<String> {
     Ok(String::from_utf8_lossy(&answer).into_owned())
 }
 
-/// Status and body.
+/// Returns the status code and body of a raw HTTP response.
 fn read(answer: &str) -> Option<(u16, &str)> {
     let (head, body) = answer.split_once("\r\n\r\n")?;
     let status = head.strip_prefix("HTTP/1.1 ")?.split(' ').next()?.parse().ok()?;
@@ -112,7 +112,7 @@ mod tests {
         let place = listener.local_addr().unwrap().to_string();
         let stranger = async {
             let (mut stream, _) = listener.accept().await.unwrap();
-            // Unread bytes would reset the connection when it closes.
+            // Closing a socket with unread data would reset the connection.
             assert!(stream.read(&mut [0; 1024]).await.unwrap() > 0);
             stream.write_all(b"SSH-2.0-x\r\n").await.unwrap();
         };

@@ -1,4 +1,4 @@
-//! `warren recover`
+//! `warren recover`: makes a stopped agent the only member of a group that has lost quorum.
 
 use std::path::PathBuf;
 
@@ -65,7 +65,7 @@ pub(crate) async fn run(args: RecoverArgs, format: Format) -> anyhow::Result<()>
     )
 }
 
-/// The reason against a recovery, if there is one.
+/// Returns why recovery should be refused without `--force`, if there is a reason.
 fn against(remains: &Remains, answering: usize) -> Option<String> {
     let recovery = remains.recovery();
     if let Some(epoch) = recovery.superseded {

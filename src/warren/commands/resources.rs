@@ -1,4 +1,4 @@
-//! `warren resources`
+//! `warren resources`: manages and tests resources.
 
 use clap::{ArgGroup, Args, Subcommand};
 use warren_api::{convert::ResourceMessage, v1};

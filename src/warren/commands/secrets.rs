@@ -1,4 +1,4 @@
-//! `warren secrets`
+//! `warren secrets`: encrypts secrets for a site and stores them in its group.
 
 use std::{
     fs,
@@ -87,7 +87,7 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
 async fn set(api: &Api, args: SetArgs, format: Format) -> anyhow::Result<()> {
     let SetArgs { name, group, from_file, site_key, policy: flags } = args;
     let given_key = sealing_key::from_flag(site_key.as_deref())?;
-    // Report mistakes in the flags before prompting for anything.
+    // Validate the flags before prompting for anything.
     let policy = flags.policy()?;
     let listed = answer(api.secrets().list(v1::ListSecretsRequest { group: group.clone() })).await?;
     let group_id = sealing_key::group_id(&group, &listed.group_id)?;
@@ -111,7 +111,7 @@ async fn set(api: &Api, args: SetArgs, format: Format) -> anyhow::Result<()> {
     format.show(&secret)
 }
 
-/// Without the line's end, which nobody means.
+/// Reads the secret from a file, a prompt or stdin, and strips trailing newlines.
 fn read(from: Option<&Path>) -> anyhow::Result<Zeroizing<Vec<u8>>> {
     let mut secret = Zeroizing::new(Vec::new());
     match from.filter(|path| *path != Path::new("-")) {

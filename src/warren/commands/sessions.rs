@@ -1,4 +1,4 @@
-//! `warren sessions`
+//! `warren sessions`: lists, inspects and terminates sessions.
 
 use clap::Subcommand;
 use jiff::Timestamp;
@@ -80,7 +80,7 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
                 since_time: since.and_then(timestamp),
                 include_closed: all,
                 page_size: limit,
-                // Tables count the tries.
+                // The table shows the number of attempts.
                 omit_attempts: false,
                 page_token: String::new(),
             };

@@ -1,4 +1,4 @@
-//! `warren site-key`
+//! `warren site-key`: generates and inspects site keys.
 
 use std::{
     fs,
@@ -55,12 +55,12 @@ pub(crate) fn run(args: &SiteKeyArgs, format: Format) -> anyhow::Result<()> {
         return format.done(&Shown { key: text, public_key: public, fingerprint }, "");
     }
     talk(format_args!("Fingerprint: {fingerprint}"));
-    // The output ends up in a file, or in the command that needs the public half.
+    // Print only the key on stdout, for use in a redirection or another command.
     print(&format!("{}\n", text.unwrap_or(&public)))
 }
 
 pub(super) fn read_key_file(path: &Path) -> Result<Zeroizing<String>, Failure> {
-    // The messages below quote the path, so a key that was pasted in its place must not get there.
+    // Errors quote the path, so catch a key that was pasted instead of a path.
     if path.to_str().is_some_and(|text| text.starts_with(SiteKey::PREFIX)) && !path.exists() {
         return Err(Failure::usage("expected the path of a site key file, but got the private key itself"));
     }

@@ -1,4 +1,4 @@
-//! `warren status`
+//! `warren status`: an overview of the gateway, its groups and their problems.
 
 use clap::Args;
 use futures_util::future::try_join_all;
@@ -33,7 +33,7 @@ struct Overview {
     gateway: Gateway,
     total_groups: u32,
     unhealthy_groups: u32,
-    /// Unhealthy groups first, at most [`GROUPS_MAX`].
+    /// Unhealthy groups first, at most [`MAX_GROUPS`].
     groups: Vec<GroupSummary>,
 }
 
@@ -169,7 +169,7 @@ impl GroupSummary {
     }
 }
 
-/// Such as `3 (2 healthy)`.
+/// Formats a count such as `3 (2 healthy)`.
 pub(super) fn group_count(total: u32, unhealthy: u32) -> String {
     if total == 0 { "0".to_owned() } else { format!("{total} ({} healthy)", total.saturating_sub(unhealthy)) }
 }

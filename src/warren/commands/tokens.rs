@@ -1,4 +1,4 @@
-//! `warren tokens`
+//! `warren tokens`: manages registration tokens.
 
 use std::time::Duration;
 
@@ -100,8 +100,8 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
     }
 }
 
-/// For people, the bare token goes to stdout, so that it can be redirected to a file. All other text goes to
-/// stderr.
+/// Creates and prints a token. In table format only the token goes to stdout, so that it can be redirected to
+/// a file.
 async fn create(api: &Api, args: CreateArgs, format: Format) -> anyhow::Result<()> {
     let request = v1::CreateTokenRequest {
         group: args.group.clone(),

@@ -1,4 +1,4 @@
-//! `warren top`
+//! `warren top`: live session activity by group, agent and resource.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -23,9 +23,9 @@ mod activity;
 
 use activity::{Activity, Meter, Sample};
 
-/// Rows in each table.
+/// Maximum number of rows in each table.
 const ROWS_MAX: u32 = 10;
-/// Groups whose state is fetched. Any others are healthy, unless this many are unhealthy.
+/// Maximum number of groups whose state is fetched. Unhealthy groups are fetched first.
 const GROUPS_MAX: u32 = 100;
 const FAILED_MAX: u32 = 10;
 const FAILED_WINDOW: Duration = Duration::from_secs(3_600);
@@ -86,15 +86,15 @@ pub(crate) async fn run(args: TopArgs, format: Format) -> anyhow::Result<()> {
     if args.once {
         return format.show(&load(&api, &mut sample).await?);
     }
-    // Connects for each refresh, so that a rotated token file is read again.
+    // Reconnect for each refresh, so that a rotated token file is read again.
     format.watch(async || load(&args.api.connect().await?, &mut sample).await).await
 }
 
-/// Replaces `previous` with a new sample.
+/// Computes a snapshot from `previous` and a new sample, which then replaces `previous`.
 async fn load(api: &Api, previous: &mut Sample) -> anyhow::Result<Top> {
     let sample = Sample::take(api).await?;
     let groups = unhealthy_first(api, GROUPS_MAX).await?;
-    // Idle agents and resources fill the rows that active ones leave.
+    // Idle agents and resources fill any remaining rows.
     let request = v1::ListAgentsRequest { exclude_revoked: true, page_size: ROWS_MAX, ..Default::default() };
     let agents = answer(api.agents().list(request)).await?.agents;
     let request = v1::ListResourcesRequest { page_size: ROWS_MAX, ..Default::default() };
@@ -142,7 +142,8 @@ async fn load(api: &Api, previous: &mut Sample) -> anyhow::Result<Top> {
     Ok(top)
 }
 
-/// Measures the sessions in `sample` by `name_of`. `known` lists names, with their states, to include even if idle.
+/// Groups the sessions in `sample` by `name_of` and measures each group. `always_listed` has the names and
+/// states of rows to include even if idle.
 fn entries(
     meter: &Meter<'_>,
     sample: &Sample,

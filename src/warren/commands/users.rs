@@ -1,4 +1,4 @@
-//! `warren users`
+//! `warren users`: manages the users of the admin API and their tokens.
 
 use std::time::Duration;
 
@@ -155,8 +155,7 @@ impl DeletedUser {
     }
 }
 
-/// For people, the bare token goes to stdout, so that it can be redirected to a file. All other text goes to
-/// stderr.
+/// Prints a new token. In table format only the token goes to stdout, so that it can be redirected to a file.
 fn hand_over(user: Option<v1::User>, token: String, format: Format) -> anyhow::Result<()> {
     let new = NewUser { token, user: User::from(user.unwrap_or_default()) };
     if !format.is_for_people() {

@@ -1,4 +1,4 @@
-//! `warren version`
+//! `warren version`: prints the versions of the client and the gateway.
 
 use std::time::Duration;
 

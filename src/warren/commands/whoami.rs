@@ -1,4 +1,4 @@
-//! `warren whoami`
+//! `warren whoami`: shows the user that the configured token belongs to.
 
 use clap::Args;
 use serde::Serialize;

@@ -1,7 +1,7 @@
-//! One caller of a resource: plain TCP, as any database driver uses it.
+//! Plain TCP clients for the sample services.
 //!
-//! Callers have no timeout, so a slow response does not count as a failure. The gateway resets any connection that
-//! it cannot serve.
+//! The clients have no timeout, so a slow response does not count as a failure. The gateway resets any
+//! connection that it cannot serve.
 
 use std::{io, net::SocketAddr};
 
@@ -14,25 +14,25 @@ use super::targets::PAGE;
 
 const MESSAGE_BYTES: usize = 256;
 
-/// An open echo session.
+/// An open connection to the echo service.
 #[derive(Debug)]
 pub(super) struct EchoSession {
     stream: TcpStream,
-    /// Counts messages, so that each one is different and a repeated one is noticed.
+    /// Makes each message unique, so that duplicated data is detected.
     said: u64,
 }
 
-/// A session that failed, as its caller saw it.
+/// A failed session, as seen by the client.
 #[derive(Debug)]
 pub(super) struct Failed {
-    /// The caller's local address, which is also in the gateway's record of the session. Absent if the caller
-    /// never connected.
+    /// The client's local address, which identifies the session in the gateway's records. `None` if the
+    /// client never connected.
     pub(super) caller: Option<SocketAddr>,
     pub(super) why: io::Error,
 }
 
 impl EchoSession {
-    /// Connects and waits until one message was echoed. Only that proves that the session is open.
+    /// Connects and echoes one message, which proves that the session reached the target.
     pub(super) async fn open(address: &str) -> Result<Self, Failed> {
         let stream = connect(address).await.map_err(|why| Failed { caller: None, why })?;
         let mut session = Self { stream, said: 0 };
@@ -40,7 +40,7 @@ impl EchoSession {
         Ok(session)
     }
 
-    /// One round trip. Compares every byte.
+    /// Sends one message and checks that it comes back unchanged.
     pub(super) async fn say(&mut self) -> Result<(), Failed> {
         self.said += 1;
         let caller = self.stream.local_addr().ok();
@@ -48,7 +48,7 @@ impl EchoSession {
     }
 }
 
-/// Fetches the page once.
+/// Fetches the sample web page over a new connection.
 pub(super) async fn fetch(address: &str) -> Result<(), Failed> {
     let mut stream = connect(address).await.map_err(|why| Failed { caller: None, why })?;
     let caller = stream.local_addr().ok();

@@ -85,7 +85,7 @@ impl Display {
     pub(super) fn lines(&self, lines: &[String]) {
         self.end_step();
         for line in lines {
-            // A closed output does not stop the demo.
+            // Keep running if the output is closed.
             let _ = if self.on_stderr { writeln!(stderr(), "{line}") } else { writeln!(stdout(), "{line}") };
         }
     }

@@ -1,4 +1,4 @@
-//! What the user can try while the demo is running.
+//! Instructions for trying out the running demo.
 
 use std::{env, fs, net::IpAddr, path::PathBuf};
 
@@ -47,7 +47,7 @@ impl Guide {
         Ok(Self { gateway, console_url, endpoints, agents, env_file })
     }
 
-    /// The instructions. `target` is the user's own service, if any.
+    /// Returns the instructions. `target` is the user's own service, if any.
     pub(super) fn lines(&self, target: Option<&Target>) -> Vec<String> {
         let has_proxy =
             PROXY_VARIABLES.iter().any(|name| env::var_os(name).is_some_and(|url| !url.is_empty()));

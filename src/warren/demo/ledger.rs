@@ -1,4 +1,4 @@
-//! Counts the sessions that callers saw, and which member carried each one according to the gateway.
+//! Counts the demo clients' sessions, and attributes them to agents using the gateway's records.
 
 use std::{collections::BTreeMap, time::Instant};
 
@@ -10,7 +10,7 @@ use super::{
     report::{millis, unix_ms},
 };
 
-/// Shared by all callers.
+/// Session counts and failures, shared by all client tasks.
 #[derive(Debug, Default)]
 pub(super) struct Ledger(Mutex<Books>);
 
@@ -18,45 +18,45 @@ pub(super) struct Ledger(Mutex<Books>);
 struct Books {
     opened: u64,
     failures: Vec<Failure>,
-    /// The gateway's records, by session id.
+    /// The gateway's records, by session ID.
     records: BTreeMap<String, Record>,
 }
 
 #[derive(Debug)]
 struct Failure {
     began: Instant,
-    /// `began` by the wall clock, which the gateway's records use.
+    /// `started` as Unix time, for comparison with the gateway's records.
     began_ms: u64,
     failed: Failed,
-    /// Whether the session had been open before.
+    /// Whether the session failed after it had opened.
     was_open: bool,
 }
 
 #[derive(Debug)]
 struct Record {
     caller: String,
-    /// The member that carried the session. Empty when no member took it.
+    /// The ID of the agent that served the session, or empty if none did.
     member: String,
-    /// The member that the gateway tried last.
+    /// The ID of the agent that the gateway tried last.
     tried: String,
     opened_ms: u64,
 }
 
-/// The kill of a member, which excuses some failures.
+/// Records that an agent was killed, which explains the failures of its sessions.
 #[derive(Debug, Clone)]
 pub(super) struct Kill {
     pub(super) member: String,
-    /// When the process had ended. Sessions that began later are not affected by the kill.
+    /// When the process exited. The kill does not explain failures of sessions that started later.
     pub(super) gone: Instant,
 }
 
-/// The demo's totals.
+/// Session counts for the demo's report.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Totals {
     pub(super) opened: u64,
     pub(super) failed_open: u64,
     pub(super) cut_by_kill: u64,
-    /// The reason of each failure that the kill does not excuse.
+    /// A description of each failure that the kill does not explain.
     pub(super) unexcused: Vec<String>,
 }
 
@@ -65,34 +65,33 @@ impl Ledger {
         self.0.lock().opened += 1;
     }
 
-    /// The number of sessions that were opened or failed to open so far.
+    /// Returns how many sessions have opened or failed to open so far.
     pub(super) fn attempts(&self) -> u64 {
         let books = self.0.lock();
         books.opened + books.failures.iter().filter(|failure| !failure.was_open).count() as u64
     }
 
-    /// Records a session that could not be opened, or one that broke after it `was_open`.
+    /// Records a session that failed to open or, if `was_open`, was interrupted.
     pub(super) fn failed(&self, began: Instant, failed: Failed, was_open: bool) {
         let began_ms = unix_ms().saturating_sub(millis(began.elapsed()));
         self.0.lock().failures.push(Failure { began, began_ms, failed, was_open });
     }
 
-    /// Stores the gateway's records of its sessions.
+    /// Adds or updates session records from the gateway.
     pub(super) fn record(&self, sessions: Vec<v1::Session>) {
         let mut books = self.0.lock();
         for session in sessions {
             let v1::Session { id, caller_address: caller, agent_id: tried, start_time, attempts, .. } =
                 session;
             let opened_ms = time::to_millis(start_time);
-            // The gateway names the member that it tried last. That member carried the session only if this
-            // try ended with `ok`.
+            // The record names the last agent tried, which served the session only if that attempt succeeded.
             let carried = attempts.last().is_some_and(|attempt| attempt.result == "ok");
             let member = if carried { tried.clone() } else { String::new() };
             books.records.insert(id, Record { caller, member, tried, opened_ms });
         }
     }
 
-    /// How many sessions each member has carried.
+    /// Returns how many sessions each agent has served, by agent ID.
     pub(super) fn spread(&self) -> BTreeMap<String, u64> {
         let mut spread = BTreeMap::new();
         for record in self.0.lock().records.values().filter(|record| !record.member.is_empty()) {
@@ -101,7 +100,7 @@ impl Ledger {
         spread
     }
 
-    /// When, by the gateway's clock, `member` first took a session at or after `since_ms`.
+    /// Returns the start time of the first session that `agent` served at or after `since_ms` (Unix times).
     pub(super) fn first_of(&self, member: &str, since_ms: u64) -> Option<u64> {
         let books = self.0.lock();
         let later =
@@ -109,9 +108,9 @@ impl Ledger {
         later.map(|record| record.opened_ms).min()
     }
 
-    /// A failure counts as cut by the kill only if its session began before the process had ended and the
-    /// gateway's record names the killed member as carrying the session or as tried last. Every other failure
-    /// counts as a failed open, even if the session broke later.
+    /// Classifies the failures. A failure is attributed to the kill only if the session started before the
+    /// process exited and the gateway last tried the killed agent. Every other failure counts as a failed
+    /// open.
     pub(super) fn totals(&self, kill: Option<&Kill>, agent_name: impl Fn(&str) -> String) -> Totals {
         let books = self.0.lock();
         let mut totals = Totals { opened: books.opened, ..Totals::default() };
@@ -128,10 +127,10 @@ impl Ledger {
 }
 
 impl Books {
-    /// The gateway's record of a failed caller.
+    /// Finds the gateway's record of a failed session.
     fn record_of(&self, failure: &Failure) -> Option<&Record> {
         let caller = failure.failed.caller?.to_string();
-        // Ports are reused: of the records with this address, take the one closest in time.
+        // Client ports are reused, so take the record that is closest in time.
         let records = self.records.values().filter(|record| record.caller == caller);
         records.min_by_key(|record| record.opened_ms.abs_diff(failure.began_ms))
     }
@@ -180,7 +179,7 @@ mod tests {
     fn only_the_killed_members_own_sessions_are_excused() {
         let (ledger, began) = (Ledger::default(), Instant::now());
         let now = unix_ms();
-        // The first caller's address belonged to another caller before.
+        // The first client's address was previously used by another client.
         ledger.record(vec![session(9, 10, "b", now - 60_000), session(1, 10, "a", now)]);
         ledger.record(vec![session(2, 11, "b", now), session(3, 12, "a", now)]);
         let kill = Kill { member: "a".into(), gone: began + Duration::from_millis(5) };

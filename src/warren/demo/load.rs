@@ -1,4 +1,4 @@
-//! Many callers: a given number of short sessions, or a steady crowd until it is dismissed.
+//! Load generation for the demo: a fixed number of short sessions, or continuous background load.
 
 use std::{
     sync::{
@@ -16,21 +16,21 @@ use super::{
     ledger::Ledger,
 };
 
-/// Callers at once. This bounds the load on the machine.
+/// Number of concurrent clients, which bounds the load on the machine.
 const CALLERS: u32 = 24;
-/// Callers of the crowd that keep one session open as long as possible.
+/// Number of background clients that each keep one session open.
 const STAYERS: u32 = 24;
-/// One of this many short sessions fetches the web page.
+/// One in this many short sessions fetches the web page instead of using the echo service.
 const WEB_SHARE: u32 = 4;
 const ROUND_TRIPS: u32 = 3;
-/// The pause between two messages of a session.
+/// Delay between messages within a session.
 const THINK: Duration = Duration::from_millis(15);
-/// The pause between two sessions of a caller in the crowd.
+/// Delay between a background client's sessions.
 const REST: Duration = Duration::from_millis(150);
-/// The pause after a failure, so that callers do not overload a failing system.
+/// Delay after a failure, so that clients do not overload a failing system.
 const SULK: Duration = Duration::from_millis(50);
 
-/// The resources' addresses, and the ledger for the results.
+/// Opens sessions to the sample services and records the results.
 #[derive(Debug, Clone)]
 pub(super) struct Places {
     pub(super) echo: String,
@@ -38,14 +38,14 @@ pub(super) struct Places {
     pub(super) ledger: Arc<Ledger>,
 }
 
-/// Callers that run until they are dismissed.
+/// Client tasks that run until they are stopped.
 #[derive(Debug)]
 pub(super) struct Crowd {
     dismissed: CancellationToken,
     callers: JoinSet<()>,
 }
 
-/// Drives `count` sessions, [`CALLERS`] at a time.
+/// Runs `count` short sessions, [`CONCURRENT_CLIENTS`] at a time.
 pub(super) async fn drive(places: &Places, count: u32) {
     let next = Arc::new(AtomicU32::new(0));
     let mut callers = JoinSet::new();
@@ -65,7 +65,7 @@ pub(super) async fn drive(places: &Places, count: u32) {
 }
 
 impl Crowd {
-    /// Starts the crowd: some callers keep their session, others open one after the other.
+    /// Starts a mix of clients with long-lived sessions and clients with repeated short ones.
     pub(super) fn gather(places: &Places) -> Self {
         let dismissed = CancellationToken::new();
         let mut callers = JoinSet::new();
@@ -78,7 +78,7 @@ impl Crowd {
         Self { dismissed, callers }
     }
 
-    /// Waits until every caller has finished its current session.
+    /// Stops the clients and waits for their current sessions to finish.
     pub(super) async fn dismiss(mut self) {
         self.dismissed.cancel();
         while self.callers.join_next().await.is_some() {}
@@ -86,7 +86,7 @@ impl Crowd {
 }
 
 impl Places {
-    /// Opens a session and uses it briefly. True if all went well.
+    /// Opens a session and uses it briefly. Returns whether it succeeded.
     async fn short_session(&self, number: u32) -> bool {
         let began = Instant::now();
         if number.is_multiple_of(WEB_SHARE) {

@@ -1,4 +1,4 @@
-//! The demo's result: one object for programs, some lines for people.
+//! The result of the demo's failover test, as JSON or a text summary.
 
 use std::{
     collections::BTreeMap,
@@ -7,14 +7,14 @@ use std::{
 
 use serde::Serialize;
 
-/// How many unexcused failures are printed at most.
+/// Maximum number of unexpected failures to print.
 const TOLD_MAX: usize = 5;
 
-/// The shape is fixed, because checks outside this crate read it.
+/// The `--json` output. Scripts depend on these field names.
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
     pub(super) members: usize,
-    /// Here and in `spread`, the names are agents' names.
+    /// The leader's agent name. `spread` is also keyed by agent name.
     pub(super) leader: String,
     pub(super) revision: u64,
     pub(super) sessions: Sessions,
@@ -36,7 +36,7 @@ pub(super) struct Sessions {
 }
 
 impl Report {
-    /// One line with the totals, followed by the first few unexpected failures.
+    /// Returns one line with the totals, followed by the first few unexpected failures.
     pub(super) fn summary(&self) -> Vec<String> {
         let Sessions { opened, failed_open, cut_by_kill } = &self.sessions;
         let totals = format!(
@@ -48,12 +48,12 @@ impl Report {
     }
 }
 
-/// Whole milliseconds, rounded up, so that no measured time becomes 0.
+/// Converts to milliseconds, rounding up so that a nonzero duration is never reported as 0.
 pub(super) fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX)
 }
 
-/// The wall clock, which the gateway's records use as well.
+/// Returns the current Unix time in milliseconds.
 pub(super) fn unix_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)

@@ -67,7 +67,7 @@ async fn check_reachable(site: &Site<'_>, target: &Target) -> anyhow::Result<()>
     }
 }
 
-/// The reason, if every agent has marked the resource as down after repeated health checks of its own.
+/// Returns the health check error, if every agent has marked the resource as down.
 fn health_check_error(status: &v1::GroupStatus) -> Option<String> {
     let error = |agent: &v1::GroupMember| {
         let health = agent.problems.first()?.health.as_ref()?;

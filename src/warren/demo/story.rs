@@ -164,7 +164,7 @@ async fn first_session_on(
     }
 }
 
-/// Copies all of the gateway's session records to the ledger. No connections may be opened meanwhile.
+/// Copies all of the gateway's session records to `stats`. No connections may be opened meanwhile.
 async fn record_all_sessions(site: &Site<'_>, ledger: &Ledger) -> anyhow::Result<()> {
     let mut request = list_request(PAGE_SIZE);
     loop {
@@ -175,7 +175,7 @@ async fn record_all_sessions(site: &Site<'_>, ledger: &Ledger) -> anyhow::Result
     }
 }
 
-/// Copies one page of session records to the ledger and returns the token for the next page.
+/// Copies one page of session records to `stats` and returns the token for the next page.
 async fn record_sessions(
     site: &Site<'_>,
     ledger: &Ledger,

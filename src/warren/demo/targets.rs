@@ -1,5 +1,4 @@
-//! The servers behind the demo's firewall: an echo server and a small web page. Only the agents know their
-//! addresses.
+//! The demo's sample services: an echo server and a web server, which stand in for private targets.
 
 use std::net::SocketAddr;
 
@@ -11,10 +10,10 @@ use tokio::{
     task::JoinHandle,
 };
 
-/// The page's text.
+/// The body that the web server returns.
 pub(super) const PAGE: &str = "Hello from behind the firewall!\n";
 
-/// Both servers end when this is dropped.
+/// The running sample servers. Dropping this stops them.
 #[derive(Debug)]
 pub(super) struct Targets {
     pub(super) echo: SocketAddr,
@@ -48,10 +47,10 @@ async fn serve_echo(listener: TcpListener) {
 }
 
 async fn echo(mut stream: TcpStream) {
-    // Callers wait for each answer, so it must be sent without delay.
+    // Clients wait for each response, so disable Nagle's algorithm.
     let _ = stream.set_nodelay(true);
     let (mut from, mut to) = stream.split();
-    // The demo cuts some callers off on purpose.
+    // Errors are expected, because the demo interrupts some sessions on purpose.
     let _ = io::copy(&mut from, &mut to).await;
 }
 

@@ -1,4 +1,4 @@
-//! Carries a plan out step by step. An error names the step that failed.
+//! Applies an install or uninstall plan step by step.
 
 use std::{fs, io, path::Path, time::Duration};
 
@@ -19,29 +19,28 @@ use crate::{
 };
 
 const LOOK: Duration = Duration::from_millis(200);
-/// How often the newest log line is shown while the agent does not serve. A start that succeeds is usually
-/// done earlier.
+/// How often to print the service's latest log line while waiting for it. A normal start takes less time.
 const TELL_EVERY: Duration = Duration::from_secs(3);
 
-/// What a plan needs while it is carried out.
+/// Applies a plan to a machine.
 #[derive(Debug)]
 pub(super) struct Acting<'a> {
     pub(super) machine: &'a Machine,
     pub(super) place: &'a Place,
     pub(super) wait: Duration,
     pub(super) data_dir: &'a Path,
-    /// The agent's id, if it has one.
+    /// The agent's ID, if it is enrolled.
     pub(super) agent: Option<String>,
 }
 
-/// The agent or gateway that serves, from its ready file.
+/// The ready file of a running agent or gateway.
 #[derive(Debug, Clone, Deserialize)]
 pub(super) struct Serving {
     pub(super) id: String,
-    /// Of an agent.
+    /// Agents only.
     #[serde(default)]
     pub(super) group: String,
-    /// Of a gateway, as the files of its root and of its first admin's token.
+    /// Gateways only, like `ca` and `token`, which are file paths.
     #[serde(default)]
     pub(super) url: String,
     #[serde(default)]
@@ -51,7 +50,7 @@ pub(super) struct Serving {
 }
 
 impl Acting<'_> {
-    /// Returns the agent that serves afterwards, if the plan waits for that.
+    /// Applies each step in order. Returns the service's ready file if the plan waits for it.
     pub(super) async fn carry_out(&self, plan: &Plan) -> anyhow::Result<Option<Serving>> {
         let count = plan.steps.len();
         let mut serving = None;
@@ -101,7 +100,7 @@ impl Acting<'_> {
         }
     }
 
-    /// Waits until the agent has written its ready file. Shows new lines of its log meanwhile.
+    /// Waits for the service's ready file, printing log lines meanwhile.
     async fn await_ready(&self) -> anyhow::Result<Serving> {
         let unit = self.place.unit();
         let path = self.machine.real(&self.place.ready_file());
@@ -145,7 +144,7 @@ impl Acting<'_> {
         }
     }
 
-    /// If the group still needs the agent and did not release it, starts it again.
+    /// Checks that the agent left its group. If it did not, restarts the agent and fails.
     async fn check_left(&self) -> anyhow::Result<()> {
         let left = found::read(&self.machine.real(&self.data_dir.join(LEFT)))?;
         if let (Some(left), Some(agent)) = (left, &self.agent)
@@ -171,7 +170,7 @@ impl Acting<'_> {
     }
 }
 
-/// What to do about a log that says the same however long one waits.
+/// Returns a hint if the log shows an error that waiting cannot fix.
 fn cure(lines: &[String]) -> Option<&'static str> {
     let says = |words| lines.iter().any(|line| line.contains(words));
     if says(warren_agent::REVOKED) {

@@ -1,4 +1,4 @@
-//! Asks for an egress allow list when an agent is first installed from a terminal.
+//! Prompts for an egress allow list when an agent is first installed from a terminal.
 
 use std::io::{self, BufRead, IsTerminal};
 

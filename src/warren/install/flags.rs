@@ -1,5 +1,5 @@
-//! Flags of `warren agent install` and `uninstall`. They are kept as text, like the agent's flags. The
-//! agent's own reader checks them before anything is written.
+//! Flags of `warren agent install` and `uninstall`. Settings stay unparsed here; the agent's config loader
+//! validates them before anything is written.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -23,7 +23,7 @@ pub(crate) enum ServiceVerb {
     Uninstall(UninstallArgs),
 }
 
-/// What is installed, and how.
+/// Flags of `warren agent install`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -66,7 +66,7 @@ pub(crate) struct InstallArgs {
     pub(super) manager: Option<Manager>,
 }
 
-/// What is taken away.
+/// Flags of `warren agent uninstall`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -88,7 +88,7 @@ pub(crate) struct UninstallArgs {
     pub(super) which: WhichService,
 }
 
-/// Which of this machine's agents.
+/// Selects one of the agents on this machine.
 #[derive(Debug, Args)]
 pub(crate) struct WhichService {
     /// Instance name, for running several agents on one machine; each agent needs its own --peer-listen port
@@ -109,9 +109,10 @@ pub(crate) enum Manager {
     Launchd,
 }
 
-/// A part of the unit's name, where a dot would begin the unit's type, and of its user's name.
+/// Parses an instance name. It becomes part of a user name and of a unit name, where a period would start the
+/// unit type.
 fn instance(text: &str) -> anyhow::Result<Name> {
-    // Together with its prefix, this gives the longest allowed user name.
+    // With its prefix, this is the longest valid user name.
     const LENGTH_MAX: usize = 24;
     if text.contains('.') || text.len() > LENGTH_MAX {
         anyhow::bail!("must be at most {LENGTH_MAX} characters and must not contain a period");

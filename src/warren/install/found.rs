@@ -1,4 +1,4 @@
-//! Reads what is already on the machine.
+//! Inspects the host for an existing installation.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +18,7 @@ use super::{
     place::{LEFT, PACKAGED_SYSUSERS, PACKAGED_UNITS, PROGRAM, Place, SETTINGS, UNITS},
 };
 
-/// A small file, with mode and owner.
+/// The contents, mode and owner of a small file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct File {
     pub(super) content: Vec<u8>,
@@ -27,49 +27,50 @@ pub(super) struct File {
     pub(super) gid: u32,
 }
 
+/// What the installer found on the host.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Found {
-    /// The program that runs now.
+    /// The path of the running binary.
     pub(super) program: PathBuf,
-    /// An equal copy is already at the path for copies.
+    /// Whether the installed binary is identical to the running one.
     pub(super) program_is_there: bool,
-    /// A package has installed program and unit.
+    /// Whether a system package installed the binary and the unit.
     pub(super) packaged: bool,
     pub(super) files: BTreeMap<PathBuf, File>,
     pub(super) folders: BTreeSet<PathBuf>,
-    /// The user id that counts as root.
+    /// The UID that counts as root. Tests use their own.
     pub(super) root: u32,
-    /// Absent until the service's user is made.
+    /// `None` if the service user does not exist yet.
     pub(super) service: Option<Ids>,
-    /// The service's user is a person's account, not a system account.
+    /// Whether the service user is a login account rather than a system account.
     pub(super) person: bool,
     pub(super) enabled: bool,
     pub(super) active: bool,
     pub(super) failed: bool,
-    /// The agent serves already.
+    /// Whether the service is running and has written its ready file.
     pub(super) ready: bool,
-    /// The program or its settings were replaced after the service's last start, for example by an
-    /// installation that was interrupted.
+    /// Whether the binary or configuration changed after the service started, for example in an interrupted
+    /// installation.
     pub(super) stale: bool,
-    /// systemd has not read the unit's latest version.
+    /// Whether the unit changed after systemd last loaded it.
     pub(super) unread: bool,
     pub(super) enrolled: bool,
-    /// The agent has left its group for good. Its next start will forget its identity.
+    /// Whether the agent has permanently left its group. It discards its identity at its next start.
     pub(super) has_left: bool,
-    /// The agent's id, if it is enrolled.
+    /// The agent's ID, if it is enrolled.
     pub(super) agent: Option<String>,
-    /// The machine has units of other agents or of a gateway.
+    /// Whether other agents or a gateway are installed.
     pub(super) neighbours: bool,
 }
 
-/// The part of an agent's `agent.json` that is used here.
+/// The part of an agent's `agent.json` that the installer needs.
 #[derive(Debug, Deserialize)]
 struct Facts {
     agent: String,
 }
 
 impl Found {
-    /// Reads the machine's state. `data_dir` is the folder for the agent's identity.
+    /// Inspects the host. `data_dir` is the service's data directory.
     pub(super) async fn gather(machine: &Machine, place: &Place, data_dir: &Path) -> anyhow::Result<Self> {
         let program = std::env::current_exe().context("failed to locate the warren binary")?;
         let service = machine.ids().await;
@@ -139,7 +140,7 @@ impl Found {
     }
 }
 
-/// Whether the machine has units of Warren other than this one.
+/// Returns whether any other Warren unit is installed.
 fn neighbours(machine: &Machine, place: &Place) -> anyhow::Result<bool> {
     let folder = machine.real(Path::new(UNITS));
     let entries = match fs::read_dir(&folder) {
@@ -153,8 +154,10 @@ fn neighbours(machine: &Machine, place: &Place) -> anyhow::Result<bool> {
     Ok(names.any(other))
 }
 
-/// Some of these files belong to the service's user, and root reads them. So opening a pipe does not block,
-/// and only as much is read as settings can have.
+/// Reads a file, or returns `None` if it does not exist.
+///
+/// This runs as root on files that the service user controls, so it never blocks on a FIFO and limits the
+/// size.
 pub(super) fn read(path: &Path) -> anyhow::Result<Option<File>> {
     const LENGTH_MAX: u64 = 1 << 20;
     let told = || format!("failed to read `{}`", path.display());
@@ -173,7 +176,7 @@ pub(super) fn read(path: &Path) -> anyhow::Result<Option<File>> {
     Ok(Some(File { content, mode: about.mode() & 0o7777, uid: about.uid(), gid: about.gid() }))
 }
 
-/// Whether one of the files is newer than the folder that each start of the service makes.
+/// Returns whether any of `files` is newer than `runtime_dir`, which systemd creates at each start.
 fn changed_since(files: &[PathBuf], made_by_start: &Path) -> io::Result<bool> {
     let changed = |path: &Path| match fs::metadata(path).and_then(|about| about.modified()) {
         Ok(time) => Ok(Some(time)),
@@ -188,8 +191,7 @@ fn changed_since(files: &[PathBuf], made_by_start: &Path) -> io::Result<bool> {
     Ok(last.is_some_and(|last| last > start))
 }
 
-/// Whether both files have the same content. Compares the sizes first, then the content piece by piece, since
-/// programs are large.
+/// Compares two files without loading them into memory. Returns `false` if `other` does not exist.
 fn same(one: &Path, other: &Path) -> io::Result<bool> {
     let size = |path: &Path| fs::metadata(path).map(|about| about.len()).ok();
     if size(other).is_none() || size(one) != size(other) {
@@ -225,7 +227,7 @@ mod tests {
         fs::write(path("small"), "text").unwrap();
         assert_eq!(read(&path("small")).unwrap().unwrap().content, b"text");
         assert!(std::process::Command::new("mkfifo").arg(path("pipe")).status().unwrap().success());
-        assert_eq!(read(&path("pipe")).unwrap().unwrap().content, b"", "nobody writes to it");
+        assert_eq!(read(&path("pipe")).unwrap().unwrap().content, b"", "the FIFO has no writer");
         std::os::unix::fs::symlink("/dev/zero", path("endless")).unwrap();
         assert!(read(&path("endless")).is_err());
         fs::File::create(path("large")).unwrap().set_len(1 << 30).unwrap();

@@ -1,4 +1,4 @@
-//! `warren gateway install` and `uninstall`: the gateway as a service of a machine with systemd.
+//! `warren gateway install` and `uninstall`: manage a gateway as a systemd service.
 
 use std::{
     collections::BTreeMap,
@@ -46,7 +46,7 @@ pub(crate) enum GatewayVerb {
     Uninstall(UninstallArgs),
 }
 
-/// What is installed.
+/// Flags of `warren gateway install`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -78,7 +78,7 @@ pub(crate) struct InstallArgs {
     how: How,
 }
 
-/// What is taken away.
+/// Flags of `warren gateway uninstall`.
 #[derive(Debug, Args)]
 pub(crate) struct UninstallArgs {
     #[command(flatten)]
@@ -95,7 +95,7 @@ struct How {
     root: Option<PathBuf>,
 }
 
-/// The result for programs.
+/// The JSON output of both commands.
 #[derive(Debug, Serialize)]
 struct Done<'a> {
     unit: &'a str,
@@ -196,7 +196,7 @@ fn where_it_is(how: &How) -> anyhow::Result<(Machine, Place)> {
     Ok((machine, place))
 }
 
-/// Puts what was given over the existing settings. The gateway's own reader checks the result.
+/// Merges the flags and the `--config` file into the existing settings, and validates the result.
 pub(super) fn settle(
     place: &Place,
     overrides: &Overrides,
@@ -235,14 +235,14 @@ pub(super) fn settle(
         })?;
     let (changes, conflicts) = if old.is_empty() { Default::default() } else { changes(&old, &merged) };
     let text = match there {
-        // Keeps the comments that people wrote.
+        // Nothing changed, so keep the user's comments and formatting.
         Some(there) if old == merged => there.to_owned(),
         _ => format!("{}{yaml}", header("gateway", "Restart the service to apply changes")),
     };
     Ok(Settings { text, changes, conflicts, data_dir: checked.data_dir, ca: None, site_key: None })
 }
 
-/// What the flags and the environment say.
+/// Returns the settings from flags and environment variables.
 fn flags(given: &Overrides) -> Flat {
     let path = |path: &Option<PathBuf>| path.as_deref().map(|path| path.display().to_string());
     let texts = [
@@ -278,7 +278,7 @@ fn flags(given: &Overrides) -> Flat {
     flat
 }
 
-/// Makes paths absolute, because the service runs in another folder.
+/// Makes paths absolute, because the service has a different working directory.
 fn whole_paths(flat: &mut Flat) {
     let paths = [
         "/data_dir",
@@ -305,7 +305,7 @@ fn whole_paths(flat: &mut Flat) {
     }
 }
 
-/// Settings by their path, such as `/ingress/host`.
+/// Settings keyed by path, such as `/ingress/host`.
 type Flat = BTreeMap<String, Value>;
 
 fn flat(settings: &Map<String, Value>) -> Flat {
@@ -351,7 +351,7 @@ mod tests {
             public_url: Some("https://gateway.example.com".into()),
             ingress_host: Some("10.0.0.7".into()),
             ready_file: Some("/run/x".into()),
-            // As by default, and said all the same.
+            // An explicit value is written even if it equals the default.
             drain_timeout: Some("30s".into()),
             ..Overrides::default()
         };

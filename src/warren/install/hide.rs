@@ -1,6 +1,7 @@
-//! Hides secrets that were typed on the command line, which everybody on the machine can read. The program
-//! moves them to its environment, which only root and the same user can read, and restarts without them on
-//! the command line.
+//! Removes secrets from the process's command line, which every local user can read.
+//!
+//! The process re-executes itself with the secrets in its environment, which only root and the same user can
+//! read.
 
 use std::{
     env,
@@ -11,11 +12,11 @@ use std::{
 
 use anyhow::Context;
 
-/// Each flag with a secret, and the variable with the same meaning.
+/// Each flag that may hold a secret, with its equivalent environment variable.
 const SECRETS: [(&str, &str); 2] = [("--token", "REGISTRATION_JWT"), ("--proxy", "WARREN_PROXY")];
 const CALLERS_SECRETS: [(&str, &str); 1] = [("--token", "WARREN_TOKEN")];
 
-/// Restarts the program if there is a secret to hide; then this does not return.
+/// Re-executes the process if its command line has a secret. In that case, this returns only on an error.
 pub(crate) fn hide_secrets() -> anyhow::Result<()> {
     let arguments = env::args_os().skip(1).collect::<Vec<_>>();
     let (kept, secrets) = split(&arguments);
@@ -27,11 +28,11 @@ pub(crate) fn hide_secrets() -> anyhow::Result<()> {
         .context("failed to re-execute warren in order to remove the secret from its command line")
 }
 
-/// The arguments that may be visible, and variables for the secrets.
+/// Splits `arguments` into those that may stay visible, and environment variables for the secrets.
 fn split(arguments: &[OsString]) -> (Vec<OsString>, Vec<(&'static str, OsString)>) {
     let (mut kept, mut secrets) = (Vec::new(), Vec::new());
     let mut rest = arguments.iter();
-    // `connect` has another variable for its token, and its --proxy is a local address, not a secret.
+    // `connect` reads its token from a different variable, and its --proxy is only a listen address.
     let is_caller =
         arguments.iter().take_while(|argument| *argument != "agent").any(|argument| argument == "connect");
     let hidden = if is_caller { &CALLERS_SECRETS[..] } else { &SECRETS[..] };
@@ -51,7 +52,7 @@ fn split(arguments: &[OsString]) -> (Vec<OsString>, Vec<(&'static str, OsString)
         let given =
             hidden.iter().find_map(|(name, variable)| Some((*name, *variable, flag(name, argument)?)));
         match given {
-            // A file's name is not secret.
+            // `@FILE` is not a secret.
             Some((name, variable, value)) if !value.as_bytes().starts_with(b"@") => {
                 if argument == name {
                     rest.next();

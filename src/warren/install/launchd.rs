@@ -1,4 +1,4 @@
-//! Instructions for launchd on macOS. Warren prints them and installs nothing there.
+//! Prints manual installation steps for launchd on macOS, where Warren has no installer.
 
 use std::fmt::Write;
 
@@ -7,13 +7,13 @@ use super::{
     show,
 };
 
-/// The files with their contents and the commands, in order.
+/// Returns the commands to run and the files to write, in order.
 pub(super) fn sheet(place: &Place, settings: &str) -> String {
     let (label, config) = (label(place), place.config());
     let (config, plist) = (config.display(), format!("/Library/LaunchDaemons/{label}.plist"));
     let (data, log) = (place.data_dir(), log(place));
     let (data, user) = (data.display(), user(place));
-    // User ids for service accounts.
+    // macOS reserves UIDs 200 to 400 for role accounts.
     let number = if place.instance.is_none() { "350" } else { "<unused UID from 200 to 400>" };
     let mut text = format!(
         "# Manual installation steps for macOS. Warren is not tested on macOS.\n\
@@ -47,7 +47,7 @@ fn log(place: &Place) -> String {
     format!("/var/log/{}.log", label(place))
 }
 
-/// The launchd job. Unlike systemd, launchd restarts a program whatever its exit code was.
+/// Renders the launchd job. Unlike the systemd unit, it restarts the agent regardless of the exit code.
 fn plist(place: &Place) -> String {
     let text = |value: &str| format!("<string>{}</string>", escaped(value));
     let config = place.config().display().to_string();
@@ -62,13 +62,13 @@ fn plist(place: &Place) -> String {
         ("RunAtLoad", "<true/>".to_owned()),
         ("KeepAlive", "<true/>".to_owned()),
         ("ThrottleInterval", "<integer>10</integer>".to_owned()),
-        // Time for open sessions to finish: the drain and a margin.
+        // Covers the drain plus a margin.
         ("ExitTimeOut", "<integer>45</integer>".to_owned()),
         // Octal 0077.
         ("Umask", "<integer>63</integer>".to_owned()),
         ("ProcessType", text("Interactive")),
         ("StandardErrorPath", text(&log(place))),
-        // Each session needs an open file.
+        // Each session needs a file descriptor.
         (
             "SoftResourceLimits",
             "<dict>\n        <key>NumberOfFiles</key>\n        <integer>65536</integer>\n    </dict>"

@@ -1,4 +1,4 @@
-//! The steps to uninstall.
+//! Computes the plan for an uninstallation.
 
 use std::path::{Path, PathBuf};
 
@@ -11,13 +11,13 @@ use super::{
 };
 use crate::exit::{Exit, Failure};
 
-/// What `warren agent uninstall` shall do.
+/// What the user asked `uninstall` to do.
 #[derive(Debug)]
 pub(super) struct Wish {
     pub(super) leave: bool,
     pub(super) purge: bool,
     pub(super) data_dir: PathBuf,
-    /// The data folder holds only an agent's files.
+    /// Whether the data directory holds only an agent's files.
     pub(super) data_is_agents: bool,
 }
 
@@ -49,7 +49,7 @@ pub(super) fn uninstall(place: &Place, wish: &Wish, found: &Found) -> Result<Pla
     if found.files.contains_key(&drop_in) {
         let folder = drop_in.parent().map(Path::to_owned);
         plan.steps.push(Step::Remove(drop_in));
-        // The folder may contain drop-ins that people wrote.
+        // The directory may also contain the user's own drop-ins.
         plan.steps.extend(folder.map(Step::RemoveIfEmpty));
     }
     if own_unit {
@@ -59,7 +59,7 @@ pub(super) fn uninstall(place: &Place, wish: &Wish, found: &Found) -> Result<Pla
     if plan.steps.len() > before_units {
         plan.steps.push(systemctl(&["daemon-reload"]));
     }
-    // Without the service the token is useless, but still a risk.
+    // The token is no longer needed and could be abused.
     if found.files.contains_key(&place.token()) {
         plan.steps.push(Step::Remove(place.token()));
     }
@@ -69,8 +69,8 @@ pub(super) fn uninstall(place: &Place, wish: &Wish, found: &Found) -> Result<Pla
     Ok(plan)
 }
 
-/// Removes all of the agent's data. The order allows another run after a failed step: the files that show
-/// what else to remove go last.
+/// Adds the steps that delete the agent's data. Files that identify what else to delete go last, so that the
+/// command can be rerun after a failure.
 fn purge(place: &Place, wish: &Wish, found: &Found, plan: &mut Plan) -> Result<(), Failure> {
     if found.folders.contains(&wish.data_dir) {
         if !wish.data_is_agents {
@@ -89,7 +89,7 @@ fn purge(place: &Place, wish: &Wish, found: &Found, plan: &mut Plan) -> Result<(
             plan.steps.push(Step::Remove(path));
         }
     }
-    // Nothing else of Warren is on this machine.
+    // Shared files are removed only with the last Warren service.
     let is_last = !found.neighbours && !found.packaged;
     if is_last {
         plan.steps.push(Step::RemoveIfEmpty(SETTINGS.into()));

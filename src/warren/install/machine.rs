@@ -1,4 +1,4 @@
-//! The machine: its files, below a root that tests can choose, and its commands, each with a timeout.
+//! File operations and commands on the host. Paths are relative to a root directory that tests can replace.
 
 use std::{
     fs, io,
@@ -14,13 +14,13 @@ use tokio::{process::Command, time::timeout};
 
 use crate::exit::{Exit, Failure};
 
-/// The longest command stops an agent. The unit allows the drain and a margin for this.
+/// Timeout for any command. The slowest one stops an agent, which includes its drain.
 const COMMAND_WITHIN: Duration = Duration::from_secs(150);
-/// Variables that may hold secrets. Other commands run without them.
+/// Variables that may hold secrets, which are not passed to commands.
 const OWN_VARIABLES: [&str; 2] = ["REGISTRATION_JWT", "WARREN_PROXY"];
 const LOG_LINES: &str = "12";
 
-/// User and group of the service.
+/// The UID and GID of the service user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Ids {
     pub(super) uid: u32,
@@ -31,7 +31,7 @@ pub(super) struct Ids {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Owner {
     Root,
-    /// Owned by root. The service's group may read it.
+    /// Owned by root, and readable by the service user's group.
     RootForService,
     Service,
 }
@@ -39,9 +39,9 @@ pub(super) enum Owner {
 #[derive(Clone, PartialEq, Eq)]
 pub(super) enum Content {
     Text(String),
-    /// Text that is never printed.
+    /// Text that must never be printed.
     Secret(String),
-    /// A copy of this file.
+    /// A copy of the file at this path.
     Copy(PathBuf),
 }
 
@@ -70,20 +70,21 @@ impl std::fmt::Debug for Content {
     }
 }
 
+/// The host that a plan is applied to.
 #[derive(Debug)]
 pub(super) struct Machine {
     root: PathBuf,
-    /// The service's user.
+    /// The name of the service user.
     user: String,
 }
 
-/// What systemd reports about a unit.
+/// A unit's properties, as reported by `systemctl show`.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct State {
     active: String,
-    /// Exit code of the latest main process.
+    /// Exit code of the most recent main process.
     pub(super) status: Option<i32>,
-    /// The unit's files have changed since systemd read them.
+    /// Whether the unit's files changed after systemd loaded them.
     pub(super) is_unread: bool,
     pid: Option<u32>,
 }
@@ -108,7 +109,7 @@ impl State {
         self.active == "failed"
     }
 
-    /// Whether the program's file was deleted or replaced. Linux marks its path.
+    /// Returns whether the running process's binary has been deleted or replaced.
     pub(super) fn is_stale(&self) -> bool {
         let program = self.pid.and_then(|pid| fs::read_link(format!("/proc/{pid}/exe")).ok());
         program.is_some_and(|path| path.to_string_lossy().ends_with(" (deleted)"))
@@ -116,7 +117,7 @@ impl State {
 }
 
 impl Machine {
-    /// `user` is the service's user.
+    /// `root` defaults to `/`, and `user` is the name of the service user.
     pub(super) fn new(root: Option<PathBuf>, user: String) -> Self {
         Self { root: root.unwrap_or_else(|| PathBuf::from("/")), user }
     }
@@ -125,18 +126,18 @@ impl Machine {
         self.root == Path::new("/")
     }
 
-    /// The real path of a path on the machine.
+    /// Maps an absolute path to its location under the root directory.
     pub(super) fn real(&self, path: &Path) -> PathBuf {
         self.root.join(path.strip_prefix("/").unwrap_or(path))
     }
 
-    /// Root's user id. Below a test root, the id of the current user.
+    /// Returns 0, or the current user's UID under a test root.
     pub(super) fn root_id(&self) -> u32 {
         if self.is_real() { 0 } else { rustix::process::geteuid().as_raw() }
     }
 
-    /// Whether the id belongs to a person. System accounts have lower ids (login.defs). Below a test root,
-    /// any user may play the service.
+    /// Returns whether the UID is in the range for login accounts (see login.defs). Always `false` under a
+    /// test root, where any user may act as the service user.
     pub(super) fn is_person(&self, ids: Ids) -> bool {
         const FIRST_PERSON: u32 = 1_000;
         self.is_real() && ids.uid >= FIRST_PERSON
@@ -146,7 +147,7 @@ impl Machine {
         self.real(Path::new("/run/systemd/system")).is_dir()
     }
 
-    /// Fails if this user cannot install on this machine.
+    /// Fails unless the process runs as root and systemd is running.
     pub(super) fn check(&self) -> Result<(), Failure> {
         if rustix::process::geteuid().as_raw() != self.root_id() {
             return Err(Failure::new(
@@ -162,7 +163,7 @@ impl Machine {
         Ok(())
     }
 
-    /// The ids of the service's user. Absent until that user is made.
+    /// Returns the service user's IDs, or `None` if the user does not exist.
     pub(super) async fn ids(&self) -> Option<Ids> {
         let number = async |flag: &'static str| {
             let said =
@@ -182,7 +183,7 @@ impl Machine {
         self.output(words).await.is_ok_and(|said| said.status.success())
     }
 
-    /// The newest lines of the unit's log. Empty without a journal.
+    /// Returns the unit's most recent log lines, or none if there is no journal.
     pub(super) async fn log(&self, unit: &str) -> Vec<String> {
         let words =
             ["journalctl", "--unit", unit, "--lines", LOG_LINES, "--no-pager", "--output", "cat", "--quiet"];
@@ -190,7 +191,7 @@ impl Machine {
         String::from_utf8_lossy(&said).lines().map(str::to_owned).collect()
     }
 
-    /// The newest lines that the unit has written since its last start.
+    /// Like [`Self::journal_tail`], but only since the unit's last start.
     pub(super) async fn log_of_start(&self, unit: &str) -> Vec<String> {
         let shown = ["systemctl", "show", "--value", "--property=InvocationID", unit];
         let start = self.output(&shown).await.map(|said| said.stdout).unwrap_or_default();
@@ -200,15 +201,15 @@ impl Machine {
         String::from_utf8_lossy(&said).lines().map(str::to_owned).collect()
     }
 
-    /// Runs a command that must succeed.
+    /// Runs a command and fails unless it exits successfully.
     pub(super) async fn run(&self, words: &[impl AsRef<str>]) -> anyhow::Result<()> {
         let (program, args) = words.split_first().context("empty command")?;
         let mut command = Command::new(program.as_ref());
         must_succeed(output(command.args(args.iter().map(AsRef::as_ref))).await?)
     }
 
-    /// Makes an empty file in a folder of the service's user, and does so as that user. If that user has put
-    /// something else at this path, such as a link to a file of root, it gives the user no new rights.
+    /// Creates an empty file as the service user rather than as root. That user controls the directory and
+    /// could have placed a symlink at this path.
     pub(super) async fn note(&self, path: &Path) -> anyhow::Result<()> {
         let ids = self.service().await?;
         let mut command = Command::new("touch");
@@ -229,7 +230,7 @@ impl Machine {
         self.give(&folder, mode, owner).await
     }
 
-    /// Writes the complete file with its owner and mode, or nothing.
+    /// Atomically writes a file with the given mode and owner.
     pub(super) async fn write(
         &self,
         path: &Path,
@@ -254,7 +255,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Succeeds if the file does not exist.
+    /// Removes a file. Succeeds if it does not exist.
     pub(super) fn remove(&self, path: &Path) -> io::Result<()> {
         gone(fs::remove_file(self.real(path)))
     }
@@ -263,7 +264,7 @@ impl Machine {
         gone(fs::remove_dir_all(self.real(path)))
     }
 
-    /// Takes an open file instead of a path, so that no other program can replace the file in between.
+    /// Takes an open file rather than a path, which another process could replace.
     async fn give(&self, open: &fs::File, mode: u32, owner: Owner) -> anyhow::Result<()> {
         let (uid, gid) = match owner {
             Owner::Root => (self.root_id(), None),
@@ -273,7 +274,7 @@ impl Machine {
                 (ids.uid, Some(ids.gid))
             }
         };
-        // Sets the owner first. Otherwise the former owner could read what only the new owner may read.
+        // Change the owner first, so that the new mode never grants access to the old owner or group.
         fchown(open, Some(uid), gid)?;
         Ok(open.set_permissions(fs::Permissions::from_mode(mode))?)
     }

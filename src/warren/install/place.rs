@@ -1,32 +1,31 @@
-//! Paths and names of all that belongs to one agent on a machine.
+//! The file paths, unit name and user name of an installed agent or gateway.
 
 use std::path::{Path, PathBuf};
 
 use warren_core::id::Name;
 
-/// The units' user, also named in packaging/systemd/warren.sysusers.
+/// The default service user, also defined in packaging/systemd/warren.sysusers.
 const USER: &str = "warren";
 pub(super) const SETTINGS: &str = "/etc/warren";
 pub(super) const UNITS: &str = "/etc/systemd/system";
-/// Where the units in packaging/systemd may write without a drop-in.
+/// The directory that the units in packaging/systemd can write to without a drop-in.
 pub(super) const STATE: &str = "/var/lib/warren";
 const SYSUSERS: &str = "/etc/sysusers.d";
-/// Where system packages put units and users. The newer path comes first.
+/// The directories that system packages install units in, the newer convention first.
 pub(super) const PACKAGED_UNITS: [&str; 2] = ["/usr/lib/systemd/system", "/lib/systemd/system"];
 pub(super) const PACKAGED_SYSUSERS: &str = "/usr/lib/sysusers.d/warren.conf";
-/// The program's path in a package. The unit in packaging/systemd expects it there.
+/// Where packages install the binary, and where the packaged unit expects it.
 pub(super) const PACKAGED_PROGRAM: &str = "/usr/bin/warren";
-/// The path for the copy of a program that no package installed. A service cannot read home folders.
+/// Where the installer copies an unpackaged binary. The service cannot read home directories.
 pub(super) const PROGRAM: &str = "/usr/local/bin/warren";
 
-/// The file in the data folder with which an agent notes that it has left its group for good. Its next start
-/// forgets its identity.
+/// The marker file that an agent writes to its data directory when it permanently leaves its group.
 pub(super) const LEFT: &str = "left-group";
 
-/// When edited settings take effect.
+/// A note in the config file's header that says when edits take effect.
 pub(super) const COUNTS: &str = "Some changes take effect on `systemctl reload`; the rest require a restart";
 
-/// The only agent of a machine, one of several, or its gateway.
+/// Identifies one installation: the default agent, a named agent instance, or the gateway.
 #[derive(Debug, Clone)]
 pub(super) struct Place {
     pub(super) instance: Option<Name>,
@@ -42,7 +41,7 @@ impl Place {
         Self { instance: None, is_gateway: true }
     }
 
-    /// `agent`, `agent-NAME` or `gateway`.
+    /// Returns `agent`, `agent-NAME` or `gateway`.
     fn label(&self) -> String {
         if self.is_gateway {
             return "gateway".to_owned();
@@ -58,7 +57,7 @@ impl Place {
         Path::new(UNITS).join(self.unit())
     }
 
-    /// Settings of the unit that differ on this machine.
+    /// Returns the path of the drop-in that grants access to a custom data directory.
     pub(super) fn drop_in(&self) -> PathBuf {
         Path::new(UNITS).join(format!("{}.d", self.unit())).join("data-dir.conf")
     }
@@ -67,7 +66,7 @@ impl Place {
         self.setting("yaml")
     }
 
-    /// The settings before the last change.
+    /// Returns the path of the backup that is made before the config file changes.
     pub(super) fn former_config(&self) -> PathBuf {
         self.setting("yaml.bak")
     }
@@ -84,20 +83,20 @@ impl Place {
         self.setting("site-key")
     }
 
-    /// The service's user. Each instance has its own, because instances may belong to different customers: an
-    /// attacker who takes over one of them cannot read the keys of the others.
+    /// Returns the name of the service user. Each instance has its own, so that a compromised instance cannot
+    /// read the keys of another customer's instance.
     pub(super) fn user(&self) -> String {
         self.instance.as_ref().map_or_else(|| USER.to_owned(), |name| format!("{USER}-{name}"))
     }
 
-    /// The file that tells systemd-sysusers about that user.
+    /// Returns the path of the file that declares the service user to systemd-sysusers.
     pub(super) fn sysusers(&self) -> PathBuf {
         let name =
             self.instance.as_ref().map_or_else(|| USER.to_owned(), |_| format!("warren-{}", self.label()));
         Path::new(SYSUSERS).join(format!("{name}.conf"))
     }
 
-    /// Where the unit may write without a drop-in.
+    /// Returns the directory that the unit can write to without a drop-in.
     pub(super) fn state(&self) -> PathBuf {
         match self.instance {
             None => PathBuf::from(STATE),
@@ -116,7 +115,7 @@ impl Place {
         self.run_folder().join("ready.json")
     }
 
-    /// Each start makes this folder. It is removed when the service stops.
+    /// Returns the directory that systemd creates when the service starts and removes when it stops.
     pub(super) fn run_folder(&self) -> PathBuf {
         Path::new("/run").join(format!("warren-{}", self.label()))
     }

@@ -1,4 +1,4 @@
-//! The steps to install: a value, made from what the user wants and what is on the machine.
+//! Computes the plan for an installation from the user's options and the host's state, without side effects.
 
 use std::path::{Path, PathBuf};
 
@@ -24,36 +24,35 @@ pub(super) enum Step {
         owner: Owner,
         content: Content,
     },
-    /// An empty file in a folder of the service, made by the service's user. Root must not write in a folder
-    /// where another user chooses the names.
+    /// Creates an empty file as the service user, because root must not write to a directory that another
+    /// user controls.
     Note(PathBuf),
     Remove(PathBuf),
-    /// Removes the folder and its content.
+    /// Removes a directory and its contents.
     RemoveFolder(PathBuf),
     RemoveIfEmpty(PathBuf),
     Run(Vec<String>),
-    /// Waits until the service serves.
+    /// Waits until the service is ready.
     AwaitReady,
-    /// Checks that the stopped agent has left its group. If it has not, the agent is started again and no
-    /// further step runs.
+    /// Checks that the stopped agent has left its group. If not, restarts the agent and aborts the plan.
     CheckLeft,
 }
 
-/// The steps, and the resulting changes in words.
+/// The steps to apply, and a description of each resulting change.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Plan {
     pub(super) steps: Vec<Step>,
     pub(super) changes: Vec<String>,
 }
 
-/// What `warren agent install` shall do.
+/// What the user asked `install` to do.
 #[derive(Debug)]
 pub(super) struct Wish {
     pub(super) settings: Settings,
     pub(super) token: Option<String>,
     pub(super) start: bool,
     pub(super) force: bool,
-    /// The agent's identity is forgotten first.
+    /// Whether to discard the agent's identity first.
     pub(super) anew: bool,
 }
 
@@ -83,13 +82,13 @@ pub(super) fn install(place: &Place, wish: &Wish, found: &Found) -> Result<Plan,
     }
     let differs = plan.steps.len() > restarts_for;
     if hides_the_package(place, found) {
-        // The old unit was enabled at its own path.
+        // The existing enablement symlink points to the removed unit.
         plan.steps.push(systemctl(&["reenable", &place.unit()]));
     } else if !found.enabled {
         plan.steps.push(systemctl(&["enable", &place.unit()]));
         plan.changes.push(format!("enabled {}", place.unit()));
     }
-    // Only an agent that does not serve needs a token: it is not enrolled yet, or no longer.
+    // An agent that is ready is already enrolled and needs no token.
     let token = wish.token.as_ref().filter(|_| !found.ready);
     if let Some(token) = token {
         let write = Step::Write {
@@ -117,7 +116,7 @@ pub(super) fn install(place: &Place, wish: &Wish, found: &Found) -> Result<Plan,
     Ok(plan)
 }
 
-/// Stops the agent, and removes its identity. Returns what is found afterwards.
+/// Adds the steps that stop the agent and delete its identity. Returns the host's state after those steps.
 fn forget(place: &Place, wish: &Wish, found: &Found, plan: &mut Plan) -> Found {
     let folder = &wish.settings.data_dir;
     if found.active {
@@ -136,7 +135,7 @@ fn forget(place: &Place, wish: &Wish, found: &Found, plan: &mut Plan) -> Found {
     found
 }
 
-/// Fails if something prevents an installation.
+/// Fails if the options are invalid or, without `--force`, conflict with what is installed.
 fn refuse(place: &Place, wish: &Wish, found: &Found) -> Result<(), Failure> {
     let data_dir = &wish.settings.data_dir;
     if ["/home", "/root", "/run/user", "/tmp", "/var/tmp"].iter().any(|hidden| data_dir.starts_with(hidden)) {
@@ -204,13 +203,13 @@ fn refuse(place: &Place, wish: &Wish, found: &Found) -> Result<(), Failure> {
     }
 }
 
-/// Whether the settings contain a token, or name a token file other than this program's.
+/// Returns whether the settings have a token other than the installer's temporary token file.
 fn names_a_token(place: &Place, settings: &str) -> bool {
     let own = place.token().display().to_string();
     settings.lines().any(|line| line.starts_with("token:") && !line.contains(&own))
 }
 
-/// The path of the program for the service, and whether the program must be copied there.
+/// Returns the path of the binary that the service runs, and whether it must be copied there.
 fn program(found: &Found) -> (PathBuf, bool) {
     if [PACKAGED_PROGRAM, PROGRAM].iter().any(|path| found.program == Path::new(path)) {
         (found.program.clone(), false)
@@ -235,7 +234,7 @@ fn settings(place: &Place, wish: &Wish, found: &Found, plan: &mut Plan) {
         plan.steps.push(Step::Folder { path: SETTINGS.into(), mode: 0o755, owner: Owner::Root });
     }
     if let Some(ca) = &wish.settings.ca {
-        // This was checked to be PEM, which is text.
+        // The certificate was validated as PEM, so it is text.
         let text = String::from_utf8_lossy(ca).into_owned();
         if write(found, plan, &place.ca(), 0o644, Owner::Root, text) {
             plan.changes.push(format!("wrote CA certificate {}", place.ca().display()));
@@ -269,12 +268,13 @@ fn has_settings(text: &str) -> bool {
     text.lines().any(|line| !line.trim().is_empty() && !line.trim_start().starts_with('#'))
 }
 
-/// Whether the unit comes from a package. Then only the package writes it.
+/// Returns whether the service uses a package's unit, which the installer must not write.
 fn of_package(place: &Place, found: &Found) -> bool {
     found.packaged && place.instance.is_none() && found.program == Path::new(PACKAGED_PROGRAM)
 }
 
-/// Whether a unit from before the package hides the package's unit. It would keep starting the old program.
+/// Returns whether a previously generated unit overrides the package's unit and would keep running the old
+/// binary.
 fn hides_the_package(place: &Place, found: &Found) -> bool {
     of_package(place, found) && found.text(&place.unit_file()).is_some_and(unit::is_ours)
 }
@@ -306,7 +306,7 @@ fn units(place: &Place, wish: &Wish, found: &Found, program: &Path, plan: &mut P
     }
 }
 
-/// Adds a step unless the file already is as it should be. Returns whether it added one.
+/// Adds a write step unless the file is already up to date. Returns whether it added one.
 fn write(
     found: &Found,
     plan: &mut Plan,

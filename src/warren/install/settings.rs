@@ -1,4 +1,4 @@
-//! The settings for the service: the existing settings, overridden by the new ones.
+//! Merges the installer's flags and `--config` file into the service's existing config file.
 
 use std::{
     fs,
@@ -17,23 +17,23 @@ use super::{
 };
 use crate::exit::Failure;
 
-/// The settings with which the agent will run.
+/// The settings that the service will run with.
 #[derive(Debug)]
 pub(super) struct Settings {
     pub(super) text: String,
-    /// Keys whose value changes, with both values. Empty if there were no settings.
+    /// A description of each changed key, with its old and new value. Empty on a first installation.
     #[cfg_attr(all(windows, not(test)), expect(dead_code, reason = "only the plan for systemd shows them"))]
     pub(super) changes: Vec<String>,
-    /// Those of them that replace a value.
+    /// The changes that overwrite an existing value, and therefore require `--force`.
     pub(super) conflicts: Vec<String>,
     pub(super) data_dir: PathBuf,
-    /// The root certificate for the gateways, if the user gave one.
+    /// The contents of the `--ca` file, if it must be copied.
     pub(super) ca: Option<Vec<u8>>,
-    /// The site's key, if the user gave one.
+    /// The contents of the `--site-key` file.
     pub(super) site_key: Option<Zeroizing<String>>,
 }
 
-/// Puts the given settings over the existing text. The agent's own reader checks the result.
+/// Merges the flags and the `--config` file into the existing settings, and validates the result.
 pub(super) fn settle(place: &Place, args: &InstallArgs, there: Option<&str>) -> anyhow::Result<Settings> {
     let origin = place.config().display().to_string();
     let old = object(&origin, there.unwrap_or_default())?;
@@ -64,7 +64,7 @@ pub(super) fn settle(place: &Place, args: &InstallArgs, there: Option<&str>) -> 
     }
     let (changes, conflicts) = if old.is_empty() { Default::default() } else { changes(&old, &merged) };
     let text = match there {
-        // Keeps the comments that people wrote.
+        // Nothing changed, so keep the user's comments and formatting.
         Some(there) if old == merged => there.to_owned(),
         _ => {
             let yaml = serde_saphyr::to_string(&Value::Object(merged))
@@ -95,7 +95,7 @@ pub(super) fn locate(
     error.locate_in(&files, flag_paths)
 }
 
-/// The config keys that are set by flags.
+/// Returns the config keys that are set by flags.
 fn flag_paths(args: &InstallArgs) -> Vec<String> {
     let mut set = Map::new();
     overlay(&mut set, args, &Map::new());
@@ -110,7 +110,7 @@ fn flag_paths(args: &InstallArgs) -> Vec<String> {
     set.into_iter().map(|(key, _)| key).chain(others).collect()
 }
 
-/// `what` is `agent` or `gateway`; `counts` says when an edit takes effect.
+/// Returns the comment at the top of a generated config file. `role` is `agent` or `gateway`.
 pub(super) fn header(what: &str, counts: &str) -> String {
     format!(
         "\
@@ -121,7 +121,7 @@ pub(super) fn header(what: &str, counts: &str) -> String {
     )
 }
 
-/// The data folder in these settings.
+/// Returns the data directory configured in `text`, or the default.
 pub(super) fn data_dir(place: &Place, text: &str) -> anyhow::Result<PathBuf> {
     let settings = object(&place.config().display().to_string(), text)?;
     let named = settings.get("data_dir").and_then(Value::as_str).map(PathBuf::from);
@@ -159,14 +159,14 @@ fn overlay(given: &mut Map<String, Value>, args: &InstallArgs, old: &Map<String,
     }
 }
 
-/// `NAME=@FILE` with an absolute path. Other headers stay.
+/// Makes the path in a `NAME=@FILE` header absolute. Other headers are returned unchanged.
 pub(super) fn whole_header(text: &str) -> String {
     let file = text.split_once('=').and_then(|(name, value)| Some((name, value.trim().strip_prefix('@')?)));
     let whole = |(name, path)| format!("{name}=@{}", absolute(Path::new(path)).display());
     file.map_or_else(|| text.to_owned(), whole)
 }
 
-/// Makes paths absolute, because the service runs in another folder than the installer.
+/// Makes paths absolute, because the service has a different working directory.
 fn whole_paths(given: &mut Map<String, Value>) {
     let whole = |path: &str| absolute(Path::new(path)).display().to_string();
     let change = |value: &mut Value, is_header: bool| {
@@ -190,8 +190,8 @@ fn whole_paths(given: &mut Map<String, Value>) {
     }
 }
 
-/// The root certificate's text; the settings then name its copy. A root that the settings already name is
-/// used from its own path.
+/// Reads the `--ca` file and points the settings at its future copy. Returns `None` if the flag is absent or
+/// names the file that is already configured.
 fn ca(
     place: &Place,
     args: &InstallArgs,
@@ -208,7 +208,7 @@ fn ca(
     Ok(Some(text))
 }
 
-/// The site's key; the settings then name its copy, which only the service can read.
+/// Reads the `--site-key` file and points the settings at its future copy, which only the service can read.
 fn site_key(
     place: &Place,
     args: &InstallArgs,
@@ -220,7 +220,8 @@ fn site_key(
     Ok(Some(Zeroizing::new(text)))
 }
 
-/// Reads the settings as the agent will, but with the original paths of files whose copies do not exist yet.
+/// Validates the settings with the agent's config loader. `originals` replace the paths of copies that do not
+/// exist yet.
 fn check(
     settings: &Map<String, Value>,
     originals: [(&str, Option<&Path>); 2],
@@ -234,11 +235,11 @@ fn check(
     let draft = tempfile::NamedTempFile::new().context("failed to create a temporary file")?;
     fs::write(draft.path(), yaml).context("failed to write a temporary file")?;
     let read = AgentConfig::load(Some(draft.path()), Overrides::default());
-    // The temporary file's name would not help the user.
+    // Do not show the temporary file's name in errors.
     Ok(read.map_err(|error| ConfigError { origin: "agent configuration".to_owned(), ..error }))
 }
 
-/// What differs, and of that what replaces a value that people may rely on.
+/// Returns descriptions of all changed keys, and of the subset that overwrites an existing value.
 pub(super) fn changes(old: &Map<String, Value>, new: &Map<String, Value>) -> (Vec<String>, Vec<String>) {
     let shown = |key: &str, value: Option<&Value>| match value {
         None => "(unset)".to_owned(),
@@ -251,7 +252,7 @@ pub(super) fn changes(old: &Map<String, Value>, new: &Map<String, Value>) -> (Ve
     let (mut changes, mut conflicts) = (Vec::new(), Vec::new());
     for (key, value) in differing {
         let change = format!("{key}: {} -> {}", shown(key, old.get(key)), shown(key, Some(value)));
-        // Without a setting, the folder is the usual one, where an identity may be.
+        // Setting `data_dir` always conflicts, because the default directory may hold the agent's identity.
         if old.contains_key(key) || key == "data_dir" {
             conflicts.push(change.clone());
         }

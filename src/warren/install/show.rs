@@ -1,4 +1,4 @@
-//! A plan in words, for `--dry-run` and for progress messages.
+//! Describes a plan as text, for `--dry-run` and progress messages.
 
 use std::fmt::Write;
 
@@ -7,7 +7,7 @@ use super::{
     plan::{Plan, Step},
 };
 
-/// All files and commands of the plan, without secrets.
+/// Describes every step, including file contents with secrets redacted.
 pub(super) fn whole(plan: &Plan) -> String {
     let mut text = String::new();
     for step in &plan.steps {
@@ -27,7 +27,7 @@ pub(super) fn whole(plan: &Plan) -> String {
     text
 }
 
-/// One step in one line.
+/// Describes a step in one line.
 pub(super) fn line(step: &Step) -> String {
     match step {
         Step::Folder { path, mode, owner } => {
@@ -59,9 +59,8 @@ fn whose(owner: Owner) -> &'static str {
     }
 }
 
-/// Leaves out lines that may contain secrets: a proxy's URL may have a password, and headers have values,
-/// also on indented lines below. People may have written several settings on one line or in a comment, so
-/// this leaves out too much rather than too little.
+/// Redacts the YAML lines that may contain a secret (`proxy`, `headers` and inline `token`), including nested
+/// lines. Errs on the side of redacting, because a line may hold several settings or a comment.
 pub(super) fn without_secrets(text: &str) -> impl Iterator<Item = &str> {
     let mut inside = false;
     text.lines().filter_map(move |line| {

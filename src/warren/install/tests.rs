@@ -1,4 +1,4 @@
-//! Plans for machines in different states.
+//! Tests of install and uninstall plans for hosts in various states.
 
 use std::{
     os::unix::fs::PermissionsExt,
@@ -50,7 +50,7 @@ fn plan(line: &str, found: &Found) -> Result<Plan, (Exit, String)> {
     plan::install(&place, &wish, found).map_err(|failure: Failure| told(failure.into()))
 }
 
-/// The machine after the plan was carried out and the agent has enrolled.
+/// Returns the host's state after the plan has been applied and the agent has enrolled.
 fn after(plan: &Plan, mut found: Found) -> Found {
     found.service = Some(SERVICE);
     for step in &plan.steps {
@@ -186,7 +186,7 @@ fn an_installation_that_did_not_come_to_its_end_is_gone_on_with() {
 #[test]
 fn who_is_nobody_needs_a_token() {
     for found in [
-        // The settings still name a token that was used up.
+        // The config file still names the token file, which was deleted after enrollment.
         Found { enrolled: false, ready: false, active: false, ..installed() },
         Found { has_left: true, enrolled: false, ready: false, active: false, ..installed() },
     ] {
@@ -234,13 +234,13 @@ fn other_settings_need_force_and_keep_the_rest() {
     let file = found.files.get_mut(&place().config()).unwrap();
     file.content = b"# ours\ngateways: [https://gateway]\nname: a\negress: {deny: [10.0.0.0/8]}\n".to_vec();
     let before = file.content.clone();
-    assert!(plan("--name a", &found).unwrap().changes.is_empty(), "people's own file is left as it is");
+    assert!(plan("--name a", &found).unwrap().changes.is_empty(), "the user's file is unchanged");
 
     let (exit, told) = plan("--name b --proxy http://u:hush@p:1", &found).unwrap_err();
     assert_eq!(exit, Exit::Refused);
     assert!(told.contains("(name: a -> b)") && told.contains("--force") && !told.contains("hush"), "{told}");
 
-    // What was missing contradicts nothing.
+    // Adding a setting is not a conflict.
     let added = plan("--proxy http://u:hush@p:1 --metrics 127.0.0.1:9101", &found).unwrap();
     assert!(added.changes[0].contains("proxy: (unset) -> (redacted)"), "{added:?}");
 
@@ -278,7 +278,7 @@ fn a_packages_files_are_its_own() {
         "{plan:?}"
     );
 
-    // This unit is older than the package. Left in place, it would always run the old program.
+    // This unit predates the package. If it stayed, it would keep running the old binary.
     let former = unit::text(&place(), Path::new(PROGRAM));
     let file = File { content: former.into_bytes(), mode: 0o644, uid: 0, gid: 0 };
     found.files.insert(place().unit_file(), file);
@@ -360,7 +360,7 @@ fn an_instance_has_files_of_its_own() {
     }
     assert!(lines(&plan).iter().all(|line| !line.contains("restart") && !line.contains("wait")), "{shown}");
 
-    // The first agent's folder is closed to other users.
+    // The default agent's directory is not accessible to other users.
     let (exit, told) =
         self::plan(&format!("{line} --data-dir /var/lib/warren/agent-acme"), &bare()).unwrap_err();
     assert!(
@@ -433,7 +433,7 @@ fn leaving_comes_before_everything_is_removed() {
     let stopped = Found { active: false, ..installed() };
     let refused = leave::uninstall(&place(), &wish(true, false), &stopped).unwrap_err();
     assert!(refused.to_string().contains("is not running"), "{refused}");
-    // The next run after a failed step: the agent has already left.
+    // A rerun after a failed step, when the agent has already left its group.
     let halfway = Found { has_left: true, enrolled: false, agent: None, active: false, ..installed() };
     let resumed = leave::uninstall(&place(), &wish(true, true), &halfway).unwrap();
     assert_eq!(lines(&resumed)[0], "run systemctl disable --now warren-agent.service");
@@ -460,7 +460,7 @@ fn a_drop_in_goes_with_its_folder_and_systemd_is_told() {
 fn only_an_agents_folder_may_be_purged() {
     let folder = tempfile::tempdir().unwrap();
     assert!(is_agents(&folder.path().join("absent")).unwrap());
-    // The files of an agent that waits for approval.
+    // The files of an agent that is awaiting approval.
     for name in ["agent.key", "boot-id", "pending-approval", "group.lock", "boot-id.7sFq-x_A.new"] {
         std::fs::write(folder.path().join(name), "").unwrap();
     }

@@ -1,11 +1,11 @@
-//! `warren agent install` and `uninstall` on Windows: an agent as a service of the service manager.
+//! `warren agent install` and `uninstall` on Windows: manage an agent as a Windows service.
 //!
-//! | module | what it is |
+//! | Module | Purpose |
 //! |---|---|
-//! | `flags`, `settings` | as on Unix: the flags, and the new settings over the existing ones |
-//! | `place` | paths and names of all that belongs to one agent |
-//! | `step` | the steps, in words and carried out |
-//! | `manager` | calls to the service manager |
+//! | `flags`, `egress`, `settings` | Shared with the Unix installer |
+//! | `paths` | File and service names of an installation |
+//! | `step` | Describes and applies installation steps |
+//! | `manager` | Calls the Service Control Manager |
 
 use std::{fs, io, path::Path};
 
@@ -34,7 +34,7 @@ use step::{Acting, Step};
 
 pub(crate) use flags::ServiceVerb;
 
-/// The result for programs.
+/// The JSON output of both commands.
 #[derive(Debug, Serialize)]
 struct Done {
     service: String,
@@ -42,14 +42,13 @@ struct Done {
     group: Option<String>,
 }
 
-/// The part of an agent's `agent.json` that is used here.
+/// The part of an agent's `agent.json` that the installer needs.
 #[derive(Debug, Deserialize)]
 struct Facts {
     agent: String,
 }
 
-/// There is nothing to hide: on Windows only the same user and administrators can read a program's command
-/// line.
+/// Does nothing: on Windows, only the same user and administrators can read a process's command line.
 #[expect(clippy::unnecessary_wraps, reason = "elsewhere it can fail")]
 pub(crate) fn hide_secrets() -> anyhow::Result<()> {
     Ok(())
@@ -87,8 +86,7 @@ async fn install(mut args: InstallArgs, format: Format) -> anyhow::Result<()> {
         steps.push(Step::Copy { from: own, to: PROGRAM.into() });
     }
     steps.push(Step::Register);
-    // Registration creates the service's account. The folders must be protected before the first secret is
-    // written.
+    // Registration creates the service account. Restrict the directories before writing any secret.
     steps.extend([STATE.into(), settings.data_dir.clone()].map(Step::Protect));
     steps.extend(settings.ca.map(|ca| Step::Write(place.ca(), ca)));
     steps.extend(settings.site_key.map(|key| Step::Write(place.site_key(), key.as_bytes().to_vec())));

@@ -1,17 +1,17 @@
+//! Process limits on Unix.
+
 use std::fmt;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// The limit on open files before and after it was raised; `None` means no limit. Each session needs one file
-/// for each of its two sides.
+/// The open file limit before and after it was raised. `None` means unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct OpenFiles {
     pub(crate) before: Option<u64>,
     pub(crate) after: Option<u64>,
 }
 
-/// Raises the soft limit on open files to the hard limit, which is the most that a process may set by itself.
-/// Logs the result.
+/// Raises the soft limit on open files to the hard limit, and logs the result.
 pub(crate) fn raise_open_files() -> OpenFiles {
     let Rlimit { current: before, maximum } = getrlimit(Resource::Nofile);
     if before == maximum {
@@ -31,8 +31,8 @@ pub(crate) fn raise_open_files() -> OpenFiles {
     }
 }
 
-/// Prevents core files of a process that holds keys. Also keeps other programs of the same user from reading
-/// its memory.
+/// Disables core dumps, which would contain keys. This also stops other processes of the same user from
+/// reading this process's memory.
 #[cfg(target_os = "linux")]
 pub(crate) fn keep_memory_private() {
     use rustix::process::{DumpableBehavior, set_dumpable_behavior};
@@ -74,7 +74,7 @@ mod tests {
     #[test]
     fn the_soft_limit_becomes_the_hard_one() {
         let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-        // Only one below the limit, so that other tests in this process are not affected.
+        // Lower the limit by only one, so that other tests in this process are not affected.
         let lower = maximum.map(|hard| hard - 1).or(current);
         setrlimit(Resource::Nofile, Rlimit { current: lower, maximum }).unwrap();
         assert_eq!(raise_open_files(), OpenFiles { before: lower, after: maximum });

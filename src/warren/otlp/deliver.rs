@@ -1,4 +1,4 @@
-//! Sends batches to the collector.
+//! Sends batches of spans to the collector, with retries.
 
 use std::{
     error::Error,
@@ -24,13 +24,12 @@ use super::{
 };
 use crate::exit::Failure;
 
-/// How long one batch is retried before the next one is sent. This bounds the age of spans in the queue.
+/// How long one batch is retried before it is dropped.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(30);
-/// The first pause between two tries.
 const PAUSE: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// The reason why spans did not arrive.
+/// The reason an export request failed.
 #[derive(Debug, thiserror::Error)]
 enum Trouble {
     #[error(transparent)]
@@ -50,7 +49,7 @@ fn describe(status: &Status) -> String {
 impl Trouble {
     fn may_pass(&self) -> bool {
         match self {
-            // The header's file may be replaced soon.
+            // The header's file may be in the middle of a rotation.
             Self::Header(_) => true,
             Self::Collector(status) => may_retry(status),
         }
@@ -78,13 +77,13 @@ impl Delivery {
         })
     }
 
-    /// Sets the resource that the spans belong to.
+    /// Sets the OpenTelemetry resource that describes this process.
     pub(super) fn of(self, resource: Resource) -> Self {
         Self { resource, ..self }
     }
 
-    /// Sends `spans` until the collector takes them or the time is over, and counts them. During shutdown
-    /// they are sent only once.
+    /// Exports `spans`, retrying transient errors for up to [`RETRY_TIMEOUT`], and updates the metrics. Does
+    /// not retry during shutdown.
     pub(super) async fn deliver(&mut self, spans: &[Span], closing: &CancellationToken) {
         let give_up = Instant::now() + GIVE_UP_AFTER;
         let mut backoff = Backoff::new(PAUSE, PAUSE_MAX, Duration::ZERO);

@@ -1,5 +1,5 @@
-//! Headers for the collector. Their values are read again for each message, so a replaced token counts from
-//! the next message.
+//! Request headers for the collector. Their files are read for every request, so a rotated token takes effect
+//! immediately.
 
 use std::{error::Error, fs};
 
@@ -12,7 +12,7 @@ use warren_core::trace::{Header, HeaderError};
 
 pub(super) struct Headers(Vec<Header>);
 
-/// The header values that were sent. They are removed from the collector's answers before these are logged.
+/// Removes the header values that were sent from the collector's responses, before those are logged.
 pub(super) struct Sent(Vec<String>);
 
 impl Headers {
@@ -20,12 +20,12 @@ impl Headers {
         Self(headers)
     }
 
-    /// Headers that cannot be read now. Without them no message is sent.
+    /// Returns an error for each header whose value cannot be read. Export is paused while there are any.
     pub(super) fn missing(&self) -> impl Iterator<Item = HeaderError> {
         self.0.iter().filter_map(|header| header.value(|path| fs::read_to_string(path)).err())
     }
 
-    /// Reads the files and adds the headers. Fails if a header's value is missing.
+    /// Reads the header values and adds them to `metadata`. Fails if a value is unreadable or invalid.
     pub(super) fn put_on(&self, metadata: &mut MetadataMap) -> Result<Sent, HeaderError> {
         let mut sent = Vec::new();
         for header in &self.0 {
@@ -33,8 +33,7 @@ impl Headers {
             let unfit = || HeaderError::Text(header.name().to_owned());
             let name = AsciiMetadataKey::from_bytes(header.name().as_bytes()).map_err(|_| unfit())?;
             let mut text = AsciiMetadataValue::try_from(&value).map_err(|_| unfit())?;
-            // Hides the value in libraries' debug output, and keeps it out of both sides' header tables
-            // (HPACK).
+            // Keeps the value out of debug output and out of the HPACK dynamic table.
             text.set_sensitive(true);
             metadata.insert(name, text);
             sent.push(value);
@@ -44,7 +43,7 @@ impl Headers {
 }
 
 impl Sent {
-    /// The collector may quote the headers in a refusal. Errors of the connection itself quote nothing.
+    /// Redacts an error from the collector. Transport errors cannot contain header values and are unchanged.
     pub(super) fn left_out_of(&self, status: Status) -> Status {
         match status.source() {
             Some(_) => status,
@@ -62,7 +61,7 @@ impl Sent {
         answer
     }
 
-    /// Removes each word of the values: from `Bearer TOKEN`, the answer may quote only the token.
+    /// Redacts each word separately, because a response may quote only the token from `Bearer TOKEN`.
     fn left_out_of_text(&self, text: &str) -> String {
         let words = self.0.iter().flat_map(|value| value.split(' ')).filter(|word| !word.is_empty());
         words.fold(text.to_owned(), |text, word| text.replace(word, "…"))
@@ -83,6 +82,6 @@ mod tests {
         let told = sent.left_out_of(Status::unauthenticated("no `hush` and no `quiet` here"));
         assert_eq!((told.code(), told.message()), (tonic::Code::Unauthenticated, "no `…` and no `…` here"));
         let other = sent.left_out_of(Status::from_error("a quiet end".into()));
-        assert!(other.source().is_some(), "the cause of what broke stays: {other:?}");
+        assert!(other.source().is_some(), "a transport error keeps its source: {other:?}");
     }
 }

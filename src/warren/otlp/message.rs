@@ -10,16 +10,15 @@ use opentelemetry_proto::tonic::{
 };
 use warren_core::trace::{Kind, Sample, Span, Value};
 
-/// W3C trace flags: sampled, with a random trace id.
+/// The `sampled` and `random-trace-id` flags of W3C Trace Context.
 const FOLLOWED_AND_RANDOM: u32 = 0b11;
 
-/// The process that made the spans, by OpenTelemetry's names.
+/// The attributes that identify this process, following the OpenTelemetry semantic conventions.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Resource(Vec<KeyValue>);
 
 impl Resource {
-    /// `service` is a name such as `warren-gateway`; `id` identifies the process among others of the same
-    /// service.
+    /// `service` is a name such as `warren-gateway`, and `id` identifies this instance of it.
     pub(crate) fn new(service: &str, id: &str) -> Self {
         Self(Vec::new())
             .with("service.name", service)
@@ -33,7 +32,7 @@ impl Resource {
     }
 }
 
-/// One message with all of `spans`.
+/// Builds one export request that contains all of `spans`.
 pub(super) fn request(resource: &Resource, sample: Sample, spans: &[Span]) -> ExportTraceServiceRequest {
     let state = trace_state(sample);
     let scope = InstrumentationScope {
@@ -75,7 +74,8 @@ fn message(span: &Span, state: &str) -> SpanMessage {
     }
 }
 
-/// The sampling threshold, from which a collector can compute the real number of spans.
+/// Returns the `tracestate` value with the sampling threshold, from which a collector can estimate the
+/// unsampled span count.
 fn trace_state(sample: Sample) -> String {
     match sample.threshold() {
         0 => String::new(),
@@ -127,7 +127,7 @@ mod tests {
             (message.start_time_unix_nano, message.end_time_unix_nano),
             (1_000_000_001, 2_000_000_000)
         );
-        assert_eq!(message.flags, 0x303, "followed, random, of another process");
+        assert_eq!(message.flags, 0x303, "sampled, random, remote parent");
         let status = message.status.unwrap();
         assert_eq!((status.code(), status.message.as_str()), (status::StatusCode::Error, "away"));
         let number = message.attributes[1].value.as_ref().unwrap().value.clone();

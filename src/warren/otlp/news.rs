@@ -1,4 +1,4 @@
-//! Limits log lines about the collector: one when it becomes unreachable, one when it is back.
+//! Tracks collector outages so that only their start and end are logged, and classifies export errors.
 
 use std::{
     error::Error,
@@ -7,7 +7,7 @@ use std::{
 
 use tonic::{Code, Status};
 
-/// The collector's state according to the log.
+/// Whether the collector is in an outage that has already been logged.
 #[derive(Debug, Default)]
 pub(super) enum News {
     #[default]
@@ -18,7 +18,7 @@ pub(super) enum News {
     },
 }
 
-/// A line for the log.
+/// A change that should be logged.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Line {
     Away,
@@ -34,7 +34,7 @@ impl News {
         Some(Line::Away)
     }
 
-    /// Counts spans that were given up.
+    /// Counts spans that were dropped during the outage.
     pub(super) fn lost(&mut self, spans: u64) {
         if let Self::Away { lost, .. } = self {
             *lost += spans;
@@ -49,8 +49,8 @@ impl News {
     }
 }
 
-/// Whether the collector may accept the same message later. For answers, the protocol lists the codes. An
-/// error without an answer is the connection's fault, so a retry may help.
+/// Returns whether a failed export may succeed later: after a transport error, or a status code that the OTLP
+/// specification lists as retryable.
 pub(super) fn may_retry(status: &Status) -> bool {
     let passing = matches!(
         status.code(),
@@ -81,7 +81,7 @@ mod tests {
         assert_eq!(news.failed(at(3)), None);
         assert_eq!(news.exported(at(61)), Some(Line::Back { after: Duration::from_secs(60), lost: 515 }));
         assert_eq!(news.exported(at(62)), None);
-        assert_eq!(news.failed(at(63)), Some(Line::Away), "the next one is told again");
+        assert_eq!(news.failed(at(63)), Some(Line::Away), "a new outage is reported");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The connection to the collector. It is made when there is something to send, and again after it broke.
+//! The gRPC channel to the collector, which connects on first use and reconnects automatically.
 
 use std::{fs, io, path::Path, sync::Arc, time::Duration};
 
@@ -14,15 +14,15 @@ use warren_net::tls::describe_tls_error;
 use crate::exit::Failure;
 
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
-/// The timeout of one message, so that a collector that hangs is treated like an unreachable one.
+/// Timeout of one export request, so that a hung collector is treated as unreachable.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
-/// A connection that is silent for this long during a message gets a ping. Without an answer it is closed.
+/// Idle time during a request after which an HTTP/2 ping is sent.
 const ASK_AFTER: Duration = Duration::from_secs(5);
 const ASK_WITHIN: Duration = Duration::from_secs(5);
 
-/// A channel that connects when it is used. For `ca` see [`Https::new`].
+/// Creates a channel that connects on first use. `ca` is as for [`CollectorTlsConnector::new`].
 pub(super) fn channel(collector: &Collector, ca: Option<&Path>) -> Result<Channel, Failure> {
-    // The connector does TLS itself. With an https URI tonic would require its own TLS.
+    // The connector handles TLS. An https URI would make tonic require its own TLS configuration.
     let endpoint = Endpoint::from_shared(format!("http://{}", collector.target()))
         .map_err(|error| unusable(collector, "invalid address").because(error))?
         .connect_timeout(CONNECT_WITHIN)
@@ -41,7 +41,7 @@ pub(super) fn channel(collector: &Collector, ca: Option<&Path>) -> Result<Channe
     })))
 }
 
-/// The connector for a collector with an https URL.
+/// Connects to a collector that has an https URL.
 pub(super) struct Https {
     target: Target,
     name: ServerName<'static>,
@@ -49,7 +49,7 @@ pub(super) struct Https {
 }
 
 impl Https {
-    /// Trusts the roots in `ca`, or the system's roots without it.
+    /// Trusts the CA certificates in the file `ca`, or else the system's roots.
     pub(super) fn new(collector: &Collector, ca: Option<&Path>) -> Result<Self, Failure> {
         let roots = match ca {
             Some(path) => tls::roots_from_pem(&fs::read_to_string(path).map_err(|error| {

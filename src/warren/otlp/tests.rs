@@ -1,3 +1,5 @@
+//! Tests of span export against a fake collector.
+
 use std::{fs, io, net::SocketAddr, path::Path, sync::Arc, time::SystemTime};
 
 use opentelemetry_proto::tonic::collector::trace::v1::{
@@ -22,11 +24,11 @@ use super::{reach::Https, *};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// A collector that stores the messages, or answers with an error if one is set.
+/// A collector that stores requests, or responds with an error if one is set.
 #[derive(Debug, Clone, Default)]
 struct Collector {
     got: Arc<Mutex<Vec<ExportTraceServiceRequest>>>,
-    /// The tokens of all messages, also of refused ones.
+    /// The `authorization` header of every request, including rejected ones.
     tokens: Arc<Mutex<Vec<String>>>,
     refuses: Arc<Mutex<Option<Status>>>,
 }
@@ -59,7 +61,7 @@ impl Collector {
         (address, serving)
     }
 
-    /// Serves TLS at 127.0.0.1 with a certificate of `authority`.
+    /// Serves TLS on 127.0.0.1 with a certificate issued by `authority`.
     async fn serve_https(&self, authority: &Authority) -> SocketAddr {
         let (plain, _) = self.serve("127.0.0.1:0".parse().unwrap()).await;
         let (names, id) = (["127.0.0.1".to_owned()], GatewayId::from_random(1));
@@ -120,7 +122,7 @@ fn tell(tracer: &Tracer, count: usize) {
     }
 }
 
-/// An address without a listener.
+/// Returns an address that nothing listens on.
 async fn nowhere() -> SocketAddr {
     TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap()
 }
@@ -134,7 +136,7 @@ fn started_as(otlp: &Otlp) -> (Tracer, Exporting) {
     (tracer, exporter.unwrap().start(Resource::new("warren-test", "1")))
 }
 
-/// Everything that this thread logs, also from libraries.
+/// Everything that this thread logs, including library output.
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<u8>>>);
 
@@ -174,7 +176,7 @@ impl io::Write for Log {
     }
 }
 
-/// A new root, which nothing else trusts, and its file.
+/// Generates a CA and writes its certificate to a file.
 fn authority(folder: &Path, name: &str) -> (Authority, std::path::PathBuf) {
     let (authority, file) = (Authority::generate(SystemTime::now()).unwrap(), folder.join(name));
     fs::write(&file, authority.bundle_pem()).unwrap();
@@ -204,7 +206,7 @@ async fn a_collector_that_comes_late_gets_what_waited() {
     let (collector, address) = (Collector::default(), nowhere().await);
     let (tracer, exporting) = started(address);
     tell(&tracer, 3);
-    // By then the first try has failed.
+    // Wait until the first attempt has failed.
     sleep(FILL_WITHIN + Duration::from_millis(200)).await;
     let _serving = collector.serve(address).await;
     collector.has(3).await;
@@ -216,9 +218,9 @@ async fn while_the_collector_is_away_no_more_waits_than_there_is_room_for() {
     let (tracer, exporting) = started(nowhere().await);
     let begun = Instant::now();
     tell(&tracer, QUEUE_MAX * 3);
-    assert!(begun.elapsed() < Duration::from_secs(1), "telling never waits");
+    assert!(begun.elapsed() < Duration::from_secs(1), "recording a span must not block");
     exporting.finish(&CancellationToken::new()).await;
-    assert!(begun.elapsed() < FLUSH_WITHIN + Duration::from_secs(1), "nor does the end for long");
+    assert!(begun.elapsed() < FLUSH_WITHIN + Duration::from_secs(1), "shutdown must not block");
 }
 
 #[tokio::test]
@@ -266,14 +268,14 @@ async fn a_collector_of_a_root_of_its_own_gets_spans_with_the_token_of_the_hour(
     collector.has(1).await;
     assert_eq!(collector.last_token().as_deref(), Some("Bearer hush-1"));
 
-    // The file is replaced as a mounted Secret is. The new token counts from the next message.
+    // Replace the file atomically, as Kubernetes does for a mounted Secret.
     fs::write(folder.path().join("new"), "Bearer hush-2").unwrap();
     fs::rename(folder.path().join("new"), &token).unwrap();
     tell(&tracer, 1);
     collector.has(2).await;
     assert_eq!(collector.last_token().as_deref(), Some("Bearer hush-2"));
 
-    // Without the token's file, no message is sent.
+    // No request is sent while the token file is missing.
     fs::remove_file(&token).unwrap();
     tell(&tracer, 1);
     log.has(&format!("failed to read the value of header `authorization` from `{}`", token.display())).await;
@@ -289,7 +291,7 @@ async fn a_collector_of_a_root_of_its_own_gets_spans_with_the_token_of_the_hour(
     exporting.finish(&CancellationToken::new()).await;
     assert_eq!(collector.last_token().as_deref(), Some("Bearer hush-3"));
     let text = log.text();
-    assert!(text.contains("TRACE") && text.contains("h2::"), "libraries were heard as well");
+    assert!(text.contains("TRACE") && text.contains("h2::"), "library logs were captured");
     assert!(!text.contains("hush"), "{text}");
 }
 
@@ -303,7 +305,7 @@ async fn a_collector_of_another_root_gets_nothing() {
     let address = collector.serve_https(&authority).await;
     let url: warren_core::trace::Collector = format!("https://{address}").parse().unwrap();
     assert!(Https::new(&url, Some(&ca)).unwrap().connect().await.is_ok());
-    // A machine may have no system roots; then the connector cannot be made.
+    // On a machine without system roots, the second connector cannot be created.
     let ways = [Https::new(&url, Some(&other)).ok(), Https::new(&url, None).ok()];
     assert!(ways[0].is_some());
     for way in ways.iter().flatten() {

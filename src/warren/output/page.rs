@@ -1,4 +1,4 @@
-//! The layout of a result for people: fields below each other, and tables.
+//! Lays out a result as human-readable text, with aligned fields and tables.
 
 use comfy_table::{ColumnConstraint, Table, Width, presets};
 
@@ -9,17 +9,17 @@ mod columns;
 /// Field names are aligned up to this width.
 const NAME_WIDTH_MAX: usize = 24;
 
-/// Collects the text of one result.
+/// Builds the text output of one result.
 #[derive(Debug)]
 pub(crate) struct Page {
     text: String,
-    /// Fields that wait until their common width is known.
+    /// Fields that are buffered until the width of their names is known.
     fields: Vec<(String, String)>,
-    /// Without a terminal, `awk` and `cut` can split the text.
+    /// Whether the output goes to a terminal rather than a pipe or file.
     terminal: bool,
     /// Whether headers are bold.
     bold: bool,
-    /// The width of the terminal, which limits a table's lines.
+    /// The maximum width of a table, in columns.
     width: Option<usize>,
 }
 
@@ -28,17 +28,17 @@ impl Page {
         Self { text: String::new(), fields: Vec::new(), terminal, bold: terminal, width: None }
     }
 
-    /// Switches bold text off if `plain` is set.
+    /// Disables bold headers if `plain` is true.
     pub(crate) fn plain(self, plain: bool) -> Self {
         Self { bold: self.bold && !plain, ..self }
     }
 
-    /// Sets the width. Tables leave out columns to fit into it.
+    /// Sets the maximum width. Tables drop columns to fit it.
     pub(crate) fn within(self, width: Option<usize>) -> Self {
         Self { width, ..self }
     }
 
-    /// Adds a named value. An empty value is left out.
+    /// Adds a labeled value, unless the value is empty.
     pub(crate) fn field(&mut self, name: &str, value: impl ToString) {
         let value = value.to_string();
         if !value.is_empty() {
@@ -92,8 +92,7 @@ impl Page {
         }
     }
 
-    /// Adds a document that may be saved to a file and read again. Only on a terminal are control characters
-    /// replaced.
+    /// Adds a document that may be redirected to a file. Control characters are escaped only on a terminal.
     pub(crate) fn document(&mut self, text: &str) {
         self.flush_fields();
         self.text.push_str(&if self.terminal { visible(text) } else { text.into() });

@@ -1,4 +1,4 @@
-//! Long lists, a part at a time.
+//! Flags for paginating long lists.
 
 use clap::Args;
 
@@ -15,7 +15,7 @@ pub(crate) struct Part {
 }
 
 impl Part {
-    /// Tells people how to get the next part, if there is one.
+    /// Prints how to fetch the next page, if there is one.
     pub(crate) fn tell_next(next: &str) {
         if !next.is_empty() {
             talk(format_args!("To see more results, add --page-token {next}"));

@@ -1,10 +1,9 @@
-//! Makes text from others, such as an agent's name, safe for a terminal.
+//! Escapes untrusted text, such as an agent's name, for display on a terminal.
 
 use std::{borrow::Cow, fmt::Write};
 
-/// Replaces control characters and characters that change the direction of text by escapes such as `\u001b`.
-/// Line ends and tabs stay. In quoted JSON and YAML, the escape means the same character, so the data stays
-/// unchanged.
+/// Replaces control and bidirectional formatting characters with escapes such as `\u001b`. Newlines and tabs
+/// are kept. Inside JSON strings the escapes are valid, so the data is unchanged.
 pub(crate) fn visible(text: &str) -> Cow<'_, str> {
     if !text.contains(acts) {
         return Cow::Borrowed(text);
@@ -20,11 +19,11 @@ pub(crate) fn visible(text: &str) -> Cow<'_, str> {
     Cow::Owned(shown)
 }
 
-/// Whether a terminal would act on the character instead of showing it.
+/// Returns whether a terminal would interpret the character instead of displaying it.
 fn acts(char: char) -> bool {
     match char {
         '\n' | '\t' => false,
-        // Marks, embeddings, overrides and isolates of direction; separators of lines and paragraphs.
+        // Bidirectional marks, embeddings, overrides and isolates, and line and paragraph separators.
         '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => true,
         // C0, DEL and C1.
         other => other.is_control(),

@@ -1,4 +1,4 @@
-//! Results that stay up to date on a terminal.
+//! Refreshes a result periodically, for `--watch` and `warren top`.
 
 use std::{
     io::{self, IsTerminal, Write},
@@ -10,12 +10,12 @@ use tokio::time::sleep;
 use super::{Format, View, talk};
 
 const EVERY: Duration = Duration::from_secs(2);
-/// Goes to the upper left corner and clears what follows.
+/// Moves the cursor to the top left corner and clears the screen.
 const CLEAR: &[u8] = b"\x1b[H\x1b[J";
 
 impl Format {
-    /// Shows the newest result of `load` until the user stops the program. On a terminal, each result replaces the
-    /// previous one. After the first result, a failure is printed and `load` is tried again.
+    /// Prints the result of `load` repeatedly, clearing the screen first on a terminal. Returns an error if
+    /// the first load fails. Later errors are printed and retried.
     pub(crate) async fn watch<V: View>(
         self,
         mut load: impl AsyncFnMut() -> anyhow::Result<V>,

@@ -1,4 +1,4 @@
-//! `warren agent`
+//! `warren agent`: runs an agent.
 
 use std::{
     net::SocketAddr,
@@ -27,23 +27,23 @@ use crate::{
     telemetry::{Gauges, Telemetry},
 };
 
-/// How long an agent may be without a tunnel before it counts as one that does not serve.
+/// How long an agent may have no tunnel before its ready file is removed.
 const GONE_AFTER: Duration = Duration::from_secs(5);
 const FILTER_DEFAULT: &str = "info";
 
-/// The content of the ready file. Scripts rely on it.
+/// The contents of the ready file. Scripts depend on these field names.
 #[derive(Debug, Serialize)]
 struct Facts {
     id: String,
     /// The group's name.
     group: String,
     group_id: String,
-    /// The `host:port` at which other members reach the agent.
+    /// The `host:port` at which other agents reach this one.
     peer: String,
     metrics: Option<SocketAddr>,
 }
 
-/// Runs an agent until it has drained or was stopped.
+/// Runs an agent until it has drained or is stopped.
 pub(crate) fn run(args: &AgentArgs) -> anyhow::Result<()> {
     let config = AgentConfig::load(args.config.as_deref(), overrides(args))?;
     if args.dump_config {
@@ -78,11 +78,11 @@ async fn serve(args: &AgentArgs, mut config: AgentConfig) -> anyhow::Result<()> 
     });
     let agent = tokio::select! {
         built = Agent::build_telling(config, tracer, journal, awaited) => built?,
-        // The agent still waits for a gateway or for approval. There is nothing to drain yet.
+        // The agent is still waiting for a gateway or for approval, so there is nothing to drain.
         () = signals.drain.cancelled() => return Ok(()),
     };
     drop(telling);
-    // It is empty: only this sets it.
+    // This cannot fail, because nothing else sets the cell.
     let _ = site.set(agent.sight());
     let exporting = exporter.map(|exporter| exporter.start(resource(agent.facts(), &member)));
     let _following = follow(agent.readiness(), readiness, |state| Readiness {
@@ -114,10 +114,11 @@ async fn serve(args: &AgentArgs, mut config: AgentConfig) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// Takes the ready file away while the agent does not serve, and writes it again. Ends when the agent stops.
+/// Removes the ready file while the agent cannot serve sessions, and restores it afterward. Returns when the
+/// agent stops.
 async fn keep(path: &Path, facts: &Facts, mut state: watch::Receiver<Serves>) {
     let serves = |state: &Serves| state.tunnels > 0 && !state.revoked;
-    // Sessions matter more than this file.
+    // A ready file error must not stop the agent.
     let told = |done: anyhow::Result<()>| {
         if let Err(error) = done {
             tracing::warn!(error = format!("{error:#}"), "failed to update the ready file");
@@ -128,7 +129,7 @@ async fn keep(path: &Path, facts: &Facts, mut state: watch::Receiver<Serves>) {
             return;
         }
         match timeout(GONE_AFTER, state.wait_for(serves)).await {
-            // A tunnel that breaks is soon replaced.
+            // The tunnel came back in time.
             Ok(Ok(_)) => continue,
             Ok(Err(_)) => return,
             Err(_) => told(ready::clear(path)),
@@ -140,7 +141,7 @@ async fn keep(path: &Path, facts: &Facts, mut state: watch::Receiver<Serves>) {
     }
 }
 
-/// The resource that the spans belong to.
+/// Returns the OpenTelemetry resource that describes this agent.
 fn resource(facts: &Ready, member: &str) -> Resource {
     Resource::new("warren-agent", &facts.id.to_string())
         .with("warren.group.name", &facts.group_name)
@@ -155,7 +156,7 @@ impl Facts {
     }
 }
 
-/// Applies the log filter again whenever the settings file was read again with another filter.
+/// Spawns a task that applies the log filter after each config reload.
 fn follow_filter(mut live: watch::Receiver<Arc<Live>>, telemetry: Telemetry) -> AbortOnDropHandle<()> {
     AbortOnDropHandle::new(tokio::spawn(async move {
         while live.changed().await.is_ok() {
@@ -183,7 +184,7 @@ fn overrides(args: &AgentArgs) -> Overrides {
     }
 }
 
-/// The settings from the site's flags and the environment, for a command that does not run the agent.
+/// Returns the agent's overrides for commands such as `doctor`, which have only the site flags.
 pub(crate) fn overrides_beside(site: &SiteArgs) -> Overrides {
     Overrides {
         tunnels: variable("WARREN_TUNNELS"),
@@ -216,8 +217,7 @@ fn site_overrides(site: &SiteArgs) -> Overrides {
         peer_advertise: site.peer_advertise.clone(),
         metrics: site.metrics.clone(),
         proxy: site.proxy.clone().filter(|url| !url.is_empty()).map(|url| ProxyUrl {
-            // The parser cannot tell the flag from the variable. Also, hiding secrets turns the flag into the
-            // variable.
+            // clap does not say which was used, and `hide_secrets` turns the flag into the variable.
             from: "--proxy or WARREN_PROXY",
             url,
         }),

@@ -1,5 +1,5 @@
-//! Flags of the two servers. They are kept as text and checked together with the settings file, so that all
-//! mistakes are reported at once.
+//! Flags of `warren gateway` and `warren agent`. Values stay unparsed here and are validated with the config
+//! file, so that all errors are reported at once.
 
 use std::path::PathBuf;
 
@@ -183,7 +183,7 @@ pub(crate) struct AgentArgs {
     pub(super) log: LogArgs,
 }
 
-/// Where spans go.
+/// Trace export flags.
 #[derive(Debug, Args)]
 pub(crate) struct OtlpArgs {
     /// Export session traces to this OTLP/gRPC collector: http://HOST:PORT or https://HOST:PORT [default: none]
@@ -207,14 +207,13 @@ impl OtlpArgs {
             sample_ratio: self.otlp_sample_ratio.clone(),
             ca: self.otlp_ca.clone(),
             headers: self.otlp_header.clone(),
-            // There is no flag for these headers, because other users can read command lines and clap would
-            // show the value.
+            // Inline header values have no flag, because other users can read command lines.
             environment_headers: variable("WARREN_OTLP_HEADERS"),
         }
     }
 }
 
-/// What is logged, and how.
+/// Logging flags.
 #[derive(Debug, Args)]
 pub(crate) struct LogArgs {
     /// Log filter, such as warn or info,warren_agent=debug [default: info]

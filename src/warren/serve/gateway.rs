@@ -1,4 +1,4 @@
-//! `warren gateway`
+//! `warren gateway`: runs a gateway, or one of its maintenance operations.
 
 use std::{net::SocketAddr, path::PathBuf};
 
@@ -24,7 +24,7 @@ use crate::{
 mod carry;
 mod keys;
 
-/// The content of the ready file. Scripts rely on it.
+/// The contents of the ready file. Scripts depend on these field names.
 #[derive(Debug, Serialize)]
 struct Facts {
     id: String,
@@ -35,7 +35,7 @@ struct Facts {
     token: PathBuf,
 }
 
-/// Runs a gateway until it has drained or was stopped.
+/// Runs a gateway until it has drained or is stopped.
 pub(crate) fn run(args: &GatewayArgs, format: Format) -> anyhow::Result<()> {
     let overrides = Overrides { ready_file: args.ready_file.clone(), ..overrides(&args.settings)? };
     let config = GatewayConfig::load(args.config.as_deref(), &overrides)?;
@@ -112,12 +112,12 @@ impl Facts {
     }
 }
 
-/// A secret that may only be set in the environment.
+/// Reads a secret from an environment variable, treating an empty value as unset.
 fn secret(variable: &str) -> Option<String> {
     std::env::var(variable).ok().filter(|text| !text.is_empty())
 }
 
-/// clap treats flags and environment variables alike, but only the environment may contain a password.
+/// Fails if `--store` has a password. `WARREN_STORE` may have one, but clap does not distinguish the two.
 fn no_password_in_flags(args: &GatewaySettings) -> Result<(), Failure> {
     let Some(text) = args.store.as_deref().filter(|text| secret("WARREN_STORE").as_deref() != Some(text))
     else {
@@ -132,7 +132,7 @@ fn no_password_in_flags(args: &GatewaySettings) -> Result<(), Failure> {
     }
 }
 
-/// The settings from flags and environment.
+/// Returns the settings from flags and environment variables.
 pub(crate) fn overrides(args: &GatewaySettings) -> Result<Overrides, Failure> {
     no_password_in_flags(args)?;
     Ok(Overrides {
@@ -152,7 +152,7 @@ pub(crate) fn overrides(args: &GatewaySettings) -> Result<Overrides, Failure> {
         ingress_host: args.ingress_host.clone(),
         ingress_ports: args.ingress_ports.clone(),
         operator_key_file: args.operator_key_file.clone(),
-        // There is no flag for the key, because everybody on the machine can read command lines.
+        // The key has no flag, because other users can read command lines.
         operator_key: secret("WARREN_OPERATOR_KEY"),
         drain_timeout: args.drain_timeout.clone(),
         threads: args.threads.clone(),

@@ -1,4 +1,4 @@
-//! SIGTERM, SIGINT and SIGHUP.
+//! Listens for SIGTERM, SIGINT and SIGHUP.
 
 use anyhow::Context;
 use tokio::signal::unix::{Signal, SignalKind, signal};

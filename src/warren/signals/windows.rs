@@ -1,4 +1,4 @@
-//! Requests from the console and from the service manager. Windows has no request to read the settings again.
+//! Listens for console control events and Service Control Manager requests. Windows has no reload signal.
 
 use std::sync::LazyLock;
 
@@ -11,11 +11,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::End;
 
-/// The service manager's requests, which arrive on a thread of its own.
+/// Set from the Service Control Manager's thread.
 static DRAIN: LazyLock<CancellationToken> = LazyLock::new(CancellationToken::new);
 static STOP: LazyLock<CancellationToken> = LazyLock::new(CancellationToken::new);
 
-/// Passes on the service manager's request, even before the servers listen.
+/// Forwards a stop request from the Service Control Manager. It is remembered if nothing is listening yet.
 pub(crate) fn told_by_service(end: End) {
     match end {
         End::Drained => DRAIN.cancel(),
@@ -28,7 +28,7 @@ pub(super) struct Ends {
     quit: CtrlBreak,
     close: CtrlClose,
     shutdown: CtrlShutdown,
-    /// The manager's request to drain was handled. It stays set, so it is ignored from then on.
+    /// Whether [`DRAIN`] has been reported. The token stays canceled, so it must be reported only once.
     drains: bool,
 }
 
@@ -44,8 +44,8 @@ impl Ends {
         })
     }
 
-    /// Windows ends a program some seconds after its console was closed or the shutdown began, which is too
-    /// short for a drain.
+    /// Waits for the next request. After a console close or system shutdown, Windows leaves no time for a
+    /// drain.
     pub(super) async fn next(&mut self) -> End {
         tokio::select! {
             _ = self.interrupt.recv() => End::Drained,

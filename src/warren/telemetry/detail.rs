@@ -1,4 +1,5 @@
-//! What the journal gets besides the log's own lines, while somebody looks for a fault from afar.
+//! The tracing layer that feeds the agent's in-memory log buffer, which operators read with `warren agents
+//! logs`.
 
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use warren_agent::Journal;
 
 use super::read_filter;
 
-/// Changes the journal's own filter.
+/// Controls the log buffer's filter, which can be more verbose than the main log's.
 pub(super) struct Detail {
     state: Mutex<FilterState>,
     reload: Box<dyn Fn(EnvFilter) + Send + Sync>,
@@ -22,7 +23,7 @@ struct FilterState {
 }
 
 impl Detail {
-    /// The log has another filter from now on.
+    /// Follows a change to the main log's filter.
     pub(super) fn follow(&self, filter: &str) {
         self.change(|state| filter.clone_into(&mut state.directives));
     }
@@ -38,12 +39,13 @@ impl Detail {
     }
 }
 
-/// The layer that writes to the journal. Its filter is that of the log until somebody wants more.
+/// Builds the layer that writes to `journal`. It uses the main log's filter, plus `debug` while an operator
+/// has enabled remote debug logging.
 pub(super) fn journal<S: Subscriber + for<'a> LookupSpan<'a>>(
     journal: Journal,
     filter: &str,
 ) -> (Box<dyn Layer<S> + Send + Sync>, Arc<Detail>) {
-    // The filter was read before.
+    // The caller has already validated the filter.
     let (own, handle) = reload::Layer::new(read_filter(filter).unwrap_or_default());
     let reload = Box::new(move |filter| drop(handle.reload(filter)));
     let state = Mutex::new(FilterState { directives: filter.to_owned(), debug_enabled: false });

@@ -1,7 +1,7 @@
-//! Writes log lines without blocking the process.
+//! A non-blocking log writer.
 //!
-//! The reader of the log may stop: a paused terminal, a log driver that hangs, a full disk. So a separate
-//! thread writes the lines, and new lines are dropped while too many wait. No other code waits for the log.
+//! The log's destination can stall, for example on a paused terminal or a hung log driver. A dedicated thread
+//! writes the lines, and new lines are dropped when its queue is full.
 
 use std::{
     io::{self, Write},
@@ -10,10 +10,9 @@ use std::{
 
 use tracing_appender::non_blocking::{ErrorCounter, NonBlocking, NonBlockingBuilder, WorkerGuard};
 
-/// How many lines can wait.
 const WAITING_MAX: usize = 4_096;
 
-/// The process's side of the log. When it is dropped, it writes the waiting lines for a second at most.
+/// A handle to the log thread. Dropping it flushes queued lines for up to one second.
 pub(super) struct Lines {
     pub(super) writer: NonBlocking,
     lost: ErrorCounter,
@@ -21,7 +20,7 @@ pub(super) struct Lines {
 }
 
 impl Lines {
-    /// Starts the thread, which writes the lines to `to`.
+    /// Starts the thread that writes lines to `output`.
     pub(super) fn start(to: impl Write + Send + 'static) -> Self {
         let counter = Arc::new(OnceLock::new());
         let telling = Telling { to, counter: counter.clone(), told: 0 };
@@ -35,13 +34,13 @@ impl Lines {
         Self { writer, lost, _worker: worker }
     }
 
-    /// How many lines were lost so far.
+    /// Returns the number of lines dropped so far.
     pub(super) fn lost(&self) -> usize {
         self.lost.dropped_lines()
     }
 }
 
-/// Writes lines, and adds a log line when some were lost.
+/// Wraps the log's destination, and logs a warning after lines have been dropped.
 struct Telling<W> {
     to: W,
     counter: Arc<OnceLock<ErrorCounter>>,
@@ -77,7 +76,7 @@ mod tests {
 
     use super::*;
 
-    /// A reader that takes a line only when it is allowed to.
+    /// A writer that blocks until it is released.
     struct Stuck {
         lets: Receiver<()>,
         took: SyncSender<usize>,
@@ -103,7 +102,7 @@ mod tests {
         for _ in 0..WAITING_MAX + extra {
             lines.writer.write_all(b"a line\n").unwrap();
         }
-        // The thread may already hold one line.
+        // The thread may already have taken one line from the queue.
         assert!((extra - 1..=extra).contains(&lines.lost()), "{} lost", lines.lost());
         drop(let_it);
         let begun = Instant::now();
@@ -112,6 +111,6 @@ mod tests {
             count += taken.try_iter().count();
             thread::yield_now();
         }
-        assert!(count >= WAITING_MAX, "{count} written once it was read again");
+        assert!(count >= WAITING_MAX, "{count} lines written after unblocking");
     }
 }

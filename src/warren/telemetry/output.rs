@@ -1,4 +1,4 @@
-//! The log's file on Windows, where a service has no stderr.
+//! A rotating log file for Windows, where a service has no stderr.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -9,8 +9,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-/// At this size the log becomes the former log, and the previous former log is deleted. Both take twice this
-/// size at most.
+/// At this size the log is renamed to `FILE.1`, replacing the previous backup.
 const LOG_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 static LOG: OnceLock<Log> = OnceLock::new();
@@ -21,7 +20,7 @@ struct Log {
     file: Mutex<(File, u64)>,
 }
 
-/// Writes all further lines to this file. Call this once, before the first line.
+/// Redirects the log to this file. Call this once, before anything is logged.
 pub(crate) fn write_to(path: &Path) -> io::Result<()> {
     let file = Mutex::new(open(path)?);
     if LOG.set(Log { path: path.to_owned(), file }).is_err() {
@@ -30,13 +29,13 @@ pub(crate) fn write_to(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Writes the message of a service that cannot continue.
+/// Writes a fatal error directly to the log, bypassing `tracing`.
 pub(crate) fn last_words(told: &str) {
-    // If this fails, there is no other place for the message.
+    // There is nowhere else to report a failure.
     let _ = writeln!(Lines, "{told}");
 }
 
-/// The log's writer, made again for each line.
+/// Writes to the log file if one is set, and otherwise to stderr.
 #[derive(Debug)]
 pub(crate) struct Lines;
 
@@ -56,8 +55,8 @@ impl Log {
         if file.1 >= LOG_BYTES_MAX {
             let mut former = self.path.clone().into_os_string();
             former.push(".1");
-            // While another program holds the former log open, the rename fails. Then this file grows until a
-            // later rename succeeds.
+            // The rename fails while another process has the backup open. The log then grows until a later
+            // attempt succeeds.
             if fs::rename(&self.path, former).is_ok() {
                 *file = open(&self.path)?;
             }

@@ -1,7 +1,7 @@
-//! Runs the built program.
+//! Runs the `warren` binary.
 //!
-//! Cargo builds a package's program only for a test in this folder. So `cargo test --workspace` builds it beside the other crates,
-//! and the scenarios find it done.
+//! Cargo builds a package's binary during `cargo test` only if the package has an integration test. This one
+//! ensures that the binary exists for the end-to-end tests.
 
 use std::process::Command;
 

@@ -1,7 +1,7 @@
-//! Keeps `docs/reference/configuration.md` equal to the keys of the two configuration files.
+//! Checks `docs/reference/configuration.md` against the gateway's and the agent's config loaders.
 //!
-//! The example sets every key, so its dump has all of them. The table must have the same keys, and its
-//! defaults must be those of an empty file.
+//! Each example on that page sets every key, so its dump lists them all. The table must list the same keys,
+//! with the defaults that an empty file produces.
 
 use std::{collections::BTreeMap, fs, path::Path};
 
@@ -110,7 +110,7 @@ fn error_in(kind: &str, text: &str, dir: &Path) -> ConfigError {
     error
 }
 
-/// The example with real files in place of those that are read while the configuration is loaded.
+/// Replaces the example's paths with real files, for those that the loader reads.
 fn with_files(example: String, folder: &Path) -> String {
     let (ca, secret) = (folder.join("ca.pem"), folder.join("secret"));
     let authority = warren_identity::Authority::generate(std::time::SystemTime::now()).unwrap();
@@ -166,7 +166,7 @@ fn example(server: &str) -> String {
     block.trim().strip_prefix("```yaml").unwrap().strip_suffix("```").unwrap().to_owned()
 }
 
-/// Key and default of each row.
+/// Returns the key and the default in each row of a Markdown table.
 fn rows(table: &str) -> Vec<(String, String)> {
     let cells = |line: &str| {
         let mut cells = line.split('|').map(str::trim).skip(1);
@@ -175,7 +175,7 @@ fn rows(table: &str) -> Vec<(String, String)> {
     table.lines().skip(2).filter_map(cells).collect()
 }
 
-/// Every value under its dotted key.
+/// Returns every value in `yaml` by its dotted key.
 fn leaves(yaml: &str) -> BTreeMap<String, String> {
     fn gather(path: &str, value: &Value, found: &mut BTreeMap<String, String>) {
         let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);

@@ -1,5 +1,4 @@
-//! Checks that the commands in README and docs can be typed as they are written, and that the links there
-//! lead somewhere.
+//! Checks that the `warren` commands in the documentation parse, and that its relative links resolve.
 
 use std::{
     fs,
@@ -68,7 +67,7 @@ fn markdown_files(dir: &Path) -> Vec<PathBuf> {
     files.filter(|path| path.extension().is_some_and(|extension| extension == "md")).collect()
 }
 
-/// Lines of code blocks that call `warren`, without variables that are set in front of it.
+/// Returns the `warren` commands in a page's code blocks, without leading variable assignments.
 fn commands(text: &str) -> Vec<String> {
     let text = text.replace("\\\n", " ");
     let blocks = text.split("```").skip(1).step_by(2);
@@ -80,7 +79,7 @@ fn commands(text: &str) -> Vec<String> {
                 .split_once('=')
                 .is_some_and(|(name, _)| name.chars().all(|c| c.is_ascii_uppercase() || c == '_'))
         {
-            // A quoted value goes up to its closing quote.
+            // A quoted value may contain spaces.
             rest = match word.split_once("='") {
                 Some(_) if !word.ends_with('\'') => after.split_once("' ").map_or("", |(_, after)| after),
                 _ => after.trim_start(),
@@ -92,12 +91,12 @@ fn commands(text: &str) -> Vec<String> {
     bare.filter(|line| line.starts_with("warren ")).collect()
 }
 
-/// Splits a line as a shell would, as far as the pages need it.
+/// Splits a command line into words. This only approximates shell quoting.
 fn words(line: &str) -> Vec<String> {
     line.split_whitespace().map(|word| word.trim_matches(['\'', '"']).to_owned()).collect()
 }
 
-/// The anchor of a heading, for links.
+/// Returns the link anchor of a Markdown heading, or an empty string for other lines.
 fn anchor(line: &str) -> String {
     let Some(title) = line.strip_prefix('#').map(|rest| rest.trim_start_matches('#').trim()) else {
         return String::new();

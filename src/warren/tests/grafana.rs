@@ -1,4 +1,4 @@
-//! Checks that Grafana's dashboards and Prometheus' rules match the catalogue of metrics and the runbook.
+//! Checks the Grafana dashboards and Prometheus rules against the metric catalog and the runbook.
 
 use std::{collections::BTreeSet, fs, path::PathBuf};
 
@@ -99,7 +99,7 @@ fn series_are_found_in_an_expression() {
     assert_eq!(found.len(), 2);
 }
 
-/// Name and labels of the metric that a series belongs to.
+/// Returns the name and labels of the metric that a series belongs to.
 fn known(series: &str) -> Option<(&'static str, &'static [&'static str])> {
     metrics::all()
         .find(|metric| match metric.kind {
@@ -111,9 +111,9 @@ fn known(series: &str) -> Option<(&'static str, &'static [&'static str])> {
         .map(|metric| (metric.name, metric.labels))
 }
 
-/// Warren's series in an expression, each with the labels that select it.
+/// Returns Warren's series in a PromQL expression, each with the labels in its selector.
 fn series(expr: &str) -> Vec<(String, Vec<String>)> {
-    // Text in quotes may contain anything, so it is skipped.
+    // Skip quoted strings.
     let bare: String = expr.split('"').step_by(2).collect();
     let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == ':';
     let mut found = Vec::new();
@@ -133,7 +133,7 @@ fn series(expr: &str) -> Vec<(String, Vec<String>)> {
     found
 }
 
-/// The unit in which an expression's result must be shown, if the names in the expression tell it.
+/// Infers the Grafana unit of an expression from its metric names, if possible.
 fn unit_of(expr: &str) -> Option<&'static str> {
     let has = |part: &str| expr.contains(part);
     if has("histogram_quantile") || has("_timestamp_seconds") && has("time()") {
@@ -147,8 +147,7 @@ fn unit_of(expr: &str) -> Option<&'static str> {
     }
 }
 
-/// Every expression of the dashboards and rules, with its place. For a variable's list of labels, the whole
-/// query.
+/// Returns the location and text of every query in the dashboards and rules.
 fn expressions() -> Vec<(String, String)> {
     let mut all = Vec::new();
     for (path, board) in dashboards() {

@@ -50,7 +50,8 @@ fn check_tables(page: &str, tables: &[(&str, String)]) {
     }
 }
 
-/// One table row for each visible subcommand of `parent`, at any depth. `prefix` is the full name of `parent`.
+/// Returns a table row for each visible subcommand of `parent`, recursively. `prefix` is the full name of
+/// `parent`.
 fn command_rows(parent: &Command, prefix: &str) -> String {
     let mut rows = String::new();
     for command in parent.get_subcommands().filter(|command| !command.is_hide_set()) {
@@ -62,19 +63,18 @@ fn command_rows(parent: &Command, prefix: &str) -> String {
     rows
 }
 
-/// Puts `table` between the two comments with this name.
+/// Replaces the text between the `begin` and `end` markers called `name`.
 fn replace(text: &str, name: &str, table: &str) -> String {
     let (before, _, after) = split(text, name);
     format!("{before}{table}{after}")
 }
 
-/// The text between the two comments with this name.
+/// Returns the text between the `begin` and `end` markers called `name`.
 pub(super) fn between(text: &str, name: &str) -> String {
     split(text, name).1.to_owned()
 }
 
-/// Splits the text in three: up to the end of the first comment, the part between the comments, and the rest
-/// from the second comment on.
+/// Returns the text before, between and after the markers. The markers belong to the outer parts.
 fn split<'a>(text: &'a str, name: &str) -> (&'a str, &'a str, &'a str) {
     let place = |comment: &str| text.find(comment).unwrap_or_else(|| panic!("the page has no `{comment}`"));
     let begin = format!("<!-- begin: {name} -->\n");
@@ -82,7 +82,7 @@ fn split<'a>(text: &'a str, name: &str) -> (&'a str, &'a str, &'a str) {
     (&text[..begin], &text[begin..end], &text[end..])
 }
 
-/// A table of the command's flags, without those that `above` has, whose table comes first.
+/// Returns a table of the command's flags, omitting those that `parent` also has.
 fn flags(command: &Command, above: Option<&Command>) -> String {
     let mut table = String::from("| Flag | Environment variable | Description |\n|---|---|---|\n");
     let told = |long: &str| {
@@ -102,7 +102,7 @@ fn flags(command: &Command, above: Option<&Command>) -> String {
     table
 }
 
-/// A bar inside a code span would end the table's cell.
+/// A pipe ends a table cell even inside a code span.
 fn escape_bars(row: &str) -> String {
     row.replace("TOKEN|@FILE", "TOKEN\\|@FILE")
 }

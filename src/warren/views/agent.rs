@@ -1,4 +1,4 @@
-//! Agents, from the gateway's store and registry.
+//! Output of `warren agents list` and `show`.
 
 use serde::Serialize;
 use warren_api::enums::{ApiEnum, label};
@@ -19,7 +19,7 @@ pub(crate) struct Agent {
     peer_address: String,
     enrolled: Moment,
     certificate_expires: Moment,
-    /// When the gateway first noticed that another process uses the same identity.
+    /// When the gateway first detected another process using this agent's identity.
     clone_detected: Moment,
 }
 

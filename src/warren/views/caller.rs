@@ -1,4 +1,4 @@
-//! Callers. Only the answers to `callers create` and `rotate` contain the token.
+//! Output of `warren callers`. Only `create` and `rotate` include the token.
 
 use std::net::IpAddr;
 
@@ -27,15 +27,15 @@ pub(crate) struct NewCaller {
     pub(crate) endpoints: Vec<Endpoint>,
 }
 
-/// A resource that the caller may use, with the address of its port.
+/// A resource that the caller may use, and how to connect to it.
 #[derive(Debug, Serialize)]
 pub(crate) struct Endpoint {
     pub(crate) resource: String,
     host: Option<String>,
     port: Option<u32>,
-    /// The database to name. Absent if there is none.
+    /// The database name to connect with, if the resource is a database.
     database: Option<String>,
-    /// The user for a login at the gateway. Absent if the target's own login is used.
+    /// The user name for logging in at the gateway. `None` if the caller logs in to the target itself.
     user: Option<String>,
     password: Option<String>,
     url: Option<String>,
@@ -83,7 +83,7 @@ impl Endpoint {
 }
 
 impl Endpoint {
-    /// Where the resource is, without a secret, if that is the same from everywhere.
+    /// Returns the URL without credentials, if the resource has its own host name under the gateway's domain.
     pub(crate) fn place_by_name(&self) -> Option<String> {
         let host =
             self.host.as_deref().filter(|host| host.parse::<IpAddr>().is_err() && host.contains("--"))?;

@@ -1,4 +1,4 @@
-//! A group's configuration, its history, and the difference between two revisions.
+//! Output of `warren config`: a configuration, its history, and diffs.
 
 use serde::Serialize;
 use serde_json::Value;
@@ -7,7 +7,7 @@ use warren_api::v1;
 use super::Moment;
 use crate::output::{Page, Row, View};
 
-/// The config of one revision. People get the text that they edit, programs get its content.
+/// One revision of a configuration. Table format prints the YAML text, and other formats the parsed value.
 #[derive(Debug, Serialize)]
 pub(crate) struct ConfigDocument {
     pub(crate) group: String,
@@ -21,13 +21,13 @@ pub(crate) struct ConfigDocument {
 pub(crate) struct HistoryEntry {
     revision: u64,
     author: String,
-    /// The member through which a gateway made the change. Empty if a member made it in its own name.
+    /// The agent that relayed the change from a gateway. Empty if an agent made the change itself.
     via_agent: String,
     created: Moment,
     diff: Vec<String>,
 }
 
-/// One line for each difference: `-` before the old value and `+` before the new one.
+/// The differences between two configurations, as lines that start with `-` or `+`.
 #[derive(Debug, Serialize)]
 pub(crate) struct ConfigDiff {
     pub(crate) from: String,

@@ -1,4 +1,4 @@
-//! Groups and their status.
+//! Output of `warren groups`.
 
 use serde::Serialize;
 use warren_api::enums::{ApiEnum, label};
@@ -19,13 +19,13 @@ pub(crate) struct Group {
     created: Moment,
 }
 
-/// The output of `groups status`. The command-line contract fixes its shape.
+/// The output of `groups status`. Scripts depend on these field names.
 #[derive(Debug, Serialize)]
 pub(crate) struct GroupStatus {
     group: String,
     group_id: String,
     state: String,
-    /// Stable word for the reason.
+    /// A machine-readable reason code.
     reason: String,
     message: String,
     since: Moment,

@@ -1,4 +1,4 @@
-//! A member as `groups status` shows it.
+//! One agent in the output of `warren groups status`.
 
 use serde::Serialize;
 use warren_api::enums::{ApiEnum, label};
@@ -24,14 +24,14 @@ pub(crate) struct Member {
     version: String,
     rtt_us: Option<u64>,
     health: Health,
-    /// How many other members are in contact with this one, out of those with a recent report.
+    /// How many of the `peers_reporting` other agents can reach this one.
     reachable_from: u32,
     peers_reporting: u32,
     usage: Vec<Usage>,
     problems: Vec<Problem>,
 }
 
-/// A limited resource, as the member reports it.
+/// An agent's usage of a limited system resource, such as memory.
 #[derive(Debug, Serialize)]
 struct Usage {
     kind: String,
@@ -48,7 +48,7 @@ struct Health {
     message: String,
 }
 
-/// A resource that a member cannot reach well.
+/// A resource that is failing health checks on this agent.
 #[derive(Debug, Serialize)]
 struct Problem {
     resource: String,
@@ -165,8 +165,8 @@ impl Member {
         ]
     }
 
-    /// The member's troubles, layer by layer: its status, its peers' verdict, its own vitals, and the
-    /// resources that it cannot reach well.
+    /// Returns a table row for each problem with the agent's status, its health as seen by peers, its system
+    /// usage and its resources.
     pub(super) fn told_troubles(&self) -> Vec<Vec<String>> {
         let line = |of: &str, verdict: &str, since: Moment, why: &str| {
             vec![self.name.clone(), of.to_owned(), verdict.to_owned(), since.ago(), why.to_owned()]
@@ -176,7 +176,7 @@ impl Member {
         let status = (!self.message.is_empty())
             .then(|| line("agent", &label(&self.status), self.since, &self.message));
         let peers = is_trouble(self.health.status).then(|| judged("peers", &self.health));
-        // Without a tunnel the vitals are old.
+        // Usage reports are stale while the agent has no tunnel.
         let vitals = self.usage.iter().filter(|vital| self.tunnels > 0 && is_trouble(vital.status));
         let vitals = vitals.map(|vital| line(&vital.kind, vital.status, vital.since, &vital.told()));
         let resources = self.problems.iter().map(|trouble| judged(&trouble.resource, &trouble.health));

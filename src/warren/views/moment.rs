@@ -1,20 +1,20 @@
-//! Points in time: RFC 3339 for programs, "3m ago" in tables, local time with the distance on pages.
+//! Formats timestamps: RFC 3339 in JSON, relative in tables, and both local and relative in detail views.
 
 use jiff::{SignedDuration, Timestamp, tz::TimeZone};
 use serde::{Serialize, Serializer};
 use warren_api::time;
 
-/// A time that may be unknown; serializes as RFC 3339 in UTC, or null.
+/// A timestamp that may be unknown. Serializes as RFC 3339 in UTC, or null.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Moment(Option<Timestamp>);
 
 impl Moment {
-    /// Seconds since the Unix epoch; 0 means unknown.
+    /// Converts Unix seconds. Zero means unknown.
     pub(crate) fn from_seconds(seconds: u64) -> Self {
         Self::from_millis(seconds.saturating_mul(1_000))
     }
 
-    /// Milliseconds since the Unix epoch; 0 means unknown.
+    /// Converts Unix milliseconds. Zero means unknown.
     pub(crate) fn from_millis(millis: u64) -> Self {
         let known = i64::try_from(millis).ok().filter(|millis| *millis != 0);
         Self(known.and_then(|millis| Timestamp::from_millisecond(millis).ok()))
@@ -24,7 +24,7 @@ impl Moment {
         self.0.is_some()
     }
 
-    /// The distance in one or two units, such as `3m ago` or `in 6d 23h`; empty when unknown.
+    /// Formats the time relative to `now`, such as `3m ago` or `in 6d 23h`. Empty if unknown.
     pub(crate) fn relative(self, now: Timestamp) -> String {
         let Some(at) = self.0 else { return String::new() };
         let ahead = at.duration_since(now);
@@ -35,18 +35,18 @@ impl Moment {
         }
     }
 
-    /// Like [`Self::relative`], from the current time.
+    /// Formats the time relative to the current time.
     pub(crate) fn ago(self) -> String {
         self.relative(Timestamp::now())
     }
 
-    /// Local date and time to the second; empty when unknown.
+    /// Formats the local date and time. Empty if unknown.
     pub(crate) fn exact(self) -> String {
         let Some(at) = self.0 else { return String::new() };
         at.to_zoned(TimeZone::system()).strftime("%Y-%m-%d %H:%M:%S %:z").to_string()
     }
 
-    /// Like [`Self::exact`], and the distance.
+    /// Formats the local date and time, followed by the relative time in parentheses.
     pub(crate) fn full(self) -> String {
         if self.is_known() { format!("{} ({})", self.exact(), self.ago()) } else { String::new() }
     }
@@ -67,7 +67,7 @@ impl Serialize for Moment {
     }
 }
 
-/// The largest unit and the next smaller one.
+/// Formats a duration in its largest unit and the next smaller one.
 fn coarse(distance: SignedDuration) -> String {
     const UNITS: [(i64, &str); 4] = [(86_400, "d"), (3_600, "h"), (60, "m"), (1, "s")];
     let seconds = distance.as_secs();

@@ -1,4 +1,4 @@
-//! Customers, users of the admin API, and the audit log.
+//! Output of `warren customers`, `warren users` and `warren audit`.
 
 use serde::Serialize;
 use warren_api::enums::ApiEnum;
@@ -20,18 +20,18 @@ pub(crate) struct User {
     id: String,
     name: String,
     role: String,
-    /// Limits the user's rights; neither means all.
+    /// The user's scope is `customer` or `group`, or global if both are `None`.
     customer: Option<String>,
     group: Option<String>,
     created: Moment,
     created_by: Option<String>,
-    /// When its token ends.
+    /// When the user's token expires.
     expires: Moment,
-    /// When the token before the current one ends.
+    /// When the previous token expires, after a renewal with an overlap.
     previous_token_expires: Moment,
 }
 
-/// The answer to `users create` and `users renew`. No other answer contains the user's bearer token.
+/// The output of `users create` and `users renew`, the only commands that show the user's token.
 #[derive(Debug, Serialize)]
 pub(crate) struct NewUser {
     pub(crate) token: String,
@@ -44,7 +44,7 @@ pub(crate) struct AuditEntry {
     id: u64,
     created: Moment,
     actor: String,
-    /// The id of the user, token or agent.
+    /// The ID of the user, token or agent that acted.
     actor_id: Option<String>,
     actor_address: Option<String>,
     action: String,
@@ -156,7 +156,7 @@ impl User {
         self.group.as_deref().or(self.customer.as_deref()).unwrap_or_default()
     }
 
-    /// The user in a few words, for people.
+    /// Returns a one-line description of the user.
     pub(crate) fn told(&self) -> String {
         let scope = match self.scope() {
             "" => String::new(),

@@ -1,4 +1,4 @@
-//! Who is told of trouble.
+//! Output of `warren notifications`.
 
 use serde::Serialize;
 use warren_api::enums::ApiEnum;
@@ -15,15 +15,15 @@ pub(crate) struct Receiver {
     destination: String,
     last_sent: Moment,
     last_error: Option<String>,
-    /// Groups with news that it has not got.
+    /// Number of groups with notifications that have not been delivered to this receiver yet.
     pending_groups: u32,
 }
 
-/// A test message that was taken.
+/// The result of a delivered test notification.
 #[derive(Debug, Serialize)]
 pub(crate) struct Tested<'a> {
     pub(crate) tested: &'a str,
-    /// What was refused of it, such as one of several addresses.
+    /// Describes a partial failure, such as one rejected email address.
     pub(crate) warning: &'a str,
 }
 

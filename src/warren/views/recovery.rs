@@ -1,4 +1,4 @@
-//! The result of a group's recovery.
+//! Output of `warren recover`.
 
 use serde::Serialize;
 use warren_agent::Remains;
@@ -6,13 +6,13 @@ use warren_core::id::AgentId;
 
 use crate::output::{Page, View};
 
-/// The output of `warren recover`, on which scripts rely.
+/// The plan or result of a quorum recovery. Scripts depend on these field names.
 #[derive(Debug, Serialize)]
 pub(crate) struct Recovered {
     pub(crate) recovered: bool,
     group: String,
     group_id: String,
-    /// The member that becomes the whole group.
+    /// The ID of the agent that becomes the only member.
     survivor: String,
     epoch: u64,
     pub(crate) next_epoch: u64,
@@ -59,7 +59,7 @@ impl Recovered {
         }
     }
 
-    /// A warning before the recovery.
+    /// Returns the warning that is printed before the confirmation prompt.
     pub(crate) fn warning(&self) -> Vec<String> {
         let unsure = self.last_log.saturating_sub(self.committed);
         let mut lines = vec![

@@ -1,4 +1,4 @@
-//! Resources and their addresses for callers.
+//! Output of `warren resources`.
 
 use serde::Serialize;
 use warren_api::{convert::ResourceMessage, v1};
@@ -9,7 +9,7 @@ use warren_core::config::{
 
 use crate::output::{Page, Row, View};
 
-/// The command-line contract fixes the first four fields.
+/// A resource with its settings and health. Scripts depend on the first four fields.
 #[derive(Debug, Serialize)]
 pub(crate) struct Resource {
     pub(crate) name: String,
@@ -60,7 +60,7 @@ impl From<v1::ResourceView> for Resource {
 }
 
 impl Resource {
-    /// A warning if any client that can reach the resource's port can use it.
+    /// Returns a warning if any client that can reach the resource's port can use it.
     pub(crate) fn warning(&self) -> Option<String> {
         let Self { name, listen, .. } = self;
         (self.auth == Auth::None && self.spec.allowed_networks.is_empty() && !listen.is_empty()).then(|| {
@@ -83,7 +83,7 @@ impl Resource {
         }
     }
 
-    /// The name of the folder or command set.
+    /// Returns the name of the folder or command set that the resource serves.
     fn served(&self) -> Option<String> {
         self.spec.folder.as_ref().or(self.spec.commands.as_ref())?.name.clone()
     }

@@ -1,4 +1,4 @@
-//! Secrets of a site, without their values.
+//! Output of `warren secrets`, which never includes a secret's value.
 
 use serde::Serialize;
 use warren_api::v1;
@@ -12,7 +12,7 @@ pub(crate) struct Secret {
     group: String,
     author: String,
     updated: Moment,
-    /// Fingerprint of the site key that opens it.
+    /// Fingerprint of the site key that decrypts the secret.
     site_key_fingerprint: String,
     policy: Policy,
 }

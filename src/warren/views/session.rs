@@ -1,4 +1,4 @@
-//! Sessions, each with the record of how its member was chosen.
+//! Output of `warren sessions`, including each session's routing decisions.
 
 use serde::Serialize;
 use warren_api::time;
@@ -28,14 +28,14 @@ pub(crate) struct Session {
     attempts: Vec<Attempt>,
 }
 
-/// One try to open the session through a member.
+/// One attempt to open the session through an agent.
 #[derive(Debug, Serialize)]
 struct Attempt {
     agent_id: Option<String>,
     agent_name: Option<String>,
     rule: String,
     result: String,
-    /// The time from the caller's connection to the start of this try.
+    /// Time from accepting the caller's connection to the start of this attempt.
     start_offset_us: u64,
     duration_us: u64,
     candidates: Vec<Candidate>,
@@ -153,7 +153,7 @@ impl View for Session {
 }
 
 impl Attempt {
-    /// One row for each candidate of the attempt, the chosen one marked with its rule and result.
+    /// Returns one row per candidate agent. The selected agent's row shows the rule and the result.
     fn rows(&self, number: usize) -> Vec<Vec<String>> {
         let took = format!("{:.1} ms", self.duration_us as f64 / 1e3);
         let chosen_row = |score: String, sessions: String| {
@@ -180,7 +180,7 @@ impl Attempt {
     }
 }
 
-/// A size in the largest binary unit in which it is at least one.
+/// Formats a byte count in binary units, such as `1.5 KiB`.
 pub(crate) fn bytes(count: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut value = count as f64;

@@ -1,5 +1,5 @@
-//! Each kind of result, for people and for programs. Times are unknown, because distances change while the
-//! test runs.
+//! Tests of the table and JSON output of each view. Timestamps are left unset, because relative times would
+//! vary.
 
 use serde_json::{Value, json};
 use warren_api::v1;
@@ -20,7 +20,7 @@ fn table<T: Row>(item: T) -> String {
 fn data(view: &impl Serialize) -> Value {
     let value = serde_json::to_value(view).unwrap();
     let yaml = serde_saphyr::to_string(view).unwrap();
-    assert_eq!(serde_saphyr::from_str::<Value>(&yaml).unwrap(), value, "YAML says the same as JSON:\n{yaml}");
+    assert_eq!(serde_saphyr::from_str::<Value>(&yaml).unwrap(), value, "YAML and JSON differ:\n{yaml}");
     value
 }
 
@@ -157,7 +157,7 @@ fn tokens() {
     );
     let asks = Token::from(v1::Token { id: "tok-2".into(), require_approval: true, ..Default::default() });
     assert!(table(asks).contains("  required  "));
-    assert!(table(token(0)).contains("  1     -  "), "no limit is not told as one");
+    assert!(table(token(0)).contains("  1     -  "), "an unlimited token shows no maximum");
     assert_eq!(data(&token(0))["max_uses"], Value::Null);
     assert_eq!((token(0).limit().as_str(), token(1).limit().as_str()), ("any number of agents", "one agent"));
     let new = NewToken { token: "eyJ".into(), info: token(3) };
@@ -204,7 +204,7 @@ fn configs() {
     let document = "resources:\n  db:\n    target: h:1\n".to_owned();
     let shown =
         ConfigDocument { group: "site".into(), revision: 4, config: json!({"resources": {}}), document };
-    assert_eq!(page(&shown), shown.document, "people get the document as it can be set again");
+    assert_eq!(page(&shown), shown.document, "the text output is valid input");
     assert_eq!(data(&shown), json!({"group": "site", "revision": 4, "config": {"resources": {}}}));
     let diff = vec!["- resource a".into(), "+ resource b".into()];
     let entry = HistoryEntry::from(v1::HistoryEntry {

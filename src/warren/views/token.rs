@@ -1,4 +1,4 @@
-//! Registration tokens. Only the answer to `tokens create` contains the token.
+//! Output of `warren tokens`. Only `create` includes the token itself.
 
 use serde::Serialize;
 use warren_api::enums::ApiEnum;
@@ -16,7 +16,7 @@ pub(crate) struct Token {
     uses: u32,
     max_uses: Option<u32>,
     generation: u32,
-    /// Whether an agent that enrols with this token waits until a person approves it.
+    /// Whether agents that enroll with this token need an operator's approval.
     require_approval: bool,
     created: Moment,
     created_by: String,
@@ -31,7 +31,7 @@ pub(crate) struct NewToken {
 }
 
 impl Token {
-    /// For how many agents the token is valid, in words.
+    /// Describes how many agents can enroll with the token.
     pub(crate) fn limit(&self) -> String {
         match self.max_uses {
             None => "any number of agents".into(),

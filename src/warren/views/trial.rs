@@ -1,4 +1,4 @@
-//! What came of the members' tries of a resource.
+//! Output of `warren resources test`: each agent's attempt to connect to the resource.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ pub(crate) struct ProbeResult {
 }
 
 impl ProbeResult {
-    /// The member has no tunnel to the gateway that was asked.
+    /// Returns whether the agent was not tested because it has no tunnel to this gateway.
     pub(crate) fn is_unasked(&self) -> bool {
         self.result == "no_tunnel"
     }

@@ -1,4 +1,4 @@
-//! `warren agents drain --wait`
+//! `warren agents drain --wait`: polls until an agent has no open sessions.
 
 use std::time::Duration;
 

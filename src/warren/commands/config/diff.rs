@@ -1,4 +1,4 @@
-//! `warren config diff`
+//! `warren config diff`: compares two revisions, or the current revision with a file.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -16,7 +16,7 @@ use crate::{
     views::ConfigDiff,
 };
 
-/// Two revisions. Without `from`, the one before `to`; without `to`, the current one.
+/// The revisions to compare. `to` defaults to the current revision, and `from` to the one before `to`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Range {
     from: Option<u64>,
@@ -59,7 +59,7 @@ pub(super) async fn run(api: &ApiArgs, args: DiffArgs, format: Format) -> anyhow
         let newer = get(&api, group, range.to).await?;
         let from = range.from.or(newer.revision.checked_sub(1));
         let from = from.ok_or_else(|| Failure::usage("there is no revision before revision 0"))?;
-        // Before its first change, a group has no config and no history entry.
+        // Revision 0 is the empty configuration, which has no history entry.
         let older = match from {
             0 => "{}".to_owned(),
             from => get(&api, group, Some(from)).await?.document,
@@ -74,7 +74,8 @@ pub(super) async fn run(api: &ApiArgs, args: DiffArgs, format: Format) -> anyhow
     format.show(&ConfigDiff { from, to, diff })
 }
 
-/// The gateway's default listen host, which its documents omit. Requested only if the comparison needs it.
+/// Returns the gateway's default listen host, which its documents omit. Returns `None` without a request if
+/// the comparison does not need it.
 async fn default_host(
     api: &Api,
     group: &str,
@@ -91,8 +92,8 @@ async fn default_host(
     Ok(None)
 }
 
-/// The listen addresses that `config set` would change. A resource keeps its address if `wanted` omits it, or
-/// specifies port 0 on the same host.
+/// Returns diff lines for the listen addresses that `config set` would change. A resource keeps its address
+/// if `desired` omits it, or specifies port 0 on the same host.
 fn listen_diff(current: &Document, wanted: &Document, default_host: Option<IpAddr>) -> Vec<String> {
     let mut lines = Vec::new();
     for (name, new) in &wanted.listen {

@@ -1,4 +1,4 @@
-//! Config documents that users provide.
+//! Reads and validates the group configuration files that users provide.
 
 use std::{
     fs,
@@ -14,10 +14,10 @@ use warren_core::{
 
 use crate::exit::Failure;
 
-/// The largest document that is read, in bytes. The gateway has the same limit.
+/// Maximum size of a document, in bytes. The gateway has the same limit.
 const BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// The text of a file, or of stdin for `-`.
+/// Reads a file, or stdin if `path` is `-`.
 pub(super) fn read(path: &Path) -> anyhow::Result<String> {
     let mut text = String::new();
     let source: Box<dyn Read> = if path == Path::new("-") {
@@ -40,17 +40,17 @@ pub(super) fn read(path: &Path) -> anyhow::Result<String> {
     Ok(text)
 }
 
-/// The file's name in messages.
+/// Returns the file's name for use in messages.
 pub(super) fn name_of(path: &Path) -> String {
     if path == Path::new("-") { "stdin".into() } else { path.display().to_string() }
 }
 
-/// Parses a document into a config, or returns all of its mistakes.
+/// Parses a document, reporting all of its errors at once.
 pub(super) fn check(origin: &str, text: &str) -> Result<GroupConfig, ConfigError> {
     Document::parse(origin, text).map(|document| document.config)
 }
 
-/// The document's content as a tree, for output to programs.
+/// Parses a YAML document into a JSON value, for machine-readable output.
 pub(super) fn tree(text: &str) -> Result<Value, ConfigError> {
     parse_yaml("group configuration", text)
 }

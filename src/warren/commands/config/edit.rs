@@ -1,4 +1,4 @@
-//! `warren config edit`
+//! `warren config edit`: edits a group's configuration in the user's editor.
 
 use std::{
     env,
@@ -17,8 +17,8 @@ use crate::{
     output::{Format, confirmed, talk},
 };
 
-/// Opens the current document in the editor and sends the edited text, unless the group's config has changed
-/// meanwhile.
+/// Opens the current configuration in an editor and applies the result. Fails if the configuration changed in
+/// the meantime.
 pub(super) async fn run(api: &Api, group: String, format: Format) -> anyhow::Result<()> {
     let current = get(api, &group, None).await?;
     let mut file = tempfile::Builder::new()
@@ -37,7 +37,7 @@ pub(super) async fn run(api: &Api, group: String, format: Format) -> anyhow::Res
         }
         match document::check(&group, &text) {
             Ok(_) => break set(api, group, text, Some(current.revision), format).await,
-            // An unchanged text means that the user does not want to correct the mistakes now.
+            // If the text is unchanged since the last attempt, the user has given up on fixing it.
             Err(mistakes) if text == before || !stdin().is_terminal() => break Err(mistakes.into()),
             Err(mistakes) => {
                 talk(format_args!("{mistakes}"));
@@ -48,7 +48,7 @@ pub(super) async fn run(api: &Api, group: String, format: Format) -> anyhow::Res
             }
         }
     };
-    // The user's text is kept when it has mistakes, or when another edit was faster.
+    // Keep the user's edits after a validation error or a conflict.
     if outcome.is_err()
         && let Ok((_, path)) = file.keep()
     {
@@ -61,7 +61,7 @@ async fn open_editor(path: &Path) -> anyhow::Result<()> {
     let editor =
         ["VISUAL", "EDITOR"].into_iter().find_map(|name| env::var(name).ok().filter(|text| !text.is_empty()));
     let editor = editor.unwrap_or_else(|| "vi".into());
-    // Uses the shell, because the variable may contain arguments.
+    // Run through the shell, because the variable may contain arguments.
     let status = Command::new("sh")
         .args(["-c", &format!("{editor} \"$1\""), "sh"])
         .arg(path)

@@ -1,4 +1,4 @@
-//! The tunnel to the gateway. It is made again whenever it breaks.
+//! The CLI's tunnel to the gateway, which reconnects automatically.
 
 use std::{
     sync::Arc,
@@ -31,28 +31,27 @@ use crate::{
     output::talk,
 };
 
-/// Memory for all sessions, bytes.
+/// Buffer memory for all sessions together, in bytes.
 const BUDGET: usize = 256 << 20;
-/// How long a program waits for a tunnel while the connection is down.
+/// How long a new session waits for the tunnel to reconnect.
 const TUNNEL_WITHIN: Duration = Duration::from_secs(10);
-/// Covers the gateway's wait for a member and its tries of up to three members.
+/// Timeout for opening a session. Covers the gateway's wait for an agent and up to three attempts.
 const OPEN_WITHIN: Duration = Duration::from_secs(20);
-/// How long a rejected token from a file is retried.
+/// How long to keep retrying a rejected token that comes from a file, in case it is being rotated.
 const ROTATED_WITHIN: Duration = Duration::from_secs(10);
-/// How long the last frames may take to reach the gateway.
+/// How long to wait for the final frames to reach the gateway.
 const CLOSE_WITHIN: Duration = Duration::from_secs(2);
-/// The offer is a list of names, so this is ample.
+/// Maximum size of the response to a control request.
 const OFFER_BYTES_MAX: u64 = 4 << 20;
 
-/// Cheap to clone.
+/// A handle for opening sessions through the gateway. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Link {
     tunnel: watch::Receiver<State>,
-    /// Tasks that carry programs' connections.
+    /// One task for each forwarded connection.
     sessions: TaskTracker,
-    /// The tasks that send the tunnels' frames to the gateway.
+    /// The tasks that drive each tunnel's I/O.
     drivers: TaskTracker,
-    /// Connects again when the tunnel breaks.
     keeper: AbortHandle,
 }
 
@@ -60,7 +59,7 @@ pub(crate) struct Link {
 enum State {
     Up(Handle),
     Down,
-    /// The gateway has refused to let this caller connect again.
+    /// The gateway rejected a reconnection attempt. This state is final.
     Over(Arc<Failure>),
 }
 
@@ -90,7 +89,8 @@ struct Dialer {
 }
 
 impl Link {
-    /// Connects once, so that errors show before any program runs.
+    /// Connects to the gateway. The first attempt is not retried, so configuration errors are reported
+    /// immediately.
     pub(crate) async fn begin(access: &Access) -> Result<Self, Failure> {
         let drivers = TaskTracker::new();
         let dialer = Dialer {
@@ -100,7 +100,7 @@ impl Link {
             token: access.token_source.clone(),
             drivers: drivers.clone(),
             bundles: Bundles::on(Side::Client, Role::Gateway, Config::default(), Budget::new(BUDGET)),
-            // A random place, so that no other process can take over this process's sessions.
+            // Use a random value, so that no other process can resume this process's sessions.
             hello: Hello { place: rand::random(), ..Hello::new(rand::random(), 0, 0) },
         };
         let first = dialer.dial().await?;
@@ -109,12 +109,12 @@ impl Link {
         Ok(Self { tunnel, sessions: TaskTracker::new(), drivers, keeper })
     }
 
-    /// Carries one connection of a program.
+    /// Spawns a task for one forwarded connection. [`Self::close`] waits for it.
     pub(super) fn carry(&self, session: impl Future<Output = ()> + Send + 'static) {
         self.sessions.spawn(session);
     }
 
-    /// Waits until open sessions have ended, for `within` at most, and then closes the tunnel.
+    /// Waits up to `drain_timeout` for open sessions to finish, then closes the tunnel.
     pub(crate) async fn finish(self, within: Duration) {
         self.sessions.close();
         drop(timeout(within, self.sessions.wait()).await);
@@ -126,12 +126,12 @@ impl Link {
         drop(timeout(CLOSE_WITHIN, self.drivers.wait()).await);
     }
 
-    /// The resources that the caller may use.
+    /// Fetches the resources that the caller may use.
     pub(super) async fn offer(&self) -> anyhow::Result<Offer> {
         self.ask("").await
     }
 
-    /// What the gateway tells the caller of itself.
+    /// Sends the control request `name` to the gateway and parses the JSON response.
     pub(super) async fn ask<T: DeserializeOwned>(&self, name: &str) -> anyhow::Result<T> {
         let asked = async {
             let request = OpenRequest { name: name.to_owned(), ..OpenRequest::control() };
@@ -143,14 +143,14 @@ impl Link {
         timeout(OPEN_WITHIN, asked).await?
     }
 
-    /// Opens a session to a resource, or to a server by its private `HOST:PORT`. Bytes written before the
-    /// answer travel with the open.
+    /// Opens a session to a resource, or to a target by its private `HOST:PORT`. Data may be written before
+    /// the returned response future resolves.
     pub(crate) async fn open(&self, name: &str) -> Result<(SessionStream, OpenAnswer), Failure> {
         let request = OpenRequest { deadline: OPEN_WITHIN, ..OpenRequest::resource(name) };
         self.up().await?.open_early(request).await.map_err(|error| Failure::unreachable(words(&error)))
     }
 
-    /// Waits until the tunnel is down for good.
+    /// Waits until the tunnel has failed permanently.
     pub(super) async fn failed(&mut self) -> Failure {
         let ended = |state: &State| matches!(state, State::Over(_));
         match self.tunnel.wait_for(ended).await.as_deref() {
@@ -172,7 +172,7 @@ impl Link {
 
 impl Dialer {
     async fn dial(&self) -> Result<Handle, Failure> {
-        // The token's file is read for each connection, since it may contain a new token.
+        // Read the token file on every attempt, because the token may have been rotated.
         let mut authorization = HeaderValue::from_str(&format!("Bearer {}", secret(&self.token)?))
             .map_err(|_| Failure::usage("the token contains invalid characters"))?;
         authorization.set_sensitive(true);
@@ -180,8 +180,7 @@ impl Dialer {
         let dialed = dialed.map_err(|error| self.told(error))?;
         let greeted = self.bundles.greet(dialed.stream, dialed.read_buf, self.hello).await;
         let greeted = greeted.map_err(|error| self.unreachable("").because(error))?;
-        // The URL leads to one gateway, or to several that do not know each other's sessions. Their boot
-        // numbers tell them apart.
+        // The URL may lead to several gateways that do not share sessions. Their boot IDs distinguish them.
         let (handle, driver) = self.bundles.join(1, greeted.over_tls());
         self.drivers.spawn(driver.into_task());
         Ok(handle)
@@ -196,7 +195,7 @@ impl Dialer {
             backoff.connected_for(begun.elapsed());
             state.send_replace(State::Down);
             talk(format_args!("Lost the connection to {} ({why}). Reconnecting...", self.api));
-            // A rotated token expires shortly before the next one is in the file.
+            // A token may be revoked shortly before its replacement is written to the file.
             let rotated_until = Instant::now() + ROTATED_WITHIN;
             tunnel = loop {
                 sleep(backoff.next_wait(rand::random())).await;
@@ -215,8 +214,8 @@ impl Dialer {
         }
     }
 
-    /// Waits until the tunnel takes no new sessions, because it has closed or its gateway is about to stop.
-    /// Open sessions continue until the gateway stops.
+    /// Waits until the tunnel has closed or its gateway is draining, and returns the reason. Open sessions
+    /// continue until the gateway stops.
     async fn over(&self, tunnel: &Handle) -> String {
         let mut status = tunnel.status();
         let over = status.wait_for(|status| status.closed.is_some() || status.peer_drain.is_some()).await;
@@ -232,7 +231,7 @@ impl Dialer {
             DialError::Tls { failure: TlsFailure::UnknownIssuer, .. } => {
                 self.unreachable(&format!(" ({})", untrusted_advice(self.has_ca)))
             }
-            // Their sources would only repeat the message.
+            // Drop the source errors, which only repeat the message.
             error @ (DialError::Refused { .. } | DialError::Tls { .. }) => {
                 self.unreachable("").because(error.to_string())
             }
@@ -245,7 +244,7 @@ impl Dialer {
     }
 }
 
-/// Explains to people why a session was not opened.
+/// Describes why a session could not be opened, preferring the gateway's own message.
 pub(crate) fn words(error: &OpenError) -> String {
     match error {
         OpenError::Answered { detail, .. } if !detail.is_empty() => detail.clone(),

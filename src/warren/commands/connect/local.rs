@@ -1,4 +1,4 @@
-//! Local ports, and stdin with stdout.
+//! Forwards local ports, or stdin and stdout, to a resource.
 
 use std::{
     hash::{DefaultHasher, Hash, Hasher},
@@ -17,13 +17,14 @@ use warren_tunnel::{ResetReason, splice::splice};
 use super::link::{Link, words};
 use crate::{exit::Failure, output::talk};
 
-/// The range for ports that follow from a resource's name.
+/// The range of local ports that are derived from a resource's name.
 const PORTS: std::ops::Range<u16> = 20_000..30_000;
-/// The pause after a failed accept, for example with too many open files.
+/// Delay after a failed accept, such as when the process is out of file descriptors.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Serves a resource at `listen`. Without `listen`, uses the target's own port, else a port that follows from
-/// the resource's name and stays the same, else any free port.
+/// Starts forwarding a local port to `resource`, and returns the bound address.
+///
+/// Without `listen`, tries `port`, then a stable port derived from the resource's name, then any free port.
 pub(super) async fn serve(
     link: &Link,
     resource: &str,
@@ -58,7 +59,7 @@ async fn any(resource: &str, port: Option<u16>) -> io::Result<(Vec<TcpListener>,
     resource.hash(&mut hasher);
     let width = u64::from(PORTS.end - PORTS.start);
     let own = PORTS.start + u16::try_from(hasher.finish() % width).unwrap_or_default();
-    // Ports below 1024 need rights that this command should not need.
+    // Skip privileged ports.
     for port in [port.filter(|port| *port >= 1024), Some(own)].into_iter().flatten() {
         if let Ok(bound) = bind((Ipv4Addr::LOCALHOST, port).into()).await {
             return Ok(bound);
@@ -67,8 +68,8 @@ async fn any(resource: &str, port: Option<u16>) -> io::Result<(Vec<TcpListener>,
     bind((Ipv4Addr::LOCALHOST, 0).into()).await
 }
 
-/// Programs that connect to `localhost` may try either of its addresses. If another server had one of them, they would come to
-/// that one. So a port on loopback is taken on both.
+/// Binds `address`. A loopback address is bound on both IPv4 and IPv6, because `localhost` may resolve to
+/// either and clients could otherwise reach a different server.
 async fn bind(address: SocketAddr) -> io::Result<(Vec<TcpListener>, SocketAddr)> {
     let listener = TcpListener::bind(address).await?;
     let at = listener.local_addr()?;
@@ -87,13 +88,13 @@ async fn bind(address: SocketAddr) -> io::Result<(Vec<TcpListener>, SocketAddr)>
             let other = SocketAddr::new(twin, at.port());
             Err(io::Error::new(error.kind(), format!("{other} is already in use")))
         }
-        // Such as on a machine without IPv6.
+        // For example, the machine has no IPv6.
         Err(_) => Ok((vec![listener], at)),
     }
 }
 
 async fn carry(link: Link, resource: String, socket: TcpStream) {
-    // Without this option, small writes are only slower.
+    // Best effort: without TCP_NODELAY, small writes are only slower.
     let _ = socket.set_nodelay(true);
     match link.open(&resource).await {
         Ok((session, answer)) => {
@@ -102,19 +103,19 @@ async fn carry(link: Link, resource: String, socket: TcpStream) {
                     talk(format_args!("{resource}: {}", words(&error)));
                 }
             };
-            // The program's first bytes do not wait for the answer.
+            // Start forwarding without waiting for the open response.
             tokio::join!(splice(session, socket, ResetReason::CallerGone), told);
         }
         Err(why) => {
             talk(format_args!("{resource}: {why}"));
-            // A reset, so that the program does not take the failure for an empty answer.
+            // Reset the connection, so that the client does not mistake the failure for an empty response.
             let _ = socket.set_zero_linger();
         }
     }
 }
 
-/// One session over stdin and stdout. Ends when the target closes its direction, because the reader of stdout
-/// waits for that.
+/// Forwards one session over stdin and stdout. Returns when the target closes its side, because the reader of
+/// stdout is waiting for EOF.
 pub(super) async fn stdio(link: &Link, resource: &str) -> anyhow::Result<()> {
     let refused = |why: String| Failure::unreachable(format!("{resource}: {why}"));
     let (session, answer) = link.open(resource).await.map_err(|failure| refused(failure.to_string()))?;

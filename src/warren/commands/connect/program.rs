@@ -1,4 +1,4 @@
-//! Runs one program that uses the local ports.
+//! `warren connect --exec`: runs a child process that uses the forwarded ports.
 
 use std::net::SocketAddr;
 
@@ -10,13 +10,13 @@ use crate::exit::{Failure, OfProgram};
 
 mod terminate;
 
-/// Runs the program with the addresses in the variables that such programs read, and returns its exit code.
-/// Ctrl-C is left to the program. SIGTERM is passed on to it.
+/// Runs `argv` with the local addresses in its environment, and propagates its exit code. Forwards SIGTERM to
+/// the child and leaves Ctrl-C to it.
 pub(super) async fn run(words: &[String], ways: &[Way], proxy: Option<SocketAddr>) -> anyhow::Result<()> {
     let [program, args @ ..] = words else { return Ok(()) };
     let mut command = Command::new(program);
     command.args(args).envs(ways.iter().flat_map(|way| variables(way, ways.len() == 1)));
-    // Only this process needs the token.
+    // The child does not need the token.
     command.env_remove("WARREN_TOKEN");
     if let Some(proxy) = proxy {
         command.env("WARREN_ADDR_PROXY", format!("socks5h://{proxy}"));
@@ -29,19 +29,19 @@ pub(super) async fn run(words: &[String], ways: &[Way], proxy: Option<SocketAddr
         tokio::select! {
             status = child.wait() => break status?,
             () = terminate.next() => terminate::pass_on(&child),
-            // Ctrl-C at the terminal reaches the program as well.
+            // The terminal also sends Ctrl-C to the child.
             _ = tokio::signal::ctrl_c() => {}
         }
     };
     match status.code() {
         Some(0) => Ok(()),
-        // 128 if a signal ended the program.
+        // Exit with code 128 if a signal killed the child.
         code => Err(OfProgram(code.and_then(|code| code.try_into().ok()).unwrap_or(128)).into()),
     }
 }
 
-/// `WARREN_ADDR_` with the resource's name, and the variables that clients of the usual servers read. The
-/// target's port tells the kind of server. If this resource is `alone`, all of the variables are set.
+/// Returns `WARREN_ADDR_<NAME>` and the variables that common database clients read, such as `PGHOST`. The
+/// target's port selects the client variables, unless this is the only resource, which gets all of them.
 fn variables(way: &Way, alone: bool) -> Vec<(String, String)> {
     let (host, port) = (way.listen.ip().to_string(), way.listen.port().to_string());
     let name = way.resource.rsplit('/').next().unwrap_or_default();

@@ -1,5 +1,5 @@
-//! A proxy for programs that know servers by their private names. It serves SOCKS5 (RFC 1928, without a
-//! login) and HTTP CONNECT on one port.
+//! A local proxy that lets clients use the targets' private host names. One port serves both SOCKS5 (RFC
+//! 1928, without authentication) and HTTP CONNECT.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -14,7 +14,7 @@ use warren_tunnel::{ResetReason, splice::splice};
 use super::link::{Link, words};
 use crate::{exit::Failure, output::talk};
 
-/// How long a program may take to name its destination.
+/// How long a client may take to send its proxy request.
 const ASK_WITHIN: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -39,7 +39,7 @@ pub(super) async fn serve(link: &Link, address: SocketAddr) -> Result<SocketAddr
 
 async fn carry(link: Link, mut socket: TcpStream) {
     let _ = socket.set_nodelay(true);
-    // Ends here if the program sent nothing in time, or a request that is not supported.
+    // Close the connection after a timeout or an unsupported request.
     let Ok(Ok(Some((place, speaks, first)))) = timeout(ASK_WITHIN, asked(&mut socket)).await else { return };
     let place = undotted(&place);
     let opened = match link.open(&place).await {
@@ -58,7 +58,7 @@ async fn carry(link: Link, mut socket: TcpStream) {
         }
         Err(why) => {
             talk(format_args!("{place}: {why}"));
-            // The program may have closed the connection.
+            // The client may already have disconnected.
             let _ = socket.write_all(&speaks.no(&why)).await;
         }
     }

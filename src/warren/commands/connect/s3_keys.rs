@@ -1,4 +1,4 @@
-//! `warren s3-keys`
+//! `warren s3-keys`: prints the S3 credentials derived from a caller's token.
 
 use anyhow::Context;
 use clap::Args;
@@ -26,7 +26,7 @@ struct Keys {
     secret_key: String,
 }
 
-/// As AWS' programs read it from a `credential_process`.
+/// The output format that AWS tools expect from a `credential_process`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Credentials {

@@ -1,23 +1,24 @@
-//! What callers feel, counted from a moment on.
+//! Measures how an outage affects the drill's test sessions.
 
 use std::time::{Duration, Instant};
 
-/// The longest list of different reasons.
+/// Maximum number of distinct error messages that are recorded.
 const REASONS_MAX: usize = 5;
 
+/// Session statistics since a starting time.
 #[derive(Debug, Clone)]
 pub(super) struct Felt {
     since: Instant,
-    /// The last success, or the begin.
+    /// Time of the last successful open, or the starting time if there was none.
     last: Instant,
     pub(super) opened: u64,
     pub(super) failed: u64,
-    /// Of those that were open before and stay open.
+    /// Number of long-lived sessions that were interrupted.
     pub(super) cut: u64,
     pub(super) slowest: Duration,
-    /// Longest time without a success.
+    /// Longest time without a successful open.
     pub(super) gap: Duration,
-    /// From the begin to the first success of a session that began later.
+    /// Time from the start until the first successful open of a session that began after the start.
     pub(super) next: Option<Duration>,
     pub(super) reasons: Vec<String>,
 }
@@ -57,12 +58,12 @@ impl Felt {
         self.note(why);
     }
 
-    /// Counts the time since the last success.
+    /// Includes the time since the last successful open in `max_gap`.
     pub(super) fn end(&mut self, now: Instant) {
         self.gap = self.gap.max(now.saturating_duration_since(self.last));
     }
 
-    /// Why callers do not get through.
+    /// Returns the first error, or a message if no session was opened at all.
     pub(super) fn trouble(&self) -> Option<String> {
         match self.reasons.first() {
             Some(why) => Some(why.clone()),
@@ -87,7 +88,7 @@ mod tests {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let mut felt = Felt::new(at(100));
-        // One that began before the cut says nothing of what came after it.
+        // A session that began before the outage does not count toward the failover time.
         felt.opened(at(50), at(110));
         assert_eq!((felt.next, felt.gap), (None, Duration::from_millis(10)));
         felt.failed("refused".into());

@@ -1,4 +1,4 @@
-//! Sessions that are opened through the gateway at a steady rate, as callers do.
+//! Generates the drill's test sessions at a steady rate.
 
 use std::{
     sync::Arc,
@@ -20,14 +20,14 @@ use super::{
 };
 use crate::commands::connect::link::{Link, words};
 
-/// Sessions that stay open.
+/// Number of sessions that stay open throughout the outage.
 const HELD: usize = 10;
-/// A target may take this long to hang up.
+/// How long to wait for the target to close its side of a session.
 const PART_WITHIN: Duration = Duration::from_secs(1);
 const ANSWER_WITHIN: Duration = Duration::from_secs(20);
-/// Changes nothing, and is answered by any application.
+/// A request that has no side effects and that any HTTP server responds to.
 const ASK: &[u8] = b"HEAD / HTTP/1.1\r\nhost: warren.drill\r\nconnection: close\r\n\r\n";
-/// What a gateway answers when no member has.
+/// The statuses that a gateway returns when no agent delivered a response.
 const NO_ANSWER: [&str; 3] = ["502", "503", "504"];
 
 #[derive(Debug)]
@@ -37,7 +37,7 @@ pub(super) struct Load {
     callers: TaskTracker,
 }
 
-/// What each caller needs. Cheap to clone.
+/// The state that the session tasks share. Cheap to clone.
 #[derive(Debug, Clone)]
 struct Crowd {
     link: Link,
@@ -46,7 +46,7 @@ struct Crowd {
 }
 
 impl Load {
-    /// Opens `rate` sessions a second, to one resource after the other.
+    /// Starts opening `rate` sessions per second, cycling through the targets.
     pub(super) fn start(link: &Link, ways: &Ways, rate: u32) -> Self {
         let felt = Arc::new(Mutex::new(Felt::new(Instant::now())));
         let crowd = Crowd { link: link.clone(), ways: ways.used.clone(), felt };
@@ -55,7 +55,7 @@ impl Load {
         Self { crowd, over, callers }
     }
 
-    /// Opens some sessions that stay open until the end.
+    /// Opens sessions that stay open until [`Self::finish`], to detect interruptions.
     pub(super) async fn hold(&self) {
         let plain: Vec<_> = self.crowd.ways.iter().filter(|way| !way.is_http).collect();
         for way in plain.iter().cycle().take(HELD) {
@@ -64,7 +64,7 @@ impl Load {
             self.callers.spawn(async move {
                 tokio::select! {
                     cut = session.cut() => {
-                        // Some targets send idle callers away.
+                        // Some targets close idle connections, which is not caused by the drill.
                         if cut.reason != ResetReason::TargetReset {
                             felt.lock().cut(cut.to_string());
                         }
@@ -75,12 +75,12 @@ impl Load {
         }
     }
 
-    /// Counts from now on. Returns what was felt before.
+    /// Restarts the measurement and returns the statistics so far.
     pub(super) fn begin(&self) -> Felt {
         std::mem::replace(&mut *self.crowd.felt.lock(), Felt::new(Instant::now()))
     }
 
-    /// Opens no more, waits for those that are being opened, and returns what was felt.
+    /// Stops opening sessions, waits for the pending ones, and returns the statistics.
     pub(super) async fn end(self) -> Felt {
         self.over.cancel();
         self.callers.close();
@@ -135,8 +135,8 @@ async fn ask(session: &mut SessionStream) -> anyhow::Result<()> {
     if NO_ANSWER.contains(&&*status) { Err(anyhow!("received HTTP {status}")) } else { Ok(()) }
 }
 
-/// Hangs up, and lets the target do so, too.
+/// Closes the session and waits for the target to close its side.
 async fn part(session: SessionStream) {
-    // A session that is dropped earlier is cut.
+    // Dropping the session without closing it would reset it.
     let _ = timeout(PART_WITHIN, session.part()).await;
 }

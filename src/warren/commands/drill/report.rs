@@ -1,4 +1,4 @@
-//! What a drill has shown, for people and programs.
+//! The results of a drill, as a table or JSON.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use warren_api::v1;
 use super::{DrillArgs, felt::Felt, ways::Ways};
 use crate::output::{Page, View};
 
-/// No caller should be without a session for longer. `docs/guides/groups.md` promises it.
+/// The longest acceptable time without a successful open, as documented in `docs/guides/groups.md`.
 const GAP_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Serialize)]
@@ -32,18 +32,18 @@ struct Skipped {
 pub(super) struct MemberReport {
     id: String,
     name: String,
-    /// Whether callers felt no more than they should.
+    /// Whether the impact on clients stayed within the limits and the agent recovered.
     ok: bool,
     opened: u64,
     failed: u64,
-    /// Sessions that were open before, and broke.
+    /// Number of long-lived sessions that were interrupted.
     interrupted: u64,
     max_latency_ms: u64,
-    /// Longest time without a success.
+    /// Longest time without a successful open.
     max_gap_ms: u64,
-    /// From the cut to the first success of a session that began after it.
+    /// Time from the start of the outage until a new session succeeded.
     failover_ms: Option<u64>,
-    /// From the end of its time to its return; `None` if it did not return.
+    /// Time from the end of the outage until the agent served again. `None` if it never did.
     recovery_ms: Option<u64>,
     errors: Vec<String>,
 }
@@ -127,7 +127,7 @@ impl View for Report {
     }
 }
 
-/// Rounded up, so that no time becomes 0.
+/// Rounds up, so that a nonzero duration is never reported as 0.
 fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX)
 }

@@ -1,4 +1,4 @@
-//! The resources that a drill opens sessions to.
+//! Selects the resources that a drill opens test sessions to.
 
 use std::sync::Arc;
 
@@ -7,22 +7,22 @@ use warren_core::config::{ResourceType, Speaks};
 
 use crate::exit::Failure;
 
-/// MySQL blocks an agent after a hundred connections without a login.
+/// MySQL blocks a host after 100 connections that do not log in.
 const MYSQL: &str = ":3306";
 
 #[derive(Debug)]
 pub(super) struct Ways {
     pub(super) used: Arc<[Way]>,
-    /// Those that are left out, and why.
+    /// The name of each skipped resource, with the reason.
     pub(super) spared: Vec<(String, &'static str)>,
 }
 
 #[derive(Debug)]
 pub(super) struct Way {
     pub(super) name: String,
-    /// As the gateway takes it from callers.
+    /// `GROUP_ID/NAME`, as used to open a session.
     pub(super) path: String,
-    /// Its answer comes from the application; to open a session says nothing.
+    /// Whether the test must send a request. For HTTP, opening a session does not involve an agent.
     pub(super) is_http: bool,
 }
 

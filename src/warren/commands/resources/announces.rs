@@ -1,6 +1,6 @@
-//! Servers that tell their clients where to connect next, known by their usual ports.
+//! Hints for servers that redirect clients to other addresses, recognized by their default ports.
 
-/// Port, server, and what it does.
+/// Each server's default port, name and redirection behavior.
 const ANNOUNCE: [(&str, &str, &str); 8] = [
     ("9092", "Kafka", "redirects clients to each broker's advertised address"),
     ("9093", "Kafka", "redirects clients to each broker's advertised address"),
@@ -12,7 +12,7 @@ const ANNOUNCE: [(&str, &str, &str); 8] = [
     ("21", "FTP", "opens a separate port for each transfer"),
 ];
 
-/// What somebody should know who makes a resource for `target`, `HOST:PORT`.
+/// Returns a note if `target` (`HOST:PORT`) looks like a server that redirects its clients.
 pub(super) fn advice(target: &str) -> Option<String> {
     let port = target.rsplit(':').next()?;
     let (_, server, does) = ANNOUNCE.iter().find(|(usual, ..)| *usual == port)?;

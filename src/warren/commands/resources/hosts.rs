@@ -1,15 +1,16 @@
-//! Lines for a hosts file.
+//! `warren resources hosts`: generates hosts file entries.
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use warren_api::v1;
 
-/// A line for each private name that the gateway serves on the target's own port, and a comment for each that it does not.
+/// Returns an entry for each private host name that the gateway serves on the target's own port, and a
+/// comment for each one that it skips.
 pub(super) fn lines(resources: &[v1::ResourceView]) -> String {
     let (mut hosts, mut others) = (BTreeMap::new(), Vec::new());
     for resource in resources {
         let Some((host, port)) = resource.target.rsplit_once(':') else { continue };
-        // An address needs no name.
+        // An IP address needs no entry.
         if host.trim_matches(['[', ']']).parse::<std::net::IpAddr>().is_ok() {
             continue;
         }

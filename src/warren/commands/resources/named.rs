@@ -1,4 +1,4 @@
-//! The resource that a command names: its group, and whether callers use it.
+//! Looks up a resource's group and open sessions before a command acts on it.
 
 use std::io::{IsTerminal, stdin};
 
@@ -10,10 +10,11 @@ use crate::{
     output::confirmed,
 };
 
-/// Open sessions that are counted for the question, at most.
+/// Maximum number of open sessions counted for the confirmation prompt.
 const COUNTED_MAX: u32 = 1_000;
 
-/// Asks the user to confirm, on a terminal, if callers use the resource.
+/// Returns whether to proceed with deleting a resource. Prompts only if stdin is a terminal and the resource
+/// has open sessions.
 pub(super) async fn is_given_up(api: &Api, group: &str, resource: &str) -> anyhow::Result<bool> {
     let request = v1::ListSessionsRequest {
         group: group.to_owned(),
@@ -31,7 +32,7 @@ pub(super) async fn is_given_up(api: &Api, group: &str, resource: &str) -> anyho
     Ok(used == 0 || confirmed(format_args!("{told}\nDelete resource {resource}? Type yes to confirm"), true)?)
 }
 
-/// The given group, or the only group that has a resource of this name.
+/// Returns `explicit`, or else the only group that has a resource with this name.
 pub(super) async fn group_of(api: &Api, given: Option<String>, resource: &str) -> anyhow::Result<String> {
     if let Some(group) = given {
         return Ok(group);

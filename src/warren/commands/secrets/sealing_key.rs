@@ -1,4 +1,5 @@
-//! Chooses the public key that a secret is sealed for. A gateway that gets to choose it can read the secret.
+//! Selects the public key that a secret is encrypted for. The gateway must not be able to choose this key,
+//! because it could then read the secret.
 
 use std::{
     io::{IsTerminal, stdin},
@@ -80,7 +81,7 @@ pub(super) fn confirm_reported(
     Ok(key)
 }
 
-/// Replaces a pin that `--site-key` has overruled, so that a retired key is no longer trusted.
+/// Replaces a pinned key that `--site-key` has overridden, so that the old key is no longer trusted.
 pub(super) fn update_pin(group: &str, id: GroupId, key: &SitePublicKey) -> anyhow::Result<()> {
     // Scripts may have no home directory. Pins that cannot be read cannot be trusted either.
     let Ok(mut pins) = Pins::load() else { return Ok(()) };
@@ -96,7 +97,7 @@ fn pin(id: GroupId, key: &SitePublicKey) -> Pin {
     Pin { group_id: id.to_string(), public_key: key.to_string() }
 }
 
-/// The key that all connected agents report.
+/// Returns the key that all connected agents report.
 fn common_key(reported: &[v1::AgentSiteKey]) -> anyhow::Result<SitePublicKey> {
     let Some(first) = reported.first() else {
         let message = "failed to get the site key: no agent in the group is connected to this gateway";

@@ -1,4 +1,4 @@
-//! `warren sessions list --follow`
+//! `warren sessions list --follow`: polls for sessions and prints each change.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -15,23 +15,23 @@ use crate::{
 };
 
 const ASK_EVERY: Duration = Duration::from_secs(1);
-/// Gateways report a session's start by their own clocks.
+/// Tolerated clock skew. Each gateway timestamps sessions with its own clock.
 const CLOCKS_DIFFER_BY: Duration = Duration::from_secs(60);
 
-/// Prints sessions as they begin and end, one line each. Ends only with an error.
+/// Prints a line whenever a session opens or closes. Returns only on an error.
 pub(super) async fn run(
     mut sessions: v1::sessions_client::SessionsClient<Service>,
     request: v1::ListSessionsRequest,
     format: Format,
 ) -> anyhow::Result<()> {
-    // The last outcome that was printed, by the session's id.
+    // The last printed outcome of each session, by ID.
     let mut printed: BTreeMap<String, String> = BTreeMap::new();
     let begun = Timestamp::now();
     if format.is_for_people() {
         print(&line(Session::COLUMNS.iter().map(ToString::to_string)))?;
     }
     loop {
-        // Open sessions first, so that the limit never hides one behind others that have ended.
+        // Fetch open sessions separately, so that closed ones cannot push them past the limit.
         let open =
             pages::list(&mut sessions, v1::ListSessionsRequest { include_closed: false, ..request.clone() })
                 .await?;
@@ -54,7 +54,7 @@ pub(super) async fn run(
                 })?;
             }
         }
-        // What gateways have forgotten, they will not report again.
+        // Forget the sessions that the gateways no longer report.
         printed.retain(|id, _| known.iter().any(|session| session.id == *id));
         sleep(ASK_EVERY).await;
     }

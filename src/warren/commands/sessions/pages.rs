@@ -1,4 +1,4 @@
-//! Reads a list of sessions that is longer than one answer.
+//! Fetches a session list that spans several pages.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,8 @@ use warren_api::v1::{ListSessionsRequest, ListSessionsResponse, sessions_client:
 
 use crate::client::{Service, answer};
 
-/// Up to `request.page_size` sessions. One that ends between two pages is listed once, as it was seen first.
+/// Fetches up to `request.page_size` sessions. A session that appears on two pages is listed once, in its
+/// first state.
 pub(crate) async fn list(
     sessions: &mut SessionsClient<Service>,
     request: ListSessionsRequest,
@@ -22,7 +23,7 @@ pub(crate) async fn list(
         all.sessions.extend(page.sessions.into_iter().filter(|session| seen.insert(session.id.clone())));
         all.unreachable.retain(|unheard| !page.unreachable.contains(unheard));
         all.unreachable.extend(page.unreachable);
-        // Several gateways of an earlier release can fill the same page again.
+        // Stop if the page token does not advance.
         all.next_page_token =
             if page.next_page_token == all.next_page_token { String::new() } else { page.next_page_token };
     }

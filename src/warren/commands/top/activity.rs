@@ -80,7 +80,8 @@ impl Sample {
         };
         self.total_open = page.total_open;
         self.unreachable.extend(page.unreachable.into_iter().map(|peer| peer.gateway));
-        // A forwarded session has a record on both gateways. This one names the peer gateway instead of an agent.
+        // A forwarded session has a record on both gateways. Skip the one that names a peer gateway instead
+        // of an agent.
         let is_forwarded =
             |session: &v1::Session| session.agent_id.is_empty() && !session.agent_name.is_empty();
         let oldest_ms = self.time_ms.saturating_sub(WINDOW_MS);

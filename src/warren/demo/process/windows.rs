@@ -1,4 +1,4 @@
-//! Processes on Windows.
+//! Child process handling on Windows.
 
 use std::{path::PathBuf, process::ExitStatus};
 
@@ -11,7 +11,7 @@ pub(super) fn own_group(command: &mut Command) {
     command.creation_flags(CREATE_NEW_PROCESS_GROUP);
 }
 
-/// The shell command that kills a process.
+/// Returns the shell command that kills a process.
 pub(in crate::demo) fn kill_command(id: u32) -> String {
     format!("taskkill /F /PID {id}")
 }

@@ -1,4 +1,4 @@
-//! Calls to Windows' service manager about one service.
+//! Manages the agent's service through the Windows Service Control Manager.
 
 use std::{ffi::OsString, io, time::Duration};
 
@@ -18,14 +18,14 @@ use super::place::{PROGRAM, Place};
 use crate::exit::{Exit, Failure};
 
 const LOOK: Duration = Duration::from_millis(200);
-/// The drain and a margin.
+/// Covers the drain plus a margin.
 const STOP_WITHIN: Duration = Duration::from_secs(150);
 const AGAIN_AFTER: Duration = Duration::from_secs(5);
 const NOT_THERE: i32 = 1060;
 const NOT_ACTIVE: i32 = 1062;
 const DENIED: i32 = 5;
 
-/// The service, or `None` if it does not exist.
+/// Opens the service, or returns `None` if it does not exist.
 pub(super) fn find(place: &Place) -> anyhow::Result<Option<Service>> {
     let access = ServiceAccess::QUERY_STATUS
         | ServiceAccess::CHANGE_CONFIG
@@ -62,8 +62,8 @@ pub(super) fn register(place: &Place) -> anyhow::Result<()> {
     service.update_failure_actions(actions).context("failed to configure automatic restart for the service")
 }
 
-/// Stops the service and returns when it has drained and ended. Succeeds at once if the service does not
-/// exist or does not run.
+/// Stops the service and waits until it has drained and exited. Does nothing if it is not installed or not
+/// running.
 pub(super) async fn stop(place: &Place) -> anyhow::Result<()> {
     let Some(service) = find(place)? else { return Ok(()) };
     match service.stop() {
@@ -92,11 +92,11 @@ pub(super) fn status(place: &Place) -> anyhow::Result<ServiceStatus> {
     Ok(find(place)?.context("the service is not installed")?.query_status()?)
 }
 
-/// The exit code of an agent that has stopped for good.
+/// Returns the exit code of an agent that has stopped and will not be restarted.
 pub(super) fn gave_up(status: &ServiceStatus) -> Option<Exit> {
     match status.exit_code {
         _ if status.current_state != ServiceState::Stopped => None,
-        // After any other exit the manager starts the service again.
+        // The service is restarted after any other exit code.
         ServiceExitCode::ServiceSpecific(2) => Some(Exit::Usage),
         ServiceExitCode::ServiceSpecific(3) => Some(Exit::Refused),
         _ => None,

@@ -1,26 +1,26 @@
-//! Paths and names of all that belongs to one agent on Windows. The paths are fixed, so that no variable can
-//! lead a service to another place.
+//! The file paths and service name of an installed agent on Windows. The paths are fixed, so that no
+//! environment variable can redirect the service.
 
 use std::path::{Path, PathBuf};
 
 use warren_core::id::Name;
 
-/// The folder for settings and log. The data folder is inside.
+/// Holds the config file, the log and the data directory.
 pub(super) const STATE: &str = r"C:\ProgramData\Warren";
-/// Where the program is copied to, because a service should not run a file that ordinary users can replace.
+/// Where the binary is copied to. A service must not run a file that ordinary users can replace.
 pub(super) const PROGRAM: &str = r"C:\Program Files\Warren\warren.exe";
 
-/// When edited settings take effect.
+/// A note in the config file's header that says when edits take effect.
 pub(super) const COUNTS: &str = "Restart the service to apply changes";
 
-/// The only agent of a machine, or one of several.
+/// Identifies one installation: the default agent or a named instance.
 #[derive(Debug, Clone)]
 pub(super) struct Place {
     pub(super) instance: Option<Name>,
 }
 
 impl Place {
-    /// `agent` or `agent-NAME`.
+    /// Returns `agent` or `agent-NAME`.
     fn label(&self) -> String {
         self.instance.as_ref().map_or_else(|| "agent".to_owned(), |name| format!("agent-{name}"))
     }
@@ -29,7 +29,8 @@ impl Place {
         format!("warren-{}", self.label())
     }
 
-    /// A virtual account: Windows makes it together with the service, and it has no password.
+    /// Returns the service's virtual account, which Windows creates with the service and which has no
+    /// password.
     pub(super) fn account(&self) -> String {
         format!(r"NT SERVICE\{}", self.service())
     }
@@ -62,7 +63,7 @@ impl Place {
         Path::new(STATE).join(self.label())
     }
 
-    /// All files except those in the data folder.
+    /// Returns the installation's files outside the data directory.
     pub(super) fn files(&self) -> impl Iterator<Item = PathBuf> {
         [self.config(), self.token(), self.site_key(), self.ca(), self.log(), self.setting("log.1")]
             .into_iter()

@@ -1,4 +1,4 @@
-//! The steps of an installation, in words and carried out. Each step can be repeated.
+//! Describes and applies installation steps on Windows. Every step is idempotent.
 
 use std::{
     fs, io,
@@ -24,9 +24,9 @@ use crate::{
 
 const LOOK: Duration = Duration::from_millis(200);
 const COMMAND_WITHIN: Duration = Duration::from_secs(30);
-/// Windows' own program for access lists. The absolute path ensures that no other program runs.
+/// The Windows ACL editor. The path is absolute so that no other program can be substituted.
 const ICACLS: &str = r"C:\Windows\System32\icacls.exe";
-/// The system and the administrators, by ids that are the same in every language.
+/// Full access for SYSTEM and Administrators, by SID because the names are localized.
 const OWNERS: [&str; 2] = ["*S-1-5-18:(OI)(CI)F", "*S-1-5-32-544:(OI)(CI)F"];
 const LOG_LINES: usize = 12;
 
@@ -34,7 +34,7 @@ const LOG_LINES: usize = 12;
 pub(super) enum Step {
     Stop,
     Folder(PathBuf),
-    /// Removes everybody's access to a folder except the service's, the system's and the administrators'.
+    /// Restricts a directory to the service account, SYSTEM and Administrators.
     Protect(PathBuf),
     Copy {
         from: PathBuf,
@@ -50,11 +50,11 @@ pub(super) enum Step {
     },
     Unregister,
     Remove(PathBuf),
-    /// Removes a data folder if it holds only an agent's files.
+    /// Removes a data directory if it holds only an agent's files.
     RemoveAgents(PathBuf),
 }
 
-/// The agent that serves, from its ready file.
+/// The ready file of a running agent.
 #[derive(Debug, Deserialize)]
 pub(super) struct Serving {
     pub(super) id: String,
@@ -83,7 +83,7 @@ impl Step {
     }
 }
 
-/// What the steps need while they are carried out.
+/// Applies installation steps.
 #[derive(Debug)]
 pub(super) struct Acting<'a> {
     pub(super) place: &'a Place,
@@ -91,7 +91,7 @@ pub(super) struct Acting<'a> {
 }
 
 impl Acting<'_> {
-    /// Returns the agent that serves afterwards, if the steps wait for that.
+    /// Applies each step in order. Returns the agent's ready file if a step waits for it.
     pub(super) async fn carry_out(&self, steps: &[Step]) -> anyhow::Result<Option<Serving>> {
         let mut serving = None;
         for (index, step) in steps.iter().enumerate() {
@@ -165,7 +165,7 @@ impl Acting<'_> {
         }
     }
 
-    /// If the group still needs the agent and did not release it, starts it again.
+    /// Checks that the agent left its group. If it did not, restarts the agent and fails.
     fn check_left(&self, note: &Path, id: &str) -> anyhow::Result<()> {
         if fs::read_to_string(note).is_ok_and(|text| text.trim() == id) {
             return Ok(());
@@ -184,7 +184,8 @@ impl Acting<'_> {
     }
 }
 
-/// Only an agent's folder is removed, so that a misspelt path costs no other files.
+/// Removes `dir` only if it holds nothing but an agent's files, so that a mistyped path never deletes other
+/// data.
 fn remove_agents(folder: &Path) -> anyhow::Result<()> {
     anyhow::ensure!(
         warren_agent::is_agents(folder)?,

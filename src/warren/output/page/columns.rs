@@ -9,7 +9,7 @@ const IDENTIFYING: usize = 2;
 /// Free text is never wrapped to less than this width.
 const WRAP_WIDTH_MIN: usize = 24;
 
-/// Columns that answer the question a table is read for. They are never dropped.
+/// The most important columns, which are never dropped.
 const ESSENTIAL: &[&str] = &[
     "ACTOR",
     "AUTH",

@@ -1,4 +1,4 @@
-//! Flags for changes of the gateway's keys. Gateways may run meanwhile.
+//! Flags that rotate the gateway's CA and operator key. They are safe to use while gateways are running.
 
 use std::path::PathBuf;
 

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-/// How the agent reaches its gateway, and is reached.
+/// The agent's identity and network settings.
 #[derive(Debug, Args)]
 pub(crate) struct SiteArgs {
     /// Gateway URL (repeatable)

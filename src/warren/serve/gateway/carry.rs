@@ -1,4 +1,4 @@
-//! Exports a whole store to a file, and imports it into another store.
+//! `warren gateway --export` and `--import`: copy the entire store to or from a file.
 
 use std::{
     io::{self, Read, Write},
@@ -19,7 +19,7 @@ use crate::{
     output::{Format, talk},
 };
 
-/// Means stdin or stdout.
+/// The path that stands for stdin or stdout.
 const STREAM: &str = "-";
 
 #[derive(Debug, Serialize)]
@@ -43,8 +43,7 @@ pub(super) async fn export(location: &StoreLocation, file: &Path, format: Format
         talk(sentence);
         return Ok(());
     }
-    // The file is written completely or not at all. Only its owner can read it, because it has all of the
-    // store's data.
+    // The export contains all of the store's data, so only its owner may read it.
     keyfile::write_private(file, text.as_bytes()).context("failed to write the export file")?;
     talk(format_args!("{sentence}. Secrets remain encrypted, so back up the operator key separately."));
     carried.show(format)
@@ -57,7 +56,7 @@ pub(super) async fn import(location: &StoreLocation, file: &Path, format: Format
     if let StoreLocation::Sqlite(path) = location
         && let Some(folder) = path.parent().filter(|folder| !folder.exists())
     {
-        // Makes the folder as the gateway's first start would.
+        // Create the directory with the same permissions as the gateway would.
         let unusable = || format!("failed to create directory `{}`", folder.display());
         owner::make_folder(folder).with_context(unusable)?;
     }
@@ -102,7 +101,7 @@ impl Carried {
         )
     }
 
-    /// People have already read the sentence.
+    /// Prints the summary as JSON or YAML. In table format, the caller has already printed a message.
     fn show(&self, format: Format) -> anyhow::Result<()> {
         match format {
             Format::Table | Format::Wide => Ok(()),

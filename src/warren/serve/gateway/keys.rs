@@ -1,4 +1,4 @@
-//! Changes the gateway's keys and prints the result.
+//! `warren gateway --rotate-ca` and the operator key flags.
 
 use serde::Serialize;
 use warren_gateway::{
@@ -12,7 +12,7 @@ use crate::{
     views::Moment,
 };
 
-/// Makes the changes that the flags demand. `false` if they demand none.
+/// Runs the key operation that the flags request. Returns `false` if they request none.
 pub(super) async fn change(args: &KeyArgs, config: &GatewayConfig, format: Format) -> anyhow::Result<bool> {
     if let Some(step) = args.rotate_ca {
         let step = match step {
@@ -46,14 +46,14 @@ pub(super) async fn change(args: &KeyArgs, config: &GatewayConfig, format: Forma
 
 #[derive(Debug, Serialize)]
 struct Key<'a> {
-    /// The key's short name, which reveals nothing about the key.
+    /// The key's fingerprint, which is not secret.
     operator_key: &'a str,
 }
 
 #[derive(Debug, Serialize)]
 struct Shown {
     stage: &'static str,
-    /// What happens next.
+    /// What the operator should do next.
     next: &'static str,
     pending_agents: Vec<ShownBehind>,
 }

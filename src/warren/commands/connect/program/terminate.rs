@@ -1,4 +1,4 @@
-//! SIGTERM, which is meant for the program as well.
+//! Forwards SIGTERM to the child process.
 
 #[cfg(unix)]
 use rustix::process::{Pid, Signal, kill_process};
@@ -20,7 +20,7 @@ impl Terminate {
     }
 }
 
-/// Asks the program to end. Without a program any more, there is nothing to do.
+/// Sends SIGTERM to the child, unless it has already exited.
 #[cfg(unix)]
 pub(super) fn pass_on(program: &Child) {
     let pid = program.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
@@ -29,7 +29,7 @@ pub(super) fn pass_on(program: &Child) {
     }
 }
 
-/// Windows has no such signal.
+/// Windows has no SIGTERM.
 #[cfg(not(unix))]
 pub(super) struct Terminate;
 
