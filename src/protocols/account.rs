@@ -1,4 +1,4 @@
-//! The site's account at a target, and why a login there fails.
+//! The site's account on a target server, and the errors of a login with it.
 
 use std::{fmt, io, time::Duration};
 
@@ -10,14 +10,14 @@ use warren_core::{
 };
 use warren_net::tls::{TargetTlsError, TlsPeer};
 
-/// As whom the site logs in.
+/// The account with which an agent logs in.
 #[derive(Clone, Copy)]
 pub struct Account<'a> {
     pub user: &'a str,
     pub password: &'a dyn Password,
-    /// Where a caller names no database.
+    /// The default database, used if the client requests none.
     pub database: Option<&'a str>,
-    /// The caller's name, for the server's list of connections. Empty for none.
+    /// The caller's name, which appears in the server's list of connections. May be empty.
     pub caller: &'a str,
 }
 
@@ -75,10 +75,10 @@ pub struct SecretNotAllowed {
     pub rule: PolicyRefusal,
 }
 
-/// What a server must prove.
+/// Requirements for authenticating the server.
 #[derive(Debug, Clone, Copy)]
 pub struct Rules {
-    /// The login has to prove that the TLS connection ends at a server that knows the password.
+    /// Whether the login must use channel binding, which proves that the TLS peer knows the password.
     pub needs_proof: bool,
 }
 
@@ -107,7 +107,7 @@ pub enum LoginError {
     Unproven(io::Error),
     #[error("unexpected response from the server; check the resource's type and target port")]
     Protocol,
-    /// What an application, or the server that vouches for callers there, says.
+    /// Any other reason, such as an error from an OAuth token endpoint.
     #[error("{0}")]
     Refused(String),
     #[error("connection lost during login")]
@@ -126,21 +126,21 @@ pub enum LoginError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServerError {
     pub fault: Fault,
-    /// As the protocol has it, such as an SQLSTATE.
+    /// The protocol's error code, such as an SQLSTATE.
     pub code: String,
     pub message: String,
-    /// As it came, for the caller to read.
+    /// The complete encoded error, to be forwarded to the client.
     pub raw: Bytes,
 }
 
-/// Whose fault an error is.
+/// The cause of a [`ServerError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     /// The password is wrong.
     Password,
-    /// The server does not let this user in, by its own rules.
+    /// The account is locked, disabled or not allowed to connect.
     Account,
-    /// Such as a database that is not there, or a server that is full.
+    /// Anything else, such as an unknown database or too many connections.
     Other,
 }
 
@@ -158,23 +158,25 @@ impl fmt::Display for ServerError {
     }
 }
 
-/// The password `secret`, whose policy allows only strong challenge-response methods.
 #[cfg(test)]
-pub(crate) struct StrongOnly;
+pub(crate) mod testing {
+    use super::*;
 
-#[cfg(test)]
-impl Password for StrongOnly {
-    fn release(&self, method: AuthMethod, _: Option<&TlsPeer>) -> Result<&[u8], SecretNotAllowed> {
-        let rule = match method {
-            AuthMethod::ChallengeResponse => return Ok(b"secret"),
-            AuthMethod::Cleartext => PolicyRefusal::TlsRequired,
-            AuthMethod::Weak => PolicyRefusal::WeakAuth,
-        };
-        Err(refusal(rule))
+    /// The password `secret`, whose policy allows only strong challenge-response methods.
+    pub(crate) struct StrongOnly;
+
+    impl Password for StrongOnly {
+        fn release(&self, method: AuthMethod, _: Option<&TlsPeer>) -> Result<&[u8], SecretNotAllowed> {
+            let rule = match method {
+                AuthMethod::ChallengeResponse => return Ok(b"secret"),
+                AuthMethod::Cleartext => PolicyRefusal::TlsRequired,
+                AuthMethod::Weak => PolicyRefusal::WeakAuth,
+            };
+            Err(not_allowed(rule))
+        }
     }
-}
 
-#[cfg(test)]
-fn refusal(rule: PolicyRefusal) -> SecretNotAllowed {
-    SecretNotAllowed { secret: "db".parse().unwrap(), recipient: "db:1".to_owned(), rule }
+    fn not_allowed(rule: PolicyRefusal) -> SecretNotAllowed {
+        SecretNotAllowed { secret: "db".parse().unwrap(), recipient: "db:1".to_owned(), rule }
+    }
 }

@@ -1,16 +1,17 @@
-//! The protocol of MySQL and MariaDB as far as its login.
+//! The connection phase of the MySQL client/server protocol, which MariaDB also uses.
 //!
 //! ```text
-//! caller                      front                          end                    server
+//! client                     frontend                        backend                  server
 //!   │ ◀────── cached greeting │                              │                         │
 //!   │ TLS, response, token ─▶ │ ── opens a session ────────▶ │ ── connects ──────────▶ │
 //!   │                         │ ◀─────────────────────────── │ ◀──────────── greeting │
 //!   │                         │ ── response, no token ─────▶ │ TLS, response, proof ─▶ │
 //!   │ ◀──────────────────────────── OK and all that follows ────────────────────────── │
 //! ```
-//! The server speaks first, but an unauthenticated client must not cause a connection to it. The gateway therefore sends a
-//! copy of an earlier greeting, with an alias in place of the connection ID. [`KillScanner`] finds the alias when the
-//! client cancels a query.
+//!
+//! The server speaks first, but an unauthenticated client must not cause a connection to it. The gateway therefore
+//! sends a copy of an earlier greeting, with an alias in place of the connection ID. [`KillScanner`] finds the
+//! alias when the client cancels a query.
 
 mod backend;
 mod error;
@@ -36,9 +37,9 @@ pub use kill::{Kill, KillScanner};
 pub use packet::{read, split, write};
 pub use response::Response;
 
-/// Asks an agent for the greeting of a server.
+/// The session preface that makes an agent connect to the server and forward its greeting.
 pub const GREET: &[u8] = b"greet";
-/// The longest packet of a login, bytes: programs may tell much of themselves.
+/// Maximum payload size during a login, in bytes. Connection attributes can take up to 64 KiB.
 pub const PACKET_MAX: usize = 70_000;
 
 const SHA2: &str = "caching_sha2_password";
@@ -46,7 +47,7 @@ const NATIVE: &str = "mysql_native_password";
 const ED25519: &str = "client_ed25519";
 const CLEAR: &str = "mysql_clear_password";
 
-/// What client and server agree on, as bits.
+/// Capability flags, named as in the protocol without the `CLIENT_` prefix.
 mod flag {
     pub(super) const LONG_PASSWORD: u32 = 1;
     pub(super) const WITH_DATABASE: u32 = 1 << 3;
@@ -54,7 +55,7 @@ mod flag {
     pub(super) const PROTOCOL_41: u32 = 1 << 9;
     pub(super) const TLS: u32 = 1 << 11;
     pub(super) const TRANSACTIONS: u32 = 1 << 13;
-    /// The proof has its length before it.
+    /// The authentication response is prefixed with its length.
     pub(super) const SECURE: u32 = 1 << 15;
     pub(super) const PLUGINS: u32 = 1 << 19;
     pub(super) const ATTRIBUTES: u32 = 1 << 20;

@@ -1,6 +1,6 @@
-//! Takes a payload apart, from the front.
+//! A bounds-checked reader for binary messages.
 
-/// What is left of the payload.
+/// Holds the unread bytes. Methods return `None` if too few remain.
 pub(crate) struct Parts<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Parts<'a> {
@@ -20,17 +20,17 @@ impl<'a> Parts<'a> {
         self.array().map(|[byte]| byte)
     }
 
-    /// A number of two bytes, the lower one first.
+    /// Reads a little-endian 16-bit length or offset.
     pub(crate) fn short(&mut self) -> Option<usize> {
         self.array().map(u16::from_le_bytes).map(usize::from)
     }
 
-    /// A number of four bytes, the lowest one first.
+    /// Reads a little-endian 32-bit length or offset.
     pub(crate) fn long(&mut self) -> Option<usize> {
         self.array().map(u32::from_le_bytes).and_then(|long| usize::try_from(long).ok())
     }
 
-    /// Up to a zero byte, which some programs leave out at the end.
+    /// Reads a NUL-terminated string. Some clients omit the terminator at the end of a message.
     pub(crate) fn text(&mut self) -> &'a [u8] {
         let end = self.0.iter().position(|byte| *byte == 0);
         let text = &self.0[..end.unwrap_or(self.0.len())];

@@ -1,16 +1,17 @@
-//! PostgreSQL's protocol, version 3, as far as its login.
+//! The login phase of the PostgreSQL protocol, version 3 (PostgreSQL manual, "Frontend/Backend Protocol").
 //!
 //! ```text
-//! caller                      front                          end                    server
+//! client                     frontend                        backend                  server
 //!   │ SSLRequest, startup ──▶ │                              │                         │
-//!   │ ◀── which password? ─── │                              │                         │
+//!   │ ◀── password request ── │                              │                         │
 //!   │ token ────────────────▶ │ ── startup, as the preface ─▶│ TLS, startup, SCRAM ──▶ │
 //!   │ ◀─────────────────────────── AuthenticationOk and all that follows ───────────── │
 //! ```
-//! Callers that never say a password prove by SCRAM that they have the token (see [`Verifier`]). That takes a round trip more.
 //!
-//! A cancel is a connection of its own. It carries a key that the server gave to the caller, so it is passed on as it is, through
-//! any member.
+//! A client can also prove that it has the token with SCRAM (see [`Verifier`]), which takes one more round trip.
+//!
+//! A `CancelRequest` arrives on a new connection. It carries a key that the server issued, so any agent can
+//! forward it unchanged.
 
 mod answer;
 mod auth;
@@ -31,7 +32,7 @@ pub(crate) use frontend::PostgresFrontend;
 pub use scram::{Proof, SCRAM_USER, Verifier, ask_proof};
 pub use startup::{First, Startup, StartupError};
 
-/// Ends a session.
+/// The `Terminate` message, which ends a session.
 const TERMINATE: [u8; 5] = [b'X', 0, 0, 0, 4];
-/// The name of this protocol in TLS, for clients that begin with TLS at once.
+/// The ALPN protocol ID, which clients that use direct TLS require.
 const ALPN: &str = "postgresql";

@@ -1,16 +1,16 @@
-//! SQL Server's protocol (TDS 7.1 to 8.0) as far as its login.
+//! The login phase of SQL Server's protocol, TDS 7.1 to 8.0 (MS-TDS).
 //!
 //! ```text
-//! caller                        front                             end                     server
-//!   │ prelogin ───────────────▶ │                                 │                         │
-//!   │ TLS, login with token ──▶ │ ── prelogin, login, no token ─▶ │ prelogin, TLS, login ─▶ │
-//!   │ ◀────────────────────────────── answer to the login, and all that follows ─────────── │
+//! client                       frontend                           backend                   server
+//!   │ PRELOGIN ───────────────▶ │                                 │                          │
+//!   │ TLS, LOGIN7 with token ─▶ │ ── both, without the token ───▶ │ PRELOGIN, TLS, LOGIN7 ─▶ │
+//!   │ ◀────────────────────────────── login response, and all that follows ───────────────── │
 //! ```
-//! Up to version 7.4 the TLS handshake travels inside of packets, and its records go bare from then on. Version 8.0 begins with TLS.
-//! Either end speaks both, whatever the other one does.
 //!
-//! A login has the password in clear text, only with its bits in another order. So it goes into TLS, and to servers that the site
-//! has named for that.
+//! Up to TDS 7.4, the TLS handshake is wrapped in TDS packets. TDS 8.0 starts with TLS. The frontend and the
+//! backend support both, independently of each other.
+//!
+//! `LOGIN7` only obfuscates the password, so secret policies treat it as cleartext.
 
 mod answer;
 mod backend;
@@ -33,5 +33,5 @@ pub use login::Login;
 pub use prelogin::Prelogin;
 pub use records::InRecords;
 
-/// The name of this protocol in TLS, for clients that begin with TLS at once.
+/// The ALPN protocol ID of TDS 8.0.
 const ALPN: &str = "tds/8.0";

@@ -74,7 +74,7 @@ pub enum TargetStream {
 }
 
 impl TargetStream {
-    /// The TLS server, or `None` without TLS.
+    /// Returns the TLS server's identity, or `None` without TLS.
     pub fn peer(&self) -> Option<TlsPeer> {
         match self {
             Self::Plain(_) => None,
@@ -82,7 +82,8 @@ impl TargetStream {
         }
     }
 
-    /// What ties a login to this connection, see [`end_point`].
+    /// Returns the `tls-server-end-point` channel binding (RFC 5929, section 4), or `None` without TLS or for
+    /// an unsupported signature algorithm.
     pub fn end_point(&self) -> Option<Vec<u8>> {
         let Self::Tls(stream) = self else { return None };
         end_point(stream.peer_certificates()?.first()?)
@@ -126,7 +127,7 @@ impl AsyncWrite for TargetStream {
         }
     }
 
-    /// Otherwise hyper copies each upload into a buffer of its own first.
+    /// Without this, hyper copies request bodies into a buffer before writing them.
     fn is_write_vectored(&self) -> bool {
         true
     }

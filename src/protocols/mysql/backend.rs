@@ -1,4 +1,4 @@
-//! The agent's side: the server's greeting, TLS, and the login with the site's account.
+//! The agent's side of a MySQL login (MySQL protocol documentation, "Connection Phase").
 
 use std::time::Duration;
 
@@ -146,6 +146,10 @@ impl GreetedConnection {
 }
 
 /// Reads the server's greeting.
+///
+/// # Errors
+///
+/// Fails if the server sends an error or an unsupported greeting, or on an I/O error.
 pub async fn greeted(socket: &mut TcpStream) -> Result<Greeting, LoginError> {
     let (_, payload) = packet::read(socket, PACKET_MAX).await?;
     if payload.first() == Some(&0xff) {
@@ -154,8 +158,13 @@ pub async fn greeted(socket: &mut TcpStream) -> Result<Greeting, LoginError> {
     Greeting::parse(&payload).ok_or(LoginError::Protocol)
 }
 
-/// Logs in with what the caller asked for, but for the account. Gives the server's last word, without the packet around it; all that
-/// follows is between the two.
+/// Negotiates TLS and sends the client's handshake response with the site's account. Returns the stream and
+/// the payload of the server's `OK_Packet`.
+///
+/// # Errors
+///
+/// Fails if TLS fails, or the server rejects the login, violates the protocol, or chooses a method that is
+/// unsupported or refused by the secret's policy.
 pub async fn log_in(
     mut socket: TcpStream,
     greeting: &Greeting,
@@ -177,7 +186,7 @@ pub async fn log_in(
         _ if settings.required => return Err(LoginError::NoTls),
         _ => TargetStream::Plain(socket),
     };
-    // A server that wants another way asks for it.
+    // A server that needs another plugin sends an `AuthSwitchRequest`.
     let plugin = if greeting.plugin == SHA2 { SHA2 } else { NATIVE };
     response.plugin = plugin.to_owned();
     let peer = stream.peer();
@@ -199,7 +208,7 @@ pub async fn log_in(
                 return Err(LoginError::Server(if may_quote { error.without_message() } else { error }));
             }
             _ if sent_cleartext => return Err(LoginError::Protocol),
-            // Another way, with a nonce of its own.
+            // `AuthSwitchRequest`, with a new nonce.
             Some((0xfe, asked)) => {
                 let mut parts = Parts(asked);
                 let plugin = String::from_utf8_lossy(parts.text()).into_owned();
@@ -207,9 +216,9 @@ pub async fn log_in(
                 let answer = if sent_cleartext { in_clear()? } else { prove(&plugin, password, parts.0)? };
                 say(&mut stream, number, &answer).await?;
             }
-            // The server knows the password's digest, and is content.
+            // `caching_sha2_password`: fast authentication succeeded.
             Some((1, [3])) => {}
-            // It does not, and wants the password itself.
+            // `caching_sha2_password`: the server requires full authentication, with the password itself.
             Some((1, [4])) => {
                 let answer = in_clear()?;
                 sent_cleartext = true;
@@ -226,8 +235,8 @@ async fn say(stream: &mut TargetStream, number: u8, payload: &[u8]) -> std::io::
 }
 
 pub(super) fn prove(plugin: &str, password: &[u8], nonce: &[u8]) -> Result<Vec<u8>, LoginError> {
-    // Servers end theirs with a zero.
-    // A response to a short nonce would be easier to replay or to look up.
+    // Servers append a NUL byte to the nonce. A short nonce is refused, because the response would be easier
+    // to replay or to crack.
     let first = |length: usize| nonce.get(..length).ok_or(LoginError::Protocol);
     match plugin {
         NATIVE => Ok(proof::native(password, first(20)?)),

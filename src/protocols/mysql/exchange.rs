@@ -1,4 +1,4 @@
-//! The gateway's side: the server's greeting for a caller, and the caller's token.
+//! The server's side of the packet exchange with a client (MySQL protocol documentation, "Connection Phase").
 
 use std::io;
 
@@ -7,16 +7,20 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use super::{CLEAR, Greeting, NATIVE, PACKET_MAX, Response, SHA2, flag, packet};
 
-/// The exchange of one login. It counts the packets, as both sides must.
+/// Tracks the nonce and the sequence ID during one client's login.
 #[derive(Debug)]
 pub struct Front {
     nonce: [u8; 20],
-    /// Of the next packet to the caller.
+    /// The sequence ID of the next packet to the client.
     number: u8,
 }
 
 impl Front {
-    /// Shows the caller a server's greeting. `has_tls`: the caller shall ask for TLS.
+    /// Sends `greeting` with a new nonce. If `has_tls` is set, the greeting offers TLS.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O error.
     pub async fn greet(
         stream: &mut (impl AsyncWrite + Unpin),
         greeting: &Greeting,
@@ -28,7 +32,12 @@ impl Front {
         Ok(front)
     }
 
-    /// Reads the caller's answer to the greeting. `None` if it asks for TLS, which begins with the next byte.
+    /// Reads the handshake response. Returns `None` for an `SSLRequest`, after which the TLS handshake
+    /// starts.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O error, or if the response is malformed or too large.
     pub async fn response(&mut self, stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Response>> {
         let payload = self.hear(stream).await?;
         let flags = payload.first_chunk().map(|flags| u32::from_le_bytes(*flags));
@@ -38,10 +47,15 @@ impl Front {
         Response::parse(&payload).map(Some).ok_or_else(malformed_response)
     }
 
-    /// Asks for the password in clear text, which only belongs into TLS. Empty if the caller has none.
+    /// Requests the password in cleartext, so the stream must use TLS. The result is empty if the client has
+    /// none.
     ///
-    /// Programs say a password in clear text by `caching_sha2_password` without a setting. Only Connector/J does not, with MariaDB's
-    /// versions.
+    /// This uses the full authentication of `caching_sha2_password`, which clients support by default.
+    /// Connector/J disables it for MariaDB servers, so it is asked for `mysql_clear_password` instead.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O error or an oversized packet.
     pub async fn ask_token(
         &mut self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
@@ -60,7 +74,11 @@ impl Front {
         Ok(String::from_utf8_lossy(said.strip_suffix(&[0]).unwrap_or(&said)).into_owned())
     }
 
-    /// Lets the caller say its password as it does, and takes any: it is known already.
+    /// Completes the client's authentication exchange without checking the password.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O error or an oversized packet.
     pub async fn take_any(
         &mut self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
@@ -91,7 +109,7 @@ impl Front {
         }
     }
 
-    /// Has the caller prove itself another way. Gives the proof.
+    /// Sends an `AuthSwitchRequest` and returns the client's response.
     async fn switch(
         &mut self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
@@ -101,7 +119,11 @@ impl Front {
         self.hear(stream).await
     }
 
-    /// Passes on what the server said in the end.
+    /// Sends one packet with the next sequence ID.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O error.
     pub async fn say(&mut self, stream: &mut (impl AsyncWrite + Unpin), payload: &[u8]) -> io::Result<()> {
         stream.write_all(&packet::write(self.number, payload)).await?;
         self.number = self.number.wrapping_add(1);

@@ -1,4 +1,4 @@
-//! The first packet of a server.
+//! The server's initial handshake packet (MySQL protocol documentation, `Protocol::HandshakeV10`).
 
 use aws_lc_rs::rand::fill;
 
@@ -10,25 +10,25 @@ pub(super) const ALIAS_MIN: u32 = 1_000_000_000;
 /// Size of a range of aliases.
 const ALIASES: u32 = 1_000_000_000;
 
-/// What a server says first, in version 10 of the protocol.
+/// A `HandshakeV10` packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Greeting {
-    /// The server's version as text.
+    /// The server's version string.
     pub(super) version: Vec<u8>,
-    /// The connection's number, which `KILL` takes.
+    /// The connection ID, little-endian.
     pub(super) connection: [u8; 4],
     pub(super) flags: u32,
-    /// Character set and status.
+    /// The character set and the status flags.
     pub(super) settings: [u8; 3],
-    /// Holds flags of MariaDB's own.
+    /// MariaDB puts its extended capabilities here.
     pub(super) reserved: [u8; 10],
     pub(super) nonce: [u8; 20],
-    /// How the server would have the client prove itself.
+    /// The server's default authentication plugin.
     pub(super) plugin: String,
 }
 
 impl Greeting {
-    /// `None` for a server that is too old, or none.
+    /// Returns `None` if the payload is malformed or the server lacks a required capability.
     pub fn parse(payload: &[u8]) -> Option<Self> {
         let mut parts = Parts(payload);
         if parts.array() != Some([10]) {
@@ -56,7 +56,8 @@ impl Greeting {
         Some(Self { version, connection, flags, settings, reserved, nonce, plugin })
     }
 
-    /// The greeting to show while the server's own is unknown. It offers only capabilities that every supported server has.
+    /// Returns the greeting to send while the server's own is unknown. It offers only capabilities that every
+    /// supported server has.
     pub fn fallback() -> Self {
         Self {
             version: b"8.0.11-Warren".to_vec(),
@@ -70,12 +71,12 @@ impl Greeting {
         }
     }
 
-    /// The ID that `KILL` takes.
+    /// Returns the ID by which `KILL` identifies this connection.
     pub const fn connection_id(&self) -> u32 {
         u32::from_le_bytes(self.connection)
     }
 
-    /// The same greeting with an alias, chosen by `random`, in place of the connection ID.
+    /// Returns a copy with an alias, chosen by `random`, in place of the connection ID.
     ///
     /// Servers count their IDs upward. An alias is at least 100 million away from this greeting's ID, so a `KILL` with an
     /// untranslated alias matches no connection. Aliases below 2^31 are preferred, because some drivers read a signed number.
@@ -92,7 +93,8 @@ impl Greeting {
         if self.flags & flag::LONG_PASSWORD == 0 { u32::from_le_bytes([a, b, c, d]) } else { 0 }
     }
 
-    /// The same server, with another nonce, and with TLS or without.
+    /// Returns a copy for a client, with this nonce, the `caching_sha2_password` plugin, and TLS offered or
+    /// not.
     #[must_use]
     pub fn with(&self, nonce: [u8; 20], has_tls: bool) -> Self {
         let flags = if has_tls { self.flags | flag::TLS } else { self.flags & !flag::TLS };
@@ -120,10 +122,10 @@ impl Greeting {
     }
 }
 
-/// Random, and without zero bytes: some programs end it there.
+/// Returns a random nonce without NUL bytes, at which some clients would truncate it.
 pub fn nonce() -> [u8; 20] {
     let mut nonce = [1; 20];
-    // The system's randomness does not fail once a program runs. Callers are known by their tokens, not by this.
+    // This cannot fail in practice, and authentication does not depend on the nonce.
     let _ = fill(&mut nonce);
     nonce.map(|byte| byte % 127 + 1)
 }

@@ -1,4 +1,4 @@
-//! A MySQL caller's stream, in which `KILL` commands get the server's connection ID in place of an alias.
+//! A stream wrapper that replaces aliases in a client's `KILL` commands with the server's connection IDs.
 
 use std::{
     io::{self, IoSlice},
@@ -24,7 +24,7 @@ pub(super) struct KillRewriter<S> {
     resolve: AliasResolver,
     /// Bytes that were read but not returned yet. At most one read and one short packet.
     held: BytesMut,
-    /// How many leading bytes of `held` have been scanned.
+    /// How many leading bytes of `buffer` have been scanned.
     scanned: usize,
     /// The command that follows the scanned bytes, while its alias is being resolved.
     pending: Option<(Kill, BoxFuture<'static, Option<u32>>)>,

@@ -1,4 +1,5 @@
-//! A packet: the length of its payload in three bytes, its number in the exchange, the payload.
+//! Packet framing: a three-byte payload length, a sequence ID and the payload (MySQL protocol documentation,
+//! "MySQL Packets").
 
 use std::io;
 
@@ -7,7 +8,11 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 
 use crate::parts::Parts;
 
-/// Reads exactly one packet, so that what follows it stays in the stream. One that is longer than `max` is an error.
+/// Reads exactly one packet and returns its sequence ID and payload.
+///
+/// # Errors
+///
+/// Fails on an I/O error, or if the payload exceeds `max_len` bytes.
 pub async fn read(stream: &mut (impl AsyncRead + Unpin), max: usize) -> io::Result<(u8, Bytes)> {
     let mut head = [0; 4];
     stream.read_exact(&mut head).await?;
@@ -21,14 +26,14 @@ pub async fn read(stream: &mut (impl AsyncRead + Unpin), max: usize) -> io::Resu
     Ok((number, payload.into()))
 }
 
-/// Takes the payload of a whole packet from the front. `None` while some of it is missing.
+/// Removes the first packet from `buffer` and returns its payload, or `None` if the packet is incomplete.
 pub fn split(heard: &mut BytesMut) -> Option<Bytes> {
     let [a, b, c, _] = *heard.first_chunk()?;
     let length = usize::try_from(u32::from_le_bytes([a, b, c, 0])).ok()?;
     (heard.len() >= length + 4).then(|| heard.split_to(length + 4).freeze().slice(4..))
 }
 
-/// A whole packet. The payload must be shorter than 16 MiB.
+/// Encodes a packet. The payload must be shorter than 16 MiB.
 pub fn write(number: u8, payload: &[u8]) -> Bytes {
     let mut packet = BytesMut::with_capacity(payload.len() + 4);
     packet.put_uint_le(u64::try_from(payload.len()).unwrap_or_default(), 3);
@@ -38,19 +43,19 @@ pub fn write(number: u8, payload: &[u8]) -> Bytes {
 }
 
 impl<'a> Parts<'a> {
-    /// Something with its length before it.
+    /// Reads a length-encoded string.
     pub(super) fn counted(&mut self) -> Option<&'a [u8]> {
         let length = match self.byte()? {
             short @ 0..=250 => usize::from(short),
             252 => self.short()?,
-            // Longer ones do not fit into a packet of a login.
+            // Longer strings do not fit into a login packet.
             _ => return None,
         };
         self.take(length)
     }
 }
 
-/// `bytes`, at most 65,535, with their length before them.
+/// Encodes up to 65,535 bytes as a length-encoded string.
 pub(super) fn count(bytes: &[u8]) -> Vec<u8> {
     let length = match u8::try_from(bytes.len()) {
         Ok(short @ 0..=250) => vec![short],

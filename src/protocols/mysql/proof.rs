@@ -1,4 +1,5 @@
-//! How a client proves that it knows a password, without saying it.
+//! The challenge responses of the supported authentication plugins (MySQL protocol documentation,
+//! "Authentication Methods").
 
 use aws_lc_rs::digest::{Algorithm, Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
 use ed25519_dalek::{
@@ -20,8 +21,8 @@ pub(super) fn sha2(password: &[u8], nonce: &[u8]) -> Vec<u8> {
     mix(&known, &digest(&[&digest(&[&known]), nonce]))
 }
 
-/// `client_ed25519` of MariaDB: a signature by Ed25519, whose secret key is the digest of a password of any length. RFC 8032 has
-/// the digest of 32 random bytes there.
+/// MariaDB's `client_ed25519`: an Ed25519 signature of the nonce. The key is expanded from the password
+/// instead of from 32 random bytes (RFC 8032, section 5.1.5).
 pub(super) fn ed25519(password: &[u8], nonce: &[u8]) -> Vec<u8> {
     let key = ExpandedSecretKey::from_bytes(&Sha512::digest(password).into());
     raw_sign::<Sha512>(&key, nonce, &VerifyingKey::from(&key)).to_bytes().to_vec()

@@ -1,25 +1,25 @@
-//! A client's answer to the greeting.
+//! The client's response to the greeting (MySQL protocol documentation, `Protocol::HandshakeResponse41`).
 
 use super::{Greeting, flag, packet::count};
 use crate::parts::Parts;
 
-/// The most connection attributes in a response. Drivers send about ten.
+/// Maximum number of connection attributes. Drivers send about ten.
 const ATTRIBUTES_MAX: usize = 256;
 
-/// Who the client is, how it proves that, and what it wants.
+/// A `HandshakeResponse41` packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Response {
     pub(super) flags: u32,
-    /// The longest packet, the character set, and flags of MariaDB's own.
+    /// The maximum packet size, the character set, and filler that ends with MariaDB's extended capabilities.
     pub(super) settings: [u8; 28],
     pub(super) user: Vec<u8>,
     pub(super) proof: Vec<u8>,
-    /// Empty for none.
+    /// Empty if the client requests no database.
     pub(super) database: Vec<u8>,
     pub(super) plugin: String,
-    /// Names and values that the program tells of itself.
+    /// Connection attributes, as names and values.
     pub(super) attributes: Vec<(Vec<u8>, Vec<u8>)>,
-    /// Settings of compression.
+    /// Any remaining bytes, such as the zstd compression level.
     pub(super) rest: Vec<u8>,
 }
 
@@ -32,7 +32,7 @@ impl Response {
             return None;
         }
         let (settings, user) = (parts.array()?, parts.text().to_vec());
-        // Both ways to write its length are the same for short ones.
+        // Both encodings of this field's length are identical for short values.
         let proof = parts.counted()?.to_vec();
         let database = if flags & flag::WITH_DATABASE == 0 { &[] } else { parts.text() };
         let plugin = if flags & flag::PLUGINS == 0 { &[] } else { parts.text() };
@@ -50,25 +50,26 @@ impl Response {
         Some(Self { flags, settings, user, proof, database, plugin, attributes, rest: parts.0.to_vec() })
     }
 
-    /// For a program that only wants to know whether it gets in.
+    /// Returns a minimal response for a health check.
     pub fn of_probe() -> Self {
         let flags =
             flag::LONG_PASSWORD | flag::PROTOCOL_41 | flag::TRANSACTIONS | flag::SECURE | flag::PLUGINS;
         let mut settings = [0; 28];
-        // Packets of 16 MiB, and utf8mb4.
+        // A maximum packet size of 16 MiB, and utf8mb4.
         (settings[3], settings[4]) = (1, 45);
         let (user, proof, database, attributes, rest) = Default::default();
         Self { flags, settings, user, proof, database, plugin: String::new(), attributes, rest }
     }
 
-    /// Without what proves who the caller is, which is nobody else's business.
+    /// Removes the user name and the authentication response, which must not leave the gateway.
     #[must_use]
     pub fn without_proof(self) -> Self {
         Self { user: Vec::new(), proof: Vec::new(), ..self }
     }
 
-    /// Converts a response to the greeting `shown` into a response to the server's `actual` greeting, so that client and
-    /// server use the same capabilities. Returns `None` if the client relies on a capability that the server lacks.
+    /// Converts a response to the `offered` greeting into a response to the server's `actual` greeting, so
+    /// that client and server use the same capabilities. Returns `None` if the client relies on a capability
+    /// that the server lacks.
     pub fn adapt(mut self, shown: &Greeting, actual: &Greeting) -> Option<Self> {
         // Clients also request capabilities that were not offered, and then do not use them.
         let reconcile = |requested: u32, shown: u32, actual: u32| {
@@ -81,13 +82,13 @@ impl Response {
         Some(self)
     }
 
-    /// All that the server's answer depends on, whoever asks.
+    /// Encodes only the fields on which the server's `OK_Packet` depends.
     pub fn wish(&self) -> Vec<u8> {
         let (plugin, attributes) = Default::default();
         Self { plugin, attributes, ..self.clone().without_proof() }.to_payload()
     }
 
-    /// The same wish of the site's own account. `caller` is for the server's list of connections.
+    /// Sets the site's user and default database, and adds `caller` as a connection attribute.
     pub(super) fn adopt(&mut self, user: &str, database: Option<&str>, caller: &str) {
         self.user = user.as_bytes().to_vec();
         if self.database.is_empty() {
@@ -98,18 +99,18 @@ impl Response {
         }
     }
 
-    /// What the program tells of itself under this name.
+    /// Returns the value of a connection attribute.
     pub(super) fn attribute(&self, name: &str) -> Option<&[u8]> {
         let (_, value) = self.attributes.iter().find(|(known, _)| known == name.as_bytes())?;
         Some(value)
     }
 
-    /// Asks for TLS, with the settings that the response will have.
+    /// Encodes the `SSLRequest` that precedes this response.
     pub(super) fn to_tls_request(&self) -> Vec<u8> {
         [&(self.told_flags() | flag::TLS).to_le_bytes()[..], &self.settings].concat()
     }
 
-    /// MariaDB goes by the flags of the request for TLS, and does not look at those that come later.
+    /// Returns the flags for both the `SSLRequest` and the response. MariaDB reads only those of the former.
     fn told_flags(&self) -> u32 {
         let flags = self.flags & !flag::WITH_DATABASE | flag::PLUGINS;
         if self.database.is_empty() { flags } else { flags | flag::WITH_DATABASE }

@@ -1,3 +1,5 @@
+//! Tests of the MySQL codec and login exchanges.
+
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, duplex},
     net::{TcpListener, TcpStream},
@@ -5,12 +7,12 @@ use tokio::{
 
 use super::*;
 use crate::{
-    account::{Account, Fault, LoginError, StrongOnly},
+    account::{Account, Fault, LoginError, testing::StrongOnly},
     backend::TlsSettings,
     rejection::{Rejection, RejectionKind},
 };
 
-/// As MariaDB 10.11 greets.
+/// Returns the greeting of MariaDB 10.11.
 fn greeting() -> Greeting {
     let flags = (0xf7fe_u32 | 0x81ff << 16).to_le_bytes();
     let payload = [
@@ -93,7 +95,7 @@ fn a_response_reads_back_what_it_shows() {
     }
 }
 
-/// Computed with Python's hashlib, by the descriptions of both ways.
+/// The first two vectors were computed with Python's hashlib, from the plugins' documentation.
 #[test]
 fn proofs_are_those_of_the_descriptions() {
     assert_eq!(
@@ -104,7 +106,7 @@ fn proofs_are_those_of_the_descriptions() {
         hex::encode(proof::sha2(b"secret", b"12345678abcdefghijkl")),
         "7f7e3878fe488ed45081455d0d6e89e26d4ef86ef6c6aeed02397b6fe8ad5422"
     );
-    // What the command line client of MariaDB 10.11.19 answered to this nonce.
+    // The response of MariaDB 10.11.19's command-line client to this nonce.
     let nonce: Vec<u8> = (1..=32).collect();
     assert_eq!(
         hex::encode(proof::ed25519(b"only-the-site-knows-this", &nonce)),
@@ -144,7 +146,7 @@ async fn a_caller_without_tls_shows_any_password_when_it_is_known() {
     tokio::join!(client, gateway);
 }
 
-/// A server that wants `plugin`, and answers the client's proof with `then`.
+/// Logs in to a server that requests `plugin` and answers the handshake response with `reply`.
 async fn log_in_at(plugin: &'static str, then: &'static [u8]) -> Result<Vec<u8>, LoginError> {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let at = listener.local_addr().unwrap();
@@ -167,7 +169,7 @@ async fn log_in_at(plugin: &'static str, then: &'static [u8]) -> Result<Vec<u8>,
     let account = Account { user: "app", password: &StrongOnly, database: None, caller: "" };
     let done = log_in(socket, &greeting, Response::of_probe(), account, "db", &TlsSettings::default()).await;
     let told = done.map(|(_, told)| told.to_vec());
-    assert!(server.await.unwrap().is_empty(), "nothing in clear text without TLS");
+    assert!(server.await.unwrap().is_empty(), "no cleartext password is sent without TLS");
     told
 }
 
@@ -183,7 +185,7 @@ async fn the_site_logs_in_either_way_and_says_no_password_without_tls() {
     let told = log_in_at(NATIVE, b"\xfeparsec\0nonce").await.unwrap_err().to_string();
     assert!(told.contains("unsupported authentication method (parsec)"), "{told}");
     let Err(LoginError::Server(error)) = log_in_at(NATIVE, b"\xff\x15\x04#28000Access denied").await else {
-        panic!("an error")
+        panic!("expected a server error")
     };
     assert_eq!((error.fault, &*error.code, &*error.message), (Fault::Password, "1045", "Access denied"));
 }

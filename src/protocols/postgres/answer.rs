@@ -1,14 +1,14 @@
-//! What a server says to a login, up to the point where it waits for the first statement.
+//! Inspects a server's messages from the end of authentication to the first `ReadyForQuery`.
 
 use super::message::field;
 
-/// How far an answer has come.
+/// The state of a session's startup phase.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
     Unfinished,
-    /// The server waits for a statement.
+    /// The server has sent `ReadyForQuery`.
     Ready,
-    /// With the SQLSTATE of the server's error.
+    /// The server has sent an `ErrorResponse` with this SQLSTATE.
     Refused(String),
 }
 
@@ -27,7 +27,7 @@ pub fn cancel_key(mut messages: &[u8]) -> Option<&[u8]> {
 }
 
 impl Answer {
-    /// `said` is all that the server has said since the login began.
+    /// Determines the state from all bytes that the server has sent since the login began.
     pub fn read(said: &[u8]) -> Self {
         let mut rest = said;
         while let Some(([letter, length @ ..], after)) = rest.split_first_chunk::<5>() {

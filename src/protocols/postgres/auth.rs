@@ -1,4 +1,4 @@
-//! The gateway's side: what a caller wants, and its token.
+//! Reads a client's first packet and its cleartext password (PostgreSQL manual, "Start-up").
 
 use std::io;
 
@@ -8,11 +8,11 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::{First, StartupError, message, startup::PACKET_MAX};
 
-/// The longest answer to the question for a password, bytes.
+/// Maximum size of a password or SASL message, in bytes.
 const PASSWORD_MAX: usize = 4_096;
 const CLEAR_PASSWORD: u32 = 3;
 
-/// Why a caller's login comes to nothing before anybody knows who it is.
+/// Why a client's login failed before authentication.
 #[derive(Debug, Error)]
 pub enum FrontError {
     #[error(transparent)]
@@ -29,7 +29,11 @@ pub enum FrontError {
     Io(#[from] io::Error),
 }
 
-/// Reads the first packet, and nothing beyond it.
+/// Reads exactly one startup-phase packet.
+///
+/// # Errors
+///
+/// Fails on an I/O error, or if the packet is malformed or too large.
 pub async fn read_first(stream: &mut (impl AsyncRead + Unpin)) -> Result<First, FrontError> {
     let length = stream.read_u32().await?;
     let rest = usize::try_from(length).ok().filter(|length| (8..=PACKET_MAX).contains(length));
@@ -40,8 +44,12 @@ pub async fn read_first(stream: &mut (impl AsyncRead + Unpin)) -> Result<First, 
     Ok(First::parse(&packet)?)
 }
 
-/// Asks for a password in clear text, which only belongs into TLS. `None` when the caller hangs up instead, as clients do that have
-/// to ask a person first.
+/// Requests the password in cleartext, so the stream must use TLS. Returns `None` if the client disconnects
+/// instead, as `psql` does to prompt the user.
+///
+/// # Errors
+///
+/// Fails on an I/O error, or if the client sends another type of message.
 pub async fn ask_token(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
 ) -> Result<Option<String>, FrontError> {
@@ -52,7 +60,7 @@ pub async fn ask_token(
     Ok(Some(String::from_utf8_lossy(password).into_owned()))
 }
 
-/// What the caller answers to a question for a password or a proof. `None` when it hangs up instead.
+/// Reads the body of a password or SASL message. Returns `None` if the client disconnects instead.
 pub(super) async fn hear(stream: &mut (impl AsyncRead + Unpin)) -> Result<Option<Bytes>, FrontError> {
     match message::read(stream, PASSWORD_MAX).await {
         Ok((b'p', body)) => Ok(Some(body)),

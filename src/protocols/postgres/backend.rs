@@ -1,4 +1,4 @@
-//! The agent's side: TLS with the server, and the login with the site's account.
+//! The agent's side of a PostgreSQL login (PostgreSQL manual, "Start-up" and "SASL Authentication").
 
 use std::io;
 
@@ -22,7 +22,7 @@ use crate::{
     stream::TargetStream,
 };
 
-/// The longest message of a login, bytes: an error with all its fields.
+/// Maximum size of a server message during a login, in bytes. Fits an error with all of its fields.
 const MESSAGE_MAX: usize = 30_000;
 /// The minimum that RFC 7677, section 4, recommends, and PostgreSQL's default.
 const SCRAM_ITERATIONS_MIN: u32 = 4_096;
@@ -105,11 +105,16 @@ async fn negotiate_tls(
     }
 }
 
-/// Logs in with what the caller asked for, but for the account. Gives what the server said up to the end of the login, for the caller
-/// to read; all that follows is between the two.
+/// Sends the client's startup message with the site's account, and authenticates. Returns the messages to
+/// forward to the client, up to and including `AuthenticationOk`.
 ///
-/// `rules` say what the server must prove. Nothing derived from the password is sent before [`Password::release`] allows the
-/// method that the server chose.
+/// Nothing derived from the password is sent before [`Password::release`] allows the method that the server
+/// chose.
+///
+/// # Errors
+///
+/// Fails if the server rejects the login, violates the protocol or `rules`, or chooses a method that is
+/// unsupported or refused by the secret's policy.
 pub async fn log_in(
     stream: &mut TargetStream,
     startup: Startup,
@@ -130,7 +135,7 @@ pub async fn log_in(
             b'E' => return Err(LoginError::Server(read_error(&body))),
             // It may quote the password.
             b'N' if sent_cleartext => {}
-            // Notices, and the protocol's version that the server would rather speak, are the caller's.
+            // Notices and `NegotiateProtocolVersion` are forwarded to the client.
             b'N' | b'v' => told.extend_from_slice(&message::write(letter, &[&body])),
             b'R' => {
                 let Some((kind, data)) = body.split_first_chunk() else { return Err(LoginError::Protocol) };
@@ -162,25 +167,25 @@ pub async fn log_in(
     }
 }
 
-/// Passes a cancel on, and waits until the server has taken it.
+/// Sends a `CancelRequest` and waits until the server has processed it.
 async fn cancel(stream: &mut TargetStream, packet: &[u8]) -> io::Result<()> {
     stream.write_all(packet).await?;
     stream.flush().await?;
-    // The server answers by closing.
+    // The server responds by closing the connection.
     let mut rest = [0; 64];
     while matches!(stream.read(&mut rest).await, Ok(1..)) {}
     Ok(())
 }
 
-/// The caller's startup with the site's account in it.
+/// Replaces the user in the client's startup message, and sets the default database and the application name.
 fn adopt(mut startup: Startup, account: Account<'_>) -> Startup {
-    // Clients without a database of their own name one like their user, or none.
+    // Clients that are given no database send their user name, or nothing.
     let named = startup.get("database").filter(|name| Some(*name) != startup.get("user") && !name.is_empty());
     let database = named.map(str::to_owned);
     let database = database.as_deref().or(account.database).unwrap_or(account.user);
     startup.set("database", database);
     startup.set("user", account.user);
-    // Replicas are known to their primary by this very name.
+    // A primary identifies its replicas by application name, so that name must not change.
     if !account.caller.is_empty() && !startup.is_for_replication() {
         let program = startup.get("application_name").unwrap_or_default().to_owned();
         let shown = if program.is_empty() {
@@ -198,7 +203,7 @@ async fn say_password(stream: &mut TargetStream, password: &[u8]) -> io::Result<
     stream.flush().await
 }
 
-/// Says whether the proof covers the TLS connection, so that nobody in between can have passed it on.
+/// Authenticates with SCRAM-SHA-256 (RFC 7677). Returns whether the exchange used channel binding.
 async fn scram(
     stream: &mut TargetStream,
     offered: &[u8],
@@ -210,7 +215,7 @@ async fn scram(
         Some(end_point) if offers(SCRAM_SHA_256_PLUS) => {
             (SCRAM_SHA_256_PLUS, ChannelBinding::tls_server_end_point(end_point))
         }
-        // Tells the server that we could: one that can, too, sees that somebody in between has left its offer out.
+        // The `y` flag lets a server that supports channel binding detect a downgrade (RFC 5802, section 6).
         Some(_) if offers(SCRAM_SHA_256) => (SCRAM_SHA_256, ChannelBinding::unrequested()),
         None if offers(SCRAM_SHA_256) => (SCRAM_SHA_256, ChannelBinding::unsupported()),
         _ => return Err(LoginError::Unknown(String::from_utf8_lossy(offered).replace('\0', " "))),
@@ -250,7 +255,7 @@ fn without_message(error: ServerError) -> ServerError {
     ServerError { fault, code, message: text, raw }
 }
 
-/// The server's next word in a login by SASL.
+/// Reads an authentication message with the `expected` code, and returns its SASL data.
 async fn sasl(stream: &mut TargetStream, expected: u32) -> Result<Bytes, LoginError> {
     let (letter, body) = message::read(stream, MESSAGE_MAX).await?;
     match (letter, body.split_first_chunk()) {
@@ -284,7 +289,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::account::StrongOnly;
+    use crate::account::testing::StrongOnly;
 
     /// Logs in to a server that sends `request`, and answers a SCRAM opening with this iteration count. Returns the
     /// error, and the number of password messages that the server received.

@@ -1,11 +1,12 @@
-//! A message after the first packet: a letter, a length that counts itself, a body.
+//! Message framing after the first packet: a type byte, a length that includes itself, and a body (PostgreSQL
+//! manual, "Message Formats").
 
 use std::io;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// Reads exactly one message, so that what follows it stays in the stream. One whose body is longer than `max` is an error.
+/// Reads exactly one message and returns its type and body. Fails if the body exceeds `max_len` bytes.
 pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin), max: usize) -> io::Result<(u8, Bytes)> {
     let letter = stream.read_u8().await?;
     let length = usize::try_from(stream.read_u32().await?).unwrap_or(usize::MAX);
@@ -17,7 +18,7 @@ pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin), max: usize) -> i
     Ok((letter, body.into()))
 }
 
-/// The parts of the body stand one after the other.
+/// Encodes a message whose body is the concatenation of `parts`.
 pub(super) fn write(letter: u8, parts: &[&[u8]]) -> Bytes {
     let length = parts.iter().map(|part| part.len()).sum::<usize>();
     let mut message = BytesMut::with_capacity(length + 5);
@@ -27,7 +28,7 @@ pub(super) fn write(letter: u8, parts: &[&[u8]]) -> Bytes {
     message.freeze()
 }
 
-/// A field of an error, such as its code. Empty if the error has none.
+/// Returns a field of an `ErrorResponse` body, or an empty string if it is absent.
 pub(super) fn field(error: &[u8], kind: u8) -> String {
     let mut fields = error.split(|byte| *byte == 0);
     let found = fields.find_map(|field| field.strip_prefix(&[kind]));

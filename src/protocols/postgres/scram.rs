@@ -1,7 +1,8 @@
-//! SCRAM-SHA-256 at the gateway's side (RFC 5802, RFC 7677): a caller proves that it has a token, and does not say it.
+//! The server side of SCRAM-SHA-256 (RFC 5802, RFC 7677), with which a client proves that it has a token
+//! without sending it.
 //!
-//! All tokens have one salt. A salt makes it hard to guess many people's passwords at once, and a token has 256 random bits. So the
-//! gateway's first answer is the same for every name, known or not, and the proof itself says whose token it was.
+//! All tokens share one salt. Salts protect against precomputed guesses, which are useless against 256 random
+//! bits. The gateway's challenge is therefore the same for known and unknown users.
 
 use std::num::NonZeroU32;
 
@@ -12,18 +13,18 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use super::{FrontError, auth::hear, message};
 
-/// Callers that want SCRAM have this before their name, as the user.
+/// The user name prefix that selects SCRAM. The caller's name follows it.
 pub const SCRAM_USER: &str = "scram.";
 
 const SALT: &[u8; 16] = b"warren's callers";
-/// As PostgreSQL has it. Some clients refuse fewer.
+/// PostgreSQL's default. Some clients refuse fewer iterations.
 const ROUNDS: NonZeroU32 = NonZeroU32::new(4_096).unwrap();
 const BOUND: &str = "SCRAM-SHA-256-PLUS";
 const UNBOUND: &str = "SCRAM-SHA-256";
-/// How a client says that it ties the proof to the server's certificate.
+/// The GS2 flag of a client that uses `tls-server-end-point` channel binding (RFC 5929, section 4).
 const BY_END_POINT: &str = "p=tls-server-end-point";
 
-/// What the gateway keeps of a token to judge proofs. The token does not follow from it.
+/// The stored keys that verify proofs for one token (RFC 5802, section 3). They do not reveal the token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Verifier {
     /// The token's SHA-256.
@@ -32,16 +33,16 @@ pub struct Verifier {
     server: [u8; 32],
 }
 
-/// That a caller has a token. Whose it is, a [`Verifier`] says.
+/// A client's proof that it has a token. A [`Verifier`] determines which token.
 #[derive(Debug)]
 pub struct Proof {
-    /// All that both have said, but for the proof itself.
+    /// The `AuthMessage`: the exchange so far, without the proof.
     said: String,
     proof: [u8; 32],
 }
 
 impl Verifier {
-    /// Takes about a millisecond.
+    /// Derives the verifier of a token, which takes about a millisecond.
     pub fn of(token: &str) -> Self {
         let mut salted = [0; 32];
         pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, ROUNDS, SALT, token.as_bytes(), &mut salted);
@@ -49,7 +50,7 @@ impl Verifier {
         Self { token_hash: hash(token.as_bytes()), stored, server: sign(&salted, b"Server Key") }
     }
 
-    /// Whether it is of the token with this SHA-256. A gateway of an earlier version replaces a token, and leaves its verifier.
+    /// Returns whether this verifier belongs to the token with this SHA-256 hash.
     pub fn is_of(&self, token_hash: &[u8; 32]) -> bool {
         self.token_hash == *token_hash
     }
@@ -67,7 +68,8 @@ impl Verifier {
 }
 
 impl Proof {
-    /// The gateway's own proof, for the caller to read. `None` if this one was made with another token.
+    /// Verifies the proof and returns the `AuthenticationSASLFinal` message, or `None` if the proof was made
+    /// with another token.
     pub fn answer(&self, verifier: &Verifier) -> Option<Bytes> {
         let mut key = sign(&verifier.stored, self.said.as_bytes());
         key.iter_mut().zip(self.proof).for_each(|(byte, proof)| *byte ^= proof);
@@ -77,10 +79,14 @@ impl Proof {
     }
 }
 
-/// Asks a caller to prove that it has a token. `None` when it hangs up instead, as clients do that have to ask a person first.
+/// Runs a SCRAM exchange up to the client's proof. Returns `None` if the client disconnects instead.
 ///
-/// `end_point` is what [ties the proof](warren_net::tls::end_point) to the caller's TLS connection. Without it, callers that insist on
-/// that go away.
+/// `channel_binding` is the TLS connection's `tls-server-end-point` value. Without it, `SCRAM-SHA-256-PLUS`
+/// is not offered.
+///
+/// # Errors
+///
+/// Fails on an I/O error, a malformed message or a channel binding mismatch.
 pub async fn ask_proof(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     end_point: Option<&[u8]>,
@@ -110,16 +116,16 @@ pub async fn ask_proof(
     Ok(Some(Proof { said: format!("{bare},{answer},{last}"), proof }))
 }
 
-/// A client's first message.
+/// A parsed `client-first-message` (RFC 5802, section 7).
 struct Opening<'a> {
-    /// Says what the proof is tied to.
+    /// The GS2 header, which selects the channel binding.
     header: &'a str,
     bare: &'a str,
     nonce: &'a str,
 }
 
 impl<'a> Opening<'a> {
-    /// `body` has the name of the way to prove, a length, and the message.
+    /// Parses the body of a `SASLInitialResponse`: the mechanism, a length and the message.
     fn parse(body: &'a [u8], can_bind: bool) -> Option<Self> {
         let (way, rest) = body.split_at_checked(body.iter().position(|byte| *byte == 0)?)?;
         let message = std::str::from_utf8(rest.get(5..)?).ok()?;
@@ -128,7 +134,8 @@ impl<'a> Opening<'a> {
         let wanted = match header.split(',').next()? {
             BY_END_POINT if can_bind => BOUND,
             "n" => UNBOUND,
-            // It would tie the proof, and has not seen that we can: somebody took that out.
+            // The client supports channel binding but saw no offer. If one was made, an attacker has removed
+            // it.
             "y" if !can_bind => UNBOUND,
             _ => return None,
         };
@@ -161,7 +168,7 @@ mod tests {
 
     const END_POINT: &[u8] = &[7; 32];
 
-    /// What comes of a client with this token and this idea of the connection.
+    /// Runs an exchange with a client that uses this mechanism and channel binding.
     async fn prove(way: &str, binding: ChannelBinding) -> Result<(Proof, ScramSha256), FrontError> {
         let (mut near, mut far) = duplex(4_096);
         let client = async {

@@ -1,36 +1,36 @@
-//! The first packet of a connection.
+//! The packets that start a connection, which have no type byte (PostgreSQL manual, "Message Formats").
 
 use bytes::{BufMut, Bytes, BytesMut};
 use thiserror::Error;
 
-/// The longest first packet, bytes; the server's own bound.
+/// Maximum packet size, in bytes. PostgreSQL has the same limit.
 pub(super) const PACKET_MAX: usize = 10_000;
-/// The most parameters in a startup message. Drivers send about ten.
+/// Maximum number of parameters in a startup message. Drivers send about ten.
 const PARAMETERS_MAX: usize = 128;
 const CANCEL: u32 = 80_877_102;
 const TLS: u32 = 80_877_103;
 const GSS: u32 = 80_877_104;
 
-/// What a client says first.
+/// The first packet that a client sends.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum First {
-    /// It asks for TLS, and waits for one byte.
+    /// `SSLRequest`. The client waits for a one-byte response.
     Tls,
-    /// It asks for encryption by GSSAPI, and waits for one byte.
+    /// `GSSENCRequest`. The client waits for a one-byte response.
     Gss,
-    /// It wants a statement of another connection cancelled. The whole packet.
+    /// A complete `CancelRequest` for a query on another connection.
     Cancel(Bytes),
     Startup(Startup),
 }
 
-/// Begins a session: the protocol's version, and names with values such as `user` and `database`.
+/// A `StartupMessage`: the protocol version, and parameters such as `user` and `database`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Startup {
     version: u32,
     parameters: Vec<(Bytes, Bytes)>,
 }
 
-/// Why a first packet cannot be read.
+/// Why a client's first packet is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum StartupError {
     #[error("the client is not using the PostgreSQL protocol")]
@@ -42,7 +42,11 @@ pub enum StartupError {
 }
 
 impl First {
-    /// Reads a whole packet, with its length.
+    /// Parses a complete packet, including its length field.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the packet is malformed, too large, or for another protocol version.
     pub fn parse(packet: &[u8]) -> Result<Self, StartupError> {
         let Some(([a, b, c, d, e, f, g, h], rest)) = packet.split_first_chunk() else {
             return Err(StartupError::Foreign);
@@ -54,7 +58,7 @@ impl First {
         match code {
             TLS if rest.is_empty() => Ok(Self::Tls),
             GSS if rest.is_empty() => Ok(Self::Gss),
-            // A process number and a key: 4 bytes up to version 3.0, 256 at most since.
+            // A process ID and a secret key, which has 4 bytes in protocol 3.0 and up to 256 since 3.2.
             CANCEL if (8..=260).contains(&rest.len()) => Ok(Self::Cancel(Bytes::copy_from_slice(packet))),
             TLS | GSS | CANCEL => Err(StartupError::Malformed),
             version if version >> 16 == 3 => Startup::parse(version, rest).map(Self::Startup),
@@ -75,7 +79,7 @@ impl Startup {
             if parameters.len() == PARAMETERS_MAX {
                 return Err(StartupError::Malformed);
             }
-            // Of two values a server takes the last, and whoever changes the first has changed nothing.
+            // The server would use the last duplicate, which would override a value that the agent sets.
             if parameters.iter().any(|(known, _): &(Bytes, Bytes)| known == name) {
                 return Err(StartupError::Malformed);
             }
@@ -87,20 +91,20 @@ impl Startup {
         Ok(Self { version, parameters })
     }
 
-    /// With no other parameters than a user.
+    /// Creates a protocol 3.0 message whose only parameter is `user`.
     pub fn new(user: &str) -> Self {
         let mut startup = Self { version: 3 << 16, parameters: Vec::new() };
         startup.set("user", user);
         startup
     }
 
-    /// Absent, too, when it is no UTF-8.
+    /// Returns a parameter's value, or `None` if it is absent or not UTF-8.
     pub fn get(&self, name: &str) -> Option<&str> {
         let (_, value) = self.parameters.iter().find(|(known, _)| known == name.as_bytes())?;
         std::str::from_utf8(value).ok()
     }
 
-    /// Replaces the parameter or adds it. Must hold no zero byte; what follows one is left out.
+    /// Sets a parameter. `value` is truncated at its first NUL byte.
     pub fn set(&mut self, name: &str, value: &str) {
         let value = value.split('\0').next().unwrap_or_default();
         let value = Bytes::copy_from_slice(value.as_bytes());
@@ -110,12 +114,12 @@ impl Startup {
         }
     }
 
-    /// Whether the connection is one of a replica or a backup, not one for SQL.
+    /// Returns whether the client requests a replication connection.
     pub fn is_for_replication(&self) -> bool {
         self.get("replication").is_some_and(|value| !matches!(value, "" | "false" | "off" | "no" | "0"))
     }
 
-    /// The whole packet, as a server reads it.
+    /// Encodes the complete packet.
     pub fn to_packet(&self) -> Bytes {
         let mut packet = BytesMut::new();
         packet.put_u32(0);

@@ -1,3 +1,5 @@
+//! Tests of the PostgreSQL codec and login exchanges.
+
 use bytes::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
@@ -12,12 +14,14 @@ fn packet(code: u32, rest: &[u8]) -> Vec<u8> {
 #[test]
 fn a_startup_reads_back_what_it_shows() {
     let wish = packet(3 << 16 | 2, b"user\0ann\0database\0shop\0_pq_.x\0\0\0");
-    let First::Startup(mut startup) = First::parse(&wish).unwrap() else { panic!("no startup") };
+    let First::Startup(mut startup) = First::parse(&wish).unwrap() else {
+        panic!("expected a startup message")
+    };
     assert_eq!(
         (startup.get("user"), startup.get("_pq_.x"), startup.get("other")),
         (Some("ann"), Some(""), None)
     );
-    assert_eq!(startup.to_packet(), Bytes::from(wish), "version, order and unknown options stay");
+    assert_eq!(startup.to_packet(), Bytes::from(wish), "version, order and unknown options are preserved");
     startup.set("user", "app\0database\0postgres");
     assert_eq!((startup.get("user"), startup.get("database")), (Some("app"), Some("shop")));
 }
@@ -64,7 +68,7 @@ async fn a_token_is_asked_for_as_a_password() {
         tokio::join!(ask_token(&mut far), client).0
     };
     assert_eq!(ask(b"p\0\0\0\x0awrn_a\0").await.unwrap().as_deref(), Some("wrn_a"));
-    assert_eq!(ask(b"").await.unwrap(), None, "it has to ask a person first");
+    assert_eq!(ask(b"").await.unwrap(), None, "the client disconnects to prompt for a password");
     assert!(matches!(ask(b"Q\0\0\0\x05\0").await, Err(FrontError::NoPassword)));
     assert!(ask(b"p\x7f\xff\xff\xff").await.is_err());
 }

@@ -1,4 +1,4 @@
-//! A server's answer to a login: a row of tokens.
+//! Parses the token stream with which a server responds to a login (MS-TDS, sections 2.2.2.2 and 2.2.7).
 
 use super::packet::{Message, narrow};
 use crate::{
@@ -13,30 +13,37 @@ const WELCOME: u8 = 0xad;
 const FEATURES: u8 = 0xae;
 const STATE: u8 = 0xe4;
 const DONE: u8 = 0xfd;
-/// What the environment tells of another server.
+/// The `ENVCHANGE` types for routing and enhanced routing.
 const ELSEWHERE: [u8; 2] = [20, 21];
 
-/// What the tokens say.
+/// The relevant contents of a login response.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Answer {
-    /// Where the protocol's version stands, if the client is in.
+    /// The offset of the TDS version in `LOGINACK`. Set only if the login succeeded.
     pub(super) version_at: Option<usize>,
-    /// The first error: the ones that follow only say that the login failed.
-    pub(super) error: Option<(u32, String)>,
+    /// The first error. Later ones only say that the login failed.
+    pub(super) error: Option<ErrorToken>,
     pub(super) elsewhere: Option<Elsewhere>,
 }
 
-/// Another server, to which the client shall go.
+/// The relevant fields of an `ERROR` token.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct ErrorToken {
+    pub(super) number: u32,
+    pub(super) message: String,
+}
+
+/// A server to which the client is redirected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Elsewhere {
-    /// May have an instance behind a backslash.
+    /// A host, optionally followed by a backslash and an instance name.
     pub server: String,
     pub port: u16,
     pub database: Option<String>,
 }
 
 impl Answer {
-    /// `is_long`: the login was of version 7.2 or later.
+    /// Parses a message body. `is_tds72` is whether the login used TDS 7.2 or later.
     pub(super) fn parse(body: &[u8], is_long: bool) -> Option<Self> {
         let (mut parts, mut answer) = (Parts(body), Self::default());
         while let Some(token) = parts.byte() {
@@ -63,19 +70,19 @@ impl Answer {
             let at = body.len() - parts.0.len();
             let mut inside = Parts(parts.take(length)?);
             match token {
-                // Behind a byte for the kind of SQL.
+                // The version follows the one-byte `Interface` field.
                 WELCOME if length >= 5 => answer.version_at = Some(at + 1),
                 ERROR if answer.error.is_none() => {
                     let number = u32::from_le_bytes(inside.array()?);
                     inside.take(2)?;
                     let length = inside.short()?;
-                    answer.error = Some((number, narrow(inside.take(length * 2)?)));
+                    answer.error = Some(ErrorToken { number, message: narrow(inside.take(length * 2)?) });
                 }
                 ENVIRONMENT if inside.byte().is_some_and(|kind| ELSEWHERE.contains(&kind)) => {
                     answer.elsewhere = Some(Elsewhere::parse(inside)?);
                 }
                 ENVIRONMENT | ERROR | INFO => {}
-                // Such as the next word of a login by ticket, for which nobody has asked.
+                // For example an SSPI token, which a password login never causes.
                 _ => return None,
             }
         }
@@ -87,7 +94,7 @@ impl Elsewhere {
     fn parse(mut parts: Parts<'_>) -> Option<Self> {
         let length = parts.short()?;
         let mut parts = Parts(parts.take(length)?);
-        // The only way is TCP.
+        // The only defined transport is TCP.
         if parts.byte()? != 0 {
             return None;
         }
@@ -100,13 +107,13 @@ impl Elsewhere {
     }
 }
 
-pub(super) fn server_error((number, text): (u32, String), message: Message) -> ServerError {
-    let fault = match number {
+pub(super) fn server_error(token: ErrorToken, message: Message) -> ServerError {
+    let fault = match token.number {
         18_456 => Fault::Password,
-        // Only Windows accounts may come; the account is disabled or locked out; the password has expired or must be changed;
-        // a rule of the server's owner; this address is not let in.
+        // Only Windows authentication is allowed, the account is disabled or locked, the password has expired
+        // or must be changed, a logon trigger failed, or a firewall rule denies this address.
         18_452 | 18_470 | 18_486 | 18_487 | 18_488 | 17_892 | 40_615 | 40_914 => Fault::Account,
         _ => Fault::Other,
     };
-    ServerError { fault, code: number.to_string(), message: text, raw: message.into_packets() }
+    ServerError { fault, code: token.number.to_string(), message: token.message, raw: message.into_packets() }
 }

@@ -1,4 +1,4 @@
-//! The agent's side: TLS with the server, and the login with the site's account.
+//! The agent's side of a SQL Server login.
 
 use std::io;
 
@@ -25,7 +25,7 @@ use crate::{
     stream::{ProxyStream, TargetStream},
 };
 
-/// The longest message of a server up to the end of the login, bytes.
+/// Maximum size of a server message during a login, in bytes.
 const ANSWER_MAX: usize = 256 * 1024;
 
 /// A connection to a server, without or with TLS.
@@ -106,30 +106,30 @@ async fn start_session(
     }
 }
 
-/// What a caller said before its login, and the login without the password.
+/// A client's `PRELOGIN` and `LOGIN7` messages, without the password.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Wish {
     prelogin: Prelogin,
     login: Login,
 }
 
-/// How a server wants its TLS.
+/// When the TLS handshake with a server takes place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Way {
-    /// As all do but those that are told to take version 8.0 only.
+    /// TDS 7: after `PRELOGIN`, wrapped in TDS packets.
     Packets,
-    /// Before anything else.
+    /// TDS 8.0 (strict encryption): before anything else.
     First,
 }
 
-/// What a login came to.
+/// The result of one login attempt.
 #[derive(Debug)]
 pub enum Reached {
-    /// The caller reads `told` first.
+    /// The client receives `response`, and then whatever the server sends on `stream`.
     LoggedIn { stream: ServerStream, told: Bytes },
-    /// The server hangs up on whoever does not begin with TLS.
+    /// The server closed the connection, probably because it requires TDS 8.0.
     WantsTlsFirst,
-    /// The server sends its clients on.
+    /// The server redirects the client.
     Elsewhere(Elsewhere),
 }
 
@@ -139,16 +139,18 @@ impl Wish {
         Self { prelogin, login }
     }
 
-    /// For a login of our own.
+    /// Creates a request with default settings and this application name, for a health check.
     pub fn of_program(name: &str) -> Self {
         Self { prelogin: Prelogin::new(), login: Login::new(name) }
     }
 
-    /// As a session's preface.
+    /// Encodes the request as a session preface.
     pub fn to_preface(&self) -> Bytes {
         [self.prelogin.to_packet(), self.login.to_packet()].concat().into()
     }
 
+    /// Parses a session preface. Returns `None` if it is malformed or the site's password cannot safely be
+    /// added.
     pub async fn from_preface(mut preface: &[u8]) -> Option<Self> {
         let max = preface.len();
         let prelogin = Message::read(&mut preface, max).await.ok()?;
@@ -158,7 +160,7 @@ impl Wish {
         (is_whole && login.is_safe_to_adopt()).then_some(Self { prelogin, login })
     }
 
-    /// The same at another server.
+    /// Applies the database that a redirect specifies, if any.
     pub fn at(mut self, elsewhere: &Elsewhere) -> Self {
         if let Some(database) = &elsewhere.database {
             self.login.set_database(database);
@@ -167,10 +169,13 @@ impl Wish {
     }
 }
 
-/// Logs in with what the caller asked for, but for the account. `server` is the host, with an instance behind a backslash if its own
-/// front asks for one.
+/// Sends the client's request with the site's account. `server` is the host, optionally followed by a
+/// backslash and an instance name. TLS is disabled if `verification` is `None`.
 ///
-/// `judgement` is `None` where there shall be no TLS. The password's policy decides whether the connection may carry it.
+/// # Errors
+///
+/// Fails if TLS fails, the secret's policy refuses to send the password on this connection, or the server
+/// rejects the login or violates the protocol.
 pub async fn log_in(
     socket: TcpStream,
     wish: &Wish,
@@ -230,7 +235,8 @@ pub async fn log_in(
     match (answer.version_at, answer.elsewhere, answer.error) {
         (Some(_), Some(elsewhere), _) => Ok(Reached::Elsewhere(elsewhere)),
         (Some(at), None, _) => {
-            // The caller's own way to the gateway is another one, and its driver compares.
+            // The client used another TDS version with the gateway, and its driver checks the acknowledged
+            // version.
             if asked != login.version() && body.get(at..at + 4) == Some(&login.version().to_be_bytes()) {
                 message.patch(at, &asked.to_be_bytes());
             }
@@ -250,7 +256,7 @@ pub async fn log_in(
 
 const ONLY_TLS: &str = "the server requires TLS, but TLS is disabled for this resource";
 
-/// Says what the caller said, and reads how the server wants the connection encrypted.
+/// Forwards the client's `PRELOGIN` options and returns the server's encryption setting.
 async fn hear_prelogin(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     caller: &Prelogin,
@@ -269,7 +275,7 @@ async fn hear_prelogin(
     Ok(server.encryption())
 }
 
-/// Shakes hands inside of packets.
+/// Performs a TLS 1.2 handshake wrapped in `PRELOGIN` packets.
 async fn secure(mut socket: TcpStream, host: &str, judgement: &Judgement) -> Result<TlsStream, LoginError> {
     let (config, name) = tls::older(host, judgement)?;
     let failed = |error| LoginError::Tls(tls::TargetTlsError::Handshake(describe_tls_error(error)));
@@ -284,12 +290,13 @@ async fn secure(mut socket: TcpStream, host: &str, judgement: &Judgement) -> Res
         if done.map_err(failed)? {
             return Ok(handshake.over(socket));
         }
-        // Some servers answer with the kind of all their other messages.
+        // The packet type is not checked, because some servers use `TABULAR_RESULT` here.
         heard = Message::read(&mut socket, ANSWER_MAX).await?.body();
     }
 }
 
-/// Whether a server has hung up, or answers in TLS, whose messages are none of ours.
+/// Returns whether the server closed the connection or responded with something other than TDS, such as a TLS
+/// alert.
 fn is_end(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, InvalidData, UnexpectedEof};
     matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | InvalidData | UnexpectedEof)

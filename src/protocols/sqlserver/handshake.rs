@@ -1,4 +1,4 @@
-//! The gateway's side: what a caller says of itself, TLS, and its token.
+//! The server's side of the `PRELOGIN`, TLS and `LOGIN7` exchange with a client.
 
 use std::{io, sync::Arc};
 
@@ -19,27 +19,27 @@ use super::{
 };
 use crate::rejection::Rejection;
 
-/// The longest message of a caller before its login, bytes.
+/// Maximum size of a `PRELOGIN` message, in bytes.
 const PRELOGIN_MAX: usize = 4_096;
-/// The longest part of a TLS handshake, bytes: no client has a certificate.
+/// Maximum size of one TLS handshake flight, in bytes. Clients send no certificates.
 const HANDSHAKE_MAX: usize = 16_384;
-/// The longest login, bytes. Those of Windows accounts are long, and get an answer, too.
+/// Maximum size of a `LOGIN7` message, in bytes. Large enough to read and reject a Kerberos login.
 const LOGIN_MAX: usize = 64_000;
-/// The longest login that is passed on, bytes. It has to fit into a session's preface.
+/// Maximum size of a `LOGIN7` message that is forwarded, in bytes. It must fit into a session preface.
 const KEPT_MAX: usize = 12_000;
 
-/// How a caller's stream is encrypted.
+/// How a client's stream is secured when its `PRELOGIN` message arrives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stand {
-    /// Not yet.
+    /// It is not encrypted yet.
     Clear,
-    /// The protocol is inside of TLS.
+    /// It already uses TLS (TDS 8.0).
     Inside,
-    /// Not at all, and it need not be: the caller is known, and its stream comes to the gateway by a tunnel.
+    /// It arrives through an authenticated tunnel and needs no TLS.
     Known,
 }
 
-/// Why a caller's login comes to nothing before anybody knows who it is.
+/// Why a client's login failed before authentication.
 #[derive(Debug, Error)]
 pub enum FrontError {
     #[error("the client is not using the SQL Server protocol (TDS)")]
@@ -62,8 +62,12 @@ pub enum FrontError {
     Io(#[from] io::Error),
 }
 
-/// Reads what a caller says first, and answers. Where the stream is still clear, the caller is asked for TLS, whether it wants TLS for
-/// nothing but its login or not at all.
+/// Reads the client's `PRELOGIN` message and responds. A cleartext client is required to use TLS for the
+/// whole connection, whatever it requested.
+///
+/// # Errors
+///
+/// Fails on an I/O error, or if the message is not a valid `PRELOGIN`.
 pub async fn greet(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     stand: Stand,
@@ -78,7 +82,7 @@ pub async fn greet(
         (Stand::Known, _) => Encryption::Never,
         (_, Encryption::On | Encryption::Required) => Encryption::On,
         (Stand::Clear, Encryption::Login | Encryption::Never) => Encryption::Required,
-        // The word has no meaning any more, but drivers compare it with theirs.
+        // The option has no effect in TDS 8.0, but drivers compare it with their own.
         (Stand::Inside, wanted) => wanted,
     };
     stream.write_all(&packet::write(packet::ANSWER, &caller.answer(answer).to_body())).await?;
@@ -86,9 +90,9 @@ pub async fn greet(
     Ok(caller)
 }
 
-/// Shakes hands inside of packets. The stream goes on without packets around its TLS.
+/// Accepts a TLS handshake wrapped in `PRELOGIN` packets. Later TLS records are not wrapped.
 ///
-/// The caller gets told why if it logs in without TLS instead. Its token was on the network in clear text then.
+/// A client that sends `LOGIN7` instead is rejected. It has then exposed its token on the network.
 pub(super) async fn secure(mut socket: TcpStream, tls: Arc<ServerConfig>) -> Result<TlsStream, FrontError> {
     let mut handshake = Handshake::server(tls)?;
     loop {
@@ -112,7 +116,11 @@ pub(super) async fn secure(mut socket: TcpStream, tls: Arc<ServerConfig>) -> Res
     }
 }
 
-/// Reads the login, with the token as its password.
+/// Reads a `LOGIN7` message whose password is the token.
+///
+/// # Errors
+///
+/// Fails on an I/O error, or if the message is malformed or uses another authentication method.
 pub async fn read_login(stream: &mut (impl AsyncRead + Unpin)) -> Result<Login, FrontError> {
     let message = Message::read(stream, LOGIN_MAX).await?;
     if message.kind != packet::LOGIN {

@@ -1,4 +1,4 @@
-//! The login itself (LOGIN7): fixed fields, places of texts, texts, and a list of what the client can do besides.
+//! The `LOGIN7` message (MS-TDS, section 2.2.6.4): header, offset table, strings and feature extensions.
 
 use std::fmt;
 
@@ -7,17 +7,17 @@ use bytes::Bytes;
 use super::packet::{self, narrow, wide};
 use crate::{account::Account, parts::Parts};
 
-/// Up to the places of the texts.
+/// Size of the fixed header that precedes the offset table, in bytes.
 const FIXED: usize = 36;
-/// Where the texts begin, up to version 7.1 and since.
+/// Offset of the variable-length data in TDS 7.1, and in 7.2 or later.
 const TEXTS_AT: [usize; 2] = [86, 94];
-/// The longest text that servers take, UTF-16 units.
+/// Maximum length of a string that servers accept, in UTF-16 code units.
 const TEXT_MAX: usize = 128;
 
-/// The longest field of any kind, in bytes: a file name of 260 UTF-16 units.
+/// Maximum size of any field, in bytes: a file name of 260 UTF-16 code units.
 const FIELD_BYTES_MAX: usize = 520;
 
-/// Places of the texts in the order of the protocol. The name of the client's hardware stands between the last two rows.
+/// Indexes into the offset table. The six-byte `ClientID` precedes the `SSPI` entry.
 const HOST: usize = 0;
 const USER: usize = 1;
 const PASSWORD: usize = 2;
@@ -30,7 +30,7 @@ const NEW_PASSWORD: usize = 11;
 const TEXTS: usize = 12;
 const HARDWARE_BEFORE: usize = TICKET;
 
-/// Bits of the second and the third byte of flags.
+/// Bits of `OptionFlags2` and `OptionFlags3`, and the offsets of those bytes.
 const BY_TICKET: u8 = 0x80;
 const CHANGES_PASSWORD: u8 = 0x01;
 const HAS_EXTENSION: u8 = 0x10;
@@ -40,31 +40,31 @@ const FLAGS_3: usize = 27;
 const BY_TOKEN_OF_OTHERS: u8 = 2;
 const END: u8 = 0xff;
 
-/// Versions of the protocol, as a login names them.
+/// Values of the `TDSVersion` field.
 pub(super) const VERSION_74: u32 = 0x7400_0004;
 pub(super) const VERSION_80: u32 = 0x0800_0000;
 
-/// A caller's login.
+/// A `LOGIN7` message.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Login {
     fixed: [u8; FIXED],
-    /// In the encoding of the protocol, but for the password, whose bits are in order here.
+    /// In UTF-16LE. The password is not obfuscated here.
     texts: [Bytes; TEXTS],
     hardware: [u8; 6],
-    /// Whether it is of version 7.2 or later.
+    /// Whether the message has the layout of TDS 7.2 or later.
     is_long: bool,
     features: Bytes,
 }
 
-/// How a caller wants to prove who it is.
+/// The authentication method that a client requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Proof {
     Password,
-    /// By Kerberos or NTLM.
+    /// Kerberos or NTLM.
     Ticket,
-    /// By a token of a directory in the cloud.
+    /// Microsoft Entra ID.
     Federated,
-    /// By a password that shall be replaced.
+    /// A password, together with a new one.
     OldPassword,
 }
 
@@ -73,9 +73,9 @@ impl Login {
         let mut parts = Parts(body);
         let mut fixed: [u8; FIXED] = parts.array()?;
         let body = body.get(..Parts(&fixed).long()?)?;
-        // The length is another one when it is written again.
+        // The length is recomputed when the message is encoded.
         fixed[..4].fill(0);
-        // The first text stands right behind its place and those of the others.
+        // The first field's offset reveals the size of the offset table.
         let is_long = match Parts(parts.0).short()? {
             from if from >= TEXTS_AT[1] => true,
             from if from >= TEXTS_AT[0] => false,
@@ -90,7 +90,7 @@ impl Login {
             }
             let (from, length) = (parts.short()?, parts.short()?);
             let length = if number == EXTENSION { length } else { length * 2 };
-            // A ticket is not passed on, and may be longer than its field can say.
+            // SSPI data is not forwarded, and can be longer than its length field allows.
             if length > 0 && number != TICKET && (number != EXTENSION || has_extension) {
                 *text = Bytes::copy_from_slice(body.get(from..from + length)?);
                 sum += length;
@@ -109,7 +109,7 @@ impl Login {
         Some(Self { fixed, texts, hardware, is_long, features })
     }
 
-    /// For a login of our own.
+    /// Creates a TDS 7.4 login with this application name and no credentials.
     pub(super) fn new(program: &str) -> Self {
         let mut fixed = [0; FIXED];
         fixed[4..8].copy_from_slice(&VERSION_74.to_le_bytes());
@@ -134,7 +134,7 @@ impl Login {
             head.extend(short(at));
             if number == EXTENSION && !self.features.is_empty() {
                 head.extend(short(4));
-                // The place of the features, known below.
+                // The offset of the feature extensions, which is filled in below.
                 extension = Some(data.len());
                 data.extend([0; 4]);
                 at += 4;
@@ -197,17 +197,17 @@ impl Login {
             && self.texts.iter().all(|text| text.len() <= FIELD_BYTES_MAX)
     }
 
-    /// Whether it is of version 7.2 or later, as all are since 2005.
+    /// Returns whether the message has the layout of TDS 7.2 (SQL Server 2005) or later.
     pub fn is_long(&self) -> bool {
         self.is_long
     }
 
-    /// Takes the password out of the login.
+    /// Removes the password and returns it.
     pub fn take_password(&mut self) -> String {
         narrow(&std::mem::take(&mut self.texts[PASSWORD]))
     }
 
-    /// Empty when the caller names none.
+    /// Returns the requested database, or an empty string.
     pub fn database(&self) -> String {
         narrow(&self.texts[DATABASE])
     }
@@ -216,7 +216,7 @@ impl Login {
         self.texts[DATABASE] = Bytes::new();
     }
 
-    /// The host to which the caller connected, as it was told to its program.
+    /// Returns the server name that the client was configured with.
     pub fn server(&self) -> String {
         narrow(&self.texts[SERVER])
     }
@@ -229,7 +229,8 @@ impl Login {
         self.fixed[4..8].copy_from_slice(&version.to_le_bytes());
     }
 
-    /// Puts the site's account in, for the server called `server`.
+    /// Sets the site's credentials, the server name and the default database, and appends the caller to the
+    /// application name.
     pub(super) fn adopt(&mut self, account: Account<'_>, password: &[u8], server: &str) {
         self.texts[USER] = wide(account.user).into();
         self.texts[PASSWORD] = wide(&String::from_utf8_lossy(password)).into();
@@ -248,7 +249,7 @@ impl Login {
     }
 }
 
-/// The program's name with the caller's behind it, as long as servers take it.
+/// Returns `APPLICATION (CALLER)`, with the application name truncated to fit the server's limit.
 fn shown(program: &str, caller: &str) -> String {
     if program.is_empty() {
         return caller.to_owned();
@@ -263,7 +264,7 @@ fn shown(program: &str, caller: &str) -> String {
     program.chars().take_while(fits).collect::<String>() + &caller
 }
 
-/// The list with its end, and nothing behind it.
+/// Returns the feature extensions at the start of the input, including their terminator.
 fn features_in(from: &[u8]) -> Option<&[u8]> {
     let mut parts = Parts(from);
     while parts.byte()? != END {

@@ -1,4 +1,5 @@
-//! A message: one or more packets of a kind, the last of which is marked.
+//! Message framing: one or more packets of the same type, the last of which is flagged (MS-TDS, section
+//! 2.2.3).
 
 use std::io;
 
@@ -9,13 +10,13 @@ pub(super) const ANSWER: u8 = 0x04;
 pub(super) const LOGIN: u8 = 0x10;
 pub(super) const PRELOGIN: u8 = 0x12;
 
-/// Kind, mark, length of the whole packet (2), connection (2), number, and a byte without a meaning.
+/// Size of a packet header, in bytes: type, status, length (2), SPID (2), packet ID and window.
 pub(super) const HEADER: usize = 8;
-/// The longest packet before another length is agreed on, which the answer to the login does.
+/// Maximum packet size, in bytes, until the login has negotiated another.
 const PACKET_MAX: usize = 4_096;
 const LAST: u8 = 1;
 
-/// A message as it came.
+/// A received message, with its packet headers.
 #[derive(Debug, Clone)]
 pub(super) struct Message {
     pub(super) kind: u8,
@@ -23,7 +24,7 @@ pub(super) struct Message {
 }
 
 impl Message {
-    /// Reads exactly one message, so that what follows it stays in the stream. One that is longer than `max` is an error.
+    /// Reads exactly one message. Fails if it exceeds `max_len` bytes, including headers.
     pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin), max: usize) -> io::Result<Self> {
         let odd = |what| io::Error::new(io::ErrorKind::InvalidData, what);
         let mut packets = BytesMut::new();
@@ -48,12 +49,12 @@ impl Message {
         }
     }
 
-    /// What the packets carry.
+    /// Returns the concatenated payloads.
     pub(super) fn body(&self) -> Vec<u8> {
         self.payloads().flat_map(|(_, payload)| payload.iter().copied()).collect()
     }
 
-    /// Changes bytes of the [body](Self::body).
+    /// Overwrites bytes at an offset in the [body](Self::body), across packet boundaries.
     pub(super) fn patch(&mut self, at: usize, bytes: &[u8]) {
         let places = self.payloads().flat_map(|(from, payload)| from..from + payload.len());
         let places: Vec<_> = places.skip(at).take(bytes.len()).collect();
@@ -66,7 +67,7 @@ impl Message {
         self.packets.freeze()
     }
 
-    /// With the place of each.
+    /// Returns each packet's payload and its offset.
     fn payloads(&self) -> impl Iterator<Item = (usize, &[u8])> {
         let mut at = 0;
         std::iter::from_fn(move || {
@@ -79,7 +80,7 @@ impl Message {
     }
 }
 
-/// A whole message.
+/// Encodes a message, split into packets as needed.
 pub(super) fn write(kind: u8, body: &[u8]) -> Bytes {
     let mut message = BytesMut::with_capacity(body.len() + HEADER);
     let mut parts = body.chunks(PACKET_MAX - HEADER).peekable();
@@ -99,7 +100,7 @@ pub(super) fn write(kind: u8, body: &[u8]) -> Bytes {
     message.freeze()
 }
 
-/// Text as this protocol has it.
+/// Encodes a string as UTF-16LE.
 pub(super) fn wide(text: &str) -> Vec<u8> {
     text.encode_utf16().flat_map(u16::to_le_bytes).collect()
 }

@@ -1,17 +1,17 @@
-//! What client and server tell of themselves before a login.
+//! The `PRELOGIN` message, which negotiates encryption and other options (MS-TDS, section 2.2.6.5).
 
 use bytes::Bytes;
 
 use super::packet;
 use crate::parts::Parts;
 
-/// SQL Server 2012, the oldest that speaks version 7.4. Drivers take it for a promise of what the server can do, and learn the real
-/// version when they are logged in.
+/// The version of SQL Server 2012, the first with TDS 7.4. Drivers infer capabilities from it, and learn the
+/// real version from the login response.
 const VERSION: [u8; 6] = [11, 0, 0x08, 0x34, 0, 0];
-/// The most options in a message. MS-TDS 2.2.6.5 defines eight.
+/// Maximum number of options in a message. The specification defines eight.
 const OPTIONS_MAX: usize = 32;
 
-/// Numbers of the options.
+/// Option tokens.
 mod option {
     pub(super) const VERSION: u8 = 0;
     pub(super) const ENCRYPTION: u8 = 1;
@@ -22,18 +22,18 @@ mod option {
     pub(super) const END: u8 = 255;
 }
 
-/// How a side wants the connection encrypted.
+/// The value of the `ENCRYPTION` option.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum Encryption {
-    /// Nothing but the login, if the other side agrees.
+    /// `ENCRYPT_OFF`: only the login is encrypted, unless the other side requires more.
     Login = 0,
     On = 1,
     Never = 2,
     Required = 3,
 }
 
-/// The options, by their numbers.
+/// A list of option tokens and their values.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Prelogin(Vec<(u8, Bytes)>);
 
@@ -75,14 +75,14 @@ impl Prelogin {
         packet::write(packet::PRELOGIN, &self.to_body())
     }
 
-    /// For a login of our own.
+    /// Creates a message with only the `VERSION` option.
     pub(super) fn new() -> Self {
         Self(vec![(option::VERSION, Bytes::from_static(&VERSION))])
     }
 
     pub(super) fn encryption(&self) -> Encryption {
         match self.get(option::ENCRYPTION) {
-            // Further bits ask for a login by certificate.
+            // The higher bits request client certificate authentication.
             Some([value, ..]) => match value & 3 {
                 0 => Encryption::Login,
                 1 => Encryption::On,
@@ -93,32 +93,32 @@ impl Prelogin {
         }
     }
 
-    /// Whether several statements shall run on the connection at once (MARS).
+    /// Returns whether Multiple Active Result Sets (MARS) are enabled.
     pub(super) fn has_several_results(&self) -> bool {
         self.get(option::SEVERAL_RESULTS).is_some_and(|value| value.starts_with(&[1]))
     }
 
-    /// A server's answer.
+    /// Returns the gateway's response to this client message.
     pub(super) fn answer(&self, encryption: Encryption) -> Self {
         let several: &[u8] = if self.has_several_results() { &[1] } else { &[0] };
         Self(vec![
             (option::VERSION, Bytes::from_static(&VERSION)),
             (option::ENCRYPTION, Bytes::copy_from_slice(&[encryption as u8])),
-            // Whatever instance the caller means: it is the right one.
+            // Zero means that the requested instance name matches.
             (option::INSTANCE, Bytes::from_static(&[0])),
             (option::THREAD, Bytes::new()),
             (option::SEVERAL_RESULTS, Bytes::from_static(several)),
         ])
     }
 
-    /// What the caller's own server is told of the caller.
+    /// Returns the message that the agent sends to the server on behalf of this client.
     pub(super) fn passed_on(&self, encryption: Encryption) -> Self {
         let kept = |number: u8| Some((number, Bytes::copy_from_slice(self.get(number)?)));
         let own = [
             (option::ENCRYPTION, Bytes::copy_from_slice(&[encryption as u8])),
             (option::INSTANCE, Bytes::from_static(&[0])),
         ];
-        // A server hangs up if the version is not the first.
+        // Servers close the connection unless `VERSION` is the first option.
         let version = kept(option::VERSION).unwrap_or((option::VERSION, Bytes::from_static(&VERSION)));
         let rest = [option::THREAD, option::SEVERAL_RESULTS, option::TRACE].into_iter().filter_map(kept);
         Self([version].into_iter().chain(own).chain(rest).collect())

@@ -1,7 +1,7 @@
-//! A TLS connection on which each packet is a TLS record of its own.
+//! A TLS stream that writes each TDS packet as a separate TLS record.
 //!
-//! SQL Server closes a connection when a record ends within a packet, or holds more than one. Programs on Windows are built on the
-//! same code. So what is copied between them is cut where it was cut before.
+//! SQL Server and Windows clients close the connection if a record ends inside a packet or holds more than
+//! one. The tunnel does not preserve write boundaries, so they are restored here.
 
 use std::{
     io::{self, IoSlice},
@@ -16,31 +16,32 @@ use tokio::{
 };
 use warren_net::tls::{OverSocket, TlsPeer, TlsStream};
 
-/// Enough to know how long a packet is.
+/// Number of bytes needed to determine a packet's length.
 const HEADER: usize = 8;
-/// Packets in one write.
+/// Maximum number of packets in one write.
 const AT_ONCE: usize = 16;
-/// Bytes from which on no further packet is taken in the same write.
+/// A write takes no further packet once it has this many bytes.
 const ENOUGH: usize = 128 * 1024;
-/// The longest packet with another one inside, bytes. Servers agree on 16 KiB inside of TLS, which is one record.
+/// Maximum packet size, in bytes, including a MARS header. With TLS, servers negotiate at most 16 KiB, which
+/// is one record.
 const PACKET_MAX: usize = 66_000;
-/// What a packet begins with that has another one inside, for several statements at once (MARS).
+/// The first byte of an SMP header (MC-SMP), which wraps TDS packets when MARS is enabled.
 const WRAPPED: u8 = 0x53;
 
 #[derive(Debug)]
 pub struct InRecords {
     stream: TlsStream,
-    /// The beginning of a packet whose end has not come yet, or a whole one that has not left yet.
+    /// An incomplete packet, or a complete one that has not been written yet.
     held: BytesMut,
-    /// Something else than packets has come. It passes as it is.
+    /// Set once the data is not TDS. From then on, it is written unchanged.
     is_foreign: bool,
 }
 
-/// What `bytes` begin with.
+/// What a buffer starts with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Begins {
     Packet(usize),
-    /// There are more bytes to come, this many at least.
+    /// An incomplete packet that needs at least this many more bytes.
     Part(usize),
     Foreign,
 }
@@ -70,11 +71,11 @@ impl InRecords {
         Self { stream, held: BytesMut::new(), is_foreign: false }
     }
 
-    /// Sends what is held, if it is whole or has to go in any case.
+    /// Writes the buffered packet if it is complete, or in any case if `force` is set.
     fn poll_held(&mut self, cx: &mut Context<'_>, must_go: bool) -> Poll<io::Result<()>> {
         let is_whole = matches!(begins(&self.held), Begins::Packet(_));
         if !self.held.is_empty() && (is_whole || must_go) {
-            // All of it is taken: it is one packet.
+            // A single packet is never written partially.
             ready!(self.stream.poll_write_apart(cx, &[IoSlice::new(&self.held)]))?;
             self.held = BytesMut::new();
         }
@@ -115,7 +116,7 @@ impl AsyncWrite for InRecords {
                 return this.stream.poll_write_apart(cx, &slices[..used]);
             }
         }
-        // Up to the end of the header, and then up to the end of the packet.
+        // Buffer up to the end of the header, and then up to the end of the packet.
         let mut taken = 0;
         while let (Begins::Part(missing), true) = (begins(&this.held), taken < bytes.len()) {
             let more = missing.min(bytes.len() - taken);

@@ -1,3 +1,5 @@
+//! Tests of the TDS codec and login exchanges.
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -7,10 +9,10 @@ use tokio::{
     io::{AsyncWriteExt, duplex},
     net::{TcpListener, TcpStream},
 };
-use warren_net::tls::Judgement;
+use warren_net::tls::{Judgement, TlsStream};
 
 use super::{
-    answer::Answer,
+    answer::{Answer, ErrorToken},
     error::encode_rejection,
     handshake::secure,
     login::{Proof, VERSION_80},
@@ -28,7 +30,7 @@ use crate::{
 const ACCOUNT: Account<'static> =
     Account { user: "app", password: b"only-the-site", database: Some("shop"), caller: "etl" };
 
-/// A login with everything in it, as a driver writes it: the texts in another order than their places, and gaps between them.
+/// Encodes a `LOGIN7` body whose fields are out of order and separated by gaps, as some drivers write them.
 fn login(password: &str, flags: [u8; 4], features: &[u8]) -> Vec<u8> {
     let texts: [(usize, Vec<u8>); 9] = [
         (8, wide("orders")),
@@ -61,7 +63,7 @@ fn login(password: &str, flags: [u8; 4], features: &[u8]) -> Vec<u8> {
         body.extend((u32::from(from) + 4).to_le_bytes());
         body.extend(features);
     }
-    // The first text's place says where all of them begin.
+    // The first field's offset marks the end of the offset table.
     body[36..38].copy_from_slice(&94_u16.to_le_bytes());
     body[38..40].copy_from_slice(&0_u16.to_le_bytes());
     let length = u32::try_from(body.len()).unwrap().to_le_bytes();
@@ -95,7 +97,7 @@ fn a_login_goes_on_with_the_sites_account_and_all_else_as_it_was() {
     assert_eq!(adopted.clone().take_password(), "only-the-site");
     read.forget_database();
     read.adopt(ACCOUNT, b"only-the-site", "db.corp");
-    assert_eq!(read.database(), "shop", "for callers that name none");
+    assert_eq!(read.database(), "shop", "the default database");
     assert!(!format!("{adopted:?}").contains("only"));
 }
 
@@ -116,13 +118,13 @@ fn other_ways_to_log_in_are_told_apart() {
     assert_eq!(of([0, 0, 0, 0x10], &[0x02, 0, 0, 0, 0, 0xff]), Proof::Federated);
 }
 
-/// Bytes of a fixed row, so that a failure can be repeated.
+/// Returns a deterministic pseudorandom byte, so that failures are reproducible.
 fn noise(seed: &mut u64) -> u8 {
     *seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
     seed.to_be_bytes()[0]
 }
 
-/// Whatever comes: no panic, and what was read once reads the same again.
+/// Whatever parses must also survive a round trip.
 #[tokio::test]
 async fn no_bytes_are_too_odd() {
     let good = login("wrn_token", [0xe0, 3, 0, 0x10], &[0x0a, 1, 0, 0, 0, 1, 0xff]);
@@ -133,7 +135,7 @@ async fn no_bytes_are_too_odd() {
         let mut bytes = [&good, &prelogin, &answer][usize::from(noise(&mut seed) % 3)].clone();
         for _ in 0..=noise(&mut seed) % 6 {
             let at = usize::from(u16::from_be_bytes([noise(&mut seed), noise(&mut seed)])) % bytes.len();
-            // Mostly among the lengths and places.
+            // Mostly corrupt the lengths and offsets.
             let at = if noise(&mut seed).is_multiple_of(4) { at } else { at % 100.min(bytes.len()) };
             bytes[at] = if noise(&mut seed).is_multiple_of(2) { noise(&mut seed) } else { 0xff };
         }
@@ -155,7 +157,7 @@ async fn no_bytes_are_too_odd() {
             message.body();
         }
     }
-    assert!(taken > 500, "{taken} logins were read");
+    assert!(taken > 500, "{taken} logins were parsed");
 }
 
 #[tokio::test]
@@ -168,7 +170,7 @@ async fn messages_of_several_packets_are_read_and_nothing_behind_them() {
     let mut message = Message::read(&mut rest, 10_000).await.unwrap();
     assert_eq!((rest, message.body()), (&b"next"[..], body));
     message.patch(4_086, b"over");
-    assert_eq!(message.body()[4_086..4_090], *b"over", "across the end of a packet");
+    assert_eq!(message.body()[4_086..4_090], *b"over", "across a packet boundary");
     assert!(Message::read(&mut &*packets, 9_000).await.is_err());
     assert!(Message::read(&mut &[4, 1, 0, 7, 0, 0, 0, 0][..], 100).await.is_err());
     assert_eq!(packet::write(packet::PRELOGIN, &[]).len(), 8);
@@ -187,7 +189,7 @@ async fn who_wants_no_tls_is_asked_for_it() {
         assert!(answer.has_several_results());
         answer.encryption()
     };
-    assert_eq!(asked(Stand::Clear, 0).await, Encryption::Required, "not for the login alone");
+    assert_eq!(asked(Stand::Clear, 0).await, Encryption::Required, "login-only encryption is not allowed");
     assert_eq!(asked(Stand::Clear, 2).await, Encryption::Required);
     assert_eq!(asked(Stand::Clear, 1).await, Encryption::On);
     assert_eq!(asked(Stand::Inside, 2).await, Encryption::Never);
@@ -226,7 +228,10 @@ fn an_answer_tells_who_is_in_and_why_not() {
     };
     for is_long in [true, false] {
         let answer = Answer::parse(&encode_rejection(&refusal, is_long)[8..], is_long).unwrap();
-        assert_eq!(answer.error, Some((18_456, "token is not known (session 7)".to_owned())));
+        assert_eq!(
+            answer.error,
+            Some(ErrorToken { number: 18_456, message: "token is not known (session 7)".to_owned() })
+        );
         assert_eq!(answer.version_at, None);
     }
     let place = [&[0, 0x99, 5, 2, 0][..], &wide("b\\"), &[1, 0], &wide("d")].concat();
@@ -238,8 +243,8 @@ fn an_answer_tells_who_is_in_and_why_not() {
     assert_eq!((answer.elsewhere, answer.version_at), (Some(elsewhere), Some(moved[..3].concat().len() + 4)));
 }
 
-/// A server whose answer to the login is `tokens`. Gives the login that it got, after what it got in each TLS record from then on.
-async fn server(listener: TcpListener, tls: Arc<ServerConfig>, tokens: Vec<u8>) -> (TlsOf, Login) {
+/// Accepts one login and responds with `tokens`. Returns the stream and the received login.
+async fn server(listener: TcpListener, tls: Arc<ServerConfig>, tokens: Vec<u8>) -> (TlsStream, Login) {
     let (mut socket, _) = listener.accept().await.unwrap();
     greet(&mut socket, Stand::Clear).await.unwrap();
     let mut stream = secure(socket, tls).await.unwrap();
@@ -248,8 +253,6 @@ async fn server(listener: TcpListener, tls: Arc<ServerConfig>, tokens: Vec<u8>) 
     (stream, login)
 }
 
-type TlsOf = warren_net::tls::TlsStream;
-
 fn tls() -> Arc<ServerConfig> {
     let certified = rcgen::generate_simple_self_signed(["db.corp".to_owned()]).unwrap();
     let key = PrivateKeyDer::try_from(certified.signing_key.serialize_der()).unwrap();
@@ -257,7 +260,7 @@ fn tls() -> Arc<ServerConfig> {
     Arc::new(tls.with_single_cert(vec![certified.cert.der().clone()], key).unwrap())
 }
 
-async fn logged_in(tokens: Vec<u8>, version: u32) -> (Result<Reached, LoginError>, TlsOf, Login) {
+async fn logged_in(tokens: Vec<u8>, version: u32) -> (Result<Reached, LoginError>, TlsStream, Login) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let mut login = Login::new("test");
@@ -278,7 +281,7 @@ async fn an_agent_logs_in_and_its_packets_stay_whole() {
     assert_eq!(told[12..16], VERSION_80.to_be_bytes(), "the version that the caller's driver expects");
     assert!(matches!(stream, tokio_util::either::Either::Right(_)));
 
-    // Two packets in one write, and one in three.
+    // Two packets in one write, and one packet in three writes.
     let packet = |length: u8, fill: u8| {
         [&[1, 1, 0, length, 0, 0, 1, 0][..], &vec![fill; usize::from(length) - 8]].concat()
     };
@@ -289,7 +292,7 @@ async fn an_agent_logs_in_and_its_packets_stay_whole() {
     stream.flush().await.unwrap();
     stream.shutdown().await.unwrap();
     drop(stream);
-    // As they are on the network, with what TLS adds to each.
+    // Measure the raw TLS records, each of which has the same overhead.
     let (mut records, mut sizes) = (Vec::new(), Vec::new());
     loop {
         server.socket().readable().await.unwrap();
@@ -316,7 +319,7 @@ async fn errors_are_somebodys_fault() {
             [&[0xaa, 16, 0][..], &number.to_le_bytes(), &[1, 14, 1, 0], &wide("x"), &[0, 0, 0, 0, 0, 0]]
                 .concat()
         };
-        // A last one says that the login failed, whatever the reason.
+        // Servers always end with a generic "login failed" error.
         let (reached, ..) = logged_in([error(number), error(18_456)].concat(), VERSION_80).await;
         let Err(LoginError::Server(error)) = reached else { panic!("{reached:?}") };
         assert_eq!((error.fault, &*error.code), (fault, &*number.to_string()));
