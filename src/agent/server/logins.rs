@@ -48,7 +48,7 @@ pub(crate) struct TargetLogin {
     context: LoginContext,
 }
 
-/// Why nobody is logged in.
+/// Why the agent could not log in to a target.
 #[derive(Debug, Error)]
 pub(crate) enum LoginFailure {
     #[error(transparent)]
@@ -72,7 +72,7 @@ pub(crate) enum LoginFailure {
 }
 
 impl LoginFailure {
-    /// The result that the gateway gets.
+    /// Returns the result to report to the gateway.
     pub(crate) const fn result(&self) -> OpenResult {
         match self {
             Self::Dial(failure) => failure.result(),
@@ -86,10 +86,11 @@ impl LoginFailure {
         }
     }
 
+    /// Returns how strongly this failure counts against the target's health.
     pub(crate) const fn evidence(&self) -> Evidence {
         match self {
             Self::Dial(failure) => failure.evidence(),
-            // The same password would be refused again.
+            // A retry would fail in the same way.
             Self::Secret(_)
             | Self::Refused { .. }
             | Self::NotAllowed(_)

@@ -1,13 +1,14 @@
-//! Callers with a name: programs and people that present a token at the gateway's port, and may use the
-//! resources that the token allows.
+//! Authenticates callers by their tokens and connects them to the resources that they may use.
 //!
-//! ```text
-//! CONNECT site-1.orders:5432 ─ token? right? ─▶ session opened ─▶ 200, then bytes    one session    curl, ssh, drivers
-//! GET /tunnel                ─ token? ─▶ 101 ─▶ tunnel: right? ─▶ sessions           any number     `warren connect`
-//! ```
+//! | A caller connects with | Served by |
+//! |---|---|
+//! | A login protocol, on a resource's port, by SNI or on the main port | [`LoginServer`] |
+//! | HTTP, on a resource's port or by SNI | [`HttpFrontend`] |
+//! | `CONNECT site-1.orders:5432`, for one session | [`connect`] |
+//! | `GET /tunnel` (`warren connect`), for any number of sessions | [`CallerTunnels`] |
 //!
-//! The gateway checks the tokens of connected callers twice a second. When a token was deleted or replaced, or has expired, its
-//! sessions are cut. Every gateway does this for itself.
+//! All of them use the [`Authenticator`] and the [`ResourceResolver`]. Each gateway revalidates the tokens of its
+//! connected callers twice a second, and closes the sessions of any that were deleted, replaced or have expired.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -190,12 +191,13 @@ impl Callers {
         }
     }
 
-    /// Ends the sessions of callers whose tokens are no longer valid. Never ends by itself.
+    /// Closes the sessions of callers whose tokens become invalid. Never returns.
     pub async fn watch(&self) {
         self.services.authenticator.run_revocation().await;
     }
 
-    /// Takes no new sessions, and lets open ones end until `deadline`. Returns how many were cut.
+    /// Refuses new sessions on caller tunnels and waits up to `deadline` for open ones to end. Returns how
+    /// many were reset.
     pub async fn drain(&self, deadline: Duration) -> usize {
         self.tunnels.drain(deadline).await
     }
@@ -207,7 +209,8 @@ impl Callers {
         drop(timeout(CLOSE_TIMEOUT, self.services.tasks.wait()).await);
     }
 
-    /// Whether a request is a caller's. Requests of agents and gateways bring a certificate, and no token.
+    /// Returns whether a request has an authorization header. Agents and peer gateways use client
+    /// certificates instead.
     pub(crate) fn brings_token(headers: &HeaderMap) -> bool {
         headers.contains_key(header::AUTHORIZATION) || headers.contains_key(header::PROXY_AUTHORIZATION)
     }
@@ -257,7 +260,7 @@ impl Callers {
     }
 }
 
-/// What a caller asks for.
+/// The type of a caller's request to the main port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Asks {
     Session,

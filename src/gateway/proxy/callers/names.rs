@@ -1,11 +1,12 @@
-//! Callers that come to the gateway's own port by the host name of a resource.
+//! Routes TLS connections on the main port to resources by server name indication (SNI).
 //!
 //! ```text
-//! TLS for shop--site-1.apps.example.com ─▶ application   each request shows a token
-//!         orders--site-1.…              ─▶ database      the token is the password
-//!         cache--site-1.…               ─▶ bytes         from the resource's networks, if `trust_source_networks` is on
+//! shop--site-1.apps.example.com     HTTP    each request carries a token
+//! orders--site-1.apps.example.com   login   the token is the password
+//! cache--site-1.apps.example.com    TCP     only from allowed networks, with `trust_source_networks`
 //! ```
-//! `warren_core::domain` says how the names are made.
+//!
+//! [`warren_core::domain`] defines the host names.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -38,12 +39,12 @@ pub(crate) struct Named {
 }
 
 impl Callers {
-    /// Whether resources have host names.
+    /// Returns whether the gateway has a domain for the resources' host names.
     pub(crate) fn has_names(&self) -> bool {
         self.services.resolver.domain.is_some()
     }
 
-    /// What a request gets that is for a host below the domain, on a connection that was not. `None` for other hosts.
+    /// Returns an error response if a request to the gateway itself has a `Host` in the resources' domain.
     pub(crate) fn misdirected<B>(&self, request: &Request<B>) -> Option<Response<Body>> {
         let header = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
         let host = request.uri().host().or(header).unwrap_or_default();
@@ -52,7 +53,8 @@ impl Callers {
             return None;
         }
         Some(match self.services.resolver.by_host(host) {
-            // Browsers use one connection for all hosts of a certificate, and come back on another one after this answer.
+            // Browsers coalesce connections to hosts that share a certificate, and open a new one after a
+            // 421.
             Some(_) => ends::refused(
                 StatusCode::MISDIRECTED_REQUEST,
                 "host_mismatch",
@@ -64,7 +66,8 @@ impl Callers {
         })
     }
 
-    /// The resource that a client names in its first message, and the TLS to go on with. `None` for clients that want the gateway.
+    /// Returns the resource that the client's SNI selects and its TLS configuration, or `None` if the
+    /// connection is for the gateway itself.
     pub(crate) fn named(&self, hello: &ClientHello<'_>, from: IpAddr) -> Option<(Named, Arc<ServerConfig>)> {
         let host = hello.server_name()?.to_ascii_lowercase();
         let wanted = self.services.resolver.by_host(&host)?;
@@ -81,7 +84,7 @@ impl Callers {
         Some((Named { host, wanted, speaks }, tls))
     }
 
-    /// Takes a caller that came by a name. Returns at once.
+    /// Spawns a task to serve a connection that was routed by SNI.
     pub(crate) fn take_named(&self, stream: TlsStream, from: SocketAddr, named: Named, ticket: Ticket) {
         let Named { host, wanted, speaks } = named;
         let tasks = &self.services.tasks;

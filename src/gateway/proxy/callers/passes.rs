@@ -1,4 +1,4 @@
-//! Connected callers, and whether their tokens are still valid.
+//! Tracks connected callers, and revokes their sessions when their tokens become invalid.
 
 use std::{
     collections::BTreeMap,
@@ -18,7 +18,7 @@ use super::who::{Rights, Who};
 use crate::{dispatch::Calling, sessions::Wanted};
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Callers whose tokens have ended are listed for another day.
+/// How long an expired caller stays in the store, in seconds.
 const SHOWN_S: u64 = 86_400;
 const FORGET_EVERY: Duration = Duration::from_secs(3_600);
 
@@ -33,7 +33,7 @@ struct Inside {
     pass: Weak<Pass>,
 }
 
-/// Held for as long as a caller has a tunnel or a session.
+/// Signals the revocation of one token. Every tunnel and session of that token holds a reference.
 #[derive(Debug)]
 pub(super) struct Pass(CancellationToken);
 
@@ -53,7 +53,7 @@ impl ResourceAccess {
 }
 
 impl Pass {
-    /// Waits until the caller's sessions must end.
+    /// Waits until the token is revoked, expires or loses a permission.
     pub(super) async fn ended(&self) {
         self.0.cancelled().await;
     }
@@ -64,6 +64,8 @@ impl Pass {
 }
 
 impl Passes {
+    /// Returns the revocation signal of the caller's token, which is revalidated as long as the signal is
+    /// held.
     pub(super) fn enter(&self, who: &Who) -> Arc<Pass> {
         let mut inside = self.inside.lock();
         if let Some(pass) = inside.get(&who.token_hash).and_then(|inside| inside.pass.upgrade()) {
@@ -74,6 +76,7 @@ impl Passes {
         pass
     }
 
+    /// Returns the caller with this token and its current permissions, if it is connected.
     pub(super) fn who(&self, token_hash: &[u8; 32]) -> Option<Who> {
         self.inside
             .lock()
@@ -82,6 +85,7 @@ impl Passes {
             .map(|inside| inside.who.clone())
     }
 
+    /// Revalidates tokens and deletes expired callers from the store. Never returns.
     pub(super) async fn watch(&self, store: &Store) {
         let (mut looks, mut forgets) = (interval(LOOK_EVERY), interval(FORGET_EVERY));
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -98,7 +102,7 @@ impl Passes {
         }
     }
 
-    /// While the store does not answer, connected callers stay.
+    /// Revalidates all tokens once. During a store outage, only expired tokens are revoked.
     async fn look(&self, store: &Store) {
         let hashes: Vec<_> = {
             let mut inside = self.inside.lock();
@@ -133,7 +137,7 @@ impl Passes {
         }
     }
 
-    /// Takes over what a caller may use. Returns whether it may no more use something that it could.
+    /// Updates a caller's permissions. Returns whether it has lost any.
     fn may_less(&self, hash: &[u8; 32], now: &[Right]) -> bool {
         let mut inside = self.inside.lock();
         let Some(Rights::Named(rights)) = inside.get_mut(hash).map(|inside| &mut inside.who.may) else {
@@ -149,7 +153,7 @@ impl Passes {
         is_less
     }
 
-    /// Ends a caller's sessions.
+    /// Closes a caller's sessions.
     fn end(&self, hash: &[u8; 32], why: &str) {
         let Some(Inside { who, pass }) = self.inside.lock().remove(hash) else { return };
         if let Some(pass) = pass.upgrade() {

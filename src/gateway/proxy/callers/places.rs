@@ -1,7 +1,7 @@
-//! Finds the resource that a caller asks for, among those that it may use.
+//! Resolves the name that a caller requests to one of the resources that it may use.
 //!
-//! A resource is named `GROUP/RESOURCE`, or `GROUP.RESOURCE` where a host name is expected. The address of
-//! its target works too: programs that know a server by that address need no other name.
+//! A resource is named `GROUP/RESOURCE`, or `GROUP.RESOURCE` where a host name is expected. Its target's
+//! address also works, so that clients configured with that address need no change.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -37,10 +37,10 @@ pub(super) struct ResourceResolver {
 pub(super) struct Way {
     /// `GROUP/RESOURCE`.
     resource: String,
-    /// The target's port, so that programs may use the port that they know.
+    /// The target's port, so that `warren connect` can listen on the port that clients expect.
     port: u16,
-    /// The target is on the agent's own machine. On that machine `warren connect` must not listen on the
-    /// target's port: it would connect to itself.
+    /// Whether the target is on the agent's own host. There, `warren connect` must not listen on the target's
+    /// port, or it would connect to itself.
     target_is_loopback: bool,
     description: String,
     #[serde(skip)]
@@ -49,7 +49,7 @@ pub(super) struct Way {
 
 type Place = (GroupId, Name);
 
-/// How specifically a text names a resource, best first.
+/// How specifically a string names a resource, from most to least specific.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum NameMatch {
     /// The full name, spelled so that it can be split in only one way. No other resource matches at this rank.
@@ -61,7 +61,8 @@ enum NameMatch {
 }
 
 impl ResourceResolver {
-    /// `port` is from a proxy request. It matters only when `text` is a target's address.
+    /// Resolves a resource name or a target address. `port` comes from a proxy request and applies only to an
+    /// address.
     pub(super) fn find(&self, who: &Who, text: &str, port: Option<u16>) -> Result<Wanted, Refused> {
         let text = text.trim_start_matches('/');
         let may = self.rights_of(who);
@@ -112,7 +113,7 @@ impl ResourceResolver {
         serde_json::json!({ "caller": &*who.name, "endpoints": self.ways_of(who) }).to_string()
     }
 
-    /// All usable resources, sorted.
+    /// Returns the resources that the caller may use, sorted by name.
     pub(super) fn ways_of(&self, who: &Who) -> Vec<Way> {
         self.resources_of(who, |_| true)
     }
@@ -138,7 +139,7 @@ impl ResourceResolver {
         Some(wanted)
     }
 
-    /// Returns whether `host` is directly below the resources' parent domain.
+    /// Returns whether `host` is below the resources' parent domain.
     pub(super) fn is_in_domain(&self, host: &str) -> bool {
         self.domain.as_ref().is_some_and(|domain| domain.before(host).is_some())
     }
@@ -148,8 +149,9 @@ impl ResourceResolver {
         self.trust_source_networks && resource.name_lets_in(from)
     }
 
-    /// The resource that a rejected caller named as `GROUP.RESOURCE` or `GROUP/RESOURCE`. Returns `None` if several
-    /// customers have such a group, because the record could then go to the wrong one.
+    /// Returns the resource that a rejected caller named, without checking permissions. Returns `None` if the
+    /// name matches groups of several customers, because the rejection could then be recorded for the wrong
+    /// one.
     pub(super) fn resource_named(&self, text: &str) -> Option<Wanted> {
         let mut matches = self.best_matches(text, self.registry.named(), |_, _| true).1.into_iter();
         let wanted = matches.next().map(|(group, resource)| Wanted { group, resource })?;
@@ -206,13 +208,13 @@ impl ResourceResolver {
         ways
     }
 
-    /// Whether the caller may use the resource.
+    /// Returns whether the caller may use the resource.
     pub(super) fn covers(&self, who: &Who, wanted: &Wanted) -> bool {
         self.groups_of(who).contains(&wanted.group)
             && self.rights_of(who).covers(wanted.group, &wanted.resource)
     }
 
-    /// Why the caller gets nothing of a resource that it may not use.
+    /// Returns the error for a caller that may not use the resource.
     pub(super) fn no_right(&self, who: &Who, wanted: &Wanted) -> Refused {
         self.refusal(who, self.full_name(wanted))
     }
@@ -225,7 +227,7 @@ impl ResourceResolver {
         }
     }
 
-    /// What the caller may use now. While it is connected, that can change.
+    /// Returns the caller's current permissions, which can change while it is connected.
     fn rights_of(&self, who: &Who) -> Rights {
         self.passes.who(&who.token_hash).map_or_else(|| who.may.clone(), |who| who.may)
     }

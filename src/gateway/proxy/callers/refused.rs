@@ -1,4 +1,4 @@
-//! Why the gateway refuses a caller. People read these sentences in a proxy's answer.
+//! The reasons for rejecting a caller. Callers see these messages.
 
 use axum::{
     body::Body,
@@ -69,7 +69,7 @@ pub(super) enum Refused {
 }
 
 impl Refused {
-    /// A stable identifier, for metrics and programs.
+    /// Returns a stable identifier for metrics and clients.
     pub(super) const fn reason(&self) -> &'static str {
         match self {
             Self::NoToken => "missing_token",
@@ -128,7 +128,7 @@ impl Refused {
         }
     }
 
-    /// `to_proxy`: the caller uses the gateway as a proxy, so the answer asks for a proxy login.
+    /// Converts this error to an HTTP response. If `is_proxy_request` is set, a 401 becomes a 407.
     pub(super) fn into_response(self, to_proxy: bool) -> Response<Body> {
         let (status, challenge) = match self.status() {
             StatusCode::UNAUTHORIZED if to_proxy => {

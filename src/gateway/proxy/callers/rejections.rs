@@ -46,8 +46,9 @@ impl RejectionReporter {
     }
 }
 
-/// The text for the resource's customer. The caller may belong to another customer, so the text includes neither the
-/// caller's name, nor its resources, nor anything that it sent. `None` if the session has a record already.
+/// Returns the text for the resource's customer, or `None` if the session already has a record. The caller
+/// may belong to another customer, so the text omits the caller's name, its resources and anything that it
+/// sent.
 fn detail_of(refused: &Refused) -> Option<String> {
     let text = match refused {
         Refused::NotOpened { .. } => return None,

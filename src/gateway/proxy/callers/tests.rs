@@ -1,3 +1,5 @@
+//! Tests of caller authentication and resource resolution.
+
 use std::collections::BTreeSet;
 
 use axum::http::{HeaderMap, HeaderValue, header};
@@ -76,7 +78,7 @@ async fn each_caller_finds_what_it_may_use_and_nothing_else() {
             .iter()
             .map(|number| Right { group: group(), resource: Some(name(&format!("r{number}"))) })
             .collect();
-        // A right for another group is worth nothing here.
+        // A permission for another group grants nothing here.
         allow.push(Right { group: GroupId::from_random(99), resource: None });
         let headers = enter(&fixture, number, allow, None).await;
         let who = fixture.authenticator.identify(&headers).await.unwrap();

@@ -1,5 +1,5 @@
-//! A caller's own tunnel: any number of sessions over one connection. When it breaks, they continue over the
-//! next one.
+//! Caller tunnels, which `warren connect` uses to multiplex sessions over one connection. When a tunnel
+//! breaks, its sessions resume on the next one.
 
 use std::{
     collections::BTreeMap,
@@ -47,9 +47,9 @@ use crate::{dispatch::GONE, ends};
 const MAX_TUNNELS: usize = 10_000;
 /// Maximum number of concurrent tunnels per token. Each client process opens one.
 const MAX_TUNNELS_PER_TOKEN: usize = 100;
-/// How long a caller may take to read which resources it may use.
+/// How long a caller has to read the response on a control session.
 const HEARD_WITHIN: Duration = Duration::from_secs(10);
-/// Sessions of a tunnel at once that are not for a resource: echoes, and lists of resources.
+/// Maximum number of concurrent echo and control sessions per tunnel.
 const ASIDES_MAX: usize = 4;
 
 /// Accepts and tracks caller tunnels, and serves their sessions.
@@ -149,7 +149,7 @@ impl CallerTunnels {
                 );
             }
         };
-        // Identifies one process of one caller. Another caller cannot claim to be the same.
+        // Identifies one process of one caller. Including the token prevents impersonation by another caller.
         let place = self.hasher.hash_one((who.token_hash, greeted.peer.place));
         let (handle, driver) = self.bundles.join(place, greeted);
         let driving = self.services.tasks.spawn(driver.into_task());
@@ -173,7 +173,7 @@ impl CallerTunnels {
         drop(driving.await);
     }
 
-    /// Takes sessions from the tunnel until it ends.
+    /// Accepts sessions until the tunnel closes.
     async fn attend(&self, tunnel: &Handle, who: &Who, from: SocketAddr, pass: &Arc<Pass>) {
         let asides = Arc::new(Semaphore::new(ASIDES_MAX));
         while let Some(incoming) = tunnel.accept().await {
@@ -199,10 +199,10 @@ impl CallerTunnels {
                 match told {
                     None => serve_echo(session).await,
                     Some(told) => {
-                        // A caller that hangs up before it has read all needs no more.
+                        // Errors here only mean that the caller has stopped reading.
                         let _ = session.write_all(told.as_bytes()).await;
                         let _ = session.shutdown().await;
-                        // A session dropped before its other side is done would be cut.
+                        // Dropping the session before the other side has finished would reset it.
                         let _ = timeout(HEARD_WITHIN, copy(&mut session, &mut sink())).await;
                     }
                 }
@@ -212,7 +212,7 @@ impl CallerTunnels {
     }
 
     fn take(&self, incoming: Incoming, who: &Who, from: SocketAddr, pass: &Arc<Pass>) {
-        // A target's address has a port, a resource's name has none.
+        // A target address has a port, and a resource name does not.
         let name = incoming.request().name.clone();
         let (host, port) = match name.rsplit_once(':').map(|(host, port)| (host, port.parse())) {
             Some((host, Ok(port))) => (host, Some(port)),

@@ -8,18 +8,18 @@ use warren_store::{Right, Scope};
 /// A caller with a valid token.
 #[derive(Debug, Clone)]
 pub(super) struct Who {
-    /// The name in session records and in lists for people.
+    /// The name that appears in session records.
     pub(super) name: Arc<str>,
     pub(super) token_hash: [u8; 32],
     pub(super) may: Rights,
     pub(super) expires_s: Option<u64>,
 }
 
-/// What a caller may use.
+/// The resources that a caller may use.
 #[derive(Debug, Clone)]
 pub(super) enum Rights {
     Named(Arc<[Right]>),
-    /// All resources of all groups in the scope, for people with a role.
+    /// All resources of all groups in the scope, for users with the operator role or higher.
     Within(Scope),
 }
 
