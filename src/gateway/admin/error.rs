@@ -248,7 +248,7 @@ mod tests {
             .unsure
         };
         assert!(is_unsure("no_quorum", true) && !is_unsure("no_quorum", false));
-        assert!(is_unsure("timeout", false), "as members said it who did not say more");
+        assert!(is_unsure("timeout", false), "a timeout always has an unknown outcome");
         assert_eq!(failed("no_leader"), Code::Unavailable);
         assert_eq!(failed("timeout"), Code::DeadlineExceeded);
     }

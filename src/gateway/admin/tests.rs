@@ -369,7 +369,10 @@ async fn status_shows_members_by_what_the_gateway_sees() {
     assert_eq!((shown.leader.as_str(), shown.quorum), (site.agent.to_string().as_str(), true));
     assert_eq!((shown.state(), shown.reason.as_str()), (GroupState::AtRisk, "single_agent"));
     let again = admin.groups().get_status(status.clone()).await.unwrap().into_inner();
-    assert!(shown.since_time.is_some() && again.since_time == shown.since_time, "a state keeps its time");
+    assert!(
+        shown.since_time.is_some() && again.since_time == shown.since_time,
+        "an unchanged state keeps its timestamp"
+    );
     let members: Vec<_> = shown
         .members
         .iter()
@@ -405,7 +408,7 @@ async fn status_shows_members_by_what_the_gateway_sees() {
         .into_inner()
         .agents;
     let first = agents.iter().find(|agent| agent.name == "first").unwrap();
-    assert_eq!(first.status(), AgentStatus::Draining, "seen by the time the call returns");
+    assert_eq!(first.status(), AgentStatus::Draining, "the change is visible when the request returns");
 }
 
 #[tokio::test]
@@ -419,7 +422,7 @@ async fn a_store_that_does_not_answer_keeps_no_group_from_being_seen() {
     let site = Site::start(&world, &enrolled).await;
     site.lose_quorum();
     let seen = || world.context.registry.group(site.group).and_then(|group| group.view.clone());
-    until("the next word is heard", || seen().is_some_and(|view| !view.quorum)).await;
+    until("the next snapshot arrives", || seen().is_some_and(|view| !view.quorum)).await;
     assert!(begun.elapsed() < std::time::Duration::from_secs(2), "{:?}", begun.elapsed());
 }
 
@@ -433,21 +436,25 @@ async fn a_call_about_agents_that_are_elsewhere_is_answered_there() {
     let told = admin.groups().get_status(status()).await.unwrap().into_inner();
     assert_eq!((told.members.len(), told.members[0].tunnels), (1, 1));
     let groups = admin.groups().list(ListGroupsRequest::default()).await.unwrap().into_inner().groups;
-    assert_eq!(groups[0].state(), GroupState::AtRisk, "lists of all groups know it, too");
+    assert_eq!(groups[0].state(), GroupState::AtRisk, "the group list includes data from peers");
     let agents = admin.agents().list(ListAgentsRequest::default()).await.unwrap().into_inner().agents;
     assert_eq!((agents[0].status(), agents[0].tunnels), (AgentStatus::Active, 1));
     let made = admin.resources().create(create("127.0.0.1:0")).await.unwrap().into_inner();
     assert!(there.context.ingress.address(site.group, &made.name.parse().unwrap()).is_some());
     let weight = SetAgentWeightRequest { agent: "first".into(), weight: 7 };
     admin.agents().set_weight(weight).await.unwrap();
-    assert_eq!(site.authors().last().map(String::as_str), Some("admin"), "in the name of who asked");
+    assert_eq!(site.authors().last().map(String::as_str), Some("admin"), "the author is the original user");
     let drain = SetAgentAdminStateRequest {
         agent: site.agent.to_string(),
         admin_state: AdminState::Draining.into(),
         force: false,
     };
     let refused = admin.agents().set_admin_state(drain).await.unwrap_err();
-    assert_eq!(reason(&refused), (Code::FailedPrecondition, "last_healthy_agent"), "refusals come back");
+    assert_eq!(
+        reason(&refused),
+        (Code::FailedPrecondition, "last_healthy_agent"),
+        "the peer's error is returned"
+    );
     let viewer =
         CreateUserRequest { name: "vera".into(), role: UserRole::Viewer.into(), ..Default::default() };
     let made = admin.users().create(viewer).await.unwrap().into_inner();
@@ -477,21 +484,29 @@ async fn a_drill_counts_also_where_the_member_has_no_tunnel() {
         disconnect: true,
     };
     let refused = here.admin().agents().drill(drill("first")).await.unwrap_err();
-    assert_eq!(reason(&refused), (Code::FailedPrecondition, "no_failover_agent"), "by the one that has it");
+    assert_eq!(
+        reason(&refused),
+        (Code::FailedPrecondition, "no_failover_agent"),
+        "the agent's gateway rejects it"
+    );
     let refused = here.admin().agents().drill(drill("second")).await.unwrap_err();
-    assert_eq!(reason(&refused), (Code::FailedPrecondition, "not_serving"), "no gateway has it");
+    assert_eq!(
+        reason(&refused),
+        (Code::FailedPrecondition, "not_serving"),
+        "the agent is not connected to any gateway"
+    );
     let begin = |agent| {
         let time = std::time::Duration::from_secs(10);
         there.context.registry.begin_drill(site.group, agent, Out::Drained, time)
     };
-    assert_eq!(begin(site.agent), Ok(()), "nothing is left of what was refused");
+    assert_eq!(begin(site.agent), Ok(()), "a rejected drill leaves no state");
     there.context.registry.end_drill(site.group, site.agent);
 
     let mut asked = tonic::Request::new(drill("second"));
     asked.metadata_mut().insert("warren-forwarded", "1".parse().unwrap());
     let answer = there.admin().agents().drill(asked).await.unwrap().into_inner();
     assert!(!answer.was_connected);
-    assert_eq!(begin(site.agent), Err(second), "it would not be let in here");
+    assert_eq!(begin(site.agent), Err(second), "the drill is active on this gateway");
 }
 
 #[tokio::test]
@@ -517,7 +532,7 @@ async fn a_revoked_agent_is_cut_at_once_and_stays_out() {
     site.lose_quorum();
     let revoke = RevokeAgentRequest { agent: site.agent.to_string(), force: true };
     let revoked = admin.agents().revoke(revoke).await.unwrap().into_inner();
-    assert_ne!(revoked.removal_error, "", "the group could not be asked");
+    assert_ne!(revoked.removal_error, "", "the removal fails without a quorum");
     site.closed().await;
     let (code, why) = world
         .renew(&site)
@@ -541,20 +556,20 @@ async fn a_revoked_member_leaves_its_group_once_that_can_decide() {
     site.join(second);
     let registry = world.context.registry.clone();
     let view = || registry.group(site.group).unwrap().view.clone().unwrap();
-    until("the gateway sees it", || view().members.contains_key(&second)).await;
+    until("the gateway sees the new member", || view().members.contains_key(&second)).await;
     site.lose_quorum();
-    until("the gateway sees the loss", || !view().quorum).await;
+    until("the gateway sees the loss of quorum", || !view().quorum).await;
     let revoke = RevokeAgentRequest { agent: second.to_string(), force: true };
     assert_ne!(admin.agents().revoke(revoke).await.unwrap().into_inner().removal_error, "");
     site.is_told_to_refuse(&second.to_string()).await;
     let mut leavers = Leavers::new(registry.clone(), world.context.store.clone());
     let now = std::time::Instant::now();
     leavers.look(now).await;
-    assert!(view().members.contains_key(&second), "nobody is asked who cannot decide");
+    assert!(view().members.contains_key(&second), "no removal is proposed without a quorum");
     site.regain_quorum();
     until("the gateway sees the quorum", || view().quorum).await;
     leavers.look(now).await;
-    until("it is gone", || !view().members.contains_key(&second)).await;
+    until("the member is removed", || !view().members.contains_key(&second)).await;
     assert_eq!(site.authors(), ["gateway"]);
     let entry = admin.audit().list(newest(1)).await.unwrap().into_inner().entries.remove(0);
     assert_eq!((entry.actor.as_str(), entry.action.as_str()), ("gateway", "agents.remove"));

@@ -90,28 +90,28 @@ macro_rules! on_each_store {
 }
 
 on_each_store![
-    a_setting_keeps_its_first_value,
-    names_are_unique_where_they_must_be_and_free_again_after_deletion,
-    a_token_is_used_as_often_as_it_may_and_no_more_even_all_at_once,
-    the_same_key_is_the_same_agent_whichever_token_it_comes_with,
-    an_agent_waits_until_people_approve_it,
-    every_reason_against_a_token_is_told_apart,
-    exactly_one_agent_founds_a_group,
-    revocation_is_for_good_and_in_order,
-    listeners_keep_their_address_across_a_restart,
-    the_last_admin_stays,
-    users_have_names_of_their_own_in_each_scope_and_go_with_it,
-    people_have_two_sessions_at_most_and_are_gone_after_them,
-    callers_go_by_their_token_until_they_end,
-    the_token_before_a_renewed_one_is_still_known,
-    audit_is_told_by_page_and_by_what_is_asked_for,
-    audit_goes_by_age_and_then_from_whom_has_most,
-    what_gateways_keep_in_memory_is_news,
-    gateways_that_serve_are_listed_and_those_that_stopped_are_not,
-    one_gateway_at_a_time_tells_people,
-    a_key_begins_one_change_in_a_day,
-    lists_show_what_another_process_has_changed,
-    what_gateways_see_goes_with_them,
+    setting_keeps_first_value_until_swapped,
+    names_are_unique_per_owner_and_reusable_after_deletion,
+    concurrent_enrollments_respect_max_uses,
+    same_key_gets_same_agent_with_any_token,
+    agent_needs_approval_if_token_requires_it,
+    each_invalid_token_has_distinct_rejection,
+    exactly_one_agent_bootstraps_group,
+    revocations_are_permanent_and_ordered,
+    listeners_keep_address_across_restart,
+    last_admin_cannot_be_deleted,
+    user_names_are_per_scope_and_deleted_with_scope,
+    sso_user_has_at_most_two_sessions_and_expires_with_them,
+    caller_token_is_valid_until_expired_or_rotated,
+    previous_token_is_found_after_renewal,
+    audit_log_is_paginated_and_filtered,
+    audit_log_expires_by_age_then_evicts_largest_source,
+    change_counter_tracks_only_cached_data,
+    gateways_are_listed_until_deregistered,
+    notifier_lease_is_exclusive,
+    idempotency_key_is_claimed_once_per_day,
+    cached_lists_reflect_changes_by_other_process,
+    observations_are_deleted_with_their_gateway,
 ];
 
 fn name(text: &str) -> Name {
@@ -193,7 +193,7 @@ async fn enrolled(store: &Store, number: u8, group: &GroupRecord, by: TokenId) -
     store.agents().enroll(&newcomer(number, group), by, NOW).await.unwrap().unwrap().agent
 }
 
-async fn a_setting_keeps_its_first_value(opened: Opened) {
+async fn setting_keeps_first_value_until_swapped(opened: Opened) {
     let store = &opened.store;
     assert_eq!(store.settings().get("k").await.unwrap(), None);
     assert_eq!(store.settings().get_or_insert("k", "one").await.unwrap(), "one");
@@ -202,7 +202,7 @@ async fn a_setting_keeps_its_first_value(opened: Opened) {
     let before = store.changes().counter().await.unwrap();
     assert!(
         !store.settings().compare_and_swap("k", "two", "three").await.unwrap(),
-        "somebody else was faster"
+        "the expected value is stale"
     );
     assert_eq!(store.changes().counter().await.unwrap(), before);
     assert!(store.settings().compare_and_swap("k", "one", "two").await.unwrap());
@@ -210,7 +210,7 @@ async fn a_setting_keeps_its_first_value(opened: Opened) {
     assert_ne!(store.changes().counter().await.unwrap(), before);
 }
 
-async fn names_are_unique_where_they_must_be_and_free_again_after_deletion(opened: Opened) {
+async fn names_are_unique_per_owner_and_reusable_after_deletion(opened: Opened) {
     let store = &opened.store;
     let (acme, other) = (customer(store, 1, "acme").await, customer(store, 2, "other").await);
     store.groups().create(&a_group(1, "prod", Some(&acme))).await.unwrap();
@@ -234,7 +234,7 @@ async fn names_are_unique_where_they_must_be_and_free_again_after_deletion(opene
     assert_eq!(store.customers().get(acme.id).await.unwrap(), None);
 }
 
-async fn a_token_is_used_as_often_as_it_may_and_no_more_even_all_at_once(opened: Opened) {
+async fn concurrent_enrollments_respect_max_uses(opened: Opened) {
     let store = &opened.store;
     let site = group(store, 1).await;
     let by = token(store, 1, &site, Some(3)).await;
@@ -254,7 +254,7 @@ async fn a_token_is_used_as_often_as_it_may_and_no_more_even_all_at_once(opened:
     assert_eq!(store.tokens().get(by).await.unwrap().unwrap().uses, 3);
 }
 
-async fn the_same_key_is_the_same_agent_whichever_token_it_comes_with(opened: Opened) {
+async fn same_key_gets_same_agent_with_any_token(opened: Opened) {
     let store = &opened.store;
     let site = group(store, 1).await;
     let by = token(store, 1, &site, Some(1)).await;
@@ -271,7 +271,7 @@ async fn the_same_key_is_the_same_agent_whichever_token_it_comes_with(opened: Op
     assert_eq!(store.agents().enroll(&again, by, NOW).await.unwrap(), Err(EnrolRefusal::AgentRevoked));
 }
 
-async fn an_agent_waits_until_people_approve_it(opened: Opened) {
+async fn agent_needs_approval_if_token_requires_it(opened: Opened) {
     let store = &opened.store;
     let site = group(store, 1).await;
     let approving = async |number, expires_s| {
@@ -300,11 +300,15 @@ async fn an_agent_waits_until_people_approve_it(opened: Opened) {
     assert!(first.awaits_approval && !first.again);
     let (one, late) = (first.agent, NOW + 3_600);
     let asked = enrol(1, by, late).await.unwrap();
-    assert!(asked.awaits_approval && asked.again, "its token was good when it came");
-    assert_eq!(enrol(2, by, late).await, Err(EnrolRefusal::Expired), "a newcomer's is not");
+    assert!(asked.awaits_approval && asked.again, "its token was valid when it first enrolled");
+    assert_eq!(
+        enrol(2, by, late).await,
+        Err(EnrolRefusal::Expired),
+        "a new agent cannot use the expired token"
+    );
     assert!(
         !store.agents().record_certificate(one, "ab", late, 1).await.unwrap(),
-        "no certificate before that"
+        "no certificate before approval"
     );
     // A token that needs no approval does not replace the approval.
     let other = token(store, 2, &site, None).await;
@@ -316,22 +320,26 @@ async fn an_agent_waits_until_people_approve_it(opened: Opened) {
     store.tokens().revoke(by, late).await.unwrap();
     assert!(!enrol(1, by, late).await.unwrap().awaits_approval);
     assert!(store.agents().record_certificate(one, "ab", late + 60, 1).await.unwrap());
-    assert!(!enrol(1, by, late).await.unwrap().awaits_approval, "the answer may have been lost");
+    assert!(!enrol(1, by, late).await.unwrap().awaits_approval, "a retry after a lost response succeeds");
     assert!(store.agents().swap_last_credential(one, &by.to_string(), "ab", late).await.unwrap());
-    assert_eq!(store.agents().get(one).await.unwrap().unwrap().generation, 1, "it has come with the newest");
+    assert_eq!(
+        store.agents().get(one).await.unwrap().unwrap().generation,
+        1,
+        "it has presented its newest certificate"
+    );
     assert_eq!(enrol(1, by, late).await, Err(EnrolRefusal::Revoked));
 
     let [by, rotated] = [approving(3, NOW + 60).await, approving(4, NOW + 60).await];
     let (two, three) = (enrol(2, by, NOW).await.unwrap().agent, enrol(3, rotated, NOW).await.unwrap().agent);
     store.tokens().revoke(by, NOW).await.unwrap();
     let waits = async |id| store.agents().get(id).await.unwrap().unwrap().awaits_approval();
-    assert!(!waits(two).await && waits(three).await, "who waits goes with its token");
+    assert!(!waits(two).await && waits(three).await, "a pending agent is revoked with its token");
     store.tokens().rotate(site.id).await.unwrap();
     assert!(!waits(three).await);
     assert!(!store.agents().approve(three, NOW).await.unwrap());
 }
 
-async fn every_reason_against_a_token_is_told_apart(opened: Opened) {
+async fn each_invalid_token_has_distinct_rejection(opened: Opened) {
     let store = &opened.store;
     let (site, other) = (group(store, 1).await, group(store, 2).await);
     let by = token(store, 1, &site, None).await;
@@ -351,7 +359,7 @@ async fn every_reason_against_a_token_is_told_apart(opened: Opened) {
     assert_eq!(refusal(newcomer(1, &site), by, NOW).await, EnrolRefusal::GroupGone);
 }
 
-async fn exactly_one_agent_founds_a_group(opened: Opened) {
+async fn exactly_one_agent_bootstraps_group(opened: Opened) {
     let store = &opened.store;
     let site = group(store, 1).await;
     let by = token(store, 1, &site, None).await;
@@ -369,21 +377,21 @@ async fn exactly_one_agent_founds_a_group(opened: Opened) {
         founders.extend(granted.then_some(agent));
     }
     let [founder] = founders[..] else { panic!("{founders:?}") };
-    assert!(store.bootstrap().claim(site.id, founder).await.unwrap(), "it may ask again");
+    assert!(store.bootstrap().claim(site.id, founder).await.unwrap(), "the claim is idempotent");
     store.agents().revoke(founder, NOW).await.unwrap();
-    assert!(!store.bootstrap().claim(site.id, founder).await.unwrap(), "not after it was revoked");
+    assert!(!store.bootstrap().claim(site.id, founder).await.unwrap(), "a revoked agent loses its claim");
     let heir = *agents.iter().find(|&&agent| agent != founder).unwrap();
-    assert!(store.bootstrap().claim(site.id, heir).await.unwrap(), "a revoked founder makes room");
+    assert!(store.bootstrap().claim(site.id, heir).await.unwrap(), "another agent can claim the bootstrap");
     let view = |applied, text: &str| ViewRecord { group: site.id, epoch: 1, applied, snapshot: text.into() };
     let news = async || {
         (store.changes().counter().await.unwrap(), store.changes().counter_without_snapshots().await.unwrap())
     };
     let (all, others) = news().await;
     assert!(store.snapshots().save(&view(5, "five")).await.unwrap());
-    assert_eq!(news().await, (all + 1, others), "a view is news of its own kind");
+    assert_eq!(news().await, (all + 1, others), "snapshots are counted separately");
     assert_eq!(store.snapshots().version(view(5, "five").group).await.unwrap().1, 5);
-    assert!(!store.snapshots().save(&view(5, "other")).await.unwrap(), "the first one stays");
-    assert!(!store.snapshots().save(&view(4, "four")).await.unwrap(), "and nothing goes back");
+    assert!(!store.snapshots().save(&view(5, "other")).await.unwrap(), "the same version is not overwritten");
+    assert!(!store.snapshots().save(&view(4, "four")).await.unwrap(), "an older version is ignored");
     assert_eq!(store.snapshots().get(site.id).await.unwrap(), Some(view(5, "five")));
     let known = VoterRecord { group: site.id, founder: Some(heir), founded: true, epoch: 1, applied: 5 };
     assert_eq!(store.snapshots().list_summaries().await.unwrap(), [known]);
@@ -391,12 +399,12 @@ async fn exactly_one_agent_founds_a_group(opened: Opened) {
     for agent in agents {
         assert!(
             !store.bootstrap().claim(site.id, agent).await.unwrap(),
-            "a founded group is never founded again"
+            "a bootstrapped group cannot be claimed again"
         );
     }
 }
 
-async fn revocation_is_for_good_and_in_order(opened: Opened) {
+async fn revocations_are_permanent_and_ordered(opened: Opened) {
     let store = &opened.store;
     let site = group(store, 1).await;
     let by = token(store, 1, &site, None).await;
@@ -416,7 +424,7 @@ async fn revocation_is_for_good_and_in_order(opened: Opened) {
     assert!(matches!(store.agents().revoke(stranger, NOW).await, Err(StoreError::Unknown { .. })));
 }
 
-async fn listeners_keep_their_address_across_a_restart(opened: Opened) {
+async fn listeners_keep_address_across_restart(opened: Opened) {
     let store = &opened.store;
     let site = group(store, 1).await;
     let listener = |resource: &str, port| ListenerRecord {
@@ -431,7 +439,7 @@ async fn listeners_keep_their_address_across_a_restart(opened: Opened) {
         Err(StoreError::Taken { .. })
     ));
     let kept = store.listeners().get_or_insert(&listener("db", 5000)).await.unwrap();
-    assert_eq!(kept, listener("db", 5002), "of two gateways that choose, the first has chosen for both");
+    assert_eq!(kept, listener("db", 5002), "the first stored address wins");
     store.close().await;
     let again = Store::open(&opened.location).await.unwrap();
     assert_eq!(again.listeners().list().await.unwrap(), [listener("db", 5002), listener("web", 5001)]);
@@ -439,7 +447,7 @@ async fn listeners_keep_their_address_across_a_restart(opened: Opened) {
     assert_eq!(again.listeners().delete(site.id, &name("db")).await.unwrap(), None);
 }
 
-async fn the_last_admin_stays(opened: Opened) {
+async fn last_admin_cannot_be_deleted(opened: Opened) {
     let store = &opened.store;
     let (admin, viewer) = (user(1, UserRole::Admin), user(2, UserRole::Viewer));
     store.users().create(&admin).await.unwrap();
@@ -454,7 +462,7 @@ async fn the_last_admin_stays(opened: Opened) {
     assert!(matches!(store.users().delete(admin.id, NOW).await, Err(StoreError::Unknown { .. })));
 }
 
-async fn users_have_names_of_their_own_in_each_scope_and_go_with_it(opened: Opened) {
+async fn user_names_are_per_scope_and_deleted_with_scope(opened: Opened) {
     let store = &opened.store;
     let acme = customer(store, 1, "acme").await;
     let (site, own) = (a_group(1, "site", Some(&acme)), a_group(2, "site", None));
@@ -477,7 +485,7 @@ async fn users_have_names_of_their_own_in_each_scope_and_go_with_it(opened: Open
         async || store.users().list().await.unwrap().iter().map(UserRecord::label).collect::<Vec<_>>();
     assert_eq!(labels().await, ["ann", "site/ann", "acme/ann", "acme/site/ann"]);
     let last = store.users().delete(UserId::from_random(1), NOW).await;
-    assert!(matches!(last, Err(StoreError::LastAdmin { .. })), "the others cannot make one like it");
+    assert!(matches!(last, Err(StoreError::LastAdmin { .. })), "scoped admins do not count");
     store.users().upsert(&user(9, &Scope::All)).await.unwrap();
     assert_eq!(store.users().get_by_token(&[9; 32]).await.unwrap().unwrap().id, UserId::from_random(1));
 
@@ -490,7 +498,7 @@ async fn users_have_names_of_their_own_in_each_scope_and_go_with_it(opened: Open
     }
 }
 
-async fn callers_go_by_their_token_until_they_end(opened: Opened) {
+async fn caller_token_is_valid_until_expired_or_rotated(opened: Opened) {
     let store = &opened.store;
     let acme = customer(store, 1, "acme").await;
     let site = a_group(1, "site", Some(&acme));
@@ -567,7 +575,7 @@ async fn callers_go_by_their_token_until_they_end(opened: Opened) {
     ));
 }
 
-async fn the_token_before_a_renewed_one_is_still_known(opened: Opened) {
+async fn previous_token_is_found_after_renewal(opened: Opened) {
     let store = &opened.store;
     let mut admin = user(1, UserRole::Admin);
     store.users().create(&admin).await.unwrap();
@@ -587,7 +595,7 @@ async fn the_token_before_a_renewed_one_is_still_known(opened: Opened) {
     assert!(matches!(store.users().delete(admin.id, NOW + 60).await, Ok(())));
 }
 
-async fn people_have_two_sessions_at_most_and_are_gone_after_them(opened: Opened) {
+async fn sso_user_has_at_most_two_sessions_and_expires_with_them(opened: Opened) {
     let store = &opened.store;
     let admin = user(1, UserRole::Admin);
     store.users().create(&admin).await.unwrap();
@@ -602,7 +610,7 @@ async fn people_have_two_sessions_at_most_and_are_gone_after_them(opened: Opened
     }
     assert_eq!([is_in(2).await, is_in(3).await, is_in(4).await], [false, true, true]);
     let last = store.users().delete(admin.id, NOW).await;
-    assert!(matches!(last, Err(StoreError::LastAdmin { .. })), "the login may be down");
+    assert!(matches!(last, Err(StoreError::LastAdmin { .. })), "SSO admins do not count");
     // Signing out ends only that SSO session, and never an API token.
     for (byte, left) in [(4, [true, false]), (1, [true, false]), (3, [false, false])] {
         store.users().sign_out(&[byte; 32], NOW + 20).await.unwrap();
@@ -615,7 +623,7 @@ async fn people_have_two_sessions_at_most_and_are_gone_after_them(opened: Opened
     assert_eq!(store.users().list().await.unwrap(), [admin, bob]);
 }
 
-async fn audit_is_told_by_page_and_by_what_is_asked_for(opened: Opened) {
+async fn audit_log_is_paginated_and_filtered(opened: Opened) {
     let store = &opened.store;
     let acme = CustomerRef { id: CustomerId::from_random(1), name: name("acme") };
     let site = GroupRef { id: GroupId::from_random(1), name: name("site"), customer: Some(acme.clone()) };
@@ -655,7 +663,7 @@ async fn audit_is_told_by_page_and_by_what_is_asked_for(opened: Opened) {
     }
 }
 
-async fn audit_goes_by_age_and_then_from_whom_has_most(opened: Opened) {
+async fn audit_log_expires_by_age_then_evicts_largest_source(opened: Opened) {
     let store = &opened.store;
     for (at_ms, source) in (1..).zip(["bob", "ann", "bob", "ann", "ann", "ann"]) {
         store.audit_log().append(&AuditRecord { source: source.to_owned(), ..entry(at_ms) }).await.unwrap();
@@ -676,7 +684,7 @@ async fn audit_goes_by_age_and_then_from_whom_has_most(opened: Opened) {
     assert_eq!((deleted, left().await), ((2, 0), vec![6, 5, 3]));
 }
 
-async fn what_gateways_keep_in_memory_is_news(opened: Opened) {
+async fn change_counter_tracks_only_cached_data(opened: Opened) {
     let store = &opened.store;
     let mut last = store.changes().counter().await.unwrap();
     let mut news = async || {
@@ -688,24 +696,24 @@ async fn what_gateways_keep_in_memory_is_news(opened: Opened) {
     let by = token(store, 1, &site, None).await;
     let agent = enrolled(store, 1, &site, by).await;
     store.audit_log().append(&entry(1)).await.unwrap();
-    assert!(!news().await, "nobody keeps these in memory");
+    assert!(!news().await, "gateways do not cache these");
     store.agents().revoke(agent, NOW).await.unwrap();
     assert!(news().await, "a revocation");
     store.agents().revoke(agent, NOW).await.unwrap();
-    assert!(!news().await, "it was revoked before");
+    assert!(!news().await, "it was already revoked");
     let at = ListenAt { host: None, port: 5000 };
     let listener = ListenerRecord { group: site.id, resource: name("db"), at };
     store.listeners().get_or_insert(&listener).await.unwrap();
     assert!(news().await, "a listener");
     store.listeners().get_or_insert(&listener).await.unwrap();
-    assert!(!news().await, "it was kept before");
+    assert!(!news().await, "it was already stored");
     store.listeners().delete(site.id, &name("db")).await.unwrap();
-    assert!(news().await, "a listener less");
+    assert!(news().await, "a deleted listener");
     store.groups().delete(site.id, NOW).await.unwrap();
-    assert!(news().await, "a group less");
+    assert!(news().await, "a deleted group");
 }
 
-async fn gateways_that_serve_are_listed_and_those_that_stopped_are_not(opened: Opened) {
+async fn gateways_are_listed_until_deregistered(opened: Opened) {
     let store = &opened.store;
     let gateway = |number: u64, url: &str| GatewayRecord {
         id: GatewayId::from_random(number),
@@ -721,7 +729,7 @@ async fn gateways_that_serve_are_listed_and_those_that_stopped_are_not(opened: O
     let told = store.changes().counter().await.unwrap();
     assert_eq!(told, first + 3);
     store.gateways().heartbeat(&gateway(1, "https://c")).await.unwrap();
-    assert_eq!(store.changes().counter().await.unwrap(), told, "it serves as before");
+    assert_eq!(store.changes().counter().await.unwrap(), told, "an unchanged heartbeat notifies no one");
     let listed = store.gateways().list().await.unwrap();
     assert!(listed.iter().all(GatewayRecord::is_alive));
     let mut urls: Vec<_> = listed.into_iter().map(|gateway| gateway.url).collect();
@@ -733,12 +741,12 @@ async fn gateways_that_serve_are_listed_and_those_that_stopped_are_not(opened: O
     assert!(!GatewayRecord { silent_s: 11, ..gateway(3, "") }.is_alive());
 }
 
-async fn one_gateway_at_a_time_tells_people(opened: Opened) {
+async fn notifier_lease_is_exclusive(opened: Opened) {
     let store = &opened.store;
     let [one, two] = [1, 2].map(GatewayId::from_random);
     let put = |key: &str, value: &str| (key.to_owned(), Some(value.to_owned()));
     assert!(store.notifier().acquire_lease(one, 60).await.unwrap());
-    assert!(store.notifier().acquire_lease(one, 60).await.unwrap(), "it keeps the turn");
+    assert!(store.notifier().acquire_lease(one, 60).await.unwrap(), "the holder can renew the lease");
     assert!(store.notifier().save_state(one, &[put("a", "1"), put("b", "1")]).await.unwrap());
     assert!(store.notifier().save_state(one, &[put("a", "2"), ("b".to_owned(), None)]).await.unwrap());
     assert_eq!(
@@ -752,19 +760,22 @@ async fn one_gateway_at_a_time_tells_people(opened: Opened) {
     assert!(!store.notifier().save_state(two, &[put("a", "3")]).await.unwrap());
     // The first gateway releases its lease.
     store.notifier().release_lease(two).await.unwrap();
-    assert!(!store.notifier().acquire_lease(two, 60).await.unwrap(), "only the holder ends its turn");
+    assert!(!store.notifier().acquire_lease(two, 60).await.unwrap(), "only the holder can release the lease");
     store.notifier().release_lease(one).await.unwrap();
     let taken =
         tokio::join!(store.notifier().acquire_lease(one, 60), store.notifier().acquire_lease(two, 60));
     let taken = (taken.0.unwrap(), taken.1.unwrap());
     assert!(taken.0 != taken.1, "{taken:?}");
     let (holder, other) = if taken.0 { (one, two) } else { (two, one) };
-    assert!(!store.notifier().save_state(other, &[put("a", "3")]).await.unwrap(), "its turn is over");
+    assert!(
+        !store.notifier().save_state(other, &[put("a", "3")]).await.unwrap(),
+        "it does not hold the lease"
+    );
     assert!(store.notifier().save_state(holder, &[put("a", "4")]).await.unwrap());
     assert_eq!(store.notifier().load_state().await.unwrap()["a"], "4");
 }
 
-async fn what_gateways_see_goes_with_them(opened: Opened) {
+async fn observations_are_deleted_with_their_gateway(opened: Opened) {
     let store = &opened.store;
     let gateway = |number| GatewayRecord {
         id: GatewayId::from_random(number),
@@ -805,7 +816,7 @@ async fn another_gateways_news_are_heard_at_once() {
     assert!(before.elapsed() < std::time::Duration::from_secs(1), "{:?}", before.elapsed());
 }
 
-async fn lists_show_what_another_process_has_changed(opened: Opened) {
+async fn cached_lists_reflect_changes_by_other_process(opened: Opened) {
     let (store, other) = (&opened.store, Store::open(&opened.location).await.unwrap());
     let id = GroupId::from_random(1);
     let group =
@@ -819,7 +830,7 @@ async fn lists_show_what_another_process_has_changed(opened: Opened) {
     assert!(store.groups().list().await.unwrap().is_empty());
 }
 
-async fn a_key_begins_one_change_in_a_day(opened: Opened) {
+async fn idempotency_key_is_claimed_once_per_day(opened: Opened) {
     let store = &opened.store;
     let change = Repeatable { user: UserId::from_random(1), key: [1; 32], request: [2; 32] };
     let begin = async |change, hours: u64| {

@@ -48,6 +48,9 @@ mod tests {
         let flood =
             (0..2 * REMEMBERED_MAX as u64).filter(|n| repeats.is_news(&n.to_string(), "leave", "x", start));
         assert!(flood.count() < REMEMBERED_MAX);
-        assert!(repeats.is_news("a", "renew", "identity_cloned", start + 3 * AGAIN_AFTER), "that passes");
+        assert!(
+            repeats.is_news("a", "renew", "identity_cloned", start + 3 * AGAIN_AFTER),
+            "old entries expire"
+        );
     }
 }

@@ -170,7 +170,7 @@ async fn a_copied_identity_gets_no_other_certificate_and_people_see_it() {
         assert!(refused.message().contains(&format!("two agents are using the identity {agent}")));
     }
     let again = world.enrol_with(&token, "a", &own).await.unwrap_err();
-    assert_eq!(reason(&again), (Code::PermissionDenied, "identity_cloned"), "the key is in other hands");
+    assert_eq!(reason(&again), (Code::PermissionDenied, "identity_cloned"), "the key is compromised");
     let asked = GetAgentRequest { agent: agent.to_string() };
     assert!(world.admin().agents().get(asked).await.unwrap().into_inner().clone_detect_time.is_some());
     let audit = store.audit_log().query(&AuditFilter::newest(100)).await.unwrap();
@@ -202,7 +202,7 @@ async fn an_agent_gets_nothing_before_people_have_approved_it() {
     let approve =
         async |agent: &str| world.admin().agents().approve(ApproveAgentRequest { agent: agent.into() }).await;
     let ambiguous = approve("a").await.unwrap_err();
-    assert!(ambiguous.message().contains("ambiguous"), "two have that name");
+    assert!(ambiguous.message().contains("ambiguous"), "two agents have that name");
     for agent in [first, second] {
         assert!(ambiguous.message().contains(&format!("{} (offline)", agent.id)), "{ambiguous}");
     }
@@ -224,7 +224,7 @@ async fn an_agent_gets_nothing_before_people_have_approved_it() {
     assert_eq!(states, ["Awaiting setup", "Awaiting setup", "Revoked"]);
     let audit = world.context.store.audit_log().query(&AuditFilter::newest(100)).await.unwrap();
     let waits = audit.iter().filter(|entry| entry.outcome == "awaiting approval");
-    assert_eq!(waits.count(), 2, "asking again is no news");
+    assert_eq!(waits.count(), 2, "retries are not audited again");
 }
 
 #[tokio::test]
@@ -235,7 +235,7 @@ async fn one_that_leaves_is_revoked_by_its_own_word_and_comes_back_as_another() 
     world.agent(gone.clone()).leave(LeaveRequest {}).await.unwrap();
     let record = world.context.store.agents().get(gone.agent).await.unwrap().unwrap();
     assert!(record.revoked_s.is_some());
-    assert!(world.context.registry.is_revoked(gone.agent), "also of its tunnels, at once");
+    assert!(world.context.registry.is_revoked(gone.agent), "its tunnels are rejected immediately");
     let again = world.agent(gone.clone()).leave(LeaveRequest {}).await.unwrap_err();
     assert_eq!(reason(&again), (Code::PermissionDenied, "revoked"));
     let same_key = world.enrol_with(&token, "a", &own).await.unwrap_err();
@@ -264,12 +264,12 @@ async fn one_agent_founds_and_the_others_learn_whom_to_join() {
     assert_eq!(second.peers, [expected]);
     assert!(
         introduce(&one, "10.0.0.1:7400", false).await.unwrap().bootstrap,
-        "a lost answer can be asked for again"
+        "a retry after a lost response gets the same result"
     );
     assert!(!introduce(&one, "10.0.0.1:7400", true).await.unwrap().bootstrap);
     assert!(
         !introduce(&one, "10.0.0.1:7400", false).await.unwrap().bootstrap,
-        "a wiped founder does not found again"
+        "an agent that lost its log must not bootstrap again"
     );
 }
 

@@ -288,7 +288,7 @@ mod tests {
         let document = document(&calls);
         let paths = document["paths"].as_object().unwrap();
         let operations: usize = paths.values().map(|path| path.as_object().unwrap().len()).sum();
-        assert_eq!(operations, calls.len() + 1, "and the stream of events");
+        assert_eq!(operations, calls.len() + 1, "one operation per method, plus the event stream");
         let update = &paths["/v1/groups/{group}/resources/{name}"]["patch"];
         assert_eq!(update["parameters"].as_array().unwrap().len(), 4, "{update}");
         assert!(update["responses"]["200"]["headers"]["ETag"].is_object());

@@ -147,7 +147,11 @@ mod tests {
             unasked(7, made, &asked)
         };
         assert_eq!(told(Some(&made("ann", "agt-1")), &[entry("ann", "+ revision 7")]), None);
-        assert_eq!(told(Some(&made("eve", "agt-1")), &audit), None, "it may have been hers");
+        assert_eq!(
+            told(Some(&made("eve", "agt-1")), &audit),
+            None,
+            "this user has a change with an unknown outcome"
+        );
         let (who, outcome) = told(Some(&made("ann", "agt-1")), &audit).unwrap();
         assert_eq!(who, "agent agt-1");
         assert!(outcome.ends_with("attributes it to ann"), "{outcome}");

@@ -66,7 +66,7 @@ async fn an_entry_tells_from_where_by_whom_and_what_was_before() {
     assert_eq!(enrolled.actor_address, "192.0.2.1:4711");
     assert_eq!(enrolled.subject, format!("{} first", site.agent));
     let of_group = ListAuditRequest { group: site.group.to_string(), ..newest(100) };
-    assert!(entries(&admin, of_group).await.contains(&enrolled), "it is the affair of its group");
+    assert!(entries(&admin, of_group).await.contains(&enrolled), "the entry belongs to the group");
 }
 
 #[tokio::test]
@@ -102,7 +102,7 @@ async fn nobody_pushes_others_out_of_the_audit_by_failing() {
     let allowed = 11 + started.elapsed().as_millis() as usize / 200;
     assert!((10..=allowed).contains(&failed), "{failed} entries");
     add_group(&admin, "other", "").await;
-    assert_eq!(entries(&admin, newest(1)).await[0].subject, "other", "what is done is always told");
+    assert_eq!(entries(&admin, newest(1)).await[0].subject, "other", "a successful change is always audited");
 }
 
 #[tokio::test]

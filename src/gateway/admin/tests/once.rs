@@ -21,7 +21,7 @@ async fn token(world: &World, user: &str, group: &str) -> (u16, bool, Value) {
 async fn a_repeat_gets_the_first_answer_at_any_gateway() {
     let world = World::new().await;
     let (other, admin) = (world.beside().await, world.admin_token());
-    assert_eq!(token(&world, admin, "site").await.0, 404, "which leaves the key free");
+    assert_eq!(token(&world, admin, "site").await.0, 404, "a rejected request releases the key");
     ask(&world, admin, "POST /v1/groups", json!({ "name": "site" })).await;
     let (status, is_replay, first) = token(&world, admin, "site").await;
     assert_eq!((status, is_replay), (201, false));

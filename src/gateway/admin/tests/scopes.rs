@@ -235,7 +235,7 @@ fn request(method: &str, names: &Names) -> Vec<u8> {
         "Notifications/List" => ListReceiversRequest {}.encode_to_vec(),
         "Notifications/Test" => TestReceiverRequest { receiver: "ops".into() }.encode_to_vec(),
         "Audit/List" => ListAuditRequest { group, ..Default::default() }.encode_to_vec(),
-        _ => panic!("{method} has no request here: write one that is about another customer's things"),
+        _ => panic!("add a request for {method} that refers to another tenant's records"),
     }
 }
 
@@ -301,7 +301,7 @@ async fn what_is_outside_of_a_scope_does_not_exist_for_its_users(by: By) {
         {
             let all = by.call(world, token, verb.method, request(verb.method, &Names::default())).await;
             for secret in outside.iter().flat_map(|estate| estate.secrets()) {
-                assert!(!all.told.contains(secret), "{} tells `{secret}`: {all:?}", verb.method);
+                assert!(!all.told.contains(secret), "{} leaks `{secret}`: {all:?}", verb.method);
             }
         }
     }
@@ -315,7 +315,7 @@ async fn what_is_outside_of_a_scope_does_not_exist_for_its_users(by: By) {
                     let nothing = nothing_like(names);
                     let answer = ask(names).await;
                     let expected = named_as(ask(&nothing).await, &nothing, names);
-                    assert_eq!(answer, expected, "{} tells what is there from what is not", verb.method);
+                    assert_eq!(answer, expected, "{} reveals whether a record exists", verb.method);
                 }
             }
         }

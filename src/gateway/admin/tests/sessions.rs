@@ -33,7 +33,7 @@ async fn sessions_of_all_gateways_are_told_by_each() {
     let listed = sessions.clone().list(list(true, 0)).await.unwrap().into_inner();
     let (near, far) = (here.context.gateway.to_string(), there.context.gateway.to_string());
     let gateways: Vec<_> = listed.sessions.iter().map(|session| &*session.gateway).collect();
-    assert_eq!(gateways, [&near, &far, &far], "the newest first, the ended one last");
+    assert_eq!(gateways, [&near, &far, &far], "newest first, and the closed session last");
     assert_eq!((listed.total_open, listed.unreachable.len()), (2, 0));
     assert_eq!(sessions.clone().list(list(false, 1)).await.unwrap().into_inner().sessions.len(), 1);
 
@@ -60,18 +60,30 @@ async fn sessions_of_all_gateways_are_told_by_each() {
         async move { sessions.get(GetSessionRequest { id }).await.map(tonic::Response::into_inner) }
     };
     let id = format!("{}@{far}", theirs.id());
-    assert_eq!(show(id).await.unwrap().trace_id, "01".repeat(16), "by the id as listed");
-    assert_eq!(show("01".repeat(16)).await.unwrap().gateway, far, "by its trace");
-    assert_eq!(show(ours.id().to_string()).await.unwrap().gateway, near, "of the one that is asked");
+    assert_eq!(show(id).await.unwrap().trace_id, "01".repeat(16), "lookup by listed ID");
+    assert_eq!(show("01".repeat(16)).await.unwrap().gateway, far, "lookup by trace ID");
+    assert_eq!(
+        show(ours.id().to_string()).await.unwrap().gateway,
+        near,
+        "a bare number refers to the local gateway"
+    );
     let unknown = show(format!("99@{far}")).await.unwrap_err();
     assert_eq!(reason(&unknown), (Code::NotFound, "unknown_session"));
     for id in [format!("1@{}", silent.id), "09".repeat(16)] {
         let unheard = show(id).await.unwrap_err();
-        assert_eq!(reason(&unheard), (Code::Unavailable, "unreachable"), "it may have that one");
+        assert_eq!(
+            reason(&unheard),
+            (Code::Unavailable, "unreachable"),
+            "the unreachable gateway may have the session"
+        );
     }
     let nonsense = show(format!("1@{far}@")).await.unwrap_err();
     assert_eq!(reason(&nonsense), (Code::NotFound, "unknown_session"));
 
     let alone = there.admin().sessions().get(GetSessionRequest { id: theirs.id().to_string() }).await;
-    assert_eq!(alone.unwrap().into_inner().id, theirs.id().to_string(), "who is alone names no gateway");
+    assert_eq!(
+        alone.unwrap().into_inner().id,
+        theirs.id().to_string(),
+        "a gateway without peers omits its ID"
+    );
 }

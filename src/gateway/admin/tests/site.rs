@@ -118,7 +118,7 @@ impl Site {
         let mut informed = self.member.informed.subscribe();
         let told = informed.wait_for(|notice| notice.revoked.iter().any(|revoked| revoked == agent));
         let told = timeout(Duration::from_secs(5), told).await;
-        assert!(told.is_ok(), "the member is not told of {agent}");
+        assert!(told.is_ok(), "the agent was not notified of the revocation of {agent}");
     }
 
     /// The authors of the applied changes, in order.

@@ -112,7 +112,7 @@ async fn a_token_ends_when_it_was_said_and_a_renewed_one_at_once_or_later() {
     let second = renew(60).await;
     let shown = second.user.unwrap();
     let left = |expires| (time::to_millis(expires) / 1_000).saturating_sub(warren_store::clock::now_s());
-    assert!((3_500..=3_600).contains(&left(shown.expire_time)), "as long as the first: {shown:?}");
+    assert!((3_500..=3_600).contains(&left(shown.expire_time)), "the lifetime is unchanged: {shown:?}");
     assert!((1..=60).contains(&left(shown.previous_token_expire_time)), "{shown:?}");
     for good in [&token, &second.token] {
         groups(good).await.unwrap();

@@ -275,7 +275,7 @@ impl Interceptor for Badge {
         if !self.token.is_empty() {
             let bearer = format!("Bearer {}", self.token)
                 .parse()
-                .map_err(|_| Status::internal("a token that no header can hold"))?;
+                .map_err(|_| Status::internal("the token is not a valid header value"))?;
             request.metadata_mut().insert("authorization", bearer);
         }
         request.extensions_mut().insert(self.caller.clone());

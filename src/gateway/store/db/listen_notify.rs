@@ -163,7 +163,10 @@ mod tests {
         let mut rings = bell.rings();
         bell.hang(url, patience);
         let rung = async |rings: &mut watch::Receiver<u64>| {
-            timeout(Duration::from_secs(10), rings.changed()).await.expect("it does not ring").unwrap();
+            timeout(Duration::from_secs(10), rings.changed())
+                .await
+                .expect("no notification arrived")
+                .unwrap();
         };
         rung(&mut rings).await;
         freeze.send_replace(true);

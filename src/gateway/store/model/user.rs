@@ -158,6 +158,6 @@ mod tests {
         user.renew(token(2, 100, Some(200)), 60);
         assert_eq!(ends(&user), [Some(160), Some(200), None]);
         user.renew(token(3, 150, Some(900)), 600);
-        assert_eq!(ends(&user), [None, Some(200), Some(900)], "only the last one before is known");
+        assert_eq!(ends(&user), [None, Some(200), Some(900)], "only the most recent previous token is kept");
     }
 }

@@ -59,9 +59,9 @@ async fn a_password_travels_over_tls_that_is_checked() {
     let told = format!("{refused:?} {}", server.log());
     assert!(!told.contains("shut sesame") && !format!("{refused}").contains("sesame"), "{told}");
     let other_name = open(url("127.0.0.1", &checked), good).await;
-    assert!(other_name.is_err(), "the certificate is not for this name");
+    assert!(other_name.is_err(), "the certificate does not match the host");
     let unknown_root = open(url("localhost", "sslmode=verify-full"), good).await;
-    assert!(unknown_root.is_err(), "nobody vouches for it");
+    assert!(unknown_root.is_err(), "the CA is not trusted");
     let plain = open(url("localhost", "sslmode=disable"), good).await;
-    assert!(plain.is_err(), "its server takes none without TLS");
+    assert!(plain.is_err(), "the server requires TLS");
 }

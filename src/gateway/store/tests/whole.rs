@@ -68,7 +68,10 @@ async fn carry(from: Opened, to: Opened) {
     target.import(&whole).await.unwrap();
     assert_eq!(seen(&to.store).await, seen(&from.store).await);
     assert_eq!(target.export().await.unwrap(), whole);
-    assert!(matches!(target.import(&whole).await, Err(StoreError::NotEmpty { .. })), "never twice");
+    assert!(
+        matches!(target.import(&whole).await, Err(StoreError::NotEmpty { .. })),
+        "the store is no longer empty"
+    );
 
     // The copy is fully usable: sequence numbers continue after the imported rows.
     let one = AgentId::from_random(1);

@@ -97,7 +97,7 @@ mod tests {
         join(&mut all, gateway, list(theirs, 7), 6);
         let ids: Vec<_> =
             all.sessions.iter().map(|session| session.id.replace(&gateway.to_string(), "b")).collect();
-        assert_eq!(ids, ["1@b", "1@a", "2@b", "2@a", "3@b", "3@a"], "and one too many is left out");
+        assert_eq!(ids, ["1@b", "1@a", "2@b", "2@a", "3@b", "3@a"], "the list is cut at the limit");
         assert_eq!(all.total_open, 9);
         assert_eq!(all.sessions[0].gateway, gateway.to_string());
     }
