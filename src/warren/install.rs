@@ -35,7 +35,7 @@ mod hide;
 mod launchd;
 mod leave;
 mod machine;
-mod place;
+mod paths;
 mod plan;
 mod settings;
 mod show;
@@ -47,7 +47,7 @@ use act::{Acting, Serving};
 use flags::{InstallArgs, Manager, UninstallArgs, WhichService};
 use found::Found;
 use machine::Machine;
-use place::Place;
+use paths::InstallPaths;
 use plan::Plan;
 
 pub(crate) use flags::ServiceVerb;
@@ -81,17 +81,17 @@ pub(crate) async fn run(verb: ServiceVerb, format: Format) -> anyhow::Result<()>
 }
 
 async fn install(mut args: InstallArgs, format: Format) -> anyhow::Result<()> {
-    let (machine, place) = where_it_is(&args.which)?;
-    let there = text_of(&machine, &place.config())?;
+    let (machine, paths) = where_it_is(&args.which)?;
+    let there = text_of(&machine, &paths.config())?;
     egress::prompt(&mut args, there.is_some())?;
-    let settings = settings::settle(&place, &args, there.as_deref())?;
+    let settings = settings::settle(&paths, &args, there.as_deref())?;
     if args.manager == Some(Manager::Launchd) {
-        return output::print(&launchd::sheet(&place, &settings.text));
+        return output::print(&launchd::sheet(&paths, &settings.text));
     }
     let token = args.site.token.clone().filter(|token| !token.is_empty()).map(Token::from);
     let token = token.map(|token| read_token(&token)).transpose()?;
     let data_dir = settings.data_dir.clone();
-    let found = Found::gather(&machine, &place, &data_dir).await?;
+    let found = Found::gather(&machine, &paths, &data_dir).await?;
     tell_of_proxy(&args, &settings.text);
     if args.re_enroll && !is_agents(&machine.real(&data_dir))? {
         let told = format!(
@@ -101,23 +101,23 @@ async fn install(mut args: InstallArgs, format: Format) -> anyhow::Result<()> {
         return Err(Failure::new(Exit::Refused, told).into());
     }
     let wish = plan::Wish { settings, token, start: !args.no_start, force: args.force, anew: args.re_enroll };
-    let plan = plan::install(&place, &wish, &found)?;
+    let plan = plan::install(&paths, &wish, &found)?;
     if args.which.dry_run {
         return output::print(&show::whole(&plan));
     }
     let acting =
-        Acting { machine: &machine, place: &place, wait: args.wait, data_dir: &data_dir, agent: found.agent };
+        Acting { machine: &machine, paths: &paths, wait: args.wait, data_dir: &data_dir, agent: found.agent };
     let serving = acting.carry_out(&plan).await?;
-    told_installed(&place, &plan, serving.as_ref(), format)
+    told_installed(&paths, &plan, serving.as_ref(), format)
 }
 
 fn told_installed(
-    place: &Place,
+    paths: &InstallPaths,
     plan: &Plan,
     serving: Option<&Serving>,
     format: Format,
 ) -> anyhow::Result<()> {
-    let unit = place.unit();
+    let unit = paths.unit();
     let changes = &plan.changes;
     let view = Installed {
         unit: &unit,
@@ -135,7 +135,7 @@ fn told_installed(
     let told = match serving {
         Some(Serving { id, group, .. }) => format!(
             "Agent {id} is running in group {group}.\n  Config file: {}\n  Logs: journalctl -u {unit}\n  Status (from an admin machine): warren groups status {group}",
-            place.config().display()
+            paths.config().display()
         ),
         None => format!("Installed but not started. To start it, run: systemctl start {unit}"),
     };
@@ -143,17 +143,17 @@ fn told_installed(
 }
 
 async fn uninstall(args: UninstallArgs, format: Format) -> anyhow::Result<()> {
-    let (machine, place) = where_it_is(&args.which)?;
-    let settings = text_of(&machine, &place.config())?.unwrap_or_default();
-    let data_dir = settings::data_dir(&place, &settings)?;
-    let found = Found::gather(&machine, &place, &data_dir).await?;
+    let (machine, paths) = where_it_is(&args.which)?;
+    let settings = text_of(&machine, &paths.config())?.unwrap_or_default();
+    let data_dir = settings::data_dir(&paths, &settings)?;
+    let found = Found::gather(&machine, &paths, &data_dir).await?;
     let wish = leave::Wish {
         leave: args.leave,
         purge: args.purge,
         data_is_agents: is_agents(&machine.real(&data_dir))?,
         data_dir: data_dir.clone(),
     };
-    let plan = leave::uninstall(&place, &wish, &found)?;
+    let plan = leave::uninstall(&paths, &wish, &found)?;
     if args.which.dry_run {
         return output::print(&show::whole(&plan));
     }
@@ -161,7 +161,7 @@ async fn uninstall(args: UninstallArgs, format: Format) -> anyhow::Result<()> {
     let left = found.has_left || (args.leave && found.enrolled);
     let acting = Acting {
         machine: &machine,
-        place: &place,
+        paths: &paths,
         wait: std::time::Duration::ZERO,
         data_dir: &data_dir,
         agent: found.agent,
@@ -170,7 +170,7 @@ async fn uninstall(args: UninstallArgs, format: Format) -> anyhow::Result<()> {
     for change in &plan.changes {
         talk(format_args!("  changed: {change}"));
     }
-    let unit = place.unit();
+    let unit = paths.unit();
     let view = Uninstalled { unit: &unit, changes: &plan.changes, agent: agent.as_deref(), left };
     let told = match agent.as_deref().filter(|_| !left) {
         _ if plan.changes.is_empty() => format!("{unit} is not installed. No changes made."),
@@ -183,13 +183,13 @@ async fn uninstall(args: UninstallArgs, format: Format) -> anyhow::Result<()> {
 }
 
 /// Returns the machine and the agent's paths. Except in a dry run, fails without root privileges or systemd.
-fn where_it_is(which: &WhichService) -> anyhow::Result<(Machine, Place)> {
-    let place = Place::agent(which.instance.clone());
-    let machine = Machine::new(which.root.clone(), place.user());
+fn where_it_is(which: &WhichService) -> anyhow::Result<(Machine, InstallPaths)> {
+    let paths = InstallPaths::agent(which.instance.clone());
+    let machine = Machine::new(which.root.clone(), paths.user());
     if !which.dry_run {
         machine.check()?;
     }
-    Ok((machine, place))
+    Ok((machine, paths))
 }
 
 fn text_of(machine: &Machine, path: &Path) -> anyhow::Result<Option<String>> {

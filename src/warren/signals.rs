@@ -11,19 +11,19 @@ mod unix;
 mod windows;
 
 #[cfg(unix)]
-use unix::{Ends, Hangups};
+use unix::{ReloadListener, ShutdownListener};
 #[cfg(windows)]
-pub(crate) use windows::told_by_service;
+pub(crate) use windows::request_shutdown;
 #[cfg(windows)]
-use windows::{Ends, Hangups};
+use windows::{ReloadListener, ShutdownListener};
 
 /// How a signal asks the process to shut down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum ShutdownMode {
     /// Drain sessions first. A second such request counts as [`ShutdownMode::Immediate`].
-    Drained,
+    Drain,
     #[cfg_attr(unix, expect(dead_code, reason = "only Windows requests an immediate stop"))]
-    AtOnce,
+    Immediate,
 }
 
 /// The first SIGTERM or SIGINT cancels `drain`, and the second also cancels `stop`. On Windows, Ctrl-C and
@@ -40,11 +40,11 @@ pub(crate) struct Signals {
 impl Signals {
     /// Installs the signal handlers. Must be called within a Tokio runtime.
     pub(crate) fn listen() -> anyhow::Result<Self> {
-        let (ends, hangups) = (Ends::listen()?, Hangups::listen()?);
+        let (shutdowns, reloads) = (ShutdownListener::listen()?, ReloadListener::listen()?);
         let (drain, stop) = (CancellationToken::new(), CancellationToken::new());
         let (sender, reload) = mpsc::channel(1);
-        tokio::spawn(end(ends, drain.clone(), stop.clone()));
-        tokio::spawn(pass_on(hangups, sender));
+        tokio::spawn(end(shutdowns, drain.clone(), stop.clone()));
+        tokio::spawn(pass_on(reloads, sender));
         Ok(Self { drain, stop, reload })
     }
 
@@ -60,19 +60,19 @@ impl Signals {
     }
 }
 
-async fn end(mut ends: Ends, drain: CancellationToken, stop: CancellationToken) {
-    if ends.next().await == End::Drained {
+async fn end(mut shutdowns: ShutdownListener, drain: CancellationToken, stop: CancellationToken) {
+    if shutdowns.next().await == ShutdownMode::Drain {
         tracing::info!("draining before shutdown; send a second signal to stop immediately");
         drain.cancel();
-        ends.next().await;
+        shutdowns.next().await;
     }
     tracing::info!("stopping immediately");
     drain.cancel();
     stop.cancel();
 }
 
-async fn pass_on(mut hangups: Hangups, sender: mpsc::Sender<()>) {
-    while hangups.next().await.is_some() {
+async fn pass_on(mut reloads: ReloadListener, sender: mpsc::Sender<()>) {
+    while reloads.next().await.is_some() {
         // If the channel is full, a reload is already pending.
         let _ = sender.try_send(());
     }

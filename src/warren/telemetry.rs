@@ -21,7 +21,7 @@ use detail::Detail;
 mod detail;
 mod lines;
 #[cfg(windows)]
-pub(crate) mod output;
+pub(crate) mod log_file;
 
 /// Histogram buckets, ranging from a loopback round trip to the longest timeout.
 const BUCKETS_SECONDS: [f64; 16] =
@@ -121,8 +121,8 @@ impl Telemetry {
 use io::stderr as output;
 
 #[cfg(windows)]
-fn output() -> output::Lines {
-    output::Lines
+fn output() -> log_file::LogFileWriter {
+    log_file::LogFileWriter
 }
 
 /// Removes NaN samples. The recorder cannot delete a gauge, so obsolete ones are set to NaN, which would

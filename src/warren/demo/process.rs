@@ -20,6 +20,7 @@ use tokio::{
 
 use crate::ready;
 
+#[cfg_attr(unix, path = "process/unix.rs")]
 #[cfg_attr(windows, path = "process/windows.rs")]
 mod system;
 
@@ -60,7 +61,7 @@ impl Processes {
         ready::clear(&ready_file)?;
         let log = (OpenOptions::new().create(true).append(true).open(&log))
             .with_context(|| format!("failed to open log file {}", log.display()))?;
-        let mut command = Command::new(system::own_program()?);
+        let mut command = Command::new(system::current_binary()?);
         // The user's own settings must not affect the demo's processes.
         let unprefixed = ["REGISTRATION_JWT", "NAME", "APP_HOST", "APP_PORT"];
         for (variable, _) in std::env::vars_os() {
@@ -80,7 +81,7 @@ impl Processes {
             .stderr(log)
             .kill_on_drop(true);
         // Ctrl-C at the terminal must reach only the demo, which then stops its processes.
-        system::own_group(&mut command);
+        system::use_new_process_group(&mut command);
         let child = command.spawn().with_context(|| format!("failed to start {name}"))?;
         self.children.borrow_mut().insert(name.to_owned(), child);
         self.id(name)

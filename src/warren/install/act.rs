@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use super::{
     found,
     machine::Machine,
-    place::{LEFT, Place},
+    paths::{InstallPaths, LEFT_GROUP_MARKER},
     plan::{Plan, Step},
     show,
 };
@@ -26,7 +26,7 @@ const TELL_EVERY: Duration = Duration::from_secs(3);
 #[derive(Debug)]
 pub(super) struct Acting<'a> {
     pub(super) machine: &'a Machine,
-    pub(super) place: &'a Place,
+    pub(super) paths: &'a InstallPaths,
     pub(super) wait: Duration,
     pub(super) data_dir: &'a Path,
     /// The agent's ID, if it is enrolled.
@@ -102,8 +102,8 @@ impl Acting<'_> {
 
     /// Waits for the service's ready file, printing log lines meanwhile.
     async fn await_ready(&self) -> anyhow::Result<Serving> {
-        let unit = self.place.unit();
-        let path = self.machine.real(&self.place.ready_file());
+        let unit = self.paths.unit();
+        let path = self.machine.real(&self.paths.ready_file());
         let deadline = Instant::now() + self.wait;
         let (mut told, mut tell_at) = (String::new(), Instant::now() + TELL_EVERY);
         loop {
@@ -146,13 +146,13 @@ impl Acting<'_> {
 
     /// Checks that the agent left its group. If it did not, restarts the agent and fails.
     async fn check_left(&self) -> anyhow::Result<()> {
-        let left = found::read(&self.machine.real(&self.data_dir.join(LEFT)))?;
+        let left = found::read(&self.machine.real(&self.data_dir.join(LEFT_GROUP_MARKER)))?;
         if let (Some(left), Some(agent)) = (left, &self.agent)
             && left.content.trim_ascii() == agent.as_bytes()
         {
             return Ok(());
         }
-        let unit = self.place.unit();
+        let unit = self.paths.unit();
         let told =
             self.with_log("the agent could not leave its group and is being restarted".to_owned()).await;
         self.machine.run(&["systemctl", "start", &unit]).await?;
@@ -160,7 +160,7 @@ impl Acting<'_> {
     }
 
     async fn with_log(&self, told: String) -> String {
-        let unit = self.place.unit();
+        let unit = self.paths.unit();
         let lines = self.machine.log(&unit).await;
         if lines.is_empty() {
             return format!("{told}; see `journalctl -u {unit}`");

@@ -15,7 +15,10 @@ use serde::Deserialize;
 
 use super::{
     machine::{Ids, Machine, Owner},
-    place::{LEFT, PACKAGED_SYSUSERS, PACKAGED_UNITS, PROGRAM, Place, SETTINGS, UNITS},
+    paths::{
+        BINARY_PATH, CONFIG_DIR, InstallPaths, LEFT_GROUP_MARKER, PACKAGED_SYSUSERS, PACKAGED_UNIT_DIRS,
+        UNIT_DIR,
+    },
 };
 
 /// The contents, mode and owner of a small file.
@@ -71,30 +74,34 @@ struct Facts {
 
 impl Found {
     /// Inspects the host. `data_dir` is the service's data directory.
-    pub(super) async fn gather(machine: &Machine, place: &Place, data_dir: &Path) -> anyhow::Result<Self> {
+    pub(super) async fn gather(
+        machine: &Machine,
+        paths: &InstallPaths,
+        data_dir: &Path,
+    ) -> anyhow::Result<Self> {
         let program = std::env::current_exe().context("failed to locate the warren binary")?;
         let service = machine.ids().await;
         let mut found = Self {
-            program_is_there: same(&program, &machine.real(Path::new(PROGRAM)))?,
-            packaged: PACKAGED_UNITS
+            program_is_there: same(&program, &machine.real(Path::new(BINARY_PATH)))?,
+            packaged: PACKAGED_UNIT_DIRS
                 .iter()
                 .any(|units| machine.real(&Path::new(units).join("warren-agent.service")).exists()),
             program,
             root: machine.root_id(),
             service,
             person: service.is_some_and(|ids| machine.is_person(ids)),
-            neighbours: neighbours(machine, place)?,
+            neighbours: neighbours(machine, paths)?,
             ..Self::default()
         };
         let files = [
-            place.config(),
-            place.former_config(),
-            place.ca(),
-            place.token(),
-            place.site_key(),
-            place.unit_file(),
-            place.drop_in(),
-            place.sysusers(),
+            paths.config(),
+            paths.config_backup(),
+            paths.ca(),
+            paths.token(),
+            paths.site_key(),
+            paths.unit_file(),
+            paths.drop_in(),
+            paths.sysusers(),
             PathBuf::from(PACKAGED_SYSUSERS),
         ];
         for path in files {
@@ -102,26 +109,26 @@ impl Found {
                 found.files.insert(path, file);
             }
         }
-        let drop_ins = place.drop_in().parent().map(Path::to_owned);
-        let folders = [Some(PathBuf::from(SETTINGS)), drop_ins, Some(data_dir.to_owned())];
+        let drop_ins = paths.drop_in().parent().map(Path::to_owned);
+        let folders = [Some(PathBuf::from(CONFIG_DIR)), drop_ins, Some(data_dir.to_owned())];
         found.folders.extend(folders.into_iter().flatten().filter(|path| machine.real(path).is_dir()));
-        found.has_left = read(&machine.real(&data_dir.join(LEFT)))?.is_some();
+        found.has_left = read(&machine.real(&data_dir.join(LEFT_GROUP_MARKER)))?.is_some();
         if let Some(file) = read(&machine.real(&data_dir.join("agent.json")))?.filter(|_| !found.has_left) {
             found.enrolled = true;
             found.agent = serde_json::from_slice(&file.content).ok().map(|facts: Facts| facts.agent);
         }
         if machine.has_systemd() {
-            let unit = place.unit();
+            let unit = paths.unit();
             found.enabled = machine.succeeds(&["systemctl", "is-enabled", "--quiet", &unit]).await;
             let state = machine.state(&unit).await?;
             (found.active, found.failed) = (state.is_active(), state.is_failed());
-            let read_at_start = [place.config(), place.ca(), place.unit_file(), place.drop_in()];
+            let read_at_start = [paths.config(), paths.ca(), paths.unit_file(), paths.drop_in()];
             let read_at_start = read_at_start.map(|path| machine.real(&path));
             found.unread = state.is_unread;
             found.stale = state.is_stale()
-                || changed_since(&read_at_start, &machine.real(&place.run_folder()))
+                || changed_since(&read_at_start, &machine.real(&paths.runtime_dir()))
                     .context("failed to check whether the configuration changed after the service started")?;
-            found.ready = state.is_active() && machine.real(&place.ready_file()).exists();
+            found.ready = state.is_active() && machine.real(&paths.ready_file()).exists();
         }
         Ok(found)
     }
@@ -141,8 +148,8 @@ impl Found {
 }
 
 /// Returns whether any other Warren unit is installed.
-fn neighbours(machine: &Machine, place: &Place) -> anyhow::Result<bool> {
-    let folder = machine.real(Path::new(UNITS));
+fn neighbours(machine: &Machine, paths: &InstallPaths) -> anyhow::Result<bool> {
+    let folder = machine.real(Path::new(UNIT_DIR));
     let entries = match fs::read_dir(&folder) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
@@ -150,7 +157,7 @@ fn neighbours(machine: &Machine, place: &Place) -> anyhow::Result<bool> {
     };
     let mut names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     let other =
-        |name: String| name.starts_with("warren-") && name.ends_with(".service") && name != place.unit();
+        |name: String| name.starts_with("warren-") && name.ends_with(".service") && name != paths.unit();
     Ok(names.any(other))
 }
 

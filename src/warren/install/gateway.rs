@@ -20,7 +20,7 @@ use super::{
     found::Found,
     is_agents, leave,
     machine::Machine,
-    place::Place,
+    paths::InstallPaths,
     plan,
     settings::{self, Settings, absolute, changes, header, object, whole_header},
     show, text_of,
@@ -114,25 +114,30 @@ pub(crate) async fn run(verb: GatewayVerb, format: Format) -> anyhow::Result<()>
 }
 
 async fn install(args: InstallArgs, format: Format) -> anyhow::Result<()> {
-    let (machine, place) = where_it_is(&args.how)?;
-    let there = text_of(&machine, &place.config())?;
+    let (machine, paths) = where_it_is(&args.how)?;
+    let there = text_of(&machine, &paths.config())?;
     let given = args.config.as_deref().map(settings::read_config).transpose()?;
-    let settings = settle(&place, &gateway_overrides(&args.settings)?, given.as_ref(), there.as_deref())?;
+    let settings = settle(&paths, &gateway_overrides(&args.settings)?, given.as_ref(), there.as_deref())?;
     let data_dir = settings.data_dir.clone();
-    let found = Found::gather(&machine, &place, &data_dir).await?;
+    let found = Found::gather(&machine, &paths, &data_dir).await?;
     let wish = plan::Wish { settings, token: None, start: !args.no_start, force: args.force, anew: false };
-    let plan = plan::install(&place, &wish, &found)?;
+    let plan = plan::install(&paths, &wish, &found)?;
     if args.how.dry_run {
         return output::print(&show::whole(&plan));
     }
     let acting =
-        Acting { machine: &machine, place: &place, wait: args.wait, data_dir: &data_dir, agent: None };
+        Acting { machine: &machine, paths: &paths, wait: args.wait, data_dir: &data_dir, agent: None };
     let serving = acting.carry_out(&plan).await?;
-    told(&place, &plan.changes, serving.as_ref(), format)
+    told(&paths, &plan.changes, serving.as_ref(), format)
 }
 
-fn told(place: &Place, changes: &[String], serving: Option<&Serving>, format: Format) -> anyhow::Result<()> {
-    let unit = place.unit();
+fn told(
+    paths: &InstallPaths,
+    changes: &[String],
+    serving: Option<&Serving>,
+    format: Format,
+) -> anyhow::Result<()> {
+    let unit = paths.unit();
     for change in changes {
         talk(format_args!("  changed: {change}"));
     }
@@ -145,7 +150,7 @@ fn told(place: &Place, changes: &[String], serving: Option<&Serving>, format: Fo
     let text = match (url, ca, token) {
         (Some(url), Some(ca), Some(token)) => format!(
             "The gateway is running at {url}\n  Config file: {}\n  Logs: journalctl -u {unit}\nTo administer it, run as root:\n  export WARREN_API={url} WARREN_CA={ca} WARREN_TOKEN=@{token}",
-            place.config().display()
+            paths.config().display()
         ),
         _ => format!("Installed but not started. To start it, run: systemctl start {unit}"),
     };
@@ -153,32 +158,32 @@ fn told(place: &Place, changes: &[String], serving: Option<&Serving>, format: Fo
 }
 
 async fn uninstall(args: UninstallArgs, format: Format) -> anyhow::Result<()> {
-    let (machine, place) = where_it_is(&args.how)?;
-    let data_dir = settings::data_dir(&place, &text_of(&machine, &place.config())?.unwrap_or_default())?;
-    let found = Found::gather(&machine, &place, &data_dir).await?;
+    let (machine, paths) = where_it_is(&args.how)?;
+    let data_dir = settings::data_dir(&paths, &text_of(&machine, &paths.config())?.unwrap_or_default())?;
+    let found = Found::gather(&machine, &paths, &data_dir).await?;
     let wish = leave::Wish {
         leave: false,
         purge: false,
         data_is_agents: is_agents(&machine.real(&data_dir))?,
         data_dir: data_dir.clone(),
     };
-    let plan = leave::uninstall(&place, &wish, &found)?;
+    let plan = leave::uninstall(&paths, &wish, &found)?;
     if args.how.dry_run {
         return output::print(&show::whole(&plan));
     }
     let acting =
-        Acting { machine: &machine, place: &place, wait: Duration::ZERO, data_dir: &data_dir, agent: None };
+        Acting { machine: &machine, paths: &paths, wait: Duration::ZERO, data_dir: &data_dir, agent: None };
     acting.carry_out(&plan).await?;
     for change in &plan.changes {
         talk(format_args!("  changed: {change}"));
     }
-    let unit = place.unit();
+    let unit = paths.unit();
     let text = match plan.changes.is_empty() {
         true => format!("{unit} is not installed. No changes made."),
         false => format!(
             "Uninstalled. The data directory ({}) and config file ({}) were kept.",
             data_dir.display(),
-            place.config().display()
+            paths.config().display()
         ),
     };
     format.done(
@@ -187,18 +192,18 @@ async fn uninstall(args: UninstallArgs, format: Format) -> anyhow::Result<()> {
     )
 }
 
-fn where_it_is(how: &How) -> anyhow::Result<(Machine, Place)> {
-    let place = Place::gateway();
-    let machine = Machine::new(how.root.clone(), place.user());
+fn where_it_is(how: &How) -> anyhow::Result<(Machine, InstallPaths)> {
+    let paths = InstallPaths::gateway();
+    let machine = Machine::new(how.root.clone(), paths.user());
     if !how.dry_run {
         machine.check()?;
     }
-    Ok((machine, place))
+    Ok((machine, paths))
 }
 
 /// Merges the flags and the `--config` file into the existing settings, and validates the result.
 pub(super) fn settle(
-    place: &Place,
+    paths: &InstallPaths,
     overrides: &Overrides,
     file: Option<&(String, String)>,
     there: Option<&str>,
@@ -211,7 +216,7 @@ pub(super) fn settle(
         let told = format!("the service does not inherit secrets from your environment; use {flag} FILE");
         return Err(Failure::usage(told).into());
     }
-    let origin = place.config().display().to_string();
+    let origin = paths.config().display().to_string();
     let old = object(&origin, there.unwrap_or_default())?;
     let mut given = flat(&file.map(|(name, text)| object(name, text)).transpose()?.unwrap_or_default());
     given.extend(flags(overrides));
@@ -342,7 +347,7 @@ mod tests {
     use super::*;
 
     fn settled(overrides: Overrides, there: Option<&str>) -> Settings {
-        settle(&Place::gateway(), &overrides, None, there).unwrap()
+        settle(&InstallPaths::gateway(), &overrides, None, there).unwrap()
     }
 
     #[test]
@@ -394,7 +399,8 @@ mod tests {
     fn errors_name_the_file_and_line_or_the_flag() {
         let flags = Overrides { listen: Some("x".into()), ..Overrides::default() };
         let file = ("new.yaml".to_owned(), "listen: 0.0.0.0:1\ndrain: 1s\n".to_owned());
-        let error = settle(&Place::gateway(), &flags, Some(&file), Some("\n\nmetricz: x\n")).unwrap_err();
+        let error =
+            settle(&InstallPaths::gateway(), &flags, Some(&file), Some("\n\nmetricz: x\n")).unwrap_err();
         for part in ["new.yaml, line 2: drain:", "gateway.yaml, line 3: metricz:", "variable: listen:"] {
             assert!(error.to_string().contains(part), "{error}");
         }
@@ -405,7 +411,7 @@ mod tests {
         let given = Overrides { store_password: Some("hush".into()), ..Overrides::default() };
         let with_url = Overrides { store: Some("postgres://w:hush@db/w".into()), ..Overrides::default() };
         for given in [given, with_url] {
-            let told = settle(&Place::gateway(), &given, None, None).unwrap_err().to_string();
+            let told = settle(&InstallPaths::gateway(), &given, None, None).unwrap_err().to_string();
             assert!(told.contains("--store-password-file") && !told.contains("hush"), "{told}");
         }
     }

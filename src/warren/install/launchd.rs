@@ -3,22 +3,22 @@
 use std::fmt::Write;
 
 use super::{
-    place::{PROGRAM, Place},
+    paths::{BINARY_PATH, InstallPaths},
     show,
 };
 
 /// Returns the commands to run and the files to write, in order.
-pub(super) fn sheet(place: &Place, settings: &str) -> String {
-    let (label, config) = (label(place), place.config());
+pub(super) fn sheet(paths: &InstallPaths, settings: &str) -> String {
+    let (label, config) = (label(paths), paths.config());
     let (config, plist) = (config.display(), format!("/Library/LaunchDaemons/{label}.plist"));
-    let (data, log) = (place.data_dir(), log(place));
-    let (data, user) = (data.display(), user(place));
+    let (data, log) = (paths.data_dir(), log(paths));
+    let (data, user) = (data.display(), user(paths));
     // macOS reserves UIDs 200 to 400 for role accounts.
-    let number = if place.instance.is_none() { "350" } else { "<unused UID from 200 to 400>" };
+    let number = if paths.instance.is_none() { "350" } else { "<unused UID from 200 to 400>" };
     let mut text = format!(
         "# Manual installation steps for macOS. Warren is not tested on macOS.\n\
          # run sysadminctl -addUser {user} -UID {number} -roleAccount\n\
-         # copy the binary to {PROGRAM} (mode 0755)\n\
+         # copy the binary to {BINARY_PATH} (mode 0755)\n\
          # run install -d -m 700 -o {user} {data}\n\
          # run install -m 600 -o {user} /dev/null {log}\n\
          # write {config} (mode 0600, owner {user}) and any files that it refers to\n"
@@ -29,36 +29,36 @@ pub(super) fn sheet(place: &Place, settings: &str) -> String {
     let _ = writeln!(
         text,
         "# write {plist} (mode 0644, owner root)\n{}# run launchctl bootstrap system {plist}",
-        self::plist(place)
+        self::plist(paths)
     );
     text
 }
 
-fn label(place: &Place) -> String {
-    place.unit().trim_end_matches(".service").replacen('-', ".", 1)
+fn label(paths: &InstallPaths) -> String {
+    paths.unit().trim_end_matches(".service").replacen('-', ".", 1)
 }
 
 /// Each instance has its own user, as on Linux.
-fn user(place: &Place) -> String {
-    format!("_{}", place.user())
+fn user(paths: &InstallPaths) -> String {
+    format!("_{}", paths.user())
 }
 
-fn log(place: &Place) -> String {
-    format!("/var/log/{}.log", label(place))
+fn log(paths: &InstallPaths) -> String {
+    format!("/var/log/{}.log", label(paths))
 }
 
 /// Renders the launchd job. Unlike the systemd unit, it restarts the agent regardless of the exit code.
-fn plist(place: &Place) -> String {
+fn plist(paths: &InstallPaths) -> String {
     let text = |value: &str| format!("<string>{}</string>", escaped(value));
-    let config = place.config().display().to_string();
-    let words: String = [PROGRAM, "agent", "--config", &config]
+    let config = paths.config().display().to_string();
+    let words: String = [BINARY_PATH, "agent", "--config", &config]
         .iter()
         .map(|word| format!("\n        {}", text(word)))
         .collect();
     let keys = [
-        ("Label", text(&label(place))),
+        ("Label", text(&label(paths))),
         ("ProgramArguments", format!("<array>{words}\n    </array>")),
-        ("UserName", text(&user(place))),
+        ("UserName", text(&user(paths))),
         ("RunAtLoad", "<true/>".to_owned()),
         ("KeepAlive", "<true/>".to_owned()),
         ("ThrottleInterval", "<integer>10</integer>".to_owned()),
@@ -67,7 +67,7 @@ fn plist(place: &Place) -> String {
         // Octal 0077.
         ("Umask", "<integer>63</integer>".to_owned()),
         ("ProcessType", text("Interactive")),
-        ("StandardErrorPath", text(&log(place))),
+        ("StandardErrorPath", text(&log(paths))),
         // Each session needs a file descriptor.
         (
             "SoftResourceLimits",
@@ -94,8 +94,8 @@ mod tests {
 
     #[test]
     fn secrets_do_not_stand_on_the_sheet() {
-        let place = Place::agent(Some("acme".parse().unwrap()));
-        let sheet = sheet(&place, "gateways: [https://g]\nproxy: http://u:hush@p\n");
+        let paths = InstallPaths::agent(Some("acme".parse().unwrap()));
+        let sheet = sheet(&paths, "gateways: [https://g]\nproxy: http://u:hush@p\n");
         assert!(sheet.contains("https://g") && !sheet.contains("hush"), "{sheet}");
         assert!(sheet.contains("<string>/etc/warren/agent-acme.yaml</string>"), "{sheet}");
         assert!(

@@ -6,7 +6,7 @@ use warren_agent::LEAVE_NOTE;
 
 use super::{
     found::Found,
-    place::{PROGRAM, Place, SETTINGS, STATE},
+    paths::{BINARY_PATH, CONFIG_DIR, InstallPaths, STATE_DIR},
     plan::{Plan, Step, run, systemctl},
 };
 use crate::exit::{Exit, Failure};
@@ -21,9 +21,9 @@ pub(super) struct Wish {
     pub(super) data_is_agents: bool,
 }
 
-pub(super) fn uninstall(place: &Place, wish: &Wish, found: &Found) -> Result<Plan, Failure> {
-    let unit = place.unit();
-    let own_unit = found.files.contains_key(&place.unit_file());
+pub(super) fn uninstall(paths: &InstallPaths, wish: &Wish, found: &Found) -> Result<Plan, Failure> {
+    let unit = paths.unit();
+    let own_unit = found.files.contains_key(&paths.unit_file());
     let mut plan = Plan::default();
     if wish.leave && found.enrolled {
         if !found.active {
@@ -45,7 +45,7 @@ pub(super) fn uninstall(place: &Place, wish: &Wish, found: &Found) -> Result<Pla
         plan.steps.push(systemctl(&["reset-failed", &unit]));
     }
     let before_units = plan.steps.len();
-    let drop_in = place.drop_in();
+    let drop_in = paths.drop_in();
     if found.files.contains_key(&drop_in) {
         let folder = drop_in.parent().map(Path::to_owned);
         plan.steps.push(Step::Remove(drop_in));
@@ -53,25 +53,25 @@ pub(super) fn uninstall(place: &Place, wish: &Wish, found: &Found) -> Result<Pla
         plan.steps.extend(folder.map(Step::RemoveIfEmpty));
     }
     if own_unit {
-        plan.steps.push(Step::Remove(place.unit_file()));
-        plan.changes.push(format!("removed unit {}", place.unit_file().display()));
+        plan.steps.push(Step::Remove(paths.unit_file()));
+        plan.changes.push(format!("removed unit {}", paths.unit_file().display()));
     }
     if plan.steps.len() > before_units {
         plan.steps.push(systemctl(&["daemon-reload"]));
     }
     // The token is no longer needed and could be abused.
-    if found.files.contains_key(&place.token()) {
-        plan.steps.push(Step::Remove(place.token()));
+    if found.files.contains_key(&paths.token()) {
+        plan.steps.push(Step::Remove(paths.token()));
     }
     if wish.purge {
-        purge(place, wish, found, &mut plan)?;
+        purge(paths, wish, found, &mut plan)?;
     }
     Ok(plan)
 }
 
 /// Adds the steps that delete the agent's data. Files that identify what else to delete go last, so that the
 /// command can be rerun after a failure.
-fn purge(place: &Place, wish: &Wish, found: &Found, plan: &mut Plan) -> Result<(), Failure> {
+fn purge(paths: &InstallPaths, wish: &Wish, found: &Found, plan: &mut Plan) -> Result<(), Failure> {
     if found.folders.contains(&wish.data_dir) {
         if !wish.data_is_agents {
             let told = format!(
@@ -83,7 +83,7 @@ fn purge(place: &Place, wish: &Wish, found: &Found, plan: &mut Plan) -> Result<(
         plan.steps.push(Step::RemoveFolder(wish.data_dir.clone()));
         plan.changes.push(format!("removed {}, including the agent's identity", wish.data_dir.display()));
     }
-    for path in [place.config(), place.former_config(), place.site_key(), place.ca()] {
+    for path in [paths.config(), paths.config_backup(), paths.site_key(), paths.ca()] {
         if found.files.contains_key(&path) {
             plan.changes.push(format!("removed {}", path.display()));
             plan.steps.push(Step::Remove(path));
@@ -92,20 +92,20 @@ fn purge(place: &Place, wish: &Wish, found: &Found, plan: &mut Plan) -> Result<(
     // Shared files are removed only with the last Warren service.
     let is_last = !found.neighbours && !found.packaged;
     if is_last {
-        plan.steps.push(Step::RemoveIfEmpty(SETTINGS.into()));
-        plan.steps.push(Step::RemoveIfEmpty(STATE.into()));
+        plan.steps.push(Step::RemoveIfEmpty(CONFIG_DIR.into()));
+        plan.steps.push(Step::RemoveIfEmpty(STATE_DIR.into()));
     }
     // No other service uses an instance's user.
-    if (is_last || place.instance.is_some()) && found.files.contains_key(&place.sysusers()) {
+    if (is_last || paths.instance.is_some()) && found.files.contains_key(&paths.sysusers()) {
         if found.service.is_some() && !found.person {
-            plan.steps.push(run(&["userdel", &place.user()]));
-            plan.changes.push(format!("removed user {}", place.user()));
+            plan.steps.push(run(&["userdel", &paths.user()]));
+            plan.changes.push(format!("removed user {}", paths.user()));
         }
-        plan.steps.push(Step::Remove(place.sysusers()));
+        plan.steps.push(Step::Remove(paths.sysusers()));
     }
     if is_last && found.program_is_there {
-        plan.steps.push(Step::Remove(PROGRAM.into()));
-        plan.changes.push(format!("removed binary {PROGRAM}"));
+        plan.steps.push(Step::Remove(BINARY_PATH.into()));
+        plan.changes.push(format!("removed binary {BINARY_PATH}"));
     }
     Ok(())
 }

@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 
 use super::{
     flags::InstallArgs,
-    place::{COUNTS, Place},
+    paths::{InstallPaths, RELOAD_NOTE},
 };
 use crate::exit::Failure;
 
@@ -34,19 +34,23 @@ pub(super) struct Settings {
 }
 
 /// Merges the flags and the `--config` file into the existing settings, and validates the result.
-pub(super) fn settle(place: &Place, args: &InstallArgs, there: Option<&str>) -> anyhow::Result<Settings> {
-    let origin = place.config().display().to_string();
+pub(super) fn settle(
+    paths: &InstallPaths,
+    args: &InstallArgs,
+    there: Option<&str>,
+) -> anyhow::Result<Settings> {
+    let origin = paths.config().display().to_string();
     let old = object(&origin, there.unwrap_or_default())?;
     let file = args.config.as_deref().map(read_config).transpose()?;
     let mut given = file.as_ref().map(|(name, text)| object(name, text)).transpose()?.unwrap_or_default();
     whole_paths(&mut given);
     overlay(&mut given, args, &old);
-    let ca = ca(place, args, &old, &mut given)?;
-    let site_key = site_key(place, args, &mut given)?;
+    let ca = ca(paths, args, &old, &mut given)?;
+    let site_key = site_key(paths, args, &mut given)?;
     let mut merged = old.clone();
     merged.extend(given);
-    if place.instance.is_some() {
-        merged.entry("data_dir").or_insert_with(|| place.data_dir().display().to_string().into());
+    if paths.instance.is_some() {
+        merged.entry("data_dir").or_insert_with(|| paths.data_dir().display().to_string().into());
         if !merged.contains_key("peer_listen") {
             let told =
                 "--instance requires --peer-listen, because each agent on a machine needs its own peer port";
@@ -60,7 +64,7 @@ pub(super) fn settle(place: &Place, args: &InstallArgs, there: Option<&str>) -> 
     let checked = check(&merged, originals)?
         .map_err(|error| locate(error, file.as_ref(), &origin, there, &flag_paths(args)))?;
     if args.site.token.as_ref().is_some_and(|token| !token.is_empty()) {
-        merged.insert("token".to_owned(), format!("@{}", place.token().display()).into());
+        merged.insert("token".to_owned(), format!("@{}", paths.token().display()).into());
     }
     let (changes, conflicts) = if old.is_empty() { Default::default() } else { changes(&old, &merged) };
     let text = match there {
@@ -69,7 +73,7 @@ pub(super) fn settle(place: &Place, args: &InstallArgs, there: Option<&str>) -> 
         _ => {
             let yaml = serde_saphyr::to_string(&Value::Object(merged))
                 .context("failed to serialize the configuration")?;
-            format!("{}{yaml}", header("agent", COUNTS))
+            format!("{}{yaml}", header("agent", RELOAD_NOTE))
         }
     };
     Ok(Settings { text, changes, conflicts, data_dir: checked.data_dir, ca, site_key })
@@ -122,10 +126,10 @@ pub(super) fn header(what: &str, counts: &str) -> String {
 }
 
 /// Returns the data directory configured in `text`, or the default.
-pub(super) fn data_dir(place: &Place, text: &str) -> anyhow::Result<PathBuf> {
-    let settings = object(&place.config().display().to_string(), text)?;
+pub(super) fn data_dir(paths: &InstallPaths, text: &str) -> anyhow::Result<PathBuf> {
+    let settings = object(&paths.config().display().to_string(), text)?;
     let named = settings.get("data_dir").and_then(Value::as_str).map(PathBuf::from);
-    Ok(named.unwrap_or_else(|| place.data_dir()))
+    Ok(named.unwrap_or_else(|| paths.data_dir()))
 }
 
 fn overlay(given: &mut Map<String, Value>, args: &InstallArgs, old: &Map<String, Value>) {
@@ -193,7 +197,7 @@ fn whole_paths(given: &mut Map<String, Value>) {
 /// Reads the `--ca` file and points the settings at its future copy. Returns `None` if the flag is absent or
 /// names the file that is already configured.
 fn ca(
-    place: &Place,
+    paths: &InstallPaths,
     args: &InstallArgs,
     old: &Map<String, Value>,
     given: &mut Map<String, Value>,
@@ -204,19 +208,19 @@ fn ca(
         return Ok(None);
     }
     let text = fs::read(path).with_context(|| format!("failed to read `{}`", path.display()))?;
-    given.insert("ca".to_owned(), place.ca().display().to_string().into());
+    given.insert("ca".to_owned(), paths.ca().display().to_string().into());
     Ok(Some(text))
 }
 
 /// Reads the `--site-key` file and points the settings at its future copy, which only the service can read.
 fn site_key(
-    place: &Place,
+    paths: &InstallPaths,
     args: &InstallArgs,
     given: &mut Map<String, Value>,
 ) -> anyhow::Result<Option<Zeroizing<String>>> {
     let Some(path) = args.site.site_key.as_deref() else { return Ok(None) };
     let text = fs::read_to_string(path).with_context(|| format!("failed to read `{}`", path.display()))?;
-    given.insert("site_key".to_owned(), place.site_key().display().to_string().into());
+    given.insert("site_key".to_owned(), paths.site_key().display().to_string().into());
     Ok(Some(Zeroizing::new(text)))
 }
 

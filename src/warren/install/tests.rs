@@ -11,7 +11,7 @@ use super::{
     found::{File, Found},
     is_agents, leave,
     machine::{Content, Ids, Owner},
-    place::{PACKAGED_PROGRAM, PACKAGED_SYSUSERS, PROGRAM, Place},
+    paths::{BINARY_PATH, InstallPaths, PACKAGED_BINARY_PATH, PACKAGED_SYSUSERS},
     plan::{self, Plan, Step},
     settings, show, unit,
 };
@@ -25,8 +25,8 @@ use crate::{
 const SERVICE: Ids = Ids { uid: 990, gid: 991 };
 const FLAGS: &str = "--gateway https://gateway --name a";
 
-fn place() -> Place {
-    Place::agent(None)
+fn paths() -> InstallPaths {
+    InstallPaths::agent(None)
 }
 
 fn args(line: &str) -> InstallArgs {
@@ -42,12 +42,12 @@ fn bare() -> Found {
 
 fn plan(line: &str, found: &Found) -> Result<Plan, (Exit, String)> {
     let args = args(line);
-    let place = Place::agent(args.which.instance.clone());
+    let paths = InstallPaths::agent(args.which.instance.clone());
     let told = |error: anyhow::Error| (exit_code_of(&error), format!("{error:#}"));
-    let settings = settings::settle(&place, &args, found.text(&place.config())).map_err(told)?;
+    let settings = settings::settle(&paths, &args, found.text(&paths.config())).map_err(told)?;
     let token = args.site.token.clone();
     let wish = plan::Wish { settings, token, start: !args.no_start, force: args.force, anew: args.re_enroll };
-    plan::install(&place, &wish, found).map_err(|failure: Failure| told(failure.into()))
+    plan::install(&paths, &wish, found).map_err(|failure: Failure| told(failure.into()))
 }
 
 /// Returns the host's state after the plan has been applied and the agent has enrolled.
@@ -159,7 +159,7 @@ fn what_is_as_it_should_be_is_left_alone() {
         ["run systemctl restart warren-agent.service", "wait for the service to become ready"]
     );
     let mut opened = installed();
-    opened.files.get_mut(&place().config()).unwrap().mode = 0o644;
+    opened.files.get_mut(&paths().config()).unwrap().mode = 0o644;
     assert!(lines(&plan("", &opened).unwrap())[0].starts_with("write /etc/warren/agent.yaml"));
 }
 
@@ -201,7 +201,7 @@ fn who_is_nobody_needs_a_token() {
         gid: SERVICE.gid,
     };
     let mut elsewhere = bare();
-    elsewhere.files.insert(place().config(), file);
+    elsewhere.files.insert(paths().config(), file);
     assert!(plan("", &elsewhere).is_ok());
 }
 
@@ -209,7 +209,7 @@ fn who_is_nobody_needs_a_token() {
 fn an_empty_token_is_none() {
     let mut args = args(FLAGS);
     args.site.token = Some(String::new());
-    let settings = settings::settle(&place(), &args, None).unwrap();
+    let settings = settings::settle(&paths(), &args, None).unwrap();
     assert!(!settings.text.contains("token"), "{}", settings.text);
 }
 
@@ -231,7 +231,7 @@ fn another_program_is_an_upgrade_and_restarts() {
 #[test]
 fn other_settings_need_force_and_keep_the_rest() {
     let mut found = installed();
-    let file = found.files.get_mut(&place().config()).unwrap();
+    let file = found.files.get_mut(&paths().config()).unwrap();
     file.content = b"# ours\ngateways: [https://gateway]\nname: a\negress: {deny: [10.0.0.0/8]}\n".to_vec();
     let before = file.content.clone();
     assert!(plan("--name a", &found).unwrap().changes.is_empty(), "the user's file is unchanged");
@@ -246,12 +246,12 @@ fn other_settings_need_force_and_keep_the_rest() {
 
     let forced = plan("--name b --force", &found).unwrap();
     let after = after(&forced, found);
-    let text = after.text(&place().config()).unwrap();
+    let text = after.text(&paths().config()).unwrap();
     assert!(
         text.contains("name: b\n") && text.contains("10.0.0.0/8") && text.contains("https://gateway"),
         "{text}"
     );
-    assert_eq!(after.files[&place().former_config()].content, before);
+    assert_eq!(after.files[&paths().config_backup()].content, before);
     assert!(forced.changes[0].contains("name: a -> b"), "{forced:?}");
     assert!(lines(&forced).contains(&"run systemctl restart warren-agent.service".to_owned()));
 }
@@ -259,11 +259,11 @@ fn other_settings_need_force_and_keep_the_rest() {
 #[test]
 fn a_packages_files_are_its_own() {
     let mut found =
-        Found { packaged: true, program: PACKAGED_PROGRAM.into(), service: Some(SERVICE), ..bare() };
-    let file = File { content: unit::sysusers(&place()).into_bytes(), mode: 0o644, uid: 0, gid: 0 };
+        Found { packaged: true, program: PACKAGED_BINARY_PATH.into(), service: Some(SERVICE), ..bare() };
+    let file = File { content: unit::sysusers(&paths()).into_bytes(), mode: 0o644, uid: 0, gid: 0 };
     found.files.insert(PACKAGED_SYSUSERS.into(), file);
     let comments = File { content: b"# nothing yet\n".to_vec(), mode: 0o640, uid: 0, gid: SERVICE.gid };
-    found.files.insert(place().config(), comments);
+    found.files.insert(paths().config(), comments);
     found.folders.insert("/etc/warren".into());
     let plan = plan(&format!("{FLAGS} --token eyJ"), &found).unwrap();
     assert_eq!(
@@ -274,14 +274,14 @@ fn a_packages_files_are_its_own() {
         ]
     );
     assert!(
-        !lines(&plan).iter().any(|line| line.contains("/etc/systemd") || line.contains(PROGRAM)),
+        !lines(&plan).iter().any(|line| line.contains("/etc/systemd") || line.contains(BINARY_PATH)),
         "{plan:?}"
     );
 
     // This unit predates the package. If it stayed, it would keep running the old binary.
-    let former = unit::text(&place(), Path::new(PROGRAM));
+    let former = unit::text(&paths(), Path::new(BINARY_PATH));
     let file = File { content: former.into_bytes(), mode: 0o644, uid: 0, gid: 0 };
-    found.files.insert(place().unit_file(), file);
+    found.files.insert(paths().unit_file(), file);
     found.enabled = true;
     let plan = self::plan(&format!("{FLAGS} --token eyJ"), &found).unwrap();
     let steps = [
@@ -290,7 +290,7 @@ fn a_packages_files_are_its_own() {
         "run systemctl reenable warren-agent.service",
     ];
     assert!(lines(&plan).windows(3).any(|lines| lines == steps), "{plan:?}");
-    found.files.get_mut(&place().unit_file()).unwrap().content = b"[Service]\n# people's own\n".to_vec();
+    found.files.get_mut(&paths().unit_file()).unwrap().content = b"[Service]\n# people's own\n".to_vec();
     let plan = self::plan(&format!("{FLAGS} --token eyJ"), &found).unwrap();
     assert!(!lines(&plan).contains(&steps[0].to_owned()), "{plan:?}");
 
@@ -302,7 +302,7 @@ fn a_packages_files_are_its_own() {
 #[test]
 fn a_unit_of_somebody_else_needs_force() {
     let mut found = installed();
-    found.files.get_mut(&place().unit_file()).unwrap().content =
+    found.files.get_mut(&paths().unit_file()).unwrap().content =
         b"[Service]\nExecStart=/opt/warren\n".to_vec();
     let (exit, told) = plan("", &found).unwrap_err();
     assert!(
@@ -369,7 +369,7 @@ fn an_instance_has_files_of_its_own() {
     );
 
     // An instance's user is removed even if other agents remain.
-    let acme = Place::agent(Some("acme".parse().unwrap()));
+    let acme = InstallPaths::agent(Some("acme".parse().unwrap()));
     let found = Found { neighbours: true, ..after(&plan, bare()) };
     let wish = leave::Wish { data_dir: acme.data_dir(), ..wish(false, true) };
     let gone = lines(&leave::uninstall(&acme, &wish, &found).unwrap());
@@ -384,7 +384,7 @@ fn the_account_of_a_person_is_neither_used_nor_removed() {
     assert!(exit == Exit::Refused && told.contains("is a login account"), "{told}");
     assert!(plan(&format!("{FLAGS} --token eyJ --force"), &found).is_ok());
     let installed = Found { person: true, ..installed() };
-    let plan = leave::uninstall(&place(), &wish(false, true), &installed).unwrap();
+    let plan = leave::uninstall(&paths(), &wish(false, true), &installed).unwrap();
     assert!(!lines(&plan).iter().any(|line| line.contains("userdel")), "{plan:?}");
 }
 
@@ -394,7 +394,7 @@ fn wish(leave: bool, purge: bool) -> leave::Wish {
 
 #[test]
 fn uninstalling_keeps_identity_and_settings() {
-    let plan = leave::uninstall(&place(), &wish(false, false), &installed()).unwrap();
+    let plan = leave::uninstall(&paths(), &wish(false, false), &installed()).unwrap();
     assert_eq!(
         lines(&plan),
         [
@@ -403,7 +403,7 @@ fn uninstalling_keeps_identity_and_settings() {
             "run systemctl daemon-reload",
         ]
     );
-    let nothing = leave::uninstall(&place(), &wish(false, false), &bare()).unwrap();
+    let nothing = leave::uninstall(&paths(), &wish(false, false), &bare()).unwrap();
     assert_eq!(nothing, Plan::default());
 }
 
@@ -411,7 +411,7 @@ fn uninstalling_keeps_identity_and_settings() {
 fn leaving_comes_before_everything_is_removed() {
     let mut found = installed();
     found.folders.insert("/var/lib/warren/agent".into());
-    let plan = leave::uninstall(&place(), &wish(true, true), &found).unwrap();
+    let plan = leave::uninstall(&paths(), &wish(true, true), &found).unwrap();
     assert_eq!(
         lines(&plan),
         [
@@ -431,11 +431,11 @@ fn leaving_comes_before_everything_is_removed() {
         ]
     );
     let stopped = Found { active: false, ..installed() };
-    let refused = leave::uninstall(&place(), &wish(true, false), &stopped).unwrap_err();
+    let refused = leave::uninstall(&paths(), &wish(true, false), &stopped).unwrap_err();
     assert!(refused.to_string().contains("is not running"), "{refused}");
     // A rerun after a failed step, when the agent has already left its group.
     let halfway = Found { has_left: true, enrolled: false, agent: None, active: false, ..installed() };
-    let resumed = leave::uninstall(&place(), &wish(true, true), &halfway).unwrap();
+    let resumed = leave::uninstall(&paths(), &wish(true, true), &halfway).unwrap();
     assert_eq!(lines(&resumed)[0], "run systemctl disable --now warren-agent.service");
 }
 
@@ -444,8 +444,8 @@ fn a_drop_in_goes_with_its_folder_and_systemd_is_told() {
     let found =
         after(&plan(&format!("{FLAGS} --token eyJ --data-dir /data/warren"), &bare()).unwrap(), bare());
     let mut of_package = Found { packaged: true, ..found };
-    of_package.files.remove(&place().unit_file());
-    let plan = leave::uninstall(&place(), &wish(false, false), &of_package).unwrap();
+    of_package.files.remove(&paths().unit_file());
+    let plan = leave::uninstall(&paths(), &wish(false, false), &of_package).unwrap();
     assert_eq!(
         lines(&plan)[1..],
         [
@@ -472,13 +472,13 @@ fn only_an_agents_folder_may_be_purged() {
 #[test]
 fn what_others_need_is_not_purged() {
     let mut found = Found { neighbours: true, ..installed() };
-    let plan = leave::uninstall(&place(), &wish(false, true), &found).unwrap();
-    let shared = ["userdel", "sysusers", PROGRAM, "/etc/warren if"];
+    let plan = leave::uninstall(&paths(), &wish(false, true), &found).unwrap();
+    let shared = ["userdel", "sysusers", BINARY_PATH, "/etc/warren if"];
     assert!(lines(&plan).iter().all(|line| shared.iter().all(|word| !line.contains(word))), "{plan:?}");
 
     found.folders.insert(Path::new("/var/lib/warren/agent").to_owned());
     let strangers = leave::Wish { data_is_agents: false, ..wish(false, true) };
-    let refused = leave::uninstall(&place(), &strangers, &found).unwrap_err();
+    let refused = leave::uninstall(&paths(), &strangers, &found).unwrap_err();
     assert!(refused.to_string().contains("contains files that do not belong to an agent"), "{refused}");
 }
 
@@ -500,7 +500,7 @@ fn what_the_settings_name_is_found_from_the_services_folder_and_headers_are_not_
     std::fs::write(&config, otlp("hush")).unwrap();
     let line = format!("{FLAGS} --config {}", config.display());
     let found = after(&plan(&format!("{line} --token eyJ"), &bare()).unwrap(), bare());
-    let text = found.text(&place().config()).unwrap();
+    let text = found.text(&paths().config()).unwrap();
     let whole = here.join(&name);
     assert!(text.contains(&format!("ca: {}/ca.pem", whole.display())), "{text}");
     assert!(text.contains(&format!("authorization=@{}/token", whole.display())), "{text}");
@@ -516,7 +516,7 @@ fn what_the_settings_name_is_found_from_the_services_folder_and_headers_are_not_
 #[test]
 fn a_revoked_agent_comes_back_as_a_new_one() {
     let mut found = installed();
-    found.folders.insert(place().data_dir());
+    found.folders.insert(paths().data_dir());
     let (exit, told) = plan("--re-enroll", &found).unwrap_err();
     assert!(exit == Exit::Usage && told.contains("--token"), "{told}");
     let anew = plan("--re-enroll --token eyJ", &found).unwrap();
@@ -536,14 +536,14 @@ fn a_revoked_agent_comes_back_as_a_new_one() {
 
 #[test]
 fn a_gateway_is_installed_without_a_token() {
-    let place = Place::gateway();
+    let paths = InstallPaths::gateway();
     let given = warren_gateway::config::Overrides {
         public_url: Some("https://gateway.example.com".into()),
         ..Default::default()
     };
-    let settings = super::gateway::settle(&place, &given, Default::default(), None).unwrap();
+    let settings = super::gateway::settle(&paths, &given, Default::default(), None).unwrap();
     let wish = plan::Wish { settings, token: None, start: true, force: false, anew: false };
-    let plan = plan::install(&place, &wish, &bare()).unwrap();
+    let plan = plan::install(&paths, &wish, &bare()).unwrap();
     assert_eq!(
         lines(&plan)[3..],
         [
@@ -564,7 +564,7 @@ fn a_gateway_is_installed_without_a_token() {
 fn egress_allow_flag_replaces_the_allow_list_and_keeps_other_rules() {
     let args = args(&format!("{FLAGS} --egress-allow db.corp:5432,10.0.0.0/8 --egress-allow *.corp"));
     let installed = "egress: {allow: [old.corp], deny: [10.9.0.0/16]}";
-    let text = settings::settle(&place(), &args, Some(installed)).unwrap().text;
+    let text = settings::settle(&paths(), &args, Some(installed)).unwrap().text;
     let expected =
         serde_json::json!({ "allow": ["db.corp:5432", "10.0.0.0/8", "*.corp"], "deny": ["10.9.0.0/16"] });
     assert_eq!(settings::object("test", &text).unwrap()["egress"], expected);

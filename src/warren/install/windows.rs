@@ -22,21 +22,21 @@ mod egress;
 mod flags;
 #[path = "windows/manager.rs"]
 mod manager;
-#[path = "windows/place.rs"]
-mod place;
+#[path = "windows/paths.rs"]
+mod paths;
 mod settings;
 #[path = "windows/step.rs"]
 mod step;
 
 use flags::{InstallArgs, UninstallArgs, WhichService};
-use place::{PROGRAM, Place, STATE};
-use step::{Acting, Step};
+use paths::{BINARY_PATH, InstallPaths, STATE_DIR};
+use step::{WindowsStep, WindowsStepExecutor};
 
 pub(crate) use flags::ServiceVerb;
 
 /// The JSON output of both commands.
 #[derive(Debug, Serialize)]
-struct Done {
+struct WindowsInstallOutput {
     service: String,
     agent: Option<String>,
     group: Option<String>,
@@ -44,7 +44,7 @@ struct Done {
 
 /// The part of an agent's `agent.json` that the installer needs.
 #[derive(Debug, Deserialize)]
-struct Facts {
+struct WindowsAgentIdFile {
     agent: String,
 }
 
@@ -54,108 +54,114 @@ pub(crate) fn hide_secrets() -> anyhow::Result<()> {
     Ok(())
 }
 
-pub(crate) async fn run(verb: ServiceVerb, format: Format) -> anyhow::Result<()> {
-    match verb {
+pub(crate) async fn run(command: ServiceVerb, format: Format) -> anyhow::Result<()> {
+    match command {
         ServiceVerb::Install(args) => install(*args, format).await,
         ServiceVerb::Uninstall(args) => uninstall(args, format).await,
     }
 }
 
 async fn install(mut args: InstallArgs, format: Format) -> anyhow::Result<()> {
-    let place = place_of(&args.which)?;
+    let paths = resolve_paths(&args.which)?;
     if args.manager.is_some() {
         return Err(Failure::usage("--service-manager is not supported on Windows").into());
     }
-    let there = text_of(&place.config())?;
-    egress::prompt(&mut args, there.is_some())?;
-    let settings = settings::settle(&place, &args, there.as_deref())?;
+    let existing = read_text(&paths.config())?;
+    egress::prompt(&mut args, existing.is_some())?;
+    let settings = settings::settle(&paths, &args, existing.as_deref())?;
     if args.re_enroll {
-        let told = "--re-enroll is not supported on Windows; run `warren agent uninstall --purge`, then install again";
-        return Err(Failure::usage(told).into());
+        let message = "--re-enroll is not supported on Windows; run `warren agent uninstall --purge`, then install again";
+        return Err(Failure::usage(message).into());
     }
     if !settings.conflicts.is_empty() && !args.force {
-        let told = format!(
+        let message = format!(
             "an agent is already installed with different settings ({}); use --force to install anyway",
             settings.conflicts.join("; ")
         );
-        return Err(Failure::new(crate::exit::Exit::Refused, told).into());
+        return Err(Failure::new(crate::exit::Exit::Refused, message).into());
     }
-    let mut steps = vec![Step::Stop, Step::Folder(STATE.into()), Step::Folder(settings.data_dir.clone())];
-    let own = std::env::current_exe().context("failed to locate the warren binary")?;
-    if own != Path::new(PROGRAM) {
-        steps.push(Step::Copy { from: own, to: PROGRAM.into() });
+    let mut steps = vec![
+        WindowsStep::Stop,
+        WindowsStep::CreateDir(STATE_DIR.into()),
+        WindowsStep::CreateDir(settings.data_dir.clone()),
+    ];
+    let current_exe = std::env::current_exe().context("failed to locate the warren binary")?;
+    if current_exe != Path::new(BINARY_PATH) {
+        steps.push(WindowsStep::Copy { from: current_exe, to: BINARY_PATH.into() });
     }
-    steps.push(Step::Register);
+    steps.push(WindowsStep::Register);
     // Registration creates the service account. Restrict the directories before writing any secret.
-    steps.extend([STATE.into(), settings.data_dir.clone()].map(Step::Protect));
-    steps.extend(settings.ca.map(|ca| Step::Write(place.ca(), ca)));
-    steps.extend(settings.site_key.map(|key| Step::Write(place.site_key(), key.as_bytes().to_vec())));
+    steps.extend([STATE_DIR.into(), settings.data_dir.clone()].map(WindowsStep::RestrictAccess));
+    steps.extend(settings.ca.map(|ca| WindowsStep::Write(paths.ca(), ca)));
+    steps.extend(settings.site_key.map(|key| WindowsStep::Write(paths.site_key(), key.as_bytes().to_vec())));
     if let Some(token) = args.site.token.filter(|token| !token.is_empty()) {
         let text = Token::from(token).read().context("failed to read the token")?;
-        steps.push(Step::Write(place.token(), text.into_bytes()));
+        steps.push(WindowsStep::Write(paths.token(), text.into_bytes()));
     }
-    steps.push(Step::Write(place.config(), settings.text.into_bytes()));
+    steps.push(WindowsStep::Write(paths.config(), settings.text.into_bytes()));
     if !args.no_start {
-        steps.extend([Step::Start, Step::AwaitReady, Step::Remove(place.token())]);
+        steps.extend([WindowsStep::Start, WindowsStep::AwaitReady, WindowsStep::Remove(paths.token())]);
     }
     if args.which.dry_run {
-        return shown(&steps, &place);
+        return print_dry_run(&steps, &paths);
     }
-    let serving = Acting { place: &place, wait: args.wait }.carry_out(&steps).await?;
-    let told = match &serving {
-        Some(serving) => format!("Agent {} is running in group {}.", serving.id, serving.group),
-        None => format!("Installed but not started. To start it, run: net start {}", place.service()),
+    let ready = WindowsStepExecutor { paths: &paths, wait: args.wait }.apply(&steps).await?;
+    let message = match &ready {
+        Some(ready) => format!("Agent {} is running in group {}.", ready.id, ready.group),
+        None => format!("Installed but not started. To start it, run: net start {}", paths.service()),
     };
-    let (agent, group) = serving.map(|serving| (serving.id, serving.group)).unzip();
-    format.done(&Done { service: place.service(), agent, group }, told)
+    let (agent, group) = ready.map(|ready| (ready.id, ready.group)).unzip();
+    format.done(&WindowsInstallOutput { service: paths.service(), agent, group }, message)
 }
 
 async fn uninstall(args: UninstallArgs, format: Format) -> anyhow::Result<()> {
-    let place = place_of(&args.which)?;
-    let settings = text_of(&place.config())?.unwrap_or_default();
-    let data_dir = settings::data_dir(&place, &settings)?;
-    let facts = text_of(&data_dir.join("agent.json"))?;
-    let agent = facts.and_then(|text| serde_json::from_str(&text).ok()).map(|facts: Facts| facts.agent);
+    let paths = resolve_paths(&args.which)?;
+    let settings = read_text(&paths.config())?.unwrap_or_default();
+    let data_dir = settings::data_dir(&paths, &settings)?;
+    let id_file = read_text(&data_dir.join("agent.json"))?;
+    let agent = id_file
+        .and_then(|text| serde_json::from_str(&text).ok())
+        .map(|id_file: WindowsAgentIdFile| id_file.agent);
     let mut steps = Vec::new();
     if let Some(id) = agent.clone().filter(|_| args.leave) {
-        steps.push(Step::Write(data_dir.join(LEAVE_NOTE), Vec::new()));
-        steps.push(Step::Stop);
-        steps.push(Step::CheckLeft { note: data_dir.join("left-group"), id });
+        steps.push(WindowsStep::Write(data_dir.join(LEAVE_NOTE), Vec::new()));
+        steps.push(WindowsStep::Stop);
+        steps.push(WindowsStep::VerifyLeftGroup { marker: data_dir.join("left-group"), id });
     }
-    steps.extend([Step::Stop, Step::Unregister, Step::Remove(place.ready_file())]);
+    steps.extend([WindowsStep::Stop, WindowsStep::Unregister, WindowsStep::Remove(paths.ready_file())]);
     if args.purge {
-        steps.extend(place.files().map(Step::Remove));
-        steps.push(Step::RemoveAgents(data_dir));
+        steps.extend(paths.files().map(WindowsStep::Remove));
+        steps.push(WindowsStep::RemoveDataDir(data_dir));
     }
     if args.which.dry_run {
-        return shown(&steps, &place);
+        return print_dry_run(&steps, &paths);
     }
-    Acting { place: &place, wait: std::time::Duration::ZERO }.carry_out(&steps).await?;
-    let told = match agent.as_deref().filter(|_| !args.leave) {
+    WindowsStepExecutor { paths: &paths, wait: std::time::Duration::ZERO }.apply(&steps).await?;
+    let message = match agent.as_deref().filter(|_| !args.leave) {
         Some(id) => format!(
             "Uninstalled. Agent {id} still belongs to its group. To remove it permanently, run `warren agents revoke {id}` from an admin machine."
         ),
         None => "Uninstalled.".to_owned(),
     };
-    format.done(&Done { service: place.service(), agent, group: None }, told)
+    format.done(&WindowsInstallOutput { service: paths.service(), agent, group: None }, message)
 }
 
-fn place_of(which: &WhichService) -> anyhow::Result<Place> {
+fn resolve_paths(which: &WhichService) -> anyhow::Result<InstallPaths> {
     if which.root.is_some() {
         return Err(Failure::usage("--root is not supported on Windows").into());
     }
-    Ok(Place { instance: which.instance.clone() })
+    Ok(InstallPaths { instance: which.instance.clone() })
 }
 
-fn shown(steps: &[Step], place: &Place) -> anyhow::Result<()> {
+fn print_dry_run(steps: &[WindowsStep], paths: &InstallPaths) -> anyhow::Result<()> {
     for step in steps {
-        output::print(&step.line(place))?;
+        output::print(&step.describe(paths))?;
     }
     talk(format_args!("Dry run: no changes made."));
     Ok(())
 }
 
-fn text_of(path: &Path) -> anyhow::Result<Option<String>> {
+fn read_text(path: &Path) -> anyhow::Result<Option<String>> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

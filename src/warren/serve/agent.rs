@@ -11,7 +11,7 @@ use serde::Serialize;
 use tokio::{sync::watch, time::timeout};
 use tokio_util::task::AbortOnDropHandle;
 use warren_agent::{
-    Agent, AgentConfig, Journal, Live, Overrides, ProxyUrl, Readiness as Serves, Ready, Token,
+    Agent, AgentConfig, Journal, Live, Overrides, ProxyUrl, Readiness as AgentReadiness, Ready, Token,
 };
 use warren_core::trace::OtlpOverrides;
 use warren_net::dial::proxy_env;
@@ -116,8 +116,8 @@ async fn serve(args: &AgentArgs, mut config: AgentConfig) -> anyhow::Result<()> 
 
 /// Removes the ready file while the agent cannot serve sessions, and restores it afterward. Returns when the
 /// agent stops.
-async fn keep(path: &Path, facts: &Facts, mut state: watch::Receiver<Serves>) {
-    let serves = |state: &Serves| state.tunnels > 0 && !state.revoked;
+async fn keep(path: &Path, facts: &Facts, mut state: watch::Receiver<AgentReadiness>) {
+    let serves = |state: &AgentReadiness| state.tunnels > 0 && !state.revoked;
     // A ready file error must not stop the agent.
     let told = |done: anyhow::Result<()>| {
         if let Err(error) = done {

@@ -3,30 +3,30 @@
 use anyhow::Context;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::End;
+use super::ShutdownMode;
 
-pub(super) struct Ends {
+pub(super) struct ShutdownListener {
     terminate: Signal,
     interrupt: Signal,
 }
 
-impl Ends {
+impl ShutdownListener {
     pub(super) fn listen() -> anyhow::Result<Self> {
         Ok(Self { terminate: take(SignalKind::terminate())?, interrupt: take(SignalKind::interrupt())? })
     }
 
-    pub(super) async fn next(&mut self) -> End {
+    pub(super) async fn next(&mut self) -> ShutdownMode {
         tokio::select! {
             _ = self.terminate.recv() => {}
             _ = self.interrupt.recv() => {}
         }
-        End::Drained
+        ShutdownMode::Drain
     }
 }
 
-pub(super) struct Hangups(Signal);
+pub(super) struct ReloadListener(Signal);
 
-impl Hangups {
+impl ReloadListener {
     pub(super) fn listen() -> anyhow::Result<Self> {
         take(SignalKind::hangup()).map(Self)
     }

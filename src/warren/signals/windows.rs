@@ -9,30 +9,30 @@ use tokio::signal::windows::{
 
 use tokio_util::sync::CancellationToken;
 
-use super::End;
+use super::ShutdownMode;
 
 /// Set from the Service Control Manager's thread.
 static DRAIN: LazyLock<CancellationToken> = LazyLock::new(CancellationToken::new);
 static STOP: LazyLock<CancellationToken> = LazyLock::new(CancellationToken::new);
 
 /// Forwards a stop request from the Service Control Manager. It is remembered if nothing is listening yet.
-pub(crate) fn told_by_service(end: End) {
-    match end {
-        End::Drained => DRAIN.cancel(),
-        End::AtOnce => STOP.cancel(),
+pub(crate) fn request_shutdown(mode: ShutdownMode) {
+    match mode {
+        ShutdownMode::Drain => DRAIN.cancel(),
+        ShutdownMode::Immediate => STOP.cancel(),
     }
 }
 
-pub(super) struct Ends {
+pub(super) struct ShutdownListener {
     interrupt: CtrlC,
     quit: CtrlBreak,
     close: CtrlClose,
     shutdown: CtrlShutdown,
     /// Whether [`DRAIN`] has been reported. The token stays canceled, so it must be reported only once.
-    drains: bool,
+    drain_reported: bool,
 }
 
-impl Ends {
+impl ShutdownListener {
     pub(super) fn listen() -> anyhow::Result<Self> {
         const FAILED: &str = "failed to install console control handler";
         Ok(Self {
@@ -40,30 +40,30 @@ impl Ends {
             quit: ctrl_break().context(FAILED)?,
             close: ctrl_close().context(FAILED)?,
             shutdown: ctrl_shutdown().context(FAILED)?,
-            drains: false,
+            drain_reported: false,
         })
     }
 
     /// Waits for the next request. After a console close or system shutdown, Windows leaves no time for a
     /// drain.
-    pub(super) async fn next(&mut self) -> End {
+    pub(super) async fn next(&mut self) -> ShutdownMode {
         tokio::select! {
-            _ = self.interrupt.recv() => End::Drained,
-            _ = self.quit.recv() => End::Drained,
-            _ = self.close.recv() => End::AtOnce,
-            _ = self.shutdown.recv() => End::AtOnce,
-            () = STOP.cancelled() => End::AtOnce,
-            () = DRAIN.cancelled(), if !self.drains => {
-                self.drains = true;
-                End::Drained
+            _ = self.interrupt.recv() => ShutdownMode::Drain,
+            _ = self.quit.recv() => ShutdownMode::Drain,
+            _ = self.close.recv() => ShutdownMode::Immediate,
+            _ = self.shutdown.recv() => ShutdownMode::Immediate,
+            () = STOP.cancelled() => ShutdownMode::Immediate,
+            () = DRAIN.cancelled(), if !self.drain_reported => {
+                self.drain_reported = true;
+                ShutdownMode::Drain
             }
         }
     }
 }
 
-pub(super) struct Hangups;
+pub(super) struct ReloadListener;
 
-impl Hangups {
+impl ReloadListener {
     #[expect(clippy::unnecessary_wraps, reason = "elsewhere it can fail")]
     pub(super) fn listen() -> anyhow::Result<Self> {
         Ok(Self)

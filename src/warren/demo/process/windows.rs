@@ -7,7 +7,7 @@ use tokio::process::Command;
 
 const CREATE_NEW_PROCESS_GROUP: u32 = 0x200;
 
-pub(super) fn own_group(command: &mut Command) {
+pub(super) fn use_new_process_group(command: &mut Command) {
     command.creation_flags(CREATE_NEW_PROCESS_GROUP);
 }
 
@@ -21,6 +21,6 @@ pub(super) fn was_killed(status: ExitStatus) -> bool {
     status.code() == Some(1)
 }
 
-pub(super) fn own_program() -> anyhow::Result<PathBuf> {
+pub(super) fn current_binary() -> anyhow::Result<PathBuf> {
     std::env::current_exe().context("failed to locate the warren binary")
 }

@@ -15,27 +15,27 @@ use tokio::{
 
 use super::{
     manager,
-    place::{PROGRAM, Place},
+    paths::{BINARY_PATH, InstallPaths},
 };
 use crate::{
     exit::{Exit, Failure},
     output::talk,
 };
 
-const LOOK: Duration = Duration::from_millis(200);
-const COMMAND_WITHIN: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// The Windows ACL editor. The path is absolute so that no other program can be substituted.
 const ICACLS: &str = r"C:\Windows\System32\icacls.exe";
 /// Full access for SYSTEM and Administrators, by SID because the names are localized.
-const OWNERS: [&str; 2] = ["*S-1-5-18:(OI)(CI)F", "*S-1-5-32-544:(OI)(CI)F"];
+const ADMIN_GRANTS: [&str; 2] = ["*S-1-5-18:(OI)(CI)F", "*S-1-5-32-544:(OI)(CI)F"];
 const LOG_LINES: usize = 12;
 
 #[derive(Debug)]
-pub(super) enum Step {
+pub(super) enum WindowsStep {
     Stop,
-    Folder(PathBuf),
+    CreateDir(PathBuf),
     /// Restricts a directory to the service account, SYSTEM and Administrators.
-    Protect(PathBuf),
+    RestrictAccess(PathBuf),
     Copy {
         from: PathBuf,
         to: PathBuf,
@@ -44,157 +44,161 @@ pub(super) enum Step {
     Register,
     Start,
     AwaitReady,
-    CheckLeft {
-        note: PathBuf,
+    VerifyLeftGroup {
+        marker: PathBuf,
         id: String,
     },
     Unregister,
     Remove(PathBuf),
     /// Removes a data directory if it holds only an agent's files.
-    RemoveAgents(PathBuf),
+    RemoveDataDir(PathBuf),
 }
 
 /// The ready file of a running agent.
 #[derive(Debug, Deserialize)]
-pub(super) struct Serving {
+pub(super) struct WindowsReadyFile {
     pub(super) id: String,
     pub(super) group: String,
 }
 
-impl Step {
-    pub(super) fn line(&self, place: &Place) -> String {
-        let service = place.service();
+impl WindowsStep {
+    pub(super) fn describe(&self, paths: &InstallPaths) -> String {
+        let service = paths.service();
         match self {
             Self::Stop => format!("stop {service} if it is running"),
-            Self::Folder(path) => format!("create {}", path.display()),
-            Self::Protect(path) => {
-                let account = place.account();
+            Self::CreateDir(path) => format!("create {}", path.display()),
+            Self::RestrictAccess(path) => {
+                let account = paths.account();
                 format!("restrict {} to {account}, SYSTEM and Administrators", path.display())
             }
             Self::Copy { from, to } => format!("copy {} to {}", from.display(), to.display()),
             Self::Write(path, _) => format!("write {}", path.display()),
-            Self::Register => format!("register service {service} to run {PROGRAM}"),
+            Self::Register => format!("register service {service} to run {BINARY_PATH}"),
             Self::Start => format!("start {service}"),
             Self::AwaitReady => "wait for the service to become ready".to_owned(),
-            Self::CheckLeft { .. } => "verify that the agent has left its group".to_owned(),
+            Self::VerifyLeftGroup { .. } => "verify that the agent has left its group".to_owned(),
             Self::Unregister => format!("remove service {service}"),
-            Self::Remove(path) | Self::RemoveAgents(path) => format!("remove {}", path.display()),
+            Self::Remove(path) | Self::RemoveDataDir(path) => format!("remove {}", path.display()),
         }
     }
 }
 
 /// Applies installation steps.
 #[derive(Debug)]
-pub(super) struct Acting<'a> {
-    pub(super) place: &'a Place,
+pub(super) struct WindowsStepExecutor<'a> {
+    pub(super) paths: &'a InstallPaths,
     pub(super) wait: Duration,
 }
 
-impl Acting<'_> {
+impl WindowsStepExecutor<'_> {
     /// Applies each step in order. Returns the agent's ready file if a step waits for it.
-    pub(super) async fn carry_out(&self, steps: &[Step]) -> anyhow::Result<Option<Serving>> {
-        let mut serving = None;
+    pub(super) async fn apply(&self, steps: &[WindowsStep]) -> anyhow::Result<Option<WindowsReadyFile>> {
+        let mut ready = None;
         for (index, step) in steps.iter().enumerate() {
-            let line = step.line(self.place);
+            let line = step.describe(self.paths);
             talk(format_args!("[{}/{}] {line}", index + 1, steps.len()));
             match step {
-                Step::AwaitReady => serving = Some(self.await_ready().await?),
-                step => self.one(step).await.with_context(|| format!("step {} failed: {line}", index + 1))?,
+                WindowsStep::AwaitReady => ready = Some(self.await_ready().await?),
+                step => self
+                    .apply_step(step)
+                    .await
+                    .with_context(|| format!("step {} failed: {line}", index + 1))?,
             }
         }
-        Ok(serving)
+        Ok(ready)
     }
 
-    async fn one(&self, step: &Step) -> anyhow::Result<()> {
-        let place = self.place;
+    async fn apply_step(&self, step: &WindowsStep) -> anyhow::Result<()> {
+        let paths = self.paths;
         match step {
-            Step::Stop => manager::stop(place).await,
-            Step::Folder(path) => Ok(fs::create_dir_all(path)?),
-            Step::Protect(path) => self.protect(path).await,
-            Step::Copy { from, to } => {
+            WindowsStep::Stop => manager::stop(paths).await,
+            WindowsStep::CreateDir(path) => Ok(fs::create_dir_all(path)?),
+            WindowsStep::RestrictAccess(path) => self.restrict_access(path).await,
+            WindowsStep::Copy { from, to } => {
                 fs::create_dir_all(to.parent().context("the path has no parent directory")?)?;
                 fs::copy(from, to)?;
                 Ok(())
             }
-            Step::Write(path, content) => Ok(warren_identity::keyfile::write_private(path, content)?),
-            Step::Register => manager::register(place),
-            Step::Start => {
-                gone(fs::remove_file(place.ready_file()))?;
-                manager::start(place)
+            WindowsStep::Write(path, content) => Ok(warren_identity::keyfile::write_private(path, content)?),
+            WindowsStep::Register => manager::register(paths),
+            WindowsStep::Start => {
+                ignore_not_found(fs::remove_file(paths.ready_file()))?;
+                manager::start(paths)
             }
-            Step::CheckLeft { note, id } => self.check_left(note, id),
-            Step::Unregister => manager::unregister(place),
-            Step::Remove(path) => Ok(gone(fs::remove_file(path))?),
-            Step::RemoveAgents(path) => remove_agents(path),
-            Step::AwaitReady => unreachable!("wait steps are handled by the caller"),
+            WindowsStep::VerifyLeftGroup { marker, id } => self.verify_left_group(marker, id),
+            WindowsStep::Unregister => manager::unregister(paths),
+            WindowsStep::Remove(path) => Ok(ignore_not_found(fs::remove_file(path))?),
+            WindowsStep::RemoveDataDir(path) => remove_data_dir(path),
+            WindowsStep::AwaitReady => unreachable!("wait steps are handled by the caller"),
         }
     }
 
-    async fn protect(&self, folder: &Path) -> anyhow::Result<()> {
-        let service = format!("{}:(OI)(CI)M", self.place.account());
+    async fn restrict_access(&self, dir: &Path) -> anyhow::Result<()> {
+        let service = format!("{}:(OI)(CI)M", self.paths.account());
         let mut command = Command::new(ICACLS);
-        command.arg(folder).args(["/inheritance:r", "/grant:r"]).args(OWNERS).arg(service).args(["/Q"]);
-        let said = timeout(COMMAND_WITHIN, command.kill_on_drop(true).output()).await;
-        let said = said.context("icacls timed out")?.context("failed to run icacls")?;
-        let told = String::from_utf8_lossy(&said.stdout);
-        anyhow::ensure!(said.status.success(), "icacls failed ({}): {}", said.status, told.trim());
+        command.arg(dir).args(["/inheritance:r", "/grant:r"]).args(ADMIN_GRANTS).arg(service).args(["/Q"]);
+        let result = timeout(COMMAND_TIMEOUT, command.kill_on_drop(true).output()).await;
+        let result = result.context("icacls timed out")?.context("failed to run icacls")?;
+        let message = String::from_utf8_lossy(&result.stdout);
+        anyhow::ensure!(result.status.success(), "icacls failed ({}): {}", result.status, message.trim());
         Ok(())
     }
 
     /// Waits until the agent has written its ready file.
-    async fn await_ready(&self) -> anyhow::Result<Serving> {
-        let service = self.place.service();
+    async fn await_ready(&self) -> anyhow::Result<WindowsReadyFile> {
+        let service = self.paths.service();
         let deadline = Instant::now() + self.wait;
         loop {
-            match fs::read(self.place.ready_file()) {
+            match fs::read(self.paths.ready_file()) {
                 Ok(text) => return serde_json::from_slice(&text).context("failed to parse the ready file"),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(error).context("failed to read the ready file"),
             }
-            if let Some(exit) = manager::gave_up(&manager::status(self.place)?) {
-                return Err(Failure::new(exit, self.with_log(format!("{service} exited"))).into());
+            if let Some(exit) = manager::permanent_exit_code(&manager::status(self.paths)?) {
+                return Err(Failure::new(exit, self.append_log_tail(format!("{service} exited"))).into());
             }
             if Instant::now() > deadline {
-                let told = format!(
+                let message = format!(
                     "{service} is not ready after {}s but will keep retrying",
                     self.wait.as_secs_f64()
                 );
-                return Err(Failure::unreachable(self.with_log(told)).into());
+                return Err(Failure::unreachable(self.append_log_tail(message)).into());
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Checks that the agent left its group. If it did not, restarts the agent and fails.
-    fn check_left(&self, note: &Path, id: &str) -> anyhow::Result<()> {
-        if fs::read_to_string(note).is_ok_and(|text| text.trim() == id) {
+    fn verify_left_group(&self, marker: &Path, id: &str) -> anyhow::Result<()> {
+        if fs::read_to_string(marker).is_ok_and(|text| text.trim() == id) {
             return Ok(());
         }
-        let told = self.with_log("the agent could not leave its group and is being restarted".to_owned());
-        manager::start(self.place)?;
-        Err(Failure::new(Exit::Refused, told).into())
+        let message =
+            self.append_log_tail("the agent could not leave its group and is being restarted".to_owned());
+        manager::start(self.paths)?;
+        Err(Failure::new(Exit::Refused, message).into())
     }
 
-    fn with_log(&self, told: String) -> String {
-        let log = self.place.log();
+    fn append_log_tail(&self, message: String) -> String {
+        let log = self.paths.log();
         let text = fs::read_to_string(&log).unwrap_or_default();
         let lines: Vec<&str> = text.lines().rev().take(LOG_LINES).collect();
         let lines: String = lines.iter().rev().map(|line| format!("\n  {line}")).collect();
-        format!("{told}; last lines of {}:{lines}", log.display())
+        format!("{message}; last lines of {}:{lines}", log.display())
     }
 }
 
 /// Removes `dir` only if it holds nothing but an agent's files, so that a mistyped path never deletes other
 /// data.
-fn remove_agents(folder: &Path) -> anyhow::Result<()> {
+fn remove_data_dir(dir: &Path) -> anyhow::Result<()> {
     anyhow::ensure!(
-        warren_agent::is_agents(folder)?,
+        warren_agent::is_agents(dir)?,
         "the directory contains files that do not belong to an agent"
     );
-    Ok(gone(fs::remove_dir_all(folder))?)
+    Ok(ignore_not_found(fs::remove_dir_all(dir))?)
 }
 
-fn gone(removed: io::Result<()>) -> io::Result<()> {
+fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
     match removed {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,

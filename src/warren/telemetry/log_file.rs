@@ -10,36 +10,36 @@ use std::{
 use parking_lot::Mutex;
 
 /// At this size the log is renamed to `FILE.1`, replacing the previous backup.
-const LOG_BYTES_MAX: u64 = 16 * 1024 * 1024;
+const MAX_LOG_BYTES: u64 = 16 * 1024 * 1024;
 
-static LOG: OnceLock<Log> = OnceLock::new();
+static LOG: OnceLock<RotatingLog> = OnceLock::new();
 
 #[derive(Debug)]
-struct Log {
+struct RotatingLog {
     path: PathBuf,
     file: Mutex<(File, u64)>,
 }
 
 /// Redirects the log to this file. Call this once, before anything is logged.
-pub(crate) fn write_to(path: &Path) -> io::Result<()> {
+pub(crate) fn redirect_to(path: &Path) -> io::Result<()> {
     let file = Mutex::new(open(path)?);
-    if LOG.set(Log { path: path.to_owned(), file }).is_err() {
+    if LOG.set(RotatingLog { path: path.to_owned(), file }).is_err() {
         return Err(io::Error::other("the log file is already set"));
     }
     Ok(())
 }
 
 /// Writes a fatal error directly to the log, bypassing `tracing`.
-pub(crate) fn last_words(told: &str) {
+pub(crate) fn write_fatal_error(message: &str) {
     // There is nowhere else to report a failure.
-    let _ = writeln!(Lines, "{told}");
+    let _ = writeln!(LogFileWriter, "{message}");
 }
 
 /// Writes to the log file if one is set, and otherwise to stderr.
 #[derive(Debug)]
-pub(crate) struct Lines;
+pub(crate) struct LogFileWriter;
 
-impl Write for Lines {
+impl Write for LogFileWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         LOG.get().map_or_else(|| io::stderr().write(line), |log| log.write(line))
     }
@@ -49,15 +49,15 @@ impl Write for Lines {
     }
 }
 
-impl Log {
+impl RotatingLog {
     fn write(&self, line: &[u8]) -> io::Result<usize> {
         let mut file = self.file.lock();
-        if file.1 >= LOG_BYTES_MAX {
-            let mut former = self.path.clone().into_os_string();
-            former.push(".1");
+        if file.1 >= MAX_LOG_BYTES {
+            let mut backup = self.path.clone().into_os_string();
+            backup.push(".1");
             // The rename fails while another process has the backup open. The log then grows until a later
             // attempt succeeds.
-            if fs::rename(&self.path, former).is_ok() {
+            if fs::rename(&self.path, backup).is_ok() {
                 *file = open(&self.path)?;
             }
         }

@@ -6,20 +6,20 @@ use std::path::{Path, PathBuf};
 use warren_core::id::Name;
 
 /// Holds the config file, the log and the data directory.
-pub(super) const STATE: &str = r"C:\ProgramData\Warren";
+pub(super) const STATE_DIR: &str = r"C:\ProgramData\Warren";
 /// Where the binary is copied to. A service must not run a file that ordinary users can replace.
-pub(super) const PROGRAM: &str = r"C:\Program Files\Warren\warren.exe";
+pub(super) const BINARY_PATH: &str = r"C:\Program Files\Warren\warren.exe";
 
 /// A note in the config file's header that says when edits take effect.
-pub(super) const COUNTS: &str = "Restart the service to apply changes";
+pub(super) const RELOAD_NOTE: &str = "Restart the service to apply changes";
 
 /// Identifies one installation: the default agent or a named instance.
 #[derive(Debug, Clone)]
-pub(super) struct Place {
+pub(super) struct InstallPaths {
     pub(super) instance: Option<Name>,
 }
 
-impl Place {
+impl InstallPaths {
     /// Returns `agent` or `agent-NAME`.
     fn label(&self) -> String {
         self.instance.as_ref().map_or_else(|| "agent".to_owned(), |name| format!("agent-{name}"))
@@ -36,40 +36,47 @@ impl Place {
     }
 
     pub(super) fn config(&self) -> PathBuf {
-        self.setting("yaml")
+        self.file_with_extension("yaml")
     }
 
     pub(super) fn token(&self) -> PathBuf {
-        self.setting("token")
+        self.file_with_extension("token")
     }
 
     pub(super) fn ca(&self) -> PathBuf {
-        self.setting("ca.pem")
+        self.file_with_extension("ca.pem")
     }
 
     pub(super) fn ready_file(&self) -> PathBuf {
-        self.setting("ready.json")
+        self.file_with_extension("ready.json")
     }
 
     pub(super) fn log(&self) -> PathBuf {
-        self.setting("log")
+        self.file_with_extension("log")
     }
 
     pub(super) fn site_key(&self) -> PathBuf {
-        self.setting("site-key")
+        self.file_with_extension("site-key")
     }
 
     pub(super) fn data_dir(&self) -> PathBuf {
-        Path::new(STATE).join(self.label())
+        Path::new(STATE_DIR).join(self.label())
     }
 
     /// Returns the installation's files outside the data directory.
     pub(super) fn files(&self) -> impl Iterator<Item = PathBuf> {
-        [self.config(), self.token(), self.site_key(), self.ca(), self.log(), self.setting("log.1")]
-            .into_iter()
+        [
+            self.config(),
+            self.token(),
+            self.site_key(),
+            self.ca(),
+            self.log(),
+            self.file_with_extension("log.1"),
+        ]
+        .into_iter()
     }
 
-    fn setting(&self, kind: &str) -> PathBuf {
-        Path::new(STATE).join(format!("{}.{kind}", self.label()))
+    fn file_with_extension(&self, extension: &str) -> PathBuf {
+        Path::new(STATE_DIR).join(format!("{}.{extension}", self.label()))
     }
 }

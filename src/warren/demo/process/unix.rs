@@ -6,7 +6,7 @@ use anyhow::Context;
 use rustix::process::Signal;
 use tokio::process::Command;
 
-pub(super) fn own_group(command: &mut Command) {
+pub(super) fn use_new_process_group(command: &mut Command) {
     command.process_group(0);
 }
 
@@ -20,7 +20,7 @@ pub(super) fn was_killed(status: ExitStatus) -> bool {
 }
 
 /// Returns the path of the running binary, or `/proc/self/exe` if the file has been replaced since startup.
-pub(super) fn own_program() -> anyhow::Result<PathBuf> {
+pub(super) fn current_binary() -> anyhow::Result<PathBuf> {
     let program = std::env::current_exe().context("failed to locate the warren binary")?;
     Ok(if program.exists() { program } else { PathBuf::from("/proc/self/exe") })
 }
