@@ -1,4 +1,4 @@
-//! Converts between protocol messages and core's types. Reading is strict: each mistake has its own error.
+//! Conversions between protobuf messages and core's types. Decoding is strict, with one error for each cause.
 
 use std::sync::Arc;
 
@@ -33,7 +33,7 @@ pub use snapshot::{
 };
 pub use vitals::{read_vitals, reading, tell_vitals};
 
-/// Why a message cannot be understood.
+/// Why a protobuf message is invalid.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum ConvertError {
@@ -67,7 +67,11 @@ pub enum ConvertError {
     TooLong { what: &'static str, max: usize },
 }
 
-/// An agent id, or `None` for the empty text.
+/// Parses an agent ID. The empty string is `None`.
+///
+/// # Errors
+///
+/// Fails if the string is not an agent ID.
 pub fn read_agent(text: &str) -> Result<Option<AgentId>, ConvertError> {
     if text.is_empty() { Ok(None) } else { Ok(Some(text.parse()?)) }
 }
@@ -83,7 +87,11 @@ pub fn history_entry(entry: &Arc<HistoryEntry>) -> v1::HistoryEntry {
     }
 }
 
-/// The config in a document that a peer sent.
+/// Parses a group config (YAML) received from a peer.
+///
+/// # Errors
+///
+/// Fails if the config is invalid.
 pub fn read_document(text: &str) -> Result<GroupConfig, ConvertError> {
     Ok(GroupConfig::parse("config", text)?)
 }
@@ -96,6 +104,11 @@ pub fn verdict(verdict: Verdict) -> v1::HealthStatus {
     }
 }
 
+/// Decodes a health status.
+///
+/// # Errors
+///
+/// Fails if the value is unspecified or unknown.
 pub fn read_verdict(value: i32) -> Result<Verdict, ConvertError> {
     match v1::HealthStatus::try_from(value) {
         Ok(v1::HealthStatus::Up) => Ok(Verdict::Up),
@@ -113,6 +126,11 @@ pub fn intent(intent: Intent) -> v1::AdminState {
     }
 }
 
+/// Decodes an admin state.
+///
+/// # Errors
+///
+/// Fails if the value is unspecified or unknown.
 pub fn read_intent(value: i32) -> Result<Intent, ConvertError> {
     match v1::AdminState::try_from(value) {
         Ok(v1::AdminState::Enabled) => Ok(Intent::Enabled),
@@ -132,7 +150,11 @@ pub fn role(role: Option<Role>) -> v1::RaftRole {
     }
 }
 
-/// Unspecified means a member that is not in the log's membership (yet).
+/// Decodes a Raft role. `None` means that the agent is not in the Raft membership yet.
+///
+/// # Errors
+///
+/// Fails if the value is unknown.
 pub fn read_role(value: i32) -> Result<Option<Role>, ConvertError> {
     match v1::RaftRole::try_from(value) {
         Ok(v1::RaftRole::Unspecified) => Ok(None),
@@ -150,6 +172,11 @@ pub fn judged(judged: &Judged) -> v1::Health {
     }
 }
 
+/// Decodes a required health field.
+///
+/// # Errors
+///
+/// Fails if the field is missing or its status is invalid.
 pub fn read_judged(judged: Option<&v1::Health>) -> Result<Judged, ConvertError> {
     let judged = judged.ok_or(ConvertError::Missing("health"))?;
     Ok(Judged {

@@ -19,7 +19,7 @@ const LEVELS: usize = 3;
 const IPV4_PREFIXES: [u8; LEVELS] = [16, 24, 32];
 const IPV6_PREFIXES: [u8; LEVELS] = [32, 48, 64];
 
-/// The address that stands for one client: an IPv4 address (also when IPv4-mapped), or the first of an IPv6 /64.
+/// Normalizes an address to identify one client: IPv4 (also when IPv4-mapped) as is, and IPv6 as its /64.
 pub fn source_of(address: IpAddr) -> IpAddr {
     networks_of(address)[LEVELS - 1].network()
 }

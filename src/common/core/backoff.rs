@@ -1,18 +1,18 @@
-//! Waiting between attempts: exponential with full jitter.
+//! Exponential backoff with full jitter.
 //!
-//! Each wait is drawn evenly from zero to a ceiling that doubles, so that many agents which lost the same
-//! gateway spread out instead of returning together (the "full jitter" of Amazon's builders' library).
+//! Each delay is uniform between zero and a ceiling that doubles with every attempt. This avoids a thundering
+//! herd when many agents lose the same gateway.
 
 use std::time::Duration;
 
-/// A backoff and its settings.
+/// The settings and attempt counter of an exponential backoff.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backoff {
-    /// Ceiling of the first wait.
+    /// The ceiling of the first delay.
     pub base: Duration,
-    /// The highest ceiling of any wait.
+    /// The maximum ceiling.
     pub cap: Duration,
-    /// A connection that lasted this long resets the count.
+    /// A connection that stays up for this long resets the attempt counter.
     pub stable_after: Duration,
     attempt: u32,
 }
@@ -22,12 +22,12 @@ impl Backoff {
         Self { base, cap, stable_after, attempt: 0 }
     }
 
-    /// The next wait, drawn with `random` (any evenly spread 64 bits).
+    /// Returns the next delay. `random` must be uniformly distributed.
     pub fn next_wait(&mut self, random: u64) -> Duration {
         self.next_wait_within(Duration::MAX, random)
     }
 
-    /// Like [`Self::next_wait`], but at most `most`.
+    /// Returns the next delay, with the ceiling limited to `max`.
     pub fn next_wait_within(&mut self, most: Duration, random: u64) -> Duration {
         let ceiling = self.ceiling().min(most);
         self.attempt = self.attempt.saturating_add(1);
@@ -35,9 +35,8 @@ impl Backoff {
         Duration::from_nanos(((u128::from(nanos) * u128::from(random)) >> 64) as u64)
     }
 
-    /// Records how long the connection that just ended was up. A long one resets the count. After a short
-    /// one, the next ceiling is at most four times the base: what worked a moment ago is worth another try,
-    /// and sessions wait for it.
+    /// Records the uptime of a connection that just closed. A stable connection resets the backoff. After a
+    /// short one, the next ceiling is at most four times the base, because sessions are waiting to resume.
     pub fn connected_for(&mut self, uptime: Duration) {
         self.attempt = if uptime >= self.stable_after { 0 } else { self.attempt.min(2) };
     }
@@ -48,7 +47,7 @@ impl Backoff {
 }
 
 impl Default for Backoff {
-    /// 0.5 s doubling to 30 s, reset after 15 s up.
+    /// Starts at 0.5 s, doubles up to 30 s, and resets after 15 s of uptime.
     fn default() -> Self {
         Self::new(Duration::from_millis(500), Duration::from_secs(30), Duration::from_secs(15))
     }

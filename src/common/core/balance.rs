@@ -1,11 +1,9 @@
-//! Chooses the member that takes the next session.
+//! Load balancing: chooses the agent for each new session.
 //!
-//! [`Balancer::order`] sorts the members that may take a new session, best first. If the first one fails, the
-//! caller tries the next. The balancer counts the session as given to the first member. Afterwards, the
-//! caller reports with [`Balancer::observe`] how each open went, and with [`Balancer::observe_path`] whether
-//! the target was reached. There is one balancer per group. For each member it remembers how long opens take
-//! (a moving average that jumps up after two slow ones in a row, and decays), the failures in a row, when the
-//! member connected, and how often it disconnected.
+//! Each group has one [`Balancer`]. [`Balancer::rank_candidates`] sorts the eligible members, best first, and
+//! the gateway tries them in that order. It then reports the outcome with [`Balancer::record_open`] and
+//! [`Balancer::record_path`]. For each member, the balancer tracks open latency (a peak EWMA), consecutive
+//! failures and recent disconnects.
 //!
 //! ```text
 //!            5 failures in a row, unless half of the group is out
@@ -15,11 +13,10 @@
 //!                  growing ◀── new member in a group that runs already
 //! ```
 //!
-//! Members are in tiers: a member of a later tier gets a session only if the rules exclude all members of the
-//! earlier tiers.
+//! A member in a standby tier gets sessions only if every member of the higher-priority tiers is excluded.
 //!
-//! Rules that exclude every member are ignored: all members with a tunnel are then tried (panic mode), except
-//! those that an operator took out. That stays the operator's decision.
+//! If every member is excluded, the balancer enters panic mode, as in Envoy: it tries all connected members
+//! except those that are drained or disabled.
 
 use std::{
     collections::BTreeMap,
@@ -55,32 +52,32 @@ use paths::Paths;
 pub use sticky::{FREE_SESSIONS, OVERLOAD, caller_key};
 use track::Track;
 
-/// Time constant with which the average of open latencies decays.
+/// Time constant of the latency average's exponential decay.
 pub const DECAY: Duration = Duration::from_secs(10);
 /// The assumed latency of an open before the first measurement.
 pub const LATENCY_SEED: Duration = Duration::from_millis(30);
-/// Latency that a failed open counts as, so that failing fast attracts no sessions.
+/// The latency recorded for a failed open, so that failing fast does not attract sessions.
 pub const FAILURE_LATENCY: Duration = Duration::from_secs(5);
-/// This many failures in a row eject a member.
+/// A member is ejected after this many consecutive failures.
 pub const FAILURES_MAX: u32 = 5;
-/// The first ejection lasts this long, the n-th n times as long.
+/// Duration of the first ejection. The nth ejection lasts n times as long.
 pub const EJECTION: Duration = Duration::from_secs(10);
-/// The longest ejection.
+/// Maximum duration of an ejection.
 pub const EJECTION_MAX: Duration = Duration::from_secs(300);
-/// How long a new member gets less than its share, if the group was already running.
+/// Time over which a member that joins a running group ramps up to its full weight.
 pub const SLOW_START: Duration = Duration::from_secs(30);
-/// The part of its weight with which a new member starts.
+/// The fraction of its weight that a member has at the beginning of slow start.
 pub const SLOW_START_SHARE: f64 = 0.1;
 
-/// The reason for a choice.
+/// The rule by which a member was selected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Rule {
     /// Only one member could be used.
     OnlyCandidate,
-    /// The rules excluded every member, so all members with a tunnel are used.
+    /// Every member was excluded, so health-based exclusions were ignored.
     Panic,
-    /// No usable member: no tunnel, taken out, or already tried.
+    /// Every member is disconnected, drained, disabled or already tried.
     NoCandidate,
     #[serde(untagged)]
     Policy(Policy),
@@ -97,7 +94,7 @@ impl Rule {
     }
 }
 
-/// One candidate in a decision record.
+/// One candidate's score and exclusion reason, kept to explain a routing decision.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct CandidateRecord {
     pub member: AgentId,
@@ -108,12 +105,12 @@ pub struct CandidateRecord {
     pub excluded: Option<Exclusion>,
 }
 
-/// JSON has no infinite numbers: a score that is one is written as `null`.
+/// Reads `null` as infinity, which JSON cannot represent.
 fn score<'de, D: Deserializer<'de>>(from: D) -> Result<f64, D::Error> {
     Ok(Option::deserialize(from)?.unwrap_or(f64::INFINITY))
 }
 
-/// Which members to try, and why.
+/// The members to try for a session, and the reasons for that order.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Plan {
     /// Best first.
@@ -123,7 +120,7 @@ pub struct Plan {
     pub records: Vec<CandidateRecord>,
 }
 
-/// What the balancer must know about a session.
+/// The properties of a session that affect routing.
 #[derive(Debug, Clone, Copy)]
 pub struct Wanted<'a> {
     pub resource: &'a Name,
@@ -136,43 +133,43 @@ pub struct Wanted<'a> {
     pub caller: u64,
 }
 
-/// The result of an open, as far as the member is responsible.
+/// Whether a member responded to a request to open a session. Errors of the target do not count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Opened {
-    /// The member answered after this time.
+    /// The member responded with this latency.
     Ok(Duration),
     /// The member itself failed.
     Failed,
 }
 
-/// Whether a session reached its target through a member. If the target refuses through every member, no
-/// member gets [`Missed`](Self::Missed): the target is at fault.
+/// Whether a session reached its target through a member. If no member can reach the target, the target is at
+/// fault and no miss is recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reach {
     Reached,
-    /// Not reached, but reached through another member.
+    /// This member failed to reach the target, but another member succeeded.
     Missed,
 }
 
-/// The balancer of one group.
+/// The load balancer of one group.
 #[derive(Debug, Default)]
 pub struct Balancer {
     /// Members with a tunnel.
     tracks: BTreeMap<AgentId, Track>,
-    /// What is remembered of members that disconnected recently.
+    /// The history of recently disconnected members.
     past: BTreeMap<AgentId, Past>,
     paths: Paths,
     turns: BTreeMap<Name, Turns>,
 }
 
-/// What is kept after the last tunnel ends.
+/// The state that outlives a member's last tunnel.
 #[derive(Debug)]
 struct Past {
     flaps: Flaps,
     breaker: Breaker,
 }
 
-/// Round robin of one resource: the member with the lowest pass value is next.
+/// Weighted round robin (stride scheduling) for one resource. The member with the lowest pass value is next.
 #[derive(Debug, Default)]
 struct Turns {
     passes: BTreeMap<AgentId, f64>,
@@ -181,9 +178,11 @@ struct Turns {
 }
 
 impl Balancer {
-    /// A member has its first tunnel, or its first one after a restart. Its past results no longer count,
-    /// only how often it disconnected. Slow start applies only if other members have been connected for a
-    /// while: members that start together share the sessions at once.
+    /// Records that a member has connected, which resets its latency and failure count but not its flap
+    /// penalty.
+    ///
+    /// Slow start applies only if other members are already warm, so a group that starts together shares the
+    /// load immediately.
     pub fn arrived(&mut self, agent: AgentId, now: Instant) {
         // Its last disconnect may have gone unnoticed.
         self.left(agent, now);
@@ -195,7 +194,7 @@ impl Balancer {
         self.tracks.insert(agent, Track::new(now, !others_warm, breaker, held_until));
     }
 
-    /// A member has lost its last tunnel.
+    /// Records that a member's last tunnel has closed.
     pub fn left(&mut self, agent: AgentId, now: Instant) {
         let Some(track) = self.tracks.remove(&agent) else { return };
         self.past.retain(|_, past| !(past.flaps.are_forgotten(now) && past.breaker.is_forgiven(now)));
@@ -209,13 +208,14 @@ impl Balancer {
         }
     }
 
-    /// Forgets resources that no longer exist.
+    /// Drops the state of resources that no longer exist.
     pub fn retain_resources(&mut self, exists: impl Fn(&Name) -> bool) {
         self.turns.retain(|resource, _| exists(resource));
         self.paths.retain(exists);
     }
 
-    /// Sorts the candidates for one open, and counts the first as chosen. Each call needs a new `random`.
+    /// Ranks the candidates for one session and counts the first as selected. Each call needs a fresh
+    /// `random`.
     pub fn order(&mut self, wanted: Wanted<'_>, candidates: &[Candidate], random: u64, now: Instant) -> Plan {
         let plan = order::order(self, wanted, candidates, random, now);
         if let Some(first) = plan.choices.first() {
@@ -227,7 +227,7 @@ impl Balancer {
         plan
     }
 
-    /// Records how an open on `agent` went.
+    /// Records the outcome of opening a session on `agent`.
     pub fn observe(&mut self, agent: AgentId, opened: Opened, now: Instant) {
         let may_eject = self.may_take_out(agent, 0, now);
         let Some(track) = self.tracks.get_mut(&agent) else { return };
@@ -260,7 +260,8 @@ impl Balancer {
         self.tracks.get(&agent).and_then(|track| track.breaker().open_until(now))
     }
 
-    /// Whether at most half of the group, plus `coming` new members, is out once `agent` is out.
+    /// Whether ejecting `agent` leaves at least half of the members, including `joining` new ones, in
+    /// service.
     fn may_take_out(&self, agent: AgentId, coming: usize, now: Instant) -> bool {
         let others_out = self.tracks.iter().filter(|(id, track)| **id != agent && track.is_out(now)).count();
         (others_out + 1) * 2 <= self.tracks.len() + coming

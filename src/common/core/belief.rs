@@ -1,17 +1,12 @@
-//! Decides what a gateway believes about a group, from the reports of its agents. No single agent decides.
+//! Derives a gateway's view of a group from its agents' reports, so that no single agent is trusted.
 //!
-//! The gateway knows the group's voters: first the founder, then the agents that most of the known voters
-//! name. It ignores the reports of all other agents.
+//! The gateway tracks the group's voters: initially the agent that bootstrapped it, and later those that a
+//! majority of the known voters report. Reports from other agents are ignored. [`Agreement`] lists the
+//! possible outcomes.
 //!
-//! ```text
-//! most known voters report the same     ─▶ settled: that view and its voters hold from now on
-//! most known voters are not connected   ─▶ alone: what most connected voters report, until the others return
-//! most are connected, but disagree      ─▶ disputed: the settled view; another view may only add to it
-//! ```
-//!
-//! A follower of the log reports a change a moment after its leader, so a short dispute is normal. A longer
-//! one means that a voter lies, hangs, or was recovered alone (`warren recover`). Revoking the liar, or the
-//! voters that were not recovered, ends the dispute: a revoked agent is no voter.
+//! Followers apply a change slightly after the leader, so a short dispute is normal. A long one means that a
+//! voter is malicious, stuck, or was recovered alone (`warren recover`). Revoking that voter, or the voters
+//! that were not recovered, ends the dispute.
 
 use std::collections::BTreeSet;
 
@@ -23,18 +18,18 @@ mod tests;
 /// What one agent reports about its group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
-    /// How often the group was founded or recovered.
+    /// The group's epoch, which increases when the group is bootstrapped or recovered.
     pub epoch: u64,
     /// Index of the last log entry that the agent has applied.
     pub applied: u64,
     /// Digest of the config and the members' settings. Two reports of one epoch with the same digest agree.
     pub content: u64,
     pub voters: BTreeSet<AgentId>,
-    /// Whether the agent claims to be in touch with a majority.
+    /// Whether the agent claims to be in contact with a quorum.
     pub quorum: bool,
 }
 
-/// The voters of a group at one log entry. A gateway keeps them in its store.
+/// The voters of a group as of one log index. Gateways persist this in the store.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Electorate {
     pub epoch: u64,
@@ -42,32 +37,32 @@ pub struct Electorate {
     pub voters: BTreeSet<AgentId>,
 }
 
-/// How certain a view is.
+/// The extent to which the voters agree on the current view.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Certainty {
-    /// Most of the known voters have reported it.
+    /// A majority of the known voters has reported the view.
     #[default]
     Settled,
-    /// Most known voters are not connected, and the connected ones report it.
+    /// Only a minority of the voters is connected. Their view applies until the others return.
     Alone,
-    /// Most known voters are connected, but disagree.
+    /// A majority is connected but disagrees. The settled view applies, and a newer one may only add to it.
     Disputed,
 }
 
-/// What the gateway believes at this moment.
+/// The view that the gateway acts on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Believed<'a, V> {
     /// No voter has reported anything yet.
     Nothing,
     View(&'a V),
-    /// `settled` holds. Entries that only `claimed` has may be added; existing entries must not change.
+    /// `settled` applies. Entries that only `claimed` has may be added, but existing entries must not change.
     Disputed {
         settled: &'a V,
         claimed: &'a V,
     },
 }
 
-/// Decides from the reports of one group's agents. `V` is the full view that comes with a report.
+/// Determines one group's state by majority vote of its agents' reports. `V` is the full view in a report.
 #[derive(Debug, Clone)]
 pub struct Belief<V> {
     electorate: Electorate,
@@ -76,7 +71,7 @@ pub struct Belief<V> {
     certainty: Certainty,
 }
 
-/// A view that too few voters report to settle it.
+/// A view reported by fewer than a majority of the voters.
 #[derive(Debug, Clone)]
 struct Claim<V> {
     epoch: u64,
@@ -85,7 +80,7 @@ struct Claim<V> {
     view: V,
 }
 
-/// Agents with the same report.
+/// A set of agents whose reports have the same epoch, digest and voters.
 struct Camp<'a, V> {
     report: &'a Report,
     view: &'a V,
@@ -106,7 +101,7 @@ impl<V: Clone> Belief<V> {
         &self.electorate
     }
 
-    /// What most known voters have reported, with the digest of its content.
+    /// Returns the digest and view that a majority last agreed on.
     pub fn settled(&self) -> Option<(u64, &V)> {
         self.settled.as_ref().map(|(content, view)| (*content, view))
     }
@@ -124,8 +119,8 @@ impl<V: Clone> Belief<V> {
         }
     }
 
-    /// Takes over what this or another gateway settled earlier, if it is newer. `view` comes with the digest
-    /// of its content. A group that has never reported has no view, and its founder is the only voter.
+    /// Adopts a stored voter set if it is newer than the current one. `view` is the stored digest and view,
+    /// or `None` if the group has never reported.
     pub fn remember(&mut self, kept: Electorate, view: Option<(u64, V)>) {
         let known = &self.electorate;
         if known.voters.is_empty() || (kept.epoch, kept.applied) > (known.epoch, known.applied) {
@@ -148,9 +143,10 @@ impl<V: Clone> Belief<V> {
         }
     }
 
-    /// Decides again. `reports` are the latest ones of all connected agents that are not revoked. `silent`
-    /// agents are connected as well, but have not reported. They count as present: a liar must not pass for
-    /// the only voter left by silencing the others.
+    /// Updates the view from the latest `reports` of all connected agents that are not revoked.
+    ///
+    /// `silent` lists connected agents that have not reported. They count as present, so that a malicious
+    /// voter cannot appear to be the only one left by stalling the others.
     pub fn hear<'a>(
         &mut self,
         reports: impl Iterator<Item = (AgentId, &'a Report, &'a V)>,
@@ -177,7 +173,7 @@ impl<V: Clone> Belief<V> {
         let most = camps.iter().filter(|camp| camp.by.len() * 2 > here).find(newer);
         let claimed = match most.filter(|_| alone) {
             Some(most) => Some((Certainty::Alone, most)),
-            // Prefer a voter that is in touch with a majority.
+            // Prefer a voter that is in contact with a quorum.
             None => camps
                 .iter()
                 .filter(newer)
@@ -190,7 +186,7 @@ impl<V: Clone> Belief<V> {
         }
     }
 
-    /// Settles what a majority reports. False if that is older than the settled view.
+    /// Adopts the view of a majority. Returns `false` if it is older than the settled view.
     fn settle(&mut self, camp: &Camp<'_, V>, majority: usize) -> bool {
         let Report { epoch, content, .. } = *camp.report;
         // At least one honest member has applied this much, even if others lie.
@@ -210,8 +206,8 @@ impl<V: Clone> Belief<V> {
         true
     }
 
-    /// Whether these agents know more than the settled view. A member that missed a deletion must not bring
-    /// the deleted entry back.
+    /// Whether these reports are newer than the settled view. A member that missed a deletion must not
+    /// restore the deleted entry.
     fn is_news(&self, camp: &Camp<'_, V>) -> bool {
         let Some((settled, _)) = &self.settled else { return true };
         let Report { epoch, content, .. } = *camp.report;
@@ -222,7 +218,7 @@ impl<V: Clone> Belief<V> {
     fn claim(&mut self, certainty: Certainty, camp: &Camp<'_, V>) {
         self.certainty = certainty;
         let (epoch, applied) = (camp.report.epoch, camp.applied[0]);
-        // A restarted member replays its log, and for a moment knows less than before.
+        // A restarted member briefly reports an older index while it replays its log.
         let knew_more = |claim: &Claim<V>| {
             claim.epoch == epoch && claim.applied > applied && !claim.by.is_disjoint(&camp.by)
         };
@@ -243,7 +239,7 @@ fn camps<'a, V>(heard: &[(AgentId, &'a Report, &'a V)]) -> Vec<Camp<'a, V>> {
             Some(camp) => {
                 camp.by.insert(agent);
                 camp.applied.push(report.applied);
-                // Data outside the digest, such as verdicts, comes from the agent that has applied most.
+                // Data outside the digest, such as health, comes from the most up-to-date agent.
                 if (report.quorum, report.applied) > (camp.report.quorum, camp.report.applied) {
                     (camp.report, camp.view) = (report, view);
                 }

@@ -1,4 +1,4 @@
-//! The form in which each crate lists its metrics, so that one test can compare code, README and dashboards.
+//! Metric descriptions. Each crate lists its metrics, and a test compares them with the docs and dashboards.
 
 /// The type of a metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -8,7 +8,7 @@ pub enum Kind {
     Histogram,
 }
 
-/// One metric as Prometheus shows it.
+/// The description of one Prometheus metric.
 #[derive(Debug, Clone, Copy)]
 pub struct Metric {
     /// Full name with its unit, such as `warren_tunnel_bytes_total`.
@@ -16,6 +16,6 @@ pub struct Metric {
     pub kind: Kind,
     /// Label names, each with a bounded set of values.
     pub labels: &'static [&'static str],
-    /// One sentence for the person who sees the graph.
+    /// The metric's help text, in one sentence.
     pub help: &'static str,
 }

@@ -38,7 +38,7 @@ pub use options::{Probe, ProbeError, WhenDown};
 pub use protocol::{DatabaseUse, Engine, ProtocolInfo, Speaks};
 use spec::{ResourceSpec, SpecError};
 
-/// The most resources in one group. The whole state fits in one snapshot, and each gateway watches it.
+/// Maximum number of resources in a group. The whole state must fit in one snapshot.
 pub const RESOURCES_MAX: usize = 1_000;
 
 /// The replicated configuration of a group.
@@ -61,8 +61,7 @@ pub struct Resource {
     pub description: String,
     pub probe: Probe,
     pub when_down: WhenDown,
-    /// Sends the caller's address to the target first, by the PROXY protocol, version 2. The target must
-    /// expect that.
+    /// Whether agents send the caller's address in a PROXY protocol v2 header, which the target must expect.
     pub proxy_protocol: bool,
     /// Who may connect to the resource's port.
     pub callers: Admits,
@@ -83,12 +82,16 @@ keywords! {
 }
 
 impl GroupConfig {
-    /// Reads a document written by people (YAML or JSON). Reports all mistakes at once.
+    /// Parses a YAML or JSON config. `origin` names the source in error messages.
+    ///
+    /// # Errors
+    ///
+    /// Returns all syntax and validation errors at once.
     pub fn parse(origin: &str, text: &str) -> Result<Self, ConfigError> {
         read(origin, text, &mut NoPorts)
     }
 
-    /// Writes the document that [`Self::parse`] can read.
+    /// Serializes the config in the form that [`Self::parse`] reads.
     pub fn to_yaml(&self) -> String {
         serde_saphyr::to_string(self)
             .unwrap_or_else(|error| format!("# failed to serialize the config: {error}\n"))
@@ -155,12 +158,13 @@ impl Resource {
         }
     }
 
-    /// The protocol that the gateway speaks with callers. `None` if it passes their bytes on unread.
+    /// The protocol between callers and the gateway, or `None` if bytes are forwarded without inspection.
     pub fn speaks(&self) -> Option<Speaks> {
         self.resource_type().protocol()
     }
 
-    /// Whether every caller needs a token. That is always so when a resource uses the site's credentials, files or commands.
+    /// Whether every caller needs a token. This is always true if the resource uses the site's credentials,
+    /// files or commands.
     pub fn wants_token(&self) -> bool {
         self.is_privileged() || self.callers == Admits::Token
     }
@@ -174,18 +178,19 @@ impl Resource {
         }
     }
 
-    /// Who may connect to the resource's port. Where the gateway takes tokens there, `token` closes no port.
+    /// Whether `from` may connect to the resource's port. With `callers: token`, the port stays open if its
+    /// protocol can carry a token.
     pub fn port_lets_in(&self, from: IpAddr) -> bool {
         (self.callers == Admits::Token && self.speaks().is_some()) || self.callers.lets_in(from)
     }
 
-    /// Whether somebody from this address may use the resource by its host name, without a token. Strangers reach the gateway's own
-    /// port, so `open` lets nobody in there.
+    /// Whether `from` may reach the resource by host name without a token. The gateway's main port is public,
+    /// so this requires an explicit list of networks.
     pub fn name_lets_in(&self, from: IpAddr) -> bool {
         matches!(self.callers, Admits::Networks(_)) && self.callers.lets_in(from) && !self.wants_token()
     }
 
-    /// Whether the resource's port refuses everybody.
+    /// Whether the resource's port refuses all connections.
     pub fn has_no_port(&self) -> bool {
         self.callers == Admits::Token && self.speaks().is_none()
     }
@@ -221,12 +226,12 @@ impl fmt::Display for Resource {
     }
 }
 
-/// What to do with the listening ports that a document contains.
+/// Handles the `listen` key of each resource in a document.
 trait Ports {
     fn read(&mut self, name: &Name, fields: &mut Fields<'_>);
 }
 
-/// Reads no ports: a group's config has none.
+/// Leaves `listen` unread, so it is reported as an unknown key. A group's own config has no listen addresses.
 struct NoPorts;
 
 impl Ports for NoPorts {

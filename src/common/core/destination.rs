@@ -1,8 +1,7 @@
-//! Where an agent may connect to: targets, and the rules that allow or deny them.
+//! Target addresses and the egress policy that decides which of them an agent may connect to.
 //!
-//! Two sets of rules check every connection: the group's replicated rules and the site's own file. Both must
-//! allow it. The site's rules, its veto, also deny the addresses of denied host names, and addresses at which
-//! clouds hand out credentials.
+//! A connection must be allowed by both the group's replicated rules and the site's own config file. The
+//! site's policy also denies the addresses of denied host names, and cloud metadata endpoints.
 
 use std::{fmt, net::IpAddr, str::FromStr};
 
@@ -25,7 +24,7 @@ pub struct Target {
     port: u16,
 }
 
-/// Why a text is not a target or a pattern.
+/// Why a string is not a valid target or pattern.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum DestinationError {
     #[error("invalid target `{0}`: expected HOST:PORT, such as db.corp:5432 or [fd00::1]:443")]
@@ -38,7 +37,11 @@ pub enum DestinationError {
 }
 
 impl Target {
-    /// A host name (at most 253 bytes) or an address without brackets, and a port above zero.
+    /// Creates a target from a host name or an IP address without brackets.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the host is invalid or longer than 253 bytes, or the port is 0.
     pub fn new(host: &str, port: u16) -> Result<Self, DestinationError> {
         let host = host.trim_end_matches('.').to_ascii_lowercase();
         if port == 0 || !(is_host_name(&host) || host.parse::<IpAddr>().is_ok()) {
@@ -92,7 +95,7 @@ impl fmt::Debug for Target {
     }
 }
 
-/// One line of an allow or deny list.
+/// One entry of an allow or deny list: a host pattern and a port range.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Pattern {
     host: HostPattern,
@@ -105,7 +108,7 @@ enum HostPattern {
     Any,
     Net(IpNet),
     Name(String),
-    /// `*.corp`: every name below `corp`, not `corp` itself.
+    /// `*.corp`: every subdomain of `corp`, but not `corp` itself.
     Below(String),
 }
 
@@ -201,7 +204,7 @@ impl fmt::Debug for Pattern {
     }
 }
 
-/// Allow and deny lists. A deny always wins; an empty allow list allows what is not denied.
+/// Allow and deny lists. Deny takes precedence. An empty allow list allows everything that is not denied.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Rules {
@@ -216,22 +219,32 @@ pub struct Rules {
 pub enum Denial {
     /// A deny pattern matched.
     Denied(Pattern),
-    /// Clouds hand out credentials at this address, and the allow list does not name the address itself.
+    /// The address is a cloud metadata endpoint, and the allow list does not name it explicitly.
     Credentials(Pattern),
     /// No entry of the allow list matched.
     NotListed,
 }
 
 impl Rules {
-    /// Checks one connection. Call it with every resolved address: an allowed name may point to a denied one.
+    /// Checks a connection against the group's rules. Call this for every resolved address, because an
+    /// allowed name may resolve to a denied address.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason if the connection is denied.
     pub fn judge(&self, target: &Target, address: IpAddr) -> Result<(), Denial> {
         self.denial(target, address, &Names::default())?;
         self.listing(target, address)
     }
 
-    /// Checks one connection by a site's own rules. `names` has the addresses of the denied names. Addresses
-    /// at which clouds hand out credentials are denied, whatever the deny list contains. An entry of the
-    /// allow list lifts that if it covers only such addresses.
+    /// Checks a connection against the site's egress policy. `names` holds the addresses of the denied host
+    /// names.
+    ///
+    /// Cloud metadata endpoints are denied unless an allow entry covers only such addresses.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason if the connection is denied.
     pub fn veto(&self, target: &Target, address: IpAddr, names: &Names) -> Result<(), Denial> {
         self.denial(target, address, names)?;
         if let Some(net) = clouds::entry(address)
@@ -242,12 +255,10 @@ impl Rules {
         self.listing(target, address)
     }
 
-    /// The site's rules for connections to other members. Their addresses come from other machines, as those
-    /// of targets do.
+    /// Returns the site's rules for connections to peer agents, whose addresses are also untrusted input.
     ///
-    /// If `peers` has entries, they alone say where members may be, and the other lists are only for targets.
-    /// Otherwise the deny list and the allow list apply to members too, except that an allow list always
-    /// accepts `port`, on which this member listens.
+    /// If `peers` is not empty, it is the only list that applies. Otherwise the target rules apply, except
+    /// that `port`, this agent's own peer port, is always on the allow list.
     #[must_use]
     pub fn for_members(&self, peers: &[Pattern], port: u16) -> Self {
         if !peers.is_empty() {

@@ -16,7 +16,7 @@ use thiserror::Error;
 
 use crate::id::{GroupId, Name};
 
-/// Between the words of a label.
+/// Separates the resource, group and customer names in a readable label.
 const JOINT: &str = "--";
 /// Precedes the group's ID in a generated label.
 const ID_SEPARATOR: &str = "---";
@@ -72,7 +72,7 @@ impl Domain {
             .is_some_and(|label| label.contains('.') || label.contains(JOINT))
     }
 
-    /// What stands in front of the domain in a host name.
+    /// Returns the part of `host` before the domain, or `None` if `host` is not a subdomain of it.
     pub fn before<'a>(&self, host: &'a str) -> Option<&'a str> {
         let at = host.len().checked_sub(self.0.len() + 1)?;
         let (before, domain) = host.split_at_checked(at)?;

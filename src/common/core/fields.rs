@@ -1,8 +1,8 @@
 //! Reads configuration files and reports all of their errors at once.
 //!
-//! A [`Fields`] reads one section. Its methods record errors instead of stopping, and [`Fields::finish`]
-//! records unknown keys. [`Problems::into_result`] then returns all errors, with suggestions for the unknown
-//! keys, and [`ConfigError::locate`] adds line numbers.
+//! A [`SectionReader`] reads one section. Its methods record errors instead of stopping, and
+//! [`SectionReader::finish`] records unknown keys. [`ProblemCollector::into_result`] then returns all errors,
+//! with suggestions for the unknown keys, and [`ConfigError::locate`] adds line numbers.
 
 use std::{cell::RefCell, fmt, ops::RangeInclusive, str::FromStr, time::Duration};
 
@@ -106,7 +106,7 @@ impl fmt::Display for ConfigError {
     }
 }
 
-/// Collects errors.
+/// Collects the errors found while a config is read.
 #[derive(Debug, Default)]
 pub struct Problems {
     found: RefCell<Vec<Problem>>,
@@ -168,6 +168,10 @@ fn join(path: &str, key: &str) -> String {
 }
 
 /// Parses YAML or JSON into a tree. An empty document is an empty mapping.
+///
+/// # Errors
+///
+/// Fails on a syntax error. The message omits the source lines, which may contain secrets.
 pub fn parse_yaml(origin: &str, text: &str) -> Result<Value, ConfigError> {
     if text.lines().all(|line| line.trim().is_empty() || line.trim_start().starts_with('#')) {
         return Ok(Value::Object(Map::new()));
@@ -179,7 +183,8 @@ pub fn parse_yaml(origin: &str, text: &str) -> Result<Value, ConfigError> {
     })
 }
 
-/// One section that is being read.
+/// Reads the keys of one mapping. Each getter returns `None` if its key is absent or invalid, and records the
+/// error in the latter case.
 #[derive(Debug)]
 pub struct Fields<'p> {
     path: String,
@@ -189,12 +194,12 @@ pub struct Fields<'p> {
 }
 
 impl<'p> Fields<'p> {
-    /// The top level of a file.
+    /// Creates a reader for the top level of a file.
     pub fn root(value: Value, problems: &'p Problems) -> Self {
         Self::at(String::new(), value, problems)
     }
 
-    /// A section found elsewhere, such as an element of a list.
+    /// Creates a reader for the mapping at `path`, such as an element of a list.
     pub fn at(path: String, value: Value, problems: &'p Problems) -> Self {
         let map = match value {
             Value::Object(map) => map,
@@ -216,7 +221,7 @@ impl<'p> Fields<'p> {
         join(&self.path, key)
     }
 
-    /// Notes a mistake about `key`.
+    /// Records an error for `key`.
     pub fn note(&self, key: &str, message: impl fmt::Display) {
         self.problems.note(self.path_of(key), message);
     }
@@ -256,7 +261,7 @@ impl<'p> Fields<'p> {
         }
     }
 
-    /// Whether `key` is false. Only then, it counts as read.
+    /// Consumes `key` and returns `true` if its value is `false`. Any other value is left for another getter.
     pub fn is_false(&mut self, key: &'static str) -> bool {
         let is_false = self.map.get(key) == Some(&Value::Bool(false));
         if is_false {
@@ -265,7 +270,7 @@ impl<'p> Fields<'p> {
         is_false
     }
 
-    /// A whole number within `bounds`.
+    /// Reads an integer within `bounds`.
     pub fn number(&mut self, key: &'static str, bounds: RangeInclusive<u64>) -> Option<u64> {
         let value = self.take(key)?;
         match value.as_u64() {
@@ -276,7 +281,7 @@ impl<'p> Fields<'p> {
         }
     }
 
-    /// A value that is parsed from a text.
+    /// Reads a string and parses it with [`FromStr`].
     pub fn parse<T>(&mut self, key: &'static str) -> Option<T>
     where
         T: FromStr,
@@ -286,7 +291,8 @@ impl<'p> Fields<'p> {
         self.parse_text(&self.path_of(key), &text)
     }
 
-    /// The value `given` elsewhere if there is one, otherwise that of `key`. Both are checked.
+    /// Like [`Self::parse`], but a value from a flag or environment variable takes precedence. Both are
+    /// validated.
     pub fn pick<T>(&mut self, key: &'static str, given: Option<&str>) -> Option<T>
     where
         T: FromStr,
@@ -299,7 +305,7 @@ impl<'p> Fields<'p> {
         given.and_then(|text| self.parse_text(&self.path_of(key), text.trim())).or(own)
     }
 
-    /// A time such as `500ms`, `30s`, `5m`, `1h`, `7d`.
+    /// Reads a duration such as `500ms`, `30s`, `5m`, `1h` or `7d`.
     pub fn duration(&mut self, key: &'static str) -> Option<Duration> {
         let text = self.text(key)?;
         let parsed = parse_duration(&text);
@@ -312,7 +318,7 @@ impl<'p> Fields<'p> {
         parsed
     }
 
-    /// A number of bytes such as `500B`, `64KiB`, `10MiB`, `5GiB`, `1TiB`.
+    /// Reads a size such as `500B`, `64KiB`, `10MiB`, `5GiB` or `1TiB`, in bytes.
     pub fn size(&mut self, key: &'static str) -> Option<u64> {
         let text = self.text(key)?;
         let parsed = SIZES
@@ -327,7 +333,7 @@ impl<'p> Fields<'p> {
         parsed
     }
 
-    /// A list of values parsed from texts. A single text is a list of one.
+    /// Reads a list of strings and parses each. A single string counts as a list of one.
     pub fn list<T>(&mut self, key: &'static str) -> Option<Vec<T>>
     where
         T: FromStr,
@@ -347,7 +353,7 @@ impl<'p> Fields<'p> {
         Some(parsed)
     }
 
-    /// The entries of a section whose keys are names chosen by people.
+    /// Returns all entries, for sections whose keys are user-defined names.
     pub fn entries(self) -> Vec<(String, Value)> {
         self.map.into_iter().collect()
     }
@@ -448,11 +454,11 @@ pub fn format_duration(duration: Duration) -> String {
     }
 }
 
-/// Units of sizes, the greatest first.
+/// Size units, largest first.
 const SIZES: [(&str, u64); 5] =
     [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
 
-/// What [`Fields::size`] can read.
+/// Formats a size in the largest unit that is exact, in the form that [`SectionReader::byte_size`] reads.
 pub fn write_size(size: u64) -> String {
     let (unit, bytes) = SIZES
         .into_iter()

@@ -1,7 +1,7 @@
-//! Ids and names that outlive a process.
+//! Persistent IDs and user-chosen names.
 //!
-//! An id is 50 random bits, shown as a prefix and ten characters of Crockford's base 32 (no i, l, o, u), such
-//! as `agt-0k3v9m2xqd`. Ids are drawn once, kept in the gateway's store, and never used again.
+//! An ID is 50 random bits, written as a prefix and ten characters of Crockford's base 32, such as
+//! `agt-0k3v9m2xqd`. IDs are stored by the gateway and never reused.
 
 use std::{fmt, str::FromStr, sync::Arc};
 
@@ -12,7 +12,7 @@ const ALPHABET: &[u8; 32] = b"0123456789abcdefghjkmnpqrstvwxyz";
 const DIGITS: usize = 10;
 const BITS: u32 = 50;
 
-/// Why a text is not an id.
+/// Why a string is not a valid ID.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("`{text}` is not {what} ID: expected `{prefix}-` followed by 10 characters")]
 pub struct IdError {
@@ -92,15 +92,15 @@ id!(
     CustomerId, "cus", "a customer"
 );
 id!(
-    /// The agents of one site. A group that is deleted and made again under its old name has a new id.
+    /// A group: the agents of one site. A group that is deleted and created again gets a new ID.
     GroupId, "grp", "a group"
 );
 id!(
-    /// One enrolled agent. Its number is also its node id in the group's Raft log.
+    /// An enrolled agent. The number is also its Raft node ID.
     AgentId, "agt", "an agent"
 );
 id!(
-    /// One gateway's store, kept across restarts.
+    /// A gateway. The ID persists across restarts.
     GatewayId, "gwy", "a gateway"
 );
 id!(
@@ -113,7 +113,7 @@ id!(
 );
 
 id!(
-    /// A program, or a person, that may use resources.
+    /// A client that may use resources.
     CallerId, "clr", "a caller"
 );
 
@@ -135,13 +135,13 @@ fn read_base32(text: &str) -> Option<u64> {
     })
 }
 
-/// A name that people give to a resource, group, customer or agent: 1 to 63 of `a-z 0-9 - _ .`, starting with
-/// a letter or digit.
+/// The name of a resource, group, customer or agent: 1 to 63 characters of `a-z 0-9 - _ .`, starting with a
+/// letter or digit.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(transparent)]
 pub struct Name(Arc<str>);
 
-/// Why a text is not a name.
+/// Why a string is not a valid name.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error(
     "invalid name `{0}`: use 1 to 63 lowercase letters, digits, hyphens, underscores or periods, \
@@ -157,8 +157,11 @@ impl Name {
         &self.0
     }
 
-    /// Makes a name from what people type: lower case, other characters become dashes ("Acme MS SQL" is
-    /// `acme-ms-sql`). Fails only when nothing usable is left.
+    /// Converts free text to a name, such as `Acme MS SQL` to `acme-ms-sql`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the text has no ASCII letter or digit.
     pub fn slug(text: &str) -> Result<Self, NameError> {
         let dashed: String = text
             .trim()

@@ -1,28 +1,19 @@
-//! Judges a target by repeated checks, without flapping.
+//! Derives a target's health from consecutive check results, with hysteresis.
 //!
-//! ```text
-//!            bad                 third bad in a row
-//!   ┌────┐ ───────▶ ┌─────────┐ ───────────────────▶ ┌──────┐
-//!   │ Up │          │ Suspect │                      │ Down │
-//!   └────┘ ◀─────── └─────────┘                      └──────┘
-//!      ▲  second good in a row                          │
-//!      └────────────────────────────────────────────────┘
-//! ```
-//! Only checks in a row count: one good check among bad ones restarts the count. So a target that answers
-//! every other time stays Suspect instead of flapping between Up and Down. A target that fails soon after it
-//! came back needs twice as many good checks as the last time. So a target that fails in bursts settles too,
-//! on the cautious side. After [`CALM`] good checks in a row it is trusted as before.
+//! One failure makes a target suspect, three in a row make it down, and two passes in a row make it up again.
+//! A target with alternating results therefore stays suspect. Each time a target fails soon after recovering,
+//! the number of passes that it needs doubles, until it has passed [`STABLE_THRESHOLD`] checks in a row.
 
 use crate::state::Verdict;
 
-/// Bad checks in a row that make a target Down.
+/// The number of consecutive failures after which a target is down.
 pub const BAD_UNTIL_DOWN: u32 = 3;
-/// Good checks in a row that make a target Up again.
+/// The number of consecutive passes after which a target is up again.
 pub const GOOD_UNTIL_UP: u32 = 2;
 
-/// The most good checks that a flapping target needs.
+/// The maximum number of consecutive passes that a flapping target needs.
 pub const GOOD_UNTIL_UP_MAX: u32 = 16;
-/// Good checks in a row after which past failures are forgotten.
+/// The number of consecutive passes after which a target no longer counts as flapping.
 pub const CALM: u32 = 20;
 
 /// The result of one check.
@@ -30,19 +21,19 @@ pub const CALM: u32 = 20;
 pub enum Evidence {
     Good,
     Bad,
-    /// Bad, and another check cannot change it (a rule forbids the target): Down at once.
+    /// A failure that a retry cannot fix, such as a policy denial. The target is down immediately.
     Certain,
 }
 
-/// The judge of one target. A target is Up until a check says otherwise.
+/// Tracks the health of one target, which starts as up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Judge {
     verdict: Verdict,
     bad_in_a_row: u32,
     good_in_a_row: u32,
-    /// Good checks in a row that make the target Up again.
+    /// The number of consecutive passes currently needed to be up again.
     good_until_up: u32,
-    /// The target came back, but was not yet Up long enough for past failures to be forgotten.
+    /// The target has recovered, but has not yet been stable for long.
     returned: bool,
 }
 
@@ -53,12 +44,12 @@ impl Default for Judge {
 }
 
 impl Judge {
-    /// Starts from an earlier verdict, so that a restart of the judge changes nothing by itself.
+    /// Starts from a known status, so that restarting the tracker does not change it.
     pub const fn resume(verdict: Verdict) -> Self {
         Self { verdict, bad_in_a_row: 0, good_in_a_row: 0, good_until_up: GOOD_UNTIL_UP, returned: false }
     }
 
-    /// Counts one check; returns the new verdict if it changed.
+    /// Records a check result. Returns the new status if it changed.
     pub fn observe(&mut self, evidence: Evidence) -> Option<Verdict> {
         match evidence {
             Evidence::Good => {
@@ -95,7 +86,7 @@ impl Judge {
         self.verdict
     }
 
-    /// Whether the next check could change the verdict, so that an earlier check is worth it.
+    /// Whether the next check could change the status, in which case it should run early.
     pub const fn is_undecided(&self) -> bool {
         matches!(self.verdict, Verdict::Suspect)
             || matches!(self.verdict, Verdict::Down) && self.good_in_a_row > 0

@@ -1,7 +1,7 @@
-//! Warren's decisions, without sockets, clocks or tasks.
+//! Warren's data model and decision logic, without I/O.
 //!
-//! Each function takes what it needs as arguments (`now`, random bits) and returns what should be done; the
-//! other crates do it. So every rule of the product can be tested in microseconds.
+//! Functions take the current time and random numbers as arguments, and return what should be done. Other
+//! crates perform the I/O, so everything here can be tested deterministically.
 
 pub mod admission;
 pub mod backoff;

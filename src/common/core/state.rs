@@ -1,7 +1,7 @@
-//! The state that a group replicates, and how a committed proposal changes it.
+//! A group's replicated state machine.
 //!
-//! [`GroupState::apply`] is a pure function of the state and the proposal: all members that apply the same
-//! log have the same state, byte for byte. No clock is read; the proposal carries the leader's time.
+//! [`GroupState::apply`] is deterministic, so members that apply the same log have identical state. It reads
+//! no clock: each proposal carries the leader's time.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -31,20 +31,20 @@ pub type Revision = u64;
 
 /// How many config revisions are kept for history and rollback.
 pub const HISTORY_MAX: usize = 100;
-/// How many answers are kept so that a repeated request is applied once.
+/// How many proposal results are cached, so that a repeated request is applied only once.
 pub const REQUESTS_MAX: usize = 1_024;
-/// The most members of a group. A registration token could otherwise enrol any number of agents.
+/// Maximum number of members in a group. It limits what a leaked registration token can enroll.
 pub const MEMBERS_MAX: usize = 500;
 /// How many departed agents are remembered. The certificates of any older ones have long expired.
 pub const DEPARTED_MAX: usize = 4_096;
-/// The weight of a member until somebody changes it.
+/// The weight of a new member.
 pub const WEIGHT_DEFAULT: u16 = 100;
 /// The highest weight.
 pub const WEIGHT_MAX: u16 = 1_000;
-/// The last tier.
+/// The tier with the lowest priority.
 pub const TIER_MAX: u8 = 9;
 
-/// Everything the members of a group share.
+/// The state that the members of a group replicate with Raft.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GroupState {
@@ -56,24 +56,23 @@ pub struct GroupState {
     /// The revision at which each resource last changed. A member that has applied it serves the resource.
     pub resource_revisions: BTreeMap<Name, Revision>,
     pub members: BTreeMap<AgentId, Member>,
-    /// Agents that an admin removed for good, members or not, oldest first, at most [`DEPARTED_MAX`]. Their
-    /// ids are never accepted again. So a revoked agent cannot join through a member that does not yet know
-    /// of the revocation.
+    /// Permanently removed agents, oldest first, at most [`MAX_DEPARTED_AGENTS`]. This keeps a revoked agent
+    /// from joining through a member that has not received the revocation yet.
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
     pub departed: VecDeque<AgentId>,
-    /// Each member's verdict on each resource; a missing entry means Up.
+    /// The health of each resource as seen from each member. A missing entry means up.
     pub resource_verdicts: BTreeMap<AgentId, BTreeMap<Name, Judged>>,
-    /// Oldest first, the current revision last, at most [`HISTORY_MAX`]. Shared by `Arc`: readers keep an old
-    /// state while the next one is made, and history is the largest part.
+    /// The latest [`MAX_HISTORY_ENTRIES`] revisions, oldest first. Entries are shared, to make cloning the
+    /// state cheap.
     pub history: VecDeque<Arc<HistoryEntry>>,
-    /// For the members alone.
+    /// Sealed secrets. Only their metadata is sent to gateways.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<Name, Arc<Sealed>>,
-    /// Answers to the latest requests, oldest first, at most [`REQUESTS_MAX`].
+    /// The results of the latest [`MAX_CACHED_RESULTS`] requests, oldest first.
     requests: VecDeque<(RequestId, Answer)>,
 }
 
-/// An agent as its group sees it.
+/// An agent's entry in the group's state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Member {
@@ -87,14 +86,14 @@ pub struct Member {
     /// Sessions go to the first tier that has a usable member. 0 is the first tier, [`TIER_MAX`] the last.
     #[serde(default, skip_serializing_if = "is_first")]
     pub tier: u8,
-    /// The other members' verdict on this member.
+    /// The member's health as observed by its peers.
     pub verdict: Judged,
-    /// Version of the agent program.
+    /// The Warren version that the agent runs.
     #[serde(default)]
     pub version: String,
 }
 
-/// What the operator wants a member to do.
+/// The administrative state of a member, which operators set.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Intent {
@@ -136,14 +135,14 @@ impl Verdict {
     }
 }
 
-/// A verdict with its time and reason.
+/// A health status, with the time of its last change and the reason.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Judged {
     pub verdict: Verdict,
     /// Milliseconds since the Unix epoch, by the leader's clock.
     pub since_ms: u64,
-    /// A short reason for people.
+    /// A short human-readable explanation.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub detail: String,
 }
@@ -154,8 +153,8 @@ pub struct Judged {
 pub struct HistoryEntry {
     pub revision: Revision,
     pub author: String,
-    /// The member that passed the change on from a gateway. `None` if a member proposed it itself, and below
-    /// [`Level::THROUGH`].
+    /// The member that forwarded the change from a gateway. `None` if a member made the change itself, or
+    /// below [`FeatureLevel::VIA_AGENT`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub through: Option<AgentId>,
     /// Milliseconds since the Unix epoch, by the leader's clock.
@@ -184,7 +183,7 @@ impl GroupState {
         Some(&entry.author)
     }
 
-    /// The verdict of `member` on `resource`.
+    /// The health of `resource` as seen from `member`.
     pub fn resource_verdict(&self, member: AgentId, resource: &Name) -> Verdict {
         let judged = self.resource_verdicts.get(&member).and_then(|resources| resources.get(resource));
         judged.map_or(Verdict::Up, |judged| judged.verdict)

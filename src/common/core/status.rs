@@ -1,9 +1,8 @@
-//! The status of a member or a group for people: one word, a reason, and since when.
+//! Computes the status of members and groups that the CLI and console show.
 //!
-//! Pure functions over collected facts: what the gateway sees of its tunnels, what the group reports about
-//! its members, what each member reports about itself and the others, and which agents are enrolled. The
-//! gateway's own view wins: a member without a tunnel does not respond, whatever its peers report. Their
-//! reports explain why.
+//! The inputs are the gateway's view of its tunnels and the reports of the group's members. The gateway's own
+//! view takes precedence: a member without a tunnel is shown as not responding, and its peers' reports
+//! explain why.
 
 mod group;
 mod member;
@@ -19,7 +18,7 @@ pub use since::Since;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Judged<T> {
     pub status: T,
-    /// For people; empty when there is nothing to say.
+    /// A human-readable explanation. May be empty.
     pub reason: String,
 }
 

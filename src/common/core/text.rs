@@ -1,4 +1,4 @@
-//! Prepares texts for logs and records.
+//! Formatting helpers for log lines and error messages.
 
 use std::{
     borrow::Cow,
@@ -20,7 +20,7 @@ pub fn timestamp(time: SystemTime) -> String {
     format!("{:.0}", Timestamp::try_from(time).unwrap_or(Timestamp::MAX))
 }
 
-/// Cuts a text that is longer than `bytes_max`, and marks the cut.
+/// Truncates `text` to `max_bytes`, including a trailing ellipsis. `max_bytes` must be at least 4.
 pub fn cut_short(text: &str, bytes_max: usize) -> Cow<'_, str> {
     if text.len() <= bytes_max {
         return Cow::Borrowed(text);
@@ -42,7 +42,7 @@ pub fn redact(address: &str) -> String {
     }
 }
 
-/// An error with its causes, for the log.
+/// Formats an error and its sources as one line, separated by colons.
 pub fn causes(error: &(dyn Error + 'static)) -> String {
     let mut text = error.to_string();
     let mut next = error.source();

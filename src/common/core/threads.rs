@@ -4,22 +4,23 @@ use std::{fmt, num::ParseIntError, str::FromStr};
 
 use thiserror::Error;
 
-/// The highest number allowed.
+/// Maximum number of worker threads.
 pub const THREADS_MAX: usize = 1_024;
 
 /// Worker threads of one server, 1 to [`THREADS_MAX`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Threads(usize);
 
-/// Why a text is not a number of threads.
+/// Why a string is not a valid thread count.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("invalid thread count `{0}`: expected an integer from 1 to {THREADS_MAX}")]
 pub struct ThreadsError(String);
 
 impl Threads {
-    /// Half of the machine's CPUs, at least one. The other half is for the kernel, which uses more than half
-    /// of a tunnel's CPU time. On two CPUs, a second thread costs a fifth more CPU for each byte, because the
-    /// threads wake each other, and makes neither bulk transfers nor round trips faster.
+    /// Returns the default: half of the CPUs, and at least one.
+    ///
+    /// The kernel accounts for more than half of a tunnel's CPU time. On two CPUs, a second thread costs 20%
+    /// more CPU per byte and improves neither throughput nor latency.
     pub fn for_cpus(cpus: usize) -> Self {
         Self((cpus / 2).clamp(1, THREADS_MAX))
     }

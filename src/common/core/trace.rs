@@ -1,7 +1,7 @@
-//! Traces: each session has one from ingress to target, which consists of spans.
+//! Distributed tracing of sessions, from the gateway's listener to the target.
 //!
-//! The processes of one session never ask each other about its trace. From data that all of them have, each
-//! process computes whether the trace is followed, and the id of the parent span:
+//! Only the trace ID is propagated. Each process derives the sampling decision and the parent span's ID from
+//! data that it already has:
 //! ```text
 //! caller ─▶ gateway          session    id: low half of the trace
 //!             ├─ attempt                id: trace, gateway, number of the session in its tunnels

@@ -1,20 +1,14 @@
-//! Keeps an agent's tunnels up: decides which gateway each slot dials, and when.
+//! The state machine that keeps an agent's tunnels up: it decides which gateway each slot dials, and when.
 //!
-//! ```text
-//!             wait over                connected              verified
-//!   Waiting ────────────▶ Dialling ──────────────▶ Unproven ────────────▶ Verified
-//!      ▲                     │                         │                      │
-//!      └──── failed ─────────┴──── ended, unproven ────┴── ended, draining ───┘
-//!                                  for too long
-//! ```
-//! This state machine has no socket and no clock. Report events to it ([`Uplink::connected`],
-//! [`Uplink::verified`], [`Uplink::draining`], [`Uplink::ended`]), call [`Uplink::handle_timeout`] when
-//! [`Uplink::poll_timeout`] is due, and carry out every [`Command`] that [`Uplink::poll_command`] returns.
-//! Each connection has an epoch, a number that only grows: events of a connection that its slot has replaced
-//! change nothing.
+//! A slot waits, dials, and is unverified until the gateway has used its tunnel. Any failure returns it to
+//! waiting.
 //!
-//! Tunnels stay spread over several gateways: if one gateway has no tunnel and another has two, one of the
-//! two slots tries the free one now and then. The old connection stays until the new one is verified.
+//! There is no I/O here. Report events with the `on_*` methods, call [`Uplink::handle_timeout`] when
+//! [`Uplink::poll_timeout`] is due, and execute every command from [`Uplink::poll_command`]. Each connection
+//! has an increasing epoch, and events for replaced connections are ignored.
+//!
+//! If one gateway has two tunnels and another has none, a slot periodically dials the unused gateway. It
+//! keeps its old connection until the new one is verified.
 
 use std::{
     collections::VecDeque,
@@ -33,27 +27,28 @@ use spread::seeking;
 pub const VERIFY_WITHIN: Duration = Duration::from_secs(20);
 /// A draining gateway is avoided for this long if there is another.
 pub const AVOID_DRAINING: Duration = Duration::from_secs(30);
-/// The shortest wait after a failure that a person must fix.
+/// Minimum delay after a failure that an operator must fix.
 pub const PATIENT_MIN: Duration = Duration::from_secs(5);
-/// The shortest wait before trying a gateway without a tunnel.
+/// Minimum delay before dialing an unused gateway to rebalance the tunnels.
 pub const SEEK_MIN: Duration = Duration::from_secs(2);
-/// The most draining connections that are remembered.
+/// Maximum number of draining connections that are tracked.
 const LEAVING_MAX: usize = 32;
-/// The time between the first dials of two slots, so that a start is no burst.
+/// The delay between the first dials of consecutive slots.
 pub const STAGGER: Duration = Duration::from_millis(250);
 
-/// What the caller must do.
+/// An action for the owner of an [`Uplink`] to perform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Command {
     /// Dial gateway number `gateway` for `slot`. Send `epoch` in the hello, and pass it with every event.
     Dial { slot: usize, gateway: usize, epoch: u64 },
     /// Close this connection: the gateway accepted it and never used it.
     Recycle { slot: usize, epoch: u64 },
-    /// Close this connection: the slot has a new one. Its sessions go on over the other slot of that gateway.
+    /// Close this connection, which the slot has replaced. Its sessions migrate to that gateway's other
+    /// tunnel.
     Release { slot: usize, epoch: u64 },
 }
 
-/// Why a connection ended, or did not come up.
+/// Why a connection closed or could not be established.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ending {
     /// No connection was made: no route, no answer, or failed TLS.
@@ -70,11 +65,11 @@ pub enum Ending {
     Revoked,
     /// A newer process with this agent's identity replaced it.
     Fenced,
-    /// The two sides do not understand each other.
+    /// The peer violated the tunnel protocol.
     Protocol,
     /// The two sides have no common protocol version: the older one must be upgraded.
     VersionMismatch,
-    /// A proxy on the way to the gateway does not let this agent through.
+    /// An outbound proxy refused the connection to the gateway.
     ProxyRefused,
 }
 
@@ -95,7 +90,7 @@ impl Ending {
         }
     }
 
-    /// Whether a person must change something first, so that quick retries are useless.
+    /// Whether an operator must fix something first, which makes fast retries pointless.
     pub const fn needs_people(self) -> bool {
         matches!(
             self,
@@ -109,7 +104,7 @@ impl Ending {
     }
 }
 
-/// The decisions about all tunnels of one agent.
+/// Decides when and where each of an agent's tunnels connects.
 #[derive(Debug)]
 pub struct Uplink {
     slots: Vec<Slot>,
@@ -118,10 +113,10 @@ pub struct Uplink {
     commands: VecDeque<Command>,
     /// Draining connections with their gateways, by epoch, at most [`LEAVING_MAX`].
     leaving: VecDeque<(u64, usize)>,
-    /// When a slot next tries a gateway without a tunnel.
+    /// When a slot next dials a gateway that has no tunnel.
     seek: Option<Instant>,
     seek_backoff: Backoff,
-    /// The last random bits received, for the next such try.
+    /// The latest random number from the caller, used to jitter the next rebalance.
     random: u64,
     revoked: bool,
     /// No further dials.
@@ -135,7 +130,8 @@ struct Gateway {
 }
 
 impl Uplink {
-    /// `slots` tunnels (at least one) to `gateways` gateways (at least one), the first dialled at once.
+    /// Creates the state for `slots` tunnels to `gateways` gateways, at least one of each. The first dial is
+    /// due now.
     pub fn new(slots: usize, gateways: usize, now: Instant) -> Self {
         let start = |slot: usize| now + STAGGER * u32::try_from(slot).unwrap_or(u32::MAX);
         Self {
@@ -170,7 +166,7 @@ impl Uplink {
         self.plan_seek(now);
     }
 
-    /// The gateway is about to stop. The connection stays for its sessions, and the slot dials another one.
+    /// The gateway is draining. The connection stays open for its sessions, and the slot dials a new one.
     pub fn draining(&mut self, slot: usize, epoch: u64, now: Instant, random: u64) {
         self.random = random;
         let Some(gateway) = self.spare_ended(slot, epoch).or_else(|| {
@@ -189,7 +185,7 @@ impl Uplink {
         self.plan_seek(now);
     }
 
-    /// The connection ended or did not come up. `random` is any evenly spread 64 bits.
+    /// The connection closed or the dial failed. `random` must be uniformly distributed.
     pub fn ended(&mut self, slot: usize, epoch: u64, ending: Ending, now: Instant, random: u64) {
         self.random = random;
         if let Some(left) = self.leaving.iter().position(|(left, _)| *left == epoch) {
@@ -212,12 +208,12 @@ impl Uplink {
         self.plan_seek(now);
     }
 
-    /// There is a new certificate: slots that wait because the old one was refused try again at once.
+    /// The agent has a new certificate, so slots that were refused retry immediately.
     pub fn credential_changed(&mut self, now: Instant) {
         self.slots.iter_mut().for_each(|slot| slot.retry_refused(now));
     }
 
-    /// Stops dialling. Existing connections are not touched.
+    /// Stops dialing. Existing connections are not affected.
     pub fn stop(&mut self) {
         self.stopped = true;
         self.commands.retain(|command| !matches!(command, Command::Dial { .. }));
@@ -230,7 +226,7 @@ impl Uplink {
         waits.filter_map(Slot::deadline).chain(seek).min()
     }
 
-    /// Does what is due at `now`.
+    /// Processes the timers that have expired by `now`.
     pub fn handle_timeout(&mut self, now: Instant) {
         for number in 0..self.slots.len() {
             if self.slots[number].deadline().is_none_or(|deadline| deadline > now) {
@@ -265,7 +261,7 @@ impl Uplink {
         self.slots.iter().filter(|slot| slot.is_verified()).count()
     }
 
-    /// Whether a gateway's last answer was that this agent is revoked.
+    /// Whether a gateway has reported this agent as revoked since a tunnel was last verified.
     pub fn is_revoked(&self) -> bool {
         self.revoked
     }
@@ -292,12 +288,12 @@ impl Uplink {
     }
 }
 
-/// For failures that pass by themselves.
+/// The backoff for transient failures.
 const fn quick() -> Backoff {
     Backoff::new(Duration::from_millis(500), Duration::from_secs(30), Duration::from_secs(15))
 }
 
-/// For failures that a person must fix.
+/// The backoff for failures that an operator must fix.
 const fn patient() -> Backoff {
     Backoff::new(Duration::from_secs(10), Duration::from_secs(300), Duration::from_secs(15))
 }

@@ -1,4 +1,4 @@
-//! One member's view of its group: the replicated state, and what it knows of the log that replicates it.
+//! One member's view of its group: the replicated state and the member's Raft status.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,7 +7,7 @@ use std::{
 
 use crate::{id::AgentId, state::GroupState};
 
-/// A member's part in the group's Raft log.
+/// A member's role in the Raft membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Role {
     Voter,
@@ -24,24 +24,24 @@ impl Role {
     }
 }
 
-/// A snapshot for readers. It may be stale; its indexes say how far it is.
+/// A possibly stale snapshot of one member's replicated state and Raft status.
 #[derive(Debug, Clone)]
 pub struct GroupView {
     /// The member that has this view.
     pub me: AgentId,
-    /// How often the group was founded or recovered; 0 before this member has a log.
+    /// Increases when the group is bootstrapped or recovered. 0 until this member has a log.
     pub epoch: u64,
     pub state: Arc<GroupState>,
     /// Leader that this member knows of.
     pub leader: Option<AgentId>,
     pub term: u64,
-    /// Whether a majority of the voters is in touch, as far as this member can tell. A leader knows from
-    /// acknowledgements, a follower from the leader's messages.
+    /// Whether this member believes that the group has quorum. A leader infers this from acknowledgments, and
+    /// a follower from the leader's messages.
     pub quorum: bool,
     pub roles: BTreeMap<AgentId, Role>,
-    /// Other members in contact with this one now.
+    /// The peers that this member can currently reach.
     pub hears: BTreeSet<AgentId>,
-    /// Other members whose process has ended, as far as this one can tell.
+    /// The peers whose processes this member has detected as exited.
     pub ended: BTreeSet<AgentId>,
     /// Index of the last entry in this member's log.
     pub last_log: u64,
@@ -49,12 +49,12 @@ pub struct GroupView {
     pub committed: u64,
     /// Index of the last entry that this member has applied.
     pub applied: u64,
-    /// Why this member takes no part in its group, empty while it does.
+    /// Why this member cannot participate in its group. Empty if it can.
     pub trouble: Arc<str>,
 }
 
 impl GroupView {
-    /// The view of a member without any contact yet.
+    /// Creates the view of a member that has not contacted any peer yet.
     pub fn new(me: AgentId, state: Arc<GroupState>) -> Self {
         Self {
             me,

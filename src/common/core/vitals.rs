@@ -1,21 +1,15 @@
-//! What a member reports about its own load: processor, memory, open files, disk.
+//! An agent's CPU, memory, file descriptor and disk usage, and the health status derived from each.
 //!
-//! Each reading has the used amount and the limit. The part in use decides the verdict. On the way back there
-//! is a margin, so that a value near a threshold does not flap:
-//!
-//! ```text
-//!   Up ── at threshold ──▶ Suspect ── at threshold ──▶ Down
-//!   Up ◀── 5 points below ── Suspect ◀── 5 points below ── Down
-//! ```
-//! Suspect is only shown to people. A member whose files or memory are Down gets a session only if no other
-//! member is left. A full disk stops edits, not sessions. A busy processor shows as slower opens.
+//! A status worsens at a threshold and improves only 5 percentage points below it, so it does not flap.
+//! Suspect is informational. A member whose memory or file descriptors are down gets sessions only as a last
+//! resort. A full disk blocks config changes but not sessions.
 
 use crate::state::Verdict;
 
-/// What is measured.
+/// A system resource whose usage is measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Vital {
-    /// Processor time of the machine over the last half minute.
+    /// The machine's CPU time over the last 30 seconds.
     Cpu,
     /// Memory of the machine or of the container.
     Memory,
@@ -35,7 +29,7 @@ pub struct Reading {
     pub since_ms: u64,
 }
 
-/// All readings of one member.
+/// The latest usage measurements of one member.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Vitals {
     pub cpu: Reading,
@@ -44,7 +38,7 @@ pub struct Vitals {
     pub disk: Reading,
 }
 
-/// A verdict improves only once the reading is this far below the threshold, thousandths.
+/// How far below a threshold the usage must fall before the status improves, in thousandths.
 const MARGIN: u64 = 50;
 /// A threshold that is never reached.
 const NEVER: u64 = u64::MAX;
@@ -91,8 +85,8 @@ impl Reading {
 }
 
 impl Vitals {
-    /// Records a new reading; returns the verdict if it changed. A limit of 0 means that the reading failed.
-    /// Then the verdict stays: the shortage itself may be the reason.
+    /// Records a measurement, and returns the new status if it changed. A `limit` of 0 marks a failed
+    /// measurement, which keeps the status, because exhaustion may be what made it fail.
     pub fn read(&mut self, vital: Vital, used: u64, limit: u64, now_ms: u64) -> Option<Verdict> {
         let reading = self.of_mut(vital);
         let before = reading.verdict;
@@ -120,7 +114,7 @@ impl Vitals {
         self.memory.verdict == Verdict::Down || self.files.verdict == Verdict::Down
     }
 
-    /// The readings that are not Up, such as `file descriptor usage at 96%`.
+    /// Returns the metrics that are not up, each with a message such as `file descriptor usage at 96%`.
     pub fn troubles(&self) -> impl Iterator<Item = (Vital, &Reading, String)> {
         Vital::ALL.into_iter().map(|vital| (vital, self.of(vital))).filter_map(|(vital, reading)| {
             let told = || format!("{} usage at {}%", vital.label(), reading.permille() / 10);
@@ -138,7 +132,7 @@ impl Vitals {
     }
 }
 
-/// The verdict for `permille` thousandths in use, if the last verdict was `before`.
+/// Returns the status for a usage of `permille` thousandths, given the previous status `before`.
 fn judge(vital: Vital, permille: u64, before: Verdict) -> Verdict {
     let level = |permille: u64| match vital.marks() {
         (_, down) if permille >= down => Verdict::Down,
@@ -154,7 +148,7 @@ mod tests {
 
     use super::*;
 
-    /// The verdict after each of these readings in thousandths.
+    /// Returns the status after each of these measurements, which are in thousandths.
     fn after(vital: Vital, readings: &[u64]) -> Vec<Verdict> {
         let mut vitals = Vitals::default();
         let read = |used: &u64| {

@@ -1,4 +1,4 @@
-//! Requests of a gateway to a group.
+//! Decodes the change requests that a gateway sends to a group.
 
 use prost::Message;
 use warren_core::{
@@ -9,25 +9,29 @@ use warren_core::{
 use super::{ConvertError, read_agent, read_document, read_intent, read_resource};
 use crate::v1;
 
-/// A user's request to a gateway, decoded.
+/// A change to a group's replicated state, requested by a user through a gateway.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Request {
     pub id: RequestId,
     pub author: String,
     pub group: GroupId,
-    /// Index up to which the gateway knew the group's log.
+    /// The last Raft log index that the gateway knew of when it made the request.
     pub seen: u64,
     pub command: Asked,
 }
 
-/// Most requests are one entry of the log. Removing a member also changes the membership.
+/// The requested operation: a single log entry, or a member removal, which also changes the Raft membership.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Asked {
     Command(Command),
     RemoveMember(AgentId),
 }
 
-/// Reads an encoded `Ask`.
+/// Decodes a serialized `v1::ChangeRequest`.
+///
+/// # Errors
+///
+/// Fails if the message cannot be decoded, or a field is missing or invalid.
 pub fn read_ask(bytes: &[u8]) -> Result<Request, ConvertError> {
     use v1::change_request::Command as Wire;
     let ask = v1::ChangeRequest::decode(bytes)?;

@@ -1,6 +1,7 @@
-//! A member reports its config once, and then only what changes. So a report of a large group costs the gateway little.
+//! Delta encoding of the config in snapshots, which keeps the reports of large groups small.
 //!
-//! A difference refers to the report before it in the same call, and never to what another agent has said.
+//! An agent sends its full config once, and then only changes. A delta refers to the previous snapshot of the
+//! same RPC, never to one from another agent.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -13,27 +14,27 @@ use super::{
 };
 use crate::v1;
 
-/// All resources together, as encoded. Differences must not add up to more than one message can hold.
+/// Maximum encoded size of all resources. Deltas must not accumulate more than one message could hold.
 const RESOURCES_BYTES_MAX: usize = 16 << 20;
 
-/// The config that a member has sent in one call so far.
+/// The agent's side: remembers the config sent so far in one RPC.
 #[derive(Debug, Default)]
 pub struct SentConfig {
     resources: BTreeMap<String, v1::Resource>,
     document: String,
 }
 
-/// The config that a gateway has received in one call so far.
+/// The gateway's side: reconstructs the config from the deltas received in one RPC.
 #[derive(Debug, Default)]
 pub struct ReportedConfig {
     pub(super) resources: Arc<BTreeMap<Name, Arc<SnapshotResource>>>,
     pub(super) document: Arc<String>,
-    /// The length of each resource as it was encoded, bytes.
+    /// The encoded length of each resource, in bytes.
     lengths: BTreeMap<Name, usize>,
 }
 
 impl SentConfig {
-    /// Removes from a whole `snapshot` what the gateway has already. The result must be sent.
+    /// Reduces a full `snapshot` to a delta. The result must be sent, because the next delta builds on it.
     pub fn shorten(&mut self, mut snapshot: v1::GroupSnapshot) -> v1::GroupSnapshot {
         let mut before = std::mem::take(&mut self.resources);
         for resource in std::mem::take(&mut snapshot.resources) {
@@ -54,13 +55,22 @@ impl SentConfig {
 }
 
 impl ReportedConfig {
-    /// Reads the call's next snapshot. Bounds and errors are those of [`super::read_snapshot`]. After an error the call must end.
+    /// Applies and decodes the next snapshot of the RPC.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the snapshot is invalid or exceeds a limit. The RPC must then be closed.
     pub fn read(&mut self, snapshot: &v1::GroupSnapshot) -> Result<Snapshot, ConvertError> {
         self.follow(snapshot)?;
         read_rest(snapshot, self)
     }
 
-    /// Like [`Self::read`], for a snapshot that a newer one has replaced already.
+    /// Applies the config changes of a snapshot without decoding the rest, for when a newer one is already
+    /// queued.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the delta is invalid or the config exceeds a limit. The RPC must then be closed.
     pub fn follow(&mut self, snapshot: &v1::GroupSnapshot) -> Result<(), ConvertError> {
         let whole = v1::Delta::default();
         let difference = snapshot.delta.as_ref().unwrap_or_else(|| {
@@ -96,18 +106,19 @@ impl ReportedConfig {
         Ok(())
     }
 
-    /// The length of the document and all resources, bytes.
+    /// The total size of the document and all resources, in bytes.
     pub fn bytes(&self) -> usize {
         self.document.len() + self.lengths.values().sum::<usize>()
     }
 }
 
-/// Bytes that two texts have in common, from where they are read.
+/// Returns the length in bytes of the common prefix of two character sequences.
 fn common(one: impl Iterator<Item = char>, other: impl Iterator<Item = char>) -> usize {
     one.zip(other).take_while(|(one, other)| one == other).map(|(same, _)| same.len_utf8()).sum()
 }
 
-/// The start and the end of `document` that stay. `None` if they overlap, or cut a character.
+/// Returns the prefix and suffix of `document` that a delta keeps, or `None` if they overlap or split a
+/// character.
 fn kept<'a>(document: &'a str, difference: &v1::Delta) -> Option<(&'a str, &'a str)> {
     let (start, rest) = document.split_at_checked(difference.prefix_length.try_into().ok()?)?;
     Some((start, rest.get(rest.len().checked_sub(difference.suffix_length.try_into().ok()?)?..)?))

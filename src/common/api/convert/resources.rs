@@ -28,12 +28,16 @@ pub trait ResourceMessage {
     fn with_spec(self, spec: ResourceSpec) -> Self;
 }
 
-/// Validates a resource. Its name and revision are not read.
+/// Decodes and validates a resource, ignoring its name and revision.
+///
+/// # Errors
+///
+/// Fails if an enum value is unknown or the settings are invalid.
 pub fn read_resource(resource: &v1::Resource) -> Result<Resource, ConvertError> {
     Ok(resource.to_spec()?.try_into()?)
 }
 
-/// A resource as a protocol message; `revision` is that of its last change.
+/// Encodes a resource. `revision` is the config revision in which it last changed.
 pub fn resource(name: &Name, resource: &Resource, revision: u64) -> v1::Resource {
     v1::Resource { name: name.to_string(), revision, ..Default::default() }.with_spec(resource.into())
 }

@@ -1,4 +1,4 @@
-//! What gateways learn about a secret: everything but its value.
+//! Encodes the metadata of secrets for gateways. Secret values are never included.
 
 use prost::Message;
 use warren_core::{

@@ -1,4 +1,4 @@
-//! A member's view of its group, as it is sent to a gateway.
+//! Encodes and decodes snapshots: an agent's view of its group, as reported to a gateway.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,18 +20,19 @@ use super::{
 };
 use crate::v1;
 
-/// More than any group has. A gateway keeps data for each member, so an agent must not invent more.
+/// Maximum number of members in a snapshot. It bounds the memory that a malicious agent can make a gateway
+/// use.
 pub const MEMBERS_MAX: usize = 1_000;
-/// The most verdicts on resources taken from one snapshot, the sender's own first.
+/// Maximum number of resource health entries read from one snapshot. The sender's own are read first.
 const VERDICTS_MAX: usize = 32_768;
-/// Longest name, address and version of a member, in bytes.
+/// Maximum length in bytes of a member's name, address or version.
 const TEXT_MAX: usize = 300;
-/// Longest description, detail of a verdict, and trouble, in bytes. What is longer is cut.
+/// Maximum length in bytes of a description, health detail or error message. Longer ones are truncated.
 const SENTENCE_MAX: usize = 1_000;
-/// Longest config, in bytes: twice what people can send a gateway.
+/// Maximum size of the config in bytes: twice what the admin API accepts.
 pub(super) const DOCUMENT_MAX: usize = 8 << 20;
 
-/// What a gateway learns from one member.
+/// One agent's view of its group, decoded and checked against the limits.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Snapshot {
     pub member: AgentId,
@@ -41,23 +42,23 @@ pub struct Snapshot {
     pub term: u64,
     pub quorum: bool,
     pub applied: u64,
-    /// Reports from an earlier epoch do not count.
+    /// The group's epoch. Reports from an earlier epoch are ignored.
     pub epoch: u64,
-    /// Why the member takes no part in its group, empty while it does.
+    /// Why the agent cannot participate in its group. Empty if it can.
     pub trouble: String,
-    /// Shared with the same member's earlier reports, as far as it is unchanged.
+    /// Unchanged resources are shared with the same agent's earlier snapshots.
     pub resources: Arc<BTreeMap<Name, Arc<SnapshotResource>>>,
     pub members: BTreeMap<AgentId, SnapshotMember>,
-    /// Absent means Up.
+    /// The health of each resource as seen from each member. A missing entry means up.
     pub verdicts: BTreeMap<(AgentId, Name), Judged>,
-    /// The whole config, YAML.
+    /// The full config, as YAML.
     pub document: Arc<String>,
     pub own: v1::SelfReport,
-    /// As the member reports them.
+    /// The agent's own measurements of CPU, memory, file descriptors and disk.
     pub vitals: Vitals,
-    /// Other members in contact with it; `None` if it does not report them.
+    /// The peers that the agent can reach, or `None` if it does not report them.
     pub hears: Option<BTreeSet<AgentId>>,
-    /// Other members whose process has ended, as it reports.
+    /// The peers whose processes have exited, according to the agent.
     pub ended: BTreeSet<AgentId>,
     pub secrets: Vec<v1::SecretInfo>,
 }
@@ -76,7 +77,7 @@ pub struct SnapshotMember {
     pub weight: u16,
     pub tier: u8,
     pub verdict: Judged,
-    /// `None` while it is not in the log's membership.
+    /// `None` until the agent is in the Raft membership.
     pub role: Option<Role>,
     pub version: String,
 }
@@ -88,7 +89,8 @@ impl Snapshot {
     }
 
     pub fn resource_verdict(&self, member: AgentId, resource: &Name) -> Verdict {
-        // This runs for every member at every open, and there are seldom verdicts: avoid copying the name.
+        // This runs for every member on every session open, and the map is usually empty. Avoid cloning the
+        // name.
         if self.verdicts.is_empty() {
             return Verdict::Up;
         }
@@ -144,7 +146,8 @@ pub fn snapshot(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnapshot {
     }
 }
 
-/// The part of a view to store for times without a connected member: config and members' settings.
+/// Returns the config and member settings of a snapshot, which a gateway stores for when no agent is
+/// connected.
 pub fn lasting(view: &Snapshot) -> v1::GroupSnapshot {
     let resources =
         view.resources.iter().map(|(name, known)| convert::resource(name, &known.resource, known.revision));
@@ -171,13 +174,17 @@ pub fn lasting(view: &Snapshot) -> v1::GroupSnapshot {
     }
 }
 
-/// Reads a snapshot; refuses one above the limits of a group. It takes a limited number of verdicts on
-/// resources, the sender's own first, and only verdicts on members and resources in the snapshot.
+/// Decodes a full snapshot. Health entries beyond the limit, or for unknown members or resources, are
+/// dropped.
+///
+/// # Errors
+///
+/// Fails if a field is invalid or the snapshot exceeds a limit.
 pub fn read_snapshot(snapshot: &v1::GroupSnapshot) -> Result<Snapshot, ConvertError> {
     ReportedConfig::default().read(snapshot)
 }
 
-/// Reads all but the config of a snapshot.
+/// Decodes a snapshot whose config has already been applied to `config`.
 pub(super) fn read_rest(
     snapshot: &v1::GroupSnapshot,
     config: &ReportedConfig,
@@ -269,7 +276,7 @@ fn read_short(judged: Option<&v1::Health>) -> Result<Judged, ConvertError> {
     Ok(judged)
 }
 
-/// Cuts `text` to [`SENTENCE_MAX`], and frees the rest.
+/// Truncates `text` to [`MAX_MESSAGE_LEN`] and releases the excess capacity.
 pub(super) fn cut(text: &mut String) {
     if text.len() > SENTENCE_MAX {
         text.truncate(text.floor_char_boundary(SENTENCE_MAX));
@@ -390,7 +397,7 @@ mod tests {
         }
     }
 
-    /// A member may invent many verdicts on others. Its own verdicts still count.
+    /// A malicious agent can invent health entries for other members, but they must not displace its own.
     #[test]
     fn of_verdicts_the_speakers_own_are_taken_first_and_the_rest_up_to_a_bound() {
         let (me, other) = (AgentId::from_random(7), AgentId::from_random(8));

@@ -1,66 +1,61 @@
-//! Stops using what keeps failing, and tests it before trusting it again.
+//! A circuit breaker. Each member has one, and so does each path from a member to a target.
 //!
-//! ```text
-//!            too many failures in a row              its time is over
-//!   closed ───────────────────────────▶ open ───────────────────────────▶ on trial: one session at a time
-//!      ▲                                  ▲                                     │            │
-//!      │                                  └───────── fails, longer each time ───┘            │
-//!      └───────────────────────────────────────────────────────────────── succeeds ──────────┘
-//! ```
-//! One breaker guards a member as a whole, another each member's path to one target.
+//! The breaker opens after too many consecutive failures. When its timeout expires, it is half-open and
+//! admits one trial session at a time. A success closes it, and a failure opens it again for longer.
 
 use std::time::{Duration, Instant};
 
 use super::{EJECTION, EJECTION_MAX};
 
-/// After this long without another opening, the next one is short again.
+/// The trip count resets once the breaker has not been open for this long.
 const FORGIVEN_AFTER: Duration = Duration::from_secs(600);
-/// A trial session without a result blocks other sessions for this long.
+/// How long a trial session without an outcome blocks other sessions.
 pub(super) const TRIAL_WITHIN: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Breaker {
-    /// Failures in a row.
+    /// The number of consecutive failures.
     failures: u32,
-    /// How often it opened. This makes the next opening longer.
+    /// How often the breaker has opened. The open period grows with this count.
     trips: u32,
-    /// When the latest opening ends.
+    /// When the latest open period ends.
     until: Option<Instant>,
-    /// It opened, and no session has succeeded since.
+    /// Whether the breaker is open or half-open.
     doubted: bool,
     /// When the trial session began.
     trial: Option<Instant>,
 }
 
 impl Breaker {
-    /// No session may pass: the breaker is open, or a trial is running.
+    /// Whether the breaker is open or a trial session is in progress.
     pub(super) fn holds(&self, now: Instant) -> bool {
         self.open_until(now).is_some()
             || self.trial.is_some_and(|since| now.saturating_duration_since(since) < TRIAL_WITHIN)
     }
 
-    /// When the opening ends.
+    /// Returns the end of the open period, or `None` if the breaker is not open.
     pub(super) fn open_until(&self, now: Instant) -> Option<Instant> {
         self.until.filter(|until| self.doubted && *until > now)
     }
 
-    /// A session passes, perhaps as a trial.
+    /// Records that a session was admitted. If the breaker is half-open, that session is the trial.
     pub(super) fn chosen(&mut self, now: Instant) {
         if self.doubted && self.open_until(now).is_none() {
             self.trial = Some(now);
         }
     }
 
-    /// Counts a success. Returns whether it ended a trial.
+    /// Records a success. Returns whether it closed the breaker.
     pub(super) fn succeeded(&mut self, now: Instant) -> bool {
         (self.failures, self.trial) = (0, None);
-        // A success while still open is from an older session.
+        // A success during the open period comes from a session that started earlier.
         let passed = self.doubted && self.open_until(now).is_none();
         self.doubted &= !passed;
         passed
     }
 
-    /// Opens at the `limit`-th failure in a row if it `may`, in a trial at the first. Returns whether it did.
+    /// Records a failure, and returns whether it opened the breaker. If `can_open`, the breaker opens after
+    /// `limit` consecutive failures, or after one while half-open.
     pub(super) fn failed(&mut self, limit: u32, may: bool, now: Instant) -> bool {
         self.trial = None;
         self.failures = self.failures.saturating_add(1);
@@ -77,12 +72,12 @@ impl Breaker {
         true
     }
 
-    /// The member restarted: its past failures no longer count, only how often the breaker opened.
+    /// Returns a closed breaker that keeps only the trip count, for a member that has restarted.
     pub(super) fn absolved(&self) -> Self {
         Self { trips: self.trips, until: self.until, ..Self::default() }
     }
 
-    /// Whether the next opening would be short.
+    /// Whether the next open period would have the base duration again.
     pub(super) fn is_forgiven(&self, now: Instant) -> bool {
         self.until.is_none_or(|until| now.saturating_duration_since(until) > FORGIVEN_AFTER)
     }

@@ -1,17 +1,17 @@
-//! Limits the retries of a group, so that a group in trouble does not get twice the load.
+//! A retry budget, which keeps retries from doubling the load on a failing group.
 
 use std::time::Instant;
 
-/// The cost of a retry; each first try earns 1. Whole numbers keep the sums exact.
+/// The cost of one retry. A first attempt deposits 1. Whole numbers keep the sums exact.
 const COST: f64 = 5.0;
-/// Earned per second in any case: ten retries.
+/// The refill rate regardless of traffic: ten retries per second.
 const FLOOR_PER_SECOND: f64 = 10.0 * COST;
-/// Ten seconds of the floor. The floor alone fills the budget no further.
+/// Ten seconds of the minimum refill, which is also the most that the refill alone accumulates.
 const BALANCE_START: f64 = 10.0 * FLOOR_PER_SECOND;
-/// First tries earn up to a thousand more retries.
+/// First attempts can accumulate up to 1,000 additional retries.
 const BALANCE_MAX: f64 = BALANCE_START + 1_000.0 * COST;
 
-/// First tries earn retries: one for every five tries, and at least ten a second.
+/// Allows one retry for every five first attempts, and at least ten retries per second.
 #[derive(Debug)]
 pub struct RetryBudget {
     balance: f64,
@@ -23,12 +23,12 @@ impl RetryBudget {
         Self { balance: BALANCE_START, filled: now }
     }
 
-    /// Counts a session that is tried for the first time.
+    /// Credits the budget for a session's first attempt.
     pub fn first_try(&mut self) {
         self.balance = (self.balance + 1.0).min(BALANCE_MAX);
     }
 
-    /// Takes one retry, if the budget has one.
+    /// Spends one retry. Returns `false` if the budget is exhausted.
     pub fn take(&mut self, now: Instant) -> bool {
         let floor = now.saturating_duration_since(self.filled).as_secs_f64() * FLOOR_PER_SECOND;
         self.filled = now;

@@ -1,4 +1,4 @@
-//! The facts about a member, and the reasons not to use it.
+//! The balancer's input for each member, and the reasons for excluding a member.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,7 +7,7 @@ use crate::{
     state::{Intent, Revision, Verdict},
 };
 
-/// The facts about one member when a session is to be opened.
+/// The state of one member at the time a session is routed.
 #[derive(Debug, Clone)]
 pub struct Candidate {
     pub agent: AgentId,
@@ -15,10 +15,10 @@ pub struct Candidate {
     pub intent: Intent,
     /// The last config revision that the member has applied.
     pub revision: Revision,
-    /// The member's verdict on the resource.
+    /// The health of the resource as seen from this member.
     pub verdict: Verdict,
     pub weight: u16,
-    /// 0 is the first.
+    /// Failover priority. 0 is the highest.
     pub tier: u8,
     /// The member reports that it has almost no file descriptors or memory left.
     pub exhausted: bool,
@@ -28,19 +28,19 @@ pub struct Candidate {
     pub member: bool,
 }
 
-/// The state of all tunnels of a member together.
+/// Whether a member's tunnels, taken together, can carry new sessions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tunnels {
     /// At least one is verified, alive and takes sessions.
     Serving,
     /// The usable tunnels have all been silent for a while.
     Suspect,
-    /// The agent said on at least one tunnel that it wants no new sessions.
+    /// The agent has announced on at least one tunnel that it accepts no new sessions.
     Draining,
     None,
 }
 
-/// Why a member is not used.
+/// Why a member is excluded from routing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Exclusion {
@@ -55,15 +55,15 @@ pub enum Exclusion {
     StaleConfig,
     /// It reports that it cannot reach the resource.
     Down,
-    /// Opens on it kept failing, and it is still ejected or on trial with one session.
+    /// Its circuit breaker is open, or a trial session is in progress.
     Ejected,
     /// This gateway's sessions could not reach the resource through it, but could through other members.
     Unreachable,
-    /// Its tunnels keep breaking.
+    /// It has disconnected repeatedly.
     Flapping,
     /// It has almost no file descriptors or memory left.
     Overloaded,
-    /// An earlier tier has members that can take the session.
+    /// A higher-priority tier has an eligible member.
     Standby,
     /// This session has already tried it.
     AlreadyTried,
@@ -88,8 +88,8 @@ impl Exclusion {
         }
     }
 
-    /// Whether panic mode ignores this reason. A judgement may be wrong; an operator's decision or a missing
-    /// tunnel is a fact.
+    /// Whether panic mode ignores this exclusion. Health checks can be wrong, whereas an operator's decision
+    /// or a missing tunnel cannot.
     pub(super) const fn yields(self) -> bool {
         match self {
             Self::Suspect

@@ -1,8 +1,8 @@
-//! Holds back a member whose tunnels keep breaking.
+//! Flap damping for members that disconnect repeatedly, modeled on BGP route flap damping (RFC 2439).
 //!
-//! Each disconnect adds a point, and the points halve every [`HALF_LIFE`]. A member that returns with
-//! [`HELD_AT`] points or more gets no sessions until the points have fallen to [`FREED_AT`]. Otherwise a
-//! tunnel that breaks every few seconds would cost a session each time. One or two restarts have no effect.
+//! Each disconnect adds 1 to a penalty that halves every [`HALF_LIFE`]. A member that reconnects with a
+//! penalty of at least [`SUPPRESS_THRESHOLD`] gets no sessions until it has decayed to [`REUSE_THRESHOLD`].
+//! One or two restarts have no effect.
 
 use std::time::{Duration, Instant};
 
@@ -10,9 +10,9 @@ const HALF_LIFE: Duration = Duration::from_secs(30);
 /// Three disconnects within about 15 s, or one every 20 s for a long time.
 const HELD_AT: f64 = 2.5;
 const FREED_AT: f64 = 1.25;
-/// Limits the time that a member is held back to a minute.
+/// Limits suppression to one minute.
 const POINTS_MAX: f64 = 5.0;
-/// Fewer points count as none.
+/// A penalty below this is treated as zero.
 const NOTHING: f64 = 0.05;
 
 #[derive(Debug, Clone, Copy)]
@@ -26,12 +26,12 @@ impl Flaps {
         Self { points: 0.0, at: now }
     }
 
-    /// Counts a disconnect.
     pub(super) fn note(&mut self, now: Instant) {
         *self = Self { points: (self.points(now) + 1.0).min(POINTS_MAX), at: now };
     }
 
-    /// Until when a member that connects at `now` is held back.
+    /// Returns the end of the suppression of a member that connects at `now`, or `None` if it is not
+    /// suppressed.
     pub(super) fn hold(&self, now: Instant) -> Option<Instant> {
         let points = self.points(now);
         (points >= HELD_AT).then(|| now + HALF_LIFE.mul_f64((points / FREED_AT).log2()))
@@ -51,7 +51,7 @@ impl Flaps {
 mod tests {
     use super::*;
 
-    /// How long a member is held back after `times` disconnects, `every` seconds apart.
+    /// Returns the suppression time after `times` disconnects at the given interval.
     fn held(times: u32, every: u64) -> Option<u64> {
         let mut now = Instant::now();
         let mut flaps = Flaps::new(now);

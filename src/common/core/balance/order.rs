@@ -1,4 +1,4 @@
-//! Excludes and sorts the candidates.
+//! Excludes ineligible candidates and ranks the rest by the resource's load balancing policy.
 
 use std::time::Instant;
 
@@ -12,16 +12,16 @@ use crate::{
     state::{Intent, Verdict},
 };
 
-/// Added to every latency estimate, seconds. Smaller differences of latency are noise compared with the
-/// number of sessions.
+/// Added to every latency estimate, in seconds, so that tiny differences do not outweigh session counts.
 const LATENCY_FLOOR: f64 = 0.01;
-/// A lower score wins only if it is lower by this part. Otherwise the draw decides, and so the weight.
+/// In P2C, the second pick wins only if its score is lower by this fraction. Otherwise the weighted draw
+/// stands.
 const CLOSE: f64 = 0.2;
 
 /// A candidate and the parts of its score.
 struct Scored {
     agent: AgentId,
-    /// Chance to be drawn, relative to the others.
+    /// The effective weight, after slow start.
     share: f64,
     /// Lower is better.
     score: f64,
@@ -81,7 +81,7 @@ pub(super) fn order(
     Plan { choices: scored.iter().map(|scored| scored.agent).collect(), rule, records }
 }
 
-/// The most important reason not to use a candidate.
+/// Returns the most important reason to exclude a candidate, if any.
 fn exclusion(
     balancer: &Balancer,
     wanted: Wanted<'_>,
@@ -110,7 +110,7 @@ fn exclusion(
     reasons.into_iter().find(|(applies, _)| *applies).map(|(_, exclusion)| exclusion)
 }
 
-/// Excludes all members behind the first tier that has a usable member.
+/// Excludes all members of lower priority than the best tier that has an eligible member.
 fn stand_by(records: &mut [CandidateRecord], candidates: &[Candidate]) {
     let fit = records.iter().zip(candidates).filter(|(record, _)| record.excluded.is_none());
     let Some(first) = fit.map(|(_, candidate)| candidate.tier).min() else { return };
@@ -121,8 +121,8 @@ fn stand_by(records: &mut [CandidateRecord], candidates: &[Candidate]) {
     }
 }
 
-/// The share and the score of every candidate. A session costs less on a member with more weight. The cost of
-/// an idle member does not depend on its weight, so that weights set the shares even with few sessions.
+/// Computes each candidate's effective weight and score. Weight discounts only existing sessions, so idle
+/// members score alike and the weighted draw decides between them.
 fn scores(balancer: &Balancer, candidates: &[Candidate], now: Instant) -> Vec<Scored> {
     let seen = |candidate: &Candidate| {
         let track = balancer.tracks.get(&candidate.agent);
@@ -131,7 +131,7 @@ fn scores(balancer: &Balancer, candidates: &[Candidate], now: Instant) -> Vec<Sc
     };
     let seen: Vec<_> = candidates.iter().map(seen).collect();
     let mean_share = mean(seen.iter().map(|(share, _)| *share)).unwrap_or(1.0);
-    // A member without measurements gets the mean latency. Otherwise it might not be tried for long.
+    // A member without measurements gets the mean latency, so that it is tried soon.
     let unseen = mean(seen.iter().filter_map(|(_, latency)| *latency)).unwrap_or(LATENCY_SEED.as_secs_f64());
     let score = |(candidate, (share, latency)): (&Candidate, (f64, Option<f64>))| {
         let sessions = f64::from(candidate.in_flight);
@@ -148,7 +148,8 @@ fn mean(numbers: impl Iterator<Item = f64>) -> Option<f64> {
     (count > 0).then(|| sum / f64::from(count))
 }
 
-/// Draws two candidates by their share and puts the better one first. The rest follows by score, for retries.
+/// Power of two choices: draws two candidates by weight and puts the better one first. The rest are sorted by
+/// score, for retries.
 fn two_choices(scored: &mut [Scored], random: &mut Random) {
     if scored.len() < 2 {
         return;
@@ -164,8 +165,7 @@ fn two_choices(scored: &mut [Scored], random: &mut Random) {
     scored[1..].sort_by(|a, b| a.score.total_cmp(&b.score));
 }
 
-/// Puts the caller's own member first, then the one that would be its own without the first, and so on.
-/// Overloaded members come last.
+/// Sorts by rendezvous hash of the caller, with overloaded members last.
 fn own_first(caller: u64, scored: &mut [Scored]) {
     let total = scored.iter().map(|scored| scored.in_flight).fold(0, u32::saturating_add);
     let shares = scored.iter().map(|scored| scored.share).sum();
@@ -181,8 +181,7 @@ impl Balancer {
         let turns = self.turns.entry(wanted.resource.clone()).or_default();
         let reached = turns.reached;
         for scored in scored.iter() {
-            // A member that is new, or was out for a while, starts level with the others and does not catch
-            // up on missed turns.
+            // A new or returning member starts level with the others instead of catching up on missed turns.
             let pass = turns.passes.entry(scored.agent).or_insert(reached);
             *pass = pass.max(reached);
         }

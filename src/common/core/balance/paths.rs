@@ -1,8 +1,7 @@
-//! The paths from members to targets, as this gateway's sessions found them.
+//! Circuit breakers for each pair of member and resource.
 //!
-//! A target may refuse connections through one member and accept them through another. Then only the path
-//! from that member to that target is closed for a while: the member still serves other resources. The
-//! gateway's own results win over the member's probes.
+//! A target can be reachable from one member and not from another. The failing member is then excluded for
+//! that resource only. The outcomes of real sessions take precedence over the member's health checks.
 
 use std::{collections::BTreeMap, time::Instant};
 
@@ -12,7 +11,8 @@ use crate::{
     state::Revision,
 };
 
-/// A path is closed after this many sessions in a row that reached the target only through another member.
+/// A path's breaker opens after this many consecutive sessions reached the target only through another
+/// member.
 pub const MISSES_MAX: u32 = 3;
 
 #[derive(Debug, Default)]

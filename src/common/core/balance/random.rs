@@ -1,6 +1,6 @@
-//! Random numbers, derived from one that the caller drew.
+//! A small deterministic PRNG (SplitMix64), seeded by the caller so that the balancer stays pure.
 
-/// The output function of splitmix64: one changed bit changes about half of the others.
+/// The SplitMix64 finalizer: changing one input bit changes about half of the output bits.
 pub(crate) fn mix(number: u64) -> u64 {
     let mut mixed = number;
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -16,7 +16,7 @@ impl Random {
         mix(self.0)
     }
 
-    /// 0 up to, not including, 1.
+    /// Returns a uniform number in `[0, 1)`.
     fn unit(&mut self) -> f64 {
         (self.next() >> 11) as f64 / (1_u64 << 53) as f64
     }
@@ -27,7 +27,7 @@ impl Random {
         }
     }
 
-    /// Draws an index, weighted by share.
+    /// Returns a random index, with probability proportional to each item's `share`.
     pub(super) fn draw<T>(&mut self, things: &[T], share: impl Fn(&T) -> f64) -> usize {
         let mut point = self.unit() * things.iter().map(&share).sum::<f64>();
         for (index, thing) in things.iter().enumerate() {

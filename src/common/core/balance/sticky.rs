@@ -1,15 +1,14 @@
-//! Sends the same caller to the same member, unless that member is overloaded.
+//! Session affinity by weighted rendezvous hashing with bounded loads.
 //!
-//! Each member gets a number computed from the caller and the member (a rendezvous hash, weighted by its
-//! share). The highest number takes the session. When a member leaves, only its own callers move. Every
-//! gateway computes the same numbers. A member with a quarter more than its share of the sessions is passed
-//! over, so that one busy caller cannot overload it.
+//! The member with the highest hash of caller and member gets the session, so every gateway makes the same
+//! choice, and only a departing member's callers move. A member with 25% more than its share of the sessions
+//! is skipped, so one busy caller cannot overload it.
 
 use crate::id::AgentId;
 
-/// A member may have this many times its share of all sessions.
+/// A member is overloaded once it has this multiple of its fair share of the sessions.
 pub const OVERLOAD: f64 = 1.25;
-/// The member may always have this many: with few sessions, shares are noise.
+/// A member with at most this many sessions is never overloaded, because small counts are noisy.
 pub const FREE_SESSIONS: f64 = 16.0;
 
 /// Identifies a caller. Every gateway computes the same key from the same bytes (FNV-1a).
@@ -27,7 +26,8 @@ pub(super) fn rank(caller: u64, agent: AgentId, share: f64) -> f64 {
     -share / drawn.ln()
 }
 
-/// Whether one more session is too many for a member with `share` of `shares` and `in_flight` of `total`.
+/// Whether one more session would overload a member that has weight `share` out of `shares`, and `in_flight`
+/// out of `total` sessions.
 pub(super) fn is_overloaded(in_flight: u32, total: u32, share: f64, shares: f64) -> bool {
     let fair = f64::from(total.saturating_add(1)) * share / shares;
     f64::from(in_flight) + 1.0 > (OVERLOAD * fair).ceil().max(FREE_SESSIONS)

@@ -22,7 +22,7 @@ fn candidate(number: u64) -> Candidate {
     }
 }
 
-/// A group whose members all connected at once.
+/// A balancer for a group whose members all connected at the same time.
 struct Bench {
     balancer: Balancer,
     now: Instant,
@@ -56,7 +56,7 @@ impl Bench {
         }
     }
 
-    /// A member loses its tunnels, and connects again at once.
+    /// Disconnects a member and reconnects it immediately.
     fn flap(&mut self, number: u64) {
         self.balancer.left(agent(number), self.now);
         self.balancer.arrived(agent(number), self.now);
@@ -153,7 +153,7 @@ fn the_busier_and_the_slower_are_avoided() {
 
 #[test]
 fn one_slow_open_sends_no_crowd_elsewhere_and_two_do() {
-    // Of 100 new sessions, after one slow open both members get a fair part; after two, one gets nearly all.
+    // Of 100 new sessions, both members get a fair share after one slow open. After two, one gets nearly all.
     for (slow, uneven) in [(1, 0..45), (2, 80..101)] {
         let mut bench = Bench::of(2);
         bench.spread(Policy::P2c, &[candidate(1), candidate(2)], 100);

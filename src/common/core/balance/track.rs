@@ -1,18 +1,18 @@
-//! What the balancer remembers of one member.
+//! The balancer's statistics for one connected member: latency, circuit breaker and slow start.
 
 use std::time::{Duration, Instant};
 
 use super::{DECAY, FAILURE_LATENCY, FAILURES_MAX, SLOW_START, SLOW_START_SHARE, breaker::Breaker};
 
-/// The least weight of a new open in the average, however soon it comes.
+/// Minimum weight of a new sample in the latency average, however soon it follows the previous one.
 const PER_OPEN: f64 = 0.2;
 
-/// The data of a member that has a tunnel.
+/// The statistics of a connected member.
 #[derive(Debug)]
 pub(super) struct Track {
     latency: Option<Latency>,
     breaker: Breaker,
-    /// No sessions until then: its tunnels kept breaking.
+    /// The end of the member's suppression by flap damping.
     held_until: Option<Instant>,
     /// When slow start began; `None` if the member connected together with its group.
     ramp_since: Option<Instant>,
@@ -41,19 +41,18 @@ impl Track {
         self.held_until.is_some_and(|until| until > now)
     }
 
-    /// Whether the balancer itself keeps sessions away from the member.
     pub(super) fn is_out(&self, now: Instant) -> bool {
         self.breaker.holds(now) || self.is_held_back(now)
     }
 
-    /// The part of the member's weight that counts, [`SLOW_START_SHARE`] to 1.
+    /// The fraction of the member's weight that applies, from [`SLOW_START_MIN_SHARE`] to 1.
     pub(super) fn share(&self, now: Instant) -> f64 {
         let Some(since) = self.ramp_since else { return 1.0 };
         let progress = now.saturating_duration_since(since).as_secs_f64() / SLOW_START.as_secs_f64();
         SLOW_START_SHARE + (1.0 - SLOW_START_SHARE) * progress.min(1.0)
     }
 
-    /// The expected duration of an open, seconds; `None` before the first measurement.
+    /// The expected latency of an open in seconds, or `None` before the first measurement.
     pub(super) fn latency(&self, now: Instant) -> Option<f64> {
         self.latency.as_ref().map(|latency| latency.at(now))
     }
@@ -68,7 +67,7 @@ impl Track {
     }
 
     pub(super) fn failed(&mut self, may_eject: bool, now: Instant) {
-        // A failure is never an accident: it sets the average, see `Latency`.
+        // Unlike a single slow sample, a failure replaces the average immediately.
         self.latency = Some(Latency::new(FAILURE_LATENCY.as_secs_f64(), now));
         if self.breaker.failed(FAILURES_MAX, may_eject, now) {
             // The ejection is the penalty. Afterwards the latency is measured from scratch.
@@ -77,17 +76,16 @@ impl Track {
     }
 }
 
-/// An average that slow opens raise at once and that falls with time. So a member that was avoided for being
-/// slow is tried again, and more often with each quicker open.
+/// A moving average of latency that rises quickly and decays over time, so a slow member is eventually
+/// retried.
 ///
-/// One slow open among many quick ones is an accident (a lost packet, a thread that had to wait). Two in a
-/// row are a trend: the average jumps to the quicker of the two. Otherwise each accident would send all
-/// sessions to other members for seconds, and long sessions would stay there.
+/// One slow sample is usually an outlier, such as a lost packet. After two in a row, the average jumps to the
+/// faster of the two. Reacting to each outlier would move long-lived sessions to other members.
 #[derive(Debug)]
 struct Latency {
-    /// Seconds.
+    /// The average in seconds.
     estimate: f64,
-    /// Duration of the last open, seconds.
+    /// The latest sample in seconds.
     last: f64,
     at: Instant,
 }

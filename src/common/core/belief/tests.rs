@@ -20,7 +20,7 @@ fn known(voters: &[u64]) -> Belief<u64> {
     belief
 }
 
-/// A report's view is its content here.
+/// Evaluates the reports and returns the effective view. In these tests, a view is just its digest.
 fn hear(belief: &mut Belief<u64>, reports: &[(u64, Report)]) -> Option<u64> {
     let reports =
         reports.iter().map(|(agent, report)| (AgentId::from_random(*agent), report, &report.content));
@@ -120,7 +120,7 @@ fn voters_that_another_gateway_settled_are_taken_over() {
     assert_eq!((&belief.electorate().voters, belief.believed()), (&agents(&[2, 3]), Believed::View(&20)));
 }
 
-/// Honest voters with one log. Each has applied some of the log, and some are connected.
+/// One step of a simulated group: new log entries, each voter's lag and connectivity, and forged reports.
 #[derive(Debug, Clone)]
 struct Step {
     /// New log entries, each with its own content.
@@ -141,7 +141,7 @@ struct Lie {
 }
 
 const VOTERS: u64 = 5;
-/// Two agents that are enrolled, but are no voters.
+/// Two agents that are enrolled but are not voters.
 const STRANGERS: [u64; 2] = [8, 9];
 
 fn number() -> impl Strategy<Value = u64> {
@@ -192,7 +192,6 @@ fn play(belief: &mut Belief<u64>, reports: &Reports) -> Vec<u64> {
 }
 
 proptest! {
-    /// Reports of agents that are no voters never change what the gateway believes.
     #[test]
     fn strangers_change_nothing(steps in prop::collection::vec(step(STRANGERS.len()), 1..30)) {
         let (mut with, mut without) = (known(&[1, 2, 3, 4, 5]), known(&[1, 2, 3, 4, 5]));
@@ -210,8 +209,8 @@ proptest! {
         }
     }
 
-    /// While most voters are connected and honest, a lying voter cannot decide what holds. None of its lies
-    /// keeps the gateway from believing the newest config.
+    /// While a majority is connected and honest, a lying voter can neither impose a view nor block the newest
+    /// one.
     #[test]
     fn one_voter_that_lies_is_outvoted(steps in prop::collection::vec(step(1), 1..30)) {
         let mut belief = Belief::default();

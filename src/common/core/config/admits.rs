@@ -1,17 +1,18 @@
-//! Who may connect to a resource's port. Groups know this setting since feature level 4.
+//! The source address ACL of a resource's port (the `callers` setting).
 
 use std::{net::IpAddr, str::FromStr};
 
 use ipnet::IpNet;
 use thiserror::Error;
 
-/// Who may connect to a resource's port. Callers with a token for the resource use another port in any case.
+/// Which addresses may connect to a resource's port. This does not restrict callers that use a token at the
+/// gateway's main port.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub enum Admits {
     /// Every caller that can reach the port.
     #[default]
     Open,
-    /// No caller: the port refuses connections.
+    /// Only callers with a token. For a TCP resource, the port refuses all connections.
     Token,
     /// Callers from one of these networks; never empty.
     Networks(Vec<IpNet>),

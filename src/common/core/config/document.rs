@@ -1,7 +1,6 @@
-//! A config as operators write and read it at a gateway: each resource may also have an address on which the
-//! gateway listens for callers.
+//! The config document that operators edit: the group's config plus each resource's listen address.
 //!
-//! These addresses belong to the gateway, not to the group: the group stores the config without them.
+//! Listen addresses belong to the gateway. The group stores its config without them.
 
 use std::{
     collections::BTreeMap,
@@ -19,7 +18,7 @@ use crate::{
     id::Name,
 };
 
-/// Where callers of a resource connect.
+/// The address on which the gateway accepts a resource's callers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Listen {
     /// `None` for the gateway's default address for callers.
@@ -28,7 +27,7 @@ pub struct Listen {
     pub port: u16,
 }
 
-/// A config with listening addresses.
+/// A group's config together with the gateway's listen addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Document {
     pub config: GroupConfig,
@@ -52,10 +51,14 @@ struct ShownResource<'a> {
 }
 
 impl Document {
-    /// Like [`GroupConfig::parse`], for a document that replaces the whole config. An empty document is an
-    /// error, because the file may never have been written. `{}` deletes every resource.
+    /// Parses a document that replaces the whole config. `{}` deletes every resource.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the document is invalid or empty. An empty file is more likely an accident than a request to
+    /// delete everything.
     pub fn parse(origin: &str, text: &str) -> Result<Self, ConfigError> {
-        // Blank, or the `null` that programs write for an empty value.
+        // Serializers write `null` for an empty value.
         if is_blank(text) || parse_yaml(origin, text)?.is_null() {
             let problems = Problems::default();
             problems.note(
@@ -69,7 +72,7 @@ impl Document {
         Ok(Self { config, listen })
     }
 
-    /// Writes what [`Self::parse`] can read.
+    /// Serializes the document in the form that [`Self::parse`] reads.
     pub fn to_yaml(&self) -> String {
         let resources = self.config.resources.iter().map(|(name, resource)| {
             (name, ShownResource { resource, listen: self.listen.get(name).map(ToString::to_string) })

@@ -1,4 +1,4 @@
-//! An HTTP application as a target. Groups know of it since level 6.
+//! The validated settings of an HTTP resource.
 
 use super::{
     login::{SecretRef, Text},
@@ -6,49 +6,49 @@ use super::{
 };
 use crate::{destination::Target, id::Name};
 
-/// Ports at which applications speak TLS unless a resource says otherwise.
+/// Target ports on which TLS is enabled by default.
 const TLS_PORTS: [u16; 2] = [443, 8443];
-/// These headers belong to the connection or to the request's own form.
+/// Headers that control routing, framing or the connection, and so cannot carry credentials.
 const HEADERS_TAKEN: [&str; 8] =
     ["connection", "content-length", "cookie", "host", "te", "trailer", "transfer-encoding", "upgrade"];
 
-/// How agents speak with an HTTP application.
+/// How agents connect and authenticate to an HTTP application.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Http {
-    /// `None` for TLS at ports 443 and 8443, and none at others.
+    /// `None` enables TLS only on ports 443 and 8443.
     pub tls: Option<HttpTls>,
     pub host: Host,
-    /// The site's certificate and its key, which agents show in TLS. Groups know of it since level 10.
+    /// The secret that holds the client certificate and private key for mTLS.
     pub certificate: Option<SecretRef>,
-    /// What agents add to each request.
+    /// The credentials that agents add to each request.
     pub credentials: Option<Credentials>,
 }
 
-/// How agents speak TLS with an application.
+/// Whether agents use TLS to an application, and how they verify its certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum HttpTls {
     Off,
-    /// The certificate must have the application's name, and be signed by a root that the agent's machine trusts.
+    /// Verifies the certificate and host name against the agent's system CA certificates.
     On,
-    /// The same with the roots in this secret.
+    /// Verifies the certificate and host name against the CA certificates in this secret.
     Ca(Name),
-    /// Only the server with this certificate, by its SHA-256.
+    /// Accepts only the certificate with this SHA-256 fingerprint.
     Pin([u8; 32]),
 }
 
-/// The host name that the application gets.
+/// The `Host` header that agents send to the application.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub enum Host {
-    /// The target's own, as the resource has it.
+    /// The target's host.
     #[default]
     Own,
-    /// The one that the caller used.
+    /// The host that the caller sent.
     Keep,
-    /// Another one. Several applications may share a server.
+    /// A fixed name, for a server with several virtual hosts.
     Named(String),
 }
 
-/// The site's account at an application.
+/// How agents authenticate to an HTTP application.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Credentials {
     Basic {
@@ -56,28 +56,28 @@ pub enum Credentials {
         password: SecretRef,
     },
     Bearer(SecretRef),
-    /// Proves that it knows the password, without showing it. Groups know of it since level 9.
+    /// NTLMv2 challenge-response authentication.
     Ntlm {
         user: Text,
         password: SecretRef,
     },
-    /// A header of the application's own, in small letters.
+    /// A custom header, such as an API key. The name is lowercase.
     Header {
         name: String,
         value: SecretRef,
     },
-    /// A token that the site's login server gives. Groups know of it since level 7.
+    /// An access token from the site's OAuth 2.0 token endpoint.
     OAuth(Box<OAuth>),
 }
 
 impl Http {
-    /// How agents speak TLS with `target`.
+    /// Returns the TLS mode for `target`, applying the default for its port.
     pub fn tls_at(&self, target: &Target) -> HttpTls {
         let usual = if TLS_PORTS.contains(&target.port()) { HttpTls::On } else { HttpTls::Off };
         self.tls.clone().unwrap_or(usual)
     }
 
-    /// The secrets by which the site proves who it is.
+    /// Returns the secrets with which agents authenticate.
     pub fn secrets(&self) -> impl Iterator<Item = &Name> {
         let certificate = self.certificate.iter().map(|certificate| &certificate.secret);
         certificate.chain(self.credentials.iter().map(Credentials::secret))
@@ -91,7 +91,7 @@ impl Http {
         matches!(self.credentials, Some(Credentials::Ntlm { .. }))
     }
 
-    /// Host and port that the application goes by, for `host: keep` those of the target.
+    /// Returns the authority (`HOST[:PORT]`) to send. With `preserve_host`, this is the target's.
     pub fn authority_at(&self, target: &Target) -> String {
         let is_usual = match self.tls_at(target) {
             HttpTls::Off => target.port() == 80,
@@ -99,7 +99,8 @@ impl Http {
         };
         match &self.host {
             Host::Named(name) => name.clone(),
-            // Programs leave the usual port out, and some servers do not know themselves with it.
+            // Clients omit the default port, and some servers do not match their virtual host if it is
+            // present.
             Host::Own | Host::Keep if is_usual => {
                 target.to_string().rsplit_once(':').map_or_else(String::new, |(host, _)| host.to_owned())
             }

@@ -32,7 +32,7 @@ pub enum ResourceKind {
     Commands(Name),
 }
 
-/// A database server and the site's account on it.
+/// The target of a login protocol, and the site's account on it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Database {
     pub engine: Engine,
@@ -41,7 +41,7 @@ pub struct Database {
 }
 
 impl Database {
-    /// The database of callers that name none.
+    /// The database to use if the caller names none.
     pub fn default_database(&self) -> Option<&str> {
         let user = (self.engine.info().database == DatabaseUse::DefaultsToUser).then_some(&self.login.user);
         self.login.database.as_ref().or(user).map(|name| name.as_str())
@@ -54,7 +54,7 @@ impl Database {
     }
 }
 
-/// Something that agents serve themselves, by its name in their config files.
+/// A folder or command set that agents serve themselves, by its name in their config files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Offer<'a> {
     Commands(&'a str),

@@ -1,7 +1,7 @@
-//! The site's account at a target. Groups know of it since level 5.
+//! The site's account on the target of a login protocol.
 //!
-//! A resource with a login takes callers by their tokens. The agent logs in at the target with this account. The
-//! password itself is never part of the config: the config names a secret, which only the site's agents can read.
+//! Callers authenticate with their tokens, and the agent logs in to the target with this account. The config
+//! only names the secret that holds the password, which only the site's agents can read.
 
 use std::str::FromStr;
 
@@ -10,17 +10,17 @@ use thiserror::Error;
 use super::Engine;
 use crate::id::Name;
 
-/// Longest user or database name, bytes; the limit of PostgreSQL and MySQL is lower.
+/// Maximum length in bytes of a user or database name. PostgreSQL and MySQL have lower limits.
 const TEXT_MAX: usize = 128;
 /// Maximum length in bytes of a user name that is a list of attributes.
 const MAX_ATTRIBUTE_LIST_LEN: usize = 512;
 
-/// An account at a target.
+/// The account with which agents log in to a target, and how they connect.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Login {
     pub user: Text,
     pub password: SecretRef,
-    /// For callers that name no database. Absent for one with the user's name.
+    /// The database to use if the caller names none.
     pub database: Option<Text>,
     pub tls: TargetTls,
     /// Whether connections start with a TLS handshake. `None` decides by the target's port.
@@ -31,24 +31,24 @@ pub struct Login {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Text(String);
 
-/// Names a secret of the site.
+/// A reference to one of the site's secrets, by name.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct SecretRef {
     pub secret: Name,
 }
 
-/// How agents speak TLS with a target.
+/// Whether agents use TLS to the target of a login protocol, and how they verify its certificate.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub enum TargetTls {
-    /// If the server offers it. The login then proves who the server is, if it can (SCRAM).
+    /// Uses TLS if the server offers it, without verifying the certificate.
     #[default]
     Prefer,
     Off,
-    /// As [`Self::Prefer`], and no login without it.
+    /// Requires TLS, without verifying the certificate.
     Require,
-    /// Only the server with this certificate, by its SHA-256.
+    /// Accepts only the certificate with this SHA-256 fingerprint.
     Pin([u8; 32]),
-    /// Only a server whose certificate has the target's name and is signed by a root of this secret.
+    /// Verifies the certificate and host name against the CA certificates in this secret.
     Ca(Name),
 }
 
@@ -92,7 +92,7 @@ impl From<Text> for String {
     }
 }
 
-/// 64 hexadecimal digits, with colons or without, as certificate tools print them.
+/// Parses a SHA-256 fingerprint: 64 hexadecimal digits, with or without colons.
 pub(crate) fn read_digest(text: &str) -> Option<[u8; 32]> {
     let digits: Vec<u8> = text
         .chars()

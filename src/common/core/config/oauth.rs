@@ -1,4 +1,4 @@
-//! How an agent gets an access token for an application from the site's login server, by the grant `client_credentials` of OAuth 2.
+//! Settings for the OAuth 2.0 client credentials grant (RFC 6749, section 4.4).
 
 use std::{fmt, str::FromStr};
 
@@ -7,22 +7,22 @@ use thiserror::Error;
 use super::login::{SecretRef, Text};
 use crate::destination::Target;
 
-/// The site's account at its login server.
+/// The OAuth client with which agents obtain access tokens for an application.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct OAuth {
     pub url: TokenUrl,
     pub client: Text,
     pub secret: SecretRef,
-    /// What to ask for, such as `orders.read orders.write`.
+    /// The space-separated scopes to request, such as `orders.read orders.write`.
     pub scope: Option<Text>,
 }
 
-/// Where the login server gives tokens, such as `https://login.corp.internal/oauth2/token`.
+/// The URL of a token endpoint, such as `https://login.corp.internal/oauth2/token`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct TokenUrl {
     pub target: Target,
     pub is_tls: bool,
-    /// With the slash at its beginning.
+    /// The path and query, starting with a slash.
     pub path: String,
 }
 

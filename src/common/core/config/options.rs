@@ -1,4 +1,4 @@
-//! Optional settings of a resource. Groups know them since feature level 3.
+//! The `health_check` and `when_down` settings of a resource.
 
 use std::{str::FromStr, time::Duration};
 
@@ -7,16 +7,16 @@ use thiserror::Error;
 use super::keyword::keywords;
 use crate::fields::parse_duration;
 
-/// The shortest and the longest interval between two checks of a resource.
+/// The allowed range of health check intervals.
 const EVERY: std::ops::RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(86_400);
 
 /// How often members check that a target accepts connections.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub enum Probe {
-    /// As each agent's configuration file says.
+    /// Uses the interval in each agent's config file.
     #[default]
     Usual,
-    /// Never. Only sessions show whether the target works.
+    /// Disables health checks. Only the outcomes of sessions show whether the target works.
     Off,
     /// 1 s to 1 day, in whole seconds.
     Every(Duration),
@@ -26,10 +26,10 @@ keywords! {
     /// What callers get while no agent can reach the target.
     #[derive(Default)]
     WhenDown {
-        /// The port refuses connections, as the target would: clients with several hosts try the next one.
+        /// The port refuses connections, so clients with several hosts try the next one.
         #[default]
         Refuse = "refuse",
-        /// The port stays open: for each caller, the target is tried again before a reset.
+        /// The port stays open. Each connection retries the target, and is reset if that fails.
         Accept = "accept",
     }
 }

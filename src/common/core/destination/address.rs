@@ -1,10 +1,9 @@
-//! IPv4 addresses written as IPv6 ones: rules about IPv4 must match them, too.
+//! Finds IPv4 addresses that are embedded in IPv6 addresses, so that IPv4 rules cannot be bypassed.
 
 use std::net::{IpAddr, Ipv4Addr};
 
-/// The address that rules check for `ip`. If `ip` is another form of an IPv4 address, it is that IPv4
-/// address. Such forms are mapped (`::ffff:0:0/96`), compatible (`::/96`), translated (`::ffff:0:0:0/96`) and
-/// NAT64 (`64:ff9b::/96`) addresses.
+/// Returns the IPv4 address in a mapped (`::ffff:0:0/96`), compatible (`::/96`), translated
+/// (`::ffff:0:0:0/96`) or NAT64 (`64:ff9b::/96`) address. Other addresses are returned unchanged.
 pub(super) fn plain(ip: IpAddr) -> IpAddr {
     const MAPPED: u128 = 0xffff;
     const TRANSLATED: u128 = 0xffff_0000;
@@ -19,9 +18,8 @@ pub(super) fn plain(ip: IpAddr) -> IpAddr {
     }
 }
 
-/// All addresses with which a deny rule can match `ip`: `ip` itself, its plain form, and an IPv4 address that
-/// it may lead to. That one is the router of a 6to4 network, or a host behind the site's own NAT64
-/// (`64:ff9b:1::/48`).
+/// Returns every address by which a deny rule matches `ip`: itself, its embedded IPv4 address, and the IPv4
+/// address behind 6to4 (`2002::/16`) or local NAT64 (`64:ff9b:1::/48`).
 pub(super) fn forms(ip: IpAddr) -> impl Iterator<Item = IpAddr> + Clone {
     const SIX_TO_FOUR: u128 = 0x2002;
     const OWN_NAT64: u128 = 0x0064_ff9b_0001;

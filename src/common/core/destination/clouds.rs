@@ -1,4 +1,4 @@
-//! Addresses at which clouds give credentials, or a machine's settings, to any program on that machine.
+//! The addresses of cloud instance metadata services, which give credentials to any local process.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -6,7 +6,7 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use super::address;
 
-/// As the clouds document them. No operator needs them as targets.
+/// Taken from each provider's documentation.
 const ADDRESSES: [IpNet; 11] = [
     // Link-local. 169.254.169.254 and fe80::a9fe:a9fe of most clouds, 169.254.170.2 and .23 of Amazon's
     // containers, 169.254.0.23 of Tencent, 169.254.42.42 of Scaleway.
@@ -30,7 +30,7 @@ const ADDRESSES: [IpNet; 11] = [
     v6([0xfd00, 0x42, 0, 0, 0, 0, 0, 0x42], 128),
 ];
 
-/// The entry of the list that covers `ip`, in whatever form `ip` is written.
+/// Returns the metadata network that contains `ip` or an address embedded in it.
 pub(super) fn entry(ip: IpAddr) -> Option<IpNet> {
     ADDRESSES.into_iter().find(|net| address::forms(ip).any(|form| net.contains(&form)))
 }

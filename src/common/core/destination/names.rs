@@ -1,8 +1,7 @@
-//! The addresses of denied names, so that a denied host is not reached by its address or by another name.
+//! Caches the DNS results of denied host names, so that a denied host cannot be reached by address or alias.
 //!
-//! ```text
-//! follow ─▶ take_due ─▶ (the caller looks the name up) ─▶ found | failed ─▶ due again
-//! ```
+//! The cache performs no I/O. Its owner resolves each name that [`DeniedNameCache::take_due`] returns, and
+//! reports the result.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,13 +11,13 @@ use std::{
 
 use super::{Rules, address};
 
-/// The most host names on one deny list; each is looked up repeatedly.
+/// Maximum number of host names on a deny list. Each one is resolved periodically.
 pub const NAMES_MAX: usize = 256;
-/// The most addresses kept for one name.
+/// Maximum number of addresses cached for one name.
 const ADDRESSES_MAX: usize = 256;
-/// From an answer to the next lookup.
+/// Time from a successful lookup to the next one.
 const LOOK_EVERY: Duration = Duration::from_secs(30);
-/// From a failed lookup to the next one.
+/// Time from a failed lookup to the next one.
 const LOOK_AGAIN: Duration = Duration::from_secs(5);
 
 /// The known addresses of each denied name. A name that has never resolved has none.
@@ -36,7 +35,7 @@ impl Names {
     }
 }
 
-/// Knows when to look up each denied name, and the last result.
+/// Schedules the DNS lookups of denied host names and caches their results.
 #[derive(Debug, Default)]
 pub struct NameBook(BTreeMap<String, Entry>);
 
@@ -44,13 +43,14 @@ pub struct NameBook(BTreeMap<String, Entry>);
 struct Entry {
     /// `None` during a lookup.
     due: Option<Instant>,
-    /// From the last good answer; `None` before the first lookup has ended.
+    /// The result of the last successful lookup. `None` until the first lookup has finished.
     addresses: Option<BTreeSet<IpAddr>>,
     is_failing: bool,
 }
 
 impl NameBook {
-    /// Adds the names that `rules` deny, due at once, and forgets all others.
+    /// Schedules an immediate lookup for each newly denied name, and drops the names that are no longer
+    /// denied.
     pub fn follow(&mut self, rules: &Rules, now: Instant) {
         let denied: BTreeSet<_> = rules.denied_names().collect();
         self.0.retain(|name, _| denied.contains(name.as_str()));
@@ -61,8 +61,7 @@ impl NameBook {
         }
     }
 
-    /// A name that is to be looked up now. It is not due again before [`found`](Self::found) or
-    /// [`failed`](Self::failed).
+    /// Returns a name that is due for a lookup. It is not returned again until its result has been recorded.
     pub fn take_due(&mut self, now: Instant) -> Option<String> {
         let is_due = |entry: &Entry| entry.due.is_some_and(|due| due <= now);
         let (name, entry) = self.0.iter_mut().find(|(_, entry)| is_due(entry))?;
@@ -81,7 +80,8 @@ impl NameBook {
         }
     }
 
-    /// Keeps the last good answer. Returns its number of addresses if the previous lookup did not fail.
+    /// Records a failed lookup and keeps the cached addresses. Returns their number on the first failure in a
+    /// row, so that it is logged once.
     pub fn failed(&mut self, name: &str, now: Instant) -> Option<usize> {
         let entry = self.0.get_mut(name)?;
         entry.due = Some(now + LOOK_AGAIN);
@@ -132,7 +132,7 @@ mod tests {
         assert_eq!(book.failed("gone.corp", now), Some(0));
         assert!(book.names().cover(&rules));
         assert!(!book.names().stands_for("gone.corp", "10.0.0.5".parse().unwrap()));
-        // No longer denied: forgotten, and a late answer changes nothing.
+        // A name that is no longer denied is dropped, and a late result is ignored.
         book.follow(&deny(&[]), now);
         book.found("gone.corp", ["10.0.0.5".parse().unwrap()], now);
         assert_eq!(book.names(), Names::default());

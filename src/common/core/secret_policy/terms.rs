@@ -17,7 +17,7 @@ use crate::{
 /// What a secret is used as.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum SecretUse {
-    /// The password of a PostgreSQL, MySQL or SQL Server login.
+    /// The password of a login protocol, such as PostgreSQL or LDAP.
     Database,
     /// HTTP Basic, Bearer or NTLM credentials.
     Authorization,

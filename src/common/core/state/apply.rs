@@ -12,7 +12,11 @@ use crate::{
 };
 
 impl GroupState {
-    /// Applies one proposal. A recently answered request id gets the same answer and changes nothing.
+    /// Applies a committed proposal. A repeated request ID returns the cached result and changes nothing.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason if the proposal is rejected. Only the result cache changes in that case.
     pub fn apply(&mut self, proposal: &Proposal) -> Answer {
         if let Some((_, answer)) = self.requests.iter().find(|(id, _)| *id == proposal.request) {
             return answer.clone();
@@ -100,7 +104,7 @@ impl GroupState {
         for (name, resource) in &config.resources {
             if self.config.resources.get(name) != Some(resource) {
                 self.resource_revisions.insert(name.clone(), revision);
-                // Verdicts on the old target do not hold for the new one.
+                // The old target's health does not apply to the new one.
                 self.resource_verdicts.values_mut().for_each(|verdicts| _ = verdicts.remove(name));
             }
         }
@@ -123,7 +127,8 @@ impl GroupState {
         }));
     }
 
-    /// Removes an agent for good, even one that never joined: its certificate may still be valid.
+    /// Removes an agent permanently. This also applies to one that never joined, since its certificate may be
+    /// valid.
     fn bar(&mut self, id: AgentId) {
         self.members.remove(&id);
         self.resource_verdicts.remove(&id);
@@ -149,7 +154,7 @@ impl GroupState {
         Ok(())
     }
 
-    /// Whether other members can take the sessions of this one, for each resource that it reaches.
+    /// Checks that every resource that this member can reach is also served by another member.
     fn may_do_without(&self, id: AgentId) -> Result<(), Refusal> {
         let serves =
             |member: &Member| member.intent == Intent::Enabled && member.verdict.verdict != Verdict::Down;
@@ -175,8 +180,7 @@ impl GroupState {
         }
     }
 
-    /// Drops verdicts on members or resources that no longer exist: they were sent before the removal, and
-    /// are no error.
+    /// Applies a health change. Changes for members or resources that have since been removed are ignored.
     fn set_verdict(&mut self, change: &VerdictChange, at_ms: u64) {
         let VerdictChange { member: id, resource, verdict, detail } = change;
         let judged = Judged { verdict: *verdict, since_ms: at_ms, detail: detail.clone() };

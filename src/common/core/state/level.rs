@@ -1,10 +1,11 @@
-//! Feature levels: what all members must support before the group uses it.
+//! Feature levels, which make rolling upgrades of a group safe.
 //!
-//! The members of a group may run different programs. The group works at the lowest level among them: a
-//! command that some member cannot read, or would apply differently, stays out of the log. The level is part
-//! of the state, so that all members raise it at the same log entry. It never falls. Each addition to the log
-//! or to snapshots, and each change in how an entry is applied, needs the next level, an arm in
-//! [`Command::level`], and a line here:
+//! Members may run different versions. A group runs at the lowest level among them, and a command that needs
+//! a higher level is kept out of the log. The level is replicated, so all members raise it at the same log
+//! index, and it never decreases.
+//!
+//! Every addition to the log or snapshot format, and every change in how an entry is applied, needs a new
+//! level, an arm in [`GroupCommand::required_level`], and a row here:
 //!
 //! | level | adds |
 //! |---|---|
@@ -22,8 +23,8 @@
 //!
 //! A new login protocol declares its level in [`Engine::info`] instead.
 //!
-//! Data of a level is never written below that level (fields with default values are left out): a program
-//! that does not know a field refuses to read the whole entry.
+//! Fields with default values are not serialized, because a version that does not know a field rejects the
+//! whole entry.
 
 use std::fmt;
 
@@ -33,16 +34,16 @@ use thiserror::Error;
 use super::{Change, Command};
 use crate::config::{Engine, Policy, Resource, ResourceKind};
 
-/// The feature level of a program or of a group. A level that this program does not know cannot be read.
+/// The feature level of a binary or a group. Deserializing a level above [`Self::NEWEST`] fails.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "u32")]
 pub struct Level(u32);
 
 impl Level {
-    /// Before levels existed.
+    /// The level of a new group, which every version supports.
     pub const OLDEST: Self = Self(0);
     pub(super) const TIERS: Self = Self(1);
-    /// [`Proposal::through`](super::Proposal::through).
+    /// Adds [`Proposal::via_agent`](super::Proposal::via_agent).
     pub const THROUGH: Self = Self(2);
     pub(super) const OPTIONS: Self = Self(3);
     pub(super) const CALLERS: Self = Self(4);
@@ -64,7 +65,7 @@ impl Level {
         Self(newest)
     };
 
-    /// The level that a member reports, at most the one of this program.
+    /// Converts a level that a peer reports, capping it at this binary's level.
     pub fn known_to(told: u32) -> Self {
         Self(told).min(Self::NEWEST)
     }
@@ -207,7 +208,7 @@ mod tests {
         assert!(serde_json::from_value::<GroupState>(state).unwrap_err().is_data());
     }
 
-    /// Programs of level 0 can read only these fields.
+    /// A binary at level 0 can read only these fields.
     #[test]
     fn below_a_level_nothing_of_it_is_written() {
         let mut state = GroupState::default();

@@ -1,4 +1,4 @@
-//! Requests to a group, and its answers.
+//! The entries of a group's Raft log, and the results of applying them.
 
 use std::{fmt, str::FromStr};
 
@@ -11,7 +11,7 @@ use crate::{
     id::{AgentId, Name},
 };
 
-/// 128 random bits, chosen by the requester: a request that is sent again is applied once.
+/// A random idempotency key chosen by the requester, so that a retried request is applied once.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u128);
 
@@ -22,8 +22,8 @@ pub struct Proposal {
     pub request: RequestId,
     /// The requester, for history and audit: a user's name, or `agent agt-…`.
     pub author: String,
-    /// The member to which a gateway sent the request; `None` if a member makes the request itself. Set by
-    /// the leader, from [`Level::THROUGH`] on.
+    /// The member that forwarded the request from a gateway, or `None` if a member made it itself. The leader
+    /// sets this from [`FeatureLevel::VIA_AGENT`] on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub through: Option<AgentId>,
     /// The leader's time, milliseconds since the Unix epoch.
@@ -31,31 +31,32 @@ pub struct Proposal {
     pub command: Command,
 }
 
-/// Each addition here or in a [`Change`] needs a new [`Level`].
+/// An operation on a group's state. Every addition here or in [`ConfigEdit`] needs a new [`FeatureLevel`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Command {
-    /// Changes the config, and so the revision. Refused as stale if `expected` is given and not current.
+    /// Changes the config. It is rejected if `expected` is set and is not the current revision.
     Config { expected: Option<Revision>, change: Change },
-    /// Sets an intent. Taking out the last healthy member, or the last to reach a resource, needs `force`.
+    /// Sets a member's admin state. Draining or disabling the last member that serves a resource requires
+    /// `force`.
     Intent { member: AgentId, intent: Intent, force: bool },
     /// The member's share of new sessions.
     Weight { member: AgentId, weight: u16 },
     /// The member's tier; lower tiers go first.
     Tier { member: AgentId, tier: u8 },
-    /// A member joins, or returns with another name, address or version; intent, weight and tier are kept.
+    /// Adds a member, or updates the name, address and version of an existing one.
     Join { member: AgentId, name: String, peer_address: String, version: String },
-    /// Removes an agent for good, whether or not it was a member: its id is never accepted again. Repeating
-    /// this changes nothing.
+    /// Permanently removes an agent, whether or not it is a member. This is idempotent.
     Leave { member: AgentId },
-    /// Changed verdicts, collected over a short time.
+    /// A batch of health changes.
     Verdicts { changes: Vec<VerdictChange> },
-    /// All members support this level now.
+    /// Raises the group's feature level.
     Level { level: Level },
-    /// Sets a secret of the site, sealed for the site's key, or deletes it.
+    /// Stores a sealed secret, or deletes it if `sealed` is `None`.
     Secret { name: Name, sealed: Option<String> },
 }
 
+/// An edit of a group's config.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Change {
@@ -75,13 +76,13 @@ pub enum Change {
     Replace {
         config: GroupConfig,
     },
-    /// Makes the config of an earlier revision the newest.
+    /// Restores the config of an earlier revision, as a new revision.
     Rollback {
         to: Revision,
     },
 }
 
-/// A verdict on a member (`resource` absent), or on a resource as that member sees it.
+/// A new health status of a member, or, if `resource` is set, of a resource as seen from that member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct VerdictChange {
@@ -101,7 +102,7 @@ pub struct Accepted {
     pub revision: Revision,
 }
 
-/// Why the group refused a request. Nothing was changed.
+/// Why a group rejected a proposal. The state is unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, Error, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Refusal {
@@ -168,7 +169,7 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// Stable word for programs and metrics.
+    /// A stable reason code for API clients and metrics.
     pub const fn reason(&self) -> &'static str {
         match self {
             Self::Stale { .. } => "revision_conflict",
@@ -196,7 +197,7 @@ impl Refusal {
 }
 
 impl Command {
-    /// Makes the record of a member that has just joined.
+    /// Creates the entry of a member that has just joined.
     pub(super) fn fresh_member(name: &str, peer_address: &str, version: &str, at_ms: u64) -> Member {
         Member {
             name: name.to_owned(),

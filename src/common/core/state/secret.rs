@@ -1,4 +1,4 @@
-//! Secrets that a group keeps for its members. The group cannot read them: they are sealed for the site's key.
+//! The sealed secrets in a group's replicated state. Decrypting them requires the site key.
 
 use std::sync::Arc;
 
@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 use super::{GroupState, Proposal, Refusal};
 use crate::id::Name;
 
-/// The most secrets of one group.
+/// Maximum number of secrets in a group.
 pub const SECRETS_MAX: usize = 200;
 
-/// A secret as the group keeps it. It is in no snapshot for gateways, in no history and in no diff.
+/// A sealed secret and its author. The sealed text never appears in gateway snapshots, history or diffs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Sealed {
@@ -21,7 +21,7 @@ pub struct Sealed {
 }
 
 impl GroupState {
-    /// Sets the secret, or deletes it without a text.
+    /// Stores a secret, or deletes it if `text` is `None`.
     pub(super) fn set_secret(
         &mut self,
         name: &Name,

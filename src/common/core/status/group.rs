@@ -10,9 +10,9 @@ pub enum GroupHealth {
     /// No member yet.
     AwaitingSetup,
     Healthy,
-    /// Everything works, but one more failure would end that.
+    /// Everything works, but one more failure would cause an outage.
     AtRisk,
-    /// Something does not work: edits, or a resource.
+    /// Config changes fail, or a resource is unreachable.
     Degraded,
     /// No session can be opened.
     Down,
@@ -45,17 +45,17 @@ impl GroupHealth {
 
 macro_rules! whys {
     ($($(#[$doc:meta])* $name:ident $({ $($count:ident),+ })?: $health:ident $word:literal,)+) => {
-        /// The reason for a group's health, from bad to good; only the worst is shown.
+        /// The reason for a group's health, from worst to best. Only the worst one is shown.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Why {
             $($(#[$doc])* $name $({ $($count: u32),+ })?,)+
         }
 
         impl Why {
-            /// Every word that [`Self::as_str`] may return.
+            /// Every code that [`Self::as_str`] can return.
             pub const WORDS: [&'static str; [$($word),+].len()] = [$($word),+];
 
-            /// Stable word for programs and metrics.
+            /// A stable reason code for API clients and metrics.
             pub const fn as_str(self) -> &'static str {
                 match self {
                     $(Self::$name { .. } => $word,)+
@@ -83,7 +83,7 @@ whys! {
     ResourcesLost { resources }: Degraded "resources_unreachable",
     OneMember: AtRisk "single_agent",
     OneServes { members }: AtRisk "one_agent_serving",
-    /// If one more voter is lost, edits are refused.
+    /// Losing one more voter would lose quorum.
     QuorumThin { in_touch, voters }: AtRisk "quorum_at_risk",
     /// Only one serving member reaches these resources.
     ResourcesThin { resources }: AtRisk "resources_at_risk",
@@ -91,7 +91,7 @@ whys! {
     AllServe: Healthy "all_agents_serving",
 }
 
-/// For people; empty when there is nothing to say.
+/// A human-readable explanation, which is empty if all members are serving.
 impl fmt::Display for Why {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let are = |count| counted(count, "resource is", "resources are");
@@ -130,14 +130,14 @@ pub struct GroupJudged {
     pub why: Why,
 }
 
-/// The known facts about a group.
+/// The inputs from which a group's health is computed.
 #[derive(Debug, Clone, Default)]
 pub struct GroupFacts {
     /// Every member and every agent that has enrolled.
     pub members: Vec<(MemberFacts, MemberStatus)>,
     /// Whether this gateway has received any report from the group.
     pub known: bool,
-    /// Whether a majority of the voters is in touch, as the group reports.
+    /// Whether the group reports that it has quorum.
     pub quorum: bool,
     /// Resources that no serving member reaches.
     pub resources_lost: u32,
@@ -145,7 +145,7 @@ pub struct GroupFacts {
     pub resources_thin: u32,
 }
 
-/// Judges a group.
+/// Computes the health of a group and the reason for it.
 pub fn judge_group(facts: &GroupFacts) -> GroupJudged {
     let why = why(facts);
     GroupJudged { status: why.health(), why }

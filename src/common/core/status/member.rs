@@ -18,7 +18,7 @@ pub enum MemberStatus {
     NoResponse,
     /// Finishes its sessions and gets no new ones.
     Draining,
-    /// Taken out by an operator.
+    /// Disabled by an operator.
     Disabled,
 }
 
@@ -26,7 +26,7 @@ impl MemberStatus {
     pub const ALL: [Self; 6] =
         [Self::AwaitingSetup, Self::Active, Self::Degraded, Self::NoResponse, Self::Draining, Self::Disabled];
 
-    /// The text for people.
+    /// The name shown to users.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::AwaitingSetup => "Awaiting setup",
@@ -56,53 +56,54 @@ impl MemberStatus {
     }
 }
 
-/// The known facts about one member.
+/// The inputs from which a member's status is computed.
 #[derive(Debug, Clone, Default)]
 pub struct MemberFacts {
-    /// What the operator wants it to do; `None` while the group does not list it as a member.
+    /// `None` until the group lists the agent as a member.
     pub intent: Option<Intent>,
     /// Verified tunnels that take new sessions.
     pub tunnels_serving: u32,
     /// All verified tunnels, including silent and draining ones.
     pub tunnels: u32,
-    /// The agent itself asked for no new sessions.
+    /// The agent is shutting down and accepts no new sessions.
     pub draining: bool,
-    /// People have taken it out for a drill.
+    /// A drill has taken the member out of service.
     pub drilled: bool,
-    /// Its peers' verdict on it.
+    /// The member's health according to the group's state.
     pub verdict: Verdict,
-    /// Whether its peers are in contact with it now.
+    /// Whether its peers can currently reach it.
     pub witness: Witness,
-    /// As the member reports them.
+    /// The member's own measurements of CPU, memory, file descriptors and disk.
     pub vitals: Vitals,
-    /// Resources that it judges Down while another member reaches them.
+    /// The number of resources that are down from this member but reachable from another.
     pub resources_down: u32,
     /// How many config revisions it is behind the group.
     pub behind: u64,
-    /// It has a vote in the group's log.
+    /// Whether it is a Raft voter.
     pub voter: bool,
-    /// Why it takes no part in its group, as it reports itself, such as a full disk; empty while it does.
+    /// Why the member cannot participate in its group, such as a full disk. Empty if it can.
     pub trouble: String,
 }
 
-/// What the other members with recent reports say about one member.
+/// A tally of what the peers' recent reports say about one member.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Witness {
-    /// Members in contact with it.
+    /// The number of peers that can reach it.
     pub heard_by: u32,
-    /// Members with a recent report.
+    /// The number of peers with a recent report.
     pub asked: u32,
-    /// Members that report the end of its process.
+    /// The number of peers that report that its process has exited.
     pub ended: u32,
 }
 
 impl Witness {
-    /// There are reports, and no member is in contact.
+    /// Whether there are reports, and none of them can reach the member.
     const fn is_unheard(self) -> bool {
         self.asked > 0 && self.heard_by == 0
     }
 
-    /// What is wrong with a member that has no tunnel. If another member is in contact with it, it is alive.
+    /// Explains why a member has no tunnel: it has exited, is isolated, or has lost only its connection to
+    /// the gateway.
     fn explain(self) -> String {
         let Self { heard_by, asked, ended } = self;
         let peers = counted(asked, "peer", "peers");
@@ -122,14 +123,14 @@ impl Witness {
 }
 
 impl MemberFacts {
-    /// Whether the member counts towards the group's majority. The other members know best. Its tunnels
-    /// decide only if there are no reports, because they may all go to another gateway.
+    /// Whether the member counts toward quorum. Peers' reports decide if there are any, because the member
+    /// may be connected to another gateway.
     pub(super) const fn is_in_touch(&self) -> bool {
         if self.witness.asked > 0 { self.witness.heard_by > 0 } else { self.tunnels > 0 }
     }
 }
 
-/// Judges one member.
+/// Computes the status of a member and the reason for it.
 pub fn judge_member(facts: &MemberFacts) -> Judged<MemberStatus> {
     let told = |status, reason: &str| Judged { status, reason: reason.to_owned() };
     let Some(intent) = facts.intent else {
@@ -175,7 +176,7 @@ pub fn judge_member(facts: &MemberFacts) -> Judged<MemberStatus> {
             counted(facts.resources_down, "resource is", "resources are")
         ));
     }
-    // A busy processor or a filling disk is shown beside the status: the member still does its work.
+    // High CPU or disk usage is shown separately, because the member still serves sessions.
     let out_of_it = facts.vitals.troubles().filter(|(_, reading, _)| reading.verdict == Verdict::Down);
     reasons.extend(out_of_it.map(|(_, _, told)| told));
     if facts.behind > 0 {

@@ -1,6 +1,6 @@
-//! Since when a value has been the same.
+//! Tracks when a periodically sampled value last changed.
 
-/// The latest value of a repeated check, and since when it has been the same.
+/// The latest sample of a value, and the time at which it took that value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Since<T> {
     known: Option<(T, u64)>,
@@ -13,7 +13,7 @@ impl<T> Default for Since<T> {
 }
 
 impl<T: PartialEq + Clone> Since<T> {
-    /// Records `value` at `now_ms`; returns since when it has been the same.
+    /// Records a sample. Returns the time of the last change, in Unix milliseconds.
     pub fn note(&mut self, value: &T, now_ms: u64) -> u64 {
         match &self.known {
             // If the clock was set back, the time must not be in the future.

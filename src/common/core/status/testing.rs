@@ -1,4 +1,4 @@
-//! For tests: the facts about members in common situations.
+//! Test fixtures for members in common situations.
 
 use super::{MemberFacts, Witness};
 use crate::state::Intent;

@@ -1,4 +1,4 @@
-//! The collector that receives spans.
+//! The URL of the OpenTelemetry collector.
 
 use std::{fmt, net::IpAddr, str::FromStr};
 
@@ -6,7 +6,7 @@ use thiserror::Error;
 
 use crate::destination::Target;
 
-/// The usual port of collectors for OTLP over gRPC.
+/// The standard port of OTLP over gRPC.
 const PORT_DEFAULT: u16 = 4_317;
 
 /// A collector that takes OTLP over gRPC: `http://HOST[:PORT]`, or `https://` for TLS.
@@ -16,7 +16,7 @@ pub struct Collector {
     is_tls: bool,
 }
 
-/// The text is not shown: it may have a password in it.
+/// An invalid collector URL. The message omits the URL, which may contain a password.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error(
     "invalid collector URL: expected an OTLP/gRPC endpoint as http://HOST[:PORT] or https://HOST[:PORT], \
@@ -33,7 +33,7 @@ impl Collector {
         self.is_tls
     }
 
-    /// Whether the collector runs on this machine, so that no data leaves it.
+    /// Whether the host is `localhost` or a loopback address.
     pub fn is_on_this_machine(&self) -> bool {
         let host = self.target.host();
         host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())

@@ -1,4 +1,4 @@
-//! Headers that go with every message to a collector, such as a token.
+//! Request headers for OTLP export, such as an API token.
 
 use std::{
     fmt, io,
@@ -8,7 +8,7 @@ use std::{
 
 use thiserror::Error;
 
-/// The most bytes of one value; servers accept about 16 KiB for all headers together.
+/// Maximum length of a value in bytes. Servers accept about 16 KiB for all headers together.
 const VALUE_MAX: usize = 8 * 1024;
 /// Names that HTTP/2 and gRPC set themselves or do not allow.
 const RESERVED: [&str; 10] = [
@@ -24,7 +24,7 @@ const RESERVED: [&str; 10] = [
     "user-agent",
 ];
 
-/// A name, and a value or the file that holds it. Every value is treated as a secret and never shown.
+/// A header name and its value, or the file that contains the value. Values are secret and never printed.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Header {
     name: String,
@@ -37,7 +37,8 @@ enum Value {
     File(PathBuf),
 }
 
-/// Why a header or its value cannot be used. A text that is no valid name may be a secret: it is not shown.
+/// Why a header is invalid. Messages never include a value or an invalid name, either of which may be a
+/// secret.
 #[derive(Debug, Error)]
 pub enum HeaderError {
     #[error("invalid header: expected NAME=@FILE, where FILE contains the value")]
@@ -76,7 +77,11 @@ pub enum HeaderError {
 }
 
 impl Header {
-    /// Accepts only `NAME=@FILE`, since other users can read command lines.
+    /// Parses `NAME=@FILE`.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an invalid name or a literal value, which other users could read in the process list.
     pub fn from_command_line(text: &str) -> Result<Self, HeaderError> {
         let (name, value) = split(text)?;
         match value.strip_prefix('@') {
@@ -99,7 +104,7 @@ impl Header {
         })
     }
 
-    /// In lower case, and never a name that gRPC sets itself.
+    /// The lowercase name, which is never one that gRPC reserves.
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -112,7 +117,11 @@ impl Header {
         }
     }
 
-    /// The value as it is sent: one line of visible ASCII, at most 8 KiB. `read` reads the file, if any.
+    /// Returns the value to send. If it is stored in a file, `read` is called to load it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is unreadable, or its content is not one line of visible ASCII of at most 8 KiB.
     pub fn value(&self, read: impl FnOnce(&Path) -> io::Result<String>) -> Result<String, HeaderError> {
         match &self.value {
             Value::Text(text) => Ok(text.clone()),
@@ -167,7 +176,7 @@ fn split(text: &str) -> Result<(String, &str), HeaderError> {
     if name.starts_with(':') {
         return Err(HeaderError::Pseudo);
     }
-    // HTTP/2 allows more characters, but no header uses them. A base64 secret without its name is no name.
+    // Stricter than HTTP/2, so that a base64 secret given without a name is not mistaken for one.
     let fits = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_.".contains(&byte);
     if name.is_empty() || !name.bytes().all(fits) {
         return Err(HeaderError::Name);

@@ -1,4 +1,4 @@
-//! Ids of traces and spans.
+//! Trace IDs, and span IDs that every process can derive independently.
 
 use std::{fmt, num::NonZeroU64, str::FromStr};
 
@@ -6,15 +6,15 @@ use thiserror::Error;
 
 use crate::balance::random::mix;
 
-/// One caller's session, from ingress to target: 16 random bytes. All zeros mean none.
+/// Identifies one session across processes: 16 random bytes. All zeros means no trace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct TraceId(pub [u8; 16]);
 
-/// One step of a trace. Zero means none.
+/// Identifies a span within a trace. Never zero.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct SpanId(NonZeroU64);
 
-/// Why a text is not a trace id.
+/// Why a string is not a valid trace ID.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("invalid trace ID `{0}`: expected 32 hexadecimal digits")]
 pub struct TraceIdError(String);
@@ -29,7 +29,7 @@ impl TraceId {
         ((whole >> 64) as u64, whole as u64)
     }
 
-    /// The half that decides on sampling.
+    /// The low 64 bits, which decide sampling.
     pub(super) fn low(self) -> u64 {
         self.halves().1
     }
@@ -53,7 +53,7 @@ impl FromStr for TraceId {
     }
 }
 
-/// Keeps the ids of different kinds of spans apart.
+/// Domain separation for derived span IDs.
 #[derive(Clone, Copy)]
 enum Made {
     Asked = 1,
@@ -63,30 +63,29 @@ enum Made {
 }
 
 impl SpanId {
-    /// The session at the gateway to which its caller connected.
+    /// The ID of the root span, at the gateway that accepted the caller.
     pub fn root(trace: TraceId) -> Self {
         Self::of(trace.low())
     }
 
-    /// The request of `gateway` to an agent, or to another gateway, for session `number` of its tunnels. A
-    /// gateway uses each number once. So several requests to one member for one caller, from one gateway or
-    /// from two, have different ids.
+    /// The ID of `gateway`'s attempt to open session `number` on an agent or peer gateway. A gateway never
+    /// reuses a session number, so every attempt has its own ID.
     pub fn asked(trace: TraceId, gateway: u64, number: u64) -> Self {
         Self::mixed(Made::Asked, trace, [gateway, number])
     }
 
-    /// An attempt that was never sent, because its tunnel was gone. `record` is the number of its decision
-    /// record, `place` its place there.
+    /// The ID of an attempt that was not sent because its tunnel had closed. It is entry `position` of the
+    /// routing record `record`.
     pub fn not_asked(trace: TraceId, gateway: u64, record: u64, place: u64) -> Self {
         Self::mixed(Made::NotAsked, trace, [gateway, record ^ place.rotate_left(56)])
     }
 
-    /// The session on the receiving side.
+    /// The ID of the receiver's span for this attempt.
     pub fn answered(self, trace: TraceId) -> Self {
         Self::mixed(Made::Answered, trace, [self.0.get(), 0])
     }
 
-    /// The connection to that session's target.
+    /// The ID of this span's child for connecting to the target.
     pub fn dialled(self, trace: TraceId) -> Self {
         Self::mixed(Made::Dialled, trace, [self.0.get(), 0])
     }

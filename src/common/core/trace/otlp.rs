@@ -1,4 +1,4 @@
-//! Settings for the export of spans.
+//! The `otlp` section of the gateway's and the agent's config files.
 
 use std::{
     fmt, io,
@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 use super::{Collector, Header, HeaderError, Sample};
 use crate::fields::Fields;
 
-/// How spans are exported. By default not at all.
+/// The settings for exporting spans. Export is off unless `endpoint` is set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Otlp {
     pub endpoint: Option<Collector>,
@@ -22,7 +22,7 @@ pub struct Otlp {
     pub headers: Vec<Header>,
 }
 
-/// Settings from flags and environment, as texts. They are checked together with the file.
+/// Unparsed values from flags and environment variables, which are validated together with the file.
 #[derive(Clone, Default)]
 pub struct OtlpOverrides {
     /// `--otlp-endpoint` or `WARREN_OTLP_ENDPOINT`.
@@ -51,9 +51,10 @@ impl fmt::Debug for OtlpOverrides {
 }
 
 impl Otlp {
-    /// Reads a section of a configuration file. Values in `given` win, and the mistakes of both are noted.
-    /// Given headers replace all headers of the file. `read` reads the file of root certificates, and
-    /// `check_roots` checks its PEM text.
+    /// Reads the section and applies the overrides, recording the errors of both. Overriding headers replace
+    /// all headers of the file.
+    ///
+    /// `read` loads the CA file, and `check_roots` validates its PEM content.
     pub fn read<E: fmt::Display>(
         mut section: Fields<'_>,
         given: &OtlpOverrides,
@@ -99,9 +100,9 @@ impl Otlp {
         !self.headers.is_empty() && self.endpoint.as_ref().is_some_and(in_the_open)
     }
 
-    /// As a section of a configuration file; headers whose value was given as text are left out.
+    /// Serializes the settings for `--dump-config`, omitting headers with literal values.
     pub fn dump(&self) -> Value {
-        // The shares 0 and 1 are written as whole numbers.
+        // The ratios 0 and 1 are written as integers.
         let sample = serde_json::from_str(&self.sample_ratio.to_string())
             .unwrap_or_else(|_| json!(self.sample_ratio.share()));
         let mut section = Map::from_iter([("sample_ratio".to_owned(), sample)]);
@@ -222,7 +223,7 @@ mod tests {
         }
         let error =
             of_file("{endpoint: ftp, sample_ratio: 2, ca: none, headers: [te=x, a=@none]}").unwrap_err();
-        // A missing header file is no mistake here: it is read only when a message is sent.
+        // A missing header file is not an error here, because it is read only when spans are exported.
         assert_eq!(mistakes(&error), ["otlp.endpoint", "otlp.sample_ratio", "otlp.headers[0]", "otlp.ca"]);
     }
 

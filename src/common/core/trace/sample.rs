@@ -1,4 +1,4 @@
-//! Which traces are followed.
+//! Consistent probability sampling of traces.
 
 use std::{fmt, str::FromStr};
 
@@ -6,20 +6,19 @@ use thiserror::Error;
 
 use super::TraceId;
 
-/// The share of traces that are followed, 0 to 1.
+/// The fraction of traces that are sampled, from 0 to 1.
 ///
-/// The trace id decides, by the 56 bits that W3C's trace context calls random. All processes with the same
-/// share follow the same traces, and a process with a smaller share follows some of these. Collectors that
-/// sample by the same bits select from them consistently.
+/// The decision depends only on the 56 random bits of the trace ID (W3C Trace Context, level 2). Processes
+/// with the same ratio sample the same traces, and a lower ratio samples a subset.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Sample(f64);
 
-/// Why a text is not a share.
+/// Why a string is not a valid sampling ratio.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("invalid sampling ratio `{0}`: expected a number from 0 to 1, such as 0.05")]
 pub struct SampleError(String);
 
-/// The share is never NaN.
+/// The ratio is never NaN.
 impl Eq for Sample {}
 
 const RANDOM_BITS: u32 = 56;
@@ -32,7 +31,8 @@ impl Sample {
         !trace.is_none() && random >= self.threshold()
     }
 
-    /// The lowest random bits that are followed, as in OpenTelemetry's `th`.
+    /// The rejection threshold, OpenTelemetry's `th`: a trace is sampled if its random bits are at least
+    /// this.
     pub fn threshold(self) -> u64 {
         ((1.0 - self.0) * (1_u64 << RANDOM_BITS) as f64) as u64
     }
@@ -61,7 +61,7 @@ impl fmt::Display for Sample {
 mod tests {
     use super::*;
 
-    /// Evenly spread, from one seed.
+    /// Returns 10,000 deterministic, evenly distributed trace IDs.
     fn traces() -> impl Iterator<Item = TraceId> {
         let spread = |n: u128| n.wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835);
         (1..=10_000).map(move |n| TraceId(spread(n).to_be_bytes()))

@@ -1,4 +1,4 @@
-//! Spans: records of the steps of a session.
+//! Spans, and the tracer that passes them to an exporter.
 
 use std::{fmt, sync::Arc, time::SystemTime};
 
@@ -16,16 +16,14 @@ pub struct Span {
     pub start: SystemTime,
     pub end: SystemTime,
     pub attributes: Vec<(&'static str, Value)>,
-    /// What went wrong, if it counts as an error.
+    /// The error message, if the span failed.
     pub failure: Option<String>,
 }
 
-/// The side of a request.
+/// The span's role in a request, as in OpenTelemetry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Received it.
     Server,
-    /// Sent it.
     Client,
 }
 
@@ -35,12 +33,12 @@ pub enum Value {
     Number(u64),
 }
 
-/// Receives spans. Never waits: if there is no room for a span, it is dropped and counted.
+/// An exporter of finished spans. It never blocks: if its queue is full, the span is dropped and counted.
 pub trait Sink: Send + Sync {
     fn take(&self, span: Span);
 }
 
-/// Where a process sends its spans. Cheap to clone; by default nothing is sent.
+/// A handle for emitting spans. Cheap to clone. The default discards them.
 #[derive(Clone, Default)]
 pub struct Tracer(Option<Arc<Telling>>);
 
@@ -54,12 +52,12 @@ impl Tracer {
         Self(Some(Arc::new(Telling { sample, sink: Box::new(sink) })))
     }
 
-    /// Whether spans of any trace are wanted.
+    /// Whether an exporter is configured.
     pub fn is_on(&self) -> bool {
         self.0.is_some()
     }
 
-    /// Whether spans of that trace are wanted. Check this before making a span.
+    /// Whether `trace` is sampled. Check this before building a span.
     pub fn follows(&self, trace: TraceId) -> bool {
         self.0.as_ref().is_some_and(|telling| telling.sample.takes(trace))
     }

@@ -1,4 +1,4 @@
-//! One of an agent's parallel tunnels.
+//! The connection state of one of an agent's parallel tunnels.
 
 use std::time::{Duration, Instant};
 
@@ -7,12 +7,12 @@ use crate::backoff::Backoff;
 
 /// By default, the sessions of a broken tunnel wait this long for another tunnel.
 const SESSIONS_WAIT: Duration = Duration::from_secs(30);
-/// Meanwhile, a slot waits at most this long before the next dial: the outage may be over at any moment.
+/// Maximum dial delay while sessions are waiting to resume.
 const WAIT_MAX_FOR_SESSIONS: Duration = Duration::from_secs(4);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// Dials at `until`. `refused` if a person must fix the last failure.
+    /// Dials at `until`. `refused` means that an operator must fix the last failure.
     Waiting {
         until: Instant,
         refused: bool,
@@ -66,7 +66,7 @@ impl Slot {
         }
     }
 
-    /// Returns the connection that is no longer needed.
+    /// Returns the epoch of the spare connection, which can now be closed.
     pub(super) fn verified(&mut self, now: Instant) -> Option<u64> {
         if matches!(self.phase, Phase::Dialling | Phase::Unproven { .. }) {
             self.phase = Phase::Verified { since: now };
@@ -74,7 +74,7 @@ impl Slot {
         self.spare.take().map(|spare| spare.epoch)
     }
 
-    /// Forgets the kept connection if it has this epoch; returns its gateway.
+    /// Drops the spare connection if it has this epoch, and returns its gateway.
     pub(super) fn spare_ended(&mut self, epoch: u64) -> Option<usize> {
         self.spare.take_if(|spare| spare.epoch == epoch).map(|spare| spare.gateway)
     }
@@ -113,7 +113,7 @@ impl Slot {
         }
     }
 
-    /// When something is due for this slot.
+    /// The slot's next timer, if any.
     pub(super) fn deadline(&self) -> Option<Instant> {
         match self.phase {
             Phase::Waiting { until, .. } => Some(until),

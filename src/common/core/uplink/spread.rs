@@ -1,4 +1,4 @@
-//! Chooses the gateway that a slot dials, and when a slot tries a gateway without a tunnel.
+//! Chooses the gateway for each dial, and rebalances tunnels onto gateways that have none.
 
 use std::time::{Duration, Instant};
 
@@ -6,9 +6,10 @@ use super::{Gateway, Phase, SEEK_MIN, Slot, Uplink};
 use crate::backoff::Backoff;
 
 impl Uplink {
-    /// The gateway with the fewest tunnels of this agent, then with the fewest failures. Ties are broken by
-    /// slot number, so that slots spread over gateways not yet known. A gateway that drained is avoided only
-    /// if another one has no failures: the drained one may be back, and the other one down.
+    /// Picks the gateway with the fewest tunnels, and then the fewest failures. The slot's index breaks ties.
+    ///
+    /// A recently drained gateway is avoided only if another one has no failures, because it may be back
+    /// first.
     pub(super) fn choose(&self, number: usize, now: Instant) -> usize {
         let count = self.gateways.len();
         let drained = |gateway: &Gateway| gateway.avoid_until.is_some_and(|until| now < until);
@@ -23,7 +24,7 @@ impl Uplink {
         (0..count).min_by_key(burden).unwrap_or(0)
     }
 
-    /// A slot that can change its gateway: another slot uses the same one, and some gateway has no tunnel.
+    /// Returns a slot that shares its gateway with another slot, if some gateway has no tunnel.
     pub(super) fn doubled(&self) -> Option<usize> {
         let settled = |slot: &Slot| matches!(slot.phase(), Phase::Verified { .. });
         if !self.slots.iter().all(settled) || (0..self.gateways.len()).all(|gateway| self.is_held(gateway)) {
@@ -50,13 +51,14 @@ impl Uplink {
         } else if self.seek.is_none() {
             let missing = self.gateways.iter().enumerate().filter(|(gateway, _)| !self.is_held(*gateway));
             let free = missing.map(|(_, gateway)| gateway.avoid_until.unwrap_or(now)).min().unwrap_or(now);
-            // All agents of the gateway learned of the drain at once. The random wait spreads their return.
+            // All agents saw the drain at the same time. Jitter prevents a thundering herd when the gateway
+            // returns.
             self.seek = Some(free.max(now) + SEEK_MIN + self.seek_backoff.next_wait(self.random));
         }
     }
 }
 
-/// The waits between tries of a gateway without a tunnel.
+/// The backoff between dials to a gateway that has no tunnel.
 pub(super) const fn seeking() -> Backoff {
     Backoff::new(Duration::from_secs(5), Duration::from_secs(300), Duration::ZERO)
 }

@@ -5,7 +5,7 @@ use warren_core::{config::Resource, id::AgentId};
 use super::*;
 use crate::convert::{read_snapshot, resource};
 
-/// Resources are given by number and revision.
+/// Builds a snapshot without a delta. Each resource is a pair of its number and its revision.
 fn whole(resources: impl IntoIterator<Item = (usize, u64)>, document: &str) -> v1::GroupSnapshot {
     let settings = Resource::new("db.corp:5432".parse().unwrap());
     let one = |(number, revision)| resource(&format!("r{number}").parse().unwrap(), &settings, revision);

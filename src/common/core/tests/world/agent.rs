@@ -1,4 +1,4 @@
-//! One agent's process: its uplink, its probes, its part in the group.
+//! A simulated agent process: its uplink, its health checks and its replica of the group's state.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +17,7 @@ use warren_core::{
 
 use super::{net::Node, queue::Ms, tunnel::TunnelId};
 
-/// Time between two checks of a resource; a fifth of it while the judge is undecided.
+/// The health check interval. Checks run five times as often while a status is in transition.
 const PROBE_EVERY: Ms = 10_000;
 pub(crate) const SLOTS: usize = 2;
 
@@ -30,7 +30,7 @@ pub(crate) struct Agent {
     /// The number of the current process. Events planned for an earlier one are ignored.
     pub(crate) boot: u32,
     pub(crate) uplink: Uplink,
-    /// When its next step is planned, so that it is planned once.
+    /// When the uplink's next timeout is scheduled, to avoid scheduling it twice.
     pub(crate) uplink_due: Option<Ms>,
     /// Connections that are being made, by epoch.
     pub(crate) dialling: BTreeSet<u64>,
@@ -43,7 +43,7 @@ pub(crate) struct Agent {
     pub(crate) telling: Backoff,
     pub(crate) is_telling: bool,
     pub(crate) vitals: Vitals,
-    /// Faults that are on, counted because they overlap.
+    /// The number of active faults of each kind. Faults can overlap.
     pub(crate) drains: u32,
     pub(crate) fails: u32,
     pub(crate) slow: u32,
@@ -93,7 +93,7 @@ impl Agent {
         self.is_alive && self.frozen_until <= now
     }
 
-    /// Takes over the group's state; returns the resources that the agent must check from now on.
+    /// Installs a new group state. Returns the resources that need a first health check.
     pub(crate) fn adopt(&mut self, applied: usize, state: Arc<GroupState>) -> Vec<Name> {
         (self.applied, self.state) = (applied, state);
         let revisions = &self.state.resource_revisions;
@@ -110,7 +110,7 @@ impl Agent {
         fresh
     }
 
-    /// Records a check; returns the time until the next one, by `random`.
+    /// Records a health check result. Returns the jittered delay until the next check.
     pub(crate) fn look(&mut self, name: &Name, evidence: Evidence, random: u64) -> Option<Ms> {
         let watched = self.board.get_mut(name)?;
         watched.judge.observe(evidence);
@@ -119,7 +119,7 @@ impl Agent {
         Some(every * (80 + random % 41) / 100)
     }
 
-    /// The agent's verdicts that the group does not know yet, as far as this agent can tell.
+    /// Returns the health changes that are not yet in this agent's replica of the state.
     pub(crate) fn untold(&self) -> Vec<VerdictChange> {
         if !self.state.members.contains_key(&self.id) {
             return Vec::new();

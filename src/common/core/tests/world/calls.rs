@@ -1,4 +1,4 @@
-//! Callers, and the gateway's dispatch loop for them, over core's balancer and retry budget.
+//! Simulates callers and the gateway's dispatch loop, using the real balancer and retry budget.
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ impl World {
         self.try_next(self.last_session);
     }
 
-    /// Tries the best member. The first try waits for one to connect.
+    /// Opens the session on the best remaining member. A first attempt waits for a member to connect.
     fn try_next(&mut self, number: u64) {
         let random = self.chance.bits();
         let clock = (self.now, self.at());
@@ -228,7 +228,7 @@ impl World {
         self.check(|world| invariants::heal_and_serve::served(world, number));
     }
 
-    /// A session that was open is over.
+    /// Handles the normal end of an open session.
     pub(crate) fn over(&mut self, number: u64) {
         let Some(session) = self.sessions.get_mut(&number) else { return };
         let (gateway, boot) = (session.gateway, session.gateway_boot);
@@ -247,7 +247,7 @@ impl World {
         }
     }
 
-    /// A gateway died, and its sessions with it.
+    /// Ends all sessions of a gateway that has crashed.
     pub(crate) fn sessions_die(&mut self, gateway: usize) {
         for session in self.sessions.values_mut().filter(|session| session.gateway == gateway) {
             session.on = None;
@@ -255,7 +255,7 @@ impl World {
         }
     }
 
-    /// Sessions that began in this time, with their outcomes.
+    /// Returns the sessions that started in this time range.
     pub(crate) fn began(&self, from: Ms, until: Ms) -> impl Iterator<Item = &Session> {
         self.sessions.values().filter(move |session| (from..until).contains(&session.begun))
     }

@@ -1,4 +1,4 @@
-//! How tunnels connect and end, and what happens to their sessions.
+//! Simulates tunnels connecting and closing, and the effect on their sessions.
 
 use warren_core::uplink::{Command, Ending};
 
@@ -29,7 +29,7 @@ impl World {
         }
     }
 
-    /// Carries out the uplink's commands, and plans its next step.
+    /// Executes the uplink's commands and schedules its next timeout.
     pub(crate) fn uplink_moves(&mut self, number: usize) {
         while let Some(command) = self.agents[number].uplink.poll_command() {
             match command {

@@ -1,4 +1,4 @@
-//! The events of a run, and what they affect.
+//! The simulation's event types and their dispatch.
 
 use warren_core::id::Name;
 

@@ -1,4 +1,4 @@
-//! What may go wrong, and for how long.
+//! The faults that the simulation can inject, and random fault schedules.
 
 use super::{chance::Chance, net::Node, queue::Ms};
 
@@ -8,7 +8,7 @@ pub(crate) enum Fault {
     Cut(Node, Node),
     /// Slow and lossy, both ways.
     Poor(Node, Node),
-    /// The process dies, and another starts at the end. `told` when the kernel resets its connections.
+    /// The process dies, and restarts when the fault ends. With `sends_reset`, its connections are reset.
     Crash { node: Node, told: bool },
     /// The process is frozen; incoming messages wait.
     Freeze(Node),
@@ -30,7 +30,7 @@ pub(crate) enum Fault {
     GatewayDrains(usize),
 }
 
-/// One fault with its time.
+/// A fault with its start time and duration.
 #[derive(Debug, Clone)]
 pub(crate) struct Planned {
     pub(crate) at: Ms,
@@ -38,7 +38,7 @@ pub(crate) struct Planned {
     pub(crate) fault: Fault,
 }
 
-/// Draws the faults of a run with `agents`, `gateways` and `resources`, between the two times.
+/// Generates the random faults of a run.
 pub(crate) fn draw(
     chance: &mut Chance,
     (agents, gateways, resources): (usize, usize, usize),

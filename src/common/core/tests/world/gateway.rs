@@ -28,7 +28,7 @@ pub(crate) struct Gateway {
     pub(crate) fresh: BTreeMap<TunnelId, Ms>,
     pub(crate) tunnels: BTreeMap<TunnelId, Tunnel>,
     pub(crate) members: BTreeMap<AgentId, Member>,
-    /// The store keeps its settled part when the process ends.
+    /// Its settled part survives a restart, as it would in the store.
     pub(crate) belief: Belief<Arc<GroupState>>,
     pub(crate) view: Option<Arc<GroupState>>,
     pub(crate) balancer: Balancer,
@@ -223,7 +223,7 @@ impl Gateway {
     }
 }
 
-/// What a session needs.
+/// The properties of a session that affect routing.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Ask<'a> {
     pub(crate) resource: &'a Name,

@@ -1,4 +1,4 @@
-//! One file for each invariant: the check that every run makes, and special runs for it.
+//! The invariants that every run checks. Each module has one invariant and targeted runs for it.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -22,15 +22,15 @@ pub(crate) mod shares;
 pub(crate) mod taken_out_stays_out;
 pub(crate) mod verdicts_settle;
 
-/// Facts recorded about a run, beside what its processes know.
+/// Statistics about a run, recorded outside the simulated processes.
 #[derive(Debug, Default)]
 pub(crate) struct Books {
-    /// Each member's intent, as each gateway has seen it.
+    /// Each member's admin state, as each gateway has seen it.
     pub(crate) seen: BTreeMap<(usize, AgentId), Intent>,
     pub(crate) edits_refused: u32,
     /// When a resource was last changed.
     pub(crate) config_changed: u64,
-    /// Changes of verdict by agent and resource.
+    /// The number of health changes, by agent and resource.
     pub(crate) verdicts: BTreeMap<(usize, usize), u32>,
     /// Opens tried, and sessions carried, by agent.
     pub(crate) tries: BTreeMap<usize, u32>,
@@ -41,7 +41,8 @@ pub(crate) struct Books {
 }
 
 impl Books {
-    /// A gateway has a new view. A member counts as taken out once that is settled, and as enabled at once.
+    /// Records a gateway's new view. A drain counts once the view is settled, and an enable counts
+    /// immediately.
     pub(crate) fn believes(&mut self, gateway: usize, certainty: Certainty, view: &GroupState) {
         for (id, member) in &view.members {
             if certainty == Certainty::Settled || member.intent == Intent::Enabled {
@@ -50,7 +51,7 @@ impl Books {
         }
     }
 
-    /// A new gateway process knows nothing of what the previous one knew.
+    /// Clears what was recorded about a gateway that has restarted.
     pub(crate) fn restarted(&mut self, gateway: usize) {
         self.seen.retain(|(of, _), _| *of != gateway);
         self.first.remove(&gateway);
@@ -65,7 +66,7 @@ impl Books {
         self.again.entry(gateway).or_default().push_back(at);
     }
 
-    /// How many entries of the last `within` before `at` there are.
+    /// Counts the entries in the period `within` before `at`.
     fn lately(book: &BTreeMap<usize, VecDeque<Instant>>, of: usize, at: Instant, within: Duration) -> usize {
         let times = book.get(&of).into_iter().flatten();
         times.filter(|time| at.saturating_duration_since(**time) <= within).count()
@@ -78,7 +79,6 @@ impl Books {
     }
 }
 
-/// For error messages.
 fn told<T: std::fmt::Debug + Ord>(things: impl IntoIterator<Item = T>) -> String {
     format!("{:?}", things.into_iter().collect::<BTreeSet<_>>())
 }

@@ -1,15 +1,9 @@
 //! Simulates core's pure parts together: agents, gateways, callers and targets on a fake network, with all
 //! kinds of faults.
 //!
-//! The test `lives` simulates one run, or life, for each of `WARREN_WORLD_SEEDS` seeds, from
-//! `WARREN_WORLD_FROM` on. If a run breaks an invariant, the test prints the seed, the faults and the last
-//! events. The same seed always gives exactly the same run.
-//!
-//! ```text
-//!  faults ──▶ net ──▶ agent (Uplink, Judge, Vitals, GroupState) ──▶ gateway (Balancer, RetryBudget, Belief) ◀── callers
-//!    │                  └── site: one log, a leader with a majority ──┘          │
-//!    └──▶ truth ──────────────────────── invariants/* ◀─────────────────────────┘
-//! ```
+//! The main test simulates one run for each of `WARREN_WORLD_SEEDS` seeds, starting at `WARREN_WORLD_FROM`.
+//! If a run violates an invariant, it prints the seed, the faults and the last events. Runs are
+//! deterministic.
 
 #![allow(clippy::unwrap_used, clippy::unwrap_in_result, reason = "a world that cannot go on has failed")]
 

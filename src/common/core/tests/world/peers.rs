@@ -1,4 +1,4 @@
-//! The group itself: which members are in contact, who leads, what is agreed.
+//! Simulates the group: peer connectivity, leader election, replication and health reports.
 
 use std::collections::BTreeMap;
 
@@ -19,11 +19,11 @@ use super::{
     world::{GROUP_EVERY, World},
 };
 
-/// Silence after which a member is judged down by its peers.
+/// A member is marked as down after it has been unreachable for this long.
 const SILENT: Ms = 4_000;
 /// Members report to gateways at least this often, even if nothing has changed.
 const REPEAT: Ms = 5_000;
-/// A leader proposes changed verdicts this often.
+/// Minimum interval between the leader's proposals of health changes.
 const VERDICTS_EVERY: Ms = 1_000;
 
 #[derive(Debug, Default)]
@@ -165,7 +165,7 @@ impl World {
         self.judge_peers();
     }
 
-    /// Updates the leader's verdicts on the others. A member that any other can reach is only Suspect.
+    /// Updates the leader's view of its peers' health. A member that another peer can reach is only suspect.
     fn judge_peers(&mut self) {
         let Some(leader) = self.site.leader.filter(|leader| self.in_quorum(*leader)) else { return };
         let others = 0..self.agents.len();
@@ -215,7 +215,7 @@ impl World {
         self.plan_tell(agent);
     }
 
-    /// The first changed verdict starts a short wait, in which others can join it.
+    /// Schedules a health report after a short delay, so that changes are batched.
     pub(crate) fn plan_tell(&mut self, agent: usize) {
         if self.agents[agent].is_telling || self.agents[agent].untold().is_empty() {
             return;
@@ -246,7 +246,7 @@ impl World {
         self.queue.plan(self.now + wait, Event::Tell { agent, boot });
     }
 
-    /// Whether no fault is on, except wrong clocks.
+    /// Whether no fault is active, apart from clock skew.
     pub(crate) fn is_quiet(&self) -> bool {
         let clock = |fault: &Fault| matches!(fault, Fault::Clock { .. });
         let on = |planned: &super::faults::Planned| {

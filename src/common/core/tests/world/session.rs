@@ -49,7 +49,7 @@ pub(crate) enum Failed {
 pub(crate) enum Outcome {
     Open,
     NoMember,
-    /// The last failure; `exhausted` when it could have been tried again.
+    /// The last attempt failed. `exhausted` means that the failure was retryable but no retries were left.
     Failed {
         failed: Failed,
         exhausted: bool,

@@ -73,6 +73,6 @@ impl Setup {
     }
 }
 
-/// Faults end 40 s after the start. 60 s later everything must work again: the longest wait for a dial is 30
-/// s, and the slowest verdict needs sixteen checks of 2.4 s to be Up again.
+/// Faults end at 40 s. Recovery must be complete 60 s later: the longest dial delay is 30 s, and a flapping
+/// target needs up to 16 checks at 2.4 s intervals.
 pub(crate) const HEALED_AT: Ms = 100_000;

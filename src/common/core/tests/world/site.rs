@@ -1,4 +1,4 @@
-//! The group's log, as the members of one site keep it.
+//! A model of the group's replicated log.
 //!
 //! This does not simulate Raft, only its guarantees: there is one log, an entry is in it once a leader in
 //! touch with a majority has accepted it, and members apply the entries in order, some time later. The
@@ -21,7 +21,7 @@ pub(crate) struct Site {
     leaderless_since: Option<Ms>,
     /// The leader's state after each entry, for members that apply it later.
     states: Vec<Arc<GroupState>>,
-    /// For each entry, how many entries so far are not verdicts.
+    /// For each entry, the number of entries so far that are not health changes.
     contents: Vec<u64>,
 }
 
@@ -62,7 +62,7 @@ impl Site {
         self.states.last().cloned().unwrap_or_default()
     }
 
-    /// Stands for config and members' settings after `applied` entries.
+    /// A stand-in for the digest of the config and member settings after `applied` entries.
     pub(crate) fn content(&self, applied: usize) -> u64 {
         applied.checked_sub(1).map_or(0, |last| self.contents[last])
     }

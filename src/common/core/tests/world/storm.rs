@@ -1,8 +1,8 @@
-//! A thousand to a hundred thousand agents lose their gateway at once: when they are back, and what it costs.
+//! Simulates up to 100,000 agents reconnecting after a gateway outage.
 //!
-//! Each agent is a real [`Uplink`](warren_core::uplink::Uplink) with two tunnels. The gateway is [a
-//! port](port::Port) with a few cores, where each connection costs the measured CPU time. `docs/performance.md` has
-//! the table that this test prints.
+//! Each agent is a real [`Uplink`](warren_core::uplink::Uplink) with two tunnels. The gateway is a queue in
+//! front of a few cores, and each handshake costs the measured CPU time. The results are in
+//! `docs/performance.md`.
 
 mod fleet;
 mod port;
@@ -17,9 +17,9 @@ const SECOND: Us = 1_000_000;
 #[derive(Debug, Clone, Copy)]
 struct Storm {
     agents: usize,
-    /// Of the gateway's machine.
+    /// The number of CPU cores of the gateway.
     cores: usize,
-    /// From the loss to the moment at which the gateway listens again.
+    /// The time until the gateway accepts connections again.
     away: Us,
 }
 

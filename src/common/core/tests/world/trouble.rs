@@ -1,4 +1,4 @@
-//! Starts and ends faults, and makes people's edits meanwhile.
+//! Injects and clears faults, and makes operator edits while they are active.
 
 use warren_core::{
     state::{Command, Intent},
@@ -16,7 +16,7 @@ use super::{
 };
 
 impl World {
-    /// People change something, through a random member.
+    /// Proposes a random operator edit through a random member.
     pub(crate) fn edit(&mut self) {
         let agent = self.chance.pick(self.agents.len());
         let resource = self.chance.pick(self.resources.len());

@@ -1,10 +1,10 @@
-//! The true state of the world, to check what the processes make of it.
+//! Records which faults are active, as the ground truth for the invariants.
 
 use std::collections::BTreeMap;
 
 use super::{faults::Fault, net::Node, queue::Ms};
 
-/// What a fault is about.
+/// The component that a fault affects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Of {
     Process(Node),
@@ -15,7 +15,7 @@ pub(crate) enum Of {
     Member(usize),
 }
 
-/// Faults that are on, and when the last one ended.
+/// For each component, the number of active faults and the time of the last change.
 #[derive(Debug, Default)]
 pub(crate) struct Truth(BTreeMap<Of, (u32, Ms)>);
 
@@ -41,7 +41,7 @@ impl Truth {
         self.0.get(&of).is_some_and(|(on, _)| *on > 0)
     }
 
-    /// Whether it is on, or was on within this time.
+    /// Whether a fault is active, or was active within the last `within` milliseconds.
     pub(crate) fn was_on(&self, of: Of, within: Ms, now: Ms) -> bool {
         self.0.get(&of).is_some_and(|(on, ended)| *on > 0 || ended + within >= now)
     }

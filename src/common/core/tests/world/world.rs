@@ -1,8 +1,7 @@
-//! A site, its agents, gateways and targets, on a fake network: one run from a seed.
+//! One deterministic run of a site's agents, gateways and targets on a simulated network.
 //!
-//! Core's own code makes all decisions. The world only delivers its messages, and causes faults. After every
-//! important step, the world checks the invariants. The first broken one ends the run, and the test prints
-//! the last events.
+//! Core's real code makes all decisions. The simulation delivers messages, injects faults and checks the
+//! invariants. The first violation ends the run.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -111,7 +110,7 @@ impl World {
         world
     }
 
-    /// Founds the group, and plans the first events.
+    /// Bootstraps the group and schedules the first events.
     fn found(&mut self) {
         self.site.elect(&[0], 0);
         self.site.elect(&[0], 1_000);
@@ -176,7 +175,7 @@ impl World {
         self.told()
     }
 
-    /// Plans an action for that time.
+    /// Schedules a test's own action at time `at`.
     pub(crate) fn at_time(&mut self, at: Ms, deed: impl FnOnce(&mut Self) + 'static) {
         self.deeds.push(Some(Box::new(deed)));
         self.queue.plan(at, Event::Do(self.deeds.len() - 1));

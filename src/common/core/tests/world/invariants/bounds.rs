@@ -1,5 +1,4 @@
-//! Invariant 7 of ARCHITECTURE.md, for core's decisions: retries stay within their budget, counters return to
-//! zero, and memory has a bound.
+//! Retries stay within their budget, session counters are accurate, and memory is bounded.
 
 use std::time::Duration;
 
@@ -8,7 +7,7 @@ use warren_core::state::{HISTORY_MAX, Intent};
 use super::Books;
 use crate::{agent::SLOTS, world::World};
 
-/// A fifth of the first tries, ten a second, and the start balance of a hundred.
+/// The budget is 20% of first attempts, plus ten per second, plus an initial 100.
 pub(crate) fn retries(world: &World, gateway: usize) -> Result<(), String> {
     for seconds in [1, 10, 60] {
         let within = Duration::from_secs(seconds);

@@ -8,7 +8,7 @@ use warren_core::{
 use super::told;
 use crate::{agent::SLOTS, gateway::Gateway, session::Outcome, world::World};
 
-/// All tunnels up, one state, true verdicts, no member excluded.
+/// Checks that all tunnels are up, replicas agree, health is accurate and no member is excluded.
 pub(crate) fn healed(world: &World) -> Result<(), String> {
     if !world.is_quiet() {
         return Err("a fault is still on".to_owned());
@@ -66,7 +66,7 @@ fn serves(world: &World, gateway: &Gateway) -> Result<(), String> {
     Ok(())
 }
 
-/// From then on, the first member tried serves each caller, unless people took out all members.
+/// After recovery, every session succeeds on its first attempt, unless operators have drained all members.
 pub(crate) fn served(world: &World, session: u64) -> Result<(), String> {
     let number = session;
     let session = &world.sessions[&session];

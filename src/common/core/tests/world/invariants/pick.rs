@@ -7,7 +7,7 @@ use warren_core::{
 
 use crate::world::World;
 
-/// Collects the facts again, and judges them without the balancer.
+/// Checks a routing plan against exclusions that are computed independently of the balancer.
 pub(crate) fn planned(world: &World, session: u64, plan: &Plan) -> Result<(), String> {
     let session = &world.sessions[&session];
     let gateway = &world.gateways[session.gateway];

@@ -1,5 +1,5 @@
-//! Invariant 5 of ARCHITECTURE.md: loss of quorum stops edits, never traffic. Loss of the cloud stops
-//! traffic, never the group.
+//! Losing quorum stops config changes but never traffic. Losing the gateway stops traffic but never the
+//! group.
 
 use crate::{session::Outcome, truth::Of, world::World};
 

@@ -1,11 +1,11 @@
-//! Check results that alternate do not make the verdict flap.
+//! Alternating health check results do not make the reported health flap.
 
 #[cfg(test)]
 mod tests {
     use crate::{faults::Fault, queue::Ms, setup::Setup, world::World};
 
-    /// How often one member's verdict on one resource changes in ten minutes, and how often in their second
-    /// half. The path is cut for `down` of every `down + up` milliseconds.
+    /// Counts one resource's health changes over ten minutes, and over the last five of them. The path is
+    /// down for `down` of every `down + up` milliseconds.
     fn changes(seed: u64, down: Ms, up: Ms) -> (u32, u32) {
         let mut setup = Setup { end: 600_000, call_every: 5_000, ..Setup::quiet() };
         let mut at = 5_000;

@@ -186,7 +186,7 @@ impl Fleet {
     }
 }
 
-/// An agent whose tunnels have just broken, after a long while.
+/// Returns an uplink whose long-lived tunnels have all just closed.
 fn connected(since: Instant, chance: &mut Chance, now: Instant) -> Uplink {
     let mut uplink = Uplink::new(SLOTS, 1, since);
     for slot in 0..SLOTS {

@@ -1,4 +1,4 @@
-//! A gateway's port: a queue in front of a few cores.
+//! A model of a gateway's listener: a handshake queue in front of a few cores.
 
 use std::collections::VecDeque;
 
@@ -58,8 +58,8 @@ impl Port {
         Taken::Waits { instead_of }
     }
 
-    /// A handshake is done; returns the next one and when that is done. An agent that has given up is served
-    /// all the same: the gateway notices it only when it sends the answer.
+    /// Completes a handshake, and returns the next one with its completion time. A handshake costs CPU time
+    /// even if its agent has already given up.
     pub(super) fn served(&mut self, now: Us, until: Us) -> Option<(Us, Dial)> {
         self.wasted += u64::from(now >= until);
         let next = self.waiting.pop_front();
