@@ -34,12 +34,18 @@ pub const CACHED_GREETING: &[u8] = b"cached-greeting";
 /// 3. **Proxy.** The agent sends the server's response to the client and then copies bytes.
 ///
 /// If the server rejects the password, the agent reloads it and retries once if it has changed. A rejected
-/// password is not sent again for a minute, so that the account is not locked.
+/// password is not sent again for a minute, or at all if the server [locks accounts](Self::locks_accounts).
 #[async_trait]
 pub trait Backend: Debug + Send + Sync {
     /// Returns the protocol's safest authentication method. If a secret's policy refuses even that one, the
     /// login fails early.
     fn safest_method(&self) -> AuthMethod;
+
+    /// Returns whether servers commonly lock an account after a few wrong passwords, however far apart. If so,
+    /// the agent tries an unconfirmed password on one connection at a time, and never resends a rejected one.
+    fn locks_accounts(&self) -> bool {
+        false
+    }
 
     /// Returns whether the preface belongs to this protocol. If not, the gateway has another revision of the
     /// resource.

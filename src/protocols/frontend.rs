@@ -78,7 +78,7 @@ pub trait Frontend: Debug + Send + Sync {
     ) -> Result<Option<Established>, HandshakeError>;
 
     /// Like [`Self::handshake`], for a caller that has already authenticated to a caller tunnel or with HTTP
-    /// `CONNECT`. The stream is encrypted by other means, so the frontend declines TLS and accepts any
+    /// `CONNECT`. The stream is encrypted by other means, so the frontend declines TLS and requires no
     /// password. It sets its own timeouts.
     ///
     /// # Errors

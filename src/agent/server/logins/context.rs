@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use tokio::net::TcpStream;
+use tokio::{net::TcpStream, sync::OwnedMutexGuard};
 use warren_core::{
     config::{Database, TargetTls},
     destination::Target,
@@ -18,7 +18,10 @@ use warren_protocols::{
 };
 use warren_secrets::{Channel, Purpose, Secret};
 
-use super::{LoginFailure, Logins, refusals::AccountKey};
+use super::{
+    LoginFailure, Logins,
+    refusals::{AccountKey, RETRY_DELAY},
+};
 
 /// The state of one login.
 #[derive(Debug)]
@@ -63,21 +66,46 @@ impl LoginContext {
         Ok(())
     }
 
+    /// If the server locks accounts, waits until the password is confirmed or no other login is trying it. The
+    /// permit must be held until [`Self::classify`] has recorded the result.
+    pub(super) async fn acquire_attempt_permit(&self) -> Result<Option<OwnedMutexGuard<()>>, LoginFailure> {
+        if !self.locks_accounts() {
+            return Ok(None);
+        }
+        let password = self.load_password(false).await?;
+        Ok(self.logins.refusals.acquire_attempt_permit(&self.account_key(), &password).await)
+    }
+
+    fn locks_accounts(&self) -> bool {
+        backend_for(self.configured.engine).locks_accounts()
+    }
+
     /// Separates server errors that the client should receive (the inner error) from the site's own failures.
-    /// Records a rejected password.
+    /// Records whether the server accepted the password.
     pub(super) fn classify(
         &self,
         result: Result<LoginOutcome, LoginError>,
     ) -> Result<Result<LoginOutcome, ServerError>, LoginFailure> {
         let error = match result {
-            Ok(outcome) => return Ok(Ok(outcome)),
+            Ok(outcome) => {
+                if let Some(password) = self.password.clone().filter(|_| self.locks_accounts()) {
+                    self.logins.refusals.record_accepted(self.account_key(), password, Instant::now());
+                }
+                return Ok(Ok(outcome));
+            }
             Err(error) => error,
         };
         let target = self.current.target.to_string();
         Err(match error {
             LoginError::Server(error) if error.fault == Fault::Password => {
                 if let Some(password) = self.password.clone() {
-                    self.logins.refusals.record(self.account_key(), password, error.clone(), Instant::now());
+                    let retry_at = (!self.locks_accounts()).then(|| Instant::now() + RETRY_DELAY);
+                    self.logins.refusals.record_rejected(
+                        self.account_key(),
+                        password,
+                        error.clone(),
+                        retry_at,
+                    );
                 }
                 self.rejected(error)
             }
