@@ -6,6 +6,7 @@ mod account;
 mod certificates;
 mod host_names;
 mod http;
+mod ldap;
 mod mysql;
 mod ntlm;
 mod postgres;
@@ -24,6 +25,8 @@ pub const TARGETS: &[Target] = &[
     host_names::TARGET,
     http::REQUEST,
     http::RESPONSE,
+    ldap::CLIENT,
+    ldap::SERVER,
     mysql::CLIENT,
     mysql::COMMANDS,
     mysql::SERVER,

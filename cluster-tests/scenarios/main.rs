@@ -38,6 +38,7 @@ mod intents;
 mod isolation;
 mod issued_tokens;
 mod killed;
+mod ldap;
 mod log;
 mod logins;
 mod logins_crowd;

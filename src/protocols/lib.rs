@@ -23,6 +23,7 @@ pub mod backend;
 pub mod commands;
 pub mod frontend;
 pub mod http;
+pub mod ldap;
 pub mod local_proxy;
 pub mod mysql;
 pub mod ntlm;
@@ -39,6 +40,7 @@ pub fn frontend_for(protocol: Engine) -> Box<dyn Frontend> {
         Engine::Postgres => Box::new(postgres::PostgresFrontend),
         Engine::Mysql => Box::new(mysql::MysqlFrontend::default()),
         Engine::Sqlserver => Box::new(sqlserver::SqlServerFrontend),
+        Engine::Ldap => Box::new(ldap::LdapFrontend),
     }
 }
 
@@ -48,6 +50,7 @@ pub fn backend_for(protocol: Engine) -> &'static dyn Backend {
         Engine::Postgres => &postgres::PostgresBackend,
         Engine::Mysql => &mysql::MysqlBackend,
         Engine::Sqlserver => &sqlserver::SqlServerBackend,
+        Engine::Ldap => &ldap::LdapBackend,
     }
 }
 

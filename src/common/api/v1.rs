@@ -433,7 +433,7 @@ pub struct Resource {
     pub callers: i32,
     #[prost(string, repeated, tag = "11")]
     pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    #[prost(oneof = "resource::Settings", tags = "12, 13, 14, 15, 16, 17")]
+    #[prost(oneof = "resource::Settings", tags = "12, 13, 14, 15, 16, 17, 18")]
     pub settings: ::core::option::Option<resource::Settings>,
 }
 /// Nested message and enum types in `Resource`.
@@ -458,6 +458,9 @@ pub mod resource {
         /// Settings for type `commands`.
         #[prost(message, tag = "17")]
         Commands(super::CommandsSettings),
+        /// Settings for type `ldap`.
+        #[prost(message, tag = "18")]
+        Ldap(super::LoginSettings),
     }
 }
 /// A resource's settings and current health.
@@ -525,7 +528,7 @@ pub struct ResourceView {
     /// The current revision of the group's config, for use as `expected_revision`.
     #[prost(uint64, tag = "20")]
     pub config_revision: u64,
-    #[prost(oneof = "resource_view::Settings", tags = "21, 22, 23, 24, 25, 26")]
+    #[prost(oneof = "resource_view::Settings", tags = "21, 22, 23, 24, 25, 26, 27")]
     pub settings: ::core::option::Option<resource_view::Settings>,
 }
 /// Nested message and enum types in `ResourceView`.
@@ -550,6 +553,9 @@ pub mod resource_view {
         /// Settings for type `commands`.
         #[prost(message, tag = "26")]
         Commands(super::CommandsSettings),
+        /// Settings for type `ldap`.
+        #[prost(message, tag = "27")]
+        Ldap(super::LoginSettings),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -598,7 +604,7 @@ pub struct CreateResourceRequest {
     pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(
         oneof = "create_resource_request::Settings",
-        tags = "14, 15, 16, 17, 18, 19"
+        tags = "14, 15, 16, 17, 18, 19, 20"
     )]
     pub settings: ::core::option::Option<create_resource_request::Settings>,
 }
@@ -624,6 +630,9 @@ pub mod create_resource_request {
         /// Settings for type `commands`.
         #[prost(message, tag = "19")]
         Commands(super::CommandsSettings),
+        /// Settings for type `ldap`.
+        #[prost(message, tag = "20")]
+        Ldap(super::LoginSettings),
     }
 }
 /// Omitted fields keep their values. A settings object replaces all previous settings and sets the type.
@@ -671,7 +680,7 @@ pub struct UpdateResourceRequest {
     pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(
         oneof = "update_resource_request::Settings",
-        tags = "14, 15, 16, 17, 18, 19"
+        tags = "14, 15, 16, 17, 18, 19, 20"
     )]
     pub settings: ::core::option::Option<update_resource_request::Settings>,
 }
@@ -697,6 +706,9 @@ pub mod update_resource_request {
         /// Settings for type `commands`.
         #[prost(message, tag = "19")]
         Commands(super::CommandsSettings),
+        /// Settings for type `ldap`.
+        #[prost(message, tag = "20")]
+        Ldap(super::LoginSettings),
     }
 }
 /// The kind of service that a resource exposes.
@@ -718,6 +730,8 @@ pub enum ResourceType {
     Folder = 6,
     /// A set of commands that agents run on request.
     Commands = 7,
+    /// An LDAP directory. Callers bind with a token, and agents bind with the site's account.
+    Ldap = 8,
 }
 impl ResourceType {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -734,6 +748,7 @@ impl ResourceType {
             Self::Http => "RESOURCE_TYPE_HTTP",
             Self::Folder => "RESOURCE_TYPE_FOLDER",
             Self::Commands => "RESOURCE_TYPE_COMMANDS",
+            Self::Ldap => "RESOURCE_TYPE_LDAP",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -747,6 +762,7 @@ impl ResourceType {
             "RESOURCE_TYPE_HTTP" => Some(Self::Http),
             "RESOURCE_TYPE_FOLDER" => Some(Self::Folder),
             "RESOURCE_TYPE_COMMANDS" => Some(Self::Commands),
+            "RESOURCE_TYPE_LDAP" => Some(Self::Ldap),
             _ => None,
         }
     }

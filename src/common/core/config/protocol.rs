@@ -16,6 +16,7 @@ macro_rules! with_login_protocols {
                 Postgres = "postgres",
                 Mysql = "mysql",
                 Sqlserver = "sqlserver",
+                Ldap = "ldap",
             }
         }
     };
@@ -60,6 +61,19 @@ impl Engine {
                 user_attributes: &[],
                 implicit_tls_ports: &[],
                 url_template: "sqlserver://{user}:{token}@{address}?database={database}&encrypt=true",
+            },
+            Self::Ldap => ProtocolInfo {
+                flag_help: "Directory account that agents bind with, such as \
+                            user=cn=warren,dc=corp,password=secret:directory",
+                feature_level: 11,
+                routes_by_host_name: true,
+                database: DatabaseUse::Unsupported,
+                // RFC 4514, section 3.
+                user_attributes: &["c", "cn", "dc", "l", "o", "ou", "st", "street", "uid"],
+                // LDAPS, and Active Directory's global catalog over LDAPS.
+                implicit_tls_ports: &[636, 3269],
+                // LDAP URLs cannot carry credentials (RFC 4516).
+                url_template: "ldaps://{address}",
             },
         }
     }

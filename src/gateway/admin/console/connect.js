@@ -24,5 +24,6 @@ function program(resource) {
   if (!port) return '';
   if (resource.postgres) return `PGPASSWORD=${token} psql "host=${host} port=${port} user=caller sslmode=verify-full sslrootcert=ca.pem"`;
   if (resource.mysql) return `MYSQL_PWD=${token} mariadb --host=${host} --port=${port} --user=caller --ssl-ca=ca.pem --ssl-verify-server-cert`;
+  if (resource.ldap) return `LDAPTLS_CACERT=ca.pem ldapwhoami -x -H ldaps://${host}:${port} -D cn=caller -w "${token}"`;
   return ['http', 'folder', 'commands'].includes(resource.type) ? `curl --cacert ca.pem -u caller:${token} https://${host}:${port}/` : '';
 }

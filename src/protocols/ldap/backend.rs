@@ -1,0 +1,187 @@
+//! The agent's side of LDAP: LDAPS or StartTLS to the directory, and a simple bind with the site's account.
+
+use async_trait::async_trait;
+use tokio::{
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt},
+    net::TcpStream,
+};
+use warren_core::secret_policy::AuthMethod;
+use warren_net::tls::{self, TlsPeer};
+use zeroize::Zeroizing;
+
+use super::{
+    codec::{self, CodecError, LdapRequest, LdapResult, operation, result_code},
+    filter::DirectoryFilter,
+};
+use crate::{
+    account::{Account, Fault, LoginError, ServerError},
+    backend::{Backend, BackendContext, LoginOutcome},
+    stream::{ProxyStream, TargetStream},
+};
+
+// The agent's own message IDs. The client may reuse them, since these operations have completed by then.
+const START_TLS_ID: u32 = 1;
+const BIND_ID: u32 = 2;
+const UNBIND_ID: u32 = 3;
+
+/// The reasons that Active Directory gives for `invalidCredentials`, as `data CODE` in the diagnostic message.
+/// Only wrong passwords count toward a lockout, so the other failures can be retried.
+const ACTIVE_DIRECTORY_REASONS: [(&str, &str, Fault); 11] = [
+    ("data 525", "user not found", Fault::Password),
+    ("data 52e", "wrong user name or password", Fault::Password),
+    ("data 52f", "account restricted", Fault::Account),
+    ("data 530", "login not permitted at this time", Fault::Account),
+    ("data 531", "login not permitted from this host", Fault::Account),
+    ("data 532", "password expired", Fault::Account),
+    ("data 533", "account disabled", Fault::Account),
+    ("data 701", "account expired", Fault::Account),
+    ("data 773", "password must be changed", Fault::Account),
+    ("data 775", "account locked", Fault::Account),
+    ("data 35b", "channel binding failed", Fault::Account),
+];
+
+#[derive(Debug)]
+pub(crate) struct LdapBackend;
+
+#[async_trait]
+impl Backend for LdapBackend {
+    fn safest_method(&self) -> AuthMethod {
+        AuthMethod::Cleartext
+    }
+
+    fn locks_accounts(&self) -> bool {
+        true
+    }
+
+    fn accepts(&self, preface: &[u8]) -> bool {
+        client_bind_id(preface).is_some()
+    }
+
+    async fn log_in(
+        &self,
+        socket: TcpStream,
+        preface: &[u8],
+        agent: &mut dyn BackendContext,
+    ) -> Result<LoginOutcome, LoginError> {
+        let Some(client_id) = client_bind_id(preface) else {
+            return Err(LoginError::InvalidPreface("malformed bind request".to_owned()));
+        };
+        let stream = connect_and_bind(socket, client_id, agent).await?;
+        let response = codec::encode_bind_result(client_id, result_code::SUCCESS, "").into();
+        Ok(LoginOutcome::LoggedIn { stream: ProxyStream::new(DirectoryFilter::new(stream)), response })
+    }
+
+    async fn probe(&self, socket: TcpStream, agent: &mut dyn BackendContext) -> Result<(), LoginError> {
+        let mut stream = connect_and_bind(socket, BIND_ID, agent).await?;
+        // Directories log a connection that ends without an unbind.
+        let _ = stream.write_all(&codec::encode_unbind(UNBIND_ID)).await;
+        let _ = stream.shutdown().await;
+        Ok(())
+    }
+}
+
+fn client_bind_id(preface: &[u8]) -> Option<u32> {
+    match codec::decode_request(preface) {
+        Ok((id, LdapRequest::Bind(_))) => Some(id),
+        _ => None,
+    }
+}
+
+async fn connect_and_bind(
+    socket: TcpStream,
+    client_id: u32,
+    agent: &mut dyn BackendContext,
+) -> Result<TargetStream, LoginError> {
+    let account = agent.account().await?;
+    let mut stream = negotiate_tls(socket, agent).await?;
+    let peer = stream.peer();
+    simple_bind(&mut stream, account.as_account(), peer.as_ref(), client_id).await?;
+    Ok(stream)
+}
+
+/// Secures the connection with LDAPS or StartTLS (RFC 4513, section 3). If it stays in cleartext, the secret's
+/// policy decides whether the password may be sent.
+async fn negotiate_tls(
+    mut socket: TcpStream,
+    agent: &dyn BackendContext,
+) -> Result<TargetStream, LoginError> {
+    let (settings, resource) = (agent.tls().await?, agent.resource());
+    let Some(verification) = &settings.verification else { return Ok(TargetStream::Plain(socket)) };
+    if !resource.uses_implicit_tls() {
+        let response = exchange(&mut socket, &codec::encode_start_tls(START_TLS_ID)).await?;
+        let result = codec::decode_result(&response, START_TLS_ID, operation::EXTENDED_RESPONSE)?;
+        if result.code != result_code::SUCCESS {
+            return if settings.required { Err(LoginError::NoTls) } else { Ok(TargetStream::Plain(socket)) };
+        }
+    }
+    Ok(TargetStream::Tls(Box::new(tls::connect(socket, resource.target.host(), verification, None).await?)))
+}
+
+/// Binds as `account` on a connection to `peer`, which is `None` without TLS.
+///
+/// # Errors
+///
+/// Fails if the password's policy refuses the connection, or the directory refuses the bind. The directory's
+/// error is encoded as the response to the client's bind `client_id`.
+pub async fn simple_bind(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    account: Account<'_>,
+    peer: Option<&TlsPeer>,
+    client_id: u32,
+) -> Result<(), LoginError> {
+    let password = account.password.release(AuthMethod::Cleartext, peer)?;
+    if password.is_empty() {
+        // Many directories would report success and treat the session as anonymous (RFC 4513, section 5.1.2).
+        return Err(LoginError::Refused("the password is empty".to_owned()));
+    }
+    let response = exchange(stream, &codec::encode_bind(BIND_ID, account.user.as_bytes(), password)).await?;
+    let result = codec::decode_result(&response, BIND_ID, operation::BIND_RESPONSE)?;
+    if result.code == result_code::SUCCESS {
+        Ok(())
+    } else {
+        Err(LoginError::Server(bind_error(&result, client_id)))
+    }
+}
+
+/// Sends a request and reads one message.
+async fn exchange(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    request: &[u8],
+) -> Result<Zeroizing<Vec<u8>>, LoginError> {
+    stream.write_all(request).await?;
+    stream.flush().await?;
+    codec::read_message(stream).await?.ok_or(LoginError::Protocol)
+}
+
+/// Describes a failed bind by its codes alone. The directory's own text may quote the password.
+fn bind_error(result: &LdapResult<'_>, client_id: u32) -> ServerError {
+    let diagnostic = String::from_utf8_lossy(result.diagnostic);
+    let reason =
+        ACTIVE_DIRECTORY_REASONS.iter().find(|(data, ..)| diagnostic.contains(&format!(", {data},")));
+    let mut code = format!("LDAP result {}", result.code);
+    let (message, fault) = match (result.code, reason) {
+        (result_code::INVALID_CREDENTIALS, Some((data, message, fault))) => {
+            code = format!("{code}, {data}");
+            (*message, *fault)
+        }
+        (result_code::INVALID_CREDENTIALS, None) => ("invalid credentials", Fault::Password),
+        (result_code::STRONGER_AUTH_REQUIRED | result_code::CONFIDENTIALITY_REQUIRED, _) => {
+            ("the directory requires TLS", Fault::Account)
+        }
+        (result_code::INVALID_DN_SYNTAX, _) => ("the user name is not a valid DN", Fault::Account),
+        (result_code::BUSY, _) => ("the directory is busy", Fault::Other),
+        _ => ("bind failed; see the directory's log", Fault::Account),
+    };
+    let diagnostic = format!("the directory rejected the site's account: {message} ({code})");
+    let raw = codec::encode_bind_result(client_id, result.code, &diagnostic).into();
+    ServerError { fault, code, message: message.to_owned(), raw }
+}
+
+impl From<CodecError> for LoginError {
+    fn from(error: CodecError) -> Self {
+        match error {
+            CodecError::Io(error) => Self::Io(error),
+            CodecError::Malformed | CodecError::TooLong | CodecError::TooManyRequests => Self::Protocol,
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! The gateway's side of LDAP: TLS, the requests before the bind, and the bind with a token.
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use tokio::{
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt},
+    net::TcpStream,
+    time::timeout,
+};
+use warren_net::tls::TlsStream;
+use zeroize::Zeroizing;
+
+use super::{
+    codec::{self, BindRequest, CodecError, LdapRequest, result_code},
+    filter::RebindFilter,
+};
+use crate::{
+    frontend::{
+        AgentSession, AuthorizedCaller, ClientConnection, ClientCredential, Established, Frontend,
+        FrontendContext, HandshakeError, HandshakeFailure, LOGIN_TIMEOUT, ResourceHint, TLS_HANDSHAKE,
+        send_rejection,
+    },
+    rejection::{Rejection, RejectionKind},
+    stream::{DynStream, ProxyStream},
+};
+
+/// Maximum number of requests before TLS, and again between TLS and the bind.
+const MAX_UNBOUND_REQUESTS: usize = 32;
+const BIND_HINT: &str = "use a simple bind with a caller token as the password";
+
+#[derive(Debug)]
+pub(crate) struct LdapFrontend;
+
+/// How a client's connection is protected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ClientTransport {
+    /// Not at all. The client may use StartTLS, and cannot bind with a token before that.
+    Cleartext,
+    Tls,
+    /// By a caller tunnel or HTTP `CONNECT`, which has authenticated the caller. An anonymous bind is enough.
+    Tunnel,
+}
+
+/// What ended the phase before the bind.
+#[derive(PartialEq, Eq)]
+#[allow(missing_debug_implementations, reason = "holds a token")]
+pub enum UnboundOutcome {
+    /// The client's StartTLS request was accepted, and the TLS handshake follows.
+    StartTls,
+    /// A bind that has not been answered yet. The token is empty for an anonymous bind in a tunnel.
+    Bind { id: u32, token: Zeroizing<String> },
+    /// The client has disconnected or unbound.
+    Closed,
+}
+
+#[async_trait]
+impl Frontend for LdapFrontend {
+    async fn handshake(
+        &self,
+        client: ClientConnection,
+        gateway: &dyn FrontendContext,
+    ) -> Result<Option<Established>, HandshakeError> {
+        let stream = match client {
+            ClientConnection::Tls(stream) => Some(*stream),
+            ClientConnection::Tcp(socket) => negotiate_tls(socket, gateway).await?,
+        };
+        let Some(mut stream) = stream else { return Ok(None) };
+        let UnboundOutcome::Bind { id, token } = serve_unbound(&mut stream, ClientTransport::Tls).await?
+        else {
+            return Ok(None);
+        };
+        let session = match authenticate(&token, gateway).await {
+            Ok(caller) => caller.open_session(preface(id)).await,
+            Err(rejection) => Err(rejection),
+        };
+        let Some(session) = session_or_reject(&mut stream, id, session).await else { return Ok(None) };
+        Ok(Some(Established { session, client: ProxyStream::new(RebindFilter::new(stream, &token)) }))
+    }
+
+    /// Unlike the database protocols, this does not accept any password. Applications check their users'
+    /// passwords by binding with them, and would let everyone in.
+    async fn handshake_tunneled(
+        &self,
+        mut client: &mut DynStream,
+        caller: &dyn AuthorizedCaller,
+        gateway: &dyn FrontendContext,
+    ) -> Result<Option<Box<dyn AgentSession>>, HandshakeError> {
+        let Ok(outcome) = timeout(LOGIN_TIMEOUT, serve_unbound(&mut client, ClientTransport::Tunnel)).await
+        else {
+            gateway.count_failure(HandshakeFailure::Timeout);
+            return Ok(None);
+        };
+        let UnboundOutcome::Bind { id, token } = outcome? else { return Ok(None) };
+        let rejection = if token.is_empty() { None } else { authenticate(&token, gateway).await.err() };
+        let session = match rejection {
+            None => caller.open_session(preface(id)).await,
+            Some(rejection) => Err(rejection),
+        };
+        Ok(session_or_reject(&mut client, id, session).await)
+    }
+}
+
+/// Accepts LDAPS or StartTLS. Returns `None` if the client leaves without either.
+async fn negotiate_tls(
+    mut socket: TcpStream,
+    gateway: &dyn FrontendContext,
+) -> Result<Option<TlsStream>, CodecError> {
+    let mut first_byte = [0];
+    socket.peek(&mut first_byte).await?;
+    let starts_tls = first_byte == [TLS_HANDSHAKE]
+        || serve_unbound(&mut socket, ClientTransport::Cleartext).await? == UnboundOutcome::StartTls;
+    Ok(if starts_tls { Some(gateway.accept_tls(socket).await?) } else { None })
+}
+
+/// Answers a client's requests until it starts TLS or binds with a token. Nothing is sent to the site.
+///
+/// # Errors
+///
+/// Fails if the connection breaks, or after sending a Notice of Disconnection for a protocol violation.
+pub async fn serve_unbound(
+    client: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    transport: ClientTransport,
+) -> Result<UnboundOutcome, CodecError> {
+    let result = answer_requests(client, transport).await;
+    if let Err(error) = &result
+        && !matches!(error, CodecError::Io(_))
+    {
+        send_rejection(client, &codec::encode_disconnection_notice(error)).await;
+    }
+    result
+}
+
+async fn answer_requests(
+    client: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    transport: ClientTransport,
+) -> Result<UnboundOutcome, CodecError> {
+    for _ in 0..MAX_UNBOUND_REQUESTS {
+        let Some(message) = codec::read_message(client).await? else { return Ok(UnboundOutcome::Closed) };
+        let (id, request) = codec::decode_request(&message)?;
+        let response = match request {
+            LdapRequest::Bind(bind) => match local_bind_result(&bind, transport) {
+                Some((code, diagnostic)) => codec::encode_bind_result(id, code, &diagnostic),
+                None => {
+                    let token = String::from_utf8_lossy(bind.password.unwrap_or_default()).into_owned();
+                    return Ok(UnboundOutcome::Bind { id, token: token.into() });
+                }
+            },
+            LdapRequest::StartTls if transport == ClientTransport::Cleartext => {
+                client.write_all(&codec::encode_start_tls_result(id, result_code::SUCCESS, "")).await?;
+                client.flush().await?;
+                return Ok(UnboundOutcome::StartTls);
+            }
+            LdapRequest::StartTls => {
+                let diagnostic = "the connection is already encrypted";
+                codec::encode_start_tls_result(id, result_code::OPERATIONS_ERROR, diagnostic)
+            }
+            LdapRequest::ReadRootDse => codec::encode_root_dse(id),
+            LdapRequest::Other { response } => {
+                let diagnostic = format!("authentication required; {BIND_HINT}");
+                codec::encode_result(id, response, result_code::INSUFFICIENT_ACCESS_RIGHTS, &diagnostic)
+            }
+            LdapRequest::Abandon => continue,
+            LdapRequest::Unbind => return Ok(UnboundOutcome::Closed),
+        };
+        client.write_all(&response).await?;
+        client.flush().await?;
+    }
+    Err(CodecError::TooManyRequests)
+}
+
+/// Returns the result code and diagnostic of a bind that leaves the client unauthenticated, or `None` if the bind
+/// is a login. The name is ignored, so that it can be a DN, `name@domain`, `DOMAIN\name` or anything else.
+fn local_bind_result(bind: &BindRequest<'_>, transport: ClientTransport) -> Option<(u32, String)> {
+    Some(match bind.password {
+        _ if bind.version != 3 => {
+            (result_code::PROTOCOL_ERROR, "only LDAP version 3 is supported".to_owned())
+        }
+        _ if bind.has_critical_control => {
+            (result_code::UNAVAILABLE_CRITICAL_EXTENSION, "bind controls are not supported".to_owned())
+        }
+        None => (result_code::AUTH_METHOD_NOT_SUPPORTED, format!("SASL is not supported; {BIND_HINT}")),
+        _ if bind.is_anonymous() && transport == ClientTransport::Tunnel => return None,
+        _ if bind.is_anonymous() => (result_code::SUCCESS, String::new()),
+        // A client could mistake success for a verified password (RFC 4513, section 5.1.2).
+        Some([]) => (result_code::UNWILLING_TO_PERFORM, format!("empty password; {BIND_HINT}")),
+        _ if transport == ClientTransport::Cleartext => {
+            (result_code::CONFIDENTIALITY_REQUIRED, Rejection::tls_required().message)
+        }
+        _ => return None,
+    })
+}
+
+async fn authenticate(
+    token: &str,
+    gateway: &dyn FrontendContext,
+) -> Result<Box<dyn AuthorizedCaller>, Rejection> {
+    gateway.authenticate(ClientCredential::Token(token), ResourceHint::default()).await
+}
+
+/// The preface is the client's bind without its name and token. The backend needs only the message ID.
+fn preface(id: u32) -> Bytes {
+    Bytes::copy_from_slice(&codec::encode_bind(id, b"", b""))
+}
+
+/// Returns the session, whose first data is the response to the bind `id`. Otherwise fails the bind and closes
+/// the connection, so each connection can try only one token.
+async fn session_or_reject(
+    client: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    id: u32,
+    session: Result<Box<dyn AgentSession>, Rejection>,
+) -> Option<Box<dyn AgentSession>> {
+    let rejection = match session {
+        Ok(session) => return Some(session),
+        Err(rejection) => rejection,
+    };
+    let code = match rejection.kind {
+        RejectionKind::InvalidToken => result_code::INVALID_CREDENTIALS,
+        RejectionKind::Forbidden => result_code::INSUFFICIENT_ACCESS_RIGHTS,
+        RejectionKind::Protocol => result_code::PROTOCOL_ERROR,
+        RejectionKind::Overloaded => result_code::BUSY,
+        RejectionKind::Unavailable => result_code::UNAVAILABLE,
+    };
+    send_rejection(client, &codec::encode_bind_result(id, code, &rejection.full_message())).await;
+    None
+}
