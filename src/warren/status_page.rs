@@ -34,7 +34,7 @@ pub(crate) fn router(site: Site) -> Router {
         .route("/site.js", get(async || file("site.js", SCRIPT, "no-cache")))
         .route("/dom.js", get(async || part("dom.js")))
         .route("/tables.js", get(async || part("tables.js")))
-        .route("/words.js", get(async || part("words.js")))
+        .route("/i18n.js", get(async || part("i18n.js")))
         .route("/languages.js", get(async || part("languages.js")))
         .route("/style.css", get(async || part("style.css")))
         .route("/icon.svg", get(async || part("icon.svg")))

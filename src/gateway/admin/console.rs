@@ -43,7 +43,7 @@ const FILES: [(&str, &str); 21] = files![
     "notifications.js",
     "audit.js",
     "live.js",
-    "words.js",
+    "i18n.js",
     "languages.js",
     "connect.js",
     "tables.js",

@@ -1,88 +1,89 @@
-// The REST API, with the token of whoever has signed in. The token lives as long as the tab.
+// The REST API client. The signed-in user's token is kept in session storage, so it lasts as long as the tab.
 
-import { t } from './words.js';
+import { t } from './i18n.js';
 
-const KEY = 'warren-token';
+const TOKEN_KEY = 'warren-token';
 
-export class Problem extends Error {
+export class ApiError extends Error {
   constructor(status, reason, detail) {
     super(detail);
     Object.assign(this, { status, reason });
   }
 }
 
-export const isSignedIn = () => sessionStorage.getItem(KEY) !== null;
-export const keep = (token) => sessionStorage.setItem(KEY, token);
-const forget = () => sessionStorage.removeItem(KEY);
+export const isSignedIn = () => sessionStorage.getItem(TOKEN_KEY) !== null;
+export const saveToken = (token) => sessionStorage.setItem(TOKEN_KEY, token);
+const clearToken = () => sessionStorage.removeItem(TOKEN_KEY);
 
-// A session of the company's login ends at the gateway, too. Any other token stays good.
+// Also revokes an SSO session at the gateway. Other tokens stay valid.
 export function signOut() {
   remove('auth/session').catch(() => {});
-  forget();
+  clearToken();
 }
 
-// Keeps the token only if the gateway knows it.
+// Saves the token only if the gateway accepts it.
 export async function signIn(token) {
-  await ask('GET', 'groups?page_size=1', undefined, undefined, token.trim());
-  keep(token.trim());
+  await request('GET', 'groups?page_size=1', undefined, undefined, token.trim());
+  saveToken(token.trim());
 }
 
-// A path of names, of which each may have a slash.
-export const path = (...names) => names.map(encodeURIComponent).join('/');
+// Joins names into a URL path. A name may itself contain a slash.
+export const encodePath = (...names) => names.map(encodeURIComponent).join('/');
 
-export const get = (what, query = {}) => ask('GET', what + search(query));
-export const post = (what, body) => ask('POST', what, body);
-export const put = (what, body, revision) => ask('PUT', what, body, revision);
-export const remove = (what, query = {}) => ask('DELETE', what + search(query));
+export const get = (url, query = {}) => request('GET', url + queryString(query));
+export const post = (url, body) => request('POST', url, body);
+export const put = (url, body, revision) => request('PUT', url, body, revision);
+export const remove = (url, query = {}) => request('DELETE', url + queryString(query));
 
-export function search(query) {
-  const named = Object.entries(query).filter(([, value]) => value !== '' && value !== undefined);
-  return named.length ? `?${new URLSearchParams(named)}` : '';
+export function queryString(query) {
+  const params = Object.entries(query).filter(([, value]) => value !== '' && value !== undefined);
+  return params.length ? `?${new URLSearchParams(params)}` : '';
 }
 
-async function ask(method, what, body, revision, token = sessionStorage.getItem(KEY)) {
+async function request(method, url, body, revision, token = sessionStorage.getItem(TOKEN_KEY)) {
   const headers = { authorization: `Bearer ${token}` };
   if (body !== undefined) headers['content-type'] = 'application/json';
   if (revision !== undefined) headers['if-match'] = `"${revision}"`;
-  let answer;
+  let response;
   try {
     const signal = AbortSignal.timeout(35_000);
-    answer = await fetch(`/v1/${what}`, { method, headers, signal, body: body && JSON.stringify(body) });
+    response = await fetch(`/v1/${url}`, { method, headers, signal, body: body && JSON.stringify(body) });
   } catch {
-    throw new Problem(0, 'unreachable', t`Cannot reach the gateway.`);
+    throw new ApiError(0, 'unreachable', t`Cannot reach the gateway.`);
   }
-  const said = answer.status === 204 ? {} : await answer.json().catch(() => ({}));
-  return outcome(answer.status, said, token);
+  const payload = response.status === 204 ? {} : await response.json().catch(() => ({}));
+  return checkResponse(response.status, payload, token);
 }
 
-// Tells `hear` each call's answer, as `get` would give it, and again when it changes. The browser's EventSource cannot send a token.
-export async function watch(calls, signal, hear) {
-  const token = sessionStorage.getItem(KEY);
-  const query = new URLSearchParams(calls.map((call) => ['watch', call]));
-  // The browser's cache would have a tab wait for another one with the same address.
-  const answer = await fetch(`/v1/events?${query}`, { headers: { authorization: `Bearer ${token}` }, cache: 'no-store', signal });
-  const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
-  let rest = '';
-  for (let piece = await reader.read(); !piece.done; piece = await reader.read()) {
-    const lines = (rest + piece.value).split('\n');
-    rest = lines.pop();
-    for (const line of lines.filter((one) => one.startsWith('data:'))) {
+// Calls `onEvent` with the response for each of `urls`, and again whenever it changes.
+// Uses `fetch` because EventSource cannot send an Authorization header.
+export async function watch(urls, signal, onEvent) {
+  const token = sessionStorage.getItem(TOKEN_KEY);
+  const query = new URLSearchParams(urls.map((url) => ['watch', url]));
+  // Without `no-store`, the browser makes this request wait for another tab's request to the same URL.
+  const response = await fetch(`/v1/events?${query}`, { headers: { authorization: `Bearer ${token}` }, cache: 'no-store', signal });
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  let partialLine = '';
+  for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {
+    const lines = (partialLine + chunk.value).split('\n');
+    partialLine = lines.pop();
+    for (const line of lines.filter((candidate) => candidate.startsWith('data:'))) {
       const event = JSON.parse(line.slice('data:'.length));
       if (event.body.reason === 'response_too_large') return reader.cancel();
-      const told = outcome(event.status, event.body, token);
-      // Nobody may be left who reads it.
-      told.catch(() => {});
-      if (token === sessionStorage.getItem(KEY)) hear(event.watch, told);
+      const result = checkResponse(event.status, event.body, token);
+      // Avoid an unhandled rejection if no view awaits this result.
+      result.catch(() => {});
+      if (token === sessionStorage.getItem(TOKEN_KEY)) onEvent(event.watch, result);
     }
   }
 }
 
-async function outcome(status, said, token) {
-  if (status < 300) return said;
-  // The token has ended. Asking on would only fill the audit.
-  if (status === 401 && token === sessionStorage.getItem(KEY)) {
-    forget();
+async function checkResponse(status, payload, token) {
+  if (status < 300) return payload;
+  // The token is no longer valid, and more requests would only fill the audit log.
+  if (status === 401 && token === sessionStorage.getItem(TOKEN_KEY)) {
+    clearToken();
     dispatchEvent(new Event('signedout'));
   }
-  throw new Problem(status, said.reason ?? '', said.detail ?? t`The gateway returned HTTP ${status}.`);
+  throw new ApiError(status, payload.reason ?? '', payload.detail ?? t`The gateway returned HTTP ${status}.`);
 }

@@ -1,44 +1,44 @@
-// Who changed what.
+// The audit log page.
 
 import { get } from './api.js';
-import { action, ago, badge, make, notice, table } from './dom.js';
-import { live } from './live.js';
-import { t } from './words.js';
+import { actionButton, relativeTime, badge, el, showNotice, table } from './dom.js';
+import { liveView } from './live.js';
+import { t } from './i18n.js';
 
-const PAGE = 50;
+const PAGE_SIZE = 50;
 
 export function show() {
-  const failed = make('input', { type: 'checkbox' });
-  const load = (read, token) => read('audit', { page_size: PAGE, failed: failed.checked, page_token: token });
-  const older = make('div', { class: 'parts' });
-  let last;
+  const failed = el('input', { type: 'checkbox' });
+  const load = (read, token) => read('audit', { page_size: PAGE_SIZE, failed: failed.checked, page_token: token });
+  const older = el('div', { class: 'parts' });
+  let nextToken;
   let newest;
-  // Once earlier ones are shown, what is above them stays: there must be no gap.
-  const entries = live(async (read) => (last !== undefined ? newest : (newest = await load(read))), (page) => rows(page.entries));
-  const more = action(t`Load more`, async () => {
-    const from = last ?? newest.next_page_token;
-    if (!from) return notice(t`There are no older entries.`);
-    const { entries: next, next_page_token: token } = await load(get, from);
-    last = token;
-    older.append(rows(next));
+  // Stop updating the first page once older entries are shown, so that no gap opens between them.
+  const entries = liveView(async (read) => (nextToken !== undefined ? newest : (newest = await load(read))), (page) => auditTable(page.entries));
+  const loadMore = actionButton(t`Load more`, async () => {
+    const pageToken = nextToken ?? newest.next_page_token;
+    if (!pageToken) return showNotice(t`There are no older entries.`);
+    const { entries: next, next_page_token: token } = await load(get, pageToken);
+    nextToken = token;
+    older.append(auditTable(next));
   });
   failed.addEventListener('change', () => {
-    last = undefined;
+    nextToken = undefined;
     older.replaceChildren();
     return entries.refresh();
   });
   return [
-    make('div', { class: 'row' }, make('h1', {}, t`Audit log`), make('label', { class: 'row' }, failed, t`Failed only`)),
-    make('section', {}, entries, older, more),
+    el('div', { class: 'row' }, el('h1', {}, t`Audit log`), el('label', { class: 'row' }, failed, t`Failed only`)),
+    el('section', {}, entries, older, loadMore),
   ];
 }
 
-function rows(entries) {
+function auditTable(entries) {
   return table(t`Audit log`, [
-    [t`Time`, (entry) => ago(entry.create_time)],
-    [t`Actor`, (entry) => [entry.actor, make('div', { class: 'soft' }, entry.actor_address)]],
-    [t`Action`, (entry) => make('code', {}, entry.action)],
-    [t`Target`, (entry) => [entry.subject, ...entry.changes.map((change) => make('div', { class: 'soft' }, change))]],
+    [t`Time`, (entry) => relativeTime(entry.create_time)],
+    [t`Actor`, (entry) => [entry.actor, el('div', { class: 'soft' }, entry.actor_address)]],
+    [t`Action`, (entry) => el('code', {}, entry.action)],
+    [t`Target`, (entry) => [entry.subject, ...entry.changes.map((change) => el('div', { class: 'soft' }, change))]],
     [t`Result`, (entry) => badge(entry.outcome, entry.outcome === 'ok' ? 'OK' : entry.outcome)],
   ], entries, t`No entries to show.`);
 }

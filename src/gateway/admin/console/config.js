@@ -1,29 +1,29 @@
-// A group's configuration as a document, with its history.
+// The dialog for editing a group's configuration and viewing its history.
 
 import { get, post, put } from './api.js';
-import { ago, make } from './dom.js';
-import { close, open } from './dialog.js';
-import { t } from './words.js';
+import { relativeTime, el } from './dom.js';
+import { closeButton, openDialog } from './dialog.js';
+import { t } from './i18n.js';
 
 export async function editor(group) {
   const [config, { entries }] = await Promise.all([get(`${group}/config`), get(`${group}/config/history`, { limit: 20 })]);
-  const error = make('p', { role: 'alert', class: 'badge bad', hidden: true });
-  const text = make('textarea', { spellcheck: 'false', 'aria-label': t`Configuration` });
+  const error = el('p', { role: 'alert', class: 'badge bad', hidden: true });
+  const text = el('textarea', { spellcheck: 'false', 'aria-label': t`Configuration` });
   text.value = config.document;
-  // Nobody's change is lost: the gateway refuses this one if the config is no longer the one that is shown.
-  const change = (work) => async () => {
+  // Both requests carry the displayed revision, so the gateway rejects them after a concurrent change.
+  const submitHandler = (request) => async () => {
     error.hidden = true;
-    await work().then(() => dialog.close(), (problem) => {
-      error.textContent = problem.message;
+    await request().then(() => dialog.close(), (failure) => {
+      error.textContent = failure.message;
       error.hidden = false;
     });
   };
-  const save = change(() => put(`${group}/config`, { document: text.value }, config.revision));
-  const back = (revision) => change(() => post(`${group}/config/rollback`, { revision, expected_revision: config.revision }));
-  const history = entries.map((entry) => make('details', {},
-    make('summary', {}, t`Revision ${entry.revision} by ${entry.author}`, ' ', ago(entry.create_time)),
-    make('pre', {}, entry.diff.join('\n')),
-    entry.revision === config.revision ? '' : make('button', { type: 'button', class: 'quiet', onclick: back(entry.revision) }, t`Roll back to this revision`)));
-  const dialog = open(t`Configuration (revision ${config.revision})`, text, error,
-    make('div', { class: 'row' }, make('button', { type: 'button', onclick: save }, t`Save`), close(t`Close`)), ...history);
+  const save = submitHandler(() => put(`${group}/config`, { document: text.value }, config.revision));
+  const rollbackHandler = (revision) => submitHandler(() => post(`${group}/config/rollback`, { revision, expected_revision: config.revision }));
+  const history = entries.map((entry) => el('details', {},
+    el('summary', {}, t`Revision ${entry.revision} by ${entry.author}`, ' ', relativeTime(entry.create_time)),
+    el('pre', {}, entry.diff.join('\n')),
+    entry.revision === config.revision ? '' : el('button', { type: 'button', class: 'quiet', onclick: rollbackHandler(entry.revision) }, t`Roll back to this revision`)));
+  const dialog = openDialog(t`Configuration (revision ${config.revision})`, text, error,
+    el('div', { class: 'row' }, el('button', { type: 'button', onclick: save }, t`Save`), closeButton(t`Close`)), ...history);
 }

@@ -1,25 +1,26 @@
-// Lines to copy, with which a program uses a resource. They go into a shell, so no free text of the config is in them.
+// The dialog with commands for connecting to a resource. Users paste them into a shell, so they must not contain free text
+// from the configuration.
 
-import { make } from './dom.js';
-import { close, lines, open } from './dialog.js';
-import { t } from './words.js';
+import { el } from './dom.js';
+import { closeButton, copyableText, openDialog } from './dialog.js';
+import { t } from './i18n.js';
 
 export function connect(status, resource) {
-  // A group's name may be that of another customer's group as well.
+  // Use the group's ID, because its name is unique only within a customer.
   const name = `${status.group_id}/${resource.name}`;
   const address = (resource.host || resource.listen).replace(/^(0\.0\.0\.0|\[::\])/, location.hostname);
-  const example = program(resource);
-  open(t`Connect to ${resource.name}`,
-    make('p', {}, t`Clients with network access to this endpoint can connect directly:`), lines(address),
-    example ? [make('p', {}, t`For example, with a caller token saved in caller.token:`), lines(example)] : '',
-    make('p', {}, t`From other networks, use a caller token to forward a local port:`),
-    lines(`warren connect ${name} --api ${location.origin} --ca ca.pem --token @caller.token`), close(t`Done`));
+  const example = clientCommand(resource);
+  openDialog(t`Connect to ${resource.name}`,
+    el('p', {}, t`Clients with network access to this endpoint can connect directly:`), copyableText(address),
+    example ? [el('p', {}, t`For example, with a caller token saved in caller.token:`), copyableText(example)] : '',
+    el('p', {}, t`From other networks, use a caller token to forward a local port:`),
+    copyableText(`warren connect ${name} --api ${location.origin} --ca ca.pem --token @caller.token`), closeButton(t`Done`));
 }
 
-// The gateway's certificate is for its names, not for the address at which it listens.
-function program(resource) {
-  const own = [location.hostname, resource.listen.split(':').at(-1)];
-  const [host, port = 443] = resource.host && !resource.mysql ? resource.host.split(':') : own;
+// Uses a host name, because the gateway's certificate is not valid for its listen address.
+function clientCommand(resource) {
+  const fallback = [location.hostname, resource.listen.split(':').at(-1)];
+  const [host, port = 443] = resource.host && !resource.mysql ? resource.host.split(':') : fallback;
   const token = '$(cat caller.token)';
   if (!port) return '';
   if (resource.postgres) return `PGPASSWORD=${token} psql "host=${host} port=${port} user=caller sslmode=verify-full sslrootcert=ca.pem"`;

@@ -1,47 +1,47 @@
-// Questions in front of the page.
+// Modal dialogs.
 
-import { make } from './dom.js';
-import { t } from './words.js';
+import { el } from './dom.js';
+import { t } from './i18n.js';
 
-// Asks for `fields`, which are [name, label, hint, attributes], and does `work` with them. When that fails, it says why and
-// stays open. `work` may return nodes to show instead of the questions.
-export function ask(title, fields, label, work) {
-  const error = make('p', { role: 'alert', class: 'badge bad', hidden: true });
+// Shows a form and passes its values to `onSubmit`. Each of `fields` is [name, label, hint, attributes].
+// After an error, the dialog shows it and stays open. `onSubmit` may return nodes that replace the form.
+export function formDialog(title, fields, label, onSubmit) {
+  const error = el('p', { role: 'alert', class: 'badge bad', hidden: true });
   const inputs = fields.map(([name, text, hint, attributes = {}]) =>
-    make('label', {}, text, hint ? make('small', {}, hint) : '', make('input', { name, autocomplete: 'off', ...attributes })));
-  const button = make('button', { type: 'submit' }, label);
-  const form = make('form', {}, inputs, error, make('div', { class: 'row' }, button, close(t`Cancel`)));
-  const dialog = open(title, form);
+    el('label', {}, text, hint ? el('small', {}, hint) : '', el('input', { name, autocomplete: 'off', ...attributes })));
+  const button = el('button', { type: 'submit' }, label);
+  const form = el('form', {}, inputs, error, el('div', { class: 'row' }, button, closeButton(t`Cancel`)));
+  const dialog = openDialog(title, form);
   form.addEventListener('submit', async (event) => {
     event.preventDefault();
     button.disabled = true;
     error.hidden = true;
     try {
-      const result = await work(Object.fromEntries(new FormData(form)));
-      if (result) form.replaceWith(...[result].flat(), close(t`Done`));
+      const result = await onSubmit(Object.fromEntries(new FormData(form)));
+      if (result) form.replaceWith(...[result].flat(), closeButton(t`Done`));
       else dialog.close();
-    } catch (problem) {
-      error.textContent = problem.message;
+    } catch (failure) {
+      error.textContent = failure.message;
       error.hidden = false;
     }
     button.disabled = false;
   });
 }
 
-export function open(title, ...content) {
-  const dialog = make('dialog', { 'aria-label': title }, make('h2', {}, title), ...content);
+export function openDialog(title, ...content) {
+  const dialog = el('dialog', { 'aria-label': title }, el('h2', {}, title), ...content);
   dialog.addEventListener('close', () => dialog.remove());
   document.body.append(dialog);
   dialog.showModal();
   return dialog;
 }
 
-export function close(label) {
-  return make('button', { type: 'button', class: 'quiet', onclick: (event) => event.target.closest('dialog').close() }, label);
+export function closeButton(label) {
+  return el('button', { type: 'button', class: 'quiet', onclick: (event) => event.target.closest('dialog').close() }, label);
 }
 
-// Lines to copy.
-export function lines(text) {
-  const copy = make('button', { type: 'button', class: 'quiet', onclick: () => navigator.clipboard.writeText(text) }, t`Copy`);
-  return make('div', {}, make('pre', {}, text), copy);
+// Preformatted text with a copy button.
+export function copyableText(text) {
+  const copy = el('button', { type: 'button', class: 'quiet', onclick: () => navigator.clipboard.writeText(text) }, t`Copy`);
+  return el('div', {}, el('pre', {}, text), copy);
 }

@@ -1,129 +1,129 @@
-// One group: its members, resources and sessions as they are now.
+// The page for one group, with its agents, resources and recent sessions.
 
-import { path, post, put, remove } from './api.js';
-import { action, ago, make, milliseconds, setTitle, stateBadge, table } from './dom.js';
-import { ask, close, lines, open } from './dialog.js';
-import { outcomeBadge, reach } from './tables.js';
+import { encodePath, post, put, remove } from './api.js';
+import { actionButton, relativeTime, el, formatMillis, setTitle, stateBadge, table } from './dom.js';
+import { formDialog, closeButton, copyableText, openDialog } from './dialog.js';
+import { outcomeBadge, healthMatrix } from './tables.js';
 import { sessionTable } from './sessions.js';
-import { live } from './live.js';
-import { t } from './words.js';
+import { liveView } from './live.js';
+import { t } from './i18n.js';
 
 export function show(id) {
-  const own = path('groups', id);
-  const title = make('h1', {}, t`Group`);
-  const load = async (read) => Object.assign({}, ...await Promise.all([read(`${own}/status`), read(own)]));
-  const state = live(load, (status) => {
+  const groupPath = encodePath('groups', id);
+  const title = el('h1', {}, t`Group`);
+  const load = async (read) => Object.assign({}, ...await Promise.all([read(`${groupPath}/status`), read(groupPath)]));
+  const state = liveView(load, (status) => {
     title.textContent = status.customer ? `${status.customer}/${status.name}` : status.name;
     setTitle(title.textContent);
-    return [head(status), members(status, () => state.refresh()), resources(own, status, () => state.refresh()), ...reach(status, judge)];
+    return [statusSection(status), agentsSection(status, () => state.refresh()), resourcesSection(groupPath, status, () => state.refresh()), ...healthMatrix(status, resourceHealth)];
   });
   state.className = 'parts';
-  const sessions = live((read) => read('sessions', { group: id, include_closed: true, page_size: 10, omit_attempts: true }), ({ sessions: latest }) => sessionTable(latest));
+  const sessions = liveView((read) => read('sessions', { group: id, include_closed: true, page_size: 10, omit_attempts: true }), ({ sessions: latest }) => sessionTable(latest));
   return [
-    make('div', { class: 'row' }, title,
-      action(t`Add agent`, () => addAgent(id), { kind: '' }),
-      action(t`Add resource`, async () => addResource(own, () => state.refresh()), { kind: '' }),
-      action(t`Configuration`, async () => (await import('./config.js')).editor(own)),
-      action(t`Secrets`, async () => (await import('./secrets.js')).secrets(id))),
+    el('div', { class: 'row' }, title,
+      actionButton(t`Add agent`, () => addAgent(id), { kind: '' }),
+      actionButton(t`Add resource`, async () => addResource(groupPath, () => state.refresh()), { kind: '' }),
+      actionButton(t`Configuration`, async () => (await import('./config.js')).editor(groupPath)),
+      actionButton(t`Secrets`, async () => (await import('./secrets.js')).secrets(id))),
     state,
-    make('section', {}, make('h2', {}, t`Recent sessions`), sessions),
+    el('section', {}, el('h2', {}, t`Recent sessions`), sessions),
   ];
 }
 
-function head(status) {
-  return make('section', {}, make('div', { class: 'row' }, stateBadge(status.state), make('span', {}, status.message), ago(status.since_time),
-    make('span', { class: 'soft' }, t`Revision ${status.revision}`)));
+function statusSection(status) {
+  return el('section', {}, el('div', { class: 'row' }, stateBadge(status.state), el('span', {}, status.message), relativeTime(status.since_time),
+    el('span', { class: 'soft' }, t`Revision ${status.revision}`)));
 }
 
-function members(status, refresh) {
-  const intend = (member, state) => async () => {
-    await put(`${path('agents', member.id)}/admin-state`, { admin_state: state });
+function agentsSection(status, refresh) {
+  const setAdminState = (member, state) => async () => {
+    await put(`${encodePath('agents', member.id)}/admin-state`, { admin_state: state });
     await refresh();
   };
-  const isOut = (member) => ['draining', 'disabled'].includes(member.status);
-  return make('section', {}, make('h2', {}, t`Agents`), table(t`Agents`, [
+  const isOutOfService = (member) => ['draining', 'disabled'].includes(member.status);
+  return el('section', {}, el('h2', {}, t`Agents`), table(t`Agents`, [
     [t`Name`, (member) => member.name],
-    [t`Status`, (member) => [stateBadge(member.status), make('div', { class: 'soft' }, member.message)]],
+    [t`Status`, (member) => [stateBadge(member.status), el('div', { class: 'soft' }, member.message)]],
     [t`Raft role`, (member) => member.role],
     [t`Sessions`, (member) => member.sessions, 'number'],
     [t`Weight`, (member) => member.weight, 'number'],
-    [t`RTT`, (member) => milliseconds(member.rtt), 'number'],
+    [t`RTT`, (member) => formatMillis(member.rtt), 'number'],
     [t`Version`, (member) => member.version],
-    [t`Actions`, (member) => make('div', { class: 'row' },
-      isOut(member)
-        ? action(t`Enable`, intend(member, 'enabled'), { about: member.name })
-        : action(t`Drain`, intend(member, 'draining'), { about: member.name }),
-      action(t`Logs`, async () => (await import('./log.js')).log(member), { about: member.name }))],
+    [t`Actions`, (member) => el('div', { class: 'row' },
+      isOutOfService(member)
+        ? actionButton(t`Enable`, setAdminState(member, 'enabled'), { subject: member.name })
+        : actionButton(t`Drain`, setAdminState(member, 'draining'), { subject: member.name }),
+      actionButton(t`Logs`, async () => (await import('./log.js')).log(member), { subject: member.name }))],
   ], status.members, t`No agents yet. Select “Add agent” to get an install command.`));
 }
 
-function resources(own, status, refresh) {
-  return make('section', {}, make('h2', {}, t`Resources`), table(t`Resources`, [
-    [t`Name`, (resource) => [resource.name, make('div', { class: 'soft' }, resource.description)]],
+function resourcesSection(groupPath, status, refresh) {
+  return el('section', {}, el('h2', {}, t`Resources`), table(t`Resources`, [
+    [t`Name`, (resource) => [resource.name, el('div', { class: 'soft' }, resource.description)]],
     [t`Type`, (resource) => resource.type],
-    [t`Target`, (resource) => make('code', {}, resource.target || (resource.folder ?? resource.commands)?.name || '')],
-    [t`Authentication`, authOf],
-    [t`Endpoint`, (resource) => make('code', {}, resource.host || resource.listen)],
+    [t`Target`, (resource) => el('code', {}, resource.target || (resource.folder ?? resource.commands)?.name || '')],
+    [t`Authentication`, authCell],
+    [t`Endpoint`, (resource) => el('code', {}, resource.host || resource.listen)],
     [t`Reachable from`, (resource) => [
-      badgeOf(resource), ...resource.problems.map((problem) => make('div', { class: 'soft' }, problem)),
+      reachabilityBadge(resource), ...resource.problems.map((problem) => el('div', { class: 'soft' }, problem)),
     ]],
-    [t`Actions`, (resource) => make('div', { class: 'row' },
-      action(t`Connect`, async () => (await import('./connect.js')).connect(status, resource), { about: resource.name }),
-      action(t`Test`, async () => test(own, resource), { about: resource.name }),
-      action(t`Delete`, async () => discard(own, resource, refresh), { about: resource.name }))],
+    [t`Actions`, (resource) => el('div', { class: 'row' },
+      actionButton(t`Connect`, async () => (await import('./connect.js')).connect(status, resource), { subject: resource.name }),
+      actionButton(t`Test`, async () => testResource(groupPath, resource), { subject: resource.name }),
+      actionButton(t`Delete`, async () => deleteResource(groupPath, resource, refresh), { subject: resource.name }))],
   ], status.resources, t`No resources yet. A resource is a service on your private network, such as a database or web application.`));
 }
 
-// The group tells of troubles only. Their absence means nothing for a member that is away, or that may not have looked yet.
-function judge(member, resource) {
+// The API lists only problems. Their absence means "healthy" only if the agent is online and has run its health checks.
+function resourceHealth(member, resource) {
   const health = member.problems.find((problem) => problem.resource === resource.name)?.health;
-  const judged = health && { verdict: health.status, detail: health.message };
-  const isKnown = member.tunnels > 0 && member.status !== 'no_response' && (judged || !resource.pending_agents);
-  return isKnown ? judged ?? { verdict: 'up' } : { detail: judged?.detail };
+  const reported = health && { status: health.status, detail: health.message };
+  const isKnown = member.tunnels > 0 && member.status !== 'no_response' && (reported || !resource.pending_agents);
+  return isKnown ? reported ?? { status: 'up' } : { detail: reported?.detail };
 }
 
-function authOf({ auth, allowed_networks: networks }) {
-  const label = auth === 'token' ? t`Token required` : make('span', { class: networks.length ? 'badge' : 'badge warn' }, t`None`);
-  return [label, networks.length ? make('div', { class: 'soft' }, t`Only from ${networks.join(', ')}`) : ''];
+function authCell({ auth, allowed_networks: networks }) {
+  const label = auth === 'token' ? t`Token required` : el('span', { class: networks.length ? 'badge' : 'badge warn' }, t`None`);
+  return [label, networks.length ? el('div', { class: 'soft' }, t`Only from ${networks.join(', ')}`) : ''];
 }
 
-function badgeOf({ healthy_agents: up, total_agents: all }) {
-  const kind = up === 0 ? 'bad' : up < all ? 'warn' : 'good';
-  return make('span', { class: `badge ${kind}` }, all === 1 ? t`${up} of 1 agent` : t`${up} of ${all} agents`);
+function reachabilityBadge({ healthy_agents: up, total_agents: total }) {
+  const kind = up === 0 ? 'bad' : up < total ? 'warn' : 'good';
+  return el('span', { class: `badge ${kind}` }, total === 1 ? t`${up} of 1 agent` : t`${up} of ${total} agents`);
 }
 
 async function addAgent(group) {
   const { token } = await post('tokens', { group, max_uses: 1 });
-  open(t`Add agent`,
-    make('p', {}, t`Copy the warren binary and the gateway’s CA certificate (ca.pem) to a host on your private network, then run this command as root:`),
-    lines(`warren agent install --gateway ${location.origin} --ca ca.pem --token ${token}`),
-    make('p', { class: 'soft' }, t`This token can enroll one agent and expires in one hour. It will not be shown again.`), close(t`Done`));
+  openDialog(t`Add agent`,
+    el('p', {}, t`Copy the warren binary and the gateway’s CA certificate (ca.pem) to a host on your private network, then run this command as root:`),
+    copyableText(`warren agent install --gateway ${location.origin} --ca ca.pem --token ${token}`),
+    el('p', { class: 'soft' }, t`This token can enroll one agent and expires in one hour. It will not be shown again.`), closeButton(t`Done`));
 }
 
-function addResource(own, refresh) {
-  ask(t`Add resource`, [
+function addResource(groupPath, refresh) {
+  formDialog(t`Add resource`, [
     ['name', t`Name`, t`For example, orders`, { required: true }],
     ['target', t`Target`, t`The host and port that agents connect to. For example, db.corp:5432`, { required: true }],
     ['description', t`Description`, ''],
   ], t`Add`, async (fields) => {
-    await post(`${own}/resources`, fields);
+    await post(`${groupPath}/resources`, fields);
     await refresh();
   });
 }
 
-async function test(own, resource) {
-  const { results } = await post(`${own}/${path('resources', resource.name)}/test`, {});
-  open(t`Connection test for ${resource.name}`, table(t`Test results`, [
+async function testResource(groupPath, resource) {
+  const { results } = await post(`${groupPath}/${encodePath('resources', resource.name)}/test`, {});
+  openDialog(t`Connection test for ${resource.name}`, table(t`Test results`, [
     [t`Agent`, (probe) => probe.agent_name],
     [t`Result`, (probe) => outcomeBadge(probe.result)],
-    [t`Duration`, (probe) => milliseconds(probe.duration), 'number'],
+    [t`Duration`, (probe) => formatMillis(probe.duration), 'number'],
     [t`Details`, (probe) => probe.message],
-  ], results, t`This group has no agents.`), close(t`Done`));
+  ], results, t`This group has no agents.`), closeButton(t`Done`));
 }
 
-function discard(own, resource, refresh) {
-  ask(t`Delete resource ${resource.name}?`, [], t`Delete`, async () => {
-    await remove(`${own}/${path('resources', resource.name)}`);
+function deleteResource(groupPath, resource, refresh) {
+  formDialog(t`Delete resource ${resource.name}?`, [], t`Delete`, async () => {
+    await remove(`${groupPath}/${encodePath('resources', resource.name)}`);
     await refresh();
   });
 }

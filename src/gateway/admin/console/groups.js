@@ -1,57 +1,57 @@
-// Groups, and what is wrong with those in trouble.
+// The page that lists groups and their health.
 
-import { path, post } from './api.js';
-import { action, make, pager, stateBadge, table } from './dom.js';
-import { ask } from './dialog.js';
-import { live } from './live.js';
-import { t } from './words.js';
+import { encodePath, post } from './api.js';
+import { actionButton, el, pager, stateBadge, table } from './dom.js';
+import { formDialog } from './dialog.js';
+import { liveView } from './live.js';
+import { t } from './i18n.js';
 
-const PAGE = 50;
-// Shown above, so that nobody has to leaf through all pages for them.
-const TROUBLED_MAX = 20;
+const PAGE_SIZE = 50;
+// Unhealthy groups are also listed at the top, so that users need not page through the list to find them.
+const MAX_UNHEALTHY_SHOWN = 20;
 
 export function show() {
-  const search = make('input', { type: 'search' });
-  const troubled = make('input', { type: 'checkbox' });
+  const search = el('input', { type: 'search' });
+  const unhealthyOnly = el('input', { type: 'checkbox' });
   const pages = pager(() => list.refresh());
   const load = async (read) => {
-    const asked = { search: search.value.trim().toLowerCase(), page_size: PAGE };
+    const query = { search: search.value.trim().toLowerCase(), page_size: PAGE_SIZE };
     const [page, worst] = await Promise.all([
-      read('groups', { ...asked, unhealthy: troubled.checked, page_token: pages.after() }),
-      read('groups', { ...asked, unhealthy: true, page_size: TROUBLED_MAX }),
+      read('groups', { ...query, unhealthy: unhealthyOnly.checked, page_token: pages.token() }),
+      read('groups', { ...query, unhealthy: true, page_size: MAX_UNHEALTHY_SHOWN }),
     ]);
-    const isPart = page.next_page_token || pages.after();
-    return { ...page, worst: isPart && !troubled.checked ? worst.groups : [] };
+    const isPaginated = page.next_page_token || pages.token();
+    return { ...page, worst: isPaginated && !unhealthyOnly.checked ? worst.groups : [] };
   };
-  const list = live(load, ({ groups, next_page_token: next, total_size: total, unhealthy_size: bad, worst }) => {
+  const list = liveView(load, ({ groups, next_page_token: next, total_size: total, unhealthy_size: unhealthy, worst }) => {
     return [
-      make('p', { class: 'soft' }, total === 1 ? t`1 group, ${bad} unhealthy` : t`${total} groups, ${bad} unhealthy`),
-      worst.length ? rows(t`Unhealthy groups`, worst) : undefined,
-      rows(t`Groups`, groups),
+      el('p', { class: 'soft' }, total === 1 ? t`1 group, ${unhealthy} unhealthy` : t`${total} groups, ${unhealthy} unhealthy`),
+      worst.length ? groupTable(t`Unhealthy groups`, worst) : undefined,
+      groupTable(t`Groups`, groups),
       pages.buttons(next),
     ].filter(Boolean);
   });
   list.className = 'parts';
   search.addEventListener('input', pages.first);
-  troubled.addEventListener('change', pages.first);
-  const add = () => ask(t`Create group`, [
+  unhealthyOnly.addEventListener('change', pages.first);
+  const openCreateDialog = () => formDialog(t`Create group`, [
     ['name', t`Name`, t`Lowercase letters, digits, hyphens, underscores and periods. For example, site-1`, { required: true }],
     ['customer', t`Customer`, t`Leave blank if the group belongs to your own organization.`],
   ], t`Create`, async (fields) => {
     const group = await post('groups', fields);
-    location.hash = `#/groups/${path(group.id)}`;
+    location.hash = `#/groups/${encodePath(group.id)}`;
   });
   return [
-    make('div', { class: 'row' }, make('h1', {}, t`Groups`),
-      make('label', { class: 'row' }, t`Search`, search), make('label', { class: 'row' }, troubled, t`Unhealthy only`),
-      action(t`Create group`, async () => add(), { kind: '' })),
-    make('section', {}, list),
+    el('div', { class: 'row' }, el('h1', {}, t`Groups`),
+      el('label', { class: 'row' }, t`Search`, search), el('label', { class: 'row' }, unhealthyOnly, t`Unhealthy only`),
+      actionButton(t`Create group`, async () => openCreateDialog(), { kind: '' })),
+    el('section', {}, list),
   ];
 }
 
-function rows(caption, groups) {
+function groupTable(caption, groups) {
   return table(caption, [
-    [t`Group`, ({ id, name, customer }) => make('a', { href: `#/groups/${path(id)}` }, customer ? `${customer}/${name}` : name)],
+    [t`Group`, ({ id, name, customer }) => el('a', { href: `#/groups/${encodePath(id)}` }, customer ? `${customer}/${name}` : name)],
     [t`Status`, (group) => stateBadge(group.state)],
     [t`Details`, (group) => (group.state === 'healthy' ? '' : group.message)],
     [t`Agents`, (group) => group.agents, 'number'],

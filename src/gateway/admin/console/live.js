@@ -1,93 +1,93 @@
-// Keeps parts of a page up to date by one stream of events. A tab without a stream asks again and again.
+// Keeps all views in a tab up to date over one event stream, and falls back to polling if there is none.
 
-import { get, isSignedIn, search, watch } from './api.js';
-import { part } from './dom.js';
+import { get, isSignedIn, queryString, watch } from './api.js';
+import { refreshableView } from './dom.js';
 
 const TICK_MS = 2000;
-// A page then asks anew. So it is never older, whatever holds a stream back.
-const STREAM_MS = 30_000;
-const SETTLE_MS = 200;
-// Without HTTP/2 all tabs share six connections. Streams may have half of them.
-const PLACES = ['warren-stream-1', 'warren-stream-2', 'warren-stream-3'];
+// Streams are restarted after this long, which bounds staleness if a proxy buffers them.
+const MAX_STREAM_AGE_MS = 30_000;
+const RESUBSCRIBE_DELAY_MS = 200;
+// Over HTTP/1.1, all tabs share six connections. These Web Locks limit streams to three of them.
+const STREAM_LOCKS = ['warren-stream-1', 'warren-stream-2', 'warren-stream-3'];
 
-const parts = new Set();
+const views = new Set();
 let stream;
-let settling;
+let resubscribeTimer;
 
-// `load` is given `read`, which is like `get`. It runs again when one of the answers that it has read changes.
-export function live(load, show) {
-  const own = { answers: new Map(), loading: 0 };
-  own.place = part(async () => {
+// Returns a self-updating view. `load` receives `read`, a cached `get`, and runs again when any response that it read changes.
+export function liveView(load, render) {
+  const state = { responses: new Map(), loading: 0 };
+  state.element = refreshableView(async () => {
     const used = new Set();
-    const read = (what, query = {}) => {
-      const call = what + search(query);
-      used.add(call);
-      if (!own.answers.has(call)) own.answers.set(call, get(call).finally(listenSoon));
-      return own.answers.get(call);
+    const read = (resource, query = {}) => {
+      const url = resource + queryString(query);
+      used.add(url);
+      if (!state.responses.has(url)) state.responses.set(url, get(url).finally(scheduleSubscribe));
+      return state.responses.get(url);
     };
-    own.loading += 1;
+    state.loading += 1;
     try {
       return await load(read);
     } finally {
-      own.loading -= 1;
-      if (!own.loading) own.answers.forEach((_, call) => used.has(call) || own.answers.delete(call));
+      state.loading -= 1;
+      if (!state.loading) state.responses.forEach((_, url) => used.has(url) || state.responses.delete(url));
     }
-  }, show);
-  own.draw = own.place.refresh;
-  own.place.refresh = () => {
-    own.answers.clear();
-    return own.draw();
+  }, render);
+  state.redraw = state.element.refresh;
+  state.element.refresh = () => {
+    state.responses.clear();
+    return state.redraw();
   };
-  parts.add(own);
-  own.draw();
-  return own.place;
+  views.add(state);
+  state.redraw();
+  return state.element;
 }
 
-// A new stream begins with all answers. So none that was fetched beside the old one stays behind.
-function listenSoon() {
-  clearTimeout(settling);
-  settling = setTimeout(listen, SETTLE_MS);
+// Debounces resubscribing. A new stream starts with every current response, so no change is missed in between.
+function scheduleSubscribe() {
+  clearTimeout(resubscribeTimer);
+  resubscribeTimer = setTimeout(subscribe, RESUBSCRIBE_DELAY_MS);
 }
 
-async function listen() {
-  const former = stream;
-  former?.stop.abort();
-  const calls = new Set([...parts].filter(({ place }) => place.isConnected && !place.isRefused).flatMap(({ answers }) => [...answers.keys()]));
-  if (!calls.size || document.hidden || !isSignedIn()) return;
-  const own = { stop: new AbortController(), heard: new Set() };
-  const hear = (call, answer) => {
-    own.heard.add(call);
-    for (const { answers, draw } of parts) {
-      if (!answers.has(call)) continue;
-      answers.set(call, answer);
-      draw();
+async function subscribe() {
+  const previous = stream;
+  previous?.controller.abort();
+  const urls = new Set([...views].filter(({ element }) => element.isConnected && !element.isForbidden).flatMap(({ responses }) => [...responses.keys()]));
+  if (!urls.size || document.hidden || !isSignedIn()) return;
+  const state = { controller: new AbortController(), received: new Set() };
+  const onEvent = (url, response) => {
+    state.received.add(url);
+    for (const { responses, redraw } of views) {
+      if (!responses.has(url)) continue;
+      responses.set(url, response);
+      redraw();
     }
   };
-  stream = own;
-  setTimeout(() => own.stop.abort(), STREAM_MS);
-  // Whatever is wrong, the calls that take the stream's place will say it.
-  own.ended = Promise.resolve(former?.ended).then(() => withPlace(() => watch([...calls], own.stop.signal, hear))).catch(() => {});
-  await own.ended;
-  own.heard.clear();
+  stream = state;
+  setTimeout(() => state.controller.abort(), MAX_STREAM_AGE_MS);
+  // Ignore stream errors: the polling fallback reports any real problem.
+  state.ended = Promise.resolve(previous?.ended).then(() => withStreamSlot(() => watch([...urls], state.controller.signal, onEvent))).catch(() => {});
+  await state.ended;
+  state.received.clear();
 }
 
-async function withPlace(work) {
+async function withStreamSlot(work) {
   if (['h2', 'h3'].includes(performance.getEntriesByType('navigation')[0]?.nextHopProtocol)) return work();
-  for (const name of PLACES) {
+  for (const name of STREAM_LOCKS) {
     if (await navigator.locks.request(name, { ifAvailable: true }, (lock) => lock && work().then(() => true))) break;
   }
 }
 
-// Times such as "5 s ago" change without an event.
+// Polls the views that the stream does not cover, and redraws the others so that relative times advance.
 function tick() {
-  if (document.hidden) return stream?.stop.abort();
-  for (const own of parts) {
-    if (!own.place.isConnected) {
-      parts.delete(own);
-      listenSoon();
-    } else if (!own.loading && !own.place.isRefused) {
-      if ([...own.answers.keys()].every((call) => stream?.heard.has(call))) own.draw();
-      else own.place.refresh();
+  if (document.hidden) return stream?.controller.abort();
+  for (const state of views) {
+    if (!state.element.isConnected) {
+      views.delete(state);
+      scheduleSubscribe();
+    } else if (!state.loading && !state.element.isForbidden) {
+      if ([...state.responses.keys()].every((url) => stream?.received.has(url))) state.redraw();
+      else state.element.refresh();
     }
   }
 }

@@ -1,41 +1,41 @@
-// An agent's own log.
+// The dialog that shows an agent's log.
 
-import { get, path } from './api.js';
-import { make } from './dom.js';
-import { close, open } from './dialog.js';
-import { live } from './live.js';
-import { t } from './words.js';
+import { get, encodePath } from './api.js';
+import { el } from './dom.js';
+import { closeButton, openDialog } from './dialog.js';
+import { liveView } from './live.js';
+import { t } from './i18n.js';
 
-// The level follows the time. A line without one is always shown.
-const CALM = /^\S+\s+(INFO|DEBUG|TRACE) /;
+// The level is the second field. Lines without a level are always shown.
+const BELOW_WARN = /^\S+\s+(INFO|DEBUG|TRACE) /;
 
-// New lines come at the end while it is open.
+// Opens the dialog and appends new lines as they arrive.
 export async function log(member) {
-  const own = `${path('agents', member.id)}/log`;
+  const logPath = `${encodePath('agents', member.id)}/log`;
   let lines = [];
-  let after;
-  const more = async () => {
-    const from = after;
-    const answer = await get(own, { after_line: after, limit: 1000 });
-    if (from !== after) return;
-    lines = lines.concat(answer.lines).slice(-2000);
-    after = answer.last_line;
+  let lastLine;
+  const fetchNewLines = async () => {
+    const requestedAfter = lastLine;
+    const response = await get(logPath, { after_line: lastLine, limit: 1000 });
+    if (requestedAfter !== lastLine) return;
+    lines = lines.concat(response.lines).slice(-2000);
+    lastLine = response.last_line;
   };
-  // The last line tells that there are new ones.
+  // Watch only the last line number, and fetch the new lines when it changes.
   const load = async (read) => {
-    if ((await read(own, { limit: 1 })).last_line !== after) await more();
+    if ((await read(logPath, { limit: 1 })).last_line !== lastLine) await fetchNewLines();
     return lines;
   };
-  // A site that keeps its log says so here.
-  await more();
-  const troubles = make('input', { type: 'checkbox', onchange: () => text.refresh() });
-  const text = live(load, (all) => make('pre', { tabindex: 0 }, all.filter((line) => !troubles.checked || !CALM.test(line)).join('\n')));
-  const said = make('p', { role: 'status', class: 'soft' });
-  const detail = async () => {
-    said.textContent = await get(own, { limit: 1, debug: true }).then(() => t`Debug logging is enabled for 10 minutes.`, (problem) => problem.message);
+  // This fails before the dialog opens if the site has disabled remote logs.
+  await fetchNewLines();
+  const warningsOnly = el('input', { type: 'checkbox', onchange: () => text.refresh() });
+  const text = liveView(load, (all) => el('pre', { tabindex: 0 }, all.filter((line) => !warningsOnly.checked || !BELOW_WARN.test(line)).join('\n')));
+  const statusLine = el('p', { role: 'status', class: 'soft' });
+  const enableDebug = async () => {
+    statusLine.textContent = await get(logPath, { limit: 1, debug: true }).then(() => t`Debug logging is enabled for 10 minutes.`, (error) => error.message);
   };
-  open(t`Logs for ${member.name}`,
-    make('div', { class: 'row' }, make('button', { type: 'button', class: 'quiet', onclick: detail }, t`Enable debug logging`),
-      make('label', { class: 'row' }, troubles, t`Warnings and errors only`)),
-    said, text, close(t`Done`));
+  openDialog(t`Logs for ${member.name}`,
+    el('div', { class: 'row' }, el('button', { type: 'button', class: 'quiet', onclick: enableDebug }, t`Enable debug logging`),
+      el('label', { class: 'row' }, warningsOnly, t`Warnings and errors only`)),
+    statusLine, text, closeButton(t`Done`));
 }

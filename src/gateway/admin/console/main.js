@@ -1,38 +1,38 @@
-// Which page is shown, and who has signed in.
+// The console's entry point: routing and sign-in.
 
-import { isSignedIn, keep, signIn, signOut } from './api.js';
-import { make, notice, setTitle } from './dom.js';
-import { t } from './words.js';
+import { isSignedIn, saveToken, signIn, signOut } from './api.js';
+import { el, showNotice, setTitle } from './dom.js';
+import { t } from './i18n.js';
 
-// The modules that each page needs, its own first. Each file takes the browser some milliseconds, so a first view loads no others.
+// The modules that each page needs, its own first. Only these are loaded for the first view.
 const PAGES = new Map([
   ['groups', ['groups']], ['group', ['group', 'sessions']], ['sessions', ['sessions']],
   ['callers', ['callers']], ['notifications', ['notifications']], ['audit', ['audit']],
 ]);
 const DIALOGS = ['config', 'connect', 'secrets'];
-// The rest follows soon: later the gateway may be away, or of another version.
-const REST_AFTER_MS = 1000;
+// The other modules are preloaded soon afterward, in case the gateway later becomes unreachable or is upgraded.
+const PRELOAD_DELAY_MS = 1000;
 const TOKEN_LINK = '#token=';
 const LOOPBACK_HOSTS = ['127.0.0.1', '[::1]', 'localhost'];
 
 const page = document.getElementById('page');
 const header = document.getElementById('top');
 
-// What the gateway tells this page, once: after a login at the company, the session's token or what went wrong.
-function told(name) {
+// Reads and removes a value that the gateway embedded in the page, such as the token or error after an SSO login.
+function takeMeta(name) {
   const element = document.querySelector(`meta[name="warren-${name}"]`);
   element?.remove();
   return element?.content;
 }
-const login = told('login') ?? (location.pathname === '/console/' ? undefined : '/console/login');
-let problem = told('problem');
-const session = told('session');
-if (session) keep(session);
-// The address holds the login's answer, which is of no use any more.
+const ssoUrl = takeMeta('login') ?? (location.pathname === '/console/' ? undefined : '/console/login');
+let signInError = takeMeta('problem');
+const session = takeMeta('session');
+if (session) saveToken(session);
+// Remove the SSO callback parameters from the URL.
 if (location.pathname !== '/console/') history.replaceState(null, '', '/console/');
 
 const load = (modules) => Promise.all(modules.map((name) => import(`./${name}.js`)));
-let shown = 0;
+let latestNavigation = 0;
 
 // The demo prints a link with a token in the fragment. Only a gateway on this machine accepts such links: anywhere else, an attacker
 // could use one to sign a victim in to the attacker's account.
@@ -41,20 +41,20 @@ async function signInFromLink() {
   history.replaceState(null, '', '/console/');
   if (!LOOPBACK_HOSTS.includes(location.hostname)) return;
   await signIn(token).catch((failure) => {
-    problem = failure.message;
+    signInError = failure.message;
   });
 }
 
-// By the address behind the #: `#/groups/site-1`.
-async function show() {
+// Shows the page for the URL fragment, such as `#/groups/site-1`.
+async function route() {
   if (location.hash.startsWith(TOKEN_LINK)) await signInFromLink();
-  shown += 1;
-  const own = shown;
-  notice('');
+  latestNavigation += 1;
+  const navigation = latestNavigation;
+  showNotice('');
   header.hidden = !isSignedIn();
   if (!isSignedIn()) {
     setTitle(t`Sign in`);
-    return page.replaceChildren(door());
+    return page.replaceChildren(signInForm());
   }
   const [name, argument] = location.hash.split('/').slice(1).map(decodeURIComponent);
   for (const link of header.querySelectorAll('nav a')) {
@@ -62,43 +62,43 @@ async function show() {
     else link.removeAttribute('aria-current');
   }
   page.replaceChildren();
-  const [chosen] = await load(PAGES.get(name === 'groups' && argument ? 'group' : name) ?? ['groups']).catch(() => []);
-  // Somebody has gone to another page meanwhile.
-  if (own !== shown) return;
-  if (!chosen) return notice(t`Failed to load this page. Reload to try again.`);
-  page.replaceChildren(...[chosen.show(argument)].flat());
+  const [module] = await load(PAGES.get(name === 'groups' && argument ? 'group' : name) ?? ['groups']).catch(() => []);
+  // The user has navigated elsewhere in the meantime.
+  if (navigation !== latestNavigation) return;
+  if (!module) return showNotice(t`Failed to load this page. Reload to try again.`);
+  page.replaceChildren(...[module.show(argument)].flat());
   setTitle(page.querySelector('h1').textContent);
   page.focus();
 }
 
-function door() {
-  const error = make('p', { role: 'alert', class: 'problem', hidden: !problem }, problem ?? '');
-  problem = undefined;
-  const company = login && make('a', { href: login, class: 'button' }, t`Sign in with SSO`);
-  const token = make('input', { name: 'token', type: 'password', required: true, autofocus: !login, autocomplete: 'current-password' });
-  const form = make('form', {},
-    make('label', {}, t`Token`, make('small', {}, t`The initial admin token is in the admin.token file in the gateway’s data directory.`), token),
-    make('button', { type: 'submit', class: login ? 'quiet' : '' }, t`Sign in`));
+function signInForm() {
+  const error = el('p', { role: 'alert', class: 'problem', hidden: !signInError }, signInError ?? '');
+  signInError = undefined;
+  const ssoButton = ssoUrl && el('a', { href: ssoUrl, class: 'button' }, t`Sign in with SSO`);
+  const token = el('input', { name: 'token', type: 'password', required: true, autofocus: !ssoUrl, autocomplete: 'current-password' });
+  const form = el('form', {},
+    el('label', {}, t`Token`, el('small', {}, t`The initial admin token is in the admin.token file in the gateway’s data directory.`), token),
+    el('button', { type: 'submit', class: ssoUrl ? 'quiet' : '' }, t`Sign in`));
   form.addEventListener('submit', async (event) => {
     event.preventDefault();
-    await signIn(token.value).then(show, (failure) => {
+    await signIn(token.value).then(route, (failure) => {
       error.textContent = failure.message;
       error.hidden = false;
     });
   });
-  return make('section', { class: 'sign-in' }, make('h1', {}, 'Warren'), error, company, form);
+  return el('section', { class: 'sign-in' }, el('h1', {}, 'Warren'), error, ssoButton, form);
 }
 
 document.getElementById('leave').addEventListener('click', () => {
   signOut();
-  show();
+  route();
 });
-window.addEventListener('hashchange', show);
+window.addEventListener('hashchange', route);
 window.addEventListener('signedout', () => {
   document.querySelectorAll('dialog').forEach((dialog) => dialog.remove());
-  show();
-  notice(t`Your session has expired. Sign in again.`);
+  route();
+  showNotice(t`Your session has expired. Sign in again.`);
 });
-show();
-// A page that is missing says so when it is opened.
-setTimeout(() => load([...PAGES.values(), DIALOGS].flat()).catch(() => {}), REST_AFTER_MS);
+route();
+// Ignore errors here. They are reported if the user opens that page.
+setTimeout(() => load([...PAGES.values(), DIALOGS].flat()).catch(() => {}), PRELOAD_DELAY_MS);

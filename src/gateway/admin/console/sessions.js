@@ -1,12 +1,12 @@
-// Who is connected to what, and how the member was chosen.
+// The session list, and the page that shows how one session was routed.
 
-import { path, remove } from './api.js';
-import { action, ago, bytes, make, milliseconds, pager, setTitle, table } from './dom.js';
-import { live } from './live.js';
+import { encodePath, remove } from './api.js';
+import { actionButton, relativeTime, formatBytes, el, formatMillis, pager, setTitle, table } from './dom.js';
+import { liveView } from './live.js';
 import { codeLabel, outcomeBadge, outcomeLabel, sessionRows } from './tables.js';
-import { t, translated } from './words.js';
+import { t, translate } from './i18n.js';
 
-const PAGE = 50;
+const PAGE_SIZE = 50;
 
 // Why an agent was selected, by routing rule.
 const RULES = {
@@ -34,66 +34,66 @@ const EXCLUSIONS = {
 };
 
 export function show(id) {
-  return id ? one(id) : list();
+  return id ? detailPage(id) : listPage();
 }
 
-function list() {
-  const failed = make('input', { type: 'checkbox', id: 'failed' });
+function listPage() {
+  const failed = el('input', { type: 'checkbox', id: 'failed' });
   const pages = pager(() => sessions.refresh());
-  const load = (read) => read('sessions', { include_closed: true, page_size: PAGE, failed: failed.checked, omit_attempts: true, page_token: pages.after() });
-  const sessions = live(load, (page) => [...all(page), pages.buttons(page.next_page_token)].filter(Boolean));
+  const load = (read) => read('sessions', { include_closed: true, page_size: PAGE_SIZE, failed: failed.checked, omit_attempts: true, page_token: pages.token() });
+  const sessions = liveView(load, (page) => [...listContent(page), pages.buttons(page.next_page_token)].filter(Boolean));
   sessions.className = 'parts';
   failed.addEventListener('change', pages.first);
   return [
-    make('div', { class: 'row' }, make('h1', {}, t`Sessions`), make('label', { class: 'row' }, failed, t`Failed only`)),
-    make('section', {}, sessions),
+    el('div', { class: 'row' }, el('h1', {}, t`Sessions`), el('label', { class: 'row' }, failed, t`Failed only`)),
+    el('section', {}, sessions),
   ];
 }
 
-function all({ sessions, total_open: open, unreachable }) {
-  const unheard = unreachable.map(({ gateway, message: why }) => make('p', { class: 'badge warn' }, t`Sessions from gateway ${gateway} are unavailable: ${why}`));
-  return [make('p', { class: 'soft' }, open === 1 ? t`1 open session` : t`${open} open sessions`), ...unheard, sessionTable(sessions)];
+function listContent({ sessions, total_open: open, unreachable }) {
+  const warnings = unreachable.map(({ gateway, message: reason }) => el('p', { class: 'badge warn' }, t`Sessions from gateway ${gateway} are unavailable: ${reason}`));
+  return [el('p', { class: 'soft' }, open === 1 ? t`1 open session` : t`${open} open sessions`), ...warnings, sessionTable(sessions)];
 }
 
-// Numbers begin anew with the gateway. Traces do not.
-export const sessionTable = (sessions) => sessionRows(sessions, (session) => make('a', { href: `#/sessions/${path(session.trace_id)}` }, session.id));
+// Links use the trace ID, because session IDs are reused after a gateway restart.
+export const sessionTable = (sessions) => sessionRows(sessions, (session) => el('a', { href: `#/sessions/${encodePath(session.trace_id)}` }, session.id));
 
-function one(id) {
-  const load = (read) => read(path('sessions', id));
-  const title = make('h1', {}, t`Session`);
-  const record = live(load, (session) => {
+function detailPage(id) {
+  const load = (read) => read(encodePath('sessions', id));
+  const title = el('h1', {}, t`Session`);
+  const record = liveView(load, (session) => {
     title.textContent = t`Session ${session.id}`;
     setTitle(title.textContent);
-    return parts(id, session);
+    return detailSections(id, session);
   });
   record.className = 'parts';
   return [title, record];
 }
 
-function parts(id, session) {
+function detailSections(id, session) {
   const [caller, resource] = [session.caller_name || session.caller_address, `${session.group}/${session.resource}`];
   return [
-    make('section', {}, make('div', { class: 'row' }, outcomeBadge(session.outcome), make('span', {}, session.message), ago(session.start_time),
-      session.end_time ? '' : action(t`Terminate session`, () => remove(path('sessions', id)))),
-    make('p', {}, session.agent_name ? t`From ${caller} to ${resource} via ${session.agent_name}.` : t`From ${caller} to ${resource}.`,
-      ' ', t`${bytes(session.bytes_to_target)} sent, ${bytes(session.bytes_to_caller)} received.`)),
-    ...session.attempts.map((tried, number) => attempt(tried, number)),
+    el('section', {}, el('div', { class: 'row' }, outcomeBadge(session.outcome), el('span', {}, session.message), relativeTime(session.start_time),
+      session.end_time ? '' : actionButton(t`Terminate session`, () => remove(encodePath('sessions', id)))),
+    el('p', {}, session.agent_name ? t`From ${caller} to ${resource} via ${session.agent_name}.` : t`From ${caller} to ${resource}.`,
+      ' ', t`${formatBytes(session.bytes_to_target)} sent, ${formatBytes(session.bytes_to_caller)} received.`)),
+    ...session.attempts.map((attempt, index) => attemptSection(attempt, index)),
   ];
 }
 
-function decision({ agent_id: chosen, rule }, candidate) {
-  if (candidate.agent_id === chosen) return t`Selected: ${translated(codeLabel(RULES, rule))}`;
-  return candidate.exclusion_reason ? t`Skipped: ${translated(codeLabel(EXCLUSIONS, candidate.exclusion_reason))}` : t`Eligible`;
+function routingDecision({ agent_id: selected, rule }, candidate) {
+  if (candidate.agent_id === selected) return t`Selected: ${translate(codeLabel(RULES, rule))}`;
+  return candidate.exclusion_reason ? t`Skipped: ${translate(codeLabel(EXCLUSIONS, candidate.exclusion_reason))}` : t`Eligible`;
 }
 
-function attempt(tried, number) {
-  const name = (candidate) => make(candidate.agent_id === tried.agent_id ? 'strong' : 'span', {}, candidate.agent_name || candidate.agent_id);
-  return make('section', {},
-    make('h2', {}, t`Attempt ${number + 1}: ${translated(outcomeLabel(tried.result))} (${milliseconds(tried.duration)})`),
-    table(t`Attempt ${number + 1}`, [
+function attemptSection(attempt, index) {
+  const name = (candidate) => el(candidate.agent_id === attempt.agent_id ? 'strong' : 'span', {}, candidate.agent_name || candidate.agent_id);
+  return el('section', {},
+    el('h2', {}, t`Attempt ${index + 1}: ${translate(outcomeLabel(attempt.result))} (${formatMillis(attempt.duration)})`),
+    table(t`Attempt ${index + 1}`, [
       [t`Agent`, (candidate) => name(candidate)],
       [t`Score (lower is better)`, (candidate) => candidate.score.toFixed(3), 'number'],
       [t`Sessions`, (candidate) => candidate.sessions, 'number'],
-      [t`Routing decision`, (candidate) => decision(tried, candidate)],
-    ], tried.candidates, t`No agents were available.`));
+      [t`Routing decision`, (candidate) => routingDecision(attempt, candidate)],
+    ], attempt.candidates, t`No agents were available.`));
 }

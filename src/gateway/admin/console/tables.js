@@ -1,10 +1,10 @@
-// Tables that the console and an agent's own page both show.
+// Tables shared by the console and the agent's status page.
 
-import { ago, badge, bytes, make, table } from './dom.js';
-import { t } from './words.js';
+import { relativeTime, badge, formatBytes, el, table } from './dom.js';
+import { t } from './i18n.js';
 
-const ROWS_MAX = 50;
-const VERDICTS = { up: ['good', t`Reachable`], suspect: ['warn', t`Unstable`], down: ['bad', t`Unreachable`] };
+const MAX_ROWS = 50;
+const HEALTH_BADGES = { up: ['good', t`Reachable`], suspect: ['warn', t`Unstable`], down: ['bad', t`Unreachable`] };
 
 // Labels for session outcomes and connection results. A code that reads well as it is needs no entry.
 const OUTCOMES = {
@@ -40,31 +40,32 @@ export const codeLabel = (labels, code) => (Object.hasOwn(labels, code) ? labels
 export const outcomeLabel = (code) => codeLabel(OUTCOMES, code).replace(/^./, (first) => first.toUpperCase());
 export const outcomeBadge = (code) => badge(code, outcomeLabel(code));
 
-// `name` gives a session's first cell.
+// `name` renders the first cell of each row.
 export function sessionRows(sessions, name) {
   return table(t`Sessions`, [
     [t`Session`, name],
     [t`Resource`, (session) => session.resource],
     [t`Caller`, (session) => session.caller_name || session.caller_address],
     [t`Agent`, (session) => session.agent_name],
-    [t`Started`, (session) => ago(session.start_time)],
-    [t`Sent`, (session) => bytes(session.bytes_to_target), 'number'],
-    [t`Received`, (session) => bytes(session.bytes_to_caller), 'number'],
-    [t`Status`, (session) => [outcomeBadge(session.outcome), make('div', { class: 'soft' }, session.message)]],
+    [t`Started`, (session) => relativeTime(session.start_time)],
+    [t`Sent`, (session) => formatBytes(session.bytes_to_target), 'number'],
+    [t`Received`, (session) => formatBytes(session.bytes_to_caller), 'number'],
+    [t`Status`, (session) => [outcomeBadge(session.outcome), el('div', { class: 'soft' }, session.message)]],
   ], sessions, t`No sessions to show.`);
 }
 
-// Which member reaches which resource, those with most troubles first. `judge` gives a `verdict` and its `detail`, or nothing.
-export function reach({ members, resources }, judge) {
+// A table of each resource's health on each agent, with the most problems first.
+// `healthOf` returns { status, detail }, or undefined if the health is unknown.
+export function healthMatrix({ members, resources }, healthOf) {
   if (!members.length || !resources.length) return [];
-  const rows = resources.toSorted((one, other) => other.problems.length - one.problems.length).slice(0, ROWS_MAX);
-  const columns = members.map((member) => [member.name || member.id, (resource) => verdict(judge(member, resource))]);
-  return [make('section', {}, make('h2', {}, t`Resource health by agent`),
+  const rows = resources.toSorted((a, b) => b.problems.length - a.problems.length).slice(0, MAX_ROWS);
+  const columns = members.map((member) => [member.name || member.id, (resource) => healthCell(healthOf(member, resource))]);
+  return [el('section', {}, el('h2', {}, t`Resource health by agent`),
     table(t`Resource health by agent`, [[t`Resource`, (resource) => resource.name], ...columns], rows),
-    rows.length < resources.length ? make('p', { class: 'soft' }, t`Showing ${rows.length} of ${resources.length} resources`) : '')];
+    rows.length < resources.length ? el('p', { class: 'soft' }, t`Showing ${rows.length} of ${resources.length} resources`) : '')];
 }
 
-export function verdict(judged) {
-  const [kind, text] = VERDICTS[judged?.verdict] ?? ['', t`Unknown`];
-  return [make('span', { class: `badge ${kind}` }, text), make('div', { class: 'soft' }, judged?.detail)];
+export function healthCell(report) {
+  const [kind, text] = HEALTH_BADGES[report?.status] ?? ['', t`Unknown`];
+  return [el('span', { class: `badge ${kind}` }, text), el('div', { class: 'soft' }, report?.detail)];
 }
