@@ -97,10 +97,10 @@ impl Authenticator {
         };
         let expires_s = user.end_of(&is_match).ok_or(Refused::UnknownToken)?;
         if now_s >= expires_s {
-            return Err(Refused::Ended { who: user.label() });
+            return Err(Refused::Ended { caller: user.label() });
         }
         if user.role < UserRole::Operator {
-            return Err(Refused::Viewer { who: user.label() });
+            return Err(Refused::Viewer { caller: user.label() });
         }
         Ok(Who {
             name: user.label().into(),
@@ -114,7 +114,7 @@ impl Authenticator {
 fn principal_of(caller: &CallerRecord, now_s: u64) -> Result<Who, Refused> {
     let name = caller.label();
     if caller.has_ended(now_s) {
-        return Err(Refused::Ended { who: name });
+        return Err(Refused::Ended { caller: name });
     }
     let may = Rights::Named(caller.allow.as_slice().into());
     Ok(Who { name: name.into(), token_hash: caller.token_hash, may, expires_s: caller.expires_s })

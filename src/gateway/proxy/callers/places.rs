@@ -85,7 +85,7 @@ impl ResourceResolver {
             0 => Err(self.refusal(who, text.to_owned())),
             _ => {
                 let all: Vec<_> = found.iter().map(name).collect();
-                Err(Refused::Ambiguous { wanted: text.to_owned(), all: all.join(", ") })
+                Err(Refused::Ambiguous { requested: text.to_owned(), candidates: all.join(", ") })
             }
         }
     }
@@ -168,7 +168,7 @@ impl ResourceResolver {
     ) -> Result<Wanted, Refused> {
         let mut candidates = self.resources_of(who, |resource| resource.speaks() == Some(protocol));
         match candidates.len() {
-            0 => Err(Refused::NoRights { who: who.name.to_string(), wanted: requested.to_owned() }),
+            0 => Err(Refused::NoRights { caller: who.name.to_string(), requested: requested.to_owned() }),
             1 => {
                 let (group, resource) = candidates.remove(0).wanted;
                 Ok(Wanted { group, resource })
@@ -176,7 +176,7 @@ impl ResourceResolver {
             _ => {
                 let names: Vec<_> =
                     candidates.iter().map(|candidate| candidate.resource.replace('/', ".")).collect();
-                Err(Refused::Database { all: names.join(", ") })
+                Err(Refused::Database { candidates: names.join(", ") })
             }
         }
     }
@@ -219,11 +219,11 @@ impl ResourceResolver {
         self.refusal(who, self.full_name(wanted))
     }
 
-    fn refusal(&self, who: &Who, wanted: String) -> Refused {
-        let who_name = who.name.to_string();
+    fn refusal(&self, who: &Who, requested: String) -> Refused {
+        let caller = who.name.to_string();
         match self.resources_of(who, |_| true).into_iter().next() {
-            Some(way) => Refused::NoRight { who: who_name, wanted, example: way.resource },
-            None => Refused::NoRights { who: who_name, wanted },
+            Some(way) => Refused::NoRight { caller, requested, example: way.resource },
+            None => Refused::NoRights { caller, requested },
         }
     }
 

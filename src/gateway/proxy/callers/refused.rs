@@ -26,23 +26,23 @@ pub(super) enum Refused {
     Registration,
     #[error("CONNECT requires HTTP/1.1")]
     Version,
-    #[error("the token for `{who}` has expired")]
-    Ended { who: String },
-    #[error("`{who}` has the viewer role; connecting to resources requires the operator role")]
-    Viewer { who: String },
+    #[error("the token for `{caller}` has expired")]
+    Ended { caller: String },
+    #[error("`{caller}` has the viewer role; connecting to resources requires the operator role")]
+    Viewer { caller: String },
     #[error(
-        "resource `{wanted}` does not exist or `{who}` is not allowed to use it; allowed resources include {example}"
+        "resource `{requested}` does not exist or `{caller}` is not allowed to use it; allowed resources include {example}"
     )]
-    NoRight { who: String, wanted: String, example: String },
+    NoRight { caller: String, requested: String, example: String },
     #[error(
-        "resource `{wanted}` does not exist, or `{who}` is not allowed to use it; this caller currently \
+        "resource `{requested}` does not exist, or `{caller}` is not allowed to use it; this caller currently \
          has no access to any resources"
     )]
-    NoRights { who: String, wanted: String },
-    #[error("`{wanted}` is ambiguous; specify one of {all}")]
-    Ambiguous { wanted: String, all: String },
-    #[error("this token has access to multiple databases; set the database name to one of {all}")]
-    Database { all: String },
+    NoRights { caller: String, requested: String },
+    #[error("`{requested}` is ambiguous; specify one of {candidates}")]
+    Ambiguous { requested: String, candidates: String },
+    #[error("this token has access to multiple databases; set the database name to one of {candidates}")]
+    Database { candidates: String },
     #[error("no resource matches the hostname `{host}`")]
     NoHost { host: String },
     #[error(
