@@ -12,17 +12,18 @@ use std::{
 use tokio::sync::{oneshot, watch};
 use warren_core::admission::{Admission, EntryId};
 
-/// Evicted tickets that may still be held before [`Pool::ready`] waits.
+/// [`Pool::ready`] waits while this many evicted tickets have not been dropped.
 const CLOSING_MAX: isize = 64;
 
-/// A bounded pool that admits every newcomer. Cheap to clone.
+/// A bounded pool that always admits a new client, by evicting another if necessary. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Pool(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
     admission: Mutex<Admission<oneshot::Sender<Infallible>>>,
-    /// Tickets that were evicted and not dropped yet. Briefly negative if a drop is counted before its eviction.
+    /// Tickets that were evicted and not dropped yet. Briefly negative if a drop is counted before its
+    /// eviction.
     closing: watch::Sender<isize>,
 }
 
@@ -43,8 +44,8 @@ impl Pool {
         }))
     }
 
-    /// Creates a pool whose entries each hold a socket. On Linux, it takes at most a quarter of the open file limit,
-    /// so that it evicts before `accept` fails.
+    /// Creates a pool whose entries each hold a socket. On Linux, the capacity is capped at a quarter of the
+    /// open file limit, so that the pool evicts before `accept` fails.
     pub fn for_sockets(capacity: usize) -> Self {
         Self::new(open_file_limit().map_or(capacity, |limit| capacity.min(limit / 4)))
     }
@@ -88,7 +89,8 @@ impl Ticket {
         }
     }
 
-    /// Resolves if the ticket is evicted before `authenticated` resolves. Otherwise frees the slot and never resolves.
+    /// Resolves if the ticket is evicted before `authenticated` resolves. Otherwise frees the slot and never
+    /// resolves.
     pub async fn evicted_before(mut self, authenticated: impl Future<Output = ()>) {
         tokio::select! {
             biased;

@@ -30,20 +30,19 @@ const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 /// Maximum number of addresses tried for one name.
 const ADDRESSES_MAX: usize = 16;
 
-/// For gateways and proxies. An answer that is too late for one tunnel serves the next.
+/// Resolves gateways and proxies. It is shared, so a slow lookup that one attempt gave up on serves the next.
 static NAMES: LazyLock<Resolver> = LazyLock::new(|| Resolver::new(16));
 
 /// A connection attempt.
 pub type Connecting<'a> = Pin<Box<dyn Future<Output = Result<TcpStream, DialError>> + Send + 'a>>;
 
-/// Makes the TCP connection to a gateway, directly ([`Direct`]) or through a proxy ([`ViaProxy`]).
+/// Opens TCP connections, directly ([`Direct`]) or through a proxy ([`ViaProxy`]).
 pub trait Connector: std::fmt::Debug + Send + Sync {
-    /// Connects to a host name or address. Must have its own timeout.
+    /// Connects to a host name or IP address. Implementations must enforce their own timeout.
     fn connect<'a>(&'a self, host: &'a str, port: u16) -> Connecting<'a>;
 }
 
-/// Connects without a proxy. Tries all addresses of the name, each with a head start over the next, so that a
-/// silent address does not block the others. After the look-up, this takes 5 s at most.
+/// Connects without a proxy, racing the host's addresses. The timeouts are 15 s for DNS and 5 s to connect.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Direct;
 
@@ -57,8 +56,11 @@ impl Connector for Direct {
     }
 }
 
-/// The addresses of a gateway's or a proxy's name. Waits as long as the system does. When the future is
-/// dropped, the look-up continues and serves the next caller.
+/// Resolves the host name of a gateway or proxy with the process-wide [`Resolver`]. Has no timeout.
+///
+/// # Errors
+///
+/// Fails if the lookup fails or returns no address.
 pub async fn addresses(host: &str) -> io::Result<Vec<IpAddr>> {
     NAMES.addresses(host).await
 }
@@ -71,7 +73,7 @@ async fn look_up(host: &str, port: u16) -> Result<Vec<SocketAddr>, DialError> {
 }
 
 async fn connect_any(host: &str, port: u16, places: Vec<SocketAddr>) -> Result<TcpStream, DialError> {
-    // For errors: people know a gateway by one of these.
+    // Errors name the IP address if there is only one, and the host otherwise.
     let address = if let [only] = *places { only.to_string() } else { format!("{host}:{port}") };
     connect_first(happy_eyeballs::by_turns(places))
         .await

@@ -1,25 +1,25 @@
-//! When the peer of an idle connection counts as lost.
+//! TCP keepalive settings for connections to callers and targets.
 //!
-//! A laptop sleeps, a machine is moved, a switch restarts: for minutes nothing answers, and then the
-//! connection works again. So an idle connection is probed each minute, and given up only after a long time
-//! without an answer. On a connection in use, the kernel resends unacknowledged bytes for about as long.
+//! A connection can survive minutes of silence while a laptop sleeps, a VM migrates or a switch restarts. An
+//! idle connection is therefore probed every minute, but dropped only after a long timeout. The kernel
+//! retransmits on a busy connection for about as long.
 
 use std::{ops::RangeInclusive, time::Duration};
 
 use socket2::TcpKeepalive;
 
-/// Default time of silence after which a peer counts as lost.
+/// The default time after which an unresponsive peer is considered dead.
 pub const GONE_AFTER: Duration = Duration::from_secs(15 * 60);
-/// Times that can be configured.
+/// The allowed range of `dead_peer_timeout`.
 pub const GONE_AFTER_BOUNDS: RangeInclusive<Duration> =
     Duration::from_secs(30)..=Duration::from_secs(2 * 3_600);
 
-/// Options of a socket whose peer counts as lost when it has answered nothing for `dead_peer_timeout`.
+/// Returns keepalive options that drop a connection whose peer has not responded for `dead_peer_timeout`.
 pub fn keepalive(dead_peer_timeout: Duration) -> TcpKeepalive {
-    // Firewalls forget connections that are silent for a few minutes.
+    // Firewalls drop connections that are idle for a few minutes.
     let every = (dead_peer_timeout / 15).clamp(Duration::from_secs(5), Duration::from_secs(60));
     let keepalive = TcpKeepalive::new().with_time(every).with_interval(every);
-    // Windows probes ten times, and old versions do not let programs change that.
+    // Windows sends ten probes, and older versions do not allow changing that.
     #[cfg(not(windows))]
     let keepalive = {
         let asked = dead_peer_timeout.as_secs() / every.as_secs();

@@ -1,6 +1,6 @@
 //! Networking building blocks shared by the gateway, the agent and the CLI.
 //!
-//! Architecture invariant: this crate knows neither the tunnel protocol nor any application protocol.
+//! Architecture invariant: this crate depends on neither the tunnel nor the application protocols.
 
 pub mod admission;
 pub mod dial;

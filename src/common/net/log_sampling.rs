@@ -10,8 +10,8 @@ use warren_core::rate_limit::RateLimit;
 const BURST: u32 = 20;
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Logs like `tracing::info!` or `tracing::warn!`, but at most 20 lines at once and then one per second for each
-/// call site. The field `suppressed` counts the lines that were dropped since the previous one.
+/// Logs like `tracing::info!` or `tracing::warn!`, but limits each call site to a burst of 20 lines and then
+/// one per second. The field `suppressed` counts the lines dropped since the previous one.
 ///
 /// ```text
 /// sampled!(info, remote_addr = %from, "caller rejected");

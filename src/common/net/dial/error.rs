@@ -1,11 +1,11 @@
-//! Why a gateway was not reached, so that a person knows what to do and a metric has a label.
+//! Errors from dialing a gateway, with messages for operators and labels for metrics.
 
 use std::{error::Error, io, time::Duration};
 
 use super::ProxyError;
 use crate::tls::TlsFailure;
 
-/// Why a gateway was not reached.
+/// A failure at any step of dialing a gateway: DNS, TCP, proxy, TLS or the WebSocket upgrade.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
     #[error("invalid gateway URL {url}: expected https://HOST[:PORT]")]
@@ -28,7 +28,7 @@ pub enum DialError {
         #[source]
         source: io::Error,
     },
-    /// The proxy did not connect to the gateway.
+    /// The outbound proxy failed or refused to connect.
     #[error(transparent)]
     Proxy(#[from] ProxyError),
     #[error("{step} timed out after {}", warren_core::text::duration(*after))]
@@ -40,7 +40,7 @@ pub enum DialError {
         #[source]
         source: Box<dyn Error + Send + Sync>,
     },
-    /// The gateway's answer to an agent that it refuses.
+    /// The gateway rejected the upgrade request.
     #[error("the gateway returned HTTP {status}: {body}")]
     Rejected { status: u16, body: String },
     #[error("{host} is not a Warren gateway: invalid WebSocket upgrade response")]
@@ -50,7 +50,7 @@ pub enum DialError {
 }
 
 impl DialError {
-    /// Name for metrics.
+    /// The metric label for this error.
     pub fn as_str(&self) -> &'static str {
         match self {
             Self::Url { .. } => "invalid_url",
@@ -73,13 +73,15 @@ impl DialError {
         }
     }
 
+    /// Wraps an error from the TLS handshake with `host`.
     pub fn of_tls(host: &str, source: io::Error) -> Self {
         let failure =
             TlsFailure::find(&source).unwrap_or_else(|| TlsFailure::Other("connection lost".to_owned()));
         Self::Tls { host: host.to_owned(), failure, source: Box::new(source) }
     }
 
-    /// In TLS 1.3 a client learns only after the handshake whether the server accepts its certificate.
+    /// Wraps an error from the upgrade request. It may be a TLS error, because a TLS 1.3 client learns only
+    /// after the handshake that the server rejected its certificate.
     pub fn of_upgrade(host: &str, source: hyper::Error) -> Self {
         match TlsFailure::find(&source) {
             Some(failure) => Self::Tls { host: host.to_owned(), failure, source: Box::new(source) },

@@ -1,21 +1,28 @@
-//! Connecting to the first of several addresses that answers.
+//! Happy Eyeballs (RFC 8305): races connection attempts to a host's addresses.
 
 use std::{io, net::SocketAddr, time::Duration};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use tokio::{net::TcpStream, time::sleep};
 
-/// How long one address may take before the next is tried in parallel.
+/// Delay before the next address is tried in parallel (RFC 8305, section 5).
 const HEAD_START: Duration = Duration::from_millis(250);
 
-/// Tries the addresses in order, each with a head start over the next. When one fails, the next is tried at
-/// once. Returns the first connection, or the most useful error. Has no timeout for addresses that never
-/// answer.
+/// Returns the first connection that succeeds. Attempts start in order, 250 ms apart or as soon as an earlier
+/// one fails. There is no overall timeout.
+///
+/// # Errors
+///
+/// Returns the most specific error if all attempts fail.
 pub async fn connect_first(places: Vec<SocketAddr>) -> io::Result<TcpStream> {
     connect_first_by(places, TcpStream::connect).await
 }
 
-/// The same, where `connect` makes the connection to one address.
+/// Like [`connect_first`], but makes each attempt with `connect`.
+///
+/// # Errors
+///
+/// Returns the most specific error if all attempts fail.
 pub async fn connect_first_by<F: Future<Output = io::Result<TcpStream>>>(
     places: Vec<SocketAddr>,
     connect: impl Fn(SocketAddr) -> F,
@@ -45,8 +52,7 @@ pub async fn connect_first_by<F: Future<Output = io::Result<TcpStream>>>(
     Err(told.unwrap_or_else(|| io::Error::other("no address to connect to")))
 }
 
-/// The same addresses, IPv6 and IPv4 in turns, starting with the family that the system put first. When one
-/// family does not work, the second address is already of the other one.
+/// Alternates IPv6 and IPv4 addresses, starting with the family of the first (RFC 8305, section 4).
 pub(super) fn by_turns(places: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let first_is_v6 = places.first().is_some_and(SocketAddr::is_ipv6);
     let (first, second): (Vec<_>, Vec<_>) =
@@ -62,7 +68,7 @@ pub(super) fn by_turns(places: Vec<SocketAddr>) -> Vec<SocketAddr> {
     }
 }
 
-/// A refusal shows that the host exists. That says more than an error without a route to it.
+/// Prefers "connection refused", which proves that the host exists, over errors such as "no route to host".
 fn more_telling(earlier: Option<io::Error>, later: io::Error) -> io::Error {
     match earlier {
         Some(earlier) if earlier.kind() == io::ErrorKind::ConnectionRefused => earlier,

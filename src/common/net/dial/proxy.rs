@@ -1,7 +1,7 @@
-//! Reaching a gateway through a site's proxy: HTTP CONNECT or SOCKS5.
+//! Connects through an outbound proxy, with HTTP CONNECT or SOCKS5.
 //!
-//! The proxy gets the gateway's name and looks it up itself: behind a firewall, the agent may not be able to.
-//! The proxy's answer is read to its last byte and no further, because the bytes after it are the gateway's.
+//! The proxy resolves the server's host name, because a host behind a firewall may have no public DNS. The
+//! handshake never reads past the proxy's response, since the bytes that follow belong to the server.
 
 use std::{fmt, path::PathBuf, time::Duration};
 
@@ -27,15 +27,16 @@ pub use url::ProxyUrlError;
 
 use error::Trouble;
 
-/// How long a proxy may take to connect to the gateway and answer. It looks the name up, and tries its
-/// addresses.
+/// Timeout for the proxy's response, which includes its own DNS lookup and connection attempt.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 const PASSWORD_FILE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The longest password file, bytes.
+/// Maximum size of a password file, in bytes.
 const PASSWORD_FILE_MAX: u64 = 1024;
 
-/// A proxy and its login. Read from `http://[USER[:PASSWORD]@]HOST[:PORT]`, `socks5://…`, or `HOST:PORT` for
-/// HTTP; user and password may be percent-encoded. Printed without user and password.
+/// A proxy's address and credentials. `Display` and `Debug` omit the credentials.
+///
+/// Parsed from `http://[USER[:PASSWORD]@]HOST[:PORT]`, `socks5://…`, or `HOST:PORT` for HTTP. The username
+/// and password may be percent-encoded.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Proxy {
     kind: Kind,
@@ -53,17 +54,17 @@ enum Kind {
 #[derive(Clone, PartialEq, Eq)]
 enum Password {
     Given(String),
-    /// Read at each connection, so that a new password is used at once.
+    /// Reread for each connection, so that a changed password applies without a restart.
     File(PathBuf),
 }
 
-/// The login for a proxy that asks for it. No `Debug`: it holds the password.
+/// Deliberately not `Debug`, because it holds a password.
 struct Login {
     user: String,
     password: String,
 }
 
-/// Connects through a proxy, but directly to excepted gateways.
+/// A [`Connector`] that uses a proxy, except for hosts on a bypass list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ViaProxy {
     proxy: Proxy,
@@ -71,8 +72,8 @@ pub struct ViaProxy {
 }
 
 impl ViaProxy {
-    /// `except` are the gateways that are reached directly. Names are compared as they are dialled and not
-    /// looked up, so a network matches only gateways that are given as an address.
+    /// Creates a connector. `bypass` is matched without a DNS lookup, so a CIDR range matches only hosts that
+    /// are given as an IP address.
     pub fn new(proxy: Proxy, except: Vec<Pattern>) -> Self {
         Self { proxy, except }
     }
@@ -97,7 +98,7 @@ impl Proxy {
         &self.place
     }
 
-    /// The URL as in a config file, but without the password.
+    /// The URL as written in a config file, with the username but without the password.
     pub fn url_without_password(&self) -> String {
         let user = self.user.as_ref().map(|user| format!("{}@", url::encode(user))).unwrap_or_default();
         format!("{}://{user}{}", self.kind.scheme(), self.place)
@@ -121,7 +122,7 @@ impl Proxy {
         }
     }
 
-    /// Takes at most 5 s to reach the proxy and 10 s for its answer.
+    /// Connects to the proxy (5 s timeout) and performs its handshake (10 s timeout).
     async fn connect(&self, host: &str, port: u16) -> Result<TcpStream, Trouble> {
         let login = self.login().await?;
         let reached = Direct.connect(self.place.host(), self.place.port()).await;
@@ -184,11 +185,11 @@ async fn read_password(path: &PathBuf) -> io::Result<String> {
     if text.len() as u64 > PASSWORD_FILE_MAX {
         return Err(io::Error::other(format!("the file is larger than {PASSWORD_FILE_MAX} bytes")));
     }
-    // Editors add a line end to files; other white space may be part of the password.
+    // Editors add a trailing newline. Other whitespace may be part of the password.
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-/// `host:port`, an IPv6 address in brackets.
+/// Formats `host:port`, with brackets around an IPv6 address.
 fn authority(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }

@@ -1,8 +1,8 @@
-//! Looks up names with the system's resolver, and waits as long as it does.
+//! A wrapper around the system resolver that tolerates an unresponsive name server.
 //!
-//! The system waits 5 s for its first name server before it asks the second. A caller with a shorter timeout
-//! would start again each time and never get an answer. So a look-up continues after its caller has given up.
-//! The next caller for that name joins it, and a slow answer is kept for a while.
+//! The system resolver waits 5 s for its first name server before it tries the second. A caller with a
+//! shorter timeout would restart the lookup each time and never succeed. A lookup therefore continues after
+//! its caller gives up, later callers join it, and a slow result is cached.
 
 use std::{
     collections::HashMap,
@@ -14,19 +14,18 @@ use std::{
 
 use tokio::sync::{Semaphore, watch};
 
-/// An answer that took longer was too late for some callers.
+/// Only lookups slower than this are cached, because they may have outlasted a caller's timeout.
 const SLOW: Duration = Duration::from_millis(800);
-/// How long a slow answer is kept and returned at once.
+/// How long the result of a slow lookup is cached.
 const KEPT_FOR: Duration = Duration::from_secs(60);
-/// After this, a kept answer is still returned, but a new look-up starts.
+/// A cached result older than this is still returned, but triggers a new lookup in the background.
 const FRESH_FOR: Duration = Duration::from_secs(10);
 
-/// The addresses of a name, or why there are none.
+/// A cloneable form of `io::Result<Vec<IpAddr>>`.
 type Answer = Result<Vec<IpAddr>, (io::ErrorKind, String)>;
 type Ask = dyn Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync;
 
-/// Looks up a limited number of names at once: each look-up blocks a thread, for long if a resolver is
-/// broken. Cheap to clone.
+/// Resolves host names. Concurrency is limited because each lookup blocks a thread. Cheap to clone.
 #[derive(Clone)]
 pub struct Resolver {
     ask: Arc<Ask>,
@@ -34,7 +33,7 @@ pub struct Resolver {
     free: Arc<Semaphore>,
 }
 
-/// A name that is being looked up, or whose look-up was slow. Others are forgotten at once.
+/// Exists only while a host has a lookup in flight or a cached result.
 #[derive(Debug, Default)]
 struct Name {
     running: Option<watch::Receiver<Option<Answer>>>,
@@ -42,6 +41,7 @@ struct Name {
 }
 
 impl Resolver {
+    /// Creates a resolver that runs at most `max_concurrency` lookups at once.
     pub fn new(at_once: usize) -> Self {
         Self::asking(at_once, |host| Ok((host, 0).to_socket_addrs()?.map(|place| place.ip()).collect()))
     }
@@ -50,9 +50,14 @@ impl Resolver {
         Self { ask: Arc::new(ask), known: Arc::default(), free: Arc::new(Semaphore::new(at_once)) }
     }
 
-    /// The addresses of `host`, which is a name or an address: at least one, in the system's order. Takes as
-    /// long as the system does, 5 s and more while a name server is down. When the future is dropped, the
-    /// look-up continues.
+    /// Resolves a host name or IP address to at least one address, in the system's order.
+    ///
+    /// Has no timeout, and takes 5 s or more while a name server is down. Dropping the future does not cancel
+    /// the lookup.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the lookup fails or returns no address.
     pub async fn addresses(&self, host: &str) -> io::Result<Vec<IpAddr>> {
         if let Ok(literal) = host.parse() {
             return Ok(vec![literal]);
@@ -64,7 +69,7 @@ impl Resolver {
             if let Some((addresses, _)) = kept.filter(|(_, at)| at.elapsed() < FRESH_FOR) {
                 return Ok(addresses.clone());
             }
-            // The look-up may have ended with its runtime.
+            // The lookup task is gone if its runtime has shut down.
             name.running.take_if(|running| running.has_changed().is_err());
             let running = name.running.get_or_insert_with(|| self.start(host.to_owned()));
             if let Some((addresses, _)) = kept {
@@ -108,7 +113,7 @@ impl Resolver {
             match answer {
                 Ok(addresses) if took > SLOW => name.kept = Some((addresses.clone(), Instant::now())),
                 Ok(_) => name.kept = None,
-                // The kept answer stays until its time is over.
+                // Keep serving the cached result until it expires.
                 Err(_) => {}
             }
         }
@@ -142,13 +147,13 @@ mod tests {
 
     use super::*;
 
-    /// Answers with the number of the question, after `takes`.
+    /// A resolver that takes `delay` and returns `10.0.0.N` for its Nth lookup.
     fn resolver(takes: Duration) -> (Resolver, Arc<AtomicU8>) {
         let asked = Arc::new(AtomicU8::new(0));
         let count = asked.clone();
         let resolver = Resolver::asking(4, move |_| {
             let number = count.fetch_add(1, Relaxed);
-            // Only waits: nothing is ever sent.
+            // Used as a sleep: nothing is ever sent.
             let _ = channel::<()>().1.recv_timeout(takes);
             Ok(vec![[10, 0, 0, number].into()])
         });
@@ -163,7 +168,7 @@ mod tests {
             timeout(patience, resolver.addresses("db")).await.unwrap_err();
         }
         resolver.addresses("db").await.unwrap();
-        let kept = timeout(patience, resolver.addresses("db")).await.expect("kept").unwrap();
+        let kept = timeout(patience, resolver.addresses("db")).await.expect("cached").unwrap();
         assert_eq!((kept, asked.load(Relaxed)), (vec![[10, 0, 0, 0].into()], 1));
     }
 

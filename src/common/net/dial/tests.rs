@@ -9,7 +9,7 @@ async fn an_address_that_is_silent_does_not_keep_the_next_from_being_tried() {
     let silent = TcpSocket::new_v4().unwrap();
     silent.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let nobody = silent.local_addr().unwrap();
-    // One connection fills a queue of this length; the kernel drops all later ones.
+    // One connection fills this backlog, and the kernel then drops further SYNs.
     let _listening = silent.listen(0).unwrap();
     let _filler = TcpStream::connect(nobody).await.unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -38,7 +38,7 @@ async fn a_gateway_that_has_ipv6_only_is_reached() {
     let there = listener.local_addr().unwrap();
     let socket = Direct.connect("::1", there.port()).await.unwrap();
     assert_eq!(socket.peer_addr().unwrap(), there);
-    // The addresses before it refuse, or cannot be reached.
+    // The earlier addresses refuse the connection or are unreachable.
     let dead = ["127.0.0.1:1".parse().unwrap(), "[::1]:1".parse().unwrap()];
     let socket =
         connect_first(happy_eyeballs::by_turns(dead.into_iter().chain([there]).collect())).await.unwrap();

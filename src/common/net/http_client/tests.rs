@@ -8,7 +8,8 @@ use tokio::{
 
 use super::*;
 
-/// Answers one request with `response`. Returns the server's address, and a task that yields the request head.
+/// Answers one request with `response`. Returns the server's address, and a task that yields the request
+/// head.
 async fn serve_once(response: &'static str) -> (String, JoinHandle<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();

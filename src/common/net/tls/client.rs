@@ -1,4 +1,4 @@
-//! TLS from an agent to a target.
+//! The TLS client for targets and external services.
 
 use std::{
     io,
@@ -27,7 +27,11 @@ use super::{
     verify::{Judgement, verifier},
 };
 
-/// Shakes hands with the target on `socket`, which is called `host`. Has no deadline of its own.
+/// Performs a TLS 1.2 or 1.3 client handshake with `host`. Has no timeout.
+///
+/// # Errors
+///
+/// Fails if `host` is not a valid server name, the CA certificates are invalid or the handshake fails.
 pub async fn connect(
     socket: TcpStream,
     host: &str,
@@ -37,7 +41,12 @@ pub async fn connect(
     connect_as(None, socket, host, judgement, alpn).await
 }
 
-/// Like [`connect`], and shows `own` to a target that asks for a certificate.
+/// Like [`connect`], but presents `client_cert` if the server requests a certificate.
+///
+/// # Errors
+///
+/// Fails like [`connect`], and with [`TargetTlsError::Untrusted`] if the client certificate's policy does not
+/// trust the server.
 pub async fn connect_as(
     own: Option<OwnCertificate>,
     socket: TcpStream,
@@ -66,7 +75,12 @@ pub async fn connect_as(
     })
 }
 
-/// For protocols that carry the handshake in packets of their own. Their servers know TLS up to 1.2 there.
+/// Builds a TLS 1.2 configuration and server name for an [`EmbeddedHandshake`](super::EmbeddedHandshake). SQL
+/// Server does not support TLS 1.3 inside TDS packets.
+///
+/// # Errors
+///
+/// Fails if `host` is not a valid server name or the CA certificates are invalid.
 pub fn older(
     host: &str,
     judgement: &Judgement,
@@ -103,17 +117,16 @@ fn config(
     Ok(config)
 }
 
-/// What ties a login to a TLS connection (`tls-server-end-point`, RFC 5929): a digest of the server's certificate, which is in DER.
-/// `None` for a certificate of a kind for which nothing is defined, such as Ed25519.
+/// Returns the `tls-server-end-point` channel binding (RFC 5929, section 4) for a DER server certificate, or
+/// `None` if none is defined for its signature algorithm, as for Ed25519.
 pub fn end_point(leaf: &[u8]) -> Option<Vec<u8>> {
     let (_, certificate) = X509Certificate::from_der(leaf).ok()?;
     let algorithm = match certificate.signature_algorithm.algorithm.to_id_string().as_str() {
-        // RSA and ECDSA with SHA-384 and SHA-512. Older digests are replaced by SHA-256.
+        // RSA and ECDSA signature OIDs. The RFC replaces MD5 and SHA-1 with SHA-256.
         "1.2.840.113549.1.1.12" | "1.2.840.10045.4.3.3" => &digest::SHA384,
         "1.2.840.113549.1.1.13" | "1.2.840.10045.4.3.4" => &digest::SHA512,
         "1.2.840.113549.1.1.4" | "1.2.840.113549.1.1.5" | "1.2.840.10045.4.1" => &digest::SHA256,
         "1.2.840.113549.1.1.11" | "1.2.840.10045.4.3.2" => &digest::SHA256,
-        // Such as Ed25519.
         _ => return None,
     };
     Some(digest::digest(algorithm, leaf).as_ref().to_vec())

@@ -1,4 +1,4 @@
-//! The certificate that a site shows to a target.
+//! The client certificate that an agent presents to a target.
 
 use std::sync::Arc;
 
@@ -11,14 +11,14 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use thiserror::Error;
 use warren_core::secret_policy::SecretPolicy;
 
-/// A certificate, those that vouch for it, and its key.
+/// A client certificate chain with its private key.
 #[derive(Debug)]
 pub struct OwnCertificate {
     pub(super) resolver: Arc<SingleCertAndKey>,
     pub(super) anchors: Option<Arc<SecretPolicy>>,
 }
 
-/// Why a secret is no certificate with its key. Causes are left out, since they may quote the secret.
+/// A secret is not a valid client certificate and key. Causes are omitted because they may quote the secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum OwnCertificateError {
     #[error("no PEM-encoded certificate found")]
@@ -30,8 +30,8 @@ pub enum OwnCertificateError {
 }
 
 impl OwnCertificate {
-    /// Parses a PEM certificate chain and its key. With `anchors`, the certificate is presented only to a server
-    /// that this policy trusts.
+    /// Parses a PEM certificate chain and its key. With `anchors`, the certificate is presented only to a
+    /// server that this policy trusts.
     ///
     /// # Errors
     ///
@@ -41,7 +41,8 @@ impl OwnCertificate {
         let chain = chain.ok().filter(|chain| !chain.is_empty()).ok_or(OwnCertificateError::Certificate)?;
         let key = PrivateKeyDer::from_pem_slice(pem).ok().and_then(|key| any_supported_type(&key).ok());
         let own = CertifiedKey::new(chain, key.ok_or(OwnCertificateError::Key)?);
-        // The target judges all else. Many take certificates of version 1, which rustls does not read.
+        // Leave all other validation to the server. Many accept X.509 v1 certificates, which rustls cannot
+        // parse.
         if own.keys_match() == Err(InconsistentKeys::KeyMismatch.into()) {
             return Err(OwnCertificateError::Mismatch);
         }

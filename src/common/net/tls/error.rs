@@ -4,7 +4,7 @@ use std::{error::Error, io};
 
 use rustls::{AlertDescription, CertificateError};
 
-/// Why there is no TLS to a target.
+/// A failure to establish TLS with a target.
 #[derive(Debug, thiserror::Error)]
 pub enum TargetTlsError {
     #[error("`{0}` is not a valid TLS server name")]
@@ -18,7 +18,7 @@ pub enum TargetTlsError {
     Handshake(#[source] io::Error),
 }
 
-/// What went wrong in TLS.
+/// The reason for a failed TLS handshake, from the client's point of view.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TlsFailure {
     #[error("the server certificate is signed by an untrusted CA")]
@@ -29,7 +29,7 @@ pub enum TlsFailure {
     NotYetValid,
     #[error("the server certificate does not match the hostname")]
     WrongName,
-    /// The gateway's TLS alert about our certificate, such as `certificate expired`.
+    /// The server sent an alert about the client certificate, such as `certificate expired`.
     #[error("the server rejected the client certificate: {0}")]
     OurCertificate(String),
     #[error("{0}")]
@@ -54,7 +54,7 @@ impl TlsFailure {
         use CertificateError as E;
         match error {
             rustls::Error::InvalidCertificate(error) => match error {
-                // `BadSignature`: an authority with the same name but another key, such as a new one.
+                // `BadSignature` means a CA with a known name but a different key, such as a regenerated one.
                 E::UnknownIssuer | E::BadSignature => Self::UnknownIssuer,
                 E::Expired | E::ExpiredContext { .. } => Self::Expired,
                 E::NotValidYet | E::NotValidYetContext { .. } => Self::NotYetValid,
@@ -95,7 +95,7 @@ impl TlsFailure {
     }
 }
 
-/// The TLS error somewhere inside `error`, through the layers that hide it.
+/// Finds the rustls error in a source chain, also inside `io::Error` wrappers.
 fn tls_error<'a>(mut error: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
     loop {
         if let Some(found) = error.downcast_ref() {

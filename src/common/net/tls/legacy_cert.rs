@@ -1,7 +1,7 @@
-//! Certificates that servers made for themselves long ago.
+//! Verifies handshake signatures from legacy self-signed certificates that rustls rejects.
 //!
-//! Those of SQL Server up to 2016 have a key of 1024 bits, and those of some databases are of X.509's first version. The TLS library reads
-//! neither. Where nobody vouches for a certificate, only its key counts, so it is enough to find that.
+//! SQL Server up to 2016 generates 1024-bit RSA keys, and some databases generate X.509 v1 certificates. When
+//! a certificate is pinned or not verified, only its public key matters, so this module extracts just that.
 
 use aws_lc_rs::signature::{
     RSA_PKCS1_1024_8192_SHA256_FOR_LEGACY_USE_ONLY, RSA_PKCS1_1024_8192_SHA512_FOR_LEGACY_USE_ONLY,
@@ -10,7 +10,7 @@ use aws_lc_rs::signature::{
 use rustls::{SignatureScheme, crypto::WebPkiSupportedAlgorithms};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// Whether the key in the certificate made this signature.
+/// Whether `signature` over `message` is valid for the public key in the DER certificate `leaf`.
 pub(super) fn has_signed(
     leaf: &[u8],
     (scheme, signature): (SignatureScheme, &[u8]),
@@ -37,7 +37,7 @@ mod tests {
 
     use super::*;
 
-    /// As SQL Server makes it: the first version, 1024 bits.
+    /// An X.509 v1 certificate with a 1024-bit key, like the one that SQL Server generates.
     const OLD: &[u8] = b"\
 -----BEGIN CERTIFICATE-----\n\
 MIIByjCCATMCFF+bWsIJf9qxcasB0P3VSw2xT4bZMA0GCSqGSIb3DQEBCwUAMCMx\n\
@@ -56,7 +56,7 @@ wKZ/sRDf6xZMukskDfQLsfSXxuU542wFzghshvFs\n\
     fn an_old_certificate_is_known_by_its_key() {
         let leaf = CertificateDer::from_pem_slice(OLD).unwrap();
         let known = default_provider().signature_verification_algorithms;
-        // It has signed itself.
+        // Use the certificate's self-signature as test data.
         let (_, read) = X509Certificate::from_der(&leaf).unwrap();
         let (message, signature) = (read.tbs_certificate.as_ref(), &*read.signature_value.data);
         let has = |scheme, message| has_signed(&leaf, (scheme, signature), message, &known);

@@ -1,8 +1,9 @@
 //! Verifies a TLS server against the trust anchors of a secret's policy.
 //!
-//! The gateway chooses a resource's TLS settings, so the verification that they cause proves nothing to the
-//! site. Every [`Judgement`](super::Judgement) does check the handshake signature, and sessions are never
-//! resumed, so the server holds the key of the chain that it presented. That chain is verified again here.
+//! The gateway chooses a resource's TLS settings, so the site cannot rely on the verification that they
+//! configure. However, every [`CertVerification`](super::CertVerification) mode checks the handshake
+//! signature, and sessions are never resumed. The server therefore holds the key for the chain that it
+//! presented, and that chain can be verified again here.
 
 use std::sync::{
     Arc,
@@ -46,8 +47,8 @@ impl TlsPeer {
         Self { chain, trusted: Mutex::default() }
     }
 
-    /// Whether the server's certificate is pinned by `policy`, or is valid for `server_name` under the policy's
-    /// CA. The system's roots count only for a policy that has neither pins nor a CA.
+    /// Whether the server's certificate is pinned by `policy`, or is valid for `server_name` under the
+    /// policy's CA. The system's roots count only for a policy that has neither pins nor a CA.
     pub fn is_trusted_by(&self, policy: &Arc<SecretPolicy>, server_name: &str) -> bool {
         let mut trusted = self.trusted.lock();
         if trusted.iter().any(|(known, name)| known == policy && name == server_name) {
@@ -87,13 +88,13 @@ fn is_trusted(
     })
 }
 
-/// Adds a policy's trust anchors to another verifier. A client certificate is sent during the handshake, so its
-/// policy cannot wait for a [`TlsPeer`].
+/// Adds a policy's trust anchors to another verifier. A client certificate is sent during the handshake, so
+/// its policy cannot wait for a [`TlsPeer`].
 #[derive(Debug)]
 pub(super) struct PolicyVerifier {
     pub(super) inner: Arc<dyn ServerCertVerifier>,
     pub(super) policy: Arc<SecretPolicy>,
-    /// Set if the policy, not `inner`, refused the server.
+    /// Set if the policy, not `inner`, rejected the server.
     pub(super) refused: AtomicBool,
 }
 

@@ -1,10 +1,11 @@
-//! TLS over TCP, with large reads and writes.
+//! A TLS stream over TCP that batches reads and writes.
 //!
-//! rustls does the cryptography and the protocol. This module moves the bytes, with rustls's unbuffered
-//! interface. The buffered interface reads at most one record at a time from the socket, in two calls, and
-//! gives out plaintext in pieces of 16 KiB. Exactly these calls, and the wakeups that they cause on the peer,
-//! limit a tunnel under load. Here one read takes what the socket has, up to [`READ_MAX`], and one write
-//! sends a whole batch of records. Tunnels between mutually authenticated peers can also avoid rustls's copies, with
+//! rustls implements the protocol and the cryptography, and this module does the I/O through its unbuffered
+//! API. The buffered API needs two system calls per record and returns plaintext in 16 KiB chunks. Those
+//! calls, and the wakeups that they cause at the peer, limit a busy tunnel. Here, one read takes up to
+//! [`MAX_READ_SIZE`] bytes and one write sends a batch of records.
+//!
+//! Tunnels between mutually authenticated peers can also avoid rustls's copies with
 //! [`TlsStream::use_own_record_layer`].
 
 use std::{
@@ -44,35 +45,34 @@ use outgoing::Outgoing;
 use plain::Plain;
 use records::{Records, Step};
 
-/// Most ciphertext taken from the socket at once, bytes.
+/// Maximum size of one socket read, in bytes.
 const READ_MAX: usize = 256 * 1024;
-/// Least room for one read: a whole record.
+/// Minimum size of one socket read, in bytes. It fits a whole record.
 const READ_MIN: usize = 17 * 1024;
 
-/// A TLS connection, of a client or a server.
+/// A client or server TLS connection.
 #[derive(Debug)]
 pub struct TlsStream {
     socket: TcpStream,
     records: Records,
     keys: Keys,
-    /// Received ciphertext that is not deciphered yet. Once all is deciphered, less than a record is left.
+    /// Ciphertext that is not decrypted yet. Between reads, this is less than one record.
     incoming: BytesMut,
     lent: Lent,
-    /// Plaintext for which a reader had no room.
+    /// Plaintext that did not fit into the reader's buffer.
     plain: Plain,
     outgoing: Outgoing,
-    /// Room for the next read.
+    /// Size of the next socket read, which adapts to the traffic.
     room: usize,
-    /// The peer has sent its TLS close_notify.
     ended: bool,
     said_close: bool,
     shown: Option<Arc<CertifiedKey>>,
 }
 
-/// Whether the keys are to be taken from rustls.
+/// Whether the traffic keys are to be extracted from rustls for Warren's record layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Keys {
-    /// They stay where they are.
+    /// Not allowed, or already done.
     Fixed,
     Allowed,
     Wanted,
@@ -85,7 +85,11 @@ impl Keys {
 }
 
 impl TlsStream {
-    /// Does the handshake as a client. Has no timeout of its own.
+    /// Performs a client handshake. Has no timeout.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O error, or with `InvalidData` wrapping a `rustls::Error`.
     pub async fn connect(
         config: Arc<ClientConfig>,
         name: ServerName<'static>,
@@ -96,12 +100,20 @@ impl TlsStream {
         Self::go_on(Records::Client(session.into()), keys, socket, BytesMut::new()).await
     }
 
-    /// Does the handshake as a server. Has no timeout of its own.
+    /// Performs a server handshake. Has no timeout.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O error, or with `InvalidData` wrapping a `rustls::Error`.
     pub async fn accept(config: Arc<ServerConfig>, socket: TcpStream) -> io::Result<Self> {
         Self::serve(config, socket, BytesMut::new()).await
     }
 
-    /// Like [`Self::accept`], with the configuration that `choose` gives for what the client said first.
+    /// Like [`Self::accept`], but selects the configuration from the ClientHello.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::accept`], and if the ClientHello is incomplete after 17 KiB.
     pub async fn accept_by(
         choose: impl FnOnce(&ClientHello<'_>) -> Arc<ServerConfig>,
         mut socket: TcpStream,
@@ -137,20 +149,21 @@ impl TlsStream {
         Ok(stream)
     }
 
-    /// The peer's certificate and its chain. Unavailable after [`Self::use_own_record_layer`].
+    /// The peer's certificate chain, leaf first. Unavailable after [`Self::use_own_record_layer`].
     pub fn peer_certificates(&self) -> Option<&[CertificateDer<'static>]> {
         self.records.state()?.peer_certificates()
     }
 
-    /// The protocol that the handshake has chosen. Unavailable after [`Self::use_own_record_layer`].
+    /// The negotiated ALPN protocol. Unavailable after [`Self::use_own_record_layer`].
     pub fn alpn_protocol(&self) -> Option<&[u8]> {
         self.records.state()?.alpn_protocol()
     }
 
     /// Switches from rustls to Warren's record layer after one of the next writes.
     ///
-    /// Does nothing unless the connection uses TLS 1.3, the peer presented a certificate, and the TLS configuration sets
-    /// `enable_secret_extraction`. Client configurations set it only if they have a certificate, so both ends are authenticated.
+    /// Does nothing unless the connection uses TLS 1.3, the peer presented a certificate, and the TLS
+    /// configuration sets `enable_secret_extraction`. Client configurations set it only if they have a
+    /// certificate, so both ends are authenticated.
     pub fn use_own_record_layer(&mut self) {
         let version = self.records.state().and_then(|state| state.protocol_version());
         if self.keys == Keys::Allowed
@@ -166,7 +179,11 @@ impl TlsStream {
         self.keys == Keys::Wanted || matches!(self.records, Records::Direct(_))
     }
 
-    /// Reads, and appends the plaintext of each record. Appends nothing at the end of the stream.
+    /// Reads from the socket and appends one plaintext chunk per record to `chunks`. Appends nothing at EOF.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O or TLS error, or if the peer closes without `close_notify`.
     pub fn poll_pieces(&mut self, cx: &mut Context<'_>, pieces: &mut Vec<BytesMut>) -> Poll<io::Result<()>> {
         while self.plain.is_empty() && !self.ended {
             ready!(self.poll_more(cx, None))?;
@@ -177,16 +194,17 @@ impl TlsStream {
         Poll::Ready(Ok(()))
     }
 
-    /// The certificate that this end has shown, in DER. Only known after [`Self::accept_by`].
+    /// The DER certificate that this server presented. Only available after [`Self::accept_with_selector`].
     pub fn shown(&self) -> Option<&CertificateDer<'static>> {
         self.shown.as_ref()?.cert.first()
     }
 
+    /// The underlying TCP socket.
     pub fn socket(&self) -> &TcpStream {
         &self.socket
     }
 
-    /// Whether the peer has closed its side, or the connection is broken.
+    /// Whether the peer has closed its side or the connection has failed. See [`is_peer_closed`].
     pub fn has_ended(&self) -> bool {
         has_ended(&self.socket)
     }
@@ -197,7 +215,7 @@ impl TlsStream {
         Self::go_on(Records::Server(session.into()), keys, socket, incoming).await
     }
 
-    /// `incoming` was read already.
+    /// `incoming` holds handshake bytes that were already read from the socket.
     async fn go_on(records: Records, keys: Keys, socket: TcpStream, incoming: BytesMut) -> io::Result<Self> {
         let mut stream = Self {
             socket,
@@ -213,7 +231,7 @@ impl TlsStream {
             shown: None,
         };
         std::future::poll_fn(|cx| stream.poll_handshake(cx)).await?;
-        // Messages of a handshake need far more room than what an idle connection says later.
+        // Release the handshake's buffer, which is much larger than an idle connection needs.
         stream.outgoing = Outgoing::default();
         Ok(stream)
     }
@@ -221,7 +239,7 @@ impl TlsStream {
     fn poll_handshake(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
             let step = self.decipher(None);
-            // Also after an error: the alert tells the peer why.
+            // Send even after an error, so that the peer receives the alert.
             let sent = ready!(self.poll_send(cx));
             match step? {
                 Step::NeedsMore => sent?,
@@ -234,7 +252,7 @@ impl TlsStream {
         }
     }
 
-    /// Reads ciphertext from the socket; returns the count, 0 at the end.
+    /// Reads ciphertext from the socket. Returns the number of bytes read, or 0 at EOF.
     fn poll_receive(&mut self, cx: &mut Context<'_>, wanted: usize) -> Poll<io::Result<usize>> {
         self.lent.collect();
         if self.incoming.is_empty() && self.socket.poll_read_ready(cx)?.is_pending() {
@@ -243,15 +261,15 @@ impl TlsStream {
             return Poll::Pending;
         }
         let room = self.room.min(wanted.max(READ_MIN));
-        // Readers may still hold the front of the buffer. Its rest is used while that is worth a system call.
+        // Readers may still reference the front of the buffer. Use its tail while that is worth a system
+        // call.
         let left = self.incoming.capacity() - self.incoming.len();
         if !self.incoming.try_reclaim(room) && left < room / 2 {
             self.lent.renew(&mut self.incoming, room);
         }
         let room = room.min(self.incoming.capacity() - self.incoming.len());
         let mut bytes = (&mut self.incoming).limit(room);
-        // When this way of reading gives less than there was room for, the runtime knows that the socket is
-        // empty. That saves a system call.
+        // After a short `read_buf`, tokio knows that the socket is empty, which saves a system call.
         let count = ready!(pin!(self.socket.read_buf(&mut bytes)).poll(cx))?;
         if count == room {
             self.room = (self.room * 2).min(READ_MAX);
@@ -261,7 +279,7 @@ impl TlsStream {
         Poll::Ready(Ok(count))
     }
 
-    /// Reads once from the socket, and deciphers into `out` as long as it has room.
+    /// Reads once from the socket, and decrypts into `out` until it is full.
     fn poll_more(&mut self, cx: &mut Context<'_>, out: Option<&mut ReadBuf<'_>>) -> Poll<io::Result<()>> {
         if ready!(self.poll_receive(cx, out.as_ref().map_or(READ_MAX, |out| out.remaining())))? == 0 {
             return Poll::Ready(Err(io::Error::new(
@@ -270,25 +288,25 @@ impl TlsStream {
             )));
         }
         let deciphered = self.decipher(out);
-        // Alerts and key updates are sent as soon as the socket takes them; writes send them, too.
+        // Try to send alerts and key updates now. Otherwise, the next write sends them.
         if let Poll::Ready(Err(error)) = self.poll_send(cx) {
             return Poll::Ready(Err(error));
         }
         Poll::Ready(deciphered.map(drop))
     }
 
-    /// Deciphers the received bytes, into `out` as long as it has room.
+    /// Decrypts all complete records. Plaintext that does not fit into `out` is queued.
     fn decipher(&mut self, out: Option<&mut ReadBuf<'_>>) -> io::Result<Step> {
         let step = self.records.decipher(&mut self.incoming, out, &mut self.plain, &mut self.outgoing)?;
         if self.incoming.is_empty() && self.incoming.capacity() > 2 * self.room {
-            // After a peak, a small buffer is enough.
+            // Release a buffer that grew during a burst.
             self.lent.renew(&mut self.incoming, 0);
         }
         self.ended |= step == Step::Ended;
         Ok(step)
     }
 
-    /// Sends all ciphertext that waits.
+    /// Writes all pending ciphertext to the socket.
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.outgoing.is_empty() {
             let Poll::Ready(count) = Pin::new(&mut self.socket).poll_write(cx, self.outgoing.bytes())? else {
@@ -303,8 +321,12 @@ impl TlsStream {
         Poll::Ready(Ok(()))
     }
 
-    /// As a write of all slices, but no record holds bytes of two of them: for peers that take a record for a packet. Takes 256 KiB at
-    /// most.
+    /// Like a vectored write, but never combines two slices in one record. Some peers require one packet per
+    /// record. Accepts at most 256 KiB per call.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O or TLS error.
     pub fn poll_write_apart(
         &mut self,
         cx: &mut Context<'_>,
@@ -313,7 +335,7 @@ impl TlsStream {
         self.poll_encipher(cx, (slices, true))
     }
 
-    /// Enciphers the bytes of the slices, once all earlier ciphertext is sent.
+    /// Flushes pending ciphertext, then encrypts `slices`. Returns the number of plaintext bytes accepted.
     fn poll_encipher(
         &mut self,
         cx: &mut Context<'_>,
@@ -321,12 +343,13 @@ impl TlsStream {
     ) -> Poll<io::Result<usize>> {
         ready!(self.poll_send(cx))?;
         let taken = self.records.encipher(slices, &mut self.incoming, &mut self.plain, &mut self.outgoing)?;
-        // Only now is rustls sure to hold nothing: it keeps the answer to a key update back until data is written.
+        // Only now is rustls certain to have nothing buffered: it defers its reply to a KeyUpdate until data
+        // is written.
         if self.keys == Keys::Wanted && taken > 0 && self.incoming.is_empty() {
             self.keys = Keys::Fixed;
             self.records.take_keys()?;
         }
-        // What the socket does not take now is sent with the next write or flush.
+        // The next write or flush sends whatever the socket does not accept now.
         if let Poll::Ready(Err(error)) = self.poll_send(cx) {
             return Poll::Ready(Err(error));
         }
@@ -335,7 +358,7 @@ impl TlsStream {
 }
 
 impl Drop for TlsStream {
-    /// Readers may hold pieces of the last buffer, too.
+    /// Accounts for the last read buffer, which readers may still reference.
     fn drop(&mut self) {
         self.plain = Plain::default();
         self.lent.renew(&mut self.incoming, 0);
@@ -388,8 +411,9 @@ impl AsyncWrite for TlsStream {
     }
 }
 
-/// A byte stream on top of a socket.
+/// A byte stream that is layered on a TCP socket.
 pub trait OverSocket: AsyncRead + AsyncWrite + Unpin {
+    /// The underlying TCP socket.
     fn socket(&self) -> &TcpStream;
 }
 
@@ -399,7 +423,8 @@ impl OverSocket for TlsStream {
     }
 }
 
-/// Whether the peer has closed its side, or the connection is broken: one system call, which reads nothing.
+/// Whether the peer has closed its side or the connection has failed. Makes one system call and reads
+/// nothing.
 #[cfg(target_os = "linux")]
 pub fn has_ended(socket: &TcpStream) -> bool {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -409,8 +434,8 @@ pub fn has_ended(socket: &TcpStream) -> bool {
     matches!(poll(&mut asked, Some(&Timespec::default())), Ok(1..)) && asked[0].revents().intersects(ends)
 }
 
-/// Whether the peer has closed its side, or the connection is broken: peeks at the next byte, without reading it. An end after
-/// unread bytes is noticed only when they are read. On Linux it is noticed at once.
+/// Whether the peer has closed its side or the connection has failed. Peeks at the next byte, so unlike on
+/// Linux, a close is not detected while unread data precedes it.
 #[cfg(not(target_os = "linux"))]
 pub fn has_ended(socket: &TcpStream) -> bool {
     let mut byte = [std::mem::MaybeUninit::uninit()];

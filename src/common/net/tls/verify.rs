@@ -15,16 +15,16 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime, pem::PemObject};
 
 use super::{error::TargetTlsError, legacy_cert};
 
-/// How the certificate of a target is judged.
+/// How a server's certificate is verified. Every mode verifies the handshake signature.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Judgement {
-    /// Not at all. The login has to prove who the server is.
+    /// Accepts any certificate. The login protocol must authenticate the server.
     Unjudged,
-    /// SHA-256 of the certificate.
+    /// Accepts only the certificate with this SHA-256 fingerprint.
     Pin([u8; 32]),
-    /// PEM of the roots that may vouch for it. Its name counts, too.
+    /// Verifies the chain and host name against these PEM-encoded CA certificates.
     Roots(String),
-    /// The same with the roots that this machine trusts.
+    /// Verifies the chain and host name against the system trust store.
     Public,
 }
 
@@ -49,7 +49,7 @@ pub(super) fn read_roots(pem: &str) -> Result<Arc<RootCertStore>, TargetTlsError
     Ok(Arc::new(roots))
 }
 
-/// Read once: there are more than a hundred.
+/// Returns the system trust store, which is loaded once per process.
 pub(super) fn public_roots() -> Arc<RootCertStore> {
     static ROOTS: OnceLock<Arc<RootCertStore>> = OnceLock::new();
     let read = || {
@@ -67,7 +67,7 @@ pub(super) fn by_roots(
     WebPkiServerVerifier::builder_with_provider(roots, provider).build().map_err(|_| TargetTlsError::Roots)
 }
 
-/// Takes any certificate whose key the server has, or only one.
+/// Accepts only the pinned certificate, or any certificate if there is no pin.
 #[derive(Debug)]
 struct Lenient {
     pin: Option<[u8; 32]>,
@@ -75,7 +75,7 @@ struct Lenient {
 }
 
 impl Lenient {
-    /// Looks at the key alone where the certificate cannot be read.
+    /// Retries the signature check with the bare public key if rustls rejected the certificate.
     fn or_by_key(
         &self,
         judged: Result<HandshakeSignatureValid, Error>,

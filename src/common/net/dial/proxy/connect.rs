@@ -1,5 +1,6 @@
-//! HTTP CONNECT (RFC 9110, 9.3.6) with Basic authentication (RFC 7617), written by hand: an HTTP client would
-//! read ahead, into the gateway's bytes.
+//! The HTTP CONNECT client (RFC 9110, section 9.3.6) with Basic authentication (RFC 7617).
+//!
+//! A general HTTP client would read past the response, into the server's first bytes.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use tokio::{
@@ -9,14 +10,14 @@ use tokio::{
 
 use super::{Login, ProxyFailure, authority, error::Trouble};
 
-/// Most of an answer that is read, bytes.
+/// Maximum size of the response's status line and headers, in bytes.
 pub(super) const HEAD_MAX: usize = 16 * 1024;
 const HEADERS_MAX: usize = 128;
 const BEGIN: &[u8] = b"HTTP/1.";
 const END: &[u8] = b"\r\n\r\n";
 const NOT_HTTP: ProxyFailure = ProxyFailure::NotAProxy { expected: "HTTP" };
 
-/// Asks the proxy to connect to `host`. Bytes after the answer stay in the socket.
+/// Asks the proxy to connect to `host`. Bytes that follow the response stay in the socket.
 pub(super) async fn ask(
     socket: &mut TcpStream,
     host: &str,
@@ -38,7 +39,8 @@ pub(super) async fn ask(
     judge(&head, to, login.is_some()).map_err(Trouble::from)
 }
 
-/// Reads up to and including the empty line, and not a byte more.
+/// Reads the response head, up to and including the empty line. Peeks first, so that it consumes nothing
+/// more.
 async fn read_head(socket: &mut TcpStream) -> Result<Vec<u8>, Trouble> {
     let mut head = Vec::new();
     let mut ahead = [0; 2048];
@@ -53,7 +55,7 @@ async fn read_head(socket: &mut TcpStream) -> Result<Vec<u8>, Trouble> {
         }
         let before = head.len();
         head.extend_from_slice(&ahead[..seen]);
-        // The end marker may be split between two reads.
+        // The terminator may be split across two reads.
         let from = before.saturating_sub(END.len() - 1);
         let end = head[from..].windows(END.len()).position(|bytes| bytes == END);
         head.truncate(end.map_or(head.len(), |at| from + at + END.len()));
@@ -98,14 +100,14 @@ fn judge_refusal(headers: &[httparse::Header<'_>], has_login: bool, how: &'stati
     }
 }
 
-/// The first word of a challenge, its scheme.
+/// Returns the authentication scheme of a `Proxy-Authenticate` challenge.
 fn scheme(value: &[u8]) -> Option<&str> {
     let word = std::str::from_utf8(value).ok()?.split([' ', ',']).next()?;
     let fits = (1..=32).contains(&word.len()) && word.bytes().all(|byte| byte.is_ascii_graphic());
     fits.then_some(word)
 }
 
-/// The status with the proxy's reason phrase, as far as it is printable.
+/// Formats the status code and the printable part of the reason phrase.
 fn describe(status: u16, reason: &str) -> String {
     const LENGTH_MAX: usize = 60;
     let reason: String =

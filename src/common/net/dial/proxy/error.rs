@@ -1,21 +1,20 @@
-//! Why a proxy did not connect to the gateway. The errors hold no user, no password and no text of the
-//! proxy's pages.
+//! Outbound proxy errors. They never contain credentials or text from the proxy's response body.
 
 use std::{error::Error, io, path::PathBuf, time::Duration};
 
 use super::{DialError, Proxy};
 
-/// A proxy, and why it did not connect to the gateway.
+/// A failed connection attempt through a proxy.
 #[derive(Debug, thiserror::Error)]
 #[error("proxy {proxy} {failure}")]
 pub struct ProxyError {
-    /// URL without user and password.
+    /// The proxy's URL, without credentials.
     pub proxy: String,
     pub failure: ProxyFailure,
     source: Option<Box<dyn Error + Send + Sync>>,
 }
 
-/// What is wrong. The message continues "proxy http://host:port".
+/// What went wrong with a proxy. Each message completes the phrase "proxy http://host:port".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProxyFailure {
     #[error("is unreachable")]
@@ -26,12 +25,12 @@ pub enum ProxyFailure {
     Credentials { how: &'static str },
     #[error("requires authentication ({how}); add a username and password to the proxy URL")]
     NoCredentials { how: &'static str },
-    /// HTTP only: none of the schemes is Basic.
+    /// The HTTP proxy does not offer Basic authentication.
     #[error("requires {offered} authentication, but only Basic is supported ({how})")]
     Scheme { offered: String, how: &'static str },
     #[error("denied the connection to {to} ({how})")]
     Forbidden { to: String, how: String },
-    /// The proxy itself cannot reach the gateway.
+    /// The proxy could not reach the destination.
     #[error("could not connect to {to} ({how})")]
     Target { to: String, how: String },
     #[error("rejected the request ({how})")]
@@ -46,13 +45,13 @@ pub enum ProxyFailure {
     Broken,
     #[error("did not respond within {}", warren_core::text::duration(*after))]
     Silent { after: Duration },
-    /// The gateway's name does not fit into the protocol.
+    /// The destination's host name cannot be encoded in a proxy request.
     #[error("cannot be used for {to}: the hostname is not valid in a proxy request")]
     Unspeakable { to: String },
 }
 
 impl ProxyFailure {
-    /// Name for metrics.
+    /// The metric label for this failure.
     pub const fn as_str(&self) -> &'static str {
         match self {
             Self::Unreachable => "proxy_unreachable",
@@ -69,7 +68,7 @@ impl ProxyFailure {
         }
     }
 
-    /// Whether a person has to change something first. Until then a retry would be useless, or lock an
+    /// Whether an operator must change a setting first. Until then, retries are useless and could lock an
     /// account.
     pub const fn needs_people(&self) -> bool {
         matches!(
@@ -83,7 +82,7 @@ impl ProxyFailure {
     }
 }
 
-/// A failure to which the proxy's name is still to be added.
+/// A [`ProxyError`] that does not name its proxy yet.
 #[derive(Debug)]
 pub(super) struct Trouble {
     pub(super) failure: ProxyFailure,
@@ -110,7 +109,6 @@ impl From<ProxyFailure> for Trouble {
     }
 }
 
-/// An error while talking to the proxy.
 impl From<io::Error> for Trouble {
     fn from(error: io::Error) -> Self {
         match error.kind() {

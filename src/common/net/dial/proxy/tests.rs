@@ -1,4 +1,4 @@
-//! Against scripted proxies. `cluster-tests` has real ones.
+//! Tests against scripted proxies. `cluster-tests` covers real ones.
 
 use tokio::{
     io::AsyncWriteExt,
@@ -8,7 +8,7 @@ use tokio::{
 
 use super::*;
 
-/// A proxy that serves one connection by `script`. Returns its `host:port`.
+/// Spawns a proxy that runs `script` on one connection. Returns its `host:port`.
 async fn scripted<F>(script: impl FnOnce(TcpStream) -> F + Send + 'static) -> (String, JoinHandle<()>)
 where
     F: Future<Output = ()> + Send,
@@ -22,14 +22,15 @@ where
     (place, task)
 }
 
-/// A proxy that answers a CONNECT with these pieces, then closes. Returns its place and the request.
+/// Spawns a proxy that responds to CONNECT with these chunks and then closes. Returns its address and the
+/// request that it received.
 async fn answering(pieces: &'static [&'static [u8]]) -> (String, JoinHandle<String>) {
     let (asked_tx, asked) = tokio::sync::oneshot::channel();
     let (place, _) = scripted(async move |mut socket: TcpStream| {
         asked_tx.send(request(&mut socket).await).unwrap();
         for piece in pieces {
             socket.write_all(piece).await.unwrap();
-            // Each piece is a separate segment.
+            // Send each chunk in its own segment.
             tokio::task::yield_now().await;
         }
     })
@@ -177,7 +178,7 @@ async fn a_proxy_that_is_not_there_is_named_with_the_cause() {
     assert!(!format!("{error:?}").contains("secret"));
 }
 
-/// A SOCKS5 proxy that reads and writes these bytes in turn, starting with a read.
+/// Spawns a SOCKS5 proxy that alternately expects and sends these messages, starting with an expected one.
 async fn exchange(turns: &'static [&'static [u8]]) -> String {
     let (place, _) = scripted(async move |mut socket: TcpStream| {
         for (number, turn) in turns.iter().enumerate() {
@@ -186,14 +187,14 @@ async fn exchange(turns: &'static [&'static [u8]]) -> String {
                 socket.read_exact(&mut asked).await.unwrap();
                 assert_eq!(asked, *turn, "turn {number}");
             } else {
-                // Byte by byte: no message arrives as a whole.
+                // Write one byte at a time, so that no message arrives whole.
                 for byte in *turn {
                     socket.write_u8(*byte).await.unwrap();
                     tokio::task::yield_now().await;
                 }
             }
         }
-        // Surplus bytes of the client would cause a reset.
+        // Closing with unread client bytes would send a reset.
         socket.shutdown().await.unwrap();
         let _ = socket.read(&mut [0]).await;
     })

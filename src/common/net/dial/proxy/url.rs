@@ -1,4 +1,4 @@
-//! A proxy's URL. Errors never quote it: it may hold a password.
+//! Parses proxy URLs. Errors never quote the URL, which may contain a password.
 
 use std::{path::PathBuf, str::FromStr};
 
@@ -10,7 +10,7 @@ use super::{Kind, Password, Proxy, socks};
 const HTTP_PORT: u16 = 80;
 const SOCKS_PORT: u16 = 1080;
 
-/// Why a text is not a proxy.
+/// An invalid proxy URL or password setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ProxyUrlError {
     #[error(
@@ -32,13 +32,17 @@ pub enum ProxyUrlError {
 }
 
 impl Proxy {
-    /// Parses a URL. The password may come from a file instead.
+    /// Parses a proxy URL. The password is either in the URL or in `password_file`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the URL is malformed or its scheme unsupported, or if the credentials are incomplete or
+    /// conflict.
     pub fn parse(url: &str, password_file: Option<PathBuf>) -> Result<Self, ProxyUrlError> {
         let (scheme, rest) = url.trim().split_once("://").unwrap_or(("http", url.trim()));
         let (kind, port) = match scheme.to_ascii_lowercase().as_str() {
             "http" => (Kind::Http, HTTP_PORT),
-            // `socks5h` is the usual name for a proxy that looks names up itself, which is always the case
-            // here.
+            // `socks5h` conventionally means that the proxy resolves names. Warren always does that.
             "socks5" | "socks5h" => (Kind::Socks5, SOCKS_PORT),
             "https" => return Err(ProxyUrlError::Https),
             _ => return Err(ProxyUrlError::Form),
@@ -77,7 +81,7 @@ impl Proxy {
         }
     }
 
-    /// There is a user, but no password yet.
+    /// Whether the proxy has a username but no password.
     pub fn lacks_password(&self) -> bool {
         self.user.is_some() && self.password.is_none()
     }

@@ -1,8 +1,8 @@
-//! The records of TLS 1.3 after the handshake, without the copies of rustls.
+//! Warren's sans-I/O TLS 1.3 record layer (RFC 8446, sections 4.6, 5 and 6), for use after the handshake.
 //!
-//! rustls 0.23 copies each byte twice on its way out, and twice on its way in. Its interface for TLS in the kernel gives out the keys
-//! instead, and derives each next one. This module takes the kernel's part: it has a library encipher from a session's buffer into that
-//! of the socket, and decipher in place. It does no input or output. Source: RFC 8446, sections 4.6, 5 and 6.
+//! rustls 0.23 copies each byte twice in each direction. Its kernel TLS API instead exports the traffic keys
+//! and derives their successors. This module takes the kernel's role: it encrypts straight from a session's
+//! buffer into the socket's, and decrypts in place.
 
 use bytes::BytesMut;
 use rustls::{
@@ -22,18 +22,19 @@ mod tests;
 
 use key::Key;
 
-/// Records with one key: half of what rustls allows for AES-GCM.
+/// Records sent with one key before a key update. This is half of rustls's limit for AES-GCM.
 const RECORDS_MAX: u64 = 1 << 23;
-/// Records in a row that carry no data. Honest peers send a few tickets, and a new key now and then.
+/// Maximum number of consecutive records without application data. Normal peers send only a few session
+/// tickets and an occasional KeyUpdate.
 const EMPTY_MAX: u32 = 64;
-/// The longest handshake message, bytes.
+/// Maximum size of a post-handshake message, in bytes.
 const MESSAGE_MAX: usize = 0xffff;
-/// Announces this side's next key, and asks for none.
+/// An encoded KeyUpdate message with `update_not_requested`.
 const KEY_UPDATE: [u8; 5] = [24, 0, 0, 1, 0];
 const WARNING: u8 = 1;
 const FATAL: u8 = 2;
 
-/// The part of rustls that derives the next keys.
+/// The part of rustls that derives the next traffic keys.
 pub(super) enum Schedule {
     Client(KernelConnection<ClientConnectionData>),
     Server(KernelConnection<ServerConnectionData>),
@@ -43,14 +44,14 @@ pub(super) struct Direct {
     schedule: Schedule,
     sending: Key,
     receiving: Key,
-    /// The sending key is replaced when it has protected this many records.
+    /// The send key is updated once it has encrypted this many records.
     renew_at: u64,
-    /// The beginning of a handshake message.
+    /// The start of a handshake message that spans several records.
     message: Vec<u8>,
-    /// Records without data since either side last sent some.
+    /// Records received without application data since either side last sent some.
     empty: u32,
     ended: bool,
-    /// After an error nothing is read or written.
+    /// The first error. All later reads and writes fail with it.
     failed: Option<Error>,
 }
 
@@ -68,7 +69,8 @@ impl Direct {
         })
     }
 
-    /// Handles all whole records in `incoming`. With an error, `outgoing` gets the alert for the peer.
+    /// Processes all complete records in `incoming`. On an error, queues the alert for the peer in
+    /// `outgoing`.
     pub(super) fn decipher(
         &mut self,
         incoming: &mut BytesMut,
@@ -145,7 +147,7 @@ impl Direct {
         Ok(())
     }
 
-    /// A record may hold several messages, or a part of one.
+    /// Processes a handshake record, which may hold several messages or part of one.
     fn read_handshake(&mut self, fragment: &[u8]) -> Result<(), Error> {
         self.message.extend_from_slice(fragment);
         let mut rest = &self.message[..];
@@ -168,7 +170,7 @@ impl Direct {
                         Schedule::Server(keys) => keys.update_rx_secret()?,
                     })?;
                     if asks == 1 {
-                        // The answer leaves with the next data, so that answers cannot pile up.
+                        // Reply with the next data record, so that replies cannot accumulate.
                         self.renew_at = 0;
                     }
                 }

@@ -1,4 +1,4 @@
-//! A handshake whose bytes another protocol carries in its own packets.
+//! A TLS handshake that is carried inside another protocol's packets, as in TDS 7.
 
 use std::{io, sync::Arc};
 
@@ -14,7 +14,7 @@ use super::{
     records::{Records, Step},
 };
 
-/// Makes a [`TlsStream`] without a socket of its own: the caller moves the bytes.
+/// A sans-I/O TLS handshake that ends in a [`TlsStream`]. The caller transfers the bytes.
 #[derive(Debug)]
 pub struct Handshake {
     records: Records,
@@ -24,6 +24,11 @@ pub struct Handshake {
 }
 
 impl Handshake {
+    /// Starts a client handshake.
+    ///
+    /// # Errors
+    ///
+    /// Fails if rustls rejects the configuration.
     pub fn client(config: Arc<ClientConfig>, name: ServerName<'static>) -> io::Result<Self> {
         UnbufferedClientConnection::new(config, name)
             .map(Box::new)
@@ -32,6 +37,11 @@ impl Handshake {
             .map_err(broken)
     }
 
+    /// Starts a server handshake.
+    ///
+    /// # Errors
+    ///
+    /// Fails if rustls rejects the configuration.
     pub fn server(config: Arc<ServerConfig>) -> io::Result<Self> {
         UnbufferedServerConnection::new(config)
             .map(Box::new)
@@ -45,8 +55,12 @@ impl Handshake {
         Self { records, incoming, plain, outgoing: Outgoing::default() }
     }
 
-    /// Takes what the peer sent, which is nothing for a client that begins. Says whether the handshake is done. There may be something
-    /// [to send](Self::told) in each case, also after an error.
+    /// Processes bytes from the peer, and returns whether the handshake is complete. A client starts with an
+    /// empty slice. Send [`Self::take_output`] after every call, even a failed one.
+    ///
+    /// # Errors
+    ///
+    /// Fails on a TLS error, or if the peer closes the session.
     pub fn hear(&mut self, bytes: &[u8]) -> io::Result<bool> {
         self.incoming.extend_from_slice(bytes);
         match self.records.decipher(&mut self.incoming, None, &mut self.plain, &mut self.outgoing)? {
@@ -56,14 +70,14 @@ impl Handshake {
         }
     }
 
-    /// What the peer must get next.
+    /// Removes and returns the bytes to send to the peer.
     pub fn told(&mut self) -> Vec<u8> {
         let told = self.outgoing.bytes().to_vec();
         self.outgoing.sent(told.len());
         told
     }
 
-    /// The rest of the connection goes over `socket`, without packets around it.
+    /// Continues the connection as plain TLS records on `socket`.
     pub fn over(self, socket: TcpStream) -> TlsStream {
         let Self { records, incoming, plain, outgoing } = self;
         TlsStream {

@@ -1,7 +1,8 @@
-//! Read buffers of which readers still hold pieces.
+//! Limits the read buffers that stay allocated because readers reference chunks of them.
 //!
-//! A piece keeps its whole buffer in memory, and budgets count the piece alone. A peer that mixes a slow session with a fast one
-//! would so hold far more than its share. Therefore a connection lends only so many buffers, and gives copies beyond that.
+//! A chunk keeps its whole buffer alive, but memory budgets count only the chunk. A peer that interleaves a
+//! slow session with a fast one could therefore pin far more memory than its budget. Each connection shares a
+//! limited number of buffers, and returns copies beyond that.
 
 use std::{
     sync::{
@@ -13,26 +14,29 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 
-/// About 8 MiB at most.
+/// Limit per connection, about 8 MiB.
 pub(super) const LENT_MAX: usize = 32;
-/// About 64 MiB at most. From here on, no connection of the process lends.
+/// Limit per process, about 64 MiB. Beyond it, all connections return copies.
 const ORPHANS_MAX: usize = 256;
 const COLLECT_EVERY: Duration = Duration::from_millis(100);
 
 static ORPHANS: Orphans = Orphans::new();
 
+/// A connection's former read buffers that readers still reference.
 #[derive(Debug, Default)]
 pub(super) struct Lent(Vec<Bytes>);
 
-/// Buffers of connections that have ended. Sessions outlive their tunnel, and a peer could begin anew with each one.
+/// Buffers of closed connections. Sessions outlive their tunnel, so a peer could otherwise evade the limit by
+/// reconnecting.
 struct Orphans {
     count: AtomicUsize,
-    /// The buffers, and when they were last collected.
+    /// The buffers, and the time of the last sweep.
     held: Mutex<(Vec<Bytes>, Option<Instant>)>,
 }
 
 impl Lent {
-    /// Gives `buffer` new memory, with its bytes and `room` for more.
+    /// Moves the contents of `buffer` to a new allocation with `additional` spare bytes. Tracks the old
+    /// allocation if readers still reference it.
     pub(super) fn renew(&mut self, buffer: &mut BytesMut, room: usize) {
         let former = buffer.split().freeze();
         *buffer = BytesMut::with_capacity(former.len() + room);
@@ -42,12 +46,12 @@ impl Lent {
         }
     }
 
-    /// Frees the buffers whose pieces are all gone.
+    /// Frees the buffers that no reader references.
     pub(super) fn collect(&mut self) {
         self.0.retain(|buffer| !buffer.is_unique());
     }
 
-    /// Replaces the pieces by copies while too many buffers are lent.
+    /// Replaces each chunk with a copy if too many buffers are shared.
     pub(super) fn limit(&self, pieces: &mut [BytesMut]) {
         if ORPHANS.are_too_many(Instant::now) || self.0.len() >= LENT_MAX {
             pieces.iter_mut().for_each(|piece| *piece = BytesMut::from(&piece[..]));
@@ -80,7 +84,7 @@ impl Orphans {
         self.count.store(held.0.len(), Relaxed);
     }
 
-    /// Also frees those whose pieces are gone.
+    /// Whether the process-wide limit is reached. Also frees unreferenced buffers, at most once per interval.
     fn are_too_many(&self, now: impl FnOnce() -> Instant) -> bool {
         if self.count.load(Relaxed) > 0
             && let Ok(mut held) = self.held.try_lock()

@@ -1,4 +1,4 @@
-//! Lets rustls handle the records: in each handshake, and afterwards unless its keys are taken over.
+//! Drives rustls's unbuffered API: during every handshake, and afterward unless the keys are extracted.
 
 use std::io;
 
@@ -15,16 +15,16 @@ use super::{
     records::{RECORD, Step},
 };
 
-/// Most bytes that a record adds to its plaintext.
+/// Maximum number of bytes that a record adds to its plaintext.
 const OVERHEAD: usize = 64;
 
-/// What the TLS sessions of both sides can do.
+/// The operations that rustls's client and server connections have in common.
 pub(super) trait Session {
     type Data;
 
     fn process<'c, 'i>(&'c mut self, incoming: &'i mut [u8]) -> UnbufferedStatus<'c, 'i, Self::Data>;
 
-    /// Whether the next call of [`Self::process`] gives ciphertext before it handles received bytes.
+    /// Whether the next call to [`Self::process`] produces ciphertext before it handles any input.
     fn has_to_send(&self) -> bool;
 }
 
@@ -64,8 +64,7 @@ pub(super) fn drive<S: Session>(
     let mut ended = false;
     let mut failed = None;
     loop {
-        // The alert is queued. Its cause must not be processed again: rustls would report it as another
-        // error.
+        // The alert is now queued. Processing the same input again would make rustls report a second error.
         if let Some(error) = failed.take_if(|_| !session.has_to_send()) {
             return Err(broken(error));
         }
@@ -99,7 +98,7 @@ pub(super) fn drive<S: Session>(
             Ok(ConnectionState::BlockedHandshake) => Some(Step::NeedsMore),
             Ok(ConnectionState::Closed) => Some(Step::Ended),
             Ok(_) => return Err(io::Error::other("unexpected TLS early data")),
-            // The alert comes with the next call.
+            // rustls produces the alert on the next call.
             Err(error) => {
                 failed = Some(error);
                 None

@@ -1,17 +1,17 @@
-//! The buffer in which records are made.
+//! The buffer for ciphertext that has not been written to the socket yet.
 
 use std::cell::Cell;
 
-/// A buffer up to this size may stay with an idle connection.
+/// The largest buffer that an idle connection retains, in bytes.
 const KEPT: usize = 8 * 1024;
 
 thread_local! {
-    /// A large buffer that no connection needs now. A socket mostly takes all bytes at once. So all connections of a thread use the
-    /// same buffer, which stays in the processor's cache. Only sealed records stay in it.
+    /// A large buffer that no connection is using. A socket usually accepts a whole write, so all connections
+    /// on a thread can reuse one buffer, which stays in the CPU cache. It only ever holds ciphertext.
     static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// Ciphertext on its way to the socket, in a buffer that is written from front to back and then used again.
+/// Unsent ciphertext. The buffer fills from the front and is reused once it is drained.
 #[derive(Debug, Default)]
 pub(super) struct Outgoing {
     buffer: Vec<u8>,
@@ -33,7 +33,8 @@ impl Outgoing {
         &self.buffer[self.from..self.to]
     }
 
-    /// The socket takes nothing now. A connection that waits keeps little more than its unsent bytes.
+    /// Called when the socket would block. Swaps a mostly empty large buffer for one that just fits the
+    /// unsent bytes.
     pub(super) fn wait(&mut self) {
         if self.buffer.len() > KEPT.max(4 * self.to) {
             let unsent = self.bytes().to_vec();
@@ -53,7 +54,7 @@ impl Outgoing {
         }
     }
 
-    /// At least `size` bytes to write to. Bytes are zeroed once, not for each use.
+    /// Returns at least `size` writable bytes. They are zeroed only when first allocated.
     fn room(&mut self, size: usize) -> &mut [u8] {
         let needed = self.to + size;
         if needed > KEPT && self.buffer.len() <= KEPT {
@@ -67,7 +68,7 @@ impl Outgoing {
         &mut self.buffer[self.to..]
     }
 
-    /// Lets `write` append at most `most` bytes. It returns their count.
+    /// Lets `write` append up to `max_len` bytes. `write` returns the number that it wrote.
     pub(super) fn put<E>(
         &mut self,
         most: usize,

@@ -1,15 +1,15 @@
-//! Plaintext on its way to a reader.
+//! Buffers decrypted data until it is read.
 
 use std::collections::VecDeque;
 
 use bytes::{Buf, BytesMut};
 use tokio::io::ReadBuf;
 
-/// Plaintext that nobody has read yet. No piece is empty.
+/// Decrypted chunks that have not been read. No chunk is empty.
 #[derive(Debug, Default)]
 pub(super) struct Plain(VecDeque<BytesMut>);
 
-/// Where deciphered bytes go: to `out` as long as it has room, then to `spare`.
+/// The destination of decrypted bytes: `out` until it is full, then `overflow`.
 pub(super) struct Sink<'a, 'b> {
     pub(super) out: Option<&'a mut ReadBuf<'b>>,
     pub(super) spare: &'a mut Plain,
@@ -33,7 +33,7 @@ impl Plain {
             self.0.pop_front_if(|piece| piece.is_empty());
         }
         if self.0.is_empty() {
-            // An idle connection holds no list.
+            // An idle connection holds no allocation.
             self.0.shrink_to_fit();
         }
     }
@@ -51,7 +51,7 @@ impl Sink<'_, '_> {
         }
     }
 
-    /// Like [`Self::put`], but bytes for which `out` has no room are not copied.
+    /// Like [`Self::push_slice`], but queues the overflow without copying it.
     pub(super) fn keep(&mut self, mut plain: BytesMut) {
         plain.advance(self.fill(&plain));
         if !plain.is_empty() {
@@ -59,7 +59,7 @@ impl Sink<'_, '_> {
         }
     }
 
-    /// Returns how many bytes `out` took.
+    /// Copies as much as fits into `out`, and returns the number of bytes.
     fn fill(&mut self, plain: &[u8]) -> usize {
         let Some(out) = self.out.as_mut().filter(|_| self.spare.is_empty()) else { return 0 };
         let count = plain.len().min(out.remaining());

@@ -1,4 +1,4 @@
-//! Converts between plaintext and records: by rustls, or directly with the keys that it has agreed on.
+//! Converts between plaintext and TLS records, with either rustls or Warren's record layer.
 
 use std::io::{self, IoSlice};
 
@@ -13,34 +13,34 @@ use super::{
     plain::{Plain, Sink},
 };
 
-/// Plaintext of one record.
+/// Maximum plaintext in one record, in bytes (RFC 8446, section 5.1).
 pub(super) const RECORD: usize = 16 * 1024;
-/// Smaller slices are joined, so that headers do not cost a record each.
+/// Slices smaller than this are coalesced, so that each frame header does not need its own record.
 const SMALL: usize = 4 * 1024;
-/// Plaintext taken by one write.
+/// Maximum plaintext that one write accepts, in bytes.
 const WRITE_MAX: usize = 256 * 1024;
 
-/// The TLS session of a client or a server. Each takes about a kilobyte, which is not to be copied with the stream.
+/// The implementation that handles a connection's records. Each is boxed because it takes about a kilobyte.
 pub(super) enum Records {
     Client(Box<UnbufferedClientConnection>),
     Server(Box<UnbufferedServerConnection>),
     Direct(Box<Direct>),
-    /// rustls did not give its keys.
+    /// Extracting the keys from rustls failed.
     Lost,
 }
 
-/// State of a connection after all received records are handled.
+/// The state of a connection after all received records are processed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
-    /// The handshake waits for the peer.
+    /// The handshake needs more data from the peer.
     NeedsMore,
     Open,
-    /// The peer sends nothing more.
+    /// The peer has sent `close_notify`.
     Ended,
 }
 
 impl Records {
-    /// The result of the handshake, as long as rustls handles the records.
+    /// The negotiated parameters. Only available while rustls handles the records.
     pub(super) fn state(&self) -> Option<&CommonState> {
         match self {
             Self::Client(session) => Some(session),
@@ -49,7 +49,7 @@ impl Records {
         }
     }
 
-    /// Takes the keys from rustls, which must hold neither a part of a message nor an unsent one.
+    /// Switches to Warren's record layer. rustls must not hold a partial or unsent message.
     pub(super) fn take_keys(&mut self) -> io::Result<()> {
         let (secrets, schedule) = match std::mem::replace(self, Self::Lost) {
             Self::Client(session) => {
@@ -65,8 +65,8 @@ impl Records {
         Ok(())
     }
 
-    /// Handles all complete records in `incoming`. Plaintext goes to `out` as long as it has room, then to
-    /// `spare`. Answers of the protocol go to `outgoing`, also when this fails.
+    /// Processes all complete records in `incoming`. Plaintext goes to `out` until it is full, then to
+    /// `overflow`. Protocol replies and alerts go to `outgoing`, even on failure.
     pub(super) fn decipher(
         &mut self,
         incoming: &mut BytesMut,
@@ -83,8 +83,8 @@ impl Records {
         }
     }
 
-    /// Makes records of the first bytes of `slices`, at most [`WRITE_MAX`]. Returns their count. No record holds bytes of two slices
-    /// if they are to stay `apart`.
+    /// Encrypts up to [`MAX_WRITE_SIZE`] bytes of `slices` and returns their number. With `separate_records`,
+    /// no record contains bytes of two slices.
     pub(super) fn encipher(
         &mut self,
         (slices, apart): (&[IoSlice<'_>], bool),
@@ -149,7 +149,7 @@ impl std::fmt::Debug for Records {
     }
 }
 
-/// Gives `put` small slices joined, and large ones without a copy. Returns the count of bytes.
+/// Passes small slices to `emit` joined together, and large ones without a copy. Returns the number of bytes.
 fn join_small(
     slices: &[IoSlice<'_>],
     apart: bool,

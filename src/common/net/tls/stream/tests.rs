@@ -1,3 +1,5 @@
+//! Tests of the TLS stream over loopback sockets.
+
 use std::sync::Arc;
 
 use rcgen::{CertificateParams, Issuer, KeyPair};
@@ -62,7 +64,7 @@ async fn pair(
     tokio::join!(accept, connect)
 }
 
-/// The bytes that `end` sends when its peer sends something that is not TLS.
+/// Returns the error that `end` reports and the bytes that it sends when its peer does not speak TLS.
 async fn answer_to_no_tls(end: impl AsyncFnOnce(TcpStream) -> io::Error) -> (io::Error, Vec<u8>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut stranger = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
@@ -148,7 +150,7 @@ async fn a_reader_with_little_room_loses_nothing() {
     let (mut server, mut client) = (server.unwrap(), client.unwrap());
     let sent = pattern(200_000);
     let writer = sent.clone();
-    // The client is kept to the end: dropping a socket with unread bytes resets the connection.
+    // Keep the client alive, because dropping a socket with unread data resets the connection.
     let client = tokio::spawn(async move {
         client.write_all(&writer).await.unwrap();
         client.shutdown().await.unwrap();
@@ -193,7 +195,7 @@ async fn an_end_that_nobody_has_read_yet_can_be_seen() {
     let (server, mut client) = (server.unwrap(), client.unwrap());
     assert!(!server.has_ended());
     client.write_all(b"last words").await.unwrap();
-    assert!(!server.has_ended(), "bytes are no end");
+    assert!(!server.has_ended(), "data is not a close");
     drop(client);
     assert!(server.has_ended());
 }
@@ -265,6 +267,6 @@ async fn small_pieces_that_wait_keep_only_so_many_buffers() {
     assert!((lent::LENT_MAX..=lent::LENT_MAX + 1).contains(&server.lent.count()), "{}", server.lent.count());
     assert!(waiting.pop().unwrap().is_unique(), "the last one is a copy");
     waiting.clear();
-    assert!(!carry(&mut server).await.is_unique(), "it lends again");
+    assert!(!carry(&mut server).await.is_unique(), "buffers are shared again");
     assert_eq!(server.lent.count(), 0);
 }

@@ -1,4 +1,4 @@
-//! Protects the records of one direction (RFC 8446, sections 5.2 to 5.4).
+//! Encrypts or decrypts the records of one direction (RFC 8446, sections 5.2 to 5.4).
 
 use aws_lc_rs::aead::{self, Aad, LessSafeKey, UnboundKey};
 use bytes::{Buf, BytesMut};
@@ -9,16 +9,16 @@ use rustls::{
 
 use crate::tls::stream::{Outgoing, records::RECORD};
 
-/// Type, version and length in front of each record, bytes.
+/// Size of a record header (type, version and length), in bytes.
 const HEADER: usize = 5;
 const TAG: usize = 16;
-/// The longest record without its header, bytes.
+/// Maximum size of a record without its header, in bytes.
 const SEALED_MAX: usize = RECORD + 256;
 
 pub(super) struct Key {
     cipher: LessSafeKey,
     iv: Iv,
-    /// The number of the next record. Each number makes one nonce.
+    /// Sequence number of the next record. Each number yields one nonce.
     sequence: u64,
 }
 
@@ -35,12 +35,12 @@ impl Key {
         Ok(Self { cipher: LessSafeKey::new(key), iv, sequence })
     }
 
-    /// Records that this key has protected.
+    /// The number of records processed with this key.
     pub(super) const fn used(&self) -> u64 {
         self.sequence
     }
 
-    /// Appends one record. `plain` has at most [`RECORD`] bytes.
+    /// Appends one encrypted record. `plaintext` must not exceed [`MAX_PLAINTEXT_LEN`] bytes.
     pub(super) fn seal(
         &mut self,
         kind: ContentType,
@@ -59,7 +59,7 @@ impl Key {
         })
     }
 
-    /// Takes the first record from `incoming` once it is whole, and deciphers it where it is.
+    /// Removes the first record from `incoming` and decrypts it in place. Returns `None` if it is incomplete.
     pub(super) fn open(&mut self, incoming: &mut BytesMut) -> Result<Option<(ContentType, BytesMut)>, Error> {
         let Some(&header) = incoming.first_chunk::<HEADER>() else { return Ok(None) };
         let length = usize::from(u16::from_be_bytes([header[3], header[4]]));
@@ -81,7 +81,7 @@ impl Key {
         if inner.len() > RECORD + 1 {
             return Err(Error::PeerSentOversizedRecord);
         }
-        // The type follows the content, and zeros may follow the type.
+        // The content type follows the content, and may itself be followed by zero padding.
         let end =
             inner.iter().rposition(|byte| *byte != 0).ok_or(PeerMisbehaved::IllegalTlsInnerPlaintext)?;
         let kind = inner[end].into();
@@ -89,7 +89,7 @@ impl Key {
         Ok(Some((kind, record)))
     }
 
-    /// `None` when the numbers are used up.
+    /// Returns `None` when the sequence numbers are exhausted.
     fn nonce(&mut self) -> Option<aead::Nonce> {
         let nonce = Nonce::new(&self.iv, self.sequence);
         self.sequence = self.sequence.checked_add(1)?;

@@ -1,4 +1,4 @@
-//! One end has taken its keys over. Its peer is rustls, or a key that seals what a test gives it.
+//! Tests the record layer against rustls, and against a peer that encrypts arbitrary records.
 
 use std::io::IoSlice;
 
@@ -59,7 +59,7 @@ impl End {
         if self.records.state().is_some() {
             self.records.take_keys().unwrap();
         }
-        let Records::Direct(direct) = &mut self.records else { panic!("its keys are lost") };
+        let Records::Direct(direct) = &mut self.records else { panic!("key extraction failed") };
         direct
     }
 
@@ -72,7 +72,7 @@ impl End {
     }
 }
 
-/// Client and server after their handshake. The server's tickets are not sent yet.
+/// Returns a client and a server after their handshake. The server's session tickets are still unsent.
 fn pair(suite: CipherSuite) -> (End, End) {
     let (server, client) = configs_of(suite);
     let client = UnbufferedClientConnection::new(client, "localhost".try_into().unwrap()).unwrap();
@@ -97,7 +97,7 @@ fn carry(from: &mut End, to: &mut End, length: usize) {
 fn speaks_with_rustls_in_each_cipher_and_role() {
     for (suite, is_client) in SUITES.into_iter().flat_map(|suite| [(suite, true), (suite, false)]) {
         let (client, server) = pair(suite);
-        assert!(!server.outgoing.is_empty(), "tickets come after the keys are taken");
+        assert!(!server.outgoing.is_empty(), "tickets arrive after key extraction");
         let (mut own, mut peer) = if is_client { (client, server) } else { (server, client) };
         own.direct();
         for length in [1, 15, 16, 17, RECORD - 1, RECORD, RECORD + 1, 100_000] {
@@ -118,14 +118,14 @@ fn a_key_is_replaced_when_it_is_used_up_and_when_the_peer_asks() {
     carry(&mut client, &mut server, 5 * RECORD);
     assert_eq!(client.direct().sending.used(), 2);
 
-    let Records::Server(session) = &mut server.records else { panic!("rustls has it") };
+    let Records::Server(session) = &mut server.records else { panic!("expected a rustls connection") };
     let sink = Sink { out: None, spare: &mut server.plain };
     drive(&mut **session, &mut server.incoming, sink, &mut server.outgoing, |traffic, _| {
         traffic.refresh_traffic_keys().map_err(std::io::Error::other)
     })
     .unwrap();
     carry(&mut server, &mut client, 10);
-    assert!(client.outgoing.is_empty(), "the answer waits for data");
+    assert!(client.outgoing.is_empty(), "the KeyUpdate reply waits for data");
     carry(&mut client, &mut server, 10);
     assert_eq!((client.direct().sending.used(), client.direct().receiving.used()), (1, 1));
 }
@@ -201,14 +201,15 @@ fn what_the_protocol_forbids_is_an_error() {
     refused(&[(22, &[24]), (23, b"a")], PeerMisbehaved::MessageInterleavedWithHandshakeMessage.into());
 }
 
-/// A record's type and content: mostly data, else bytes that mean something in alerts and handshake messages.
+/// A record's type and content: usually data, otherwise bytes that are meaningful in alerts and handshake
+/// messages.
 fn any_record() -> impl Strategy<Value = (u8, Vec<u8>)> {
     let telling = || prop::sample::select(vec![0_u8, 0, 0, 1, 2, 4, 21, 22, 23, 24, 90]);
     prop_oneof![4 => (Just(23), vec(any::<u8>(), 0..40)), 1 => (telling(), vec(telling(), 0..9))]
 }
 
 proptest! {
-    /// `PROPTEST_CASES` sets how many peers are played.
+    /// `PROPTEST_CASES` sets the number of generated peers.
     #[test]
     fn a_peer_with_the_key_gets_no_byte_through_that_it_has_not_sealed_as_data(
         records in vec(any_record(), 1..20),
@@ -227,7 +228,7 @@ proptest! {
             while inner.pop_if(|byte| *byte == 0).is_some() {}
             let is_data = inner.pop() == Some(23);
             is_honest &= is_data;
-            prop_assert!(before == Ok(Step::Open) || state == before, "an end and an error stay");
+            prop_assert!(before == Ok(Step::Open) || state == before, "a close or an error is final");
             prop_assert!(!is_honest || state == Ok(Step::Open));
             prop_assert_eq!(own.heard(), if is_data && state == Ok(Step::Open) { inner } else { Vec::new() });
         }
