@@ -1,15 +1,15 @@
-//! How much memory the sessions of a tunnel, and of the whole process, may hold.
+//! Memory budgets for session data, per tunnel and per process.
 
 use std::sync::{
     Arc,
     atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
-/// A limit on session bytes, shared by all clones. Children count against their parent, too.
+/// A limit on session memory. Clones share their counters, and a child also counts against its parent.
 ///
-/// The budget counts two things. *Held* bytes are in memory now. They are never refused, because they came
-/// through a window that the peer was given, but a spent budget allows no further session. *Grown* bytes are
-/// the growth of windows above their initial size. Growth beyond half of the limit is refused.
+/// The budget tracks two quantities. *Held* bytes are in memory now. They are never refused, because the peer
+/// sent them within its window, but an exhausted budget admits no new session. *Grown* bytes are the total
+/// growth of windows beyond their initial size, which is capped at half of the limit.
 #[derive(Debug, Clone)]
 pub struct Budget(Arc<Inner>);
 
@@ -22,17 +22,17 @@ struct Inner {
 }
 
 impl Budget {
-    /// A budget of `limit` bytes for the process.
+    /// Creates a process-wide budget of `limit` bytes.
     pub fn new(limit: usize) -> Self {
         Self::build(limit, None)
     }
 
-    /// A budget of `limit` bytes that also counts against this one; one for each tunnel.
+    /// Creates a budget of `limit` bytes for one tunnel, which also counts against this one.
     pub fn child(&self, limit: usize) -> Self {
         Self::build(limit, Some(self.clone()))
     }
 
-    /// Bytes in memory now.
+    /// Bytes currently in memory.
     pub fn held(&self) -> usize {
         self.0.held.load(Relaxed)
     }
@@ -42,7 +42,7 @@ impl Budget {
         self.0.grown.load(Relaxed)
     }
 
-    /// Whether no further session may start.
+    /// Whether this budget or its parent is used up, so that no new session may start.
     pub fn is_spent(&self) -> bool {
         self.held() >= self.0.limit || self.0.parent.as_ref().is_some_and(Self::is_spent)
     }
@@ -61,7 +61,7 @@ impl Budget {
         }
     }
 
-    /// Reserves `bytes` of window growth; false, and nothing reserved, when there is no room.
+    /// Reserves `bytes` of window growth. Returns `false` and reserves nothing if that exceeds a limit.
     pub(crate) fn grow(&self, bytes: usize) -> bool {
         let half = self.0.limit / 2;
         let room = |grown: usize| grown.checked_add(bytes).filter(|sum| *sum <= half);
@@ -75,7 +75,7 @@ impl Budget {
         false
     }
 
-    /// Counts `bytes` of growth that another budget of the same process had granted.
+    /// Takes over `bytes` of growth that another tunnel's budget granted, without checking the limit.
     pub(crate) fn move_grown(&self, bytes: usize) {
         self.0.grown.fetch_add(bytes, Relaxed);
         if let Some(parent) = &self.0.parent {
@@ -126,7 +126,7 @@ mod tests {
         assert!(a.grow(40));
         assert!(!a.grow(1), "half of the tunnel's limit");
         assert!(!b.grow(20), "half of the process's limit");
-        assert_eq!(b.grown(), 0, "a refused growth reserves nothing");
+        assert_eq!(b.grown(), 0, "refused growth reserves nothing");
         a.shrink(40);
         assert!(b.grow(20));
     }

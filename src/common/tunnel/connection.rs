@@ -1,13 +1,13 @@
-//! Runs tunnels over byte streams with tokio, one task each.
+//! Runs tunnels over byte streams on tokio, with one task per tunnel.
 //!
-//! [`Bundles`] holds all tunnels of a process. On a new stream, [`Bundles::greet`] exchanges hellos and so
-//! learns which process the peer is. [`Bundles::join`] then adds the tunnel to the bundle of that process. It
-//! returns a [`Driver`] and a [`Handle`]. The driver is a future that moves bytes between stream and machine
-//! until the tunnel ends. The handle opens and accepts sessions.
+//! [`Bundles`] holds all tunnels of a process. On a new stream, [`Bundles::handshake`] exchanges hellos to
+//! identify the peer process. [`Bundles::join`] then adds the tunnel to that peer's bundle, and returns a
+//! [`Driver`] and a [`TunnelHandle`]. The driver is a future that moves bytes between the stream and the
+//! state machine until the tunnel closes. The handle opens and accepts sessions.
 //!
-//! One mutex protects all state of a bundle. It is held briefly and never across an await. Callers change the
-//! state themselves and wake the driver when there is something to send. Only a tunnel's driver takes the
-//! tunnel's events, so that they are handled in order.
+//! One mutex protects all state of a bundle. It is held briefly and never across an await. Application tasks
+//! update the state themselves and wake the driver when there is something to send. Only a tunnel's driver
+//! consumes its events, so they are handled in order.
 
 use std::{sync::Arc, time::Duration};
 
@@ -43,9 +43,10 @@ pub use slot::Meter;
 pub use stream::{SessionError, SessionInfo, SessionStream};
 use wire::Wire;
 
-/// Runs a single tunnel on `stream`, whose first bytes may already be in `read_buf`. Its sessions end with
-/// the tunnel. `process` is the budget that all tunnels of the process share. Nothing happens until the
-/// driver is polled. Dropping the driver ends the tunnel.
+/// Runs a standalone tunnel on `stream`, whose first bytes may already be in `read_buf`. Its sessions are not
+/// resumable. `process_budget` is shared by all tunnels of the process.
+///
+/// Nothing happens until the driver is polled, and dropping the driver closes the tunnel.
 pub fn run<S>(
     stream: S,
     read_buf: Bytes,
@@ -64,7 +65,7 @@ where
     join(&shared, tunnel, wire, Vec::new())
 }
 
-/// Adds a tunnel to a bundle. `frames` were received after the hello and are not handled yet.
+/// Adds a tunnel to a bundle. `frames` arrived after the hello and have not been handled yet.
 fn join<S: AsyncRead + AsyncWrite + Unpin>(
     shared: &Arc<Shared>,
     tunnel: Tunnel,

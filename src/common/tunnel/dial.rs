@@ -1,4 +1,4 @@
-//! The agent's side of making a tunnel: TCP, TLS 1.3, an HTTP/1.1 upgrade, and then the raw stream.
+//! The client side of establishing a tunnel: TCP, TLS 1.3 and the WebSocket upgrade (RFC 6455, section 4.1).
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -29,27 +29,31 @@ mod tests;
 
 pub use hops::{Greeting, greet, secure};
 
-/// How long TLS and the upgrade may take, each.
+/// Timeout for the TLS handshake, and separately for the upgrade.
 const STEP_WITHIN: Duration = Duration::from_secs(5);
-/// Most of a refusal's body that is read, bytes.
+/// Maximum size of a rejection's response body, in bytes.
 const REFUSAL_MAX: usize = 4 * 1024;
 #[cfg(target_os = "linux")]
 const USER_TIMEOUT: Duration = Duration::from_secs(10);
 const KEEPALIVE: TcpKeepalive =
     TcpKeepalive::new().with_time(Duration::from_secs(10)).with_interval(Duration::from_secs(5));
-/// Most unsent bytes in the kernel: a ping or a keystroke cannot overtake them.
+/// Limits the unsent bytes in the kernel's buffer, which a ping or keystroke would have to wait behind.
 #[cfg(target_os = "linux")]
 const NOT_SENT_MAX: u32 = 128 * 1024;
 
-/// A stream on which a tunnel can run, with the bytes already read from it.
+/// An upgraded stream that is ready for a tunnel, with any bytes that were already read from it.
 #[derive(Debug)]
 pub struct Dialed {
     pub stream: TlsStream,
     pub read_buf: Bytes,
 }
 
-/// Dials `https://host[:port]`; a path in the URL goes before `/tunnel`. Takes 15 s at most, through a proxy
-/// 25 s, and up to 15 s more while a name server is down.
+/// Dials the gateway at `https://host[:port][/prefix]` and upgrades `prefix/tunnel`. Takes at most 15 s, or
+/// 25 s through a proxy, plus up to 15 s for DNS.
+///
+/// # Errors
+///
+/// Fails if the URL is invalid, if any step fails or times out, or if the gateway rejects the request.
 pub async fn dial(url: &str, tls: Arc<ClientConfig>, connector: &dyn Connector) -> Result<Dialed, DialError> {
     let gateway = Gateway::parse(url)?;
     let name = ServerName::try_from(gateway.host.clone())
@@ -57,7 +61,11 @@ pub async fn dial(url: &str, tls: Arc<ClientConfig>, connector: &dyn Connector) 
     reach(&gateway, name, tls, connector).await
 }
 
-/// Like [`dial`], for a caller with a token and no certificate. `authorization` is the header's value.
+/// Like [`dial`], for a caller that authenticates with an `Authorization` header instead of a certificate.
+///
+/// # Errors
+///
+/// Fails like [`dial`].
 pub async fn dial_with_token(
     url: &str,
     tls: Arc<ClientConfig>,
@@ -70,7 +78,11 @@ pub async fn dial_with_token(
     reach(&gateway, name, tls, connector).await
 }
 
-/// Like [`dial`], but the peer's certificate must be for `name`, whatever host the URL has.
+/// Like [`dial`], but verifies the certificate against `name` instead of the URL's host.
+///
+/// # Errors
+///
+/// Fails like [`dial`].
 pub async fn dial_by_name(
     url: &str,
     name: ServerName<'static>,
@@ -94,8 +106,12 @@ async fn reach(
         .map_err(|_| DialError::Timeout { step: "WebSocket upgrade", after: STEP_WITHIN })?
 }
 
-/// Sets the socket options of every tunnel: no delay, and keepalive. On Linux also few unsent bytes in the
-/// kernel, and an error within 10 s when the peer's TCP does not answer.
+/// Sets a tunnel's socket options: `TCP_NODELAY` and keepalive, and on Linux `TCP_NOTSENT_LOWAT` and a 10 s
+/// `TCP_USER_TIMEOUT`.
+///
+/// # Errors
+///
+/// Fails if an option cannot be set.
 pub fn tune(socket: &TcpStream) -> io::Result<()> {
     let socket = SockRef::from(socket);
     socket.set_tcp_nodelay(true)?;
@@ -111,10 +127,10 @@ pub fn tune(socket: &TcpStream) -> io::Result<()> {
 struct Gateway {
     host: String,
     port: u16,
-    /// As in the URL, for the host header and errors.
+    /// As written in the URL. Used for the `Host` header and in errors.
     authority: String,
     path: String,
-    /// Only for callers.
+    /// Set only by callers. Agents and gateways use a client certificate.
     authorization: Option<HeaderValue>,
 }
 
@@ -145,7 +161,7 @@ async fn handshake(
     socket: TcpStream,
 ) -> Result<TlsStream, DialError> {
     let mut tls = Arc::unwrap_or_clone(tls);
-    // The upgrade needs HTTP/1.1. By default the same port would choose HTTP/2.
+    // The upgrade requires HTTP/1.1, and the gateway's port would otherwise negotiate HTTP/2.
     tls.alpn_protocols = vec![b"http/1.1".to_vec()];
     let handshake = TlsStream::connect(Arc::new(tls), name, socket);
     match timeout(STEP_WITHIN, handshake).await {
@@ -184,7 +200,7 @@ async fn ask(gateway: &Gateway, stream: TlsStream) -> Result<Dialed, DialError> 
     let mut exchange = std::pin::pin!(exchange);
     let upgraded = tokio::select! {
         upgraded = &mut exchange => upgraded?,
-        // The connection has handed over the stream, or its error, to the exchange.
+        // The connection has passed the stream, or its error, to `exchange`.
         _ = connection.with_upgrades() => exchange.await?,
     };
     let parts = upgraded

@@ -1,4 +1,4 @@
-//! Proof that a tunnel carries data, and not only pings.
+//! An end-to-end health check that verifies that a tunnel carries session data, not just pings.
 
 use std::time::{Duration, Instant};
 
@@ -14,12 +14,12 @@ use crate::{
     frame::{OpenRequest, ResetReason},
 };
 
-/// Bytes of one check.
+/// Payload size of one check, in bytes.
 const CHECK_LEN: usize = 64;
-/// A session that sends more than this is no check.
+/// An echo session that sends more than this many bytes is reset.
 const ECHO_MAX: u64 = 64 * 1024;
 
-/// Why a tunnel failed its check.
+/// Why an echo check failed.
 #[derive(Debug, thiserror::Error)]
 pub enum EchoError {
     #[error("failed to open a session for the tunnel's echo check")]
@@ -32,7 +32,7 @@ pub enum EchoError {
     Changed,
 }
 
-/// Agent: sends all received bytes back, up to 64 KiB, until the session ends.
+/// Agent: echoes up to 64 KiB until the session ends.
 pub async fn serve_echo(stream: SessionStream) {
     let meter = stream.meter();
     while let Ok(Some(bytes)) = stream.recv_bytes().await {
@@ -47,7 +47,11 @@ pub async fn serve_echo(stream: SessionStream) {
     stream.finish();
 }
 
-/// Gateway: opens the echo, sends random bytes and compares the answer. Returns the time that this took.
+/// Gateway: opens an echo session, sends random bytes and compares the reply. Returns the elapsed time.
+///
+/// # Errors
+///
+/// Fails if the session cannot be opened or is reset, if the reply differs, or after `time_limit`.
 pub async fn check_echo(handle: &Handle, within: Duration) -> Result<Duration, EchoError> {
     let start = Instant::now();
     match timeout(within, exchange(handle, within)).await {
@@ -65,7 +69,7 @@ async fn exchange(handle: &Handle, within: Duration) -> Result<(), EchoError> {
     stream.shutdown().await?;
     answer.await?;
     let mut back = Vec::with_capacity(CHECK_LEN);
-    // One byte more than was sent, to notice an answer that is too long.
+    // Read one extra byte, to detect a reply that is too long.
     (&mut stream).take(CHECK_LEN as u64 + 1).read_to_end(&mut back).await?;
     if back == sent { Ok(()) } else { Err(EchoError::Changed) }
 }

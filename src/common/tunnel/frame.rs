@@ -1,4 +1,4 @@
-//! The messages between the two sides of a tunnel.
+//! The frames that the two sides of a tunnel exchange.
 //!
 //! ```text
 //!  0        1        2                 4                                   8
@@ -6,9 +6,8 @@
 //!  │ type   │ flags 0│ reserved 0      │ payload length                    │ session (0 = the tunnel)
 //!  └────────┴────────┴─────────────────┴───────────────────────────────────┴──────────────────── ─ ─
 //! ```
-//! The header has sixteen bytes, big endian. The payload follows. Frames form a byte stream: one WebSocket
-//! message may hold several frames, or parts of one. `README.md` in this folder lists the fields of each
-//! frame, and the rules by which later versions add to them.
+//! The header is 16 bytes, big-endian, and is followed by the payload. Frames form a byte stream, so one
+//! WebSocket message may hold several frames or part of one. The specification is this crate's `README.md`.
 
 use bytes::Bytes;
 
@@ -28,35 +27,35 @@ pub use encode::{encode, encode_data_header};
 pub use hello::{Hello, VERSION};
 pub use open::OpenRequest;
 
-/// Length of the fixed header, bytes.
+/// Length of the frame header, in bytes.
 pub const HEADER_LEN: usize = 16;
-/// Most bytes of a session in one [`Frame::Data`].
+/// Maximum session data in one [`Frame::Data`], in bytes.
 pub const DATA_MAX: usize = 64 * 1024;
-/// Longest resource name, bytes.
+/// Maximum length of a resource name, in bytes.
 pub const NAME_MAX: usize = 255;
-/// Longest address of a caller, bytes.
+/// Maximum length of a caller's address, in bytes.
 pub const CALLER_MAX: usize = 64;
-/// Longest detail of an answer, reset, drain or close, bytes; longer text is cut when it is sent.
+/// Maximum length of the message in an open ack, reset, drain or close, in bytes. Longer text is truncated.
 pub const DETAIL_MAX: usize = 256;
-/// Longest name of a caller, bytes.
+/// Maximum length of a caller's name, in bytes.
 pub const CALLER_NAME_MAX: usize = 128;
-/// Longest preface of one direction of a session, bytes. Its reader keeps all of it in memory.
+/// Maximum length of a preface in either direction, in bytes. The receiver buffers all of it.
 pub const PREFACE_MAX: u16 = 16 * 1024;
 
-/// What one side of a session has received, so that the other side can continue there.
+/// One side's receive state for a session, from which the other side resumes sending.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ResumePoint {
-    /// All bytes before it are received. The peer continues here.
+    /// All bytes before this offset have been received. The peer retransmits from here.
     pub received: u64,
-    /// All bytes before it are consumed, as in [`Frame::Credit`].
+    /// All bytes before this offset have been consumed, as in [`Frame::Credit`].
     pub consumed: u64,
     /// Bytes that may be sent beyond `consumed`.
     pub window: u32,
-    /// The fin is received, too.
+    /// Whether the fin has been received.
     pub finished: bool,
 }
 
-/// One frame. Offsets count the bytes of one direction of one session from its start.
+/// A tunnel frame. Offsets count bytes from the start of one direction of a session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame {
     Hello(Hello),
@@ -69,8 +68,8 @@ pub enum Frame {
         result: OpenResult,
         window: u32,
         detail: String,
-        /// How many of the agent's first bytes are for the gateway and not for the caller, at most
-        /// [`PREFACE_MAX`]. An agent sends such bytes only when the open had a preface, too.
+        /// The number of leading bytes from the agent that are for the gateway rather than the caller, at
+        /// most [`MAX_PREFACE_LEN`]. Nonzero only if the open also had a preface.
         preface: u16,
     },
     Data {
@@ -78,14 +77,14 @@ pub enum Frame {
         offset: u64,
         bytes: Bytes,
     },
-    /// The reader has consumed all bytes before `consumed`. The peer may send up to `consumed + window`. The
-    /// fin counts as one more byte: `consumed` is the length plus one when the reader has reached the fin.
+    /// Acknowledges that the reader has consumed all bytes before `consumed`, and lets the peer send up to
+    /// `consumed + window`. The fin counts as one byte, so `consumed` is the stream length plus one at EOF.
     Credit {
         session: u64,
         consumed: u64,
         window: u32,
     },
-    /// The end of one direction; `offset` is its length.
+    /// Closes one direction of a session. `offset` is the total length of that direction.
     Fin {
         session: u64,
         offset: u64,
@@ -101,17 +100,17 @@ pub enum Frame {
     Pong {
         nonce: u64,
     },
-    /// Asks for no new sessions. Sessions that are still open at the deadline are cut.
+    /// Asks the peer to open no new sessions. Sessions still open at the deadline are reset.
     Drain {
         deadline_ms: u32,
         detail: String,
     },
-    /// The last frame of a direction.
+    /// Closes the tunnel. It is the last frame that its sender transmits.
     Close {
         reason: CloseReason,
         detail: String,
     },
-    /// Gateway: the session of an ended tunnel continues on this tunnel.
+    /// Sent by the gateway to resume a session from a failed tunnel on this one.
     Resume {
         session: u64,
         point: ResumePoint,
@@ -123,24 +122,24 @@ pub enum Frame {
         /// As in [`Frame::OpenAck`], which may have been lost with its tunnel.
         preface: u16,
     },
-    /// The sender has given up the tunnel of that epoch. Frames still on their way there are void. From the
-    /// agent, this also asks the gateway to continue the sessions on this tunnel.
+    /// The sender has abandoned the tunnel with this `connection_seq`, and ignores frames still in flight on
+    /// it. From an agent, it also asks the gateway to resume that tunnel's sessions on this one.
     Abandon {
         epoch: u64,
     },
-    /// Gateway: every session of that epoch's tunnel that continues was resumed. The others are over.
+    /// Sent by the gateway after its last resume for that tunnel. Sessions that were not resumed have ended.
     ResumeDone {
         epoch: u64,
     },
 }
 
 impl Frame {
-    /// Name for logs and errors.
+    /// The frame type's name, for logs and errors.
     pub fn name(&self) -> &'static str {
         self.frame_type().as_str()
     }
 
-    /// Session that the frame belongs to, 0 for the tunnel.
+    /// The ID of the frame's session, or 0 for a tunnel-level frame.
     pub fn session(&self) -> u64 {
         match self {
             Self::Open { session, .. }
@@ -161,6 +160,7 @@ impl Frame {
         }
     }
 
+    /// The type code in the frame's header.
     pub fn frame_type(&self) -> FrameType {
         use FrameType as T;
         match self {

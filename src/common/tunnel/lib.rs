@@ -1,14 +1,16 @@
-//! The tunnel between agent and gateway: one TLS connection that carries any number of sessions.
+//! The tunnel between agent and gateway: one TLS connection that multiplexes many sessions.
 //!
-//! The crate has two halves. The pure half has no socket, task or clock: [`frame`] (the messages),
-//! [`websocket`] (their wrapping), [`session`] (one session's bytes, offsets and credit) and [`machine`] (the
-//! protocol: frames and `now` go in, frames and events come out). The tokio half does the input and output.
-//! [`dial`] and [`upgrade`] make a byte stream. [`connection`] runs a machine on that stream and gives out a
-//! [`Handle`] and [`SessionStream`]s. [`splice`], [`relay`] and [`echo`] use the sessions.
+//! The sans-I/O half of the crate has no sockets, tasks or clock: [`frame`] (the codec), [`websocket`]
+//! (WebSocket framing), [`session`] (one session's buffers and flow control) and [`machine`] (the protocol
+//! state machine).
 //!
-//! `README.md` lists the bytes of each frame, and the rules by which later versions add to them.
+//! The tokio half does the I/O. [`dial`] and [`upgrade`] establish a byte stream. [`connection`] runs the
+//! state machine on it, and provides a [`TunnelHandle`] and [`SessionStream`]s. [`splice`], [`relay`] and
+//! [`echo`] are built on sessions.
 //!
-//! Architecture invariant: no module of the pure half names tokio, and only [`frame`] and [`websocket`] parse
+//! `README.md` specifies the wire format and its versioning rules.
+//!
+//! Architecture invariant: the sans-I/O modules do not use tokio, and only [`frame`] and [`websocket`] parse
 //! bytes.
 
 pub mod budget;

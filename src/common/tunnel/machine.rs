@@ -1,25 +1,23 @@
-//! The protocol of one tunnel, without sockets, tasks or clock.
+//! The sans-I/O state machine of one tunnel.
 //!
-//! The methods of [`Tunnel`] are of four kinds:
-//! - **inputs**: `handle_frame` for each frame of the peer, `handle_timeout` when [`Tunnel::poll_timeout`] is
-//!   reached, `lost` when the connection is broken;
-//! - **operations** of the application: `open`, `accept`, `refuse`, `send`, `recv`, `finish`, `reset`,
-//!   `release`, `drain`, `close`;
-//! - **polls**, after any of these: `poll_event` until it gives `None`, and `poll_transmit` whenever the
-//!   connection can take bytes;
-//! - plain getters.
+//! [`Tunnel`] has four kinds of methods:
+//! - **inputs**: `handle_frame`, `handle_timeout` (at [`Tunnel::poll_timeout`]) and `handle_connection_lost`
+//! - **application operations**: `open`, `accept`, `reject`, `send`, `recv`, `finish`, `reset`, `release`,
+//!   `drain` and `close`
+//! - **outputs**: `poll_event` after every call, and `poll_transmit` whenever the connection is writable
+//! - getters
 //!
 //! ```text
 //!              hello received              close(), a protocol error,            close frame sent
-//!  Greeting ───────────────────▶ Ready ── silence, a timeout ──────▶ Closing ────────────────▶ Closed
+//!  Handshaking ────────────────▶ Ready ── silence, a timeout ──────▶ Closing ────────────────▶ Closed
 //!     └──────────────────────────────────────────▲                       peer's close, lost() ─────▲
 //!
 //!  a session:      open / Open frame            OpenAck ok             both fins consumed, released
 //!  (gateway)     ─────────────────▶ Opening ─────────────▶ Open ──────────────────────────────────▶ gone
 //!  (agent)       ─────────────────▶ Offered ─ accept() ──▶ Open          reset by either side ─────▶ gone
 //! ```
-//! Sessions can outlive their tunnel: [`Bundle`] holds the tunnels of one pair of processes and moves
-//! sessions between them.
+//! Sessions can outlive their tunnel. A [`Bundle`] holds all tunnels between two processes and moves sessions
+//! between them.
 
 use std::{
     collections::{BTreeSet, HashMap, VecDeque},
@@ -56,10 +54,11 @@ use moving::Upcall;
 pub(crate) use timeouts::STILL_OPEN;
 use transmit::Lanes;
 
-/// Most resets and refusals that are sent before a close frame. The close itself ends all other sessions.
+/// Maximum number of queued resets and rejections that are sent before a close frame. The close ends all
+/// other sessions anyway.
 const FAREWELLS_MAX: usize = 1024;
 
-/// One side of a tunnel. The [module](self) explains how to drive it.
+/// One side of a tunnel. The [module documentation](self) explains how to drive it.
 #[derive(Debug)]
 pub struct Tunnel {
     config: Config,
@@ -69,17 +68,17 @@ pub struct Tunnel {
     phase: Phase,
     budget: Budget,
     sessions: HashMap<u64, Entry, BuildHasherDefault<IdHasher>>,
-    /// Highest session id opened here. An unknown id up to it belongs to an old session; a higher one is an
-    /// error.
+    /// The highest session ID opened on this tunnel. An unknown ID up to this one is a session that has
+    /// ended. A higher one is a protocol error.
     last_opened: u64,
-    /// Sessions whose open is not answered yet.
+    /// The number of sessions whose open is not acknowledged yet.
     unanswered: usize,
-    /// Sessions that a drain waits for.
+    /// The number of resource sessions. A drain waits only for these.
     resource_sessions: usize,
     open_deadlines: BTreeSet<(Instant, u64)>,
     pulse: Pulse,
     hello_by: Instant,
-    /// Sessions with a credit that can wait. All these credits are sent together at `credit_at`.
+    /// Sessions with a delayed credit. All of them are sent together at `credit_deadline`.
     credit_later: Vec<u64>,
     credit_at: Option<Instant>,
     drain: Option<Drain>,
@@ -88,9 +87,9 @@ pub struct Tunnel {
     lanes: Lanes,
     frames_in: u64,
     events: VecDeque<Event>,
-    /// Sessions move to another tunnel when this one breaks.
+    /// Whether sessions move to another tunnel when this one fails.
     keeps: bool,
-    /// Requests to the bundle.
+    /// Events for the bundle to handle.
     upcalls: Vec<Upcall>,
 }
 
@@ -98,7 +97,7 @@ pub struct Tunnel {
 enum Phase {
     Greeting,
     Ready,
-    /// The close frame is not sent yet.
+    /// The close frame has not been sent yet.
     Closing,
     Closed,
 }
@@ -110,7 +109,7 @@ struct Drain {
 }
 
 impl Tunnel {
-    /// A tunnel whose first frame, the hello, waits to be sent. `budget` is for this tunnel alone.
+    /// Creates a tunnel with its hello queued for sending. `budget` must be exclusive to this tunnel.
     pub fn new(config: Config, role: Role, mut hello: Hello, budget: Budget, now: Instant) -> Self {
         hello.window = config.window_initial;
         hello.max_frame = config.max_frame;
@@ -141,16 +140,17 @@ impl Tunnel {
         }
     }
 
-    /// The next event, oldest first.
+    /// Returns the oldest pending event.
     pub fn poll_event(&mut self) -> Option<Event> {
         self.events.pop_front()
     }
 
+    /// Whether [`Self::poll_event`] would return an event.
     pub fn has_events(&self) -> bool {
         !self.events.is_empty()
     }
 
-    /// Frames received and sent so far.
+    /// The numbers of frames received and sent.
     pub fn frames(&self) -> (u64, u64) {
         (self.frames_in, self.lanes.frames())
     }
@@ -160,57 +160,62 @@ impl Tunnel {
         self.peer.as_ref()
     }
 
+    /// Which side of the tunnel this is.
     pub fn role(&self) -> Role {
         self.role
     }
 
+    /// The tunnel's limits and timeouts.
     pub fn config(&self) -> &Config {
         &self.config
     }
 
+    /// The peer's health. An ended tunnel is always `Dead`.
     pub fn liveness(&self) -> Liveness {
         if self.is_ended() { Liveness::Dead } else { self.pulse.liveness() }
     }
 
-    /// Smoothed round-trip time of pings, once a ping was answered.
+    /// The smoothed round-trip time, or `None` before the first pong.
     pub fn rtt(&self) -> Option<Duration> {
         self.pulse.rtt()
     }
 
-    /// Number of sessions, answered or not.
+    /// The number of sessions, including pending opens.
     pub fn sessions(&self) -> usize {
         self.sessions.len()
     }
 
-    /// Number of opens without an answer.
+    /// The number of opens that are not acknowledged yet.
     pub fn unanswered(&self) -> usize {
         self.unanswered
     }
 
+    /// Whether this side has started a drain.
     pub fn is_draining(&self) -> bool {
         self.drain.is_some()
     }
 
+    /// Whether the peer has announced a drain.
     pub fn is_peer_draining(&self) -> bool {
         self.peer_draining
     }
 
-    /// Whether sessions can be opened and carried.
+    /// Whether the handshake is complete and the tunnel has not ended.
     pub fn is_ready(&self) -> bool {
         self.phase == Phase::Ready
     }
 
-    /// The tunnel carries nothing any more. A close frame may still have to be sent.
+    /// Whether the tunnel has stopped carrying sessions. A close frame may still need to be sent.
     pub fn is_ended(&self) -> bool {
         matches!(self.phase, Phase::Closing | Phase::Closed)
     }
 
-    /// The tunnel has ended, but this session can still be read to its end.
+    /// Whether the tunnel has ended, but this session's data all arrived and can still be read.
     pub fn outlives(&self, id: u64) -> bool {
         self.sessions.get(&id).is_some_and(|entry| entry.phase == SessionPhase::Lost)
     }
 
-    /// The connection may be closed.
+    /// Whether the tunnel has nothing left to send, so that the connection can be closed.
     pub fn is_closed(&self) -> bool {
         self.phase == Phase::Closed
     }
@@ -221,7 +226,7 @@ impl Tunnel {
         self.put(id, Entry::new(session, kind, phase));
     }
 
-    /// Adds a session, new or from another tunnel.
+    /// Adds a new or migrated session.
     fn put(&mut self, id: u64, entry: Entry) {
         if let Some(deadline) = entry.phase.open_deadline() {
             self.open_deadlines.insert((deadline, id));
@@ -232,7 +237,7 @@ impl Tunnel {
         self.sessions.insert(id, entry);
     }
 
-    /// Moves a session to another phase.
+    /// Changes a session's phase, and updates the counters and deadlines that depend on it.
     fn change(&mut self, id: u64, phase: SessionPhase) {
         let Some(entry) = self.sessions.get_mut(&id) else { return };
         let before = std::mem::replace(&mut entry.phase, phase);
@@ -246,10 +251,10 @@ impl Tunnel {
         self.unanswered += usize::from(phase.is_unanswered());
     }
 
-    /// Removes a session and returns it, to be dropped or moved.
+    /// Removes and returns a session.
     fn take(&mut self, id: u64) -> Option<Entry> {
         self.sessions.get(&id)?;
-        // `change` updates the counters.
+        // `set_phase` updates the counters.
         let phase = self.sessions[&id].phase;
         self.change(id, SessionPhase::Open);
         let mut entry = self.sessions.remove(&id)?;
@@ -266,7 +271,7 @@ impl Tunnel {
         self.check_drained();
     }
 
-    /// Forgets a session that is over on both sides and released by the application.
+    /// Removes a session once both directions have completed and the application has released it.
     fn remove_if_over(&mut self, id: u64) {
         if self.sessions.get(&id).is_some_and(|entry| entry.released && entry.session.is_over()) {
             if self.keeps && self.role == Role::Agent {
@@ -276,7 +281,7 @@ impl Tunnel {
         }
     }
 
-    /// Ends a session for both the peer and the application.
+    /// Resets a session, and notifies both the peer and the application.
     fn cut(&mut self, id: u64, reason: ResetReason, detail: &str) {
         self.lanes.push_control(Frame::Reset { session: id, reason, detail: detail.to_owned() });
         self.remove(id);
@@ -297,8 +302,9 @@ impl Tunnel {
         }
     }
 
-    /// Ends the tunnel, with a close frame if `say_so`. Drops the sessions and all that is queued for them,
-    /// or leaves the sessions to the bundle. Resets that were queued before are sent before the close frame.
+    /// Ends the tunnel, with a close frame if `send_close` is set. Sessions and their queued data are
+    /// dropped, unless they are left for the bundle to resume. Resets that are already queued go out before
+    /// the close frame.
     fn end(&mut self, reason: CloseReason, detail: &str, by_peer: bool, say_so: bool) {
         if self.is_ended() {
             if !say_so {
@@ -350,7 +356,7 @@ impl Tunnel {
         self.events.push_back(Event::Closed { reason, detail: detail.to_owned(), by_peer });
     }
 
-    /// Queues a credit for the session, if one is due and not queued yet.
+    /// Schedules a credit for the session, if one is due and not scheduled yet.
     fn list_credit(&mut self, id: u64, now: Instant) {
         let Some(entry) = self.sessions.get_mut(&id).filter(|entry| entry.phase == SessionPhase::Open) else {
             return;
@@ -379,8 +385,8 @@ impl Tunnel {
     }
 }
 
-/// Hashes session ids, which count upwards. An authenticated gateway chooses the ids, so the hash needs no
-/// secret key. The same ids give the same order in every run.
+/// A fast hasher for sequential session IDs. An authenticated gateway chooses the IDs, so no secret key is
+/// needed. It also makes iteration order deterministic.
 #[derive(Debug, Default)]
 pub(crate) struct IdHasher(u64);
 

@@ -7,21 +7,21 @@ use warren_core::catalogue::{Kind, Metric};
 
 use crate::frame::{CloseReason, OpenResult, ResetReason};
 
-/// Bytes inside TLS, with all framing, by direction.
+/// Tunnel bytes by direction, including framing but not TLS overhead.
 pub const BYTES_TOTAL: &str = "warren_tunnel_bytes_total";
 /// Frames, by direction.
 pub const FRAMES_TOTAL: &str = "warren_tunnel_frames_total";
 /// Sessions opened or accepted, by result of the open.
 pub const OPENS_TOTAL: &str = "warren_tunnel_opens_total";
-/// Sessions cut, by reason.
+/// Sessions reset, by reason.
 pub const RESETS_TOTAL: &str = "warren_tunnel_resets_total";
-/// Sessions that continued after their tunnel had broken.
+/// Sessions resumed after their tunnel failed.
 pub const RESUMED_TOTAL: &str = "warren_tunnel_sessions_resumed_total";
-/// Tunnels ended, by reason.
+/// Tunnels closed, by reason.
 pub const CLOSED_TOTAL: &str = "warren_tunnel_closed_total";
-/// Round trips measured by pings.
+/// Round-trip times of pings.
 pub const RTT_SECONDS: &str = "warren_tunnel_rtt_seconds";
-/// Tunnels ended because the peer broke the protocol.
+/// Tunnels closed because the peer violated the protocol.
 pub const PROTOCOL_ERRORS_TOTAL: &str = "warren_tunnel_protocol_errors_total";
 
 /// All metrics of this crate.
@@ -76,7 +76,7 @@ pub const CATALOGUE: &[Metric] = &[
     },
 ];
 
-/// The counters of one direction, looked up once.
+/// Cached handles to the counters of one direction.
 #[derive(Debug, Clone)]
 pub(crate) struct Traffic {
     pub(crate) bytes: Counter,

@@ -1,4 +1,4 @@
-//! Joins two sessions of different tunnels.
+//! Copies data between two sessions on different tunnels.
 
 use std::io;
 
@@ -8,22 +8,22 @@ use crate::{
     splice::settle,
 };
 
-/// Bytes copied before other tasks get their turn.
+/// Bytes copied before yielding to other tasks.
 const TURN_MAX: usize = 64 * 1024;
 
 /// How a relay ended.
 #[derive(Debug)]
 pub enum RelayEnd {
-    /// Both directions have ended.
+    /// Both directions closed normally.
     Finished,
-    /// The first session was cut, and so the second for the same reason.
+    /// The first session was reset, and the second was then reset with the same reason.
     First(SessionError),
-    /// The second session was cut, and so the first for the same reason.
+    /// The second session was reset, and the first was then reset with the same reason.
     Second(SessionError),
 }
 
-/// Passes bytes both ways, without a copy in memory, until each direction has ended. A slow side delays only
-/// the other side. At most the unsent bytes of one session wait here.
+/// Forwards chunks in both directions, without copying them, until both directions close or a session is
+/// reset. Backpressure propagates, so nothing is buffered beyond the sessions' own queues.
 pub async fn relay(first: SessionStream, second: SessionStream) -> RelayEnd {
     let both = async {
         tokio::try_join!(
@@ -64,7 +64,7 @@ async fn copy(
     Ok(())
 }
 
-/// Bytes from before the cut still arrive first.
+/// Resets `other` once the data that preceded the reset has been delivered.
 async fn pass_on(cut: &SessionError, other: &SessionStream) {
     settle(other).await;
     other.reset(cut.reason, &cut.detail);

@@ -1,8 +1,7 @@
-//! One session's bytes: those to send, those received and not read yet, and how many more the peer may send.
+//! The buffers and flow control of one session.
 //!
-//! A [`Session`] knows offsets and memory, but neither its id nor its tunnel, so that it can move from a
-//! broken tunnel to another one. All methods are plain bookkeeping. An error of the peer is returned as a
-//! [`Violation`], which ends the tunnel.
+//! [`SessionBuffers`] tracks offsets and memory, but knows neither its session ID nor its tunnel, so it can
+//! move between tunnels. A peer's error is returned as a [`SessionViolation`], which closes the tunnel.
 
 use std::time::{Duration, Instant};
 
@@ -21,7 +20,7 @@ pub(crate) use recv::CreditDue;
 use recv::RecvSide;
 use send::SendSide;
 
-/// How a peer broke the rules of a session.
+/// A flow control or sequencing violation by the peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
     #[error("received data at offset {offset}, expected {expected}")]
@@ -36,7 +35,7 @@ pub enum Violation {
     Resume { received: u64, acked: u64, sent: u64 },
 }
 
-/// Both directions of one session. Gives its memory back to the budget when it is dropped.
+/// Both directions of one session. Dropping it releases its memory from the budget.
 #[derive(Debug)]
 pub struct Session {
     send: SendSide,
@@ -45,7 +44,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// A fresh session: `send_window` bytes may be sent, `recv_window` received, before any credit.
+    /// Creates a session that may send `send_window` bytes and receive `recv_window` bytes before any credit.
     pub fn new(send_window: u32, recv_window: u32, budget: Budget) -> Self {
         Self { send: SendSide::new(send_window), recv: RecvSide::new(recv_window), budget }
     }
@@ -54,7 +53,7 @@ impl Session {
         &self.budget
     }
 
-    /// Moves the session's memory to `budget`, the one of its new tunnel.
+    /// Transfers the session's memory accounting to the budget of its new tunnel.
     pub(crate) fn rebind(&mut self, budget: Budget) {
         let (held, grown) = (self.send.held() + self.recv.held(), self.recv.grown());
         budget.take(held);
@@ -64,31 +63,31 @@ impl Session {
         old.shrink(grown);
     }
 
-    /// What this side has received: the peer continues from there.
+    /// This side's receive state, from which the peer retransmits.
     pub(crate) fn resume_point(&mut self) -> ResumePoint {
         self.recv.point()
     }
 
-    /// Continues from what the peer has received.
+    /// Rewinds the sending direction to the peer's resume point.
     pub(crate) fn resume(&mut self, point: &ResumePoint) -> Result<(), Violation> {
         let freed = self.send.rewind(point)?;
         self.budget.give(freed);
         Ok(())
     }
 
-    /// Queues the first bytes of `bytes`, until `queue_max` unsent bytes are queued. Returns their count.
+    /// Queues bytes from the front of `bytes` until `queue_limit` bytes are unsent. Returns the number taken.
     pub(crate) fn push(&mut self, bytes: &mut Bytes, queue_max: usize) -> usize {
         let count = self.send.push(bytes, queue_max);
         self.budget.take(count);
         count
     }
 
-    /// Ends the sending direction after the queued bytes.
+    /// Closes the sending direction after the queued bytes.
     pub(crate) fn finish(&mut self) {
         self.send.finish();
     }
 
-    /// Queued bytes that the credit allows to send now.
+    /// The number of queued bytes that the window allows to be sent now.
     pub(crate) fn sendable(&self) -> usize {
         self.send.sendable()
     }
@@ -97,7 +96,7 @@ impl Session {
         self.send.fin_sendable()
     }
 
-    /// Appends at most `max` bytes to `out`, in pieces. Returns their offset and count.
+    /// Appends chunks totaling at most `max` bytes to `out`. Returns their offset and length.
     pub(crate) fn next_data(&mut self, max: usize, out: &mut Vec<Bytes>) -> (u64, usize) {
         self.send.next(max, out)
     }
@@ -112,7 +111,7 @@ impl Session {
         Ok(())
     }
 
-    /// Takes the window from the answer to an open.
+    /// Applies the window from the `OpenAck`.
     pub(crate) fn handle_window(&mut self, window: u32) {
         self.send.open_window(0, window);
     }
@@ -128,14 +127,14 @@ impl Session {
         self.recv.fin(offset)
     }
 
-    /// The next received bytes, at most `max`.
+    /// Returns up to `max` received bytes.
     pub(crate) fn take(&mut self, max: usize, now: Instant) -> Option<Bytes> {
         let bytes = self.recv.take(max, now)?;
         self.budget.give(bytes.len());
         Some(bytes)
     }
 
-    /// The reader is gone: counts all waiting bytes as read.
+    /// Discards the unread bytes and counts them as consumed, because the reader is gone.
     pub(crate) fn discard_received(&mut self) {
         let count = self.recv.discard();
         self.budget.give(count);
@@ -145,17 +144,17 @@ impl Session {
         self.recv.credit_due()
     }
 
-    /// The credit to send, as consumed and window.
+    /// Returns the `consumed` and `window` fields of the next credit frame.
     pub(crate) fn credit(&mut self, now: Instant, rtt: Option<Duration>, window_max: u32) -> (u64, u32) {
         self.recv.credit(now, rtt, window_max, &self.budget)
     }
 
-    /// Unsent bytes.
+    /// The number of unsent bytes.
     pub(crate) fn queued(&self) -> usize {
         self.send.queued()
     }
 
-    /// Bytes queued or sent that the peer has not consumed.
+    /// The number of queued or sent bytes that the peer has not consumed.
     pub(crate) fn unacknowledged(&self) -> u64 {
         self.send.held() as u64
     }
@@ -164,32 +163,32 @@ impl Session {
         self.send.is_finished()
     }
 
-    /// All of the peer's bytes are received.
+    /// Whether the peer's fin has arrived.
     pub(crate) fn is_recv_complete(&self) -> bool {
         self.recv.is_complete()
     }
 
-    /// All of the peer's bytes are received and read.
+    /// Whether the peer's fin has arrived and all data has been read.
     pub(crate) fn is_recv_finished(&self) -> bool {
         self.recv.is_finished()
     }
 
-    /// Nothing is left to send in either direction.
+    /// Whether both directions are closed and fully acknowledged.
     pub(crate) fn is_over(&self) -> bool {
         self.send.is_settled() && self.recv.is_finished() && self.recv.credit_due() == CreditDue::No
     }
 
-    /// Bytes sent so far.
+    /// The number of bytes sent.
     pub fn sent(&self) -> u64 {
         self.send.sent()
     }
 
-    /// Bytes received so far.
+    /// The number of bytes received.
     pub fn received(&self) -> u64 {
         self.recv.received()
     }
 
-    /// Received bytes that the reader has taken.
+    /// The number of received bytes that the reader has taken.
     pub fn consumed(&self) -> u64 {
         self.recv.consumed()
     }

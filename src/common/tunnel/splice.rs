@@ -1,4 +1,4 @@
-//! Joins a session to a TCP connection.
+//! Copies data between a session and a TCP socket.
 
 use std::{
     collections::VecDeque,
@@ -34,25 +34,25 @@ mod stream;
 use doubt::{Doubt, Woken};
 pub use stream::splice_stream;
 
-/// Buffer size for one read: starts small, adapts to what the socket gives.
+/// Bounds of the read size, in bytes. It starts small and adapts to the traffic.
 const READ_MIN: usize = 8 * 1024;
 const READ_MAX: usize = 2 * PACKET;
-/// Most bytes and pieces in one write.
+/// Maximum size of one write, in bytes.
 const WRITE_MAX: usize = 4 * PACKET;
 const PIECES_MAX: usize = 32;
-/// Bytes copied before other tasks get their turn.
+/// Bytes copied before yielding to other tasks.
 const TURN_MAX: usize = 64 * 1024;
-/// How long the last bytes of a broken socket may take for each step: out of that socket, to the peer, and
-/// into the peer's socket.
+/// Timeout for each step of delivering a failed socket's last bytes: reading them, sending them to the peer,
+/// and writing them to the peer's socket.
 const SETTLE_WITHIN: Duration = Duration::from_secs(5);
 const SETTLE_POLL: Duration = Duration::from_millis(20);
 
-/// Whether any close of a spliced socket resets it, until the splice has finished normally. Not on macOS,
-/// which sets no options of a socket that was shut down both ways. There, a socket is reset only when this
-/// process sees the reason for it.
+/// Whether a spliced socket is reset on any abnormal close, even if this process is killed. That does not
+/// work on macOS, which cannot change the options of a socket after both directions are shut down. There, a
+/// socket is reset only when this process sees the failure.
 pub const RESETS_WHEN_KILLED: bool = !cfg!(target_vendor = "apple");
 
-/// What a splice carried and how it ended.
+/// The byte counts and outcome of a splice.
 #[derive(Debug)]
 pub struct SpliceReport {
     /// Bytes from the session to the socket.
@@ -65,19 +65,19 @@ pub struct SpliceReport {
 /// How a splice ended.
 #[derive(Debug)]
 pub enum SpliceEnd {
-    /// Both directions have ended.
+    /// Both directions closed normally.
     Finished,
-    /// The session was cut, by the peer, by the tunnel or on this side; the socket was reset.
+    /// The session was reset by either side or by a tunnel failure, and the socket was reset in turn.
     Session(SessionError),
-    /// The socket broke; the session was cut.
+    /// The socket failed, and the session was reset in turn.
     Socket(io::Error),
 }
 
-/// Copies both ways until each direction has ended. A normal end is passed on as an end, and a reset as a
-/// reset. Anything else that closes the socket resets it, even when this process is killed
-/// ([`RESETS_WHEN_KILLED`]). `on_socket_loss` is the reason that the peer gets when the socket breaks.
+/// Copies data in both directions until both are closed. A FIN is propagated as a fin, and a reset as a
+/// reset. Any other close resets the socket, even if this process is killed ([`RESETS_WHEN_KILLED`]).
+/// `on_socket_loss` is the reset reason that the peer receives if the socket fails.
 ///
-/// The future is boxed, so that its code is made once and with this crate's optimization.
+/// The future is boxed, so that its code is instantiated once and with this crate's optimization level.
 #[inline(never)]
 pub fn splice(
     session: SessionStream,
@@ -95,8 +95,8 @@ async fn run(session: SessionStream, mut socket: TcpStream, on_socket_loss: Rese
     let end = carry(&session, &mut socket).await;
     match &end {
         SpliceEnd::Finished if RESETS_WHEN_KILLED => {
-            // All is written, so the last bytes may still arrive. An error here means that the socket is
-            // closed already.
+            // Restore a normal close, so that buffered bytes are still delivered. This fails only if the
+            // socket is already closed.
             let _ = SockRef::from(&socket).set_linger(None);
         }
         SpliceEnd::Finished => {}
@@ -110,26 +110,25 @@ async fn run(session: SessionStream, mut socket: TcpStream, on_socket_loss: Rese
     SpliceReport { to_socket: meter.received(), from_socket: meter.sent(), end }
 }
 
-/// The peer of the socket must not take a cut for a normal end.
+/// Makes closing the socket send a TCP reset, so that its peer cannot mistake an abort for EOF.
 fn reset_on_close(socket: &TcpStream, session: u64) {
     if let Err(error) = socket.set_zero_linger() {
         tracing::debug!(session, %error, "failed to set SO_LINGER before resetting the connection");
     }
 }
 
-/// Whether a cut comes from a broken socket on the other side. Its peer may have sent the reason before.
+/// Whether a reset was caused by the remote socket failing. That socket may have sent an error message first.
 const fn is_of_a_socket(reason: ResetReason) -> bool {
     matches!(reason, ResetReason::TargetReset | ResetReason::CallerGone)
 }
 
-/// What only the end of a session needs is boxed: an idle session has no room for it.
+/// Futures that are needed only at the end of a session are boxed, to keep idle sessions small.
 async fn carry(session: &SessionStream, socket: &mut TcpStream) -> SpliceEnd {
     let (ended, broke) = (Notify::new(), AtomicBool::new(false));
     let (read, write) = socket.split();
     let mut from = pin!(from_socket(session, read, (&ended, &broke)));
     let mut to = pin!(to_socket(session, write.as_ref()));
-    // While it is read, a socket reports its reset after its last bytes. Afterwards only this future reports
-    // it.
+    // Until EOF, a read reports the socket's reset after its last bytes. After EOF, only this future does.
     let mut silent = pin!(async {
         ended.notified().await;
         Box::pin(broken(write.as_ref())).await
@@ -154,8 +153,8 @@ async fn carry(session: &SessionStream, socket: &mut TcpStream) -> SpliceEnd {
                 Err(SpliceEnd::Socket(error)) => {
                     broke.store(true, Relaxed);
                     if !read_all {
-                        // The socket takes nothing more. Bytes that it sent before, such as a reason, can
-                        // still be read.
+                        // The socket accepts no more data, but what it already sent, such as an error
+                        // message, can still be read.
                         let _ = Box::pin(timeout(SETTLE_WITHIN, from)).await;
                     }
                     return SpliceEnd::Socket(error);
@@ -166,7 +165,8 @@ async fn carry(session: &SessionStream, socket: &mut TcpStream) -> SpliceEnd {
             cut = &mut cut => cut,
         };
         if !written_all && cut.by_peer && is_of_a_socket(cut.reason) {
-            // All bytes from before the cut are here. Some may still have to be written to the socket.
+            // All data that preceded the reset has arrived, but some may not have been written to the socket
+            // yet.
             let _ = Box::pin(timeout(SETTLE_WITHIN, to)).await;
         }
         return SpliceEnd::Session(cut);
@@ -174,8 +174,8 @@ async fn carry(session: &SessionStream, socket: &mut TcpStream) -> SpliceEnd {
     SpliceEnd::Finished
 }
 
-/// Reads until the socket's end, then notifies `ended`. After the socket `broke`, an end is in truth a reset:
-/// the writer has already received the error for it.
+/// Copies from the socket until EOF, then notifies `eof`. Once `write_failed` is set, an EOF is really a
+/// reset whose error the writer has already consumed.
 async fn from_socket(
     session: &SessionStream,
     mut socket: ReadHalf<'_>,
@@ -202,10 +202,11 @@ async fn from_socket(
         if room > READ_MIN {
             wait_for_turn(session, socket.as_ref()).await;
         }
-        // Allocated when there is something to read, so that an idle session holds no buffer.
+        // Allocated only when the socket is readable, so that an idle session holds no buffer.
         let mut buffer = BytesMut::with_capacity(room);
         let Poll::Ready(read) = read_now(&mut socket, &mut buffer).await else {
-            // The socket was empty, or this task has used up its turn. Waiting for a readable socket does not end a turn.
+            // The socket was empty or the task's coop budget is exhausted. Waiting for readability alone
+            // would never yield.
             consume_budget().await;
             continue;
         };
@@ -226,8 +227,9 @@ async fn from_socket(
     }
 }
 
-/// Waits until the bytes of the last read are sent. So those of the next one are enciphered while they are in the processor's cache,
-/// and what cannot be sent yet stays in the kernel. A broken socket does not wait: it reports its reset only after its last bytes.
+/// Waits until the previous read has been sent, so that the next one is encrypted while it is still in the
+/// CPU cache, and unsent data stays in the kernel. Returns early if the socket has failed, since it reports
+/// the reset only after its last bytes are read.
 async fn wait_for_turn(session: &SessionStream, socket: &TcpStream) {
     tokio::select! {
         biased;
@@ -236,8 +238,8 @@ async fn wait_for_turn(session: &SessionStream, socket: &TcpStream) {
     }
 }
 
-/// Reads the available bytes, without waiting. When this way of reading gives less than there was room for,
-/// the runtime knows that the socket is empty. That saves a system call.
+/// Reads what is available without waiting. After a short `read_buf`, tokio knows that the socket is empty,
+/// which saves a system call.
 async fn read_now(socket: &mut ReadHalf<'_>, buffer: &mut BytesMut) -> Poll<io::Result<usize>> {
     poll_fn(|cx| Poll::Ready(pin!(socket.read_buf(buffer)).poll(cx))).await
 }
@@ -249,14 +251,14 @@ async fn to_socket(session: &SessionStream, socket: &TcpStream) -> Result<(), Sp
         turn += write_all(&mut pieces, |cx, slices| poll_write(socket, cx, slices))
             .await
             .map_err(SpliceEnd::Socket)?;
-        // An idle session holds no list.
+        // An idle session holds no allocation.
         pieces.shrink_to(0);
         if turn >= TURN_MAX {
             turn = 0;
             tokio::task::yield_now().await;
         }
     }
-    // A socket that is closed already is no error: all bytes for it were written.
+    // An already closed socket is not an error, because all of its data was written.
     match SockRef::from(socket).shutdown(Shutdown::Write) {
         Err(error) if error.kind() != io::ErrorKind::NotConnected => Err(SpliceEnd::Socket(error)),
         _ => Ok(()),
@@ -273,14 +275,14 @@ fn poll_write(socket: &TcpStream, cx: &mut Context<'_>, slices: &[IoSlice<'_>]) 
     }
 }
 
-/// Writes all pieces, many at once; gives the count of bytes.
+/// Writes all chunks with vectored writes, and returns the number of bytes.
 async fn write_all(
     pieces: &mut VecDeque<Bytes>,
     mut write: impl FnMut(&mut Context<'_>, &[IoSlice<'_>]) -> Poll<io::Result<usize>>,
 ) -> io::Result<usize> {
     let mut total = 0;
     while !pieces.is_empty() {
-        // The slices are made for each try, so that they are no part of an idle session's future.
+        // The slices are rebuilt on each poll, so that they do not enlarge an idle session's future.
         let some = poll_fn(|cx| {
             let mut slices = [IoSlice::new(&[]); PIECES_MAX];
             for (slice, piece) in slices.iter_mut().zip(pieces.iter()) {
@@ -306,7 +308,7 @@ async fn write_all(
     Ok(total)
 }
 
-/// Completes when the socket is reset.
+/// Resolves when the socket is reset.
 async fn broken(socket: &TcpStream) -> io::Error {
     loop {
         if let Err(error) = socket.ready(Interest::ERROR).await {
@@ -314,7 +316,7 @@ async fn broken(socket: &TcpStream) -> io::Error {
         }
         match socket.take_error() {
             Ok(Some(error)) | Err(error) => return error,
-            // Not an error yet: forget the readiness and wait for the next.
+            // A spurious wakeup: clear the readiness and wait again.
             Ok(None) => {
                 let _ = socket.try_io(Interest::ERROR, || Err::<(), _>(io::ErrorKind::WouldBlock.into()));
             }
@@ -322,7 +324,7 @@ async fn broken(socket: &TcpStream) -> io::Error {
     }
 }
 
-/// Waits until the peer has read all sent bytes, 5 s at most. Drops received bytes meanwhile.
+/// Waits up to 5 s for the peer to read all sent data. Discards incoming data meanwhile.
 pub async fn settle(session: &SessionStream) {
     let discard = async { while let Ok(Some(_)) = session.recv_bytes().await {} };
     let arrive = async {

@@ -1,4 +1,4 @@
-//! The gateway's side of making a tunnel: an HTTP request becomes a raw stream.
+//! The server side of establishing a tunnel: the WebSocket upgrade (RFC 6455, section 4.2).
 
 use std::time::Duration;
 
@@ -16,12 +16,12 @@ use tokio::{
 
 use crate::websocket::accept_key;
 
-/// The path where agents ask for a tunnel.
+/// The URL path of the tunnel endpoint.
 pub const PATH: &str = "/tunnel";
-/// How long sending the 101 may take.
+/// Timeout for sending the 101 response.
 const UPGRADE_WITHIN: Duration = Duration::from_secs(5);
 
-/// Why a request did not become a tunnel.
+/// Why a request could not be upgraded.
 #[derive(Debug, thiserror::Error)]
 pub enum UpgradeError {
     #[error("invalid WebSocket upgrade request: {0}")]
@@ -41,25 +41,29 @@ pub struct Upgraded<S> {
     pub read_buf: Bytes,
 }
 
-/// A stream that is available once the 101 is sent.
+/// A connection that becomes available once the response has been sent.
 #[derive(Debug)]
 pub struct Upgrading(OnUpgrade);
 
 impl Upgrading {
-    /// For a request that is about to be granted.
+    /// Prepares to take over the connection of a request that is about to be accepted.
     pub fn of<T>(request: &mut Request<T>) -> Self {
         Self(hyper::upgrade::on(request))
     }
 
     /// Takes the stream back from hyper. This completes only after the response is sent, so await it in a
     /// separate task.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection is lost or is not an `S`, or after 5 s.
     pub async fn stream<S>(self) -> Result<Upgraded<S>, UpgradeError>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let upgraded = timeout(UPGRADE_WITHIN, self.0).await.map_err(|_| UpgradeError::Timeout)?;
         let upgraded = upgraded.map_err(UpgradeError::Broken)?;
-        // The automatic server wraps the stream once more, a plain HTTP/1 server does not.
+        // hyper-util's auto server adds a wrapper around the stream, and a plain HTTP/1 server does not.
         let (io, read_buf) = match auto::upgrade::downcast::<TokioIo<S>>(upgraded) {
             Ok(parts) => (parts.io, parts.read_buf),
             Err(upgraded) => {
@@ -71,8 +75,12 @@ impl Upgrading {
     }
 }
 
-/// Answers a request to [`PATH`]: gives the 101 to send, and the stream that follows it. Check before who
-/// sent the request.
+/// Accepts a WebSocket upgrade of [`PATH`]. Returns the 101 response and the pending stream. Authenticate the
+/// request before calling this.
+///
+/// # Errors
+///
+/// Fails if the request is not a valid HTTP/1.1 WebSocket handshake.
 pub fn upgrade<In, Out: Default>(
     request: &mut Request<In>,
 ) -> Result<(Response<Out>, Upgrading), UpgradeError> {

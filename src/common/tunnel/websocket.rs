@@ -1,8 +1,9 @@
-//! The WebSocket wrapping (RFC 6455), as much of it as a tunnel needs: binary messages, ping, pong, close.
+//! The subset of WebSocket framing (RFC 6455, section 5) that a tunnel needs: binary messages, ping, pong and
+//! close.
 //!
-//! The payloads form one byte stream. Message boundaries have no meaning, so payload is given out as it
-//! arrives and never collected. Inside TLS, masking has no use: the client sets the mask bit, as proxies
-//! expect, with a key of zero, which leaves the bytes unchanged. The decoder accepts any key of a peer.
+//! The payloads form one byte stream. Message boundaries have no meaning, so payload is returned as it
+//! arrives. Masking is pointless inside TLS: the client sets the mask bit, as proxies expect, but uses a key
+//! of zero, which leaves the bytes unchanged. The decoder accepts any key.
 
 use aws_lc_rs::digest;
 use base64::{Engine, prelude::BASE64_STANDARD};
@@ -17,14 +18,14 @@ mod tests;
 
 pub use decode::{Decoder, Item};
 
-/// Longest message accepted, bytes.
+/// Maximum length of a message, in bytes.
 pub const MESSAGE_MAX: u64 = 1 << 20;
-/// Longest payload of a ping, pong or close, bytes.
+/// Maximum payload of a ping, pong or close, in bytes (RFC 6455, section 5.5).
 pub const CONTROL_MAX: usize = 125;
-/// Longest frame header, bytes.
+/// Maximum length of a frame header, in bytes.
 pub const HEADER_MAX: usize = 14;
 
-/// Which side encodes or decodes: a client masks its frames, a server does not.
+/// The WebSocket role. A client masks its frames, and a server does not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Side {
     Client,
@@ -40,7 +41,7 @@ impl From<Role> for Side {
     }
 }
 
-/// Kind of a frame.
+/// The supported frame opcodes (RFC 6455, section 5.2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Opcode {
@@ -51,7 +52,7 @@ pub enum Opcode {
     Pong = 10,
 }
 
-/// Why bytes are not WebSocket frames that a tunnel may carry.
+/// A WebSocket frame that is malformed or that tunnels do not support.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WebSocketError {
     #[error("unsupported opcode {0}")]
@@ -76,7 +77,7 @@ pub enum WebSocketError {
     MessageInside,
 }
 
-/// Appends the header of an unfragmented frame whose `len` bytes of payload follow.
+/// Appends the header of an unfragmented frame with `len` bytes of payload.
 pub fn encode_header(side: Side, opcode: Opcode, len: usize, out: &mut BytesMut) {
     let mask_bit = if side == Side::Client { 0x80 } else { 0 };
     out.put_u8(0x80 | opcode as u8);
@@ -96,7 +97,7 @@ pub fn encode_header(side: Side, opcode: Opcode, len: usize, out: &mut BytesMut)
     }
 }
 
-/// The `sec-websocket-accept` that answers a `sec-websocket-key`.
+/// Computes `Sec-WebSocket-Accept` from `Sec-WebSocket-Key` (RFC 6455, section 4.2.2).
 pub fn accept_key(key: &[u8]) -> HeaderValue {
     const GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
     let mut context = digest::Context::new(&digest::SHA1_FOR_LEGACY_USE_ONLY);

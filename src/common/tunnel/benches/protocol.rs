@@ -1,4 +1,4 @@
-//! What the protocol costs without sockets. `README.md` in this folder explains the results.
+//! Microbenchmarks of the protocol, without sockets. `README.md` in this directory describes each one.
 
 #[path = "protocol/frames.rs"]
 mod frames;

@@ -1,4 +1,4 @@
-//! All tunnels of a process, by peer.
+//! Groups the tunnels of a process into bundles, one per peer process.
 
 use std::{
     collections::HashMap,
@@ -22,7 +22,7 @@ use crate::{
     websocket::Side,
 };
 
-/// The bundles of one process. Cheap to clone.
+/// All bundles of this process. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Bundles {
     inner: Arc<Inner>,
@@ -34,27 +34,31 @@ struct Inner {
     side: Side,
     config: Config,
     process: Budget,
-    /// For each place the processes whose bundle still exists, the newest last.
+    /// For each peer, the bundles of its processes that still exist, newest last.
     places: Mutex<HashMap<u64, Vec<Known>>>,
 }
 
-/// The boot of a peer process, and its bundle.
+/// A peer process and its bundle.
 type Known = (u64, Weak<Shared>);
 
 impl Bundles {
-    /// `process` is the budget that all tunnels share.
+    /// Creates an empty set in which the agent is the WebSocket client. All tunnels share `process_budget`.
     pub fn new(role: Role, config: Config, process: Budget) -> Self {
         Self::on(role.into(), role, config, process)
     }
 
-    /// The same for when the dialling side does not have the agent's role: `side` says which side of HTTP
-    /// this process is.
+    /// Like [`Self::new`], but `side` sets this process's WebSocket role independently of its tunnel role.
     pub fn on(side: Side, role: Role, config: Config, process: Budget) -> Self {
         let places = Mutex::new(HashMap::new());
         Self { inner: Arc::new(Inner { role, side, config, process, places }) }
     }
 
-    /// Sends the hello on `stream`, whose first bytes may already be in `read_buf`, and waits for the peer's.
+    /// Sends `hello` on `stream` and waits for the peer's. The stream's first bytes may already be in
+    /// `read_buf`.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O error, a protocol error, a version mismatch or [`Config::hello_timeout`].
     pub async fn greet<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         stream: S,
@@ -65,12 +69,12 @@ impl Bundles {
         greet::greet(stream, read_buf, (*role, *side), config.clone(), hello, process).await
     }
 
-    /// Adds a tunnel to the bundle of its peer process. Sessions that wait in the bundle continue on the
-    /// tunnel. `place` identifies the peer, also after a restart. A newer start of an agent, or any other
-    /// start of a gateway, replaces the process known at that place: the sessions of the former process are
-    /// reset.
+    /// Adds a tunnel to the bundle of its peer process, and resumes that bundle's parked sessions on it.
     ///
-    /// Nothing happens until the driver is polled; dropping it ends the tunnel.
+    /// `peer_id` identifies the peer across restarts. An agent with a higher boot ID, or a gateway with a
+    /// different one, replaces the peer's previous process, whose sessions are reset.
+    ///
+    /// Nothing happens until the driver is polled, and dropping the driver closes the tunnel.
     pub fn join<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         place: u64,
@@ -84,9 +88,8 @@ impl Bundles {
         join(&shared, tunnel, wire, frames)
     }
 
-    /// For a process that stops, after its tunnels are drained and when no new ones join. Sessions that wait
-    /// for a tunnel are reset at `until`, like those that tunnels still carry. Returns the number of waiting
-    /// sessions.
+    /// Waits until `deadline` if any sessions are parked, then resets those that remain and returns their
+    /// number. Call this at shutdown, once the tunnels are drained and no new ones can join.
     pub async fn drain(&self, until: Instant) -> usize {
         let waiting = |bundle: &Arc<Shared>| bundle.lock().bundle.parked() > 0;
         if self.all().iter().any(waiting) {
@@ -95,8 +98,8 @@ impl Bundles {
         self.all().iter().map(|bundle| bundle.give_up_waiting()).sum()
     }
 
-    /// The process at `place` has ended: resets the sessions that wait for one of its tunnels. `detail` says
-    /// how this is known. Returns their number. Sessions on a tunnel are left alone.
+    /// Resets the parked sessions of a peer whose process is known to have exited, and returns their number.
+    /// `detail` becomes the reset message. Sessions that are still on a tunnel are not affected.
     pub fn ended(&self, place: u64, detail: &str) -> usize {
         let bundles: Vec<_> = {
             let places = self.inner.places.lock().unwrap_or_else(PoisonError::into_inner);
@@ -111,7 +114,7 @@ impl Bundles {
         places.values().flatten().filter_map(|(_, bundle)| bundle.upgrade()).collect()
     }
 
-    /// The bundle of that process, and the bundles of the processes that it replaces.
+    /// Returns the bundle of this peer process, and the bundles of the processes that it replaces.
     fn find(&self, place: u64, boot: u64) -> (Arc<Shared>, Vec<Arc<Shared>>) {
         let mut places = self.inner.places.lock().unwrap_or_else(PoisonError::into_inner);
         places.retain(|_, bundles| {
@@ -147,7 +150,7 @@ impl Shared {
         self.tell(|bundle| bundle.give_up_waiting(ResetReason::Draining, STILL_OPEN, now()))
     }
 
-    /// Changes the bundle, and wakes the tasks that this concerns.
+    /// Modifies the bundle and wakes the affected tasks.
     fn tell<T>(&self, change: impl FnOnce(&mut Bundle) -> T) -> T {
         let mut wakers = Vec::new();
         let told = {

@@ -1,4 +1,4 @@
-//! The task that drives a tunnel.
+//! The future that performs a tunnel's I/O and runs its timers.
 
 use std::{
     future::Future,
@@ -26,13 +26,13 @@ use crate::{
     metrics::{self, Traffic},
 };
 
-/// Bytes read, and written, before other tasks get their turn.
+/// Bytes read, and bytes written, before the driver yields to other tasks.
 const TURN_MAX: usize = 64 * 1024;
-/// Bytes in one batch: all that is ever queued in front of the stream.
+/// Maximum size of a write batch, in bytes. No more than one batch is queued for the stream.
 const BATCH_MAX: usize = 2 * PACKET;
 
-/// Moves bytes between the stream and the machine until the tunnel ends, then resolves to the reason. Spawn
-/// this future, or poll it together with others. Dropping it ends the tunnel at once.
+/// Moves bytes between the stream and the state machine, and resolves to the reason when the tunnel closes.
+/// Spawn it, or poll it along with other futures. Dropping it closes the tunnel immediately.
 #[derive(Debug)]
 #[must_use = "the tunnel does nothing unless the driver is polled"]
 pub struct Driver<S> {
@@ -44,29 +44,29 @@ pub struct Driver<S> {
     frames: Vec<Frame>,
     after: Aftermath,
     phase: Phase,
-    /// The peer has ended the byte stream.
+    /// The peer has closed the byte stream.
     peer_ended: bool,
-    /// In and out.
+    /// Inbound and outbound counters.
     traffic: [Traffic; 2],
     bytes: (u64, u64),
     frames_counted: (u64, u64),
     crowd: Crowd,
 }
 
-/// Whether many sessions send little at the same time. Then the driver first lets other ready tasks run, so
-/// that their bytes leave in one write instead of one each.
+/// Detects many sessions that each send a little. The driver then yields before writing, so that their data
+/// goes out in one write rather than one each.
 #[derive(Debug, Default)]
 struct Crowd {
-    /// Average frames of the latest batches, in sixteenths; 0 when they were large.
+    /// Moving average of frames per batch, in sixteenths. Reset to 0 by a batch of large frames.
     frames: u64,
-    /// Other tasks had their turn.
+    /// The driver has already yielded for this batch.
     waited: bool,
 }
 
 impl Crowd {
-    /// Below this, frames are small.
+    /// Frames below this average size, in bytes, are worth coalescing.
     const SMALL: usize = 4 * 1024;
-    /// In sixteenths: one and a half frames in each batch.
+    /// 1.5 frames per batch, in sixteenths.
     const ENOUGH: u64 = 24;
 
     fn note(&mut self, frames: u64, bytes: usize) {
@@ -74,7 +74,7 @@ impl Crowd {
         self.frames = if small { (self.frames * 3 + frames.min(64) * 16) / 4 } else { 0 };
     }
 
-    /// True once before each batch of a crowd.
+    /// Returns `true` once before each batch while coalescing is worthwhile.
     fn should_wait(&mut self) -> bool {
         self.waited = !self.waited && self.frames >= Self::ENOUGH;
         self.waited
@@ -83,14 +83,14 @@ impl Crowd {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// Bytes that were read before the tunnel began are not handled yet.
+    /// Bytes that were buffered before the tunnel started have not been decoded yet.
     Fresh,
     Running,
-    /// The tunnel has ended. The last frames are sent, until this time.
+    /// The tunnel has ended, and its last frames are being sent.
     Parting {
         until: Instant,
     },
-    /// All is sent. Waits for the peer to end the stream too, so that a reset does not overtake the last
+    /// Everything is sent. Waits for the peer to close too, so that a TCP reset cannot overtake the last
     /// frame.
     Lingering {
         until: Instant,
@@ -99,7 +99,7 @@ enum Phase {
 }
 
 impl Driver<TlsStream> {
-    /// The same future, with its code made once and with this crate's optimization.
+    /// Boxes the driver, so that its code is instantiated once and with this crate's optimization level.
     #[inline(never)]
     pub fn into_task(self) -> BoxFuture<'static, Closed> {
         Box::pin(self)
@@ -107,7 +107,7 @@ impl Driver<TlsStream> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
-    /// `frames` were received before and are not handled yet.
+    /// `frames` were received earlier and have not been handled yet.
     pub(super) fn new(
         wire: Wire<S>,
         frames: Vec<Frame>,
@@ -132,7 +132,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         }
     }
 
-    /// Reads until the stream has no more bytes or the turn is over; true when there may be more.
+    /// Reads until the stream would block or the per-poll limit is reached. Returns whether more may be
+    /// available.
     fn read(&mut self, cx: &mut Context<'_>) -> bool {
         let mut turn = 0;
         while turn < TURN_MAX {
@@ -158,7 +159,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         true
     }
 
-    /// Passes the frames to the machine. Returns the count of bytes.
+    /// Passes the decoded frames to the state machine. Returns the number of bytes read.
     fn take_in(&mut self, arrival: Result<Arrival, ProtocolError>) -> usize {
         let (now, role, key) = (now(), self.role, self.port.key);
         let mut fault = None;
@@ -198,13 +199,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         count
     }
 
-    /// Writes until nothing waits, the stream is full or the turn is over; true when more waits and the
-    /// stream is not full.
+    /// Writes until nothing is left, the stream would block or the per-poll limit is reached. Returns whether
+    /// the driver should be polled again.
     fn write(&mut self, cx: &mut Context<'_>) -> bool {
         let mut turn = 0;
         while self.phase != Phase::Done {
-            // An idle driver runs right after the session that wakes it, while that session's bytes are in the cache. So it
-            // asks for another turn only if there is more to send.
+            // An idle driver runs right after the session that wakes it, while that session's data is still
+            // in the CPU cache. It therefore reschedules itself only if there is more to send.
             if turn >= TURN_MAX && (self.wire.has_batch() || self.has_transmit()) {
                 return true;
             }
@@ -231,9 +232,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         self.shared.lock().bundle.tunnel(self.port.key).is_some_and(Tunnel::has_transmit)
     }
 
-    /// Makes the next batch; false when there is nothing to send, or when the peer has closed the connection.
-    /// A busy runtime may notice that late, so the socket itself is checked before an open or a resume is
-    /// sent: no caller must be sent along a closed tunnel.
+    /// Builds the next batch. Returns `false` if there is nothing to send or the peer has closed the
+    /// connection.
+    ///
+    /// A busy runtime may notice a close late, so the socket is checked directly before an open or resume
+    /// frame is sent. That keeps callers from being routed to a closed tunnel.
     fn fill(&mut self) -> bool {
         let mut state = self.shared.lock();
         let key = self.port.key;
@@ -257,7 +260,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         filled
     }
 
-    /// The stream is broken: ends the tunnel without a close frame.
+    /// Closes the tunnel without a close frame, because the stream has failed.
     fn lose(&mut self, detail: &str) {
         let key = self.port.key;
         self.act(|state, _| state.bundle.act(key, now(), |tunnel| tunnel.lost(detail)));
@@ -269,7 +272,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         self.act(|state, _| state.bundle.handle_timeout(key, now()));
     }
 
-    /// Runs `act` on the machine and does what follows from it.
+    /// Runs `act` under the lock, then dispatches the resulting events.
     fn act<T>(&mut self, act: impl FnOnce(&mut State, &mut Vec<Frame>) -> T) -> T {
         let mut state = self.shared.lock();
         let result = act(&mut state, &mut self.frames);
@@ -279,7 +282,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         result
     }
 
-    /// Starts to end the stream once the tunnel has ended.
+    /// Starts closing the stream if the tunnel has ended.
     fn note_end(&mut self) {
         if matches!(self.phase, Phase::Fresh | Phase::Running) {
             let state = self.shared.lock();
@@ -289,7 +292,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         }
     }
 
-    /// Ends the stream below the frames, too, and waits for the peer to do so.
+    /// Closes the WebSocket and the stream, and waits for the peer to do the same.
     fn part(&mut self, cx: &mut Context<'_>) {
         self.note_end();
         if let Phase::Parting { until } = self.phase
@@ -315,7 +318,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         }
     }
 
-    /// Sets the timer to the next thing due; true when that is now.
+    /// Sets the timer to the next deadline and publishes the counters. Returns whether the deadline has
+    /// passed.
     fn arm(&mut self, cx: &mut Context<'_>) -> bool {
         let mut state = self.shared.lock();
         let key = self.port.key;

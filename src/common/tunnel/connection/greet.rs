@@ -1,4 +1,4 @@
-//! Exchanges the hellos on a new stream, to learn who the peer is.
+//! Exchanges hello frames on a new stream, to identify the peer and agree on a version.
 
 use std::future::poll_fn;
 
@@ -17,15 +17,15 @@ use crate::{
     websocket::Side,
 };
 
-/// Bytes of the first batch: the hello.
+/// Size limit of the first batch, which holds only the hello.
 const BATCH_MAX: usize = 4 * 1024;
 
-/// A stream after the exchange of hellos, to be joined to a bundle.
+/// A tunnel that has exchanged hellos and is ready to join a bundle.
 #[derive(Debug)]
 pub struct Greeted<S> {
     pub(super) wire: Wire<S>,
     pub(super) tunnel: Tunnel,
-    /// Received after the hello.
+    /// Frames that arrived after the hello.
     pub(super) frames: Vec<Frame>,
     /// The peer's hello.
     pub peer: Hello,
@@ -33,7 +33,8 @@ pub struct Greeted<S> {
 
 impl Greeted<TlsStream> {
     /// Enables the TLS stream's optimizations: Warren's record layer if both peers have certificates and
-    /// [`Config::rustls_only`](crate::Config::rustls_only) is off, and [early detection of a close](Self::look_for_end_by).
+    /// [`Config::rustls_only`](crate::Config::rustls_only) is off, and [early close
+    /// detection](Self::with_close_check).
     pub fn over_tls(mut self) -> Self {
         self.wire.use_tls(self.tunnel.config().rustls_only);
         self
@@ -41,15 +42,15 @@ impl Greeted<TlsStream> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Greeted<S> {
-    /// Sets a check of the stream that runs before opens are sent: the peer may have closed it, and this side
-    /// may not have read that yet. The open then counts as never sent.
+    /// Sets a check that runs before open frames are sent. It detects a close by the peer that has not been
+    /// read yet, so that the open fails as unsent and can be retried safely.
     pub fn look_for_end_by(mut self, has_ended: fn(&S) -> bool) -> Self {
         self.wire.look_for_end_by(has_ended);
         self
     }
 }
 
-/// Sends the hello and waits for the peer's, at most [`Config::hello_within`].
+/// Sends the hello and waits up to [`Config::hello_timeout`] for the peer's.
 pub(super) async fn greet<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
     read_buf: Bytes,
@@ -80,14 +81,15 @@ async fn exchange<S: AsyncRead + AsyncWrite + Unpin>(
     loop {
         let mut rest = std::mem::take(frames).into_iter();
         for frame in rest.by_ref() {
-            // An error has ended the tunnel, which is checked below.
+            // An error ends the tunnel, which is checked below.
             let _ = tunnel.handle_frame(frame, now());
             if tunnel.is_ready() || tunnel.is_ended() {
                 break;
             }
         }
         frames.extend(rest);
-        // After the frames, because a hello of another version says more than an error in the bytes after it.
+        // Checked after the frames, because a version mismatch is more informative than a decode error behind
+        // it.
         if let Err(error) = arrival {
             tunnel.fail(&error);
         }
@@ -96,7 +98,7 @@ async fn exchange<S: AsyncRead + AsyncWrite + Unpin>(
         }
         if tunnel.is_ended() {
             let closed = closed(tunnel);
-            // Tells the peer why, if it still reads.
+            // Send the close frame, in case the peer is still reading.
             let _ = send(wire, tunnel).await;
             let _ = poll_fn(|cx| wire.poll_close(cx)).await;
             return Err(closed);
@@ -124,7 +126,7 @@ async fn send<S: AsyncRead + AsyncWrite + Unpin>(
     poll_fn(|cx| wire.poll_flush(cx)).await.map_err(cannot)
 }
 
-/// How the tunnel ended, by its own events.
+/// Extracts the close reason from the tunnel's events.
 fn closed(tunnel: &mut Tunnel) -> Closed {
     while let Some(event) = tunnel.poll_event() {
         if let Event::Closed { reason, detail, by_peer } = event {

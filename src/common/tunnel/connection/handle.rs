@@ -1,4 +1,4 @@
-//! The application's handle on a tunnel.
+//! The application's handle to a tunnel.
 
 use std::{
     sync::{
@@ -21,10 +21,11 @@ use crate::{
     metrics,
 };
 
-/// Session ids are unique in a gateway process, so that a session keeps its id when it changes tunnels.
+/// Session IDs are unique within a gateway process, so a session keeps its ID when it moves to another
+/// tunnel.
 static NEXT_SESSION: AtomicU64 = AtomicU64::new(1);
 
-/// How a tunnel ended.
+/// Why a tunnel closed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("tunnel closed{} ({reason}): {detail}", if *by_peer { " by the peer" } else { "" })]
 pub struct Closed {
@@ -33,22 +34,22 @@ pub struct Closed {
     pub by_peer: bool,
 }
 
-/// The peer's request for no new sessions.
+/// The peer's notice that it is draining and accepts no new sessions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerDrain {
-    /// When the peer cuts what is still open.
+    /// When the peer will reset the sessions that are still open.
     pub deadline: Instant,
     pub detail: String,
 }
 
-/// What changes about a tunnel while it lives. See [`Handle::status`].
+/// The observable state of a tunnel. See [`TunnelHandle::status`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
-    /// Present once the tunnel is ready.
+    /// The peer's hello, once the tunnel is ready.
     pub peer: Option<Hello>,
     pub liveness: Liveness,
     pub peer_drain: Option<PeerDrain>,
-    /// This side's drain is done and cut this many sessions.
+    /// Set when this side's drain has completed, to the number of sessions that it reset.
     pub drained: Option<usize>,
     pub closed: Option<Closed>,
 }
@@ -59,18 +60,18 @@ impl Default for Status {
     }
 }
 
-/// Numbers of a tunnel at one moment.
+/// A snapshot of a tunnel's counters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stats {
     pub liveness: Liveness,
-    /// Smoothed; `None` before the first pong.
+    /// Smoothed round-trip time, or `None` before the first pong.
     pub rtt: Option<Duration>,
     pub sessions: usize,
-    /// Sessions whose open has no answer yet; part of `sessions`.
+    /// Sessions whose open is not acknowledged yet. Included in `sessions`.
     pub pending_opens: usize,
-    /// Sessions of the whole bundle that wait for a tunnel.
+    /// Sessions of the whole bundle that are waiting for a tunnel.
     pub parked: usize,
-    /// Bytes inside TLS, with all framing.
+    /// Bytes received, including WebSocket and frame headers but not TLS overhead.
     pub bytes_in: u64,
     pub bytes_out: u64,
     pub peer: Option<Hello>,
@@ -78,7 +79,7 @@ pub struct Stats {
     pub peer_draining: bool,
 }
 
-/// Opens and accepts sessions on one tunnel. Cheap to clone; dropping it does not end the tunnel.
+/// Opens and accepts sessions on one tunnel. Cheap to clone. Dropping it does not close the tunnel.
 #[derive(Debug, Clone)]
 pub struct Handle {
     shared: Arc<Shared>,
@@ -90,7 +91,11 @@ impl Handle {
         Self { shared, port }
     }
 
-    /// Waits for the peer's hello, at most as long as the configuration allows.
+    /// Waits for the peer's hello.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the tunnel is closed, for example because the hello timed out.
     pub async fn ready(&self) -> Result<Hello, Closed> {
         let mut status = self.status();
         let change = status.wait_for(|status| status.peer.is_some() || status.closed.is_some()).await;
@@ -104,15 +109,23 @@ impl Handle {
         }
     }
 
-    /// Gateway: opens a session and waits for the agent's answer. Dropping the future gives up the open.
+    /// Gateway: opens a session and waits for the agent to accept it. Dropping the future cancels the open.
+    ///
+    /// # Errors
+    ///
+    /// Fails if either side rejects the open, or if the tunnel or session is lost first.
     pub async fn open(&self, request: OpenRequest) -> Result<SessionStream, OpenError> {
         let (stream, answer) = self.open_early(request).await?;
         answer.await?;
         Ok(stream)
     }
 
-    /// Gateway: opens a session. Returns its stream at once, so that the first bytes leave with the open, and
-    /// the answer to wait for. When the answer is an error, the stream fails too.
+    /// Gateway: opens a session without waiting for the agent, so that data can be sent along with the open.
+    /// Returns the stream and a future for the agent's response. If the open fails, so does the stream.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the tunnel is closed, draining or at a limit.
     pub async fn open_early(&self, request: OpenRequest) -> Result<(SessionStream, OpenAnswer), OpenError> {
         self.ready().await.map_err(OpenError::TunnelLost)?;
         let key = self.port.key;
@@ -120,7 +133,7 @@ impl Handle {
             if let Some(closed) = state.closed(key) {
                 return Err(OpenError::TunnelLost(closed.clone()));
             }
-            // Under the lock, so that ids rise on every tunnel.
+            // Allocated under the lock, so that IDs increase on every tunnel.
             let session = NEXT_SESSION.fetch_add(1, Relaxed);
             match state.bundle.open(key, session, request, now()) {
                 Ok(()) => {
@@ -137,7 +150,7 @@ impl Handle {
         })
     }
 
-    /// Agent: the next session that the gateway wants to open; `None` once the tunnel has ended.
+    /// Agent: waits for the gateway to open a session. Returns `None` once the tunnel is closed.
     pub async fn accept(&self) -> Option<Incoming> {
         loop {
             let told = self.port.incoming.notified();
@@ -148,7 +161,7 @@ impl Handle {
                     waiting.and_then(|waiting| waiting.pop_front().map(|first| (waiting, first)))
                 {
                     if !waiting.is_empty() {
-                        // One permit may stand for several sessions: passes it on to the next acceptor.
+                        // One notification may cover several sessions, so pass it on to the next acceptor.
                         self.port.incoming.notify_one();
                     }
                     return Some(Incoming::new(self.shared.clone(), session, request));
@@ -163,7 +176,7 @@ impl Handle {
         }
     }
 
-    /// Cuts one session, also when another task uses it. Does nothing when it is over.
+    /// Resets a session, even if another task is using it. Does nothing if the session has ended.
     pub fn reset(&self, session: u64, reason: ResetReason, detail: &str) {
         let mut wakers = Vec::new();
         self.shared.with_session(session, |state| {
@@ -176,8 +189,8 @@ impl Handle {
         wakers.into_iter().for_each(std::task::Waker::wake);
     }
 
-    /// Asks the peer for no new sessions, waits for the existing ones until `deadline`, then cuts them.
-    /// Returns the number cut. The tunnel itself stays up; close it afterwards.
+    /// Asks the peer to open no new sessions, waits up to `deadline` for existing ones, and resets the rest.
+    /// Returns the number that were reset. The tunnel stays open until [`Self::close`].
     pub async fn drain(&self, deadline: Duration, detail: &str) -> usize {
         let key = self.port.key;
         self.shared.with(key, |state| {
@@ -188,7 +201,8 @@ impl Handle {
         done.ok().and_then(|status| status.drained).unwrap_or(0)
     }
 
-    /// Ends the tunnel and tells the peer why. [`closed`](Self::closed) says when that is done.
+    /// Starts closing the tunnel and sends the reason to the peer. Use [`closed`](Self::closed) to wait for
+    /// completion.
     pub fn close(&self, reason: CloseReason, detail: &str) {
         let key = self.port.key;
         self.shared.with(key, |state| {
@@ -196,7 +210,7 @@ impl Handle {
         });
     }
 
-    /// Waits until the tunnel carries nothing any more.
+    /// Waits until the tunnel is closed.
     pub async fn closed(&self) -> Closed {
         let mut status = self.status();
         let closed = status
@@ -207,11 +221,12 @@ impl Handle {
         closed.expect("wait_for only returns once the tunnel is closed")
     }
 
-    /// Reports ready, suspect, drains and the end.
+    /// Subscribes to changes in readiness, liveness, draining and closure.
     pub fn status(&self) -> watch::Receiver<Status> {
         self.port.status.subscribe()
     }
 
+    /// Returns the tunnel's current counters.
     pub fn stats(&self) -> Stats {
         let state = self.shared.lock();
         let (key, parked) = (self.port.key, state.bundle.parked());

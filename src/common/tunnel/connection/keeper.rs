@@ -1,4 +1,4 @@
-//! Gives up sessions that have waited for a tunnel long enough.
+//! A background task that resets parked sessions when their resume timeout expires.
 
 use std::sync::Arc;
 
@@ -6,8 +6,8 @@ use tokio::time::{Instant, sleep_until};
 
 use super::shared::{Shared, now};
 
-/// Expires the parked sessions of a bundle as long as there are any. Without a tokio runtime no task can do
-/// this. Parked sessions then end with the bundle.
+/// Spawns a task that runs for as long as the bundle has parked sessions. Does nothing outside a tokio
+/// runtime, in which case they are dropped with the bundle.
 pub(super) fn start(shared: Arc<Shared>) {
     if let Ok(runtime) = tokio::runtime::Handle::try_current() {
         runtime.spawn(keep(shared));

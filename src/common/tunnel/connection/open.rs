@@ -1,4 +1,4 @@
-//! Opening sessions, and answering opens.
+//! Both ends of a session that is being opened.
 
 use std::{
     future::{Future, poll_fn},
@@ -20,10 +20,10 @@ use crate::{
     metrics,
 };
 
-/// Why an open gave no session.
+/// Why a session could not be opened.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
-    /// The agent, or a limit on this side, refused the open. Never [`OpenResult::Ok`].
+    /// The agent or a local limit rejected the open. `result` is never [`OpenResult::Ok`].
     #[error("{result}: {detail}")]
     Answered { result: OpenResult, detail: String },
     #[error("the tunnel closed before the session request was sent")]
@@ -33,7 +33,7 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    /// The answer, if one has arrived.
+    /// The result code, if the open was rejected.
     pub fn result(&self) -> Option<OpenResult> {
         match self {
             Self::Answered { result, .. } => Some(*result),
@@ -42,7 +42,7 @@ impl OpenError {
     }
 }
 
-/// The answer to an open, to be awaited. Dropping it loses the answer, not the session.
+/// A future for the agent's response to an open. Dropping it does not affect the session.
 #[derive(Debug)]
 pub struct OpenAnswer {
     shared: Arc<Shared>,
@@ -82,7 +82,7 @@ impl Future for OpenAnswer {
     }
 }
 
-/// A session that the gateway wants to open. Dropping it unanswered refuses it.
+/// A session that the gateway has asked to open. Dropping it rejects the session.
 #[derive(Debug)]
 pub struct Incoming {
     shared: Arc<Shared>,
@@ -96,17 +96,23 @@ impl Incoming {
         Self { shared, session, request, answered: false }
     }
 
+    /// The session's ID.
     pub fn session(&self) -> u64 {
         self.session
     }
 
+    /// The gateway's request.
     pub fn request(&self) -> &OpenRequest {
         &self.request
     }
 
-    /// Reads the preface: the session's first bytes, which come from the gateway itself.
-    /// [`OpenRequest::preface`] is their number. To be called once. The target then gets only the later
-    /// bytes. Without a call it gets the preface, too.
+    /// Reads the preface: the first [`OpenRequest::preface`] bytes of the session, which come from the
+    /// gateway rather than the caller. Call this at most once. An unread preface is delivered as ordinary
+    /// data.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the session is reset or closed before the preface is complete.
     pub async fn preface(&self) -> Result<Bytes, SessionError> {
         let mut left = usize::from(self.request.preface);
         let mut preface = BytesMut::with_capacity(left);
@@ -118,9 +124,11 @@ impl Incoming {
         Ok(preface.freeze())
     }
 
-    /// Waits for bytes that arrive before the open is answered: at most `max`, none when the peer's direction
-    /// has ended. The session continues after them. The future may be dropped at any time without losing a
-    /// byte.
+    /// Reads up to `max` bytes before the session is accepted. Returns an empty buffer at EOF. Cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the session is reset.
     pub async fn early(&self, max: usize) -> Result<Bytes, SessionError> {
         poll_fn(|cx| self.poll_early(cx, max)).await
     }
@@ -145,7 +153,7 @@ impl Incoming {
         })
     }
 
-    /// Accepts the session. Bytes that came with the open can be read at once.
+    /// Accepts the session. Data that arrived with the open is readable immediately.
     pub fn accept(mut self) -> SessionStream {
         self.answered = true;
         metrics::opened(OpenResult::Ok);
@@ -157,7 +165,7 @@ impl Incoming {
         SessionStream::new(shared, session, meter)
     }
 
-    /// Refuses the session and says why. `result` must not be ok.
+    /// Rejects the session with a reason. `result` must not be [`OpenResult::Ok`].
     pub fn refuse(mut self, result: OpenResult, detail: &str) {
         self.answered = true;
         metrics::opened(result);
@@ -167,7 +175,7 @@ impl Incoming {
         });
     }
 
-    /// Completes when the gateway does not want the session any more, so that a dial can be given up.
+    /// Resolves when the session is reset, so that a connection attempt to the target can be canceled.
     pub async fn cancelled(&self) {
         poll_fn(|cx| {
             let mut state = self.shared.lock();

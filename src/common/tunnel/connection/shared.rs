@@ -1,4 +1,4 @@
-//! What the drivers, the handles and the streams of one bundle share.
+//! The state that a bundle's drivers, handles and streams share.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -20,12 +20,12 @@ use crate::{
     metrics,
 };
 
-/// The machine's clock: tokio's, so that tests can stop it.
+/// The state machine's clock. It is tokio's, so that tests can pause it.
 pub(super) fn now() -> Instant {
     tokio::time::Instant::now().into_std()
 }
 
-/// Keeps the task's waker in `place`. Most times it is there already.
+/// Stores the task's waker in `slot`, and avoids the clone if it is already there.
 pub(super) fn register(place: &mut Option<Waker>, cx: &Context<'_>) {
     if !place.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
         *place = Some(cx.waker().clone());
@@ -37,13 +37,13 @@ pub(super) struct Shared {
     state: Mutex<State>,
 }
 
-/// What one tunnel shows to its handles.
+/// The channels through which a tunnel's driver notifies its handles.
 #[derive(Debug)]
 pub(super) struct Port {
     pub(super) key: TunnelKey,
-    /// Written by the driver alone, so that changes are seen in their order.
+    /// Only the driver writes this, so changes are observed in order.
     pub(super) status: watch::Sender<Status>,
-    /// Notified when a session arrives or the tunnel ends.
+    /// Notified when a session arrives or the tunnel closes.
     pub(super) incoming: Notify,
 }
 
@@ -52,24 +52,24 @@ pub(super) struct State {
     pub(super) bundle: Bundle,
     pub(super) slots: HashMap<u64, Slot, BuildHasherDefault<IdHasher>>,
     pub(super) ends: HashMap<TunnelKey, End, BuildHasherDefault<IdHasher>>,
-    /// A task runs that expires parked sessions.
+    /// Whether the task that expires parked sessions is running.
     pub(super) kept: bool,
 }
 
-/// What is known of one tunnel besides its machine.
+/// Per-tunnel state outside the state machine.
 #[derive(Debug, Default)]
 pub(super) struct End {
-    /// Bounded by the machine's limit of unanswered opens.
+    /// Bounded by the state machine's limit on pending opens.
     pub(super) incoming: VecDeque<(u64, OpenRequest)>,
     pub(super) closed: Option<Closed>,
     pub(super) bytes_in: u64,
     pub(super) bytes_out: u64,
     driver: Option<Waker>,
-    /// When the driver wakes by itself.
+    /// When the driver's own timer fires.
     armed: Option<Instant>,
 }
 
-/// What the driver does after it has released the lock.
+/// Work that the driver does after it releases the lock.
 #[derive(Debug, Default)]
 pub(super) struct Aftermath {
     pub(super) wakers: Vec<Waker>,
@@ -103,7 +103,7 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a tunnel.
+    /// Adds a tunnel to the bundle.
     pub(super) fn join(&self, tunnel: Tunnel) -> TunnelKey {
         let (key, wakers) = {
             let mut state = self.lock();
@@ -117,7 +117,7 @@ impl Shared {
         key
     }
 
-    /// Runs `act` for one tunnel and wakes its driver if there is work for it.
+    /// Runs `operation` under the lock, then wakes the tunnel's driver if it has work.
     pub(super) fn with<T>(&self, key: TunnelKey, act: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.lock();
         let result = act(&mut state);
@@ -129,7 +129,7 @@ impl Shared {
         result
     }
 
-    /// Runs `act` for one session and wakes the driver of its tunnel if there is work for it.
+    /// Runs `operation` under the lock, then wakes the driver of the session's tunnel if it has work.
     pub(super) fn with_session<T>(&self, session: u64, act: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.lock();
         let home = state.bundle.home(session);
@@ -142,7 +142,7 @@ impl Shared {
         result
     }
 
-    /// Carries out what [`State::dispatch`] left to do.
+    /// Performs the actions that [`BundleState::dispatch_events`] deferred. Call it without holding the lock.
     pub(super) fn finish(self: &Arc<Self>, port: &Port, aftermath: &mut Aftermath) {
         aftermath.wakers.drain(..).for_each(Waker::wake);
         for _ in 0..std::mem::take(&mut aftermath.incoming) {
@@ -152,7 +152,7 @@ impl Shared {
             let closed = matches!(change, Change::Closed(_));
             port.status.send_modify(|status| change.apply(status));
             if closed {
-                // Wakes the acceptors that wait now, and leaves a permit for one that is about to wait.
+                // Wake current acceptors, and leave a permit for one that is about to wait.
                 port.incoming.notify_waiters();
                 port.incoming.notify_one();
             }
@@ -164,12 +164,12 @@ impl Shared {
 }
 
 impl State {
-    /// Registers the driver to be woken.
+    /// Stores the driver's waker.
     pub(super) fn park(&mut self, key: TunnelKey, cx: &Context<'_>) {
         register(&mut self.ends.entry(key).or_default().driver, cx);
     }
 
-    /// Stores when the driver wakes by itself, and its byte counts. Returns that time.
+    /// Records the driver's byte counts and its next timeout, and returns that timeout.
     pub(super) fn arm(&mut self, key: TunnelKey, (bytes_in, bytes_out): (u64, u64)) -> Option<Instant> {
         let next = self.bundle.tunnel(key).and_then(Tunnel::poll_timeout);
         let end = self.ends.entry(key).or_default();
@@ -184,7 +184,7 @@ impl State {
     fn driver_to_wake(&mut self, key: TunnelKey) -> Option<Waker> {
         let tunnel = self.bundle.tunnel(key)?;
         let end = self.ends.get_mut(&key)?;
-        // A driver that is woken already needs no look at its timers.
+        // The driver has already been woken, so its timers need no check.
         end.driver.as_ref()?;
         let sooner = || match (tunnel.poll_timeout(), end.armed) {
             (Some(next), Some(armed)) => next < armed,
@@ -193,7 +193,7 @@ impl State {
         if tunnel.has_transmit() || tunnel.has_events() || sooner() { end.driver.take() } else { None }
     }
 
-    /// Collects the drivers of other tunnels that were changed.
+    /// Collects the wakers of the other tunnels that an operation modified.
     pub(super) fn wake_touched(&mut self, wakers: &mut Vec<Waker>) {
         if self.bundle.has_touched() {
             for key in self.bundle.take_touched() {
@@ -202,8 +202,8 @@ impl State {
         }
     }
 
-    /// Handles one tunnel's events, and those of sessions on no tunnel. Stores the results for the sessions,
-    /// and collects the tasks to wake.
+    /// Handles the events of one tunnel and of parked sessions. Wakeups and notifications are added to
+    /// `deferred`.
     pub(super) fn dispatch(&mut self, key: TunnelKey, after: &mut Aftermath) {
         while let Some(event) = self.bundle.poll_tunnel_event(key) {
             self.note(key, event, after);
@@ -216,7 +216,7 @@ impl State {
         }
     }
 
-    /// Handles the events of sessions on no tunnel.
+    /// Handles the events of parked sessions.
     pub(super) fn dispatch_parked(&mut self, wakers: &mut Vec<Waker>) {
         while let Some(event) = self.bundle.poll_event() {
             self.note_session(event, wakers);
@@ -241,7 +241,7 @@ impl State {
             Event::Drained { cut } => after.changes.push(Change::Drained(cut)),
             Event::Closed { reason, detail, by_peer } => {
                 let closed = Closed { reason, detail, by_peer };
-                // Sessions that are not accepted yet may continue on another tunnel, and can still be
+                // Keep the queue of incoming sessions: they may resume on another tunnel and still be
                 // accepted.
                 self.ends.entry(key).or_default().closed = Some(closed.clone());
                 after.changes.push(Change::Closed(closed));
@@ -277,7 +277,7 @@ impl State {
                 }
             }
             Event::Resumed { .. } => metrics::resumed(),
-            // Events of tunnels, not of sessions.
+            // Handled by `handle_tunnel_event`.
             Event::Incoming { .. }
             | Event::RoundTrip { .. }
             | Event::Ready { .. }
@@ -289,14 +289,14 @@ impl State {
         }
     }
 
-    /// Forgets a tunnel that has ended, unless sessions wait to be accepted.
+    /// Removes a closed tunnel's state, unless it still has sessions waiting to be accepted.
     pub(super) fn forget_end(&mut self, key: TunnelKey) {
         if self.ends.get(&key).is_some_and(|end| end.closed.is_some() && end.incoming.is_empty()) {
             self.ends.remove(&key);
         }
     }
 
-    /// The application has released the session. Frees the map's memory after a peak.
+    /// Removes a session that the application has released. Shrinks the map after a burst.
     pub(super) fn forget(&mut self, session: u64) {
         self.slots.remove(&session);
         if self.slots.is_empty() && self.slots.capacity() > 1024 {
@@ -304,7 +304,7 @@ impl State {
         }
     }
 
-    /// Registers the reader of a session that has nothing to read, unless nothing will come.
+    /// Registers the reader of a session that has no data, or returns the session's error if it was reset.
     pub(super) fn wait_to_read<T>(
         &mut self,
         session: u64,
@@ -320,7 +320,7 @@ impl State {
         }
     }
 
-    /// Why a session ended that the machine does not know any more.
+    /// The error for a session that the state machine no longer has.
     pub(super) fn why_gone(&self, session: u64) -> SessionError {
         let known = self.slots.get(&session).and_then(|slot| slot.error.clone());
         known.unwrap_or_else(|| SessionError {

@@ -1,4 +1,4 @@
-//! What the application sees of a session besides its bytes.
+//! Per-session state outside the state machine: wakers, the open result, the error and byte counts.
 
 use std::{
     sync::{
@@ -11,7 +11,7 @@ use std::{
 use super::SessionError;
 use crate::frame::OpenResult;
 
-/// Bytes of a session so far, to be read while it lives.
+/// Live byte counts of a session.
 #[derive(Debug, Default)]
 pub struct Meter {
     pub(super) sent: AtomicU64,
@@ -19,42 +19,42 @@ pub struct Meter {
 }
 
 impl Meter {
-    /// Bytes taken from the application to be sent.
+    /// Bytes that the application has queued for sending.
     pub fn sent(&self) -> u64 {
         self.sent.load(Relaxed)
     }
 
-    /// Bytes given to the application.
+    /// Bytes delivered to the application.
     pub fn received(&self) -> u64 {
         self.received.load(Relaxed)
     }
 }
 
-/// A session that the application holds: an `Incoming`, an `OpenAnswer` or a `SessionStream`.
+/// Exists while the application holds the session as an `IncomingSession` or a `SessionStream`.
 #[derive(Debug, Default)]
 pub(super) struct Slot {
     pub(super) reader: Option<Waker>,
     pub(super) writer: Option<Waker>,
-    /// Waits for the session to be cut.
+    /// A task that waits for the session to be reset.
     pub(super) watcher: Option<Waker>,
     pub(super) answer: Answer,
     pub(super) error: Option<SessionError>,
     pub(super) meter: Arc<Meter>,
 }
 
-/// How the open was answered.
+/// The progress of the session's open.
 #[derive(Debug, Default)]
 pub(super) enum Answer {
     #[default]
     Pending,
     Waited(Waker),
     Given(OpenResult, String),
-    /// The session was cut before the answer.
+    /// The session was reset before the agent responded.
     Lost,
 }
 
 impl Slot {
-    /// Stores the first error. Wakes reader, writer and watcher.
+    /// Records the first error, and collects all of the session's wakers.
     pub(super) fn fail(&mut self, error: SessionError, wakers: &mut Vec<Waker>) {
         self.error.get_or_insert(error);
         wakers.extend(self.reader.take());

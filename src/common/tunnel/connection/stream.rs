@@ -1,4 +1,4 @@
-//! One session as a byte stream.
+//! A session as an `AsyncRead + AsyncWrite` stream.
 
 use std::{
     collections::VecDeque,
@@ -25,12 +25,12 @@ use crate::{
     machine::{NotSent, Received},
 };
 
-/// Most bytes given out at once: more would keep other tasks waiting.
+/// Maximum bytes returned by one read, so that a session cannot starve other tasks.
 const RECV_MAX: usize = 64 * 1024;
-/// A peer that has read nothing more within this time reads no more.
+/// A graceful close gives up if the peer reads nothing for this long.
 const READS_WITHIN: Duration = Duration::from_secs(20);
 
-/// Why a session was cut. Found inside the `io::Error`s of [`SessionStream`].
+/// Why a session was reset. [`SessionStream`] wraps it in `io::Error`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("session reset{} ({reason}): {detail}", if *by_peer { " by the peer" } else { "" })]
 pub struct SessionError {
@@ -40,7 +40,7 @@ pub struct SessionError {
 }
 
 impl SessionError {
-    /// The session error inside an `io::Error`, if it came from a session.
+    /// Returns the session error that `error` wraps, if any.
     pub fn of(error: &io::Error) -> Option<&Self> {
         error.get_ref().and_then(|inner| inner.downcast_ref())
     }
@@ -52,16 +52,16 @@ impl From<SessionError> for io::Error {
     }
 }
 
-/// What a tonic service sees of the session that it runs over.
+/// The connection info of a tonic service that runs over a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SessionInfo {
     pub session: u64,
 }
 
-/// One session. Shutting down ends this side's direction; dropping it before both directions have ended cuts
-/// the session.
+/// A bidirectional session. `shutdown` closes only the sending direction. Dropping the stream before both
+/// directions have closed resets the session.
 ///
-/// One reader and one writer may use it at the same time, also through shared references.
+/// One reader and one writer may use it concurrently, including through shared references.
 #[derive(Debug)]
 pub struct SessionStream {
     shared: Arc<Shared>,
@@ -74,27 +74,37 @@ impl SessionStream {
         Self { shared, session, meter }
     }
 
-    /// The session's id, the same on both sides.
+    /// The session's ID, which is the same on both sides.
     pub fn id(&self) -> u64 {
         self.session
     }
 
-    /// Gateway, once the open was answered: how many of the first received bytes come from the agent itself,
-    /// and not from the target. 0 unless the open had a preface.
+    /// Gateway: the number of leading received bytes that come from the agent rather than the target. Valid
+    /// once the open has succeeded, and 0 unless the open had a preface.
     pub fn preface(&self) -> usize {
         self.shared.lock().bundle.preface(self.session).into()
     }
 
+    /// The session's byte counters, which outlive the stream.
     pub fn meter(&self) -> Arc<Meter> {
         self.meter.clone()
     }
 
-    /// The next bytes, without a copy; `None` at the end.
+    /// Receives up to 64 KiB without copying. Returns `None` at EOF.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the session is reset.
     pub async fn recv_bytes(&self) -> Result<Option<Bytes>, SessionError> {
         poll_fn(|cx| self.poll_recv_bytes(cx, RECV_MAX)).await
     }
 
-    /// Waits for bytes and appends all that have arrived, at most `max`, without a copy; false at the end.
+    /// Waits for data, then appends all available chunks, up to `max` bytes, without copying. Returns `false`
+    /// at EOF.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the session is reset.
     pub async fn recv_many(&self, max: usize, out: &mut VecDeque<Bytes>) -> Result<bool, SessionError> {
         poll_fn(|cx| self.poll_recv_many(cx, max, out)).await
     }
@@ -131,7 +141,11 @@ impl SessionStream {
         })
     }
 
-    /// Queues all of `bytes` without a copy, and waits for room when needed.
+    /// Queues all of `bytes` without copying, and waits for queue space as needed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the session is reset or already closed for writing.
     pub async fn send_bytes(&self, mut bytes: Bytes) -> io::Result<()> {
         poll_fn(|cx| {
             while !bytes.is_empty() {
@@ -142,7 +156,11 @@ impl SessionStream {
         .await
     }
 
-    /// The next bytes, at most `max`; `None` at the end.
+    /// Receives up to `max` bytes without copying. Returns `None` at EOF.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the session is reset.
     pub fn poll_recv_bytes(
         &self,
         cx: &mut Context<'_>,
@@ -159,8 +177,12 @@ impl SessionStream {
         })
     }
 
-    /// Queues the first bytes of `bytes`, as many as there is room for. Returns their count, never 0 unless
-    /// `bytes` is empty.
+    /// Queues as much of `bytes` as fits, and returns the number of bytes taken. That is 0 only if `bytes` is
+    /// empty.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the session is reset or already closed for writing.
     pub fn poll_send_bytes(&self, cx: &mut Context<'_>, bytes: &mut Bytes) -> Poll<io::Result<usize>> {
         if bytes.is_empty() {
             return Poll::Ready(Ok(0));
@@ -171,7 +193,8 @@ impl SessionStream {
         })
     }
 
-    /// Waits until all queued bytes are sent, or the session is cut. Counts as the session's one writer.
+    /// Waits until all queued bytes are sent or the session is reset. Takes the place of the session's one
+    /// writer.
     pub(crate) async fn backlog_sent(&self) {
         poll_fn(|cx| {
             let mut state = self.shared.lock();
@@ -184,17 +207,17 @@ impl SessionStream {
         .await;
     }
 
-    /// Queued or sent bytes that the peer's application has not read yet.
+    /// The number of queued or sent bytes that the peer's application has not read yet.
     pub fn unacknowledged(&self) -> u64 {
         self.shared.lock().bundle.unacknowledged(self.session)
     }
 
-    /// Ends this side's direction after the queued bytes.
+    /// Closes the sending direction once the queued bytes are sent.
     pub fn finish(&self) {
         self.shared.with_session(self.session, |state| state.bundle.finish(self.session));
     }
 
-    /// Cuts the session in both directions and tells the peer why.
+    /// Resets the session in both directions, and sends the reason to the peer.
     pub fn reset(&self, reason: ResetReason, detail: &str) {
         self.shared.with_session(self.session, |state| {
             state.bundle.reset(self.session, reason, detail);
@@ -203,8 +226,8 @@ impl SessionStream {
         });
     }
 
-    /// Ends this side, and waits until the peer has read all and has ended its own, for as long as it reads on. A session that is
-    /// dropped before that would be cut.
+    /// Closes the sending direction, then discards input until the peer closes too. Gives up if the peer
+    /// reads nothing for 20 s. Simply dropping the stream would reset the session and could lose unread data.
     pub async fn part(self) {
         self.finish();
         let mut left = u64::MAX;
@@ -221,9 +244,9 @@ impl SessionStream {
         }
     }
 
-    /// Completes when the session is cut; for watching it while neither direction is used. One watcher at a
-    /// time. A session whose tunnel broke after all bytes had arrived does not count as cut while there is
-    /// something to read.
+    /// Resolves when the session is reset, for use while neither reading nor writing. Only one task may wait
+    /// at a time. If the tunnel broke after all data had arrived, the session stays readable and this does
+    /// not resolve.
     pub async fn cut(&self) -> SessionError {
         poll_fn(|cx| {
             let mut state = self.shared.lock();
@@ -240,7 +263,8 @@ impl SessionStream {
         .await
     }
 
-    /// Turns the result of a send into a count, an error, or a wait for room.
+    /// Converts the result of a send into a byte count or an error, or registers the writer if the queue is
+    /// full.
     fn sent(
         &self,
         state: &mut State,
@@ -272,7 +296,7 @@ impl AsyncRead for SessionStream {
         while buf.remaining() > 0 {
             match self.poll_recv_bytes(cx, buf.remaining()) {
                 Poll::Ready(Ok(Some(bytes))) => buf.put_slice(&bytes),
-                // Returns the bytes read so far. The next read meets the end, the error or the wait again.
+                // Return the bytes read so far. The next read encounters the EOF, error or wait again.
                 _ if buf.filled().len() > filled => break,
                 Poll::Ready(Ok(None)) => break,
                 Poll::Ready(Err(error)) => return Poll::Ready(Err(error.into())),
@@ -288,7 +312,7 @@ impl AsyncWrite for SessionStream {
         self.poll_write_vectored(cx, &[io::IoSlice::new(buf)])
     }
 
-    /// Otherwise hyper joins head and body in a buffer of its own first.
+    /// Otherwise, hyper would first copy the head and the body into its own buffer.
     fn is_write_vectored(&self) -> bool {
         true
     }
@@ -303,7 +327,7 @@ impl AsyncWrite for SessionStream {
             return Poll::Ready(Ok(0));
         }
         self.shared.with_session(self.session, |state| {
-            // Checked first, so that nothing is copied in vain.
+            // Check the capacity first, to avoid copying bytes that cannot be queued.
             let sent = match state.bundle.send_room(self.session) {
                 Ok(room) if room > 0 => {
                     let mut bytes = Vec::with_capacity(room.min(length));
@@ -318,7 +342,7 @@ impl AsyncWrite for SessionStream {
         })
     }
 
-    /// Does nothing: what was written leaves by itself.
+    /// Does nothing, because the driver sends queued data on its own.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }

@@ -1,3 +1,5 @@
+//! Tests of the tokio driver and session streams over in-memory pipes.
+
 use std::{
     io,
     pin::Pin,
@@ -33,7 +35,7 @@ struct Ends {
     budget: Budget,
 }
 
-/// A gateway and an agent over a pipe that takes `buffer` bytes.
+/// Connects a gateway and an agent over a pipe that buffers `buffer` bytes.
 fn ends(buffer: usize) -> Ends {
     let (left, right) = duplex(buffer);
     ends_over(left, right)
@@ -284,7 +286,7 @@ async fn an_idle_tunnel_lives_and_a_silent_one_dies() {
     let mut status = ends.agent.status();
     status.wait_for(|status| status.liveness == Liveness::Suspect).await.unwrap();
     let silence = start.elapsed();
-    assert!(silence >= 2 * SECOND && silence <= 4 * SECOND, "{silence:?} after the last frame but one");
+    assert!(silence >= 2 * SECOND && silence <= 4 * SECOND, "{silence:?} of silence");
     let closed = ends.agent.closed().await;
     assert_eq!(closed.reason, CloseReason::NotAlive);
     assert!(start.elapsed() <= 8 * SECOND);
@@ -305,7 +307,7 @@ async fn a_blocked_write_does_not_stop_reading() {
     assert_eq!(got, noise(200_000));
 }
 
-/// A pipe whose outgoing direction can be shut: written bytes then wait forever.
+/// A pipe whose writes can be made to block forever.
 struct Valve {
     inner: DuplexStream,
     shut: Arc<AtomicBool>,
@@ -335,7 +337,7 @@ impl AsyncWrite for Valve {
     }
 }
 
-/// One side of a pipe to a gateway. The test writes raw bytes into it.
+/// Starts a gateway, and returns the other end of its pipe for the test to write raw bytes to.
 fn stranger() -> (DuplexStream, Handle, JoinHandle<Closed>) {
     let (left, right) = duplex(64 * 1024);
     let (gateway, driver) = start(left, Role::Gateway, &Budget::default());
@@ -368,7 +370,7 @@ async fn garbage_closes_the_tunnel_with_a_reason() {
         assert!(closed.detail.contains(expected), "{}", closed.detail);
         let mut said = Vec::new();
         stranger.read_to_end(&mut said).await.unwrap();
-        assert!(String::from_utf8_lossy(&said).contains(expected), "the peer is told");
+        assert!(String::from_utf8_lossy(&said).contains(expected), "the peer receives the reason");
         drop(stranger);
         timeout(SECOND, driver).await.unwrap().unwrap();
     }
@@ -381,7 +383,7 @@ async fn one_that_says_nothing_is_closed_after_five_seconds() {
     assert!(gateway.ready().await.is_err());
     assert_eq!(start.elapsed().as_secs(), 5);
     driver.await.unwrap();
-    assert_eq!(start.elapsed().as_secs(), 6, "and gone a second later, though it never answers");
+    assert_eq!(start.elapsed().as_secs(), 6, "the driver stops after the close timeout");
 }
 
 #[tokio::test]
@@ -413,7 +415,7 @@ async fn bytes_read_before_the_tunnel_began_count() {
     assert_eq!(timeout(SECOND, gateway.ready()).await.unwrap().unwrap().boot, 5);
 }
 
-/// A stream that has ended, while the runtime does not know it yet.
+/// A stream whose peer has closed without the runtime having noticed.
 struct Unread {
     ended: Arc<AtomicBool>,
     stream: DuplexStream,
@@ -463,9 +465,9 @@ async fn nobody_is_sent_along_a_tunnel_whose_end_waits_to_be_read() {
     let (stream, answer) = gateway.open_early(OpenRequest::resource("db")).await.unwrap();
     stream.send_bytes(Bytes::from_static(b"hello")).await.unwrap();
     let error = timeout(SECOND, answer).await.unwrap().unwrap_err();
-    assert_eq!(error.result(), Some(OpenResult::Internal), "as good as a no: {error}");
+    assert_eq!(error.result(), Some(OpenResult::Internal), "reported as a rejection: {error}");
     assert_eq!(driving.await.unwrap().reason, CloseReason::NotAlive);
-    assert!(agent.accept().await.is_none(), "the agent has heard nothing of it");
+    assert!(agent.accept().await.is_none(), "the agent never received the open");
 }
 
 #[tokio::test]
@@ -504,7 +506,7 @@ async fn two_versions_without_a_common_one_part_with_a_reason() {
         tokio::spawn(
             async move { bundles.greet(near, Bytes::new(), Hello::new(1, 1, 0)).await.unwrap_err() },
         );
-    // The hello of a gateway of version 3, followed by a frame that is invalid here.
+    // A hello from a version 3 gateway, followed by a frame that is invalid in this version.
     let mut hello = vec![1, 0, 0, 0, 0, 0, 0, 13, 0, 0, 0, 0, 0, 0, 0, 0];
     hello.extend([0, 3, 0, 3, 0, 0, 0, 0, 0, 0, 0, 7, 0xff]);
     hello.extend([66; 16]);
@@ -522,5 +524,5 @@ async fn two_versions_without_a_common_one_part_with_a_reason() {
     );
     let mut said = Vec::new();
     stranger.read_to_end(&mut said).await.unwrap();
-    assert!(String::from_utf8_lossy(&said).contains(&detail), "the gateway is told");
+    assert!(String::from_utf8_lossy(&said).contains(&detail), "the gateway receives the reason");
 }

@@ -1,4 +1,4 @@
-//! The stream below a tunnel: WebSocket frames in and out, with little queued on either side.
+//! Reads and writes a tunnel's frames as WebSocket messages on a byte stream, with minimal buffering.
 
 use std::{
     future::Future,
@@ -17,14 +17,14 @@ use crate::{
     websocket::{self, Item, Opcode, Side},
 };
 
-/// Room for one read from a stream that lends no pieces.
+/// Read size for streams that do not expose their own buffers, in bytes.
 const READ: usize = 16 * 1024;
-/// Pieces in one vectored write.
+/// Maximum number of slices in one vectored write.
 const SLICES: usize = 64;
-/// Close code 1000, a normal end.
+/// The status code for a normal closure (RFC 6455, section 7.4.1).
 const CLOSE_NORMAL: [u8; 2] = 1000u16.to_be_bytes();
 
-/// Reads, and appends pieces of the stream's own buffer; none at the end.
+/// Reads by appending chunks of the stream's own buffer. Appends nothing at EOF.
 type Lend<S> = fn(&mut S, &mut Context<'_>, &mut Vec<BytesMut>) -> Poll<io::Result<()>>;
 
 #[derive(Debug)]
@@ -32,29 +32,29 @@ pub(super) struct Wire<S> {
     stream: S,
     side: Side,
     read_buffer: BytesMut,
-    /// Used instead of `read_buffer`, where the stream can.
+    /// A zero-copy alternative to `read_buffer`, if the stream supports it.
     lend: Option<Lend<S>>,
-    /// What the last read brought.
+    /// The chunks from the last read.
     pieces: Vec<BytesMut>,
     websocket: websocket::Decoder,
     frames: Decoder,
-    /// The pieces of the current batch. Those before `left` are written.
+    /// The chunks of the current batch. Those before `next_unwritten` have been written.
     batch: Vec<Bytes>,
     left: usize,
-    /// The answer to the last ping, to go between two batches.
+    /// The reply to the latest WebSocket ping. It is sent between two batches.
     pong: Option<Bytes>,
-    /// Checks whether the peer has ended the stream, even when the runtime does not know it yet.
+    /// Checks whether the peer has closed the stream, even if the runtime has not noticed yet.
     has_ended: Option<fn(&S) -> bool>,
     unflushed: bool,
     said_close: bool,
 }
 
-/// What one read brought.
+/// The result of one read.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Arrival {
-    /// This many bytes; their frames are in the list.
+    /// This many bytes were read, and their frames were appended.
     Bytes(usize),
-    /// The peer sends nothing more.
+    /// The peer has closed the stream.
     End,
 }
 
@@ -93,18 +93,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         self.has_ended = Some(has_ended);
     }
 
-    /// Asks the socket itself, not the runtime.
+    /// Checks the socket directly, bypassing the runtime.
     pub(super) fn has_ended(&self) -> bool {
         self.has_ended.is_some_and(|has_ended| has_ended(&self.stream))
     }
 
-    /// Decodes bytes that were read before the tunnel began.
+    /// Decodes the bytes that were read before the tunnel started.
     pub(super) fn take_early(&mut self, frames: &mut Vec<Frame>) -> Result<Arrival, ProtocolError> {
         self.pieces.push(std::mem::take(&mut self.read_buffer));
         self.decode(frames)
     }
 
-    /// Reads once and appends the frames that are whole, or parts of data frames.
+    /// Reads once, and appends the complete frames. Partial data frames are appended as they arrive.
     pub(super) fn poll_read(
         &mut self,
         cx: &mut Context<'_>,
@@ -117,13 +117,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         match ready!(read) {
             Ok(()) if self.pieces.is_empty() => Poll::Ready(Ok(Ok(Arrival::End))),
             Ok(()) => Poll::Ready(Ok(self.decode(frames))),
-            // A peer that closes without a TLS close_notify has ended the stream, too.
+            // Treat a close without TLS `close_notify` as EOF.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(Ok(Arrival::End))),
             Err(error) => Poll::Ready(Err(error)),
         }
     }
 
-    /// Reads and drops all bytes; resolves at the end of the stream, or when it breaks.
+    /// Discards all input. Resolves at EOF or on an error.
     pub(super) fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             self.read_buffer.clear();
@@ -134,8 +134,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         }
     }
 
-    /// Makes a new batch with `fill`, after the last one was written. True when there is something to write
-    /// now.
+    /// Builds a new batch with `fill`, and returns whether it is nonempty. The previous batch must be fully
+    /// written.
     pub(super) fn fill(&mut self, fill: impl FnOnce(&mut Vec<Bytes>) -> usize) -> bool {
         debug_assert!(!self.has_batch());
         self.batch.clear();
@@ -144,7 +144,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         if let Some(pong) = self.pong.take() {
             self.control(Opcode::Pong, &pong, &mut header);
         }
-        // Place of the header, which needs the length of the rest.
+        // A placeholder for the header, which depends on the length of the rest.
         self.batch.push(Bytes::new());
         let len = fill(&mut self.batch);
         if len > 0 {
@@ -161,7 +161,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         self.left < self.batch.len()
     }
 
-    /// Writes some of the batch; returns the count.
+    /// Writes part of the batch, and returns the number of bytes written.
     pub(super) fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         let mut slices = [IoSlice::new(&[]); SLICES];
         let mut used = 0;
@@ -181,7 +181,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
                 break;
             }
             rest -= piece.len();
-            // Dropped at once: only the session may still need it, until it is acknowledged.
+            // Drop the chunk now. The session keeps its own reference until the data is acknowledged.
             *piece = Bytes::new();
             self.left += 1;
         }
@@ -196,7 +196,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// Sends the WebSocket close frame and ends the stream.
+    /// Sends the WebSocket close frame and shuts the stream down.
     pub(super) fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if !std::mem::replace(&mut self.said_close, true) {
             let mut header = BytesMut::new();
@@ -209,9 +209,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 
-    /// Reads one piece from a stream that lends none.
+    /// Reads one chunk through `read_buffer`.
     fn poll_copy(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // The read before may have filled half of the room. Less than half is too little.
+        // Reuse what the previous read left of the buffer, unless that is less than half.
         if self.read_buffer.capacity() < READ / 2 {
             self.read_buffer.reserve(READ);
         }
@@ -233,14 +233,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
                             frames.push(frame);
                         }
                     }
-                    // Only the last one is answered, so that pings cannot pile up answers.
+                    // Reply only to the latest ping, so that pongs cannot accumulate.
                     Item::Ping(bytes) => self.pong = Some(bytes),
                     Item::Pong => {}
                     Item::Close(_) => return Ok(Arrival::End),
                 }
             }
         }
-        // The decoders' empty pieces would keep the stream from using its buffer again.
+        // Release the decoders' empty chunks, which would keep the stream from reusing its buffer.
         self.websocket.push(BytesMut::new());
         self.frames.push(Bytes::new());
         Ok(Arrival::Bytes(count))
@@ -248,7 +248,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
 
     fn control(&self, opcode: Opcode, payload: &[u8], out: &mut BytesMut) {
         websocket::encode_header(self.side, opcode, payload.len(), out);
-        // The mask is zero, so the payload stays unchanged.
+        // The masking key is zero, so the payload is unchanged.
         out.extend_from_slice(payload);
     }
 }

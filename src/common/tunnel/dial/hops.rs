@@ -1,9 +1,10 @@
-//! The steps of [`dial`](super::dial) one by one, to find out which one fails.
+//! The steps of [`dial`](super::dial) as separate functions, so that `warren doctor` can report which one
+//! fails.
 //!
 //! ```text
-//! Connector::connect ─▶ secure ─▶ greet
+//! Connector::connect ─▶ probe_tls ─▶ probe_authorization
 //! ```
-//! These steps make no tunnel, because a new tunnel would replace one of the same agent.
+//! No tunnel is established, because it would replace one of the running agent's tunnels.
 
 use std::sync::Arc;
 
@@ -18,22 +19,26 @@ use warren_net::tls::TlsStream;
 
 use super::{DialError, Gateway, REFUSAL_MAX, STEP_WITHIN, handshake, tune};
 
-/// Header with a gateway's one-word reason for a refusal.
+/// The header in which a gateway sends the reason code for a rejection.
 const REASON: &str = "warren-reason";
 
-/// A gateway's answer to a request for the tunnel path that asks for no tunnel.
+/// A gateway's response to a request for the tunnel path without an upgrade.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Greeting {
     pub status: u16,
-    /// One word, sent only by gateways.
+    /// The reason code. Only Warren gateways send one.
     pub reason: Option<String>,
-    /// A sentence for people, at most 4 KiB.
+    /// The human-readable message, at most 4 KiB.
     pub text: String,
-    /// The unchanged `Date` header: the gateway's clock, to the second.
+    /// The raw `Date` header, which gives the gateway's clock to the second.
     pub date: Option<String>,
 }
 
-/// Does the TLS handshake over `socket`, which is connected to the gateway at `url`. Takes 5 s at most.
+/// Performs the TLS handshake on `socket`, which is connected to the gateway at `url`.
+///
+/// # Errors
+///
+/// Fails if the URL is invalid, or if the handshake fails or takes more than 5 s.
 pub async fn secure(url: &str, tls: Arc<ClientConfig>, socket: TcpStream) -> Result<TlsStream, DialError> {
     let gateway = Gateway::parse(url)?;
     let name = ServerName::try_from(gateway.host.clone())
@@ -42,8 +47,12 @@ pub async fn secure(url: &str, tls: Arc<ClientConfig>, socket: TcpStream) -> Res
     handshake(&gateway, name, tls, socket).await
 }
 
-/// Asks the gateway at `url` whether it would refuse this agent. The gateway checks the certificate as before
-/// each tunnel, and then refuses the request because it asks for no upgrade. Takes 5 s at most.
+/// Checks whether the gateway at `url` would accept this agent. The gateway verifies the certificate as it
+/// does for a tunnel, and then rejects the request because it asks for no upgrade.
+///
+/// # Errors
+///
+/// Fails if no response arrives within 5 s.
 pub async fn greet(url: &str, stream: TlsStream) -> Result<Greeting, DialError> {
     let gateway = Gateway::parse(url)?;
     timeout(STEP_WITHIN, ask(&gateway, stream))
@@ -63,7 +72,7 @@ async fn ask(gateway: &Gateway, stream: TlsStream) -> Result<Greeting, DialError
     let mut asking = std::pin::pin!(asking);
     tokio::select! {
         greeting = &mut asking => greeting,
-        // The connection has passed the answer, or its error, to the request.
+        // The connection has passed the response, or its error, to `exchange`.
         _ = connection => asking.await,
     }
 }

@@ -1,3 +1,5 @@
+//! Tests of dialing a gateway over TLS on loopback.
+
 use hyper_util::server::conn::auto;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use rustls::{RootCertStore, ServerConfig, crypto::aws_lc_rs, server::WebPkiClientVerifier};
@@ -20,7 +22,7 @@ use crate::{
     upgrade::upgrade,
 };
 
-/// An authority that signs certificates.
+/// A CA that issues test certificates.
 struct Authority {
     issuer: Issuer<'static, KeyPair>,
     root: CertificateDer<'static>,
@@ -76,8 +78,7 @@ impl Authority {
     }
 }
 
-/// A gateway of `authority` on loopback that upgrades, or answers 403 when it does not `welcome`. Returns its
-/// URL.
+/// Starts a gateway on loopback and returns its URL. It responds with 403 unless `accepts_agents` is set.
 async fn gateway(tls: TlsAcceptor, welcome: bool) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();

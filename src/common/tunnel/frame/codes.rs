@@ -1,7 +1,7 @@
-//! The numeric codes in frames. A released code keeps its meaning.
+//! The numeric codes in frames. A code never changes its meaning once released.
 
-/// Declares an enum with stable `u8` codes and the names that metrics and the CLI show. An `open enum` also
-/// has `Other`: a peer of a later version may have codes that this release does not know.
+/// Declares an enum with stable `u8` codes and the names used in metrics and the CLI. An `open enum` also
+/// gets an `Other` variant for codes from later versions.
 macro_rules! codes {
     (@with { $($more:tt)* } { $($unknown:tt)* } { $($code_of:tt)* } { $($text_of:tt)* }
      $(#[$meta:meta])* $vis:vis enum $name:ident { $($(#[$vmeta:meta])* $variant:ident = $code:literal $text:literal,)* }) => {
@@ -10,20 +10,20 @@ macro_rules! codes {
         $vis enum $name { $($(#[$vmeta])* $variant,)* $($more)* }
 
         impl $name {
-            /// Every value with a code of its own, in the order of the codes.
+            /// All named values, in code order.
             $vis const ALL: &[Self] = &[$(Self::$variant,)*];
 
-            /// The byte for this value in a frame.
+            /// The wire code of this value.
             $vis const fn code(self) -> u8 {
                 match self { $(Self::$variant => $code,)* $($code_of)* }
             }
 
-            /// The value for a byte, if there is one.
+            /// The value for a wire code, if there is one.
             $vis const fn from_code(code: u8) -> Option<Self> {
                 match code { $($code => Some(Self::$variant),)* $($unknown)* }
             }
 
-            /// Name for metrics, logs and the CLI.
+            /// The name used in metrics, logs and the CLI.
             $vis const fn as_str(self) -> &'static str {
                 match self { $(Self::$variant => $text,)* $($text_of)* }
             }
@@ -39,7 +39,7 @@ macro_rules! codes {
         codes! {
             @with
             {
-                /// A code of a later version, kept for the log.
+                /// A code from a later version, preserved for logging.
                 Other(u8),
             }
             { other => Some(Self::Other(other)), }
@@ -49,7 +49,7 @@ macro_rules! codes {
         }
 
         impl $name {
-            /// The peer's `detail`, with the number of the code if this release does not know it.
+            /// Returns the peer's `detail`, prefixed with the numeric code if this release does not know it.
             pub(crate) fn explain(self, detail: String) -> String {
                 match self {
                     Self::Other(code) => format!("unknown code {code}: {detail}"),
@@ -63,11 +63,11 @@ macro_rules! codes {
     };
 }
 
-/// A frame whose type has this bit may be skipped by a peer that does not know the type.
+/// A peer may skip an unknown frame whose type has this bit set.
 pub(super) const SKIPPABLE: u8 = 0x80;
 
 codes! {
-    /// Kind of a frame.
+    /// The type of a frame.
     pub enum FrameType {
         Hello = 1 "hello",
         Open = 2 "open",
@@ -88,39 +88,39 @@ codes! {
 }
 
 codes! {
-    /// What a session is for.
+    /// The purpose of a session.
     pub enum SessionKind {
-        /// Carries a caller to a target.
+        /// Connects a caller to a target.
         Resource = 0 "resource",
-        /// Carries the control rpc.
+        /// Carries the control RPCs.
         Control = 1 "control",
-        /// Answered by the agent itself, to prove that the tunnel carries data.
+        /// Served by the agent itself, to check that the tunnel carries data.
         Echo = 2 "echo",
     }
 }
 
 codes! {
-    /// How an open ended.
+    /// The result of a request to open a session.
     pub open enum OpenResult {
         Ok = 0 "ok",
         /// The target refused the connection.
         Refused = 1 "refused",
-        /// The target did not answer in time.
+        /// The target did not respond in time.
         Timeout = 2 "timeout",
         /// The target's name did not resolve.
         Dns = 3 "dns_failed",
-        /// The site's config or veto forbids it.
+        /// The site's config or egress policy forbids the connection.
         Denied = 4 "denied",
-        /// A limit of the member is reached; another member may have room.
+        /// The agent has reached a limit. Another agent may have capacity.
         Busy = 5 "busy",
-        /// The member takes no new sessions.
+        /// The agent is draining and accepts no new sessions.
         Draining = 6 "draining",
-        /// The member does not know the resource, or not yet at that revision.
+        /// The agent does not know the resource, or has not applied the required revision.
         Unknown = 7 "unknown",
         /// No route to the target's network or host.
         Unreachable = 8 "unreachable",
         Internal = 9 "internal",
-        /// The target refused the site's account, or the member has no password for it.
+        /// The target rejected the site's account, or the agent has no password for it.
         Login = 10 "login_failed",
         /// The policy of a secret that the resource names does not allow this use.
         SecretNotAllowed = 11 "secret_not_allowed",
@@ -128,7 +128,7 @@ codes! {
 }
 
 codes! {
-    /// Why a session was cut.
+    /// Why a session was reset.
     pub open enum ResetReason {
         /// The caller closed or reset its connection.
         CallerGone = 0 "caller_disconnected",
@@ -138,30 +138,30 @@ codes! {
         TunnelLost = 2 "tunnel_lost",
         /// The session was still open at the end of a drain.
         Draining = 3 "draining",
-        /// More was queued than a limit allows.
+        /// A size limit was exceeded.
         Overflow = 4 "overflow",
         /// The peer does not know the session.
         Unknown = 5 "unknown",
         Internal = 6 "internal",
         /// The agent's credential was revoked.
         Revoked = 7 "revoked",
-        /// The member or the resource was disabled.
+        /// The agent or the resource was disabled.
         Disabled = 8 "disabled",
         /// The peer's process has restarted and does not know the session.
         PeerRestarted = 9 "peer_restarted",
-        /// An authorized user ended it.
+        /// An operator terminated the session.
         Ended = 10 "terminated",
     }
 }
 
 codes! {
-    /// Why a tunnel ended.
+    /// Why a tunnel closed.
     pub open enum CloseReason {
-        /// One side stops.
+        /// One side is shutting down.
         Shutdown = 0 "shutdown",
-        /// One side broke the protocol.
+        /// One side violated the protocol.
         ProtocolError = 1 "protocol_error",
-        /// A newer connection or a newer start of the peer replaced it.
+        /// A newer connection or a restart of the peer superseded the tunnel.
         Fenced = 2 "fenced",
         /// The agent's credential was revoked.
         Revoked = 3 "revoked",
@@ -169,21 +169,21 @@ codes! {
         VersionMismatch = 4 "version_mismatch",
         /// The peer was silent for too long, or the connection broke.
         NotAlive = 5 "connection_lost",
-        /// The agent already has the most tunnels allowed to this gateway.
+        /// The agent already has the maximum number of tunnels to this gateway.
         Duplicate = 6 "duplicate",
-        /// One side wants a new connection; the sessions continue there.
+        /// One side is replacing the connection. Its sessions resume on the new one.
         Recycled = 7 "recycled",
     }
 }
 
 impl CloseReason {
-    /// Whether the sessions may continue on another connection, because the peer's process probably still
-    /// runs. After an unknown reason, the peer's answer to each resume decides.
+    /// Whether sessions may resume on another tunnel, because the peer process is probably still running. For
+    /// an unknown reason, the peer's response to each resume decides.
     pub const fn keeps_sessions(self) -> bool {
         matches!(self, Self::NotAlive | Self::Fenced | Self::Recycled | Self::Other(_))
     }
 
-    /// Why sessions are cut when their tunnel ends for this reason.
+    /// The reset reason for the sessions of a tunnel that closes for this reason.
     pub const fn of_sessions(self) -> ResetReason {
         match self {
             Self::Revoked => ResetReason::Revoked,
@@ -193,16 +193,16 @@ impl CloseReason {
 }
 
 codes! {
-    /// Answer to a request to continue a session.
+    /// The agent's response to a resume frame.
     pub enum ResumeResult {
         Ok = 0 "ok",
-        /// The agent does not have the session (any more).
+        /// The agent does not have the session, or no longer has it.
         Unknown = 1 "unknown",
-        /// The agent has the session, but has not answered its open yet.
+        /// The agent has the session, but has neither accepted nor rejected it yet.
         Unanswered = 2 "pending",
-        /// The session ended normally: all was received and read.
+        /// The session completed normally: all data was received and read.
         Over = 3 "finished",
-        /// The open was lost with the tunnel, or refused before the application saw it. No byte can have
+        /// The open was lost with its tunnel, or was rejected before the application saw it. No data can have
         /// reached a target.
         Unheard = 4 "not_received",
     }

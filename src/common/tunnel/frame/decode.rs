@@ -1,5 +1,7 @@
-//! Bytes to frames. Known frames are checked strictly: an error names the frame and the field. Additions of
-//! later versions are skipped.
+//! Decodes frames, as specified in this crate's `README.md`.
+//!
+//! Known frames are validated strictly, and each error names the frame and the field. Additions from later
+//! versions are skipped.
 
 use std::time::Duration;
 
@@ -12,13 +14,13 @@ use super::{
     fields::{Extras, Fields},
 };
 
-/// Longest payload of a frame that is not data. The longest of this release is an open of some 500 bytes; the
-/// rest is room for later versions.
+/// Maximum payload of a non-data frame, in bytes. This release needs about 500, and the rest is for later
+/// versions.
 const SMALL_MAX: usize = 4096;
-/// Header and offset: the decoder needs both before it can give out bytes of a data frame.
+/// A data frame's header and offset. The decoder needs both before it can return any of the data.
 const DATA_HEAD: usize = HEADER_LEN + 8;
 
-/// Why bytes are not a frame. Each of these errors ends the tunnel.
+/// A malformed frame. Every decode error closes the tunnel.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     #[error("unknown mandatory frame type {0}")]
@@ -43,19 +45,18 @@ pub enum DecodeError {
     TooLong { frame: &'static str, field: &'static str, length: usize, max: usize },
 }
 
-/// Takes the byte stream in any pieces and gives back frames.
+/// An incremental frame decoder that accepts input in chunks of any size.
 ///
-/// Order of calls: [`push`](Self::push) a piece, then [`next_frame`](Self::next_frame) until it gives `None`.
-/// The bytes of a data frame are slices of the piece, never copied. When only part of a data frame has
-/// arrived, the decoder gives out that part with its own offset, so that it never waits for the rest or joins
-/// pieces.
+/// [`push`](Self::push) a chunk, then call [`next_frame`](Self::next_frame) until it returns `None`. Data
+/// frames are zero-copy slices of the chunk. A partially received data frame is returned immediately as a
+/// shorter frame with its own offset, so the decoder never waits for data or concatenates chunks.
 #[derive(Debug, Default)]
 pub struct Decoder {
     piece: Bytes,
-    /// The start of a frame whose rest has not arrived; never longer than a small frame.
+    /// The start of an incomplete frame. Never longer than a control frame.
     carry: BytesMut,
     data: Option<DataRest>,
-    /// Remaining bytes of a frame that is skipped.
+    /// Bytes left to discard from a skippable frame.
     skip: usize,
     failed: Option<DecodeError>,
 }
@@ -68,18 +69,22 @@ struct DataRest {
 }
 
 impl Decoder {
+    /// Creates a decoder at the start of a stream.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds the next piece of the stream. [`next_frame`](Self::next_frame) must have consumed the piece
-    /// before.
+    /// Supplies the next chunk. [`next_frame`](Self::next_frame) must have consumed the previous one.
     pub fn push(&mut self, piece: Bytes) {
         debug_assert!(self.piece.is_empty(), "next_frame must return None before the next push");
         self.piece = piece;
     }
 
-    /// The next available frame. After an error every further call gives the same error.
+    /// Returns the next frame, or `None` if more input is needed.
+    ///
+    /// # Errors
+    ///
+    /// Fails on a malformed frame. All later calls return the same error.
     pub fn next_frame(&mut self) -> Result<Option<Frame>, DecodeError> {
         if let Some(error) = &self.failed {
             return Err(error.clone());
@@ -140,7 +145,7 @@ impl Decoder {
         }
     }
 
-    /// Moves bytes from the piece until `carry` has `want`; false when the piece ends first.
+    /// Moves input into `partial` until it holds `len` bytes. Returns `false` if the chunk runs out first.
     fn gather(&mut self, want: usize) -> bool {
         let missing = want.saturating_sub(self.carry.len()).min(self.piece.len());
         self.carry.extend_from_slice(&self.piece.split_to(missing));
@@ -148,8 +153,8 @@ impl Decoder {
     }
 }
 
-/// Length of the payload, if the frame is of a later version and may be skipped. The rest of its header is
-/// not checked.
+/// Returns the payload length if the frame has an unknown, skippable type. The rest of its header is not
+/// checked.
 fn skippable(head: &[u8]) -> Result<Option<usize>, DecodeError> {
     let code = head[0];
     if code & SKIPPABLE == 0 || FrameType::from_code(code).is_some() {
@@ -191,7 +196,7 @@ impl Head {
             _ => {}
         }
         if kind == FrameType::Data && length <= 8 {
-            // An empty data frame would be work without progress.
+            // Empty data frames would let a peer cause work without making progress.
             return Err(DecodeError::Short { frame, field: "bytes" });
         }
         Ok(Self { kind, length: length as usize, session })
@@ -239,7 +244,7 @@ fn parse(head: &Head, payload: &[u8]) -> Result<Frame, DecodeError> {
             detail: f.detail()?,
             preface: f.extras()?.preface,
         },
-        // Not reached from the decoder, which gives out data as slices of the stream.
+        // The decoder never gets here, because it returns data frames as slices of the input.
         FrameType::Data => {
             Frame::Data { session, offset: f.u64("offset")?, bytes: Bytes::copy_from_slice(f.rest()) }
         }

@@ -1,4 +1,4 @@
-//! Frames to bytes.
+//! Encodes frames, as specified in this crate's `README.md`.
 
 use bytes::{BufMut, BytesMut};
 
@@ -7,7 +7,7 @@ use super::{
     codes::FrameType, extra,
 };
 
-/// Appends one frame. Cuts text that is too long at a character boundary, so that encoding cannot fail.
+/// Appends one frame to `out`. Overlong text is truncated at a character boundary, so encoding cannot fail.
 pub fn encode(frame: &Frame, out: &mut BytesMut) {
     let start = out.len();
     header(out, frame.frame_type(), frame.session(), 0);
@@ -64,13 +64,14 @@ pub fn encode(frame: &Frame, out: &mut BytesMut) {
     out[start + 4..start + 8].copy_from_slice(&length.to_be_bytes());
 }
 
-/// Appends header and offset of a data frame. Its `len` bytes follow as separate pieces, without a copy.
+/// Appends the header and offset of a data frame. The caller sends its `len` bytes separately, to avoid a
+/// copy.
 pub fn encode_data_header(session: u64, offset: u64, len: usize, out: &mut BytesMut) {
     header(out, FrameType::Data, session, len as u32 + 8);
     out.put_u64(offset);
 }
 
-/// The longest start of `text` that fits in `max` bytes and ends at a character boundary.
+/// Truncates `text` to at most `max` bytes, at a character boundary.
 pub(crate) fn clip(text: &str, max: usize) -> &str {
     &text[..text.floor_char_boundary(max)]
 }

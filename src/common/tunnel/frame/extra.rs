@@ -1,7 +1,9 @@
-//! Numbers of the extra fields, which only some frames have. An extra field is its number and its length, two
-//! bytes each, and then its value. A number means the same in every frame and every version.
+//! Type codes of extension fields ("Extension fields" in this crate's `README.md`).
+//!
+//! Each field is a 2-byte type, a 2-byte length and a value. A type means the same in every frame and
+//! version.
 
-/// Name of the caller: text.
+/// The caller's name, as UTF-8.
 pub(super) const CALLER_NAME: u16 = 1;
-/// Length of the preface: two bytes.
+/// The length of the preface, as a 2-byte integer.
 pub(super) const PREFACE: u16 = 2;

@@ -1,16 +1,16 @@
-//! The fields of one payload, one after the other.
+//! A bounds-checked reader for the fields of a frame payload.
 
 use bytes::Buf;
 
 use super::{CALLER_NAME_MAX, DETAIL_MAX, DecodeError, Hello, PREFACE_MAX, ResumePoint, extra};
 
-/// Reads the fields of one payload. Its errors name the frame.
+/// Reads the fields of one payload in order. Its errors name the frame and the field.
 pub(super) struct Fields<'a> {
     frame: &'static str,
     rest: &'a [u8],
 }
 
-/// The extra fields that may follow the fixed fields of a frame.
+/// The extension fields that may follow a frame's fixed fields.
 #[derive(Debug, Default)]
 pub(super) struct Extras {
     pub(super) caller_name: String,
@@ -22,12 +22,11 @@ impl<'a> Fields<'a> {
         Self { frame, rest: payload }
     }
 
-    /// All remaining bytes.
     pub(super) fn rest(&mut self) -> &'a [u8] {
         std::mem::take(&mut self.rest)
     }
 
-    /// A hello of any version. Only the first fields are the same in all versions.
+    /// Reads a hello of any version. For an unsupported version, only the first three fields are read.
     pub(super) fn hello(&mut self) -> Result<Hello, DecodeError> {
         let hello = Hello {
             version_min: self.u16("version_min")?,
@@ -54,7 +53,8 @@ impl<'a> Fields<'a> {
         })
     }
 
-    /// Reads the extra fields up to the end. Skips unknown fields, and trailing bytes that are no field.
+    /// Reads extension fields up to the end of the payload. Ignores unknown types and incomplete trailing
+    /// bytes.
     pub(super) fn extras(&mut self) -> Result<Extras, DecodeError> {
         let mut extras = Extras::default();
         while let Some((number, value)) = self.extra() {

@@ -1,4 +1,4 @@
-//! Who the sender is, and which versions of the protocol it supports.
+//! The hello frame, which identifies the sender and its supported protocol versions.
 
 use std::fmt;
 
@@ -7,35 +7,36 @@ use super::DATA_MAX;
 /// The protocol version of this release.
 pub const VERSION: u16 = 1;
 
-/// Who the sender is and what it accepts. The first frame in each direction.
+/// The first frame in each direction: the sender's identity, versions and limits.
 ///
-/// `version_min`, `version_max` and `place` are read in a hello of any version. The other fields are 0 when
-/// the two sides have no version in common.
+/// `version_min`, `version_max` and `gateway_id` are decoded for any version. The other fields are 0 if the
+/// two sides have no version in common.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hello {
     /// Oldest protocol version supported.
     pub version_min: u16,
     /// Newest protocol version supported.
     pub version_max: u16,
-    /// Number of the sending gateway, the same after a restart. Agents send 0: their certificate names them.
+    /// The sending gateway's ID, which is stable across restarts. Agents send 0, since their certificate
+    /// identifies them.
     pub place: u64,
-    /// Bits of optional features. The two sides use the features that both have set; unknown bits are
-    /// ignored.
+    /// Optional feature bits. A feature is used if both sides set its bit. Unknown bits are ignored.
     pub features: u64,
-    /// Number of this process start. An agent's grows each time.
+    /// Identifies this run of the process. An agent's boot ID increases with each start.
     pub boot: u64,
-    /// Counts the connections of one process start. A higher epoch replaces a lower one.
+    /// Counts this process's connections. A higher number supersedes a lower one.
     pub epoch: u64,
-    /// Which of the agent's parallel tunnels this is.
+    /// The index of this tunnel among the agent's parallel tunnels.
     pub slot: u16,
-    /// Bytes that a new session may send before any credit.
+    /// The initial window: bytes that a new session may send before it receives credit.
     pub window: u32,
-    /// Most bytes accepted in one data frame.
+    /// Maximum data accepted in one data frame, in bytes.
     pub max_frame: u32,
 }
 
 impl Hello {
-    /// A hello of this release. Window and frame size are filled in by the machine's configuration.
+    /// Creates a hello for this release. The state machine overwrites `window` and `max_frame` from its
+    /// configuration.
     pub fn new(boot: u64, epoch: u64, slot: u16) -> Self {
         Self {
             version_min: VERSION,
@@ -50,13 +51,12 @@ impl Hello {
         }
     }
 
-    /// Whether this release supports one of its versions.
+    /// Whether the sender's version range includes this release's version.
     pub fn is_spoken(&self) -> bool {
         self.version_min <= VERSION && VERSION <= self.version_max
     }
 
-    /// Tells people on both sides which versions are supported, and which side to upgrade. `agent` may be
-    /// another gateway.
+    /// Describes both sides' versions and says which one to upgrade. `agent` may be a peer gateway.
     pub(crate) fn no_common_version(gateway: &Self, agent: &Self) -> String {
         let (ours, theirs) = (Versions(gateway), Versions(agent));
         if agent.place != 0 {

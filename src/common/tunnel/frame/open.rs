@@ -1,32 +1,33 @@
-//! The request for a session.
+//! The payload of an open frame.
 
 use std::time::Duration;
 
 use super::SessionKind;
 
-/// What a caller wants to reach, and how.
+/// A request to open a session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OpenRequest {
     pub kind: SessionKind,
-    /// Name of the resource, at most [`NAME_MAX`](super::NAME_MAX) bytes. A control session between gateways can name
-    /// a service instead. Otherwise empty.
+    /// The resource name, at most [`MAX_NAME_LEN`](super::MAX_NAME_LEN) bytes. A control session between
+    /// gateways may name a service instead. Otherwise empty.
     pub name: String,
-    /// How long the agent may try to reach the target.
+    /// The agent's timeout for connecting to the target.
     pub deadline: Duration,
-    /// Config revision that the agent must have applied at least.
+    /// The minimum config revision that the agent must have applied.
     pub min_revision: u64,
-    /// Trace id from ingress to target.
+    /// The W3C trace ID, or all zeros.
     pub trace: [u8; 16],
-    /// Id of the gateway's span, the parent of the agent's spans; all zero for none.
+    /// The gateway's span ID, which is the parent of the agent's spans, or all zeros.
     pub span: [u8; 8],
-    /// Address of the caller, for logs and sticky policies; at most [`CALLER_MAX`](super::CALLER_MAX) bytes.
+    /// The caller's address, for logs and sticky policies. At most
+    /// [`MAX_CALLER_ADDRESS_LEN`](super::MAX_CALLER_ADDRESS_LEN) bytes.
     pub caller: String,
-    /// Name of the caller, empty where the gateway knows none; at most
-    /// [`CALLER_NAME_MAX`](super::CALLER_NAME_MAX) bytes.
+    /// The caller's name, or empty if unknown. At most [`MAX_CALLER_NAME_LEN`](super::MAX_CALLER_NAME_LEN)
+    /// bytes.
     pub caller_name: String,
-    /// How many of the session's first bytes come from the gateway and not from the caller, at most
-    /// [`PREFACE_MAX`](super::PREFACE_MAX). The target gets them first, unless the agent reads them
-    /// ([`Incoming::preface`](crate::Incoming::preface)).
+    /// The number of leading bytes that come from the gateway rather than the caller, at most
+    /// [`MAX_PREFACE_LEN`](super::MAX_PREFACE_LEN). They go to the target unless the agent [reads
+    /// them](crate::IncomingSession::read_preface).
     pub preface: u16,
 }
 

@@ -1,3 +1,5 @@
+//! Round-trip, error and compatibility tests of the frame codec.
+
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -5,7 +7,7 @@ use proptest::{collection::vec, prelude::*, sample::select};
 
 use super::*;
 
-/// Decodes `bytes` in pieces of at most `step`.
+/// Decodes `bytes` in chunks of at most `step` bytes.
 fn decode(bytes: &[u8], step: usize) -> Result<Vec<Frame>, DecodeError> {
     let mut decoder = Decoder::new();
     let mut frames = Vec::new();
@@ -77,7 +79,7 @@ fn frame() -> impl Strategy<Value = Frame> {
                 preface: caller.2,
             },
         });
-    // Includes codes without a name here.
+    // Includes codes that this release does not know.
     let result = any::<u8>().prop_map(|code| OpenResult::from_code(code).unwrap());
     let reset = any::<u8>().prop_map(|code| ResetReason::from_code(code).unwrap());
     let close = any::<u8>().prop_map(|code| CloseReason::from_code(code).unwrap());
@@ -119,7 +121,7 @@ fn frame() -> impl Strategy<Value = Frame> {
     ]
 }
 
-/// Joins the parts in which the decoder gave out a data frame.
+/// Merges data frames that the decoder returned in several parts.
 fn joined(frames: Vec<Frame>) -> Vec<Frame> {
     let mut out: Vec<Frame> = Vec::new();
     for frame in frames {
@@ -302,8 +304,7 @@ fn of_a_hello_of_another_version_only_the_first_fields_are_read() {
     assert!(!hello.is_spoken());
 }
 
-/// The fixed fields in `README.md` match the code: their sizes add up to the length of each frame without any
-/// text.
+/// For each frame, the field sizes in `README.md` add up to its encoded length with empty strings.
 #[test]
 fn every_frame_stands_in_the_readme() {
     let text = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/README.md")).unwrap();
@@ -331,7 +332,7 @@ fn every_frame_stands_in_the_readme() {
     let mut lengths = Vec::new();
     for row in table.take_while(|line| line.starts_with('|')) {
         let cells: Vec<_> = row.split('|').map(str::trim).collect();
-        // `2 + n` is a length, and a text of that length.
+        // `2 + n` is a length prefix followed by a string.
         let number = |cell: &str| cell.split(' ').next().and_then(|number| number.parse::<usize>().ok());
         let [offset, size] = [cells[2], cells[3]].map(|cell| number(cell).unwrap_or_else(|| panic!("{row}")));
         if !cells[1].is_empty() {

@@ -1,18 +1,19 @@
-//! All tunnels between one agent process and one gateway process, and the sessions that move between them.
+//! A bundle: all tunnels between one agent process and one gateway process, and the sessions that move
+//! between them.
 //!
-//! A tunnel that breaks leaves its sessions here. The gateway continues them at once on another tunnel of the
-//! bundle, or on the next one that joins, or gives them up after [`Config::resume_timeout`]. The agent keeps
-//! them a little longer, until the gateway resumes them. A suspect tunnel is given up as soon as another
-//! tunnel can take its sessions.
+//! When a tunnel fails, its sessions are parked here. The gateway resumes them immediately on another tunnel,
+//! or on the next one that joins, or resets them after [`Config::resume_timeout`]. The agent waits slightly
+//! longer, so that the gateway decides. A suspect tunnel is abandoned as soon as another can take its
+//! sessions.
 //!
 //! ```text
 //!            its tunnel ended             another tunnel exists              the agent agrees
 //!   on a tunnel ───────────────▶ parked ──────────────────────▶ Resuming ──────────────────────────▶ on that tunnel
 //!                                  └── resume_timeout, the peer has restarted, or does not know it ──▶ reset
 //! ```
-//! [`moving`](super::moving) lists the frames. No byte is lost or doubled, because each side keeps its bytes
-//! until they are acknowledged, ignores all frames of an ended tunnel, and has a session on one tunnel at a
-//! time.
+//! [`migration`](super::migration) describes the frames. No byte is lost or duplicated, because each side
+//! retains data until it is acknowledged, ignores all frames from an ended tunnel, and keeps a session on one
+//! tunnel at a time.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
@@ -35,35 +36,36 @@ use news::News;
 use parked::Parked;
 use remembered::Remembered;
 
-/// The key of a tunnel in its bundle. No key is used twice.
+/// Identifies a tunnel within its bundle. Keys are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TunnelKey(u64);
 
 const GIVEN_UP: &str = "the peer abandoned the tunnel";
 
-/// The pure machine of a bundle. Drive each tunnel by its key as [`Tunnel`] explains. After any call other
-/// tunnels may have something to send: [`Bundle::take_touched`] names them.
+/// The sans-I/O state machine of a bundle. Drive each tunnel through its key, as described for [`Tunnel`].
+/// Any call may give other tunnels something to send, and [`Bundle::take_modified`] lists those.
 #[derive(Debug)]
 pub struct Bundle {
     config: Config,
     role: Role,
     tunnels: BTreeMap<TunnelKey, Tunnel>,
     next_key: u64,
-    /// The tunnel of each session.
+    /// The tunnel that carries each session.
     homes: HashMap<u64, TunnelKey, BuildHasherDefault<IdHasher>>,
     parked: Parked,
     news: News,
     /// Ended tunnels whose driver has stopped.
     left: BTreeSet<TunnelKey>,
-    /// Agent: sessions that ended normally, for a gateway that missed their last frames.
+    /// Agent: recently completed sessions, in case the gateway missed their last frames.
     over: Remembered,
-    /// Agent: sessions that were offered to the application.
+    /// Agent: sessions that were recently offered to the application.
     opened: Remembered,
     touched: Vec<TunnelKey>,
     events: VecDeque<Event>,
 }
 
 impl Bundle {
+    /// Creates a bundle without tunnels.
     pub fn new(config: Config, role: Role) -> Self {
         Self {
             config,
@@ -81,7 +83,7 @@ impl Bundle {
         }
     }
 
-    /// Adds a tunnel that is ready. Waiting sessions continue on it.
+    /// Adds a tunnel, and resumes parked sessions on it.
     pub fn join(&mut self, mut tunnel: Tunnel, now: Instant) -> TunnelKey {
         if !self.config.resume_timeout.is_zero() {
             tunnel.keep_sessions();
@@ -100,16 +102,18 @@ impl Bundle {
         key
     }
 
-    /// The tunnel with this key; `None` once it is forgotten.
+    /// The tunnel with this key, or `None` once it has been removed.
     pub fn tunnel(&self, key: TunnelKey) -> Option<&Tunnel> {
         self.tunnels.get(&key)
     }
 
+    /// All tunnels, oldest first, including ended ones that are not removed yet.
     pub fn tunnels(&self) -> impl Iterator<Item = (TunnelKey, &Tunnel)> {
         self.tunnels.iter().map(|(key, tunnel)| (*key, tunnel))
     }
 
-    /// Runs `act` on one tunnel, and does what follows from it for the others.
+    /// Runs `operation` on one tunnel, then handles its effects on the others. Returns `None` for an unknown
+    /// key.
     pub fn act<T>(&mut self, key: TunnelKey, now: Instant, act: impl FnOnce(&mut Tunnel) -> T) -> Option<T> {
         let tunnel = self.tunnels.get_mut(&key)?;
         let result = act(tunnel);
@@ -119,7 +123,11 @@ impl Bundle {
         Some(result)
     }
 
-    /// Handles one frame of the peer. After an error that tunnel has already ended.
+    /// Handles one frame from the peer.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the frame violates the protocol. That tunnel has then already ended.
     pub fn handle_frame(&mut self, key: TunnelKey, frame: Frame, now: Instant) -> Result<(), ProtocolError> {
         let opened = if let Frame::Open { session, .. } = frame { Some(session) } else { None };
         if let Some(session) = opened.filter(|id| self.role == Role::Agent && self.is_held(*id)) {
@@ -138,7 +146,7 @@ impl Bundle {
         result
     }
 
-    /// Whether the id is taken: a tunnel carries the session, or it waits for a tunnel.
+    /// Whether a session with this ID is on a tunnel or parked.
     fn is_held(&self, id: u64) -> bool {
         self.parked.get(id).is_some() || self.tunnels.values().any(|tunnel| tunnel.holds(id))
     }
@@ -151,8 +159,8 @@ impl Bundle {
         }
     }
 
-    /// The driver of an ended tunnel stops. The tunnel is forgotten as soon as none of its sessions can be
-    /// read any more.
+    /// Records that an ended tunnel's driver has stopped. The tunnel is removed once none of its sessions is
+    /// readable.
     pub fn leave(&mut self, key: TunnelKey) {
         if self.tunnels.get(&key).is_some_and(Tunnel::is_ended) {
             self.left.insert(key);
@@ -160,21 +168,22 @@ impl Bundle {
         }
     }
 
-    /// Other tunnels that were changed and may have to send.
+    /// Returns the tunnels that were modified as a side effect and may have something to send.
     pub fn take_touched(&mut self) -> Vec<TunnelKey> {
         std::mem::take(&mut self.touched)
     }
 
+    /// Whether [`Self::take_modified`] would return a tunnel.
     pub fn has_touched(&self) -> bool {
         !self.touched.is_empty()
     }
 
-    /// The next event of one tunnel, see [`Tunnel::poll_event`].
+    /// Returns the next event of one tunnel. See [`Tunnel::poll_event`].
     pub fn poll_tunnel_event(&mut self, key: TunnelKey) -> Option<Event> {
         self.tunnels.get_mut(&key)?.poll_event()
     }
 
-    /// The next batch of one tunnel, see [`Tunnel::poll_transmit`].
+    /// Builds the next batch of one tunnel. See [`Tunnel::poll_transmit`].
     pub fn poll_transmit(
         &mut self,
         key: TunnelKey,
@@ -185,21 +194,22 @@ impl Bundle {
         self.act(key, now, |tunnel| tunnel.poll_transmit(now, max_bytes, out)).unwrap_or(0)
     }
 
-    /// The next event of the sessions that are on no tunnel, oldest first.
+    /// Returns the oldest pending event of a parked session.
     pub fn poll_event(&mut self) -> Option<Event> {
         self.events.pop_front()
     }
 
+    /// Whether [`Self::poll_event`] would return an event.
     pub fn has_events(&self) -> bool {
         !self.events.is_empty()
     }
 
-    /// When [`expire`](Self::expire) has something to do.
+    /// When [`expire_parked`](Self::expire_parked) must be called next.
     pub fn poll_expiry(&self) -> Option<Instant> {
         self.parked.next()
     }
 
-    /// Gives up the sessions that have waited long enough.
+    /// Fails the parked sessions whose resume timeout or open deadline has passed.
     pub fn expire(&mut self, now: Instant) {
         while let Some((id, waiting)) = self.parked.pop_due(now) {
             let opening = waiting.entry.phase.open_deadline().is_some_and(|deadline| deadline <= now);
@@ -215,7 +225,7 @@ impl Bundle {
         }
     }
 
-    /// The peer's process has been replaced: ends all tunnels and resets all sessions.
+    /// Closes all tunnels and resets all sessions, because the peer process has been replaced.
     pub fn peer_gone(&mut self, now: Instant) {
         let detail = "the peer process restarted";
         let keys: Vec<_> = self.tunnels.keys().copied().collect();
@@ -226,7 +236,7 @@ impl Bundle {
         self.give_up_waiting(ResetReason::PeerRestarted, detail, now);
     }
 
-    /// Resets the sessions that wait for a tunnel, because none will come. Returns their number.
+    /// Resets all parked sessions and returns their number. Use this when no new tunnel is expected.
     pub fn give_up_waiting(&mut self, reason: ResetReason, detail: &str, now: Instant) -> usize {
         let ids = self.parked.ids();
         for id in &ids {
@@ -237,17 +247,17 @@ impl Bundle {
         ids.len()
     }
 
-    /// Whether neither tunnels nor sessions are left.
+    /// Whether the bundle has neither tunnels nor sessions.
     pub fn is_empty(&self) -> bool {
         self.tunnels.is_empty() && self.parked.is_empty()
     }
 
-    /// Sessions that wait for a tunnel.
+    /// The number of sessions that are waiting for a tunnel.
     pub fn parked(&self) -> usize {
         self.parked.len()
     }
 
-    /// Sessions that a tunnel carries and the application holds.
+    /// The number of sessions that are on a tunnel and not released by the application.
     #[cfg(test)]
     pub(super) fn homes(&self) -> usize {
         self.homes.len()

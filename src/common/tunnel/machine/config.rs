@@ -1,9 +1,10 @@
-//! Limits and times of one tunnel.
+//! Limits and timeouts of a tunnel.
 
 use std::time::Duration;
 
-/// Payload bytes that fit one packet of the kernel, with the headers of frames and TLS records. Such a packet has a little less
-/// than 64 KiB. So a write of a power of two leaves a tiny packet over, which takes the whole way through TCP, too.
+/// Payload bytes that fit in one kernel (GSO) packet along with frame and TLS headers. Such a packet is just
+/// under 64 KiB, so a power-of-two write would leave a tiny extra packet that costs a full pass through the
+/// TCP stack.
 pub(crate) const PACKET: usize = 63 * 1024;
 
 /// Which side of the tunnel this is. Only the gateway opens sessions.
@@ -23,56 +24,57 @@ impl Role {
     }
 }
 
-/// State of the peer, judged by how long it has been silent.
+/// The peer's health, derived from how long it has been silent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Liveness {
     Alive,
-    /// Silent for [`Config::suspect_after`]: it gets no new sessions.
+    /// Silent for [`Config::suspect_timeout`]. The tunnel gets no new sessions.
     Suspect,
-    /// Silent for [`Config::dead_after`], or closed.
+    /// Silent for [`Config::dead_timeout`], or closed.
     Dead,
 }
 
-/// Limits and times. Both sides are tested with the defaults.
+/// A tunnel's limits and timeouts.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Bytes that a new session may receive before credit. Default 252 KiB.
+    /// Bytes that a new session may receive before it sends credit. Default 252 KiB.
     pub window_initial: u32,
-    /// Where a session's window stops growing. Default 32 MiB: 640 MB/s over a round trip of 50 ms.
+    /// Maximum size of a session's window, in bytes. Default 32 MiB, enough for 640 MB/s at a 50 ms RTT.
     pub window_max: u32,
-    /// Most bytes accepted in one data frame. Default and maximum 64 KiB.
+    /// Maximum data accepted in one data frame, in bytes. Default and maximum 64 KiB.
     pub max_frame: u32,
-    /// Bytes of memory for the sessions of this tunnel. Default 128 MiB.
+    /// Memory for this tunnel's sessions, in bytes. Default 128 MiB.
     pub budget: usize,
-    /// Most sessions at once; an open beyond it is answered busy. Default 16,384.
+    /// Maximum number of concurrent sessions. Further opens are rejected as busy. Default 16,384.
     pub sessions_max: usize,
-    /// Most opens without an answer at once; an open beyond it is answered busy. Default 1,024.
+    /// Maximum number of unacknowledged opens. Further opens are rejected as busy. Default 1,024.
     pub pending_opens_max: usize,
-    /// Most unsent bytes that a session accepts from its writer. Default 252 KiB.
+    /// Maximum unsent bytes that a session accepts from its writer. Default 252 KiB.
     pub send_queue_max: usize,
-    /// Most answers that may wait while the peer does not read. Beyond it the tunnel closes. Default 32,768.
+    /// Maximum number of control frames queued for a peer that is not reading. Exceeding it closes the
+    /// tunnel. Default 32,768.
     pub control_queue_max: usize,
-    /// Most resets of unanswered opens in [`Self::premature_resets_window`]. Beyond it the tunnel closes.
-    /// Default 10,000.
+    /// Maximum number of pending opens that the peer may reset within [`Self::premature_resets_window`].
+    /// Exceeding it closes the tunnel. Default 10,000.
     pub premature_resets_max: u32,
-    /// Default 10 s.
+    /// The period over which premature resets are counted. Default 10 s.
     pub premature_resets_window: Duration,
-    /// How long the peer's hello may take. Default 5 s.
+    /// Timeout for the peer's hello. Default 5 s.
     pub hello_within: Duration,
-    /// Default 2 s.
+    /// Time between pings. Default 2 s.
     pub ping_every: Duration,
-    /// Default 4 s.
+    /// Silence after which the peer is suspect. Default 4 s.
     pub suspect_after: Duration,
-    /// Default 8 s.
+    /// Silence after which the tunnel is closed. Default 8 s.
     pub dead_after: Duration,
-    /// An open is given up this long after its own deadline. Default 2 s.
+    /// How long the gateway waits for an open beyond the request's own deadline. Default 2 s.
     pub open_grace: Duration,
-    /// How long the acknowledgement of a small read may wait. Default 100 ms.
+    /// Maximum delay of the credit for a small read. Default 100 ms.
     pub credit_delay: Duration,
-    /// How long a session waits for another tunnel when its own has broken. With zero it is reset at once.
-    /// Default 30 s.
+    /// How long a session waits for another tunnel after its own fails. Zero disables resumption. Default 30
+    /// s.
     pub resume_timeout: Duration,
-    /// How long the closing side waits until its last frame is sent. Default 1 s.
+    /// How long a closing tunnel tries to send its last frames. Default 1 s.
     pub close_within: Duration,
     /// Leaves all TLS records to rustls, instead of using Warren's faster record layer. Default `false`.
     pub rustls_only: bool,

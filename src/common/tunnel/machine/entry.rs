@@ -1,4 +1,4 @@
-//! What a tunnel knows of one session.
+//! The state machine's per-session state.
 
 use std::time::Instant;
 
@@ -10,47 +10,47 @@ use crate::{
     session::{CreditDue, Session},
 };
 
-/// Most bytes that a writer may queue while the budget is spent: enough to continue, too little to do harm.
+/// Send queue limit while the budget is exhausted, in bytes. It allows progress without using much memory.
 const SPENT_QUEUE_MAX: usize = 16 * 1024;
 
-/// A session and its state. Moves as a whole from one tunnel to another.
+/// A session and its protocol state. It moves between tunnels as a unit.
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) session: Session,
     pub(super) phase: SessionPhase,
     pub(super) kind: SessionKind,
-    /// The application has released the session. Queued bytes are still sent, then it is forgotten.
+    /// The application has released the session. It is removed once its queued data is delivered.
     pub(super) released: bool,
     /// Gateway: the tunnel ended before the open was sent, so the agent cannot know of the session.
     pub(super) unasked: bool,
-    /// A reader found nothing and waits for [`Event::Readable`](super::Event::Readable).
+    /// A reader found no data and is waiting for [`TunnelEvent::Readable`](super::TunnelEvent::Readable).
     pub(super) reader_waits: bool,
-    /// A writer found no room and waits for [`Event::Writable`](super::Event::Writable).
+    /// A writer found the queue full and is waiting for
+    /// [`TunnelEvent::Writable`](super::TunnelEvent::Writable).
     pub(super) writer_waits: bool,
     pub(super) credit_listed: CreditDue,
     pub(super) lane: Lane,
-    /// Gateway: length of the agent's preface, which comes before the target's bytes. Known once the open was
-    /// answered.
+    /// Gateway: the length of the agent's preface, which precedes the target's data. Set when the open
+    /// succeeds.
     pub(super) preface: u16,
-    /// The last batch with frames of the session, and their number.
+    /// The latest batch that included this session, and the number of its frames in that batch.
     pub(super) batch: (u64, u8),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SessionPhase {
-    /// Gateway: the open is not answered.
+    /// Gateway: waiting for the `OpenAck`.
     Opening {
         deadline: Instant,
     },
-    /// Agent: the open is not answered.
+    /// Agent: waiting for the application to accept or reject the session.
     Offered,
     Open,
-    /// Gateway: the resume is not answered. `opening` is the deadline of the open, if that is not answered
-    /// either.
+    /// Gateway: waiting for the `ResumeAck`. `opening` is the open's deadline if that is still pending too.
     Resuming {
         opening: Option<Instant>,
     },
-    /// The tunnel has ended, but each side had received all bytes of the other. They can still be read.
+    /// The tunnel has ended after all data was delivered. The application can still read what remains.
     Lost,
 }
 
@@ -70,7 +70,7 @@ impl SessionPhase {
         }
     }
 
-    /// The open has no answer yet.
+    /// Whether the open has been neither accepted nor rejected.
     pub(super) fn is_unanswered(self) -> bool {
         self == Self::Offered || self.open_deadline().is_some()
     }
@@ -93,7 +93,7 @@ impl Entry {
         }
     }
 
-    /// Clears what belongs to the last tunnel.
+    /// Clears the state that is specific to the previous tunnel.
     pub(super) fn detach(&mut self) {
         self.phase = match self.phase {
             SessionPhase::Resuming { opening: Some(deadline) } => SessionPhase::Opening { deadline },
@@ -103,30 +103,30 @@ impl Entry {
         (self.credit_listed, self.lane, self.batch) = (CreditDue::No, Lane::None, (0, 0));
     }
 
-    /// Both directions have ended for the application here. The peer may not know it yet.
+    /// Whether the local application has closed its direction and read to EOF. The peer may not know yet.
     pub(super) fn is_done(&self) -> bool {
         self.session.is_send_finished() && self.session.is_recv_finished()
     }
 
-    /// The open was answered, and each side has received all bytes of the other.
+    /// Whether the session is established and each side has received all of the other's data.
     pub(super) fn is_whole(&self) -> bool {
         let answered = !self.phase.is_unanswered();
         answered && self.session.is_recv_complete() && self.session.unacknowledged() == 0
     }
 
-    /// If released now, the session would still end normally.
+    /// Whether the session would complete normally, rather than be reset, if it were released now.
     pub(super) fn may_linger(&self) -> bool {
         self.phase != SessionPhase::Lost && self.session.is_send_finished() && self.session.is_recv_complete()
     }
 
-    /// Most unsent bytes that the session may hold now.
+    /// The current limit on unsent bytes.
     pub(super) fn queue_max(&self, config: &Config) -> usize {
         let max = config.send_queue_max;
         if self.session.budget().is_spent() { max.min(SPENT_QUEUE_MAX) } else { max }
     }
 
-    /// Bytes that count against `queue_max`. While memory is short, sent bytes that the peer has not read
-    /// count, too.
+    /// The bytes that count against `send_queue_limit`. While the budget is exhausted, this includes sent
+    /// bytes that the peer has not read.
     pub(super) fn taken(&self) -> usize {
         match self.session.budget().is_spent() {
             true => usize::try_from(self.session.unacknowledged()).unwrap_or(usize::MAX),
@@ -134,7 +134,7 @@ impl Entry {
         }
     }
 
-    /// Bytes that [`send`](Self::send) would take now.
+    /// The number of bytes that [`send`](Self::send) would accept now.
     pub(super) fn send_room(&mut self, config: &Config) -> Result<usize, NotSent> {
         self.check_sending()?;
         let room = self.queue_max(config).saturating_sub(self.taken());
@@ -142,13 +142,13 @@ impl Entry {
         Ok(room)
     }
 
-    /// Whether queued bytes wait to be sent.
+    /// Whether queued bytes are waiting to be sent.
     pub(super) fn has_backlog(&mut self) -> bool {
         self.writer_waits = self.check_sending().is_ok() && self.session.queued() > 0;
         self.writer_waits
     }
 
-    /// Queues the first bytes of `bytes`, as many as there is room for. Returns their count.
+    /// Queues as much of `bytes` as fits, and returns the number of bytes taken.
     pub(super) fn send(&mut self, bytes: &mut Bytes, config: &Config) -> Result<usize, NotSent> {
         self.check_sending()?;
         let room = self.queue_max(config).saturating_sub(self.taken());
@@ -157,7 +157,7 @@ impl Entry {
         Ok(count)
     }
 
-    /// The next received bytes, at most `max`.
+    /// Returns up to `max` received bytes.
     pub(super) fn recv(&mut self, max: usize, now: Instant) -> Received {
         match self.session.take(max, now) {
             Some(bytes) => Received::Bytes(bytes),

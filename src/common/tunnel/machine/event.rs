@@ -1,4 +1,4 @@
-//! The events of the machine, and the protocol errors of its peer.
+//! The state machine's events, results and errors.
 
 use std::time::Duration;
 
@@ -8,38 +8,38 @@ use crate::{
     websocket::WebSocketError,
 };
 
-/// An event for the driver or the application. Taken with [`Tunnel::poll_event`](super::Tunnel::poll_event).
+/// An event for the driver or the application, returned by [`Tunnel::poll_event`](super::Tunnel::poll_event).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// The peer's hello has arrived and both sides have a common version: sessions may start.
+    /// The handshake has succeeded, and sessions may be opened.
     Ready { peer: Hello },
-    /// Agent: the gateway asks for a session; answer with `accept` or `refuse`.
+    /// Agent: the gateway has requested a session. Respond with `accept` or `reject`.
     Incoming { session: u64, request: OpenRequest },
-    /// Gateway: an open was answered. Any result but ok ends the session.
+    /// Gateway: an open has completed. Any result other than `Ok` ends the session.
     Opened { session: u64, result: OpenResult, detail: String },
-    /// `recv` found nothing before, and would find something now.
+    /// A session on which `recv` would have blocked now has data or has reached EOF.
     Readable { session: u64 },
-    /// `send` found no room before, or `has_backlog` was true. `send` would find room now.
+    /// A session whose send queue was full, or had a backlog, has space again.
     Writable { session: u64 },
-    /// Gateway: the session continues on this tunnel.
+    /// Gateway: the session has resumed on this tunnel.
     Resumed { session: u64 },
-    /// The session was cut before its normal end.
+    /// The session was reset.
     Reset { session: u64, reason: ResetReason, detail: String, by_peer: bool },
-    /// The peer has been silent for [`Config::suspect_after`](super::Config::suspect_after).
+    /// The peer has been silent for [`Config::suspect_timeout`](super::Config::suspect_timeout).
     Suspect,
-    /// The peer has sent something again.
+    /// A suspect peer has sent a frame.
     Recovered,
-    /// A ping was answered.
+    /// A pong has arrived.
     RoundTrip { rtt: Duration },
-    /// The peer wants no new sessions and will cut what remains after the deadline.
+    /// The peer accepts no new sessions, and will reset the remaining ones after `deadline`.
     PeerDraining { deadline: Duration, detail: String },
-    /// Our own drain is done; `cut` sessions were still open at its deadline.
+    /// The local drain has completed. `reset_count` sessions were still open at its deadline.
     Drained { cut: usize },
-    /// The tunnel carries nothing any more.
+    /// The tunnel has ended.
     Closed { reason: CloseReason, detail: String, by_peer: bool },
 }
 
-/// How the peer broke the protocol. Ends the tunnel.
+/// A protocol violation by the peer. It closes the tunnel.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProtocolError {
     #[error("malformed frame")]
@@ -73,7 +73,7 @@ pub enum ProtocolError {
 }
 
 impl ProtocolError {
-    /// The error with its causes in one line, as sent to the peer.
+    /// Formats the error and its causes on one line, as it is sent to the peer.
     pub fn chain(&self) -> String {
         let mut text = self.to_string();
         let mut cause = std::error::Error::source(self);
@@ -86,29 +86,29 @@ impl ProtocolError {
     }
 }
 
-/// Why an open was refused before it was sent.
+/// Why an open was rejected locally, before it was sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
     pub result: OpenResult,
     pub detail: &'static str,
 }
 
-/// What [`Tunnel::recv`](super::Tunnel::recv) found.
+/// The result of [`Tunnel::recv`](super::Tunnel::recv).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Received {
     Bytes(bytes::Bytes),
-    /// Nothing yet; [`Event::Readable`] will follow.
+    /// No data yet. [`TunnelEvent::Readable`] will follow.
     Nothing,
-    /// The peer's direction has ended.
+    /// The peer has closed its direction, and all data has been read.
     Finished,
     /// The session was reset or never existed.
     Gone,
 }
 
-/// Why [`Tunnel::send`](super::Tunnel::send) takes nothing.
+/// Why [`Tunnel::send`](super::Tunnel::send) failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NotSent {
-    /// The direction was finished before.
+    /// The sending direction is already closed.
     Finished,
     /// The session was reset or never existed.
     Gone,

@@ -1,12 +1,12 @@
-//! Whether the peer is alive, and how far away it is.
+//! Keepalive pings, failure detection and RTT measurement.
 //!
 //! ```text
 //!           silent 4 s             silent 8 s
 //!   Alive ─────────────▶ Suspect ─────────────▶ Dead
 //!     ◀──── any frame ──────┘
 //! ```
-//! Any frame ends a silence; only an answered ping measures distance. Pings have a timer of their own, so
-//! that traffic neither delays nor replaces them.
+//! Any frame counts as a sign of life, but only a pong measures the RTT. Pings have their own timer, so
+//! traffic neither delays nor replaces them.
 
 use std::{
     collections::VecDeque,
@@ -15,10 +15,10 @@ use std::{
 
 use super::{Config, Liveness};
 
-/// Unanswered pings remembered; an answer to an older one is of no use any more.
+/// Pongs for older pings are ignored.
 const PINGS_MAX: usize = 8;
 
-/// How long the shortest round trip counts as the distance; paths change.
+/// How long a minimum RTT sample stays valid, since network paths change.
 const RTT_MIN_AGE: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
@@ -28,13 +28,13 @@ pub(super) struct Pulse {
     dead_after: Duration,
     heard: Instant,
     next_ping: Option<Instant>,
-    /// A ping waits to be sent. A blocked connection never has more than one.
+    /// A ping is waiting to be sent. A blocked connection never queues more than one.
     waiting: bool,
     next_nonce: u64,
     sent: VecDeque<(u64, Instant)>,
     liveness: Liveness,
     rtt: Option<Duration>,
-    /// The shortest round trip of late, and when it was measured.
+    /// The recent minimum RTT, and when it was measured.
     rtt_min: Option<(Duration, Instant)>,
 }
 
@@ -55,20 +55,20 @@ impl Pulse {
         }
     }
 
-    /// Starts to ping, at once.
+    /// Starts pinging. The first ping is due immediately.
     pub(super) fn start(&mut self, now: Instant) {
         self.heard = now;
         self.waiting = true;
         self.next_ping = Some(now + self.ping_every);
     }
 
-    /// The peer has sent something. True when it was suspect before.
+    /// Records a frame from the peer. Returns whether the peer was suspect.
     pub(super) fn handle_heard(&mut self, now: Instant) -> bool {
         self.heard = now;
         std::mem::replace(&mut self.liveness, Liveness::Alive) == Liveness::Suspect
     }
 
-    /// Handles the answer to a ping. Returns the round trip if the ping is remembered.
+    /// Returns the RTT sample, or `None` if the nonce matches no outstanding ping.
     pub(super) fn handle_pong(&mut self, nonce: u64, now: Instant) -> Option<Duration> {
         let index = self.sent.iter().position(|(sent, _)| *sent == nonce)?;
         let (_, at) = self.sent.remove(index)?;
@@ -116,7 +116,7 @@ impl Pulse {
         self.waiting
     }
 
-    /// The ping that leaves now, if one is due.
+    /// Returns the nonce of the ping to send now, if one is due.
     pub(super) fn poll_ping(&mut self, now: Instant) -> Option<u64> {
         if !std::mem::take(&mut self.waiting) {
             return None;
@@ -138,8 +138,8 @@ impl Pulse {
         self.rtt
     }
 
-    /// The round trip without time in queues. Windows that grew with the smoothed round trip would fill the
-    /// queues that it measures.
+    /// The RTT without queueing delay. Sizing windows by the smoothed RTT would fill the very queues that
+    /// inflate it.
     pub(super) fn rtt_min(&self) -> Option<Duration> {
         self.rtt_min.map(|(rtt, _)| rtt)
     }
@@ -173,7 +173,7 @@ mod tests {
         let at = |ms: u64| start + Duration::from_millis(ms);
         let mut pulse = Pulse::new(&Config::default(), start);
         pulse.start(start);
-        assert_eq!(pulse.poll_ping(at(5)), Some(1), "the clock of a ping starts when it leaves");
+        assert_eq!(pulse.poll_ping(at(5)), Some(1), "the RTT is measured from the send");
         assert_eq!(pulse.handle_pong(77, at(10)), None);
         assert_eq!(pulse.handle_pong(1, at(15)), Some(Duration::from_millis(10)));
         assert_eq!(pulse.handle_pong(1, at(16)), None);

@@ -1,9 +1,8 @@
-//! How sessions move from one tunnel to another.
+//! One tunnel's part in migrating sessions.
 //!
-//! The gateway decides where sessions continue. On the chosen tunnel it sends `Abandon` (the old tunnel is
-//! given up), one `Resume` for each session, and `ResumeDone` (these were all). Each side says what it has
-//! received, and each side sends the missing bytes again. For that, it keeps all bytes until they are
-//! acknowledged.
+//! The gateway chooses the new tunnel. On it, the gateway sends `Abandon` for the old tunnel, one `Resume`
+//! per session, and then `ResumeDone`. Each side reports what it has received and retransmits what the other
+//! is missing, which is why it retains all data until it is acknowledged.
 
 use std::time::{Duration, Instant};
 
@@ -13,20 +12,20 @@ use crate::frame::{CloseReason, Frame, OpenResult, ResetReason, ResumePoint, Res
 /// An event that the tunnel's bundle has to handle.
 #[derive(Debug)]
 pub(super) enum Upcall {
-    /// The tunnel has ended. Sessions that may continue are still in it.
+    /// The tunnel has ended. It still holds its resumable sessions.
     Ended { reason: CloseReason },
-    /// The gateway continues a session on this tunnel.
+    /// The gateway wants to resume a session on this tunnel.
     Resume { session: u64, point: ResumePoint },
-    /// The peer has given up a tunnel.
+    /// The peer has abandoned a tunnel.
     Abandon { epoch: u64 },
-    /// The gateway has resumed all sessions of that tunnel that continue.
+    /// The gateway has sent its last resume for that tunnel.
     ResumeDone { epoch: u64 },
-    /// Agent: a session ended normally.
+    /// Agent: a session has completed normally.
     Over { session: u64 },
 }
 
 impl Tunnel {
-    /// The number by which both sides know this tunnel: the agent counts its connections.
+    /// The agent's sequence number for this connection, by which both sides identify the tunnel.
     pub fn epoch(&self) -> u64 {
         match self.role {
             Role::Agent => self.hello.epoch,
@@ -34,7 +33,7 @@ impl Tunnel {
         }
     }
 
-    /// From now on, sessions stay in the tunnel when it breaks.
+    /// Makes the tunnel retain its sessions when it fails, so that they can be resumed.
     pub(super) fn keep_sessions(&mut self) {
         self.keeps = true;
     }
@@ -52,7 +51,7 @@ impl Tunnel {
         std::mem::take(&mut self.upcalls)
     }
 
-    /// The sessions that were kept when the tunnel ended, in the order of their ids.
+    /// Removes and returns the sessions that were retained when the tunnel ended, ordered by ID.
     pub(super) fn take_kept(&mut self) -> Vec<(u64, Entry)> {
         let kept = |(id, entry): (&u64, &Entry)| (entry.phase != SessionPhase::Lost).then_some(*id);
         let mut ids: Vec<u64> = self.sessions.iter().filter_map(kept).collect();
@@ -64,16 +63,16 @@ impl Tunnel {
         self.sessions.contains_key(&id)
     }
 
-    /// Removes one session, to continue on another tunnel.
+    /// Removes a session so that it can resume on another tunnel.
     pub(super) fn detach(&mut self, id: u64) -> Option<Entry> {
-        // A session that is over, and only waits for its reader, stays here.
+        // A session that only waits for its reader stays here.
         self.sessions.get(&id).filter(|entry| entry.phase != SessionPhase::Lost)?;
         let mut entry = self.take(id)?;
         entry.detach();
         Some(entry)
     }
 
-    /// Gateway: continues a session of another tunnel here, once the agent agrees.
+    /// Gateway: adopts a session from another tunnel and sends its `Resume`.
     pub(super) fn resume(&mut self, id: u64, mut entry: Entry) {
         entry.session.rebind(self.budget.clone());
         entry.phase = SessionPhase::Resuming { opening: entry.phase.open_deadline() };
@@ -82,7 +81,7 @@ impl Tunnel {
         self.lanes.push_control(Frame::Resume { session: id, point });
     }
 
-    /// Agent: continues a session of another tunnel here, from what the gateway has received.
+    /// Agent: adopts a session from another tunnel, and retransmits from the gateway's resume point.
     pub(super) fn take_over(&mut self, id: u64, mut entry: Entry, point: &ResumePoint, now: Instant) {
         if let Err(source) = entry.session.resume(point) {
             self.fail(&ProtocolError::Session { session: id, source });
@@ -102,7 +101,7 @@ impl Tunnel {
         self.remove_if_over(id);
     }
 
-    /// Agent: answers that it cannot continue this session.
+    /// Agent: responds that the session cannot be resumed.
     pub(super) fn decline(&mut self, id: u64, result: ResumeResult) {
         self.last_opened = self.last_opened.max(id);
         let point = ResumePoint::default();
@@ -179,7 +178,7 @@ impl Tunnel {
                 self.list_credit(session, now);
                 self.remove_if_over(session);
             }
-            // Each side has received all bytes of the other.
+            // Each side has received all of the other's data.
             (ResumeResult::Over, None) if entry.session.is_recv_complete() => {
                 let released = entry.released;
                 self.change(session, SessionPhase::Lost);
@@ -187,7 +186,7 @@ impl Tunnel {
                     self.remove(session);
                 }
             }
-            // Counts as a refusal: another member may be tried.
+            // Reported as a rejection, so that another agent can be tried.
             (ResumeResult::Unheard, Some(_)) => {
                 let released = entry.released;
                 self.remove(session);

@@ -1,4 +1,4 @@
-//! The operations of the application.
+//! The operations that the application performs on a tunnel and its sessions.
 
 use std::time::{Duration, Instant};
 
@@ -10,14 +10,18 @@ use crate::{
     session::CreditDue,
 };
 
-/// A waiting writer is woken when its queue has fallen to its limit divided by this.
+/// A blocked writer is woken when its queue falls to the limit divided by this.
 const WRITABLE_FRACTION: usize = 2;
-/// A session with at most this many bytes to send goes before the bulk sessions.
+/// An idle session that sends at most this many bytes is scheduled ahead of bulk sessions.
 pub(super) const SPARSE_MAX: usize = 2 * 1024;
 
 impl Tunnel {
-    /// Gateway: opens a session. `id` must be higher than every id opened on this tunnel before. Bytes may be
-    /// sent at once. The answer is the event [`Event::Opened`].
+    /// Gateway: opens a session. `id` must exceed every ID opened on this tunnel before. Data may be sent
+    /// immediately, and [`TunnelEvent::Opened`] reports the result.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the request is invalid, or if the tunnel is not ready, is draining or has reached a limit.
     pub fn open(&mut self, id: u64, request: OpenRequest, now: Instant) -> Result<(), Refusal> {
         let refuse = |result, detail| Err(Refusal { result, detail });
         if self.role != Role::Gateway || id <= self.last_opened || self.phase != Phase::Ready {
@@ -26,8 +30,8 @@ impl Tunnel {
         if request.name.len() > NAME_MAX {
             return refuse(OpenResult::Unknown, "the resource name is too long");
         }
-        // The preface must fit into the window: the agent may read it before it answers, but sends credit
-        // only afterwards.
+        // The preface must fit in the initial window. The agent may read it before accepting, but sends
+        // credit only afterward.
         let preface_max = self.peer.map_or(0, |peer| peer.window).min(PREFACE_MAX.into());
         if u32::from(request.preface) > preface_max {
             return refuse(OpenResult::Internal, "the session preface exceeds the agent's limit");
@@ -47,7 +51,7 @@ impl Tunnel {
         Ok(())
     }
 
-    /// Agent: accepts the session once the target is reached.
+    /// Agent: accepts a session, typically once the target is connected.
     pub fn accept(&mut self, id: u64) {
         if self.sessions.get(&id).is_some_and(|entry| entry.phase == SessionPhase::Offered) {
             self.change(id, SessionPhase::Open);
@@ -55,7 +59,7 @@ impl Tunnel {
             let result = OpenResult::Ok;
             let detail = String::new();
             self.lanes.push_control(Frame::OpenAck { session: id, result, window, detail, preface: 0 });
-            // Bytes that were read before the answer are acknowledged only now.
+            // Bytes that were read before accepting are acknowledged only now.
             if let Some(entry) = self.sessions.get_mut(&id)
                 && entry.session.credit_due() != CreditDue::No
             {
@@ -65,7 +69,7 @@ impl Tunnel {
         }
     }
 
-    /// Agent: refuses the session and says why.
+    /// Agent: rejects a session with a reason.
     pub fn refuse(&mut self, id: u64, result: OpenResult, detail: &str) {
         debug_assert_ne!(result, OpenResult::Ok, "use accept() to accept a session");
         if self.sessions.get(&id).is_some_and(|entry| entry.phase == SessionPhase::Offered) {
@@ -74,31 +78,40 @@ impl Tunnel {
         }
     }
 
-    /// Gateway: how many of the first received bytes come from the agent itself, and not from the target.
+    /// Gateway: the number of leading received bytes that come from the agent rather than the target.
     pub fn preface(&self, id: u64) -> u16 {
         self.sessions.get(&id).map_or(0, |entry| entry.preface)
     }
 
-    /// Bytes that [`send`](Self::send) would take now. When that is 0, [`Event::Writable`] follows.
+    /// The number of bytes that [`send`](Self::send) would accept now. If it is 0, [`TunnelEvent::Writable`]
+    /// follows.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the session is gone or closed for writing.
     pub fn send_room(&mut self, id: u64) -> Result<usize, NotSent> {
         let entry = self.sessions.get_mut(&id).ok_or(NotSent::Gone)?;
         entry.send_room(&self.config)
     }
 
-    /// Whether bytes taken by [`send`](Self::send) still wait to be sent; false for an unknown session. When true,
-    /// [`Event::Writable`] follows. Some may still wait then.
+    /// Whether queued bytes are waiting to be sent. If so, [`TunnelEvent::Writable`] follows, possibly before
+    /// the queue is empty. Returns `false` for an unknown session.
     pub fn has_backlog(&mut self, id: u64) -> bool {
         self.sessions.get_mut(&id).is_some_and(Entry::has_backlog)
     }
 
-    /// Bytes taken by [`send`](Self::send) that the peer's application has not read yet; 0 for an unknown
-    /// session.
+    /// The number of bytes passed to [`send`](Self::send) that the peer's application has not read, or 0 for
+    /// an unknown session.
     pub fn unacknowledged(&self, id: u64) -> u64 {
         self.sessions.get(&id).map_or(0, |entry| entry.session.unacknowledged())
     }
 
-    /// Queues the first bytes of `bytes`, as many as there is room for, and returns their count. When it is 0
-    /// there is no room, and [`Event::Writable`] follows.
+    /// Queues as much of `bytes` as fits, and returns the number of bytes taken. If the queue is full,
+    /// returns 0, and [`TunnelEvent::Writable`] follows.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the session is gone or closed for writing.
     pub fn send(&mut self, id: u64, bytes: &mut Bytes) -> Result<usize, NotSent> {
         let entry = self.sessions.get_mut(&id).ok_or(NotSent::Gone)?;
         let fresh = entry.session.queued() == 0;
@@ -108,7 +121,7 @@ impl Tunnel {
         Ok(count)
     }
 
-    /// The next received bytes, at most `max` of them.
+    /// Returns up to `max` received bytes.
     pub fn recv(&mut self, id: u64, max: usize, now: Instant) -> Received {
         let Some(entry) = self.sessions.get_mut(&id) else { return Received::Gone };
         let received = entry.recv(max, now);
@@ -118,7 +131,7 @@ impl Tunnel {
         received
     }
 
-    /// Ends this side's direction after the queued bytes. A second call does nothing.
+    /// Closes the sending direction once the queued bytes are sent. Idempotent.
     pub fn finish(&mut self, id: u64) {
         if let Some(entry) = self.sessions.get_mut(&id).filter(|entry| entry.phase != SessionPhase::Lost) {
             entry.session.finish();
@@ -126,7 +139,7 @@ impl Tunnel {
         }
     }
 
-    /// Cuts the session at once, in both directions.
+    /// Resets the session immediately, in both directions.
     pub fn reset(&mut self, id: u64, reason: ResetReason, detail: &str) {
         match self.sessions.get(&id).map(|entry| entry.phase) {
             None => {}
@@ -135,8 +148,8 @@ impl Tunnel {
         }
     }
 
-    /// The application releases the session. When both directions have ended, queued bytes are still sent.
-    /// Otherwise the session is cut.
+    /// Gives up the application's claim on a session. If both directions are closed, queued bytes are still
+    /// delivered. Otherwise, the session is reset.
     pub fn release(&mut self, id: u64, now: Instant) {
         let Some(entry) = self.sessions.get_mut(&id) else { return };
         match entry.phase {
@@ -162,8 +175,8 @@ impl Tunnel {
         }
     }
 
-    /// Asks the peer for no new sessions. Existing sessions may go on until `deadline`, then they are cut.
-    /// [`Event::Drained`] reports the end. A second call may only shorten the deadline.
+    /// Asks the peer to open no new sessions. Existing sessions are reset after `deadline`, and
+    /// [`TunnelEvent::Drained`] reports completion. A later call can only shorten the deadline.
     pub fn drain(&mut self, deadline: Duration, detail: &str, now: Instant) {
         if self.is_ended() {
             return;
@@ -178,17 +191,17 @@ impl Tunnel {
         self.check_drained();
     }
 
-    /// Ends the tunnel and tells the peer why.
+    /// Closes the tunnel and sends the reason to the peer.
     pub fn close(&mut self, reason: CloseReason, detail: &str) {
         self.end(reason, detail, false, true);
     }
 
-    /// The connection is lost: ends the tunnel without a close frame.
+    /// Ends the tunnel without a close frame, because its connection has failed.
     pub fn lost(&mut self, detail: &str) {
         self.end(CloseReason::NotAlive, detail, false, false);
     }
 
-    /// Why the tunnel can take no further session, if so.
+    /// Returns the reason if a limit prevents another session.
     pub(super) fn full(&self) -> Option<&'static str> {
         if self.sessions.len() >= self.config.sessions_max {
             Some("too many sessions on this tunnel")
@@ -201,7 +214,7 @@ impl Tunnel {
         }
     }
 
-    /// Wakes a waiting writer when there is room again.
+    /// Emits `Writable` if a blocked writer has enough queue space again.
     pub(super) fn wake_writer(&mut self, id: u64) {
         if let Some(entry) = self.sessions.get_mut(&id)
             && entry.writer_waits

@@ -1,17 +1,21 @@
-//! Handles the peer's frames.
+//! Handles frames from the peer.
 
 use std::time::{Duration, Instant};
 
 use super::{Entry, Event, Lane, Phase, ProtocolError, Role, SessionPhase, Tunnel, Upcall};
 use crate::frame::{CloseReason, Frame, Hello, OpenRequest, OpenResult, ResetReason, SessionKind};
 
-/// The smallest values that a hello may offer. Below them the tunnel would be very slow.
+/// The smallest window and frame size that a hello may offer, in bytes. Less would make the tunnel very slow.
 const WINDOW_MIN: u32 = 4 * 1024;
 const MAX_FRAME_MIN: u32 = 1024;
 
 impl Tunnel {
-    /// Handles one frame. After an error the tunnel has already ended: the close frame waits in
-    /// `poll_transmit`.
+    /// Handles one frame from the peer.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the frame violates the protocol. The tunnel has then already ended, and `poll_transmit`
+    /// returns the close frame.
     pub fn handle_frame(&mut self, frame: Frame, now: Instant) -> Result<(), ProtocolError> {
         if self.is_ended() {
             return Ok(());
@@ -20,7 +24,7 @@ impl Tunnel {
         self.receive(frame, now).inspect_err(|error| self.fail(error))
     }
 
-    /// Ends the tunnel because of an error of the peer. For errors that are found before there is a frame.
+    /// Closes the tunnel because of a protocol violation, such as a frame that could not be decoded.
     pub fn fail(&mut self, error: &ProtocolError) {
         self.end(CloseReason::ProtocolError, &error.chain(), false, true);
     }
@@ -43,7 +47,7 @@ impl Tunnel {
                 let Some(entry) = self.carrying(session, name)? else { return Ok(()) };
                 let fault = |source| ProtocolError::Session { session, source };
                 if entry.released {
-                    // Both directions had ended, so more bytes are an error, which `handle_data` returns.
+                    // Both directions are closed, so `handle_data` rejects any further data.
                     return entry.session.handle_data(offset, bytes).map_err(fault);
                 }
                 entry.session.handle_data(offset, bytes).map_err(fault)?;
@@ -190,7 +194,8 @@ impl Tunnel {
         if premature { self.count_premature_reset(now) } else { Ok(()) }
     }
 
-    /// An open that is reset before its answer costs the peer nothing, but costs the agent a dial.
+    /// Guards against a rapid-reset flood: opening and resetting is free for the peer, but costs the agent a
+    /// dial.
     fn count_premature_reset(&mut self, now: Instant) -> Result<(), ProtocolError> {
         let within = self.config.premature_resets_window;
         let (since, count) = &mut self.premature_resets;
@@ -206,7 +211,8 @@ impl Tunnel {
         }
     }
 
-    /// The session that a frame is for, if it still exists and may get such a frame.
+    /// Looks up the session for a data, credit or fin frame. Returns `None` if it has ended, and fails if it
+    /// is not established.
     fn carrying(&mut self, session: u64, frame: &'static str) -> Result<Option<&mut Entry>, ProtocolError> {
         if !self.sessions.contains_key(&session) {
             return self.unknown(session, frame).map(|()| None);
@@ -221,8 +227,8 @@ impl Tunnel {
         }
     }
 
-    /// Frames for an ended session are no error: they may have been sent before its end. Frames for a session
-    /// that never existed are an error.
+    /// Fails for a session that never existed. Frames for an ended session are allowed, since they may have
+    /// been in flight.
     pub(super) fn unknown(&self, session: u64, frame: &'static str) -> Result<(), ProtocolError> {
         if session > self.last_opened { Err(ProtocolError::NeverOpened { frame, session }) } else { Ok(()) }
     }

@@ -1,4 +1,4 @@
-//! Two machines exchange frames over a virtual wire and clock.
+//! Tests in which two state machines exchange frames over a simulated connection and clock.
 
 mod bundle;
 mod faults;

@@ -1,15 +1,15 @@
-//! Handles timeouts.
+//! The tunnel's timers: handshake, liveness, opens, delayed credits and drains.
 
 use std::time::Instant;
 
 use super::{CreditDue, Event, Liveness, Phase, Tunnel};
 use crate::frame::{CloseReason, Frame, OpenResult, ResetReason, SessionKind};
 
-/// The detail that both sides get for a session that a drain cuts.
+/// The reset message for a session that outlasts a drain.
 pub(crate) const STILL_OPEN: &str = "session was still open when the drain timed out";
 
 impl Tunnel {
-    /// When [`handle_timeout`](Self::handle_timeout) has something to do next.
+    /// When [`handle_timeout`](Self::handle_timeout) must be called next.
     pub fn poll_timeout(&self) -> Option<Instant> {
         let times = match self.phase {
             Phase::Greeting => [Some(self.hello_by), None, None, None],
@@ -24,7 +24,7 @@ impl Tunnel {
         times.into_iter().flatten().min()
     }
 
-    /// Does what is due. Calling it early or late is harmless.
+    /// Handles all timers that have expired. Calling it early or late is harmless.
     pub fn handle_timeout(&mut self, now: Instant) {
         match self.phase {
             Phase::Greeting if now >= self.hello_by => {
@@ -87,7 +87,7 @@ impl Tunnel {
 
     fn expire_drain(&mut self, now: Instant) {
         let Some(drain) = self.drain.as_mut().filter(|drain| !drain.done && now >= drain.at) else { return };
-        // Set first, so that the cuts below do not each report the end of the drain.
+        // Set first, so that the resets below do not also emit `Drained`.
         drain.done = true;
         let is_resource = |entry: &super::Entry| entry.kind == SessionKind::Resource;
         let mut ids: Vec<u64> =

@@ -1,11 +1,10 @@
-//! Decides which bytes are sent next.
+//! The send scheduler.
 //!
-//! Little is queued in front of the connection: each call of [`Tunnel::poll_transmit`] makes one batch, after
-//! the batch before was sent. A batch holds, in this order,
-//! 1. control: hello, pings, answers, opens, resets, credit – all of it before any data;
-//! 2. sparse sessions: those that had nothing waiting and have little to send, such as a keystroke – half a
-//!    batch at most, so that many of them cannot starve the rest;
-//! 3. bulk: round robin, one quantum at a time and at most two frames of one session.
+//! [`Tunnel::poll_transmit`] builds one batch at a time, after the previous one is written, so little is ever
+//! queued ahead of urgent frames. A batch contains, in this order:
+//! 1. Control frames: hello, pings, acks, opens, resets and credits.
+//! 2. Sparse sessions, which were idle and have little to send, such as a keystroke. At most half a batch.
+//! 3. Bulk sessions, round robin, with one quantum at a time and at most two frames per session.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -18,13 +17,14 @@ use super::{CreditDue, Lane, PACKET, Phase, SessionPhase, Tunnel, operations::SP
 use crate::frame::{Frame, OpenResult, encode, encode_data_header};
 
 const BATCH_FRAMES: usize = 64;
-/// Bulk sessions share a batch evenly, but each sends this many bytes at least. The peer pays a system call for each share.
+/// Bulk sessions share a batch evenly, but each gets at least this many bytes, since each share costs the
+/// peer a system call.
 const QUANTUM_MIN: usize = PACKET / 4;
 const FRAMES_PER_SESSION: u8 = 2;
-/// Most answers to pings that wait. Only a peer that does not wait for answers causes more.
+/// Further pings go unanswered. Only a peer that does not wait for its pongs reaches this limit.
 const PONGS_MAX: usize = 16;
 
-/// What waits to be sent, by urgency. Sessions wait by id; the ids of ended sessions are skipped.
+/// Everything that is waiting to be sent, by priority. Sessions are queued by ID, and ended ones are skipped.
 #[derive(Debug, Default)]
 pub(super) struct Lanes {
     hello: Option<Frame>,
@@ -57,7 +57,7 @@ impl Lanes {
         self.credits.push_back(session);
     }
 
-    /// Frames encoded so far.
+    /// The number of frames encoded so far.
     pub(super) fn frames(&self) -> u64 {
         self.frames
     }
@@ -66,19 +66,20 @@ impl Lanes {
         self.control.len()
     }
 
-    /// Sessions whose open or resume is not sent yet.
+    /// The sessions whose open or resume frame is still queued.
     pub(super) fn asks(&self) -> impl Iterator<Item = u64> {
         let asks = |frame: &&Frame| matches!(frame, Frame::Open { .. } | Frame::Resume { .. });
         self.control.iter().filter(asks).map(Frame::session)
     }
 
-    /// Sessions whose open is not sent yet.
+    /// The sessions whose open frame is still queued.
     pub(super) fn opens(&self) -> impl Iterator<Item = u64> {
         self.control.iter().filter(|frame| matches!(frame, Frame::Open { .. })).map(Frame::session)
     }
 
-    /// Drops all but two things: the hello, which must be sent first, and the first `endings_max` resets and
-    /// refusals of sessions that the peer knows. These tell the peer more than the loss of the tunnel would.
+    /// Drops everything except the hello, which must be sent first, and up to `max_kept` resets and
+    /// rejections of sessions that the peer knows. Those give the peer a more specific reason than the close
+    /// does.
     pub(super) fn clear(&mut self, endings_max: usize) {
         let unheard: BTreeSet<u64> = self.asks().collect();
         let queued = std::mem::take(&mut self.control);
@@ -106,7 +107,7 @@ impl Lanes {
         encode(frame, &mut self.scratch);
     }
 
-    /// Moves the encoded headers so far into `out`, so that a payload may follow.
+    /// Moves the frames encoded so far into `out`, so that a payload chunk can follow them.
     fn flush(&mut self, out: &mut Vec<Bytes>) {
         if !self.scratch.is_empty() {
             out.push(self.scratch.split().freeze());
@@ -115,18 +116,18 @@ impl Lanes {
 }
 
 impl Tunnel {
-    /// Whether [`poll_transmit`](Self::poll_transmit) may have something.
+    /// Whether [`poll_transmit`](Self::poll_transmit) may have something to send.
     pub fn has_transmit(&self) -> bool {
         self.phase != Phase::Closed && (!self.lanes.is_empty() || self.pulse.has_ping())
     }
 
-    /// An open or a resume waits to be sent.
+    /// Whether an open or resume frame is waiting to be sent.
     pub fn is_about_to_ask(&self) -> bool {
         self.lanes.asks().next().is_some()
     }
 
-    /// Appends the next batch of whole frames, about `max_bytes` long, in pieces. Returns its length, 0 when
-    /// nothing waits.
+    /// Appends the next batch of whole frames to `out`, as chunks totaling about `max_bytes`. Returns the
+    /// batch's length, or 0 if there is nothing to send.
     pub fn poll_transmit(&mut self, now: Instant, max_bytes: usize, out: &mut Vec<Bytes>) -> usize {
         if self.phase == Phase::Closed {
             return 0;
@@ -144,7 +145,7 @@ impl Tunnel {
         out[first..].iter().map(Bytes::len).sum()
     }
 
-    /// Puts a session that can send in a lane, unless it is in one.
+    /// Queues a session in `lane` if it has something to send and is not queued already.
     pub(super) fn schedule(&mut self, id: u64, lane: Lane) {
         let Some(entry) = self.sessions.get_mut(&id) else { return };
         let waits = matches!(entry.phase, SessionPhase::Resuming { .. });
@@ -173,7 +174,8 @@ impl Tunnel {
         }
     }
 
-    /// True when the queue was emptied: data of a session must not overtake its open.
+    /// Returns whether the queue was emptied. Until it is, no data may be sent, since it could overtake its
+    /// open.
     fn transmit_queue(&mut self, max_bytes: usize) -> bool {
         while self.lanes.scratch.len() < max_bytes {
             let Some(frame) = self.lanes.control.pop_front() else { return true };
@@ -212,7 +214,7 @@ impl Tunnel {
         let (mut bytes, mut frames, mut passed) = (0, 0, 0);
         let shares = self.lanes.bulk.len().max(2);
         let share = max_bytes.div_ceil(shares).max(QUANTUM_MIN).min(max_bytes);
-        // Nobody loses its turn for less than half a share.
+        // Stop early rather than make a session spend its turn on less than half a share.
         while bytes + share / 2 < max_bytes && frames < max_frames && passed < self.lanes.bulk.len() {
             let Some(id) = self.lanes.bulk.pop_front() else { return };
             let batch = self.lanes.batch;
@@ -225,7 +227,7 @@ impl Tunnel {
                 }
                 (number, count) => entry.batch = (batch, if number == batch { count + 1 } else { 1 }),
             }
-            // Alone, a session need not leave room for others.
+            // A lone session may use the whole batch.
             let quantum = if self.lanes.bulk.is_empty() { usize::MAX } else { share };
             bytes += self.transmit_session(id, quantum.min(max_bytes - bytes), out);
             frames += 1;
@@ -233,8 +235,8 @@ impl Tunnel {
         }
     }
 
-    /// Sends one data frame of a session and, after its last byte, the fin. Removes the session from its
-    /// lane. Returns the payload's length.
+    /// Sends one data frame of a session, and the fin if it is due. Takes the session out of its lane, and
+    /// returns the payload length.
     fn transmit_session(&mut self, id: u64, max: usize, out: &mut Vec<Bytes>) -> usize {
         let frame_max = self.peer.map_or(0, |peer| peer.max_frame).min(self.config.max_frame) as usize;
         let Some(entry) = self.sessions.get_mut(&id) else { return 0 };

@@ -1,3 +1,5 @@
+//! Tests of relaying between two tunnels.
+
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,7 +25,7 @@ async fn path() -> Path {
     Path { near, far, relay: tokio::spawn(relay(first, second)) }
 }
 
-/// Both sides of a session: first the one that opened it, then the one that accepted it.
+/// Returns the opening and the accepting end of a new session.
 async fn session() -> (SessionStream, SessionStream) {
     let (left, right) = duplex(256 * 1024);
     let budget = Budget::default();
@@ -88,7 +90,7 @@ async fn a_cut_at_one_end_is_one_at_the_other_behind_what_came_before() {
 
 #[tokio::test]
 async fn a_reader_that_stands_still_holds_up_the_writer_in_the_end() {
-    // This takes seconds on a busy machine, in which the tunnels' ends would say nothing to each other.
+    // Generated first: on a busy machine this blocks for seconds, long enough for tunnels to time out.
     let all = noise(64 << 20);
     let Path { mut near, mut far, relay } = path().await;
     let length = all.len();
@@ -97,8 +99,8 @@ async fn a_reader_that_stands_still_holds_up_the_writer_in_the_end() {
         near.shutdown().await.unwrap();
         near
     });
-    // Nothing is read: windows and queues on the way hold a part of the bytes, never all.
-    assert!(timeout(Duration::from_millis(500), &mut write).await.is_err(), "64 MiB are somewhere");
+    // With nobody reading, the windows and queues hold only part of the data.
+    assert!(timeout(Duration::from_millis(500), &mut write).await.is_err(), "the writer was not blocked");
     let mut heard = Vec::new();
     far.read_to_end(&mut heard).await.unwrap();
     assert_eq!(heard.len(), length);

@@ -1,20 +1,20 @@
-//! A queue of bytes that keeps large pieces unchanged and joins small ones.
+//! A byte queue that stores large chunks without copying and coalesces small ones.
 
 use std::collections::VecDeque;
 
 use bytes::{Buf, Bytes, BytesMut};
 
-/// Pieces below this are copied together: a slice of a few bytes would keep a whole read buffer alive, and a
-/// million one-byte pieces would cost far more than the million bytes that they count as.
+/// Chunks below this size are copied. A tiny slice would keep a whole read buffer alive, and a million
+/// one-byte chunks would use far more memory than the budget counts.
 const SMALL: usize = 4 * 1024;
 const GATHER_MAX: usize = 16 * 1024;
-/// Capacity that an empty list may keep.
+/// The capacity, in chunks, that an empty queue may retain.
 const LIST_KEPT: usize = 4;
 
 #[derive(Debug, Default)]
 pub(super) struct Chunks {
     whole: VecDeque<Bytes>,
-    /// Small pieces. They follow the pieces in `whole`.
+    /// Coalesced small chunks, which follow those in `sealed`.
     tail: BytesMut,
     len: usize,
 }
@@ -41,7 +41,7 @@ impl Chunks {
         }
     }
 
-    /// The next piece, at most `max` bytes of it.
+    /// Removes and returns up to `max` bytes of the first chunk.
     pub(super) fn pop(&mut self, max: usize) -> Option<Bytes> {
         if self.whole.is_empty() {
             self.seal_tail();
@@ -53,7 +53,7 @@ impl Chunks {
         Some(piece)
     }
 
-    /// Forgets the first `count` bytes.
+    /// Discards the first `count` bytes.
     pub(super) fn drop_front(&mut self, mut count: usize) {
         debug_assert!(count <= self.len);
         self.len -= count;
@@ -90,7 +90,7 @@ impl Chunks {
         self.tail = more.tail;
     }
 
-    /// Frees the buffer and a long list once empty, so that an idle session holds neither.
+    /// Frees the allocations of an empty queue, so that an idle session holds none.
     fn let_go(&mut self) {
         if self.len == 0 {
             self.tail = BytesMut::new();

@@ -1,4 +1,4 @@
-//! The receiving direction of a session.
+//! The receiving direction of a session, with automatic window tuning.
 
 use std::time::{Duration, Instant};
 
@@ -7,18 +7,18 @@ use bytes::Bytes;
 use super::{Chunks, Violation};
 use crate::{budget::Budget, frame::ResumePoint};
 
-/// From this round-trip time on, the peer counts as far away.
+/// At or above this RTT, windows grow in larger steps.
 const FAR: Duration = Duration::from_millis(5);
 
-/// The smallest window that a session keeps while the budget is spent.
+/// The window does not shrink below this many bytes while the budget is exhausted.
 const WINDOW_FLOOR: u32 = 64 * 1024;
 
-/// A credit is sent after a quarter of the window was consumed, and after this many bytes at the latest.
-/// Before that the peer cannot use the quarter, which costs too much with a large window over a long
-/// distance.
+/// A credit is sent after a quarter of the window or this many bytes are consumed, whichever is less. The
+/// peer cannot reuse uncredited space, and a quarter of a large window would waste too much on a high-latency
+/// path.
 const CREDIT_STEP_MAX: u32 = 1 << 20;
 
-/// Received bytes that wait for their reader.
+/// Received bytes that have not been read yet.
 ///
 /// ```text
 ///     credited  consumed       received          limit
@@ -30,22 +30,23 @@ pub(super) struct RecvSide {
     queue: Chunks,
     received: u64,
     consumed: u64,
-    /// `consumed` in the last credit, plus one if the reader had reached the fin.
+    /// The `consumed` field of the last credit, which counts the fin as one byte.
     credited: u64,
-    /// The offset up to which the peer may send; never falls.
+    /// The offset up to which the peer may send. It never decreases.
     limit: u64,
     window: u32,
     window_initial: u32,
-    /// Start of the current measurement of the reading speed. If there is none, the next read starts one.
+    /// The time and `consumed` offset at which the current throughput measurement began. If `None`, the next
+    /// read starts one.
     epoch: Option<(Instant, u64)>,
     fin: Option<u64>,
 }
 
-/// When to send a credit for consumed bytes.
+/// How urgently consumed bytes need a credit frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CreditDue {
     No,
-    /// The peer needs it only to free retained bytes.
+    /// The credit can be delayed, since the peer needs it only to free retained bytes.
     Later,
     Now,
 }
@@ -99,7 +100,7 @@ impl RecvSide {
         Some(bytes)
     }
 
-    /// Counts all waiting bytes as consumed, because the reader is gone. Returns the number of bytes freed.
+    /// Discards the unread bytes and counts them as consumed. Returns their number.
     pub(super) fn discard(&mut self) -> usize {
         let count = self.queue.len();
         self.queue = Chunks::default();
@@ -118,13 +119,12 @@ impl RecvSide {
         }
     }
 
-    /// Bytes consumed, plus one when the reader has reached the fin. This tells the peer that its fin
-    /// arrived.
+    /// The bytes consumed, plus one once the reader has reached the fin. That acknowledges the fin.
     fn position(&self) -> u64 {
         self.consumed + u64::from(self.is_finished())
     }
 
-    /// Tunes the window, then gives the credit to send: bytes consumed, with the fin, and window.
+    /// Tunes the window, and returns the `consumed` and `window` fields of the next credit frame.
     pub(super) fn credit(
         &mut self,
         now: Instant,
@@ -138,8 +138,8 @@ impl RecvSide {
         (self.credited, (self.limit - self.consumed) as u32)
     }
 
-    /// The point from which the peer continues. It counts as a credit for all but the fin. Forgets the
-    /// measurement of the old tunnel.
+    /// Returns the point from which the peer resumes. It also acts as a credit, except for the fin. Discards
+    /// the old tunnel's throughput measurement.
     pub(super) fn point(&mut self) -> ResumePoint {
         self.epoch = None;
         self.limit = self.limit.max(self.consumed + u64::from(self.window));
@@ -152,12 +152,12 @@ impl RecvSide {
         }
     }
 
-    /// Whether all bytes are received, read or not.
+    /// Whether the fin has arrived, even if data is still unread.
     pub(super) fn is_complete(&self) -> bool {
         self.fin.is_some()
     }
 
-    /// Whether all bytes are received and read.
+    /// Whether the fin has arrived and all data has been read.
     pub(super) fn is_finished(&self) -> bool {
         self.fin == Some(self.consumed)
     }
@@ -178,8 +178,8 @@ impl RecvSide {
         self.window.saturating_sub(self.window_initial) as usize
     }
 
-    /// Grows a window that was used up in less than two round trips, if the budget has room: such a window
-    /// limits the session's speed. Halves the window instead when the budget is spent.
+    /// Grows a window that was consumed in under two round trips, since it is then limiting throughput, if
+    /// the budget allows. Halves the window instead while the budget is exhausted.
     fn tune(&mut self, now: Instant, rtt: Option<Duration>, window_max: u32, budget: &Budget) {
         if budget.is_spent() {
             let before = self.grown();
@@ -192,7 +192,7 @@ impl RecvSide {
         if self.consumed - from < u64::from(self.window) {
             return;
         }
-        // The next measurement starts with the next bytes, so that it leaves out the wait for this credit.
+        // Start the next measurement with the next read, to exclude the wait for this credit.
         self.epoch = None;
         let elapsed = now.saturating_duration_since(since);
         let Some(rtt) = rtt.filter(|rtt| elapsed < *rtt * 2) else { return };
@@ -208,10 +208,12 @@ impl RecvSide {
     }
 }
 
-/// By what factor a window may grow that was used up in `elapsed`. For a near peer it doubles. For a far peer
-/// each step costs round trips, so the steps are larger. When a window arrives in a small part of a round
-/// trip, the path can carry several such windows. This is the dispersion of a packet train, as in Dovrolis,
-/// Ramanathan and Moore, "What do packet dispersion techniques measure?" (INFOCOM 2001).
+/// The maximum growth factor for a window that was consumed in `elapsed`.
+///
+/// At a low RTT, the window doubles. At a high RTT, each step costs more time, so the steps are larger. If a
+/// window arrives within a small fraction of the RTT, the path can carry several. This is packet train
+/// dispersion: see Dovrolis, Ramanathan and Moore, "What do packet dispersion techniques measure?" (INFOCOM
+/// 2001).
 fn growth_max(elapsed: Duration, rtt: Duration) -> u32 {
     if rtt < FAR {
         return 2;

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::{Chunks, Violation};
 use crate::frame::ResumePoint;
 
-/// Bytes on their way out: `queued` has not been sent, `retained` has been sent and not been acknowledged.
+/// Outgoing bytes. `queued` holds unsent bytes, and `retained` holds sent but unacknowledged ones.
 ///
 /// ```text
 ///      acked            sent               limit
@@ -15,11 +15,11 @@ use crate::frame::ResumePoint;
 #[derive(Debug)]
 pub(super) struct SendSide {
     queued: Chunks,
-    /// Bytes that a resume on another tunnel may send again.
+    /// Kept for retransmission if the session resumes on another tunnel.
     retained: Chunks,
     sent: u64,
     acked: u64,
-    /// Never falls.
+    /// The offset up to which the peer allows sending. It never decreases.
     limit: u64,
     fin: Fin,
 }
@@ -29,12 +29,12 @@ enum Fin {
     Open,
     Queued,
     Sent,
-    /// The peer's reader has reached it.
+    /// The peer's reader has reached EOF.
     Acknowledged,
 }
 
-/// Most unacknowledged bytes of a session, whatever window the peer offers. They stay in memory until the
-/// peer acknowledges them, which it may never do. This release offers no larger windows.
+/// Caps the window that a peer offers, in bytes. Sent data stays in memory until the peer acknowledges it,
+/// which it may never do. This release never offers more.
 const WINDOW_MAX: u32 = 32 << 20;
 
 impl SendSide {
@@ -49,7 +49,7 @@ impl SendSide {
         }
     }
 
-    /// Moves bytes from `bytes` into the queue, up to `queue_max`. Returns the count.
+    /// Queues bytes from the front of `bytes` until `queue_limit` bytes are unsent. Returns the number taken.
     pub(super) fn push(&mut self, bytes: &mut Bytes, queue_max: usize) -> usize {
         debug_assert_eq!(self.fin, Fin::Open);
         let count = bytes.len().min(queue_max.saturating_sub(self.queued.len()));
@@ -65,7 +65,7 @@ impl SendSide {
         }
     }
 
-    /// Bytes that may be sent now.
+    /// The number of queued bytes that the window allows to be sent now.
     pub(super) fn sendable(&self) -> usize {
         usize::try_from(self.limit - self.sent).unwrap_or(usize::MAX).min(self.queued.len())
     }
@@ -74,7 +74,7 @@ impl SendSide {
         self.fin == Fin::Queued && self.queued.is_empty()
     }
 
-    /// Appends the next bytes to `out`, at most `max`, in pieces. Returns their offset and count.
+    /// Appends chunks totaling at most `max` bytes to `out`. Returns their offset and length.
     pub(super) fn next(&mut self, max: usize, out: &mut Vec<Bytes>) -> (u64, usize) {
         let (offset, count) = (self.sent, max.min(self.sendable()));
         let mut left = count;
@@ -115,8 +115,8 @@ impl SendSide {
         freed
     }
 
-    /// Goes back to what the peer has received. Queues the bytes after that to be sent again. Returns the
-    /// number of bytes freed.
+    /// Requeues the bytes that the peer has not received, for retransmission. Returns the number of bytes
+    /// freed.
     pub(super) fn rewind(&mut self, point: &ResumePoint) -> Result<usize, Violation> {
         let ResumePoint { received, consumed, window, finished } = *point;
         let ended = received == self.sent && self.is_fin_sent();

@@ -1,3 +1,5 @@
+//! Tests of session flow control and window tuning.
+
 use super::*;
 
 mod direction;
@@ -98,7 +100,8 @@ fn credit_for_a_large_window_does_not_wait_for_its_quarter() {
     assert_eq!(session.credit_due(), CreditDue::Now);
 }
 
-/// Receives and consumes `windows` windows of 1000 bytes, each in `each`, with a credit every quarter.
+/// Consumes `windows` × 1,000 bytes, taking `each` per 1,000, with a credit every 250 bytes. Returns the last
+/// window.
 fn consume(session: &mut Session, now: &mut Instant, windows: usize, each: Duration, rtt: Duration) -> u32 {
     let mut window = 0;
     for _ in 0..windows * 4 {

@@ -1,9 +1,9 @@
-//! Waiting for a socket whose last read gave less than there was room for.
+//! Rechecks a socket after a short read, in case TCP urgent data is hiding more bytes.
 //!
-//! After such a read the runtime takes the socket for empty, and waits for the kernel to report more. There
-//! is an exception: the kernel ends a read before an urgent byte, and does not report the bytes after it
-//! again. So a silent socket is read once more, a moment after its last read. That is one call for each
-//! silence, not for each read.
+//! After a short read, tokio assumes that the socket is empty and waits for the next readiness event.
+//! However, the kernel stops a read at an urgent byte, and raises no new event for the bytes behind it. A
+//! socket that goes quiet is therefore read once more after a short delay. That costs one system call per
+//! idle period, not per read.
 
 use std::{
     io::{self, Read},
@@ -18,40 +18,40 @@ use tokio::{
     time::{Instant, Sleep, sleep},
 };
 
-/// The socket is read again after this much silence, and after twice as much at the latest.
+/// A quiet socket is reread after one to two times this delay.
 const SILENCE: Duration = Duration::from_millis(20);
 const LOOK_MAX: usize = 8 * 1024;
 
-/// Whether a socket is really empty.
+/// Tracks whether a socket may have data that tokio does not know about.
 #[derive(Debug)]
 pub(super) struct Doubt {
-    /// Absent once the socket was found empty: an idle session holds no timer.
+    /// `None` once the socket is known to be empty, so that an idle session holds no timer.
     timer: Option<Pin<Box<Sleep>>>,
     read_since: bool,
 }
 
-/// What ended a wait.
+/// Why [`ShortReadGuard::readable`] returned.
 #[derive(Debug)]
 pub(super) enum Woken {
-    /// There is something to read.
+    /// The runtime reported the socket as readable.
     Told,
-    /// Bytes that the kernel had not reported. Empty when the peer's direction has ended.
+    /// The recheck found these bytes. Empty at EOF.
     Found(Bytes),
 }
 
 impl Doubt {
-    /// Other code may have read the socket before.
+    /// Starts with a recheck pending, because other code may have read from the socket earlier.
     pub(super) fn new() -> Self {
         Self { timer: Some(Box::pin(sleep(SILENCE))), read_since: false }
     }
 
-    /// The last read was short.
+    /// Schedules a recheck.
     pub(super) fn raise(&mut self) {
         self.read_since = true;
         self.timer.get_or_insert_with(|| Box::pin(sleep(SILENCE)));
     }
 
-    /// Waits for something to read. May be dropped at any time without losing a byte.
+    /// Waits until the socket is readable or a recheck finds data. Cancel safe.
     pub(super) async fn readable(&mut self, socket: &TcpStream) -> io::Result<Woken> {
         while let Some(timer) = &mut self.timer {
             tokio::select! {

@@ -1,4 +1,4 @@
-//! Joins a session to a connection that is more than a socket, such as one with TLS.
+//! Copies data between a session and a stream that is layered on a socket, such as TLS.
 
 use std::{
     future::{Future, poll_fn},
@@ -21,7 +21,8 @@ use super::{
 };
 use crate::{connection::SessionStream, frame::ResetReason};
 
-/// As [`splice`](super::splice()), for a stream whose bytes cannot be moved from socket to socket. Dropping the future cuts both sides.
+/// Like [`splice`](super::splice()), for a layered stream. Dropping the future resets both the session and
+/// the socket.
 pub async fn splice_stream(
     session: SessionStream,
     stream: impl OverSocket,
@@ -37,7 +38,8 @@ pub async fn splice_stream(
     match &end {
         SpliceEnd::Finished => {
             if RESETS_WHEN_KILLED {
-                // Everything was sent, and may still be on its way. Fails only when the socket is gone.
+                // Restore a normal close, so that buffered bytes are still delivered. This fails only if the
+                // socket is already closed.
                 let _ = SockRef::from(stream.socket()).set_linger(None);
             }
         }
@@ -72,7 +74,8 @@ async fn carry<S: OverSocket>(
             },
             cut = &mut cut => {
                 if !written_all && cut.by_peer && is_of_a_socket(cut.reason) {
-                    // All bytes before the cut are here; some may still be on their way into the stream.
+                    // All data that preceded the reset has arrived, but some may not have been written to the
+                    // stream yet.
                     let _ = timeout(SETTLE_WITHIN, to).await;
                 }
                 return SpliceEnd::Session(cut);
@@ -91,7 +94,7 @@ async fn from_stream(session: &SessionStream, read: &mut (impl AsyncRead + Unpin
             session.finish();
             return Ok(());
         }
-        // Much came at once, so more will.
+        // A large read suggests that more is coming.
         is_busy = count >= READ_MIN;
         if count == room {
             room = (room * 2).min(READ_MAX);
@@ -102,7 +105,8 @@ async fn from_stream(session: &SessionStream, read: &mut (impl AsyncRead + Unpin
     }
 }
 
-/// Reads what is there, `room` bytes at most; nothing at the end. Without `is_busy`, no buffer is held while there is nothing to read.
+/// Reads up to `read_size` bytes, and returns an empty buffer at EOF. Holds no buffer while waiting, unless
+/// `is_busy`.
 async fn read_some(read: &mut (impl AsyncRead + Unpin), room: usize, is_busy: bool) -> io::Result<BytesMut> {
     let mut kept = None;
     poll_fn(|cx| {
@@ -132,7 +136,7 @@ async fn to_stream(session: &SessionStream, write: &mut (impl AsyncWrite + Unpin
         }
     }
     match write.shutdown().await {
-        // The socket is gone, and has all that it should have.
+        // An already closed socket is not an error, because all of its data was written.
         Err(error) if error.kind() != io::ErrorKind::NotConnected => Err(SpliceEnd::Socket(error)),
         _ => Ok(()),
     }

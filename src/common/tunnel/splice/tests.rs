@@ -1,3 +1,5 @@
+//! Tests of splicing sessions to loopback sockets.
+
 use std::{
     sync::{Arc, mpsc},
     thread,
@@ -14,7 +16,7 @@ use tokio::{
 use super::*;
 use crate::{Budget, Config, Handle, Hello, Meter, OpenRequest, Role, run};
 
-/// The first window of a session, bytes.
+/// A session's initial window, in bytes.
 const WINDOW: u64 = 4 * PACKET as u64;
 
 /// caller ─ splice ─ session ─ splice ─ target
@@ -93,7 +95,7 @@ async fn carries_both_ways_and_ends_cleanly() {
 #[tokio::test]
 async fn what_was_said_arrives_though_it_is_read_late() {
     let Path { mut caller, mut target, near, .. } = path().await;
-    // Neither the caller's system nor the gateway's has room for all bytes, but both together have.
+    // The response fits in the caller's and the gateway's socket buffers together, but in neither alone.
     let answer = noise(300_000);
     SockRef::from(&caller).set_recv_buffer_size(8 * 1024).unwrap();
     caller.shutdown().await.unwrap();
@@ -111,9 +113,9 @@ async fn a_targets_reset_resets_the_caller() {
     target.set_zero_linger().unwrap();
     drop(target);
     let error = caller.read(&mut [0; 8]).await.unwrap_err();
-    assert_eq!(error.kind(), io::ErrorKind::ConnectionReset, "not an end");
+    assert_eq!(error.kind(), io::ErrorKind::ConnectionReset, "a reset must not look like EOF");
     assert!(matches!(report(far).await.end, SpliceEnd::Socket(_)));
-    let SpliceEnd::Session(cut) = report(near).await.end else { panic!("the session was cut") };
+    let SpliceEnd::Session(cut) = report(near).await.end else { panic!("expected a session reset") };
     assert_eq!((cut.reason, cut.by_peer), (ResetReason::TargetReset, true));
 }
 
@@ -128,7 +130,7 @@ async fn a_callers_reset_after_its_end_reaches_the_target() {
     caller.set_zero_linger().unwrap();
     drop(caller);
     let SpliceEnd::Socket(_) = report(near).await.end else { panic!("the socket broke") };
-    let SpliceEnd::Session(cut) = report(far).await.end else { panic!("the session was cut") };
+    let SpliceEnd::Session(cut) = report(far).await.end else { panic!("expected a session reset") };
     assert_eq!(cut.reason, ResetReason::CallerGone);
     // The reading direction had ended before, so only a write shows the reset.
     assert!(target.write_all(b"answer").await.is_err());
@@ -159,7 +161,7 @@ async fn a_session_that_is_cut_resets_both_sockets() {
         assert_eq!(socket.read(&mut [0; 8]).await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
     }
     for task in [near, far] {
-        let SpliceEnd::Session(cut) = report(task).await.end else { panic!("the session was cut") };
+        let SpliceEnd::Session(cut) = report(task).await.end else { panic!("expected a session reset") };
         assert_eq!(cut.reason, ResetReason::Disabled);
     }
 }
@@ -179,7 +181,7 @@ async fn what_follows_an_urgent_byte_is_not_held_back() {
     }
 }
 
-/// Like a server that refuses an upload with a reason, and closes the connection.
+/// Models a server that rejects an upload with an error response and closes the connection.
 #[tokio::test]
 async fn the_last_words_of_a_target_reach_a_caller_who_still_speaks() {
     for _ in 0..40 {
@@ -196,16 +198,19 @@ async fn the_last_words_of_a_target_reach_a_caller_who_still_speaks() {
         target.write_all(b"413 too large").await.unwrap();
         drop(target);
         let mut got = Vec::new();
-        let end = timeout(Duration::from_secs(5), hears.read_to_end(&mut got)).await.expect("no end came");
+        let end = timeout(Duration::from_secs(5), hears.read_to_end(&mut got))
+            .await
+            .expect("timed out waiting for the close");
         assert_eq!(got, b"413 too large");
-        // The kernel reports a reset only once, to the reader or the writer. After a FIN, the writer would get EPIPE.
+        // The kernel reports a reset only once, to the reader or the writer. After a FIN, the writer would
+        // get EPIPE.
         let write_error = speaks.await.unwrap();
         let first_error = end.err().unwrap_or(write_error);
         assert_eq!(first_error.kind(), io::ErrorKind::ConnectionReset, "a reset must not look like EOF");
     }
 }
 
-/// A caller that has sent until its socket is full, to a peer that reads nothing.
+/// A caller that has filled its socket, because the session's peer never reads.
 async fn stalled() -> (TcpStream, Arc<Meter>, impl Sized) {
     let (near, far, agent) = session().await;
     let ((mut caller, ingress), meter) = (connected().await, near.meter());
@@ -237,11 +242,11 @@ async fn a_stalled_session_reads_on_when_its_socket_breaks() {
             sleep(SETTLE_POLL).await;
         }
     };
-    timeout(Duration::from_secs(10), reads_on).await.expect("it still waits for its turn");
+    timeout(Duration::from_secs(10), reads_on).await.expect("still waiting for the backlog");
 }
 
-/// tokio runs a woken task with what is left of the turn of the task that woke it. The runtime has a thread of its own here, since a
-/// task that never yields would keep every deadline from firing.
+/// tokio runs a woken task with the remaining coop budget of the task that woke it. The runtime gets its own
+/// thread here, since a task that never yields would also block the test's timeout.
 #[test]
 fn a_splice_yields_when_its_turn_ends_between_two_reads() {
     let carries = async {
@@ -249,11 +254,11 @@ fn a_splice_yields_when_its_turn_ends_between_two_reads() {
         let (mut caller, ingress) = connected().await;
         let mut spliced = splice(near, ingress, ResetReason::CallerGone);
         tokio::spawn(poll_fn(move |cx| {
-            // A turn has 128 steps.
+            // The coop budget is 128 units.
             (0..127).for_each(|_| assert!(pin!(consume_budget()).poll(cx).is_ready()));
             spliced.as_mut().poll(cx)
         }));
-        // Long enough for the splice to have no doubt that the socket is empty.
+        // Long enough for the short-read recheck to complete.
         sleep(Duration::from_millis(200)).await;
         caller.write_all(&noise(4 * READ_MIN)).await.unwrap();
         let mut count = 0;
@@ -266,5 +271,5 @@ fn a_splice_yields_when_its_turn_ends_between_two_reads() {
         Builder::new_current_thread().enable_all().build().unwrap().block_on(carries);
         done.send(())
     });
-    is_done.recv_timeout(Duration::from_secs(20)).expect("the splice holds its thread");
+    is_done.recv_timeout(Duration::from_secs(20)).expect("the splice never yielded");
 }

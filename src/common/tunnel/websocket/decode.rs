@@ -1,4 +1,4 @@
-//! Decodes WebSocket frames as the bytes arrive.
+//! An incremental decoder for WebSocket frames (RFC 6455, section 5.2).
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -7,25 +7,25 @@ use super::{CONTROL_MAX, MESSAGE_MAX, Opcode, Side, WebSocketError};
 /// An item decoded from the stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Item {
-    /// The next bytes of the carried stream.
+    /// The next bytes of the binary stream.
     Payload(Bytes),
-    /// To be answered by a pong with the same bytes.
+    /// A ping, which requires a pong with the same payload.
     Ping(Bytes),
     Pong,
-    /// The peer sends nothing more. Holds the close code, if there is one.
+    /// A close frame, with its status code if it has one.
     Close(Option<u16>),
 }
 
-/// Takes the byte stream in any pieces. Order of calls: [`push`](Self::push), then
-/// [`next_item`](Self::next_item) until it gives `None`.
+/// Decodes input in chunks of any size. [`push`](Self::push) a chunk, then call
+/// [`next_item`](Self::next_item) until it returns `None`.
 #[derive(Debug)]
 pub struct Decoder {
     side: Side,
     piece: BytesMut,
-    /// The start of a header, or of a control frame, whose rest has not arrived.
+    /// The start of an incomplete header or control frame.
     carry: BytesMut,
     frame: Option<FrameRest>,
-    /// Bytes so far of a message in fragments.
+    /// The length so far of a fragmented message.
     message: Option<u64>,
     failed: Option<WebSocketError>,
 }
@@ -38,7 +38,7 @@ struct FrameRest {
 }
 
 impl Decoder {
-    /// A decoder on `side`, for the frames of the other side.
+    /// Creates a decoder for `side`, which receives the other side's frames.
     pub fn new(side: Side) -> Self {
         Self {
             side,
@@ -50,12 +50,17 @@ impl Decoder {
         }
     }
 
+    /// Supplies the next chunk. [`next_item`](Self::next_item) must have consumed the previous one.
     pub fn push(&mut self, piece: BytesMut) {
         debug_assert!(self.piece.is_empty(), "next_item must return None before the next push");
         self.piece = piece;
     }
 
-    /// The next available item. After an error every further call gives the same error.
+    /// Returns the next item, or `None` if more input is needed.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an invalid frame. All later calls return the same error.
     pub fn next_item(&mut self) -> Result<Option<Item>, WebSocketError> {
         if let Some(error) = self.failed {
             return Err(error);
@@ -93,7 +98,7 @@ impl Decoder {
         }
     }
 
-    /// The payload bytes that have arrived.
+    /// Unmasks and returns the payload bytes that have arrived.
     fn payload(&mut self, mut frame: FrameRest) -> Option<Bytes> {
         if self.piece.is_empty() {
             return None;
@@ -107,7 +112,7 @@ impl Decoder {
         Some(bytes.freeze())
     }
 
-    /// The next header, once all of it has arrived. Continuation frames are returned as binary, too.
+    /// Parses the next header once it is complete. Continuation frames are reported as binary.
     fn header(&mut self) -> Result<Option<FrameRest>, WebSocketError> {
         if !self.gather(2) {
             return Ok(None);
@@ -174,7 +179,7 @@ impl Decoder {
         Ok(Opcode::Binary)
     }
 
-    /// Moves bytes from the piece until `carry` has `want`; false when the piece ends first.
+    /// Moves input into `partial` until it holds `len` bytes. Returns `false` if the chunk runs out first.
     fn gather(&mut self, want: usize) -> bool {
         let missing = want.saturating_sub(self.carry.len()).min(self.piece.len());
         self.carry.extend_from_slice(&self.piece[..missing]);

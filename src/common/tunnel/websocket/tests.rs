@@ -1,8 +1,10 @@
+//! Tests of the WebSocket codec.
+
 use proptest::prelude::*;
 
 use super::*;
 
-/// Decodes `bytes` in pieces of at most `step`; returns the payload stream and the other items.
+/// Decodes `bytes` in chunks of at most `step` bytes. Returns the payload stream and the other items.
 fn decode(side: Side, bytes: &[u8], step: usize) -> Result<(Vec<u8>, Vec<Item>), WebSocketError> {
     let mut decoder = Decoder::new(side);
     let (mut payload, mut items) = (Vec::new(), Vec::new());

@@ -1,4 +1,4 @@
-//! Frames to bytes and back.
+//! Benchmarks frame encoding and decoding.
 
 use bytes::{Bytes, BytesMut};
 use divan::{Bencher, black_box, counter::BytesCount};
@@ -6,10 +6,10 @@ use warren_tunnel::frame::{
     Decoder, Frame, Hello, OpenRequest, OpenResult, ResetReason, encode, encode_data_header,
 };
 
-/// Frames in one decoded piece, so that the cost of the piece itself does not count.
+/// Frames per decoded chunk, enough to amortize the cost of the chunk itself.
 const TRAIN: usize = 100;
 const BULK: usize = 64 * 1024;
-/// The plaintext of one TLS record.
+/// The plaintext size of one TLS record.
 const PIECE: usize = 16 * 1024;
 const KINDS: [&str; 7] = ["hello", "open", "open_ack", "data_64", "credit", "fin", "reset"];
 
@@ -63,7 +63,7 @@ fn decode_100(bencher: Bencher<'_, '_>, kind: &str) {
     bencher.counter(TRAIN).bench_local(|| assert_eq!(count(&mut decoder, wire.clone()), TRAIN));
 }
 
-/// Encodes as the machine does: a header, then the unchanged pieces of the payload.
+/// Encodes as the state machine does: a header, followed by the payload without a copy.
 #[divan::bench]
 fn encode_64_kib_of_data(bencher: Bencher<'_, '_>) {
     let (payload, mut out) = (Bytes::from(vec![7; BULK]), BytesMut::with_capacity(1024));

@@ -1,4 +1,4 @@
-//! Two machines joined directly, without anything between them.
+//! Benchmarks two state machines that are connected directly.
 
 use bytes::Bytes;
 use divan::{Bencher, counter::BytesCount};
@@ -9,10 +9,9 @@ use crate::pair::Pair;
 const SESSIONS: usize = 1000;
 const BULK: usize = 16 << 20;
 const PIECE: usize = 64 * 1024;
-/// What each of many sessions sends.
 const SHARE: usize = 16 * 1024;
 
-/// A session from its open to its end on both sides, without data.
+/// Opens and closes one session on both sides, without data.
 #[divan::bench]
 fn open_ack_fin(bencher: Bencher<'_, '_>) {
     let mut pair = Pair::new();
@@ -45,7 +44,7 @@ fn bulk_16_mib(bencher: Bencher<'_, '_>) {
     });
 }
 
-/// A thousand sessions of 16 KiB each, all at once.
+/// Sends 16 KiB on each of 1,000 sessions at once.
 #[divan::bench]
 fn round_robin_1000(bencher: Bencher<'_, '_>) {
     let mut pair = Pair::new();
@@ -63,7 +62,7 @@ fn round_robin_1000(bencher: Bencher<'_, '_>) {
     });
 }
 
-/// Credits of a thousand sessions, as the sender receives them.
+/// Processes one credit frame for each of 1,000 sessions.
 #[divan::bench]
 fn credits_1000(bencher: Bencher<'_, '_>) {
     let mut pair = Pair::new();
@@ -72,12 +71,12 @@ fn credits_1000(bencher: Bencher<'_, '_>) {
         for id in &ids {
             let credit = Frame::Credit { session: *id, consumed: 0, window: 1 << 18 };
             let key = pair.gateway.key;
-            pair.gateway.bundle.handle_frame(key, credit, pair.now).expect("a credit that is allowed");
+            pair.gateway.bundle.handle_frame(key, credit, pair.now).expect("a valid credit");
         }
     });
 }
 
-/// A thousand sessions whose tunnel breaks, and which continue on another one.
+/// Breaks a tunnel with 1,000 sessions and resumes them on another.
 #[divan::bench]
 fn resume_1000(bencher: Bencher<'_, '_>) {
     let mut pair = Pair::new();

@@ -1,4 +1,4 @@
-//! A gateway's and an agent's bundle, joined by function calls.
+//! A gateway bundle and an agent bundle, connected by function calls.
 
 use std::time::Instant;
 
@@ -9,7 +9,7 @@ use warren_tunnel::{
     machine::{Bundle, Config, Event, Received, Role, Tunnel, TunnelKey},
 };
 
-/// Most bytes that the driver takes in one batch.
+/// Approximately the driver's batch size, in bytes.
 const BATCH: usize = 128 * 1024;
 
 pub(crate) struct Pair {
@@ -29,7 +29,7 @@ pub(crate) struct End {
 }
 
 impl Pair {
-    /// Two processes and one tunnel.
+    /// Creates two bundles with one tunnel between them.
     pub(crate) fn new() -> Self {
         let now = Instant::now();
         let (gateway, agent) = greeted(1, now);
@@ -44,14 +44,17 @@ impl Pair {
         let id = self.next_id;
         self.next_id += 1;
         let key = self.gateway.key;
-        self.gateway.bundle.open(key, id, OpenRequest::resource("r"), self.now).expect("room for a session");
+        self.gateway
+            .bundle
+            .open(key, id, OpenRequest::resource("r"), self.now)
+            .expect("capacity for a session");
         self.settle();
         self.agent.bundle.accept(id);
         self.settle();
         id
     }
 
-    /// Ends a session from both sides.
+    /// Closes a session from both sides.
     pub(crate) fn end(&mut self, id: u64) {
         for end in [&mut self.gateway, &mut self.agent] {
             end.bundle.finish(id);
@@ -64,7 +67,7 @@ impl Pair {
         self.settle();
     }
 
-    /// Breaks the tunnel and makes another.
+    /// Breaks the tunnel and connects a new one.
     pub(crate) fn replace_tunnel(&mut self) {
         self.epoch += 1;
         let (gateway, agent) = greeted(self.epoch, self.now);
@@ -72,7 +75,7 @@ impl Pair {
         self.agent.replace(agent, self.now);
     }
 
-    /// Moves one batch each way; false when nothing moved.
+    /// Transfers one batch in each direction. Returns whether anything was sent.
     pub(crate) fn exchange(&mut self) -> bool {
         let there = self.gateway.carry(&mut self.agent, self.now);
         let back = self.agent.carry(&mut self.gateway, self.now);
@@ -105,7 +108,7 @@ impl End {
         for piece in self.batch.drain(..) {
             to.decoder.push(piece);
             while let Some(frame) = to.decoder.next_frame().expect("frames") {
-                to.bundle.handle_frame(to.key, frame, now).expect("a peer that keeps to the protocol");
+                to.bundle.handle_frame(to.key, frame, now).expect("a valid frame");
             }
         }
         self.events();
@@ -135,6 +138,6 @@ fn greet(from: &mut Tunnel, to: &mut Tunnel, now: Instant) {
     from.poll_transmit(now, BATCH, &mut batch);
     decoder.push(batch.concat().into());
     while let Some(frame) = decoder.next_frame().expect("frames") {
-        to.handle_frame(frame, now).expect("a good hello");
+        to.handle_frame(frame, now).expect("a valid hello");
     }
 }

@@ -1,4 +1,4 @@
-//! What the WebSocket wrapping adds.
+//! Benchmarks the overhead of WebSocket framing.
 
 use bytes::{BufMut, BytesMut};
 use divan::{Bencher, black_box, counter::BytesCount};
@@ -6,7 +6,7 @@ use warren_tunnel::websocket::{Decoder, Item, Opcode, Side, encode_header};
 
 const BULK: usize = 64 * 1024;
 
-/// A client's message of 64 KiB under a mask.
+/// A 64 KiB client message with this masking key.
 fn message(key: u32) -> BytesMut {
     let mut wire = BytesMut::new();
     encode_header(Side::Client, Opcode::Binary, BULK, &mut wire);
@@ -25,7 +25,7 @@ fn encode_one_header(bencher: Bencher<'_, '_>) {
     });
 }
 
-/// Warren sends a key of zero. Any other key has to be removed byte by byte.
+/// Warren's masking key is zero. Any other key requires unmasking every byte.
 #[divan::bench(args = ["zero", "other"])]
 fn decode_64_kib(bencher: Bencher<'_, '_>, key: &str) {
     let wire = message(if key == "zero" { 0 } else { 0x8001_ff07 });

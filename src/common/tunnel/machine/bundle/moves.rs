@@ -1,4 +1,4 @@
-//! How sessions leave an ended tunnel, wait, and continue on another one.
+//! Parks the sessions of a failed tunnel, and resumes them on another.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use crate::{
     machine::{Event, Liveness, Role, Tunnel, Upcall},
 };
 
-/// For a move, a tunnel that has received something within this time is preferred: others may soon become
+/// Migration prefers tunnels that received a frame within this time, since others may be about to turn
 /// suspect.
 const FRESH: Duration = Duration::from_millis(2_500);
 /// How much longer the agent waits than the gateway, so that the gateway decides.
@@ -29,7 +29,7 @@ impl Bundle {
         }
     }
 
-    /// Takes the sessions of an ended tunnel, and continues them if there is another tunnel.
+    /// Parks the sessions of an ended tunnel, and resumes them if another tunnel is available.
     fn ended(&mut self, key: TunnelKey, reason: CloseReason, now: Instant) {
         let Some(tunnel) = self.tunnels.get_mut(&key) else { return };
         let epoch = tunnel.epoch();
@@ -44,8 +44,8 @@ impl Bundle {
             self.homes.remove(&id);
             let until = entry.phase.open_deadline().map_or(now + wait, |deadline| deadline.min(now + wait));
             let waiting = Waiting { entry, epoch, until };
-            // The member cannot know of the session, or no bytes were sent with the open. Then it is better
-            // to try another member than to wait for this one.
+            // If the agent cannot know of the session, or no data was sent with the open, retrying on another
+            // agent is better than waiting for this one.
             if other.is_none() && waiting.entry.unasked {
                 if !waiting.entry.released {
                     let (result, detail) =
@@ -71,7 +71,7 @@ impl Bundle {
         }
     }
 
-    /// The best tunnel to move sessions to, if one is alive.
+    /// Selects the tunnel to migrate sessions to, if any is alive.
     fn best(&self, now: Instant) -> Option<TunnelKey> {
         let fit = |tunnel: &Tunnel| tunnel.is_ready() && tunnel.liveness() == Liveness::Alive;
         let fit = self.tunnels.iter().filter(|(_, tunnel)| fit(tunnel));
@@ -82,7 +82,7 @@ impl Bundle {
         .map(|(key, _)| *key)
     }
 
-    /// Ends every suspect tunnel, if there is one that is alive.
+    /// Closes all suspect tunnels, provided that another one is alive.
     pub(super) fn give_up_suspects(&mut self, now: Instant) {
         if self.config.resume_timeout.is_zero() || self.best(now).is_none() {
             return;
@@ -98,18 +98,18 @@ impl Bundle {
         }
     }
 
-    /// Tells the peer on this tunnel which tunnels are given up. The gateway then resumes all waiting
-    /// sessions, and says that these were all. For the agent, all other sessions of those tunnels are over.
+    /// Announces the abandoned tunnels on tunnel `key`. A gateway then resumes all parked sessions there and
+    /// sends `ResumeDone`, which tells the agent that the remaining sessions of those tunnels have ended.
     pub(super) fn carry_on(&mut self, key: TunnelKey) {
         let Some(tunnel) = self.tunnels.get_mut(&key) else { return };
         let epochs = self.news.tell(key);
-        // Sent first, so that late frames on the old tunnels cannot undo what follows.
+        // Sent first, so that late frames on the old tunnels cannot undo the resumes.
         for epoch in &epochs {
             tunnel.say_forsaken(*epoch);
         }
         if self.role == Role::Gateway {
             for (id, Waiting { entry, .. }) in self.parked.take() {
-                // The application does not use a released session.
+                // The application never looks up a released session.
                 if !entry.released {
                     self.homes.insert(id, key);
                 }
@@ -120,10 +120,10 @@ impl Bundle {
         self.touched.push(key);
     }
 
-    /// Agent: the gateway continues a session on this tunnel.
+    /// Agent: handles the gateway's request to resume a session on tunnel `key`.
     fn resume_here(&mut self, key: TunnelKey, id: u64, point: &ResumePoint, now: Instant) {
         let parked = self.parked.remove(id).map(|waiting| waiting.entry);
-        // The gateway may know before the agent that the other tunnel has ended.
+        // The gateway may notice the failure first, in which case the session is still on its old tunnel.
         let entry = parked.or_else(|| self.tunnels.values_mut().find_map(|tunnel| tunnel.detach(id)));
         let otherwise = if self.over.contains(id) {
             ResumeResult::Over
@@ -154,7 +154,7 @@ impl Bundle {
         self.touched.push(key);
     }
 
-    /// Agent: the sessions that the gateway did not resume are over.
+    /// Agent: resets the sessions of that tunnel that the gateway did not resume.
     fn settled(&mut self, epoch: u64, now: Instant) {
         for id in self.parked.ids_of(epoch) {
             if let Some(waiting) = self.parked.remove(id) {
@@ -185,7 +185,7 @@ impl Bundle {
         if !released && (done || entry.is_whole()) {
             self.parked.put_aside(session, entry);
         }
-        // The application needs no event if it has released the session or seen both directions end.
+        // The application needs no event if it has released the session or seen both directions close.
         if released || done {
             return;
         }

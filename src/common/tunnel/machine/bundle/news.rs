@@ -1,36 +1,36 @@
-//! Which tunnels are given up, and on which tunnel the peer learned it.
+//! Tracks abandoned tunnels, and whether the peer has been told about each.
 //!
-//! Before a session continues, the peer must know that each former tunnel of the session is given up.
-//! Otherwise a late frame on a former tunnel could move the session back. A tunnel that ends may have lost
-//! such a message, so the next tunnel repeats it.
+//! Before a session resumes, the peer must know that all of its earlier tunnels are abandoned. Otherwise, a
+//! late frame on one of them could move the session back. An announcement is lost if the tunnel that carries
+//! it fails too, so the next tunnel repeats it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::TunnelKey;
 
-/// Epochs remembered in each set. The peer knows by itself that older tunnels have ended.
+/// Maximum size of each set. The peer has noticed by itself that older tunnels have ended.
 const REMEMBERED: usize = 32;
 
-/// Tunnels by epoch.
+/// Sets of tunnels, identified by `connection_seq`.
 #[derive(Debug, Default)]
 pub(super) struct News {
-    /// Ended here, and not sent on any tunnel that is alive.
+    /// Ended locally, and not yet announced on a live tunnel.
     untold: BTreeSet<u64>,
-    /// Sent on that tunnel.
+    /// Announced, keyed by the tunnel that carried the announcement.
     told: BTreeMap<TunnelKey, BTreeSet<u64>>,
-    /// Given up by the peer, perhaps before they joined here.
+    /// Abandoned by the peer, possibly before they joined this bundle.
     forsaken: BTreeSet<u64>,
 }
 
 impl News {
-    /// A tunnel has ended. The peer may have missed what was sent on it.
+    /// Records that a tunnel has ended. Announcements that were sent on it must be repeated.
     pub(super) fn ended(&mut self, key: TunnelKey, epoch: u64) {
         self.untold.extend(self.told.remove(&key).unwrap_or_default());
         self.untold.insert(epoch);
         trim(&mut self.untold);
     }
 
-    /// The epochs to send on that tunnel now.
+    /// Returns the abandoned tunnels to announce on tunnel `key`, and marks them as announced there.
     pub(super) fn tell(&mut self, key: TunnelKey) -> BTreeSet<u64> {
         let epochs = std::mem::take(&mut self.untold);
         if !epochs.is_empty() {
@@ -41,7 +41,7 @@ impl News {
         epochs
     }
 
-    /// The peer has given that tunnel up.
+    /// Records an `Abandon` frame from the peer.
     pub(super) fn heard(&mut self, epoch: u64) {
         self.forsaken.insert(epoch);
         trim(&mut self.forsaken);

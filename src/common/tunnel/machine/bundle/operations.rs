@@ -1,4 +1,4 @@
-//! The application's operations on a session, on a tunnel or parked.
+//! Routes the application's session operations to the session's tunnel, or to its parked entry.
 
 use std::time::Instant;
 
@@ -10,7 +10,6 @@ use crate::{
     machine::{Entry, NotSent, Received, Refusal, SessionPhase, Tunnel},
 };
 
-/// Where a session is.
 enum Place<'a> {
     On(&'a mut Tunnel),
     Parked(&'a mut Entry),
@@ -18,12 +17,16 @@ enum Place<'a> {
 }
 
 impl Bundle {
-    /// The tunnel that carries a session now.
+    /// The tunnel that currently carries the session.
     pub fn home(&self, id: u64) -> Option<TunnelKey> {
         self.homes.get(&id).copied()
     }
 
-    /// Gateway: opens a session on one tunnel, see [`Tunnel::open`].
+    /// Gateway: opens a session on one tunnel.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Tunnel::open`], or if the tunnel no longer exists.
     pub fn open(
         &mut self,
         key: TunnelKey,
@@ -46,7 +49,7 @@ impl Bundle {
         }
     }
 
-    /// Agent: see [`Tunnel::refuse`]. While the session waits for a tunnel, the gateway cannot learn why.
+    /// Agent: see [`Tunnel::reject`]. If the session is parked, the gateway does not learn the reason.
     pub fn refuse(&mut self, id: u64, result: OpenResult, detail: &str) {
         match self.place(id) {
             Place::On(tunnel) => tunnel.refuse(id, result, detail),
@@ -56,7 +59,11 @@ impl Bundle {
         self.homes.remove(&id);
     }
 
-    /// See [`Tunnel::send_room`].
+    /// See [`Tunnel::send_capacity`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the session is gone or closed for writing.
     pub fn send_room(&mut self, id: u64) -> Result<usize, NotSent> {
         if let Some(tunnel) = self.homes.get(&id).and_then(|key| self.tunnels.get_mut(key)) {
             return tunnel.send_room(id);
@@ -74,6 +81,10 @@ impl Bundle {
     }
 
     /// See [`Tunnel::send`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the session is gone or closed for writing.
     pub fn send(&mut self, id: u64, bytes: &mut Bytes) -> Result<usize, NotSent> {
         if let Some(tunnel) = self.homes.get(&id).and_then(|key| self.tunnels.get_mut(key)) {
             return tunnel.send(id, bytes);
@@ -99,7 +110,7 @@ impl Bundle {
         }
     }
 
-    /// See [`Tunnel::preface`].
+    /// See [`Tunnel::preface_len`].
     pub fn preface(&self, id: u64) -> u16 {
         match self.homes.get(&id).and_then(|key| self.tunnels.get(key)) {
             Some(tunnel) => tunnel.preface(id),
@@ -116,7 +127,7 @@ impl Bundle {
         }
     }
 
-    /// See [`Tunnel::reset`]. The peer of a waiting session learns of the reset on the next tunnel.
+    /// See [`Tunnel::reset`]. If the session is parked, the peer learns of the reset on the next tunnel.
     pub fn reset(&mut self, id: u64, reason: ResetReason, detail: &str) {
         match self.place(id) {
             Place::On(tunnel) => tunnel.reset(id, reason, detail),
@@ -144,7 +155,7 @@ impl Bundle {
         self.homes.remove(&id);
     }
 
-    /// The tunnel has ended, but this session can still be read to its end.
+    /// See [`Tunnel::is_readable_after_close`].
     pub fn outlives(&self, id: u64) -> bool {
         match self.homes.get(&id).and_then(|key| self.tunnels.get(key)) {
             Some(tunnel) => tunnel.outlives(id),

@@ -1,4 +1,4 @@
-//! Sessions that wait for a tunnel.
+//! Sessions that are waiting for a tunnel to resume on.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,18 +7,18 @@ use std::{
 
 use crate::machine::{Entry, SessionPhase};
 
-/// A session on no tunnel.
+/// A session whose tunnel has failed.
 #[derive(Debug)]
 pub(super) struct Waiting {
     pub(super) entry: Entry,
-    /// Epoch of the tunnel that last carried it.
+    /// Identifies the tunnel that last carried the session.
     pub(super) epoch: u64,
-    /// When the session is given up.
+    /// When the session is reset unless it has resumed.
     pub(super) until: Instant,
 }
 
 impl Waiting {
-    /// The open is not answered, and nothing was sent with it.
+    /// Whether the open is still unacknowledged and no data was sent with it.
     pub(super) fn is_unsaid_open(&self) -> bool {
         let session = &self.entry.session;
         matches!(self.entry.phase, SessionPhase::Opening { .. }) && session.unacknowledged() == 0
@@ -29,12 +29,12 @@ impl Waiting {
 pub(super) struct Parked {
     sessions: BTreeMap<u64, Waiting>,
     by_time: BTreeSet<(Instant, u64)>,
-    /// Sessions that are over but not released yet. The application can still read bytes, or the end.
+    /// Sessions that will not resume, but whose remaining data or EOF the application can still read.
     aside: BTreeMap<u64, Entry>,
 }
 
 impl Parked {
-    /// Replaces a session that waits under the same id: a peer may have opened it on two tunnels.
+    /// Parks a session. Replaces one with the same ID, since a faulty peer may have opened it on two tunnels.
     pub(super) fn insert(&mut self, id: u64, waiting: Waiting) {
         self.remove(id);
         self.by_time.insert((waiting.until, id));
@@ -47,19 +47,19 @@ impl Parked {
         Some(waiting)
     }
 
-    /// Takes out all waiting sessions, by id.
+    /// Removes and returns all parked sessions.
     pub(super) fn take(&mut self) -> BTreeMap<u64, Waiting> {
         self.by_time.clear();
         std::mem::take(&mut self.sessions)
     }
 
-    /// Keeps a session that only waits for its reader.
+    /// Retains a session only so that the application can finish reading it.
     pub(super) fn put_aside(&mut self, id: u64, mut entry: Entry) {
         entry.phase = SessionPhase::Lost;
         self.aside.insert(id, entry);
     }
 
-    /// Drops a session that is not used any more.
+    /// Drops a session, whether it is parked or finished.
     pub(super) fn forget(&mut self, id: u64) {
         self.remove(id);
         self.aside.remove(&id);
@@ -78,7 +78,7 @@ impl Parked {
         self.sessions.keys().copied().collect()
     }
 
-    /// Sessions whose last tunnel had that epoch.
+    /// The sessions that were last on the tunnel with this `connection_seq`.
     pub(super) fn ids_of(&self, epoch: u64) -> Vec<u64> {
         let of = |(id, waiting): (&u64, &Waiting)| (waiting.epoch == epoch).then_some(*id);
         self.sessions.iter().filter_map(of).collect()
@@ -93,7 +93,7 @@ impl Parked {
         Some((id, self.remove(id)?))
     }
 
-    /// Number of waiting sessions.
+    /// The number of parked sessions, excluding finished ones.
     pub(super) fn len(&self) -> usize {
         self.sessions.len()
     }

@@ -1,15 +1,14 @@
-//! Remembers the latest sessions of some kind, in bounded memory.
+//! A bounded set of the most recent session IDs.
 
 use std::collections::{HashSet, VecDeque};
 
-/// How many are remembered: those of the last second of a busy tunnel.
+/// About one second's worth of sessions on a busy tunnel.
 const REMEMBERED: usize = 16 * 1024;
 
 #[derive(Debug, Default)]
 pub(super) struct Remembered {
     known: HashSet<u64>,
     order: VecDeque<u64>,
-    /// The highest session that was forgotten.
     forgotten: Option<u64>,
 }
 
@@ -30,7 +29,7 @@ impl Remembered {
         self.known.contains(&session)
     }
 
-    /// Whether the session was certainly never inserted.
+    /// Whether the ID was definitely never inserted. Returns `false` for an ID that may have been evicted.
     pub(super) fn never_had(&self, session: u64) -> bool {
         !self.contains(session) && self.forgotten < Some(session)
     }
@@ -47,10 +46,10 @@ mod tests {
         (0..count).for_each(|session| remembered.insert(2 * session));
         assert!(remembered.contains(0) && remembered.never_had(1));
         remembered.insert(2 * count);
-        assert!(!remembered.contains(0) && !remembered.never_had(0), "forgotten");
+        assert!(!remembered.contains(0) && !remembered.never_had(0), "evicted");
         remembered.insert(2 * count + 2);
-        assert!(!remembered.never_had(1), "below one that was forgotten");
+        assert!(!remembered.never_had(1), "below an evicted ID");
         assert!(remembered.never_had(3) && remembered.never_had(2 * count + 3));
-        assert!(!remembered.never_had(4), "remembered");
+        assert!(!remembered.never_had(4), "still tracked");
     }
 }

@@ -1,4 +1,4 @@
-//! Sessions that move between tunnels.
+//! Tests of session migration between tunnels.
 
 mod apps;
 mod cut;

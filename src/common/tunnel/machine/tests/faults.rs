@@ -1,4 +1,4 @@
-//! What a peer may not do. Each fault ends the tunnel with an error that names it.
+//! Protocol violations by the peer. Each must close the tunnel with a specific error.
 
 use bytes::Bytes;
 

@@ -1,4 +1,4 @@
-//! Credit, fairness, memory.
+//! Tests of flow control, scheduling fairness and memory limits.
 
 use std::time::Duration;
 
@@ -180,7 +180,7 @@ fn windows_grow_with_the_distance() {
     let config = || Config { window_max: 4 << 20, ..Config::default() };
     let mut pair = Pair::with(config(), config());
     pair.latency = 25 * MS;
-    // The first ping had no latency; by now it is forgotten.
+    // The first ping had no latency. Wait until that RTT sample has expired.
     pair.pass(70_000 * MS);
     assert!(pair.gateway.tunnel.rtt().unwrap() > 45 * MS);
     pair.gateway.tunnel.open(1, OpenRequest::resource("db"), pair.now).unwrap();
@@ -209,7 +209,7 @@ fn a_peer_that_promises_much_and_takes_nothing_costs_a_bounded_part_of_memory() 
         pair.settle();
     }
     assert!((300_000..600_000).contains(&sent), "{sent}");
-    // Once the agent reads the bytes, there is room again.
+    // Once the agent reads the data, the sender can continue.
     pair.agent.read(1, pair.now);
     pair.pass(1_000 * MS);
     assert!(pair.gateway.send(1, vec![0; 64 << 10]) > 0);

@@ -1,5 +1,4 @@
-//! Each side meets a peer of the next version: a peer with more fields in each frame, new frames, and reasons
-//! that this release does not know.
+//! Forward compatibility with a peer that sends extra fields, new frame types and unknown reason codes.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -9,13 +8,13 @@ use crate::{
     machine::{Config, Event, Received},
 };
 
-/// An extra field, and some bytes that are no field.
+/// An unknown extension field, followed by a stray byte.
 const MORE: [u8; 7] = [0, 99, 0, 2, 1, 2, 7];
-/// A result or reason of the next version.
+/// A result or reason code that this release does not know.
 const CODE: u8 = 200;
 const EXPLAINED: &str = "unknown code 200: ";
 
-/// What the next version would send in place of these frames.
+/// Rewrites a batch as a later version might send it.
 fn say_more(batch: Vec<Bytes>) -> Vec<Bytes> {
     let (batch, mut out) = (batch.concat(), BytesMut::new());
     let mut rest = &batch[..];
@@ -34,7 +33,7 @@ fn say_more(batch: Vec<Bytes>) -> Vec<Bytes> {
         }
         out.extend_from_slice(&MORE);
         out[start + 4..start + 8].copy_from_slice(&((length + MORE.len()) as u32).to_be_bytes());
-        // A frame type of the next version, for some session.
+        // A skippable frame of an unknown type.
         out.put_slice(&[0x80, 1, 2, 3, 0, 0, 0, 5]);
         out.put_slice(&[9; 8 + 5]);
     }
@@ -68,7 +67,7 @@ fn sessions_work_with_a_peer_of_the_next_version() {
     assert_eq!(events[0], Event::Opened { session: 2, result, detail: detail.clone() });
     assert_eq!(events[2], Event::Reset { session: 3, reason, detail, by_peer: true });
 
-    // The session beside them carries more than its window each way, and ends normally.
+    // Meanwhile, session 1 transfers more than its window in each direction and completes.
     let now = pair.now;
     for _ in 0..8 {
         assert_eq!(pair.gateway.send(1, vec![1; 100_000]), 100_000);
@@ -109,7 +108,7 @@ fn a_preface_is_read_before_the_answer_and_counts_as_what_is_not_read() {
     assert_eq!(pair.agent.tunnel.recv(1, 7, pair.now), Received::Bytes("preface".into()));
     pair.settle();
     assert_eq!((pair.agent.budget.held(), pair.gateway.budget.held()), (6, 13));
-    // The agent of the next version sends a preface to the gateway, too.
+    // A later version's agent may send a preface to the gateway too.
     let ack = Frame::OpenAck {
         session: 1,
         result: OpenResult::Ok,

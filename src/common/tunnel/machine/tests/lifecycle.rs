@@ -1,4 +1,4 @@
-//! Hello, open, answer, end, drain, close.
+//! Tests of the handshake, of opening and closing sessions, and of draining and closing tunnels.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ fn both_ends_become_ready() {
     pair.settle();
     for end in [&mut pair.gateway, &mut pair.agent] {
         assert!(matches!(end.events().as_slice(), [Event::Ready { peer }] if peer.window == 252 << 10));
-        assert!(end.tunnel.rtt().is_some(), "the first ping leaves at once");
+        assert!(end.tunnel.rtt().is_some(), "the first ping is sent immediately");
     }
 }
 
@@ -113,7 +113,7 @@ fn an_open_that_nobody_answers_times_out() {
     );
     pair.agent.tunnel.accept(1);
     pair.settle();
-    assert!(pair.gateway.tunnel.is_ready(), "a late answer is no fault");
+    assert!(pair.gateway.tunnel.is_ready(), "a late ack is not a violation");
 }
 
 #[test]
@@ -209,7 +209,7 @@ fn close_reaches_the_peer_and_ends_every_session() {
     };
     assert_eq!(events.iter().filter(lost).count(), 2);
     assert_eq!(pair.gateway.tunnel.recv(1, 10, pair.now), Received::Gone);
-    assert_eq!(pair.gateway.read(2, pair.now), b"all of it", "what had come whole can be read");
+    assert_eq!(pair.gateway.read(2, pair.now), b"all of it", "fully received data stays readable");
     assert!(pair.gateway.is_finished(2, pair.now));
     pair.gateway.tunnel.release(2, pair.now);
     assert_eq!((pair.gateway.budget.held(), pair.agent.budget.held()), (0, 0));
@@ -222,7 +222,7 @@ fn what_ended_before_a_close_is_told_before_it() {
     let now = pair.now;
     pair.gateway.tunnel.reset(1, ResetReason::Draining, "drained");
     pair.gateway.tunnel.open(3, OpenRequest::resource("db"), now).unwrap();
-    pair.gateway.tunnel.reset(3, ResetReason::CallerGone, "the agent never heard of it");
+    pair.gateway.tunnel.reset(3, ResetReason::CallerGone, "never sent to the agent");
     pair.gateway.tunnel.close(CloseReason::Shutdown, "bye");
     pair.settle();
     assert_eq!(pair.agent.fault, None);
@@ -251,7 +251,7 @@ fn a_refusal_is_told_before_a_close_and_few_of_many_endings_are() {
     pair.agent.tunnel.close(CloseReason::Shutdown, "bye");
     let frames = pair.agent.batch(now);
     let kinds: Vec<_> = frames.iter().map(|frame| (frame.name(), frame.session())).collect();
-    // An ok that the close takes back at once would prevent an attempt elsewhere.
+    // The successful ack is dropped. The close would void it, and it would prevent a retry on another agent.
     assert_eq!(kinds, [("open_ack", 1), ("close", 0)]);
 
     let mut pair = Pair::new();

@@ -1,4 +1,4 @@
-//! Silent peers.
+//! Tests of pings and failure detection.
 
 use std::time::Duration;
 
@@ -68,7 +68,7 @@ fn when_one_direction_is_lost_the_other_end_is_told() {
     pair.pass(9 * SECOND);
     let closed =
         |event: &Event| matches!(event, Event::Closed { reason: CloseReason::NotAlive, by_peer: true, .. });
-    assert!(pair.agent.events().iter().any(closed), "the gateway gave up and its close was heard");
+    assert!(pair.agent.events().iter().any(closed), "the gateway's close frame reached the agent");
 }
 
 #[test]

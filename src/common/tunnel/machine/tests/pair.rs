@@ -1,4 +1,4 @@
-//! A gateway and an agent, joined by a wire with a latency and a clock that jumps.
+//! A gateway and an agent state machine, connected with configurable latency and a simulated clock.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -20,7 +20,7 @@ pub(super) struct Pair {
     pub(super) gateway: End,
     pub(super) agent: End,
     pub(super) latency: Duration,
-    /// Changes each batch on the wire.
+    /// Applied to each batch in transit.
     pub(super) rewrite: fn(Vec<Bytes>) -> Vec<Bytes>,
 }
 
@@ -30,9 +30,9 @@ pub(super) struct End {
     pub(super) events: VecDeque<Event>,
     pub(super) fault: Option<ProtocolError>,
     decoder: Decoder,
-    /// Bytes on their way to this side.
+    /// Chunks in transit to this side, with their arrival times.
     wire: VecDeque<(Instant, Bytes)>,
-    /// Nothing that this side sends arrives.
+    /// Everything that this side sends is dropped.
     pub(super) muted: bool,
 }
 
@@ -63,7 +63,7 @@ impl Pair {
         }
     }
 
-    /// Moves one batch each way; false when nothing moved.
+    /// Transfers one batch in each direction. Returns whether anything was sent or delivered.
     pub(super) fn exchange(&mut self) -> bool {
         let (now, at, rewrite) = (self.now, self.now + self.latency, self.rewrite);
         let mut moved = false;
@@ -88,17 +88,17 @@ impl Pair {
         moved
     }
 
-    /// Exchanges until nothing moves at this instant.
+    /// Exchanges batches until nothing more happens without advancing the clock.
     pub(super) fn settle(&mut self) {
         for _ in 0..100_000 {
             if !self.exchange() {
                 return;
             }
         }
-        panic!("the ends never stop talking");
+        panic!("the state machines never become idle");
     }
 
-    /// Lets `time` pass, stopping wherever a timer or a delivery is due.
+    /// Advances the clock by `time`, stopping at every timer and delivery.
     pub(super) fn pass(&mut self, time: Duration) {
         let end = self.now + time;
         loop {
@@ -131,7 +131,7 @@ impl Pair {
         assert_eq!(self.gateway.events.pop_front(), Some(opened));
     }
 
-    /// A frame that the test makes, as if the gateway (or the agent) had sent it.
+    /// Delivers a frame to the agent as if the gateway had sent it.
     pub(super) fn inject_to_agent(&mut self, frame: &Frame) {
         self.agent.inject(frame, self.now);
     }
@@ -182,7 +182,7 @@ impl End {
         }
     }
 
-    /// Sends as much as there is room for.
+    /// Queues as much as fits, and returns the number of bytes taken.
     pub(super) fn send(&mut self, id: u64, bytes: impl Into<Bytes>) -> usize {
         self.tunnel.send(id, &mut bytes.into()).unwrap()
     }
@@ -215,7 +215,7 @@ impl End {
     }
 }
 
-/// Payload bytes by session.
+/// Sums the data bytes of each session.
 pub(super) fn by_session(frames: &[Frame]) -> BTreeMap<u64, usize> {
     let mut sums = BTreeMap::new();
     for frame in frames {

@@ -1,4 +1,4 @@
-//! Random runs of a pair. The same seed gives the same run.
+//! Random traffic over a single tunnel. Each seed is deterministic.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,7 +24,7 @@ enum Side {
     Agent,
 }
 
-/// What the test knows of one direction of a session.
+/// The expected state of one direction of a session.
 #[derive(Debug, Default)]
 struct Stream {
     written: u64,
@@ -38,7 +38,7 @@ struct World {
     rng: StdRng,
     pair: Pair,
     next_id: u64,
-    /// By session and the side that writes.
+    /// Keyed by session and writing side.
     streams: BTreeMap<(u64, Side), Stream>,
     /// Sessions that a side may use.
     live: BTreeMap<Side, BTreeSet<u64>>,
@@ -196,7 +196,7 @@ impl World {
         self.live.entry(side).or_default().remove(&id);
     }
 
-    /// Both sides finish and read all: then each byte has arrived, and no memory is held.
+    /// Finishes and drains all sessions, then asserts that every byte arrived and no memory is held.
     fn heal(&mut self) {
         for round in 0..20_000 {
             let mut busy = false;
@@ -244,7 +244,8 @@ fn end(pair: &mut Pair, side: Side) -> &mut End {
     }
 }
 
-/// Bytes that differ by session, direction and place, so that every gap, repeat or mix-up is noticed.
+/// Test data that depends on the session, direction and offset, so that any gap, duplicate or mix-up is
+/// detected.
 fn pattern(id: u64, side: Side, offset: u64, len: usize) -> Bytes {
     let start = id.wrapping_mul(7919) + u64::from(side == Side::Agent) * 13;
     (offset..offset + len as u64).map(|at| ((at.wrapping_mul(31) >> 3) ^ at ^ start) as u8).collect()

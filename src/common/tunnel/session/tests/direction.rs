@@ -1,4 +1,4 @@
-//! One direction of a session, from its writer to its reader, while the tunnels between them change.
+//! Property tests of one direction of a session, from sender to receiver, across tunnel changes.
 
 use std::collections::VecDeque;
 
@@ -24,9 +24,9 @@ enum Step {
         rtt_ms: u64,
     },
     HearCredit,
-    /// Other sessions use up, or free, the receiver's memory.
+    /// Other sessions exhaust (`true`) or free (`false`) the receiver's budget.
     Squeeze(bool),
-    /// The tunnel breaks with all bytes on their way, and the session moves to another one.
+    /// The tunnel fails, everything in flight is lost, and the session resumes on another.
     Resume,
 }
 
@@ -44,8 +44,8 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    /// Neither side reports an error of the other. Once all moves again, every byte has arrived in order, the
-    /// end has arrived, and no memory is held. A credit that is not due is not needed.
+    /// Neither side reports a violation, all bytes and the fin arrive in order, and no memory remains held.
+    /// The transfer completes even if only urgent credits are sent.
     #[test]
     fn a_direction_never_stalls_and_never_lies(
         window in 100u32..40_000,
@@ -69,7 +69,7 @@ proptest! {
         prop_assert_eq!(theirs.grown(), 0);
     }
 
-    /// A point that the other side cannot have reached is refused, and changes nothing.
+    /// A resume point that the receiver cannot have reached is rejected and changes nothing.
     #[test]
     fn an_impossible_point_is_refused(before in vec(step(), 1..60), by in 1u64..1000, which in 0..4) {
         let mut direction = Direction::new(20_000);
@@ -93,7 +93,7 @@ proptest! {
     }
 }
 
-/// Both sides, and what is on its way between them.
+/// A sender, a receiver and the frames in flight between them.
 struct Direction {
     sender: Session,
     receiver: Session,
@@ -176,7 +176,7 @@ impl Direction {
         Ok(())
     }
 
-    /// All on its way is void. Both sides now count against the budgets of the new tunnel.
+    /// Drops everything in flight, moves the receiver to a new budget, and resumes.
     fn resume(&mut self) -> Result<(), TestCaseError> {
         self.frames.clear();
         self.credits.clear();
@@ -195,7 +195,7 @@ impl Direction {
         Ok(())
     }
 
-    /// Continues, with a credit only when one is due now, until all is over.
+    /// Runs the transfer to its end, sending only the credits that are due immediately.
     fn heal(&mut self) -> Result<(), TestCaseError> {
         self.step(&Step::Squeeze(false))?;
         for _ in 0..100_000 {

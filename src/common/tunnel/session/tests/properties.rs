@@ -1,4 +1,4 @@
-//! Random runs of a session, compared with models that are plain vectors and numbers.
+//! Property tests that compare a session with simple reference models.
 
 use std::{collections::VecDeque, sync::LazyLock};
 
@@ -13,7 +13,7 @@ enum ChunkStep {
     Push(usize),
     Pop(usize),
     Drop(usize),
-    /// Removes all bytes after this place and appends them again.
+    /// Splits the queue at this offset and appends the tail again.
     SplitAndJoin(usize),
 }
 
@@ -26,7 +26,7 @@ enum SendStep {
     Next {
         max: usize,
     },
-    /// Acknowledges this part (of 255) of the bytes in flight.
+    /// Acknowledges `part`/255 of the bytes in flight.
     Credit {
         part: u8,
         window: u32,
@@ -41,7 +41,7 @@ enum SendStep {
 
 #[derive(Debug, Clone)]
 enum RecvStep {
-    /// Sends bytes for this part (of 255) of the window.
+    /// Fills `part`/255 of the window.
     Data {
         part: u8,
     },
@@ -65,7 +65,7 @@ enum RecvStep {
     Fin,
 }
 
-/// Lengths around the limit between small pieces, which are joined, and large ones.
+/// Chunk lengths, including many near the coalescing threshold.
 pub(super) fn length() -> impl Strategy<Value = usize> {
     prop_oneof![4 => 1usize..200, 2 => 4000usize..4200, 1 => 1usize..40_000]
 }
@@ -103,7 +103,7 @@ fn recv_step() -> impl Strategy<Value = RecvStep> {
     ]
 }
 
-/// Bytes `from..from + len` of a stream in which neighbours and far places differ.
+/// Bytes `from..from + len` of a test stream whose content varies with the offset.
 pub(super) fn pattern(from: u64, len: usize) -> Bytes {
     const PERIOD: usize = 65_521;
     static STREAM: LazyLock<Bytes> = LazyLock::new(|| {
@@ -207,8 +207,8 @@ proptest! {
         prop_assert_eq!((budget.held(), budget.grown()), (0, 0));
     }
 
-    /// Bytes are read as they arrived, in order. A window is never taken back, and no byte beyond it is
-    /// accepted. The budget knows the growth of the window.
+    /// Bytes are read in the order that they arrived. The limit never decreases, data beyond it is rejected,
+    /// and window growth stays within the budget.
     #[test]
     fn receiving_follows_the_model(
         initial in 100u32..40_000,
@@ -265,7 +265,7 @@ proptest! {
                     now += Duration::from_millis(after_ms);
                     let rtt = rtt_ms.map(Duration::from_millis);
                     let (told, window) = session.credit(now, rtt, window_max);
-                    prop_assert_eq!(told, consumed + u64::from(fin == Some(consumed)), "the end counts as one more");
+                    prop_assert_eq!(told, consumed + u64::from(fin == Some(consumed)), "the fin counts as one byte");
                     let promised = consumed + u64::from(window);
                     prop_assert!(promised >= limit, "{promised} after {limit}");
                     prop_assert!(promised <= limit.max(consumed + u64::from(window_max.max(initial))));

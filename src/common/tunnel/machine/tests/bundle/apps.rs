@@ -1,4 +1,4 @@
-//! The applications on both sides: how they use sessions, and what they check.
+//! The simulated applications on both sides, which use sessions at random and verify the data.
 
 use std::time::Duration;
 
@@ -81,7 +81,7 @@ impl World {
         }
     }
 
-    /// Reads once; true when there were bytes.
+    /// Reads once, and returns whether there was data.
     pub(super) fn read(&mut self, side: usize, id: u64, max: usize) -> bool {
         let (seed, now) = (self.seed, self.net.now);
         let [ours, theirs] = {
@@ -101,19 +101,19 @@ impl World {
                     ours.read + bytes.len() as u64 <= theirs.written,
                     "seed {seed}: more than was written"
                 );
-                assert!(!ours.end_seen, "seed {seed} side {side} session {id}: bytes after the end");
+                assert!(!ours.end_seen, "seed {seed} side {side} session {id}: data after EOF");
                 self.tally.bytes += bytes.len() as u64;
                 self.lives.get_mut(&id).unwrap().grips[side].read += bytes.len() as u64;
                 true
             }
             Received::Finished => {
                 let whole = theirs.finished && ours.read == theirs.written;
-                assert!(whole, "seed {seed} side {side} session {id}: an end before the end");
+                assert!(whole, "seed {seed} side {side} session {id}: premature EOF");
                 self.lives.get_mut(&id).unwrap().grips[side].end_seen = true;
                 false
             }
             Received::Nothing => {
-                assert!(!ours.end_seen, "seed {seed} side {side} session {id}: the end is not the end");
+                assert!(!ours.end_seen, "seed {seed} side {side} session {id}: blocked after EOF");
                 self.lives.get_mut(&id).unwrap().grips[side].read_waits = true;
                 false
             }
@@ -124,7 +124,7 @@ impl World {
         }
     }
 
-    /// An application that finds a session gone was notified before, or is at once.
+    /// Asserts that an application whose session is gone has been notified, or is notified now.
     fn check_gone(&mut self, side: usize, id: u64) {
         if !self.lives[&id].grips[side].lost {
             self.net.collect_all();
@@ -132,7 +132,7 @@ impl World {
         }
         assert!(
             self.lives[&id].grips[side].lost,
-            "seed {} side {side} session {id}: gone without a word",
+            "seed {} side {side} session {id}: gone without an event",
             self.seed
         );
     }
@@ -154,7 +154,7 @@ impl World {
         if self.rng.random_bool(0.5) {
             self.lives.get_mut(&id).unwrap().grips[side].cut = true;
             let reason = if side == GATEWAY { ResetReason::CallerGone } else { ResetReason::TargetReset };
-            self.net.hosts[side].bundle.reset(id, reason, "cut by the application");
+            self.net.hosts[side].bundle.reset(id, reason, "reset by the application");
         }
         self.release(side, id);
     }
@@ -167,7 +167,7 @@ impl World {
         self.net.collect_parked(side);
     }
 
-    /// A session that an application may use: on the agent's side, only an accepted one.
+    /// Picks a random side and a session that it may use. The agent uses only accepted sessions.
     fn pick(&mut self) -> Option<(usize, u64)> {
         let side = self.rng.random_range(0..2);
         let ids = self.usable(side);
@@ -180,7 +180,7 @@ impl World {
         usable.map(|life| life.id).collect()
     }
 
-    /// The agent's application answers, sooner, later or not at all.
+    /// Lets the agent's application answer pending opens promptly, late or never.
     fn answer_some(&mut self) {
         let asked = |life: &&Life| life.grips[AGENT].held && life.answered.is_none();
         let asked: Vec<u64> = self.lives.values().filter(asked).map(|life| life.id).collect();
@@ -203,7 +203,7 @@ impl World {
         }
     }
 
-    /// Takes the events of the machines, judges them, and releases finished sessions.
+    /// Checks the state machines' events, and releases finished sessions.
     pub(super) fn watch(&mut self) {
         while let Some(told) = self.net.told.pop_front() {
             self.note(told);
@@ -216,7 +216,7 @@ impl World {
             for id in over {
                 let (done, lost) = (self.lives[&id].grips[side].is_done(), self.lives[&id].grips[side].lost);
                 if lost && self.rng.random_bool(0.7) {
-                    // Bytes that had all arrived may still be read.
+                    // Data that was fully delivered must still be readable.
                     while self.read(side, id, usize::MAX) {}
                 }
                 if lost || done && (self.calm || self.rng.random_bool(0.5)) {
@@ -245,7 +245,7 @@ impl World {
             Event::Opened { session, result: OpenResult::Ok, .. } => {
                 let life = self.lives.get_mut(&session).unwrap();
                 let yes = life.answered.is_some_and(|(_, yes)| yes);
-                assert!(yes && !life.opened, "seed {seed} session {session}: a yes that was not given");
+                assert!(yes && !life.opened, "seed {seed} session {session}: opened without being accepted");
                 life.opened = true;
             }
             Event::Opened { session, result, detail } => {
@@ -266,12 +266,15 @@ impl World {
         }
     }
 
-    /// A session is over early for `side`. There must be a fair reason.
+    /// Records that `side` lost a session, and panics unless there is an acceptable cause.
     fn lose(&mut self, side: usize, id: u64, fair: Option<Fair>, what: &str) {
         let Some(fair) = fair else {
             let life = &self.lives[&id];
             let good = self.good_at.map(|at| self.net.now - at);
-            panic!("seed {} side {side}: lost unfairly: {what}; good {good:?} ago\n{life:#?}", self.seed);
+            panic!(
+                "seed {} side {side}: lost without an acceptable cause: {what}; healthy {good:?} ago\n{life:#?}",
+                self.seed
+            );
         };
         *self.tally.losses.entry(fair).or_default() += 1;
         let life = self.lives.get_mut(&id).unwrap();

@@ -1,4 +1,4 @@
-//! A short exchange, and a first tunnel that breaks at every byte of it.
+//! Breaks the tunnel at every byte of a short request and response.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ use crate::{
 const MS: Duration = Duration::from_millis(1);
 const S: Duration = Duration::from_secs(1);
 
-/// A caller sends a question with the open and finishes, the agent's target answers and finishes, and both
-/// release the session.
+/// The caller sends a request with the open and finishes, the target responds and finishes, and both release
+/// the session.
 #[derive(Default)]
 struct Exchange {
     heard: [Vec<u8>; 2],
@@ -33,7 +33,7 @@ impl Exchange {
         Self::default()
     }
 
-    /// The next steps of the applications; true when something was done.
+    /// Advances both applications. Returns whether they made progress.
     fn go_on(&mut self, net: &mut Net) -> bool {
         let mut done = false;
         while let Some(Told { side, event, .. }) = net.told.pop_front() {
@@ -80,7 +80,7 @@ impl Exchange {
     }
 }
 
-/// How many bytes each pipe carries in a complete exchange.
+/// The number of bytes in each direction of a complete exchange.
 fn lengths() -> [u64; 2] {
     let mut net = plain();
     let line = net.connect(0);
@@ -90,8 +90,8 @@ fn lengths() -> [u64; 2] {
     [0, 1].map(|writer| net.lines[line].pipes[writer].arrived())
 }
 
-/// Carries an exchange over a first tunnel that breaks after so many bytes in each direction. `Some`: the
-/// agent had received the open before that.
+/// Runs an exchange whose first tunnel breaks after `limits` bytes in each direction. Returns `None` if the
+/// agent never received the open.
 fn exchange_cut(limits: [u64; 2], told_after: [Duration; 2]) -> Option<()> {
     let mut net = plain();
     let line = net.connect(0);
@@ -138,6 +138,6 @@ fn an_exchange_survives_a_cut_at_every_byte() {
             );
         }
     }
-    // All exchanges survive but those cut before the open has arrived, for each way and delay.
+    // Every exchange survives unless it was cut before the open arrived.
     assert!(survived > 4 * (asked + 2 * answered) - 4 * 2 * 250, "{survived} of {asked}, {answered}");
 }

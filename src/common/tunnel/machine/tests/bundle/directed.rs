@@ -1,4 +1,4 @@
-//! Single losses, each at the worst moment.
+//! Handwritten failure scenarios, each with one loss at the worst possible moment.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::{
 const MS: Duration = Duration::from_millis(1);
 const S: Duration = Duration::from_secs(1);
 
-/// An open session whose question the agent has read, ready for its last frames to be lost.
+/// Opens session 1 and lets the agent read the request, so that only the closing frames remain.
 fn last_words_lost(net: &mut Net, line: usize) {
     net.open_whole(line, 1);
     assert_eq!(net.send(GATEWAY, 1, 0, QUESTION), QUESTION);
@@ -63,7 +63,7 @@ fn a_fin_is_lost_after_its_writer_let_go() {
         net.settle();
         net.cut(line);
         net.connect(1);
-        assert_eq!(net.recv(1 - last, 1), Received::Finished, "the end of {last} comes, and no reset");
+        assert_eq!(net.recv(1 - last, 1), Received::Finished, "side {last}'s fin arrives without a reset");
         assert_eq!(net.resets(1 - last), []);
         net.release(1 - last, 1);
         net.settle();
@@ -73,7 +73,7 @@ fn a_fin_is_lost_after_its_writer_let_go() {
 
 #[test]
 fn the_last_credit_is_lost() {
-    // The side that misses it still holds the session. The other side only remembers that it is over.
+    // The side that misses the credit still has the session. The other only remembers that it completed.
     for misses in SIDES {
         for lets_go in [true, false] {
             let mut net = plain();
@@ -178,12 +178,12 @@ fn a_suspect_tunnel_gives_its_sessions_away() {
     net.pass(10 * S);
     net.told.clear();
     SIDES.into_iter().for_each(|writer| net.lines[silent].pipes[writer].stall());
-    // The last bytes arrived less than one ping ago.
+    // The last frame arrived less than one ping interval ago.
     let since = net.now;
     net.send(GATEWAY, 1, 0, QUESTION);
     let mut read = Vec::new();
     while read.len() < QUESTION {
-        assert!(net.now < since + 4 * S + 100 * MS, "not carried on");
+        assert!(net.now < since + 4 * S + 100 * MS, "the session did not migrate");
         net.pass(10 * MS);
         read.extend(net.read(AGENT, 1));
     }
@@ -211,7 +211,8 @@ fn a_suspect_tunnel_keeps_its_sessions_while_it_is_the_only_one() {
 
 #[test]
 fn nothing_waits_beside_a_tunnel() {
-    // Two tunnels fall silent together. One is given up for the other, which carries all when it works again.
+    // Two tunnels stall together. One is abandoned for the other, which carries all sessions once it
+    // recovers.
     let mut net = plain();
     let lines = [net.connect(0), net.connect(1)];
     net.open_whole(lines[0], 1);
@@ -263,7 +264,7 @@ fn a_tunnel_given_up_before_it_joined_ends_at_once() {
     net.settle();
     let told = net.take_told(GATEWAY);
     let unheard = |event: &Event| matches!(event, Event::Opened { result: OpenResult::Internal, .. });
-    assert!(told.iter().any(unheard), "the agent never heard of it, another may be asked: {told:?}");
+    assert!(told.iter().any(unheard), "the open can be retried on another agent: {told:?}");
     assert!(!told.iter().any(|event| matches!(event, Event::Reset { .. })), "{told:?}");
     net.pass(2 * S);
     let offered = net.take_told(AGENT).iter().any(|event| matches!(event, Event::Incoming { .. }));
@@ -284,7 +285,7 @@ fn a_session_reset_while_it_waits_ends_at_the_other_end() {
         assert_eq!(net.resets(1 - side), [ResetReason::Unknown]);
         net.send(GATEWAY, 2, 0, QUESTION);
         net.settle();
-        assert_eq!(net.read(AGENT, 2).len(), QUESTION, "the other one goes on");
+        assert_eq!(net.read(AGENT, 2).len(), QUESTION, "the other session continues");
         net.release(1 - side, 1);
         SIDES.into_iter().for_each(|side| net.release(side, 2));
         net.settle();
@@ -307,7 +308,7 @@ fn a_window_that_was_read_empty_while_waiting_opens_again() {
         let mut read = 5000;
         while read < 20_000 {
             let bytes = net.read(1 - writer, 1);
-            assert!(!bytes.is_empty(), "stands at {read}");
+            assert!(!bytes.is_empty(), "stalled at {read}");
             read += bytes.len();
             net.pass(200 * MS);
         }
@@ -355,7 +356,7 @@ fn sessions_expire_when_no_tunnel_comes() {
     net.pass(2 * S);
     assert_eq!((net.resets(GATEWAY), net.resets(AGENT)), (vec![ResetReason::TunnelLost], vec![]));
     net.pass(5 * S);
-    assert_eq!(net.resets(AGENT), [ResetReason::TunnelLost], "a moment later, so that the gateway decides");
+    assert_eq!(net.resets(AGENT), [ResetReason::TunnelLost], "the agent waits longer than the gateway");
     SIDES.into_iter().for_each(|side| net.release(side, 1));
     net.assert_nothing_left();
 }
@@ -368,7 +369,7 @@ fn a_tunnel_is_not_forgotten_before_its_driver_goes() {
     let key = net.key(GATEWAY, line).unwrap();
     net.close(GATEWAY, line, CloseReason::Shutdown);
     net.release(GATEWAY, 1);
-    assert!(net.hosts[GATEWAY].bundle.tunnel(key).is_some(), "its close has not left");
+    assert!(net.hosts[GATEWAY].bundle.tunnel(key).is_some(), "its close frame is unsent");
     net.settle();
     let told = net.take_told(AGENT);
     let closed =
@@ -425,7 +426,7 @@ fn what_the_agent_ended_for_good_does_not_go_on() {
     net.told.clear();
     net.connect(1);
     assert_eq!(net.resets(GATEWAY), [ResetReason::Unknown]);
-    assert_eq!(net.read(AGENT, 1).len(), QUESTION, "what had come whole can be read");
+    assert_eq!(net.read(AGENT, 1).len(), QUESTION, "fully received data stays readable");
     assert_eq!(net.recv(AGENT, 1), Received::Finished);
     SIDES.into_iter().for_each(|side| net.release(side, 1));
     net.assert_nothing_left();

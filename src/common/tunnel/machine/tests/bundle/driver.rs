@@ -1,4 +1,4 @@
-//! The work of the tunnels' drivers, and the network between them.
+//! Simulates the tunnels' drivers, which move frames between the state machines and the network.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::{
 };
 
 impl Net {
-    /// One round of everything that is due now; true when something moved.
+    /// Runs everything that is due now. Returns whether anything happened.
     pub(super) fn exchange(&mut self) -> bool {
         let mut moved = false;
         for line in 0..self.lines.len() {
@@ -29,14 +29,14 @@ impl Net {
                 bundle.expire(now);
                 moved = true;
             }
-            // All drivers run all the time.
+            // Every driver runs in every round, so none needs to be woken.
             bundle.take_touched();
             self.collect_parked(side);
         }
         moved
     }
 
-    /// The work of one side's driver.
+    /// Runs one side's driver for one link.
     fn run_end(&mut self, side: usize, line: usize) -> bool {
         // The hello is sent before anything is received.
         let greets = matches!(self.lines[line].ends[side].stage, Stage::Greeting(_));
@@ -78,7 +78,7 @@ impl Net {
     fn take_frame(&mut self, side: usize, line: usize, frame: Frame) {
         let (now, label) = (self.now, &self.label);
         let fine = |result: Result<(), ProtocolError>| {
-            assert_eq!(result, Ok(()), "{label}: side {side} blames its peer");
+            assert_eq!(result, Ok(()), "{label}: side {side} reported a protocol violation");
         };
         let joins_after = self.lines[line].pipes[1 - side].joins_after();
         let end = &mut self.lines[line].ends[side];
@@ -105,7 +105,7 @@ impl Net {
         told
     }
 
-    /// This side learns that the connection is lost.
+    /// Tells this side that its connection is lost.
     fn lose(&mut self, side: usize, line: usize, detail: &str) {
         self.lines[line].ends[side].told_at = None;
         self.act(side, line, |tunnel| tunnel.lost(detail));
@@ -152,7 +152,7 @@ impl Net {
         same.retain(|line| self.key(GATEWAY, *line).is_some());
         same.pop();
         for line in same {
-            self.act(GATEWAY, line, |tunnel| tunnel.close(CloseReason::Fenced, "a newer one is there"));
+            self.act(GATEWAY, line, |tunnel| tunnel.close(CloseReason::Fenced, "superseded"));
         }
     }
 
@@ -202,11 +202,11 @@ impl Net {
         moved
     }
 
-    /// A driver stops when its last frame is sent, or a moment later.
+    /// Stops the driver of an ended tunnel once its last frame is sent or the close timeout has passed.
     fn part(&mut self, side: usize, line: usize) -> bool {
         let Some(key) = self.key(side, line) else { return false };
         let Some(tunnel) = self.hosts[side].bundle.tunnel(key) else {
-            panic!("{}: side {side} forgot a tunnel whose driver is there", self.label);
+            panic!("{}: side {side} removed a tunnel whose driver is running", self.label);
         };
         if !tunnel.is_ended() {
             return false;

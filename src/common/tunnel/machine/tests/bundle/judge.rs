@@ -1,17 +1,6 @@
-//! Which sessions may be lost, and why. All other losses are errors.
+//! The simulation's oracle, which decides whether the loss of a session is acceptable.
 //!
-//! A loss is fair when
-//! - **cut**: the application on either side cut or refused the session;
-//! - **follows**: the other side had a fair loss before, or the open had failed there;
-//! - **closed**: one side closed the session's tunnel for a reason that also ends its sessions;
-//! - **unsaid**: the open was not answered, no byte was written, and there was no other tunnel: another agent
-//!   may be tried;
-//! - **unheard**: the tunnel broke before the open reached the agent's application;
-//! - **expired**: for as long as a session may wait, no tunnel worked in both directions;
-//! - **late**: the open had no answer in time, because the application gave none or the network was
-//!   disturbed;
-//! - **busy**: limits or a spent budget refused the session;
-//! - **restarted**: the peer was reported as restarted.
+//! [`LossCause`] lists the acceptable causes. Any other loss fails the test.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -21,30 +10,40 @@ use super::{
 };
 use crate::frame::{OpenResult, ResetReason};
 
-/// A tunnel is good when it has worked for this long: latency, and the time until both sides know.
+/// A tunnel counts as healthy once it has worked for this long, which covers latency and both sides joining.
 pub(super) const PROVEN: Duration = Duration::from_secs(1);
 /// How much longer the agent waits than the gateway.
 const AGENT_GRACE: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Fair {
+    /// An application reset or rejected the session.
     Cut,
+    /// The other side had already lost the session for an acceptable cause.
     Follows,
+    /// One side closed the session's tunnel for a reason that also ends its sessions.
     Closed,
+    /// The open was pending, no data was written and there was no other tunnel, so another agent can be
+    /// tried.
     Unsaid,
+    /// The tunnel failed before the open reached the agent's application.
     Unheard,
+    /// No tunnel worked in both directions for the whole resume timeout.
     Expired,
+    /// The application never responded to the open, or the network was disturbed.
     Late,
+    /// A limit or an exhausted budget rejected the session.
     Busy,
+    /// The peer was reported as restarted.
     Restarted,
 }
 
-/// How many losses there were of each kind, and other counts.
+/// Counters for one or more simulation runs.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct Tally {
     pub(super) losses: BTreeMap<Fair, u64>,
     pub(super) opened: u64,
-    /// Sessions that ended normally on both sides.
+    /// Sessions that completed normally on both sides.
     pub(super) whole: u64,
     pub(super) resumed: u64,
     pub(super) tunnels: u64,
@@ -65,7 +64,7 @@ impl Tally {
 }
 
 impl World {
-    /// Why the reset of a session is fair, if it is.
+    /// Returns the acceptable cause of a reset, if there is one.
     pub(super) fn judge_reset(
         &self,
         told: &Told,
@@ -98,7 +97,7 @@ impl World {
         }
     }
 
-    /// Why it is fair that an open failed at the gateway, if it is.
+    /// Returns the acceptable cause of a failed open at the gateway, if there is one.
     pub(super) fn judge_answer(&self, id: u64, result: OpenResult) -> Option<Fair> {
         let life = &self.lives[&id];
         let config = &self.net.hosts[GATEWAY].config;
@@ -118,7 +117,7 @@ impl World {
         }
     }
 
-    /// A tunnel that existed during the session was closed for good.
+    /// Whether a tunnel was closed for a non-resumable reason during the session's lifetime.
     fn is_ended_for_good(&self, id: u64) -> bool {
         let since = self.lives[&id].opened_at;
         self.net.lines.iter().any(|line| line.ended_for_good.is_some_and(|at| at >= since))
@@ -129,7 +128,7 @@ impl World {
         side == GATEWAY && !life.opened && life.grips[GATEWAY].written == 0
     }
 
-    /// No tunnel was good for as long as a session waits on that side, less the time to notice it.
+    /// Whether no tunnel was healthy for that side's resume timeout, less the time to detect the failure.
     fn has_waited(&self, side: usize) -> bool {
         let config = &self.net.hosts[side].config;
         let wait = config.resume_timeout + if side == AGENT { AGENT_GRACE } else { Duration::ZERO };

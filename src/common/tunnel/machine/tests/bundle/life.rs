@@ -1,4 +1,4 @@
-//! What the applications on both sides of a session did and saw.
+//! Records what the applications on both sides of a simulated session did and observed.
 
 use std::{sync::LazyLock, time::Instant};
 
@@ -7,47 +7,47 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use super::net::{AGENT, GATEWAY};
 
-/// One session.
+/// The history of one session.
 #[derive(Debug)]
 pub(super) struct Life {
     pub(super) id: u64,
     pub(super) opened_at: Instant,
-    /// By side.
+    /// Indexed by side.
     pub(super) grips: [Grip; 2],
-    /// How often the agent's application was offered the session.
+    /// How many times the session was offered to the agent's application.
     pub(super) offered: u32,
-    /// When the agent's application answered, and with yes or no.
+    /// When the agent's application responded, and whether it accepted.
     pub(super) answered: Option<(Instant, bool)>,
-    /// The gateway has received the yes.
+    /// The gateway has learned that the session was accepted.
     pub(super) opened: bool,
-    /// The gateway got the event that the open never reached the agent.
+    /// The gateway was notified that the open never reached the agent.
     pub(super) unheard: bool,
-    /// The gateway got the event that the session is lost before any byte was written.
+    /// The gateway was notified that the session was lost before any data was written.
     pub(super) unsaid: bool,
 }
 
-/// The state of one application for a session.
+/// One application's view of a session.
 #[derive(Debug, Default)]
 pub(super) struct Grip {
     /// The application may use the session.
     pub(super) held: bool,
-    /// The application has cut the session, or released it before its end.
+    /// The application reset the session or released it early.
     pub(super) cut: bool,
-    /// The application got the event that the session is over before its end.
+    /// The application was notified that the session was lost.
     pub(super) lost: bool,
-    /// Found nothing to read, or no room to write, and waits for an event.
+    /// The application is waiting for a `Readable` event.
     pub(super) read_waits: bool,
     pub(super) write_waits: bool,
     pub(super) written: u64,
     pub(super) finished: bool,
     pub(super) read: u64,
     pub(super) end_seen: bool,
-    /// Reads nothing before this time.
+    /// The application reads nothing before this time.
     pub(super) pauses_until: Option<Instant>,
 }
 
 impl Grip {
-    /// This side has finished its direction, and has seen the end of the other.
+    /// Whether this side has closed its direction and read to EOF.
     pub(super) fn is_done(&self) -> bool {
         self.finished && self.end_seen
     }
@@ -69,12 +69,12 @@ impl Life {
         }
     }
 
-    /// An application, or a judged loss, has ended the session early.
+    /// Whether the session ended early, through an application or an acceptable loss.
     pub(super) fn is_cut(&self) -> bool {
         self.grips.iter().any(|grip| grip.cut || grip.lost)
     }
 
-    /// Both applications saw all bytes, and the end.
+    /// Whether both applications read all data and EOF.
     pub(super) fn is_whole(&self) -> bool {
         self.grips.iter().all(Grip::is_done)
             && self.grips[AGENT].read == self.grips[GATEWAY].written
@@ -84,7 +84,8 @@ impl Life {
 
 const PERIOD: usize = 65_521;
 
-/// Bytes that differ by session, direction and place, so that every gap, repeat or mix-up is noticed.
+/// Test data that depends on the session, direction and offset, so that any gap, duplicate or mix-up is
+/// detected.
 pub(super) fn pattern(id: u64, writer: usize, offset: u64, len: usize) -> Bytes {
     static NOISE: LazyLock<Bytes> = LazyLock::new(|| {
         let mut rng = StdRng::seed_from_u64(1);

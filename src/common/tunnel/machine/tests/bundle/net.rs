@@ -1,4 +1,4 @@
-//! Two bundles, the tunnels between them, and a network that delays, stalls and cuts.
+//! Two bundles connected by a simulated network that can delay, stall and break links.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -24,7 +24,7 @@ pub(super) struct Net {
     pub(super) lines: Vec<Line>,
     pub(super) told: VecDeque<Told>,
     pub(super) rng: StdRng,
-    /// How the network cuts written bytes into pieces, and how many may be on their way at once.
+    /// How the network splits and buffers written bytes.
     pub(super) shape: Shape,
     pub(super) label: String,
 }
@@ -34,14 +34,14 @@ pub(super) struct Shape {
     pub(super) piece_max: usize,
     pub(super) batch_max: usize,
     pub(super) under_way_max: usize,
-    /// How likely a piece arrives some time after the one before.
+    /// The probability that a chunk is delayed.
     pub(super) late: f64,
 }
 
-/// An event of a machine.
+/// An event from one side's state machine.
 pub(super) struct Told {
     pub(super) side: usize,
-    /// The tunnel of the event; none: the bundle.
+    /// The link of the tunnel that emitted the event, or `None` for a parked session.
     pub(super) line: Option<usize>,
     /// No tunnel was alive on that side at that time.
     pub(super) alone: bool,
@@ -55,15 +55,15 @@ pub(super) struct Host {
     pub(super) config: Config,
 }
 
-/// One connection and the tunnel on it.
+/// One connection and its tunnel.
 pub(super) struct Line {
     pub(super) slot: u16,
     pub(super) ends: [End; 2],
-    /// By the side that writes.
+    /// Indexed by the writing side.
     pub(super) pipes: [Pipe; 2],
-    /// Nothing arrives any more.
+    /// Nothing is delivered anymore.
     pub(super) broken: bool,
-    /// When one side closed the tunnel for good, so that its sessions end with it.
+    /// When one side closed the tunnel for a reason that also ends its sessions.
     pub(super) ended_for_good: Option<Instant>,
     pub(super) joined_at: Option<Instant>,
 }
@@ -79,7 +79,8 @@ pub(super) struct End {
 
 pub(super) enum Stage {
     Greeting(Box<Tunnel>),
-    /// The hello has arrived; the tunnel joins at that time.
+    /// The hello has arrived. Holds the frames received since, and the time at which the tunnel joins its
+    /// bundle.
     Greeted(Box<Tunnel>, Vec<Frame>, Instant),
     Joined(TunnelKey),
     Gone,
@@ -99,12 +100,13 @@ impl Net {
         }
     }
 
-    /// A net without randomness: no latency, whole pieces.
+    /// A network without latency, fragmentation or randomness.
     pub(super) fn plain(gateway: Config, agent: Config) -> Self {
         Self::new([gateway, agent], 0)
     }
 
-    /// The agent connects. Each side joins this long after it has received the other's hello.
+    /// Connects the agent and returns the link. Each side joins its bundle `joins_after` receiving the
+    /// other's hello.
     pub(super) fn dial(&mut self, slot: u16, latency: [Duration; 2], joins_after: [Duration; 2]) -> usize {
         let epoch = self.lines.len() as u64 + 1;
         let ends = SIDES.map(|side| {
@@ -125,7 +127,7 @@ impl Net {
         self.lines.len() - 1
     }
 
-    /// A tunnel with no latency, joined on both sides.
+    /// Connects a link without latency, and waits until both sides have joined.
     pub(super) fn connect(&mut self, slot: u16) -> usize {
         let line = self.dial(slot, [Duration::ZERO; 2], [Duration::ZERO; 2]);
         self.settle();
@@ -133,7 +135,7 @@ impl Net {
         line
     }
 
-    /// A tunnel that the gateway joins, while the agent has received only the hello.
+    /// Connects a link that the gateway has joined, while the agent has only received the hello.
     pub(super) fn connect_but_unheard(&mut self, slot: u16) -> usize {
         let line = self.dial(slot, [Duration::ZERO; 2], [Duration::ZERO, Duration::from_secs(1)]);
         self.settle();
@@ -160,7 +162,8 @@ impl Net {
         result
     }
 
-    /// Nothing arrives any more. Each side learns it after its delay, or has to notice it.
+    /// Stops all delivery. Each side is notified after its delay, or must detect the failure itself if that
+    /// is `None`.
     pub(super) fn break_line(&mut self, line: usize, told_after: [Option<Duration>; 2]) {
         self.lines[line].broken = true;
         for side in SIDES {
@@ -169,7 +172,7 @@ impl Net {
         }
     }
 
-    /// Both sides learn at once.
+    /// Breaks the link and notifies both sides immediately.
     pub(super) fn cut(&mut self, line: usize) {
         self.break_line(line, [Some(Duration::ZERO); 2]);
         self.settle();
@@ -182,12 +185,12 @@ impl Net {
         self.act(side, line, |tunnel| tunnel.close(reason, "closed by the test"));
     }
 
-    /// Whether a side still holds the connection.
+    /// Whether this side's driver for the link is still running.
     pub(super) fn is_held(&self, side: usize, line: usize) -> bool {
         !matches!(self.lines[line].ends[side].stage, Stage::Gone)
     }
 
-    /// Whether a line works in both directions, and has been joined on both sides for `time`.
+    /// Whether the link has worked in both directions, with both sides joined, for at least `time`.
     pub(super) fn is_good(&self, line: usize, time: Duration) -> bool {
         let it = &self.lines[line];
         let flows = !it.broken && it.pipes.iter().all(|pipe| !pipe.is_impaired());
@@ -200,17 +203,17 @@ impl Net {
         flows && SIDES.into_iter().all(ready) && since.is_some_and(|since| self.now >= since + time)
     }
 
-    /// Runs until nothing moves at this instant.
+    /// Runs until nothing more happens without advancing the clock.
     pub(super) fn settle(&mut self) {
         for _ in 0..100_000 {
             if !self.exchange() {
                 return;
             }
         }
-        panic!("{}: the ends never stop talking", self.label);
+        panic!("{}: the state machines never become idle", self.label);
     }
 
-    /// Lets `time` pass, stopping wherever something is due.
+    /// Advances the clock by `time`, stopping at every timer and delivery.
     pub(super) fn pass(&mut self, time: Duration) {
         let end = self.now + time;
         loop {
@@ -260,7 +263,7 @@ impl Net {
         self.collect_parked(side);
     }
 
-    /// Takes all events of the machines.
+    /// Collects the pending events of all state machines.
     pub(super) fn collect_all(&mut self) {
         for line in 0..self.lines.len() {
             SIDES.into_iter().for_each(|side| self.collect(side, line));
@@ -275,8 +278,7 @@ impl Net {
         }
     }
 
-    /// What a process still holds, where nothing should be left: sessions on tunnels, waiting ones, known
-    /// tunnels, bytes, growth.
+    /// The nonzero counts of sessions, bytes and window growth that a process still holds.
     pub(super) fn left(&self, side: usize) -> BTreeMap<&'static str, usize> {
         let Host { bundle, process, .. } = &self.hosts[side];
         let sessions = bundle.tunnels().map(|(_, tunnel)| tunnel.sessions()).sum();

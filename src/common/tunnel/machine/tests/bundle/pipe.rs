@@ -1,4 +1,4 @@
-//! One direction of a connection: bytes arrive complete and in order, or from some byte on not at all.
+//! One direction of a simulated TCP connection. Bytes arrive in order until the pipe stalls or breaks.
 
 use std::{
     collections::VecDeque,
@@ -10,19 +10,19 @@ use bytes::Bytes;
 #[derive(Debug)]
 pub(super) struct Pipe {
     latency: Duration,
-    /// How long after the writer's hello the reader joins.
+    /// The delay between the reader receiving the hello and joining its bundle.
     joins_after: Duration,
     under_way: VecDeque<(Instant, Bytes)>,
     bytes: usize,
     arrived: u64,
-    /// Nothing arrives for now.
+    /// Delivery is paused.
     stalled: bool,
-    /// The pipe stalls at this byte.
+    /// The pipe stalls once this many bytes have arrived.
     stalls_at: u64,
     flows_since: Option<Instant>,
-    /// Bytes after this one never arrive.
+    /// Bytes beyond this count never arrive.
     arrives_max: u64,
-    /// The writer has closed.
+    /// When the writer's close reaches the reader.
     end: Option<Instant>,
     end_seen: bool,
 }
@@ -59,7 +59,7 @@ impl Pipe {
         self.arrives_max = self.arrives_max.min(count);
     }
 
-    /// Bytes that have not arrived never do.
+    /// Discards all bytes that have not arrived, now and in the future.
     pub(super) fn cut(&mut self) {
         self.arrives_max = self.arrived;
     }
@@ -89,7 +89,7 @@ impl Pipe {
         self.flows_since
     }
 
-    /// The writer sends nothing more.
+    /// Closes the writing end.
     pub(super) fn end(&mut self, now: Instant) {
         self.end.get_or_insert(now + self.latency);
     }
@@ -109,7 +109,7 @@ impl Pipe {
         self.under_way.front().map(|(at, _)| *at).or(self.end)
     }
 
-    /// What arrives now: `Some(None)` is the end, `None` is nothing.
+    /// Returns the chunk that arrives now, `Some(None)` at EOF, or `None` if nothing is due.
     pub(super) fn arrive(&mut self, now: Instant) -> Option<Option<Bytes>> {
         self.next_arrival().filter(|at| *at <= now)?;
         let Some((_, mut piece)) = self.under_way.pop_front() else {

@@ -1,4 +1,4 @@
-//! Single steps, for tests that are written out in full.
+//! Helpers for the handwritten scenarios.
 
 use super::{
     life::pattern,
@@ -9,11 +9,11 @@ use crate::{
     machine::{Config, Event, Received},
 };
 
-/// Lengths of what the two sides send.
+/// Payload sizes, in bytes.
 pub(super) const QUESTION: usize = 40;
 pub(super) const ANSWER: usize = 60;
 
-/// Two processes without tunnels, with the usual settings.
+/// Two processes with default settings and no tunnels.
 pub(super) fn plain() -> Net {
     Net::plain(Config::default(), Config::default())
 }
@@ -38,7 +38,7 @@ impl Net {
         self.hosts[GATEWAY].bundle.open(key, id, OpenRequest::resource("r"), self.now).unwrap();
     }
 
-    /// A session that both sides use.
+    /// Opens a session, accepts it, and discards the resulting events.
     pub(super) fn open_whole(&mut self, line: usize, id: u64) {
         self.open(line, id);
         self.settle();

@@ -1,4 +1,4 @@
-//! Random runs of two processes and the tunnels between them. The same seed gives the same run.
+//! Runs the bundle simulation over many seeds. Each seed is deterministic.
 //!
 //! `WARREN_SEEDS=from..to`, or `WARREN_SEEDS=seed`, replaces the default seeds.
 
@@ -44,9 +44,9 @@ fn sessions_outlive_their_tunnels() {
     // A run that loses every session would pass all other checks.
     if count >= 1000 {
         let lost = |fair| tally.losses.get(&fair).copied().unwrap_or(0);
-        assert!(tally.opened > 6 * count && tally.resumed > count, "much happens: {tally:?}");
-        assert!(tally.whole * 2 > tally.opened, "most sessions end whole: {tally:?}");
-        assert!(lost(Fair::Expired) * 20 < tally.opened, "few sessions wait in vain: {tally:?}");
+        assert!(tally.opened > 6 * count && tally.resumed > count, "enough activity: {tally:?}");
+        assert!(tally.whole * 2 > tally.opened, "most sessions complete: {tally:?}");
+        assert!(lost(Fair::Expired) * 20 < tally.opened, "few parked sessions expire: {tally:?}");
         let opens = [Fair::Unsaid, Fair::Unheard, Fair::Late, Fair::Busy].map(lost);
         assert!(opens.iter().sum::<u64>() * 3 < tally.opened, "most opens are answered: {tally:?}");
         assert!(opens.iter().all(|count| *count > 0), "{tally:?}");

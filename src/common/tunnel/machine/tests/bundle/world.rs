@@ -1,4 +1,4 @@
-//! A random world: applications that use sessions, an agent that dials, and a network that fails.
+//! One simulation run: random application traffic, a reconnecting agent and injected network faults.
 
 use std::{
     collections::BTreeMap,
@@ -22,26 +22,26 @@ pub(super) struct World {
     pub(super) seed: u64,
     pub(super) net: Net,
     pub(super) lives: BTreeMap<u64, Life>,
-    /// When a tunnel was last seen to be good.
+    /// When a tunnel was last observed to be healthy.
     pub(super) good_at: Option<Instant>,
     /// When the network was last disturbed.
     pub(super) disturbed_at: Option<Instant>,
-    /// Limits are so small that opens may be refused.
+    /// Limits are so small that opens may be rejected.
     pub(super) tight: bool,
     pub(super) restarted: bool,
     pub(super) tally: Tally,
     pub(super) rng: StdRng,
     pub(super) next_id: u64,
-    /// By slot, when the agent dials again.
+    /// For each slot, when the agent reconnects.
     redials: Vec<Option<Instant>>,
     /// Nothing connects before this time.
     outage_until: Option<Instant>,
-    /// When a stalled pipe flows again, by line and writer.
+    /// When each stalled pipe resumes, keyed by link and writing side.
     heals: BTreeMap<(usize, usize), Instant>,
     redial_max: Duration,
-    /// How likely a failure is in each step.
+    /// The probability of a fault in each step.
     faults: f64,
-    /// At the end: every application does its part at once.
+    /// The run is ending, and the applications no longer delay anything.
     pub(super) calm: bool,
 }
 
@@ -125,7 +125,7 @@ impl World {
         self.watch();
     }
 
-    /// Lets time pass in small steps, as the agent dials and the network changes.
+    /// Advances the clock in small steps, while the agent reconnects and stalls end.
     fn pass(&mut self, time: Duration) {
         let end = self.net.now + time;
         while self.net.now < end {
@@ -172,7 +172,7 @@ impl World {
         self.net.dial(slot, latency, joins_after);
     }
 
-    /// Notes whether the network works.
+    /// Updates `last_healthy_at` and `disturbed_at`.
     fn look(&mut self) {
         let now = self.net.now;
         let lines = 0..self.net.lines.len();
@@ -226,7 +226,7 @@ impl World {
                 self.net.close(side, line, reason);
             }
             18 => {
-                // The break is at a byte that will be sent next.
+                // Break the link within the next 300 bytes of each direction.
                 let [a, b] = [0, 1].map(|writer| self.net.lines[line].pipes[writer].arrived());
                 let (more, other) = (self.rng.random_range(0..300), self.rng.random_range(0..300));
                 self.net.lines[line].pipes[0].limit(a + more);
@@ -252,9 +252,9 @@ impl World {
     }
 }
 
-/// The end of a run.
+/// The three ways to end a run, and the final checks.
 impl World {
-    /// The network works again. All applications read to the end and finish.
+    /// Repairs the network, then lets all applications finish and read to EOF.
     fn heal(&mut self) {
         (self.calm, self.outage_until, self.redial_max) = (true, None, 50 * MS);
         let now = self.net.now;
@@ -273,7 +273,7 @@ impl World {
         self.pass(10_000 * MS);
     }
 
-    /// Reads all sessions that do not wait for an event.
+    /// Reads from every session that is not blocked.
     fn read_all(&mut self) {
         for side in SIDES {
             for id in self.usable(side) {
@@ -283,7 +283,7 @@ impl World {
         self.watch();
     }
 
-    /// No new tunnel joins any more.
+    /// Breaks all links and lets the parked sessions expire.
     fn expire(&mut self) {
         self.calm = true;
         self.outage_until = Some(self.net.now + Duration::from_secs(1000));
@@ -294,7 +294,7 @@ impl World {
         self.read_all();
     }
 
-    /// Each process learns that the other was replaced.
+    /// Tells each process that the other has restarted.
     fn restart(&mut self) {
         (self.calm, self.restarted) = (true, true);
         self.outage_until = Some(self.net.now + Duration::from_secs(1000));
@@ -320,15 +320,15 @@ impl World {
         self.lives.values().any(|life| life.grips.iter().any(|grip| grip.held))
     }
 
-    /// Every session that was not cut has arrived completely, and nothing is left in either process.
+    /// Asserts that every session either completed or was aborted, and that neither process leaked anything.
     fn check_end(&mut self) {
         let seed = self.seed;
         for life in self.lives.values() {
             let whole = life.is_whole();
-            assert!(whole || life.is_cut(), "seed {seed}: neither whole nor cut\n{life:#?}");
+            assert!(whole || life.is_cut(), "seed {seed}: neither complete nor aborted\n{life:#?}");
             let waits = life.grips.iter().any(|grip| grip.write_waits);
-            assert!(!whole || !waits, "seed {seed}: a writer was never called\n{life:#?}");
-            assert!(life.grips.iter().all(|grip| !grip.held), "seed {seed}: never let go of\n{life:#?}");
+            assert!(!whole || !waits, "seed {seed}: a writer was never woken\n{life:#?}");
+            assert!(life.grips.iter().all(|grip| !grip.held), "seed {seed}: never released\n{life:#?}");
             let silent = !life.unsaid || life.grips[AGENT].read == 0;
             assert!(silent, "seed {seed} session {}: delivered though lost", life.id);
             self.tally.whole += u64::from(whole);
