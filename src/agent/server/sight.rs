@@ -113,7 +113,7 @@ pub struct SeenConfig {
 struct SeenChange {
     revision: u64,
     author: String,
-    #[serde(serialize_with = "crate::time::rfc3339")]
+    #[serde(serialize_with = "crate::time::serialize_rfc3339")]
     create_time: u64,
     diff: Vec<String>,
 }

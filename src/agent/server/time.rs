@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use serde::Serializer;
 
 /// Serializes milliseconds since the Unix epoch as an RFC 3339 timestamp.
-pub(crate) fn rfc3339<S: Serializer>(ms: &u64, serializer: S) -> Result<S::Ok, S::Error> {
+pub(crate) fn serialize_rfc3339<S: Serializer>(ms: &u64, serializer: S) -> Result<S::Ok, S::Error> {
     let time = i64::try_from(*ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
     serializer.collect_str(&time.unwrap_or(Timestamp::MAX))
 }

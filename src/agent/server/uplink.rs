@@ -51,7 +51,7 @@ pub(crate) struct UplinkStatus {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Away {
     /// Milliseconds since the Unix epoch.
-    #[serde(rename = "start_time", serialize_with = "crate::time::rfc3339")]
+    #[serde(rename = "start_time", serialize_with = "crate::time::serialize_rfc3339")]
     since_ms: u64,
     /// The error of the last connection attempt. Empty until one has failed.
     error: String,

@@ -10,7 +10,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use warren_core::{
     state::Verdict,
-    vitals::{Vital, Vitals as Judged},
+    vitals::{Vital, Vitals as UsageReport},
 };
 
 use crate::system;
@@ -24,16 +24,16 @@ const CPU_LOOKS: usize = 6;
 #[derive(Debug)]
 pub(crate) struct Vitals {
     data_dir: PathBuf,
-    judged: Judged,
+    judged: UsageReport,
     /// The host's busy and total CPU time at the latest samples, in milliseconds.
     cpu: VecDeque<(u64, u64)>,
-    shown: watch::Sender<Judged>,
+    shown: watch::Sender<UsageReport>,
 }
 
 impl Vitals {
-    pub(crate) fn new(data_dir: PathBuf) -> (Self, watch::Receiver<Judged>) {
-        let (shown, seen) = watch::channel(Judged::default());
-        (Self { data_dir, judged: Judged::default(), cpu: VecDeque::new(), shown }, seen)
+    pub(crate) fn new(data_dir: PathBuf) -> (Self, watch::Receiver<UsageReport>) {
+        let (shown, seen) = watch::channel(UsageReport::default());
+        (Self { data_dir, judged: UsageReport::default(), cpu: VecDeque::new(), shown }, seen)
     }
 
     pub(crate) async fn run(mut self, stop: CancellationToken) {

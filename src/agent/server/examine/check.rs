@@ -72,7 +72,7 @@ pub struct Check {
     pub status: Status,
     pub message: String,
     /// How long the check took, milliseconds.
-    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "milliseconds")]
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "serialize_millis")]
     #[serde(rename = "duration_ms")]
     pub duration: Option<Duration>,
     /// The suggested fix. Always present if the check failed.
@@ -231,7 +231,7 @@ impl fmt::Display for Hop {
 }
 
 /// Serializes a duration as milliseconds, rounded to one decimal place.
-fn milliseconds<S: Serializer>(time: &Option<Duration>, serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_millis<S: Serializer>(time: &Option<Duration>, serializer: S) -> Result<S::Ok, S::Error> {
     let ms = time.unwrap_or_default().as_secs_f64() * 1_000.0;
     serializer.serialize_f64((ms * 10.0).round() / 10.0)
 }

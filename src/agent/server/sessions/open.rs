@@ -43,9 +43,9 @@ struct Asked {
     caller_address: Box<str>,
     caller_name: Box<str>,
     /// Milliseconds since the Unix epoch.
-    #[serde(rename = "start_time", serialize_with = "crate::time::rfc3339")]
+    #[serde(rename = "start_time", serialize_with = "crate::time::serialize_rfc3339")]
     opened_ms: u64,
-    #[serde(serialize_with = "as_text")]
+    #[serde(serialize_with = "serialize_trace_id")]
     trace_id: TraceId,
 }
 
@@ -143,7 +143,7 @@ impl Asked {
     }
 }
 
-fn as_text<S: serde::Serializer>(trace: &TraceId, to: S) -> Result<S::Ok, S::Error> {
+fn serialize_trace_id<S: serde::Serializer>(trace: &TraceId, to: S) -> Result<S::Ok, S::Error> {
     to.collect_str(trace)
 }
 

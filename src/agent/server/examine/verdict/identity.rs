@@ -59,7 +59,7 @@ pub(in crate::examine) fn identity(known: &Known, now: SystemTime) -> Check {
                 true => "left its group and will enroll again on the next start",
                 false => "not enrolled yet",
             };
-            self::token(state, token, now)
+            token_check(state, token, now)
         }
         Known::Awaiting(message) => Check::failed(
             Hop::Identity,
@@ -108,7 +108,7 @@ pub(super) fn certificate(who: &str, validity: Validity, has_token: bool, now: S
     Check::ok(Hop::Identity, seen)
 }
 
-fn token(state: &str, token: &Result<TokenSeen, EnrolError>, now: SystemTime) -> Check {
+fn token_check(state: &str, token: &Result<TokenSeen, EnrolError>, now: SystemTime) -> Check {
     let new = "create a registration token with `warren tokens create --group GROUP` and pass it with --token @FILE";
     let token = match token {
         Ok(token) => token,
