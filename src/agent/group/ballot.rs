@@ -2,7 +2,7 @@
 //! phase (Raft thesis, section 9.6), which openraft 0.9 lacks.
 //!
 //! ```text
-//! no heartbeat for lease + stagger ─▶ poll all voters ─┬─▶ a majority sees no leader, no log is ahead ─▶ campaign
+//! no heartbeat for lease + stagger ─▶ poll all voters ─┬─▶ a majority agrees ─▶ campaign
 //!                 ▲                                    │
 //!                 └────────────── otherwise ───────────┘
 //! ```

@@ -1,8 +1,8 @@
 //! Decides which agents may send this member `AppendEntries`, `InstallSnapshot` and `RequestVote` RPCs.
 //!
 //! Raft accepts these RPCs from servers outside its current configuration, because that configuration may be
-//! stale (Raft thesis, section 4.1). Any enrolled agent could then take over the log, so a sender that is not a
-//! known voter needs independent confirmation.
+//! stale (Raft thesis, section 4.1). Any enrolled agent could then take over the log, so a sender that is not
+//! a known voter needs independent confirmation.
 
 use warren_core::id::AgentId;
 

@@ -48,7 +48,8 @@ pub(crate) fn admit(ask: Ask, by: Asker, state: &GroupState) -> Result<Ask, Refu
         Ask::Propose(proposal)
             if for_gateway && is_gateways(&proposal.author) && gateways_ask(&proposal.command) =>
         {
-            // Checked before the entry is appended: a refusal at apply time would leave it in every agent's log.
+            // Checked before the entry is appended: a refusal at apply time would leave it in every agent's
+            // log.
             if let Command::Secret { sealed: Some(text), .. } = &proposal.command {
                 SealedSecret::parse(text).map_err(|_| Refusal::SecretNotSealed)?;
             }

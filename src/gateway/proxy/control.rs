@@ -1,9 +1,8 @@
-//! Talks to an agent's control service, by gRPC over a session of the agent's tunnel.
+//! The gateway's client for an agent's control service: gRPC over a session in the agent's tunnel.
 //!
-//! One of the agent's tunnels carries the control session; when that tunnel dies, the next takes over. The
-//! agent's reports on its group go to the registry, and meanwhile the registry may propose changes through
-//! the agent. In return, the gateway tells the agent which agents are revoked, and what it believes about the
-//! group. Members then refuse the revoked agents without asking anyone.
+//! One tunnel per agent carries the control session, and another takes over if it fails. The agent streams
+//! snapshots of its group to the registry, and the registry uses the same channel to propose changes. The
+//! gateway sends back trust updates, so that members can reject revoked agents on their own.
 
 use std::{error::Error, io, sync::Arc, time::Duration};
 
@@ -31,13 +30,14 @@ mod notice;
 
 use listen::{Facts, Words};
 
-/// The service must be reached and have sent its first report within this time.
+/// Timeout for starting the watch and receiving the first snapshot.
 const FIRST_WORD_WITHIN: Duration = Duration::from_secs(10);
-/// Pause before another try on a tunnel that lives.
+/// Delay before a failed control session or request is retried.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// How long a member may take to save which agents to refuse.
+/// Timeout for a trust update, which the agent writes to disk.
 const INFORM_WITHIN: Duration = Duration::from_secs(10);
-/// The largest snapshot: a thousand resources and their verdicts by many members.
+/// Maximum size of a snapshot message, in bytes. Enough for a thousand resources and their health on many
+/// members.
 const SNAPSHOT_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Debug, Error)]
@@ -62,7 +62,8 @@ impl From<tonic::Status> for ControlError {
     }
 }
 
-/// Watches the group through `tunnel` whenever it is this tunnel's turn. Never ends by itself: the tunnel's end ends it.
+/// Runs the agent's control session on `tunnel` whenever no other tunnel of the agent does. The caller drops
+/// this future when the tunnel closes.
 pub(crate) async fn keep(registry: Registry, store: Store, tunnel: Arc<Tunnel>) {
     let group = registry.entry(tunnel.group);
     loop {
@@ -101,7 +102,7 @@ async fn watch(registry: &Registry, store: &Store, tunnel: &Tunnel) -> Result<()
     }
 }
 
-/// Tells the member which agents to refuse, and again after each change. Never ends by itself.
+/// Sends a trust update to the agent, and another after each change. Never returns.
 async fn inform(registry: &Registry, store: &Store, tunnel: &Tunnel, mut client: ControlClient<Channel>) {
     let group = registry.entry(tunnel.group);
     let mut changes = group.changes();
@@ -134,7 +135,7 @@ async fn inform(registry: &Registry, store: &Store, tunnel: &Tunnel, mut client:
             }
         };
         tokio::select! {
-            // Agents report every few seconds, so a failed call is tried again soon.
+            // Agents report every few seconds, so a failed update is retried soon.
             _ = changes.changed() => {}
             () = due => {}
         }
@@ -148,7 +149,7 @@ async fn not_informed(tunnel: &Tunnel, error: &(dyn Error + Send + Sync + 'stati
 
 async fn connect(tunnel: &Tunnel) -> Result<ControlClient<Channel>, ControlError> {
     let session = tunnel.handle.open(OpenRequest::control()).await?;
-    // The channel has only this session, and ends with it.
+    // The channel uses only this session, and cannot reconnect.
     let session = Mutex::new(Some(session));
     let connector = tower::service_fn(move |_| {
         let session = session.lock().take();

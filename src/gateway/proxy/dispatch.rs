@@ -1,17 +1,19 @@
-//! Finds a member for each caller, and carries the session to the target.
+//! Routes each caller's session to an agent or a peer gateway, retries failed attempts and proxies the data.
 //!
 //! ```text
-//! caller ─▶ plan ─▶ open on the first choice ─ ok ─▶ splice until both ends are done
-//!   │ none    ▲              │ failed, and no byte of the caller can have reached a target
-//!   ▼         └── next, at most twice, within the group's retry budget
-//! another gateway that has tunnels of the group, or a member that connects within a while
-//!                            │ else
-//!                            └─▶ the caller's connection is reset; the reason is logged, counted, recorded
+//! caller ─▶ route ─▶ attempt on the best agent ── ok ─▶ proxy until both directions finish
+//!             │  ▲             │ failed, and no caller data can have reached a target
+//!    no agent │  └─────────────┘ retry at most twice, within the group's retry budget
+//!             ▼
+//! forward to a peer gateway, or wait for an agent to connect
+//!             │ timeout
+//!             ▼
+//! reset the caller's connection, and log, count and record the reason
 //! ```
 //!
-//! The caller's first bytes travel with the open request. The gateway keeps a copy until the target is
-//! reached, so that it can send the same bytes to the next member. A typed refusal means that the member
-//! passed these bytes to no target.
+//! The caller's first bytes (early data) are sent right behind the open request. The gateway keeps a copy
+//! until the target is reached, so that it can replay them to the next agent. An agent that rejects the
+//! request guarantees that it has not passed them to a target.
 
 use std::{
     collections::BTreeMap,
@@ -74,23 +76,23 @@ use room::Room;
 
 pub(crate) const DENIED: &str = "the source address is not in this resource's allowed networks";
 static NO_PREFACE: Bytes = Bytes::new();
-/// Tries after the first one.
+/// Maximum number of retries after the first attempt.
 const RETRIES_MAX: usize = 2;
-/// No retry starts later than this after the caller connected, so that a caller does not wait without end.
+/// No retry starts later than this after the caller connected.
 const RETRY_WITHIN: Duration = Duration::from_secs(8);
 
-/// Times and limits of sessions.
+/// Timeouts and limits for opening sessions.
 #[derive(Debug, Clone)]
 pub struct DispatchLimits {
-    /// How long a caller waits when no member can take it. Default 5 s.
+    /// How long a caller waits when no agent is available. Default 5 s.
     pub wait_for_member: Duration,
-    /// How long an agent may try to reach the target. Default 5 s.
+    /// How long an agent may take to connect to the target. Default 5 s.
     pub open_within: Duration,
-    /// Extra time for the request and the answer to travel. Default 1.5 s, less than the tunnel allows. When
-    /// it runs out here, the outcome of the open is unknown.
+    /// Extra time for the open request and its response to travel. Default 1.5 s, which is less than the
+    /// tunnel allows. If it expires, the outcome of the attempt is unknown.
     pub answer_grace: Duration,
-    /// Sessions at once; further callers are reset. One group, or one caller's address, gets four fifths of
-    /// them at most.
+    /// Maximum number of concurrent sessions. Further callers are reset. One group or source address may use
+    /// at most four fifths of them.
     pub sessions_max: usize,
 }
 
@@ -120,23 +122,23 @@ struct Shared {
     room: Room,
     cancel_keys: Arc<CancelKeys>,
     tasks: TaskTracker,
-    /// Callers that are on their way to a target.
+    /// Tracks sessions that are still being opened.
     opening: TaskTracker,
     stages: Stages,
-    /// Looking up a group's metrics takes longer than all else that a short request needs here.
+    /// Cached metric handles. Looking them up would cost more than the rest of a short request.
     meters: Mutex<BTreeMap<GroupId, Arc<SessionMeters>>>,
 }
 
-/// Shutdown signals, as callers see them.
+/// The two phases of gateway shutdown, as they affect callers.
 #[derive(Debug, Clone, Default)]
 pub struct Stages {
-    /// Callers no longer wait for a member: agents now connect to other gateways, and callers should too.
+    /// Callers stop waiting for an agent, because agents are moving to other gateways.
     pub drain: CancellationToken,
     /// Callers that have not reached their target are reset.
     pub stop: CancellationToken,
 }
 
-/// Why no session was opened for a caller.
+/// Why a session could not be opened.
 #[derive(Debug)]
 struct Lost {
     failure: Failure,
@@ -149,31 +151,32 @@ struct Carried {
     held: Held,
 }
 
-/// What a session holds until it ends.
+/// The capacity that a session occupies until it ends.
 enum Held {
-    /// A place on a member.
+    /// A slot on a local agent.
     Lease { lease: Lease },
-    /// A share of the tunnel to another gateway.
+    /// A slot on the tunnel to a peer gateway.
     Share { _share: Permit<GroupId> },
 }
 
 /// Options for opening one session.
 #[derive(Clone, Copy)]
 struct OpenOptions<'a> {
-    /// How long to wait for a member when there is none.
+    /// How long to wait for an agent if none is available.
     patience: Duration,
-    /// Whether other gateways may be asked to take the caller.
+    /// Whether the session may be forwarded to a peer gateway.
     may_pass_on: bool,
-    /// How long a member may take.
+    /// How long an agent may take to connect to the target.
     open_within: Duration,
-    /// How long after the caller came another member may be tried.
+    /// No retry starts later than this after the caller connected.
     retry_within: Duration,
-    /// Anybody can cause this open. It is tried once, and its failure is held against nobody.
+    /// No authenticated caller is waiting for this session: do not retry, and do not count a failure toward
+    /// ejecting the agent.
     is_strangers: bool,
-    /// The caller's bytes may reach a target twice.
+    /// The early data may safely reach a target twice.
     may_repeat: bool,
-    /// The gateway's own first words to the agent, such as a login. Empty for none. They reach no target, so
-    /// another member may get them, too.
+    /// Data for the agent that precedes the caller's bytes, such as login parameters. May be empty. It never
+    /// reaches a target, so it can always be replayed.
     preface: &'a Bytes,
 }
 
@@ -209,7 +212,7 @@ impl Dispatcher {
         Self { shared: Arc::new(shared) }
     }
 
-    /// Opens and carries a session for a caller. Returns at once; the session runs in its own task.
+    /// Spawns a task that opens a session for a raw TCP caller and proxies it.
     pub(crate) fn take(
         &self,
         caller: TcpStream,
@@ -226,8 +229,8 @@ impl Dispatcher {
         }
         let place = match shared.room.take(wanted.group, from.ip()) {
             Ok(place) => place,
-            Err(detail) => {
-                let lost = Lost { failure: Failure::GatewayFull, detail };
+            Err(error) => {
+                let lost = Lost { failure: Failure::GatewayFull, detail: error.to_string() };
                 return Shared::lose(caller, entry, &wanted, &meters, lost);
             }
         };
@@ -237,52 +240,53 @@ impl Dispatcher {
         });
     }
 
-    /// The session history.
+    /// Returns the log of open and past sessions.
     pub(crate) fn sessions(&self) -> &SessionLog {
         &self.shared.sessions
     }
 
-    /// Whether there is no other gateway that could take callers.
+    /// Returns whether this gateway runs without peers.
     pub(crate) fn is_alone(&self) -> bool {
         self.shared.neighbours.is_alone()
     }
 
-    /// The protocol that the gateway speaks with callers of the resource.
+    /// Returns the protocol that the gateway terminates for the resource, or `None` for plain TCP or an
+    /// unknown resource.
     pub(crate) fn speaks(&self, wanted: &Wanted) -> Option<Speaks> {
         self.with_resource(wanted, Resource::speaks).flatten()
     }
 
-    /// What `read` gives for the resource as it is now; `None` if there is no such resource.
+    /// Calls `read` with the resource's current config. Returns `None` if the resource does not exist.
     pub(crate) fn with_resource<T>(&self, wanted: &Wanted, read: impl FnOnce(&Resource) -> T) -> Option<T> {
         let view = self.shared.registry.entry(wanted.group).view();
         let known = view.as_ref().and_then(|view| view.resources.get(&wanted.resource));
         known.map(|known| read(&known.resource))
     }
 
-    /// Of the resource as it is now, and a receiver that is told when anything changes in its group.
+    /// Returns the resource's current revision, and a receiver that is notified of every change in its group.
     pub(crate) fn follow(&self, wanted: &Wanted) -> Option<(Revision, watch::Receiver<u64>)> {
         let group = self.shared.registry.entry(wanted.group);
         let changes = group.changes();
         Some((group.view()?.resources.get(&wanted.resource)?.revision, changes))
     }
 
-    /// Whether a caller from this address may use the resource's port.
+    /// Returns whether the resource's allowed networks include this source address.
     pub(crate) fn lets_in(&self, wanted: &Wanted, from: IpAddr) -> bool {
         self.shared.lets_in(wanted, from)
     }
 
-    /// How long callers wait for a member.
+    /// Returns how long callers wait for an agent.
     pub(crate) fn patience(&self) -> Duration {
         self.shared.limits.wait_for_member
     }
 
-    /// Waits until no caller is on the way to a target. Call it when no new callers are accepted.
+    /// Waits until no session is still being opened. Call this after the listeners have stopped.
     pub async fn opened(&self) {
         self.shared.opening.close();
         self.shared.opening.wait().await;
     }
 
-    /// Waits until no session is left.
+    /// Waits until all sessions have ended.
     pub async fn finished(&self) {
         self.shared.tasks.close();
         self.shared.tasks.wait().await;
@@ -301,7 +305,8 @@ impl Shared {
         })
     }
 
-    /// Whether a caller from this address may use the resource's port.
+    /// Returns whether the resource's allowed networks include this source address. An unknown resource fails
+    /// later.
     fn lets_in(&self, wanted: &Wanted, from: IpAddr) -> bool {
         let view = self.registry.entry(wanted.group).view();
         let known = view.as_ref().and_then(|view| view.resources.get(&wanted.resource));
@@ -331,7 +336,7 @@ impl Shared {
     ) {
         let begun = Instant::now();
         let options = self.options(&NO_PREFACE);
-        // The future of an open is large. It is boxed, so that an open session does not keep that memory.
+        // Box the large open future, so that an established session does not hold on to its memory.
         let opened = tokio::select! {
             opened = Box::pin(self.open(Caller::Socket(&caller), &entry, &wanted, from, options)) => opened,
             () = self.stages.stop.cancelled() => Err(Lost::stopping()),
@@ -375,7 +380,7 @@ impl Shared {
         drop(carried.held);
     }
 
-    /// Opens the session on the best member that takes it; without one here, on another gateway.
+    /// Opens the session on the best available agent, with retries. Falls back to peer gateways.
     async fn open(
         &self,
         caller: Caller<'_>,
@@ -384,9 +389,9 @@ impl Shared {
         from: SocketAddr,
         options: OpenOptions<'_>,
     ) -> Result<Carried, Lost> {
-        // Tokio may run the task that was woken last first. So this caller yields, and a tunnel whose end has
-        // arrived already reads it before the caller is sent there, which saves a try. If the tunnel has not
-        // read it by then, it checks its socket itself.
+        // Tokio may run the most recently woken task first. Yielding lets a tunnel notice a close that has
+        // already arrived, which saves a failed attempt. A tunnel that still has not noticed checks its
+        // socket on open.
         tokio::task::yield_now().await;
         let came = Instant::now();
         let until = came + options.retry_within;
@@ -405,10 +410,10 @@ impl Shared {
                 false => match Self::choose_next(&group, asked) {
                     Ok(chosen) => Choice::Member(chosen),
                     Err(nobody) => {
-                        // A target that fails through the members here fails through the same members at
-                        // another gateway.
+                        // If the target failed through the local agents, it would fail through the same
+                        // agents at a peer.
                         let may_pass_on = options.may_pass_on && target_failed.is_empty();
-                        // The last failure says more than "no member is left".
+                        // The last failure is more useful than "no agent is available".
                         let lost = last.take().unwrap_or(nobody);
                         match if may_pass_on { pass_on.ask(&early).await? } else { Elsewhere::Nobody(None) } {
                             Elsewhere::Taken(taken) => Choice::Elsewhere(taken),
@@ -457,7 +462,7 @@ impl Shared {
             let tried_so = Attempt { candidates, chosen: member, rule, result, after, took, number };
             let failed = match outcome {
                 Ok(session) => {
-                    // The target can be reached, so the members that failed have a bad path to it.
+                    // The target is reachable, so the agents that failed have a bad path to it.
                     group.reached(member, &target_failed, &wanted.resource, revision, took, now);
                     entry.carried(tried_so, session.meter());
                     return Ok(Carried { session, held: Held::Lease { lease } });
@@ -488,7 +493,8 @@ impl Shared {
         }
     }
 
-    /// Resets the caller, so that it does not take the end of its connection for an empty answer.
+    /// Records the failure and resets the caller's connection, so that the caller does not mistake it for an
+    /// empty response.
     fn lose(caller: TcpStream, entry: Entry, wanted: &Wanted, meters: &SessionMeters, lost: Lost) {
         let Lost { failure, detail } = lost;
         sampled!(
@@ -502,18 +508,18 @@ impl Shared {
             "failed to open a session; resetting the caller's connection"
         );
         entry.end(Outcome::NotOpened(failure), detail);
-        // Fails only when the caller is gone already.
+        // This fails only if the caller has already disconnected.
         let _ = caller.set_zero_linger();
         drop(caller);
     }
 }
 
-/// A preface is never longer than a startup packet, which fits.
+/// Returns the preface's length. A preface is at most one startup packet, so it fits in a `u16`.
 fn length_of(preface: &Bytes) -> u16 {
     u16::try_from(preface.len()).unwrap_or(u16::MAX)
 }
 
-/// Identifies a caller by its address; its port differs on every connection.
+/// Returns the hash key for sticky balancing. It ignores the port, which changes with every connection.
 fn caller_key_of(from: SocketAddr) -> u64 {
     match from.ip().to_canonical() {
         IpAddr::V4(ip) => caller_key(&ip.octets()),

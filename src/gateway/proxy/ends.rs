@@ -1,4 +1,4 @@
-//! Code that the tunnels of agents, callers and other gateways share.
+//! Handshake, drain and rejection helpers for the tunnels of agents, callers and peer gateways.
 
 use std::time::Duration;
 
@@ -14,12 +14,12 @@ use warren_tunnel::{
     upgrade::{UpgradeError, Upgrading},
 };
 
-/// The connection must be handed over within this time.
+/// Timeout for taking over the connection from the HTTP server.
 const UPGRADE_WITHIN: Duration = Duration::from_secs(5);
-/// What peers and people read when the gateway stops.
+/// The reason given to the other end when the gateway shuts down.
 const STOPS: &str = "gateway is shutting down";
 
-/// Why a granted request has not led to a tunnel.
+/// Why an accepted upgrade request did not result in a tunnel.
 #[derive(Debug, Error)]
 pub(crate) enum NoTunnel {
     #[error("WebSocket upgrade failed")]
@@ -30,7 +30,7 @@ pub(crate) enum NoTunnel {
     Hello(#[source] Closed),
 }
 
-/// Takes the connection over from HTTP, and exchanges hellos on it.
+/// Completes the WebSocket upgrade and exchanges hello frames.
 pub(crate) async fn greet(
     bundles: &Bundles,
     upgrading: Upgrading,
@@ -42,8 +42,8 @@ pub(crate) async fn greet(
     Ok(greeted.map_err(NoTunnel::Hello)?.over_tls())
 }
 
-/// Opens no new sessions on the tunnels. Open sessions, and those that wait for a new tunnel, may end until
-/// `deadline`. Returns how many were cut.
+/// Stops new sessions on the tunnels. Open sessions, including those waiting to resume, get `deadline` to
+/// finish. Returns how many had to be reset.
 pub(crate) async fn drain(bundles: &Bundles, tunnels: &[Handle], deadline: Duration) -> usize {
     let until = Instant::now() + deadline;
     let drains = tunnels.iter().map(|tunnel| tunnel.drain(deadline, STOPS));
@@ -57,7 +57,8 @@ pub(crate) fn close(tunnels: &[Handle]) {
     }
 }
 
-/// The answer to a refused request for a tunnel. The body is text for people.
+/// Builds the response that rejects a tunnel request. `reason` is a stable code, and `text` is shown to the
+/// operator.
 pub(crate) fn refused(status: StatusCode, reason: &'static str, text: &str) -> Response<Body> {
     let mut response = Response::new(Body::from(format!("{text}\n")));
     *response.status_mut() = status;

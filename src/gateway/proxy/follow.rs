@@ -1,8 +1,8 @@
-//! Follows changes that other gateways on the same store make.
+//! Keeps this gateway's in-memory state in sync with changes that other gateways make in the shared store.
 //!
-//! Data that is read from the store on every use (users, tokens, agents) is always current. Data in memory
-//! (revocations, groups' names, resources' addresses) is read again when the store has changed. Some stores
-//! report a change at once; otherwise this gateway reads one number twice a second.
+//! Users, tokens and agents are read from the store on every use. Revocations, group names and listen
+//! addresses are cached, and are reloaded when the store's change counter moves. PostgreSQL sends a
+//! notification for each change, and the counter is also polled twice a second.
 
 use std::{error::Error, time::Duration};
 
@@ -15,17 +15,18 @@ use crate::{ingress::Ingress, registry::Registry, tunnels::Known, views};
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
+/// Reloads cached state from the store whenever the store changes.
 #[derive(Debug)]
 pub struct Follower {
     store: Store,
     registry: Registry,
     ingress: Ingress,
     known: Known,
-    /// The last revocation that was read.
+    /// Sequence number of the last revocation that was read.
     revocation: u64,
     news: Option<u64>,
     news_beside_views: Option<u64>,
-    /// The store did not answer the last time. This is logged only once.
+    /// The last read failed. Used to log an outage only once.
     away: bool,
 }
 
@@ -43,14 +44,14 @@ impl Follower {
         }
     }
 
-    /// Never ends by itself.
+    /// Syncs on every change notification and poll interval. Never returns.
     pub async fn run(mut self) {
         let mut bell = self.store.changes().subscribe();
         let mut looks = interval(LOOK_EVERY);
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                // Without its sender the store is being closed, and this gateway too.
+                // The sender is dropped only when the store closes during shutdown.
                 Ok(()) = bell.changed() => {}
                 _ = looks.tick() => {}
             }
@@ -72,15 +73,19 @@ impl Follower {
         }
     }
 
-    /// Reads again what may have changed in the store.
+    /// Reloads the cached state if the store has changed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store cannot be read.
     pub async fn look(&mut self) -> Result<(), StoreError> {
-        // Read first, so that changes during the other reads are found the next time.
+        // Read the counter first, so that changes made during the reload trigger another one.
         let news = self.store.changes().counter().await?;
         if self.news == Some(news) {
             self.known.answered(tokio::time::Instant::now());
             return Ok(());
         }
-        // One group's edits must not have every gateway read the ports of all groups.
+        // A config change in one group should not make every gateway reload the listeners of all groups.
         let others = self.store.changes().counter_without_snapshots().await?;
         let only_views = self.news_beside_views == Some(others);
         if !only_views {
@@ -108,7 +113,7 @@ impl Follower {
     }
 
     async fn follow_groups(&mut self) -> Result<(), StoreError> {
-        // Groups known before the read, so that a group made meanwhile is not taken for one that is gone.
+        // List the known groups first, so that one created during the read is not mistaken for a deleted one.
         let before = self.registry.named();
         let groups = self.store.groups().list().await?;
         for group in &groups {

@@ -18,11 +18,11 @@ use crate::{
     sessions::OpenSessions,
 };
 
-/// Members of one group that are shown by name, at most.
+/// Maximum number of agents per group that get their own time series.
 const MEMBERS_SHOWN_MAX: usize = 256;
 
-/// Sets the metrics of one group. `names` are the agents' names in the store. Returns the members that have a
-/// metric for whether they serve.
+/// Sets the gauges of one group. `names` are the agents' names in the store. Returns the agents that got an
+/// [`AGENT_SERVING`] series.
 pub fn show_group(
     observed: &GroupObserved,
     standing: &Standing,
@@ -61,8 +61,8 @@ pub fn show_group(
     serving.into_keys().collect()
 }
 
-/// Members that should serve, by name, and whether they do. A group could report any number of members with
-/// any names, so only enrolled ones are shown.
+/// Returns the agents that should be serving, by name, and whether they are. Only enrolled agents are
+/// included, because a group could report any number of arbitrary names.
 fn serving(
     observed: &GroupObserved,
     standing: &Standing,
@@ -81,15 +81,14 @@ fn serving(
     members.collect()
 }
 
-/// Removes the metric of members that are gone, or that should not serve any more.
+/// Removes the [`AGENT_SERVING`] series of these agents.
 pub fn clear_members<'a>(label: &str, members: impl Iterator<Item = &'a String>) {
     for member in members {
         gauge!(AGENT_SERVING, "group" => label.to_owned(), "agent" => member.clone()).set(f64::NAN);
     }
 }
 
-/// Removes the metrics of a group that is gone. A gauge cannot be deleted, but one that is not a number is
-/// left out.
+/// Removes the gauges of a deleted group. A gauge cannot be unregistered, but the exporter omits NaN values.
 pub fn clear_group(label: &str) {
     for name in [TUNNELS, SESSIONS, PEER_SESSIONS, CONFIG_REVISION, GROUP_STATE_CHANGE, CLONED_AGENTS] {
         gauge!(name, "group" => label.to_owned()).set(f64::NAN);

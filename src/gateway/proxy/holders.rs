@@ -1,32 +1,33 @@
-//! Whether an agent's identity has one holder, or was copied.
+//! Detects when an agent's identity has been cloned, by tracking its chain of certificates.
 //!
 //! ```text
-//! token ─▶ A ─▶ B ─▶ C      each certificate names the one that it replaced; the store has the one that was shown last
-//!               └──▶ D      once C was shown, a process that shows A, B or D has a copy of the identity
+//! token ─▶ A ─▶ B ─▶ C    Each certificate names its predecessor. The store has the last one seen.
+//!               └──▶ D    Once C has been presented, a process that presents A, B or D is a clone.
 //! ```
-//! A lost answer does no harm: the agent still shows B, and gets another certificate that replaces B.
+//! A lost renewal response is harmless: the agent still presents B, and gets another certificate that
+//! replaces B.
 
 use tracing::warn;
 use warren_core::id::AgentId;
 use warren_identity::authority::follows;
 use warren_store::{AgentRecord, Result, Store, audit};
 
-/// For this long after a new certificate was shown, requests with the one before may still arrive: a call to
-/// a slow gateway, or a tunnel through a slow proxy. Clocks of gateways may differ, too.
+/// How long the previous certificate is tolerated after its successor is first seen, in seconds. Requests can
+/// be delayed by a slow gateway or proxy, and gateways' clocks may differ.
 const UNDER_WAY_S: u64 = 300;
-/// Gateways that see an agent at the same moment are at most this many steps apart.
+/// Maximum number of compare-and-swap attempts when several gateways see the same agent at once.
 const TRIES: usize = 3;
 
-/// What a certificate says about the process that shows it.
+/// How a presented certificate relates to the last one recorded for the agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Shown {
-    /// The one in the store.
+    /// It is the recorded certificate.
     Held,
-    /// It replaces the one in the store.
+    /// It replaces the recorded certificate.
     Next,
-    /// It was replaced a moment ago.
+    /// It was replaced within the grace period.
     Late,
-    /// The agent has had another one for a while.
+    /// It was replaced long ago, so a second process holds the identity.
     Copy,
 }
 
@@ -42,7 +43,7 @@ fn judge(agent: &AgentRecord, serial: &str, now_s: u64) -> Shown {
     }
 }
 
-/// Whether [`note`] would change anything.
+/// Returns whether [`record_certificate`] would change the store.
 pub(crate) fn is_news(agent: &AgentRecord, serial: &str, now_s: u64) -> bool {
     match judge(agent, serial, now_s) {
         Shown::Held | Shown::Late => false,
@@ -51,7 +52,12 @@ pub(crate) fn is_news(agent: &AgentRecord, serial: &str, now_s: u64) -> bool {
     }
 }
 
-/// Records which certificate `agent` has shown, and returns the agent's record after that.
+/// Records that `agent` presented the certificate with this serial number, and flags the agent if that
+/// reveals a clone. Returns the agent's record, with the clone flag up to date.
+///
+/// # Errors
+///
+/// Fails if the store cannot be read or written.
 pub async fn note(store: &Store, mut agent: AgentRecord, serial: &str, now_s: u64) -> Result<AgentRecord> {
     for _ in 0..TRIES {
         match judge(&agent, serial, now_s) {
@@ -80,7 +86,7 @@ pub async fn note(store: &Store, mut agent: AgentRecord, serial: &str, now_s: u6
     Ok(agent)
 }
 
-/// What has happened to a copied identity, and what people should do.
+/// Returns the message that explains a cloned identity and how to fix it.
 pub fn advice(agent: AgentId) -> String {
     format!(
         "two agents are using the identity {agent} because a data directory was cloned or restored from a \
@@ -99,7 +105,7 @@ mod tests {
     const NOW: u64 = 1_800_000_000;
     const WEEK: u64 = 7 * 86_400;
 
-    /// A serial that follows `before`, from a real authority.
+    /// Issues a certificate that replaces `before`, and returns its serial number.
     fn after(before: &str) -> String {
         use warren_identity::{AgentRequest, Authority, PrivateKey};
         let now = std::time::UNIX_EPOCH + std::time::Duration::from_secs(NOW);
@@ -124,7 +130,7 @@ mod tests {
             let agent = store.agents().get(id).await.unwrap().unwrap();
             note(&store, agent, serial, now_s).await.unwrap().copied_s
         };
-        // Two of every three answers get lost.
+        // Two of every three renewal responses get lost.
         let mut shown = after(&token);
         for week in 0..6 {
             assert_eq!(come(&shown, NOW + week * WEEK).await, None);
@@ -134,7 +140,7 @@ mod tests {
             }
             shown = issued[usize::try_from(week).unwrap() % 3].clone();
         }
-        // A request with the certificate before arrives late.
+        // A request with the previous certificate arrives late.
         assert_eq!(come(&shown, NOW + 6 * WEEK).await, None);
         let next = after(&shown);
         assert_eq!(come(&next, NOW + 6 * WEEK).await, None);
@@ -155,17 +161,17 @@ mod tests {
             };
             let first = after(&token);
             assert_eq!(come(&first, NOW).await, None);
-            // Owner and thief hold it, and both renew: this looks like a lost answer.
+            // The owner and the thief both renew the same certificate, which looks like a lost response.
             let (owner, thief) = (after(&first), after(&first));
             assert_eq!(come(&first, NOW + WEEK / 2).await, None);
             let (one, other) = if thief_first { (thief, owner) } else { (owner, thief) };
             assert_eq!(come(&one, NOW + WEEK).await, None);
             let noticed = Some(NOW + WEEK + 3_600);
             assert_eq!(come(&other, NOW + WEEK + 3_600).await, noticed);
-            assert_eq!(come(&one, NOW + WEEK + 7_200).await, noticed, "it is so for both");
+            assert_eq!(come(&one, NOW + WEEK + 7_200).await, noticed, "both holders stay flagged");
             assert_eq!(come(&other, NOW + WEEK + 7_200).await, noticed);
             let audit = store.audit_log().query(&AuditFilter::newest(9)).await.unwrap();
-            let [told] = &audit[..] else { panic!("told {} times", audit.len()) };
+            let [told] = &audit[..] else { panic!("{} audit entries", audit.len()) };
             assert_eq!(told.action, "agents.clone-detected");
             assert!(
                 told.outcome.contains(&id.to_string()) && told.outcome.contains("revoke the agent"),

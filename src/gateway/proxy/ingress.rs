@@ -1,15 +1,16 @@
-//! Gives each resource a host and port for its callers.
+//! The per-resource listeners that callers connect to.
 //!
-//! Creating a resource through this gateway reserves its port first ([`Ingress::reserve`]). A resource that
-//! came to the group another way gets a port automatically. The store keeps the addresses, so a restarted
-//! gateway binds the same ones, and so do the other gateways ([`Ingress::follow`]). When no agent is
-//! connected, callers wait briefly and are then reset. When that lasts, or every member says that the target
-//! is down, the port refuses callers ([`outlook`]).
+//! Creating a resource through this gateway reserves its port first ([`Ingress::reserve`]). A resource
+//! created any other way gets a port automatically. Addresses are saved in the store, so that restarted and
+//! peer gateways bind the same ones ([`Ingress::sync_from_store`]).
+//!
+//! If no agent is connected, callers wait briefly and are then reset. If that lasts, or if every agent
+//! reports the target as down, the port refuses connections ([`availability`]).
 //!
 //! ```text
-//! (store) ─▶ waiting for the address to be free ─▶ listening ─▶ closed when its resource is gone for 10 s, or the
-//!                                                     ▲          store does not have it any more
-//! reservation ─────────── commit ─────────────────────┘
+//! address in the store ─▶ bind (retried while in use) ─▶ listening ─▶ closed if the resource is gone for
+//!                                                            ▲        10 s, or the store drops the address
+//! reservation ─────────────────── commit ────────────────────┘
 //! ```
 
 use std::{
@@ -52,7 +53,7 @@ pub use moves::Move;
 use ports::{Claim, Ports};
 pub use reservation::Reservation;
 
-/// Why a resource has no address.
+/// Why a resource could not get a listen address.
 #[derive(Debug, Error)]
 pub enum IngressError {
     #[error("invalid listen address `{text}`: expected IP:PORT, such as 127.0.0.1:5432")]
@@ -93,7 +94,7 @@ pub enum IngressError {
 }
 
 impl IngressError {
-    /// A stable identifier of the error, for programs.
+    /// Returns a stable code for API clients.
     pub const fn reason(&self) -> &'static str {
         match self {
             Self::Address { .. } => "bad_address",
@@ -108,7 +109,7 @@ impl IngressError {
     }
 }
 
-/// Handle to the listeners of one gateway process.
+/// Manages the resource listeners of one gateway. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Ingress {
     shared: Arc<Shared>,
@@ -117,8 +118,8 @@ pub struct Ingress {
 #[derive(Debug)]
 struct Shared {
     entries: Mutex<BTreeMap<Wanted, Entry>>,
-    /// Listeners that another gateway has closed, and when. Members here may not know yet that the resource
-    /// is gone.
+    /// Listeners that a peer gateway removed, and when. Local agents may still report the resource for a
+    /// while.
     let_go: Mutex<BTreeMap<Wanted, Instant>>,
     host: IpAddr,
     range: PortRange,
@@ -127,31 +128,31 @@ struct Shared {
     store: Store,
     registry: Registry,
     dispatcher: Dispatcher,
-    /// Takes callers that log in.
+    /// Handles callers of resources whose protocol the gateway terminates.
     logins: OnceLock<Callers>,
     tasks: TaskTracker,
-    /// Ends every accept loop.
+    /// Stops all accept loops.
     stop: CancellationToken,
 }
 
 #[derive(Debug)]
 struct Entry {
-    /// Absent while the port is being chosen.
+    /// `None` while the port is being chosen.
     address: Option<SocketAddr>,
-    /// Ends its accept loop, or its wait for the address.
+    /// Stops the accept loop, or the attempts to bind.
     stop: CancellationToken,
-    /// Ends the wait for its address to be free; absent once it is bound.
+    /// Stops the attempts to bind an address that is in use. `None` once it is bound.
     waits: Option<CancellationToken>,
-    /// Held by a reservation.
+    /// A [`Reservation`] holds this listener.
     reserved: bool,
     /// The store had this listener when it was last read.
     seen_in_store: bool,
-    /// False while the port refuses callers.
+    /// False while the port refuses connections.
     open: watch::Sender<bool>,
 }
 
 impl Ingress {
-    /// `stop` ends all accepting.
+    /// Creates an ingress without listeners. Canceling `stop` stops all of its accept loops.
     pub fn new(
         config: &IngressConfig,
         store: Store,
@@ -178,17 +179,21 @@ impl Ingress {
         Self { shared: Arc::new(shared) }
     }
 
-    /// Has `callers` take those that log in. Without it, their connections are reset.
+    /// Sets the handler for callers that log in at the gateway. Only the first call has an effect.
     pub fn with_logins(self, callers: Callers) -> Self {
-        // Set once, when the gateway is built.
         let _ = self.shared.logins.set(callers);
         self
     }
 
-    /// Binds an address for a resource that is about to be made. `listen` is HOST:PORT, port 0 for any;
-    /// `None` lets the gateway choose. No caller is accepted before [`Reservation::commit`]. An earlier try
-    /// with an unknown outcome may have left the resource an address. If that address fits, it is reserved
-    /// again.
+    /// Binds an address for a resource that is about to be created. No connection is accepted before
+    /// [`Reservation::commit`].
+    ///
+    /// `listen` is `IP:PORT`, where port 0 means any free port, or `None` to let the gateway choose. If an
+    /// earlier attempt left the resource a matching address, that address is reused.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the address is invalid or in use, no port is free, or the resource already listens elsewhere.
     pub fn reserve(
         &self,
         group: GroupId,
@@ -198,8 +203,11 @@ impl Ingress {
         self.reserve_for(&Claim::Any, group, resource, listen)
     }
 
-    /// Like [`Ingress::reserve`], for an admin whose scope is one customer or group: leaves ports for others,
-    /// and takes no port that rests for another group.
+    /// Like [`Ingress::reserve`], for an admin whose scope is one customer or group.
+    ///
+    /// # Errors
+    ///
+    /// Also fails if the customer's port quota is used up, or if the port is quarantined for another group.
     pub fn reserve_share(
         &self,
         group: GroupId,
@@ -226,7 +234,7 @@ impl Ingress {
         Ok(reservation)
     }
 
-    /// Where callers of a resource connect.
+    /// Returns the resource's listen address, if it has one.
     pub fn address(&self, group: GroupId, resource: &Name) -> Option<SocketAddr> {
         self.shared
             .entries
@@ -235,7 +243,7 @@ impl Ingress {
             .and_then(|entry| entry.address)
     }
 
-    /// Stops accepting callers for a resource that is gone, and forgets its address. Open sessions continue.
+    /// Closes a deleted resource's listener and removes it from the store. Open sessions continue.
     pub async fn close(&self, group: GroupId, resource: &Name) {
         self.shared.close(&Wanted { group, resource: resource.clone() }).await;
     }
@@ -249,21 +257,27 @@ impl Ingress {
         }
     }
 
-    /// Binds the addresses that the store has, and closes those that it no longer has. Retries an address
-    /// that is in use until it is free. Returns false when it skipped a resource that is being made right now
-    /// and has another address in the store. Then call this again.
+    /// Binds the addresses in the store, and closes listeners that are no longer there. An address that is in
+    /// use is retried in the background.
+    ///
+    /// Returns false if a reserved listener that conflicts with the store had to be skipped. Call this again
+    /// later in that case.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store cannot be read.
     pub async fn follow(&self) -> Result<bool, StoreError> {
         let kept = self.shared.store.listeners().list().await?;
         Ok(self.shared.follow(kept))
     }
 
-    /// Until `stop`: gives new resources of the groups an address, closes the ports of resources that are
-    /// gone, and makes ports refuse callers that no member can take.
+    /// Assigns ports to new resources, closes those of deleted ones, and pauses listeners whose target is
+    /// unavailable. Runs until `stop` is canceled.
     pub async fn run(&self) {
         tokio::join!(keep::run(&self.shared), outlook::run(&self.shared));
     }
 
-    /// Waits until no accept loop is left. Call it after `stop`.
+    /// Waits for all accept loops to exit. Call this after canceling `stop`.
     pub async fn finished(&self) {
         self.shared.tasks.close();
         self.shared.tasks.wait().await;
@@ -271,7 +285,7 @@ impl Ingress {
 }
 
 impl Shared {
-    /// All groups of one customer share one allowance of ports.
+    /// Returns the quota that applies to the group. All groups of one customer share a quota.
     fn share_of(&self, group: GroupId) -> Claim {
         Claim::Share(self.registry.siblings(group))
     }
@@ -310,7 +324,7 @@ impl Shared {
         self.closed(key, entry).await;
     }
 
-    /// Like [`Self::close`], but does nothing while the resource is being made.
+    /// Like [`Self::close`], but does nothing while the listener is reserved.
     async fn close_unless_reserved(&self, key: &Wanted) {
         let entry = match self.entries.lock().entry(key.clone()) {
             btree_map::Entry::Occupied(entry) if !entry.get().reserved => Some(entry.remove()),

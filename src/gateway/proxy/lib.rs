@@ -1,14 +1,15 @@
-//! Callers and tunnels: the gateway's port, the registry of agents, and each caller's way to its target.
+//! The gateway's data plane: listeners, caller authentication, the agent registry, dispatch and session
+//! records.
 //!
 //! ```text
-//! caller ─▶ ingress ─▶ dispatch ─▶ registry (who has a tunnel, what its group says) ─▶ tunnel ─▶ agent ─▶ target
-//! agent ──▶ listener ─▶ tunnels ─▶ registry ◀─ control (watches the group through the tunnel)
-//! other gateways ─▶ store ─▶ follow ─▶ registry, ingress
-//! other gateways ◀═▶ neighbours ◀─▶ dispatch (callers whose group has a tunnel elsewhere)
+//! caller ─▶ ingress ─▶ dispatch ─▶ registry (tunnels and group state) ─▶ tunnel ─▶ agent ─▶ target
+//! agent ──▶ listener ─▶ tunnels ─▶ registry ◀─ control (streams the group's state over the tunnel)
+//! peer gateways ─▶ store ─▶ store_sync ─▶ registry, ingress
+//! dispatch ─▶ peering ═▶ peer gateway's peer_listener ─▶ its dispatch (if the group has no local tunnel)
 //! ```
 //!
-//! Architecture invariants: only [`control`] and [`registry`] speak to agents' control service; which member takes a
-//! session is decided in `warren_core::balance`, never here.
+//! Invariants: only [`control`] and [`registry`] call the agents' control service, and only
+//! `warren_core::balance` decides which agent gets a session.
 
 pub mod callers;
 pub mod control;

@@ -1,9 +1,10 @@
-//! The gateway's one port: TLS 1.3 with or without a client certificate, then tunnels, enrolment and the admin API.
+//! The gateway's main port: TLS 1.3 with an optional client certificate, serving tunnels, enrollment and the
+//! admin API.
 //!
 //! Anyone on the network can reach this port, so no client may hold up another. The accept loop only accepts.
-//! Every connection holds a ticket in the gateway's pool of unauthenticated connections until its client presents a
-//! valid token or its connection becomes a tunnel. A full pool evicts from the heaviest source and never refuses a
-//! newcomer. Each step before authentication also has a deadline.
+//! Every connection holds a ticket in the gateway's pool of unauthenticated connections until its client
+//! presents a valid token or its connection becomes a tunnel. A full pool evicts from the heaviest source and
+//! never refuses a newcomer. Each step before authentication also has a deadline.
 
 use std::{
     convert::Infallible,
@@ -53,37 +54,38 @@ use crate::{
     tunnels::Tunnels,
 };
 
-/// Protocols of the port.
+/// The ALPN protocols of the main port.
 pub const ALPN: &[&str] = &["h2", "http/1.1"];
 
-/// The first request of a connection, and the rest of a request's head, must come within this time.
+/// Timeout for a connection's first request, and for the headers of each request.
 const ASK_WITHIN: Duration = Duration::from_secs(5);
-/// A connection whose client is not identified by then is closed after its running calls. Enough for an
-/// enrolment.
+/// A connection that has not authenticated by then is closed after its pending requests. Long enough for an
+/// enrollment.
 const STRANGER_WITHIN: Duration = Duration::from_secs(15);
-/// No call of the API takes longer.
+/// Timeout for the response to an API request.
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
-/// An HTTP/2 connection that does not answer a ping is closed.
+/// Interval of HTTP/2 keepalive pings.
 const PING_EVERY: Duration = Duration::from_secs(20);
 const CALLS_PER_CONNECTION_MAX: u32 = 128;
 const REQUEST_BYTES_MAX: usize = 8 << 20;
-/// Size of a request's head, the only part that is buffered before the client is identified.
+/// Maximum size of a request's headers, in bytes. Nothing else is buffered before authentication.
 const HEAD_BYTES_MAX: usize = 16 << 10;
-/// Prefixes of the paths of gRPC: enrolment and the admin API, and gRPC's standard services.
+/// Path prefixes of the gRPC services: Warren's APIs, health checking and reflection.
 const GRPC: [&str; 3] = ["/warren.v1.", "/grpc.health.v1.", "/grpc.reflection."];
-/// Prefixes of the paths of the REST API and the console.
+/// Path prefixes of the REST API and the console.
 const OURS: [&str; 2] = ["/v1/", "/console/"];
 
-/// Limits of the port.
+/// Limits for the main port.
 #[derive(Debug, Clone)]
 pub struct ListenerLimits {
-    /// Authenticated connections at once, not counting tunnels. Further ones are closed after their first request.
+    /// Maximum number of authenticated connections, not counting tunnels. Further ones are closed after their
+    /// first request.
     pub connections_max: usize,
-    /// A handshake must be done within this time. Default 5 s.
+    /// Timeout for the TLS handshake.
     pub handshake_within: Duration,
 }
 
-/// Serves the port, see [`Front::run`].
+/// The server for the gateway's main port.
 pub struct Front {
     tls: Arc<ServerConfig>,
     router: Router,
@@ -104,7 +106,7 @@ impl fmt::Debug for Front {
 /// The client of a connection.
 struct Peer {
     caller: Requester,
-    /// Set if the client is another gateway on this store.
+    /// Set if the client presented a peer gateway's certificate.
     gateway: Option<GatewayIdentity>,
     /// The client has sent a request.
     asked: AtomicBool,
@@ -124,7 +126,7 @@ impl Front {
         Arc::new(Self { tls, router, tunnels, guests, callers, limits, room, stop })
     }
 
-    /// Accepts until `stop`, then waits until running requests are answered.
+    /// Accepts connections until `stop` is canceled, then waits for pending requests.
     pub async fn run(self: Arc<Self>, listener: TcpListener) {
         let tasks = TaskTracker::new();
         let stop = self.stop.clone();
@@ -240,24 +242,25 @@ impl Front {
         }
     }
 
-    /// The answer to a request that is for nobody here.
+    /// Returns an error response if the request is not meant for one of the gateway's own endpoints.
     fn elsewhere(&self, request: &Request<Incoming>) -> Option<Response<Body>> {
         let (uri, is_ours) = (request.uri(), is_ours(request.uri().path()));
         if is_grpc(uri.path()) {
             return None;
         }
-        // Applications have paths like ours.
+        // A request meant for an HTTP resource may use the same paths as the gateway.
         if let Some(response) = self.callers.misdirected(request) {
             return Some(response);
         }
-        // A program that takes this port for a plain HTTP proxy sends the whole URL.
+        // A client that treats this port as a plain HTTP proxy sends an absolute URL.
         if request.version() == Version::HTTP_11 && uri.scheme().is_some() {
             return Some(plain(
                 StatusCode::METHOD_NOT_ALLOWED,
                 "this proxy only supports CONNECT (with curl, use --proxytunnel)\n",
             ));
         }
-        // A client that asked for a resource in TLS, and may not have it, must not get pages of ours instead.
+        // A client whose SNI named a resource that it may not use must not get the gateway's own pages
+        // instead.
         let names_host = uri.host().is_some() || request.headers().contains_key(HOST);
         (!is_ours || !names_host).then(|| plain(StatusCode::NOT_FOUND, "not found\n"))
     }
@@ -299,7 +302,7 @@ impl Front {
     }
 }
 
-/// Whether enrolment, the admin API or the console has this path.
+/// Returns whether the path belongs to enrollment, the admin API or the console.
 fn is_ours(path: &str) -> bool {
     path == "/" || is_grpc(path) || OURS.iter().any(|prefix| path.starts_with(prefix))
 }
@@ -308,10 +311,10 @@ fn is_grpc(path: &str) -> bool {
     GRPC.iter().any(|prefix| path.starts_with(prefix))
 }
 
-/// What a connection begins with.
+/// The kind of connection, as determined by its first bytes.
 enum Greeted {
     Tls(Box<TlsStream>),
-    /// A caller that asks for a resource by its host name.
+    /// A TLS connection whose SNI names a resource.
     Named(Box<TlsStream>, Named),
     /// A client of a login protocol that was detected by its first byte.
     Login(TcpStream, Engine),
@@ -328,14 +331,16 @@ fn plain(status: StatusCode, text: &'static str) -> Response<Body> {
     response
 }
 
-/// Whether the framework refused the request for its length. Refusals by Warren's own code have a reason.
+/// Returns whether tonic rejected the request for its size. Warren's own rejections carry a reason header.
 fn is_too_large(response: &Response<Body>) -> bool {
     let status = response.headers().get("grpc-status").map(|code| Code::from_bytes(code.as_bytes()));
     status == Some(Code::OutOfRange) && !response.headers().contains_key(REASON)
 }
 
-/// Resolves when the gateway must close the connection. Once the client authenticates, exchanges its ticket for a
-/// permit of `room`.
+/// Enforces the deadlines and limits of one connection.
+///
+/// Resolves when the gateway must close the connection. Once the client authenticates, exchanges its ticket
+/// for a permit of `room`.
 async fn supervise(ticket: &mut Option<Ticket>, room: &Semaphore, peer: &Peer) -> Expulsion {
     let too_long = async {
         sleep(ASK_WITHIN).await;

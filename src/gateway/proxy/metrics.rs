@@ -1,4 +1,4 @@
-//! The gateway's metrics.
+//! Names and descriptions of the gateway's metrics, and functions that record the simple ones.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -7,45 +7,45 @@ use warren_core::catalogue::{Kind, Metric};
 
 /// Verified tunnels.
 pub const TUNNELS: &str = "warren_gateway_tunnels";
-/// Members by status.
+/// Number of agents, by status.
 pub const AGENTS: &str = "warren_gateway_agents";
-/// Whether each member takes sessions.
+/// Whether each agent accepts sessions.
 pub const AGENT_SERVING: &str = "warren_gateway_agent_serving";
 /// The group's state.
 pub const GROUP_STATE: &str = "warren_gateway_group_state";
-/// Why the group is in its state.
+/// The reason for the group's state.
 pub const GROUP_REASON: &str = "warren_gateway_group_reason";
-/// Since when it is.
+/// Time of the group's last state change.
 pub const GROUP_STATE_CHANGE: &str = "warren_gateway_group_state_change_timestamp_seconds";
-/// Sessions open or being opened.
+/// Sessions that are open or being opened.
 pub const SESSIONS: &str = "warren_gateway_sessions";
-/// Sessions carried for other gateways.
+/// Sessions that peer gateways have forwarded to this one.
 pub const PEER_SESSIONS: &str = "warren_gateway_peer_sessions";
-/// Sessions that ended, by how.
+/// Ended sessions, by result.
 pub const SESSIONS_TOTAL: &str = "warren_gateway_sessions_total";
-/// From the caller's connection to the target's acceptance.
+/// Time from the caller's connection until the target is reached.
 pub const SESSION_OPEN_DURATION: &str = "warren_gateway_session_open_duration_seconds";
-/// Bytes of sessions.
+/// Bytes transferred in sessions, by direction.
 pub const SESSION_BYTES_TOTAL: &str = "warren_gateway_session_bytes_total";
-/// Opens tried again on another member.
+/// Attempts that were retried on another agent.
 pub const RETRIES_TOTAL: &str = "warren_gateway_retries_total";
-/// Callers that were passed on to another gateway.
+/// Sessions forwarded to a peer gateway, by result.
 pub const FORWARDED_TOTAL: &str = "warren_gateway_forwarded_total";
-/// Tunnels to other gateways.
+/// Connected peer gateways.
 pub const PEERS: &str = "warren_gateway_peers";
-/// Connections, tunnels and calls that were turned away.
+/// Rejected connections, tunnels and requests, by reason.
 pub const REJECTED_TOTAL: &str = "warren_gateway_rejected_total";
-/// Lines of ended sessions.
+/// Session records sent to the access log or the failed-session log, by result.
 pub const ACCESS_LOG_ENTRIES_TOTAL: &str = "warren_gateway_access_log_entries_total";
-/// Calls of agents about their identities.
+/// Requests to the enrollment API.
 pub const ENROLLMENT_REQUESTS_TOTAL: &str = "warren_gateway_enrollment_requests_total";
-/// Agents whose identity was copied.
+/// Agents whose identity has been cloned.
 pub const CLONED_AGENTS: &str = "warren_gateway_cloned_agents";
-/// Ports that refuse callers.
+/// Resource listeners that are refusing connections.
 pub const UNAVAILABLE_LISTENERS: &str = "warren_gateway_unavailable_listeners";
-/// Config revision.
+/// The group's config revision.
 pub const CONFIG_REVISION: &str = "warren_gateway_config_revision";
-/// End of certificates.
+/// Expiration time of the CA and gateway certificates.
 pub const CERTIFICATE_EXPIRY: &str = "warren_gateway_certificate_expiry_timestamp_seconds";
 
 /// All metrics of this crate.
@@ -174,7 +174,7 @@ pub const CATALOGUE: &[Metric] = &[
     ),
 ];
 
-/// Why a connection or a tunnel was turned away.
+/// Why a connection, request or tunnel was rejected.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Rejected {
     /// Evicted from the pool of unauthenticated connections before the handshake completed.
@@ -183,26 +183,26 @@ pub(crate) enum Rejected {
     HandshakeFailed(&'static str),
     /// No request arrived within the deadline.
     Silent,
-    /// The client was not identified in the time that strangers have, or newer strangers took its place.
+    /// The client did not authenticate in time, or was evicted by newer unauthenticated clients.
     Stranger,
     ConnectionsFull,
-    /// A request's head is longer than those of agents and people ever are. Over HTTP/2 the library refuses
-    /// such requests, and they are not counted here.
+    /// The request's headers are too large. Over HTTP/2, hyper rejects such requests and they are not
+    /// counted.
     HeadTooLarge,
     RequestTooLarge,
-    /// Neither a tunnel nor a call of the API.
+    /// The path is neither a tunnel endpoint nor part of an API.
     UnknownPath,
     Identity(&'static str),
     Revoked,
     UnknownAgent,
-    /// A gateway that is not on this store.
+    /// The peer gateway is not registered in the store.
     UnknownGateway,
     TunnelsFull,
     Stopping,
     Store,
     Upgrade,
     Unverified,
-    /// The agent speaks no protocol version of this gateway.
+    /// The agent and the gateway have no tunnel protocol version in common.
     VersionMismatch,
     /// The registry rejected the tunnel, for this reason.
     NotAdmitted(&'static str),
@@ -237,12 +237,12 @@ pub(crate) fn rejected(reason: Rejected) {
     counter!(REJECTED_TOTAL, "reason" => reason.as_str()).increment(1);
 }
 
-/// Counts a call or an enrolment that was refused.
+/// Counts a rejected API or enrollment request.
 pub fn refused_call(reason: &str) {
     counter!(REJECTED_TOTAL, "reason" => reason.to_owned()).increment(1);
 }
 
-/// What happened to a session's line.
+/// What happened to an access log entry.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum LineResult {
     Written,
@@ -263,11 +263,12 @@ pub(crate) fn session_lines(result: LineResult, lines: u64) {
     counter!(ACCESS_LOG_ENTRIES_TOTAL, "result" => result).increment(lines);
 }
 
-/// Counts an agent's call about its identity; `result` is `ok`, or the reason of the refusal.
+/// Counts a request to the enrollment API. `result` is `ok` or the rejection reason.
 pub fn enrolment_call(call: &'static str, result: &str) {
     counter!(ENROLLMENT_REQUESTS_TOTAL, "method" => call, "result" => result.to_owned()).increment(1);
 }
 
+/// Sets the number of cloned agents in a group.
 pub fn copied_agents(group: &str, count: usize) {
     gauge!(CLONED_AGENTS, "group" => group.to_owned()).set(count as f64);
 }
@@ -288,6 +289,7 @@ pub(crate) fn neighbours(count: usize) {
     gauge!(PEERS).set(count as f64);
 }
 
+/// Sets the expiration time of the certificate with this label.
 pub fn certificate(name: &'static str, not_after: SystemTime) {
     let expires = not_after.duration_since(UNIX_EPOCH).unwrap_or_default();
     gauge!(CERTIFICATE_EXPIRY, "certificate" => name).set(expires.as_secs_f64());

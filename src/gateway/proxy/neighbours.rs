@@ -1,15 +1,15 @@
-//! The other gateways on the same store. Callers and API calls are passed on to them when the group has no
-//! tunnel here.
+//! Peering between gateways that share a store. Sessions and API requests are forwarded to a peer when their
+//! group has no local tunnel.
 //!
 //! ```text
-//! caller ─▶ this gateway ══ tunnel, mutual TLS ══▶ another one ══▶ agent ─▶ target
-//!              links: dials every other one          guests: takes what they pass on
+//! caller ─▶ this gateway (dialer) ══ tunnel, mTLS ══▶ peer gateway (peer_listener) ══▶ agent ─▶ target
 //! ```
-//! The gateway that dials a tunnel opens the sessions on it, as it does on an agent's tunnel. So each gateway
-//! has a tunnel *to* every other one, and one *from* it. As with agents, sessions survive a broken tunnel and
-//! continue over the next one. No record says which gateway holds which group. A gateway without a member for
-//! a group asks the others, first the one that took the group's last caller. A gateway without a member
-//! refuses at once.
+//! Only the gateway that dials a tunnel opens sessions on it, so each pair of gateways has one tunnel in each
+//! direction. As with agents, sessions resume on the next tunnel if one breaks.
+//!
+//! Nothing records which gateway has which group. A gateway without an agent for a group tries its peers,
+//! starting with the one that accepted the group's last session. A peer without an agent declines
+//! immediately.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,10 +37,10 @@ mod turns;
 pub use links::Links;
 use turns::Turns;
 
-/// Groups for which the taker of the last caller is remembered; with more, the list is cleared.
+/// Maximum number of groups with a preferred peer. The map is cleared when it is full.
 const TAKERS_MAX: usize = 100_000;
 
-/// The other gateways that can be reached. Cheap to clone; empty by default.
+/// The peer gateways that this gateway has a tunnel to. Cheap to clone, and empty by default.
 #[derive(Debug, Clone, Default)]
 pub struct Neighbours {
     shared: Arc<Shared>,
@@ -48,24 +48,24 @@ pub struct Neighbours {
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// The newest tunnel to each, with its number.
+    /// The newest tunnel to each peer, with its sequence number.
     links: RwLock<BTreeMap<GatewayId, (u64, Handle)>>,
     links_made: AtomicU64,
     takers: RwLock<BTreeMap<GroupId, GatewayId>>,
     turns: Turns,
-    /// Counts tunnels that came up.
+    /// Incremented whenever a tunnel to a peer comes up.
     came: watch::Sender<u64>,
-    /// Shares of the tunnel to each gateway. They outlive a tunnel: its sessions continue over the next one.
+    /// The limits for each peer. They outlive a tunnel, because its sessions resume on the next one.
     rooms: RwLock<BTreeMap<GatewayId, Room>>,
-    /// Sessions of the tunnels to all of them.
+    /// The session state of all outbound peer tunnels.
     bundles: OnceLock<Bundles>,
-    /// Whether other gateways may exist.
+    /// Whether peer gateways may exist.
     sought: AtomicBool,
-    /// Limits calls that ask all other gateways at once.
+    /// Limits concurrent API requests that fan out to all peers.
     wide: Wide,
 }
 
-/// Few, because each call may bring a long list from each gateway.
+/// Maximum number of concurrent fan-out requests. Each may fetch a long list from every peer.
 const WIDE_MAX: usize = 4;
 
 #[derive(Debug)]
@@ -77,7 +77,7 @@ impl Default for Wide {
     }
 }
 
-/// Another gateway, and the tunnel to it.
+/// A peer gateway and the tunnel to it.
 #[derive(Debug, Clone)]
 pub struct Neighbour {
     pub gateway: GatewayId,
@@ -85,10 +85,10 @@ pub struct Neighbour {
     pub(crate) room: Room,
 }
 
-/// What groups share of the tunnel to a gateway.
+/// Divides the capacity of the tunnel to one peer fairly among groups.
 #[derive(Debug, Clone)]
 pub(crate) struct Room {
-    /// Opens that wait for an answer.
+    /// Open requests that are waiting for a response.
     pub(crate) opens: KeyedLimiter<GroupId>,
     pub(crate) sessions: KeyedLimiter<GroupId>,
 }
@@ -104,7 +104,7 @@ impl Default for Room {
 }
 
 impl Neighbours {
-    /// Gateways to ask for a member of the group, in this order.
+    /// Returns the peers to try for a group, starting with the one that accepted its last session.
     pub fn choices(&self, group: GroupId) -> Vec<Neighbour> {
         let mut choices = self.all();
         let taker = self.shared.takers.read().get(&group).copied();
@@ -112,12 +112,12 @@ impl Neighbours {
         choices
     }
 
-    /// Gateways that take new sessions.
+    /// Returns the peers that accept new sessions.
     pub fn all(&self) -> Vec<Neighbour> {
         self.with(|status| status.peer_drain.is_none())
     }
 
-    /// Gateways that can be queried, including those that take no new sessions.
+    /// Returns the peers that can be queried, including those that are draining.
     pub fn hearing(&self) -> Vec<Neighbour> {
         self.with(|_| true)
     }
@@ -137,27 +137,28 @@ impl Neighbours {
             .collect()
     }
 
-    /// Takes the turn to ask for the resource, or returns when the next turn is.
+    /// Claims the right to ask the peers about this resource now, or returns when to try again.
     pub(crate) fn turn(&self, group: GroupId, resource: &Name) -> Result<(), Instant> {
         self.shared.turns.take(group, resource, Instant::now())
     }
 
-    /// Notes that all gateways refused the caller that had the turn. Returns when the next turn is.
+    /// Records that all peers declined a session for the resource, and returns when to try again.
     pub(crate) fn asked_in_vain(&self, group: GroupId, resource: &Name) -> Instant {
         self.shared.turns.in_vain(group, resource, Instant::now())
     }
 
-    /// Changes whenever there is a new gateway to ask.
+    /// Returns a receiver that is notified whenever a peer connects.
     pub(crate) fn came(&self) -> watch::Receiver<u64> {
         self.shared.came.subscribe()
     }
 
-    /// Notes that a caller of the resource was taken. Returns whether other callers may wait for that.
+    /// Lifts the throttle after a peer has accepted a session. Returns whether other callers may be waiting
+    /// on it.
     pub(crate) fn turns_are_over(&self, group: GroupId, resource: &Name) -> bool {
         self.shared.turns.are_over(group, resource)
     }
 
-    /// Notes that `gateway` has taken a caller of the group.
+    /// Records that `gateway` accepted a session for the group, so that it is tried first next time.
     pub fn took(&self, group: GroupId, gateway: GatewayId) {
         if self.shared.takers.read().get(&group) == Some(&gateway) {
             return;
@@ -169,30 +170,30 @@ impl Neighbours {
         takers.insert(group, gateway);
     }
 
-    /// Carries the sessions of the tunnels to other gateways; made once.
+    /// Returns the session state of the outbound peer tunnels, creating it on the first call.
     fn bundles(&self, make: impl FnOnce() -> Bundles) -> Bundles {
         self.shared.bundles.get_or_init(make).clone()
     }
 
-    /// Whether no other gateway uses the store.
+    /// Returns whether this gateway runs without peering.
     pub fn is_alone(&self) -> bool {
         !self.shared.sought.load(Relaxed)
     }
 
-    /// Notes that other gateways may exist, even if no tunnel to one is up yet.
+    /// Records that peer gateways may exist, even if none is connected yet.
     pub fn seek(&self) {
         self.shared.sought.store(true, Relaxed);
         self.show();
     }
 
-    /// Updates the metric of connected gateways, if others may exist.
+    /// Updates the gauge of connected peers, if peering is enabled.
     pub fn show(&self) {
         if !self.is_alone() {
             metrics::neighbours(self.shared.links.read().len());
         }
     }
 
-    /// Sets the tunnel to `gateway`, in place of an earlier one. Returns the tunnel's number.
+    /// Sets the tunnel to `gateway`, replacing any earlier one. Returns the tunnel's sequence number.
     pub fn up(&self, gateway: GatewayId, tunnel: Handle) -> u64 {
         let number = self.shared.links_made.fetch_add(1, Relaxed) + 1;
         let mut links = self.shared.links.write();
@@ -212,8 +213,7 @@ impl Neighbours {
         metrics::neighbours(links.len());
     }
 
-    /// Forgets the shares of tunnels to gateways that no longer exist. Shares still held keep working until
-    /// released.
+    /// Drops the limiters of gateways that no longer exist. Outstanding permits stay valid.
     pub(crate) fn keep_rooms(&self, of: &BTreeSet<GatewayId>) {
         self.shared.rooms.write().retain(|gateway, _| of.contains(gateway));
     }
@@ -225,7 +225,7 @@ impl Neighbours {
         self.shared.rooms.write().entry(gateway).or_default().clone()
     }
 
-    /// Waits for the right to ask all other gateways at once; it lasts while the permit is held.
+    /// Waits for a permit to send a request to all peers at once.
     pub async fn wide(&self) -> Option<SemaphorePermit<'_>> {
         self.shared.wide.0.acquire().await.ok()
     }
@@ -235,7 +235,7 @@ impl Neighbours {
     }
 }
 
-/// How a gateway names a resource to another one.
+/// Formats a resource as `GROUP_ID/NAME`, which identifies it between gateways.
 pub(crate) fn place(group: GroupId, resource: &Name) -> String {
     format!("{group}/{resource}")
 }

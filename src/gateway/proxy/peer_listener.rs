@@ -1,4 +1,4 @@
-//! The tunnels of other gateways, and what they pass on: callers, and calls of the admin API.
+//! Accepts tunnels from peer gateways, and serves the sessions and admin API requests that they forward.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,11 +39,11 @@ use crate::{
     sessions::Wanted,
 };
 
-/// Tunnels of other gateways at once.
+/// Maximum number of concurrent tunnels from peer gateways.
 const TUNNELS_MAX: usize = 64;
 const CLOSE_WITHIN: Duration = Duration::from_secs(2);
 
-/// Why another gateway gets no tunnel.
+/// Why a peer gateway's tunnel request was rejected.
 #[derive(Debug, Error)]
 enum Refused {
     #[error("gateway is shutting down")]
@@ -64,7 +64,7 @@ enum Refused {
     Upgrade(#[from] UpgradeError),
 }
 
-/// Serves other gateways. Cheap to clone.
+/// Serves the inbound tunnels of peer gateways. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Guests {
     shared: Arc<Shared>,
@@ -74,12 +74,12 @@ pub struct Guests {
 struct Shared {
     own: GatewayId,
     store: Store,
-    /// Gateways that the store confirmed.
+    /// The peers that the store has confirmed.
     known: Mutex<BTreeSet<GatewayId>>,
     registry: Registry,
     dispatcher: Dispatcher,
     bundles: Bundles,
-    /// Grows from one start of the gateway to the next, like an agent's boot.
+    /// The boot ID. It increases with each start of the gateway, like an agent's.
     boot: u64,
     connections: AtomicU64,
     tunnels: Mutex<BTreeMap<u64, Handle>>,
@@ -116,8 +116,8 @@ impl Guests {
         }
     }
 
-    /// Answers another gateway's request for a tunnel; TLS has verified that gateway. When the answer is 101,
-    /// serves the tunnel from then on. `api` answers the calls that come through it.
+    /// Handles a tunnel request from a peer whose certificate TLS has verified. On success, responds with 101
+    /// and spawns a task for the tunnel. `api` serves forwarded API requests.
     pub(crate) async fn answer<B>(
         &self,
         request: &mut Request<B>,
@@ -154,24 +154,24 @@ impl Guests {
         Ok(response)
     }
 
-    /// Whether the gateway is let in at this moment.
+    /// Runs the admission check, and returns the rejection's metric label.
     #[cfg(test)]
     async fn lets_in(&self, identity: &GatewayIdentity) -> Result<(), &'static str> {
         self.shared.check(identity).await.map_err(|refused| refused.metric().as_str())
     }
 
-    /// Serves a tunnel whose bytes the test moves.
+    /// Serves a tunnel that the test drives.
     #[cfg(test)]
     async fn attend(&self, tunnel: &Handle, api: &Router) {
         self.shared.attend(tunnel, api).await;
     }
 
-    /// Takes no new sessions, and lets open ones end until `deadline`. Returns how many were cut.
+    /// Stops accepting sessions, and gives open ones `deadline` to finish. Returns how many had to be reset.
     pub async fn drain(&self, deadline: Duration) -> usize {
         ends::drain(&self.shared.bundles, &self.tunnels(), deadline).await
     }
 
-    /// Closes every tunnel, and waits briefly until the gateways are notified.
+    /// Closes every tunnel, and waits briefly for the peers to be notified.
     pub async fn close(&self) {
         ends::close(&self.tunnels());
         self.shared.tasks.close();
@@ -184,9 +184,9 @@ impl Guests {
 }
 
 impl Shared {
-    /// Checks the gateway in the store, since a certificate may outlive its gateway. A gateway that was let
-    /// in before is also let in while the store is away. Otherwise no caller could be passed on after a
-    /// break.
+    /// Checks that the peer is registered in the store, since a certificate can outlive its gateway. While
+    /// the store is unavailable, previously admitted peers are accepted, so that forwarding survives a
+    /// reconnect.
     async fn check(&self, identity: &GatewayIdentity) -> Result<(), Refused> {
         let GatewayIdentity { gateway, validity } = *identity;
         if gateway == self.own {
@@ -238,9 +238,9 @@ impl Shared {
         drop(driving.await);
     }
 
-    /// Takes sessions from the tunnel until it ends.
+    /// Accepts sessions until the tunnel closes.
     async fn attend(&self, tunnel: &Handle, api: &Router) {
-        // Without a hello, no session arrives.
+        // If the handshake failed, no session arrives and the ID is unused.
         let from = tunnel.ready().await.map_or(0, |hello| hello.place);
         while let Some(incoming) = tunnel.accept().await {
             self.take(incoming, from, api);

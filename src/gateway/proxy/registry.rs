@@ -1,11 +1,10 @@
-//! Every verified tunnel, and what each group reports about itself.
+//! The in-memory registry of agents' tunnels and of each group's reported state.
 //!
-//! [`Registry::admit`] adds a tunnel once an echo went through it, so every tunnel listed here carries data.
-//! [`Registry::observe`] adds the groups' snapshots. The registry gives out plans for sessions
-//! ([`Group::plan`]), proposals to the group ([`Registry::propose`]), and status for people
-//! ([`Registry::group`]).
+//! [`Registry::admit`] adds a tunnel after it has passed an echo check, and [`Registry::apply_snapshot`]
+//! records what its agent reports. The registry routes sessions ([`GroupEntry::route`]), sends requests to
+//! groups ([`Registry::propose`]) and provides their status ([`Registry::group`]).
 //!
-//! One lock per group, never held over an await.
+//! Each group has its own lock, which is never held across an await.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -55,7 +54,7 @@ pub use propose::ProposeError;
 pub use tunnel::NotAdmitted;
 pub(crate) use tunnel::Tunnel;
 
-/// Handle to the registry of one gateway process.
+/// A handle to this gateway's registry of groups, agents and tunnels. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Registry {
     shared: Arc<Shared>,
@@ -66,10 +65,10 @@ struct Shared {
     groups: RwLock<BTreeMap<GroupId, Arc<Group>>>,
     revoked: RwLock<BTreeSet<AgentId>>,
     tunnels_made: AtomicU64,
-    /// Counts the changes of any group.
+    /// Incremented whenever any group changes.
     changed: watch::Sender<u64>,
     signer: OnceLock<Arc<TokenKey>>,
-    /// Groups that were founded again and wait for their config.
+    /// Groups that were bootstrapped again and are waiting for their config to be restored.
     heirs: RwLock<BTreeSet<GroupId>>,
 }
 
@@ -89,13 +88,14 @@ impl Default for Registry {
 }
 
 impl Registry {
-    /// Sets the key that signs this gateway's requests to groups. Only the first call counts.
+    /// Sets the key that signs this gateway's change requests. Only the first call has an effect.
     pub fn sign_with(&self, key: Arc<TokenKey>) {
-        // A second key would be the same: all gateways on one store have one key.
+        // All gateways that share a store use the same key.
         let _ = self.shared.signer.set(key);
     }
 
-    /// Sets the groups whose resources will come back and need their ports.
+    /// Sets the groups that are being bootstrapped again. They keep their ports while their resources are
+    /// missing.
     pub fn keep_ports_of(&self, heirs: BTreeSet<GroupId>) {
         *self.shared.heirs.write() = heirs;
     }
@@ -104,38 +104,40 @@ impl Registry {
         self.shared.heirs.read().contains(&group)
     }
 
-    /// The public half of the key that signs gateways' requests.
+    /// Returns the Ed25519 public key that verifies gateways' change requests.
     pub(crate) fn signer(&self) -> Option<[u8; 32]> {
         self.shared.signer.get().map(|key| *key.verifier().public_key())
     }
 
-    /// The group as this gateway sees it; `None` if none of its agents has had a tunnel since the gateway started.
+    /// Returns the group as this gateway sees it, or `None` if none of its agents has connected since
+    /// startup.
     pub fn group(&self, group: GroupId) -> Option<Arc<GroupObserved>> {
         let observed = self.known(group)?.observe_all();
         (!observed.members.is_empty()).then(|| Arc::new(observed))
     }
 
-    /// Sets the group's agents that are enrolled and not revoked, with their names, as the store has them.
+    /// Caches the group's enrolled, unrevoked agents and their names from the store.
     pub fn enrolled(&self, group: GroupId, agents: BTreeMap<AgentId, Name>) {
         self.entry(group).stand(|stand| stand.enrolled = agents);
     }
 
-    /// Names of the group's agents, as the store has them.
+    /// Returns the cached names of the group's enrolled agents.
     pub fn names(&self, group: GroupId) -> BTreeMap<AgentId, Name> {
         self.entry(group).stand(|stand| stand.enrolled.clone())
     }
 
-    /// Whether the group has agents, connected here or in the store when it was last read.
+    /// Returns whether the group has any connected or enrolled agents.
     pub(crate) fn has_agents(&self, group: GroupId) -> bool {
         self.has_tunnels(group) || self.entry(group).stand(|stand| !stand.enrolled.is_empty())
     }
 
-    /// The group's latest status. `None` if that is over 2 s old, or was judged with another number of `enrolled` agents.
+    /// Returns the group's last evaluated health, unless it is more than 2 s old or was based on a different
+    /// number of `enrolled` agents.
     pub fn judged_lately(&self, group: GroupId, enrolled: usize, now_ms: u64) -> Option<GroupJudged> {
         self.known(group)?.stand(|stand| stand.lately(enrolled, now_ms))
     }
 
-    /// The status of the group and its members, and since when.
+    /// Evaluates the health of the group and its agents, and records when each last changed.
     pub fn standing(&self, group: GroupId, now_ms: u64) -> Standing {
         let group = self.entry(group);
         let observed = group.observe_all();
@@ -146,23 +148,23 @@ impl Registry {
         })
     }
 
-    /// Every group with an agent that has, or lately had, a tunnel.
+    /// Returns every group with an agent that has, or recently had, a tunnel.
     pub fn groups(&self) -> Vec<Arc<GroupObserved>> {
         let ids: Vec<_> = self.shared.groups.read().keys().copied().collect();
         ids.into_iter().filter_map(|id| self.group(id)).collect()
     }
 
-    /// Every group that exists, even if none of its agents has connected since the gateway started.
+    /// Returns every group that exists in the store, whether or not its agents have connected.
     pub fn named_groups(&self) -> Vec<GroupObserved> {
         let groups: Vec<_> = self.shared.groups.read().values().cloned().collect();
         groups.iter().filter(|group| group.is_named()).map(|group| group.observe_all()).collect()
     }
 
-    /// Closes the tunnels of an agent of `group`, which resets its sessions; returns how many there were. When the reason is
-    /// [`CloseReason::Revoked`], the agent is refused from then on.
+    /// Closes an agent's tunnels, which resets its sessions, and returns the number of tunnels. If the reason
+    /// is [`CloseReason::Revoked`], the agent is rejected from then on.
     pub fn cut_agent(&self, group: GroupId, agent: AgentId, reason: CloseReason) -> usize {
         let is_news = reason == CloseReason::Revoked && self.shared.revoked.write().insert(agent);
-        // A group that is unknown here has no tunnels.
+        // An unknown group has no tunnels.
         let Some(group) = self.known(group) else { return 0 };
         if is_news {
             group.count_revocation();
@@ -170,7 +172,7 @@ impl Registry {
         group.cut(Some(agent), reason)
     }
 
-    /// Cuts a session that a member carries; `false` when none does.
+    /// Resets a session. Returns false if no locally connected agent carries it.
     pub fn end_session(&self, session: &SessionRecord, why: &str) -> bool {
         let Some(Attempt { chosen, number: Some(number), .. }) = session.attempts.last() else {
             return false;
@@ -184,7 +186,7 @@ impl Registry {
         })
     }
 
-    /// Closes the tunnels of the whole group and forgets the group; returns how many tunnels there were.
+    /// Closes all of a group's tunnels and removes the group. Returns the number of tunnels.
     pub fn cut_group(&self, group: GroupId, reason: CloseReason) -> usize {
         let removed = self.shared.groups.write().remove(&group);
         let cut = removed.map_or(0, |group| group.cut(None, reason));
@@ -192,13 +194,13 @@ impl Registry {
         cut
     }
 
-    /// Sets the group's name, for people and metrics, and the customer it belongs to.
+    /// Records a group's display name and customer.
     pub fn name_group(&self, group: &GroupRecord) {
         let customer = group.customer.as_ref().map(|customer| customer.id);
         self.entry(group.id).name(&group.label(), customer);
     }
 
-    /// Whether `scope` covers the group.
+    /// Returns whether `scope` covers the group.
     pub(crate) fn is_within(&self, group: GroupId, scope: &Scope) -> bool {
         match scope {
             Scope::All => true,
@@ -207,7 +209,7 @@ impl Registry {
         }
     }
 
-    /// All groups of the customer that `group` belongs to; only `group` if it belongs to none.
+    /// Returns all groups of the customer that owns `group`, or only `group` if it has no customer.
     pub(crate) fn siblings(&self, group: GroupId) -> BTreeSet<GroupId> {
         let customer = self.known(group).and_then(|group| group.customer());
         let groups = self.shared.groups.read();
@@ -223,18 +225,18 @@ impl Registry {
         self.shared.revoked.read().contains(&agent)
     }
 
-    /// Changes whenever any group does.
+    /// Returns a receiver that is notified whenever any group changes.
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.shared.changed.subscribe()
     }
 
-    /// Changes whenever the group does.
+    /// Returns a receiver that is notified whenever this group changes.
     pub fn changes_of(&self, group: GroupId) -> watch::Receiver<u64> {
         self.entry(group).changes()
     }
 
-    /// Adds a tunnel that has carried an echo. It replaces older tunnels: those of an earlier boot of the
-    /// agent, and the earlier connection of the same slot. A revoked agent is refused.
+    /// Adds a verified tunnel. It replaces the agent's tunnels from an earlier boot, and its previous tunnel
+    /// in the same slot.
     pub(crate) fn admit(
         &self,
         identity: &PeerIdentity,
@@ -244,7 +246,7 @@ impl Registry {
         let number = self.shared.tunnels_made.fetch_add(1, Relaxed) + 1;
         let tunnel = Arc::new(Tunnel::new(number, identity, hello, handle));
         self.entry(identity.group).admit(&tunnel, Instant::now())?;
-        // A concurrent revocation or drill either finds the tunnel in its group, or is noticed here.
+        // A concurrent revocation or drill either finds the tunnel in its group, or is detected here.
         let refused = if self.is_revoked(identity.agent) {
             Some(NotAdmitted::Revoked)
         } else {
@@ -258,7 +260,7 @@ impl Registry {
         Ok(tunnel)
     }
 
-    /// Forgets a tunnel that has ended.
+    /// Removes a closed tunnel.
     pub(crate) fn remove(&self, tunnel: &Tunnel) {
         if let Some(group) = self.known(tunnel.group) {
             group.remove(tunnel);
@@ -266,7 +268,7 @@ impl Registry {
         self.tell();
     }
 
-    /// Stores what a member reports about its group.
+    /// Records the snapshot that the tunnel's agent has reported, and updates the group's view.
     pub fn observe(&self, tunnel: &Tunnel, snapshot: Snapshot) {
         if let Some(group) = self.known(tunnel.group) {
             group.observe(tunnel.agent, snapshot);
@@ -274,7 +276,8 @@ impl Registry {
         self.tell();
     }
 
-    /// Notes that a tunnel has become silent, answers again, or drains.
+    /// Notifies watchers of a change in the group, such as a tunnel becoming unresponsive or starting to
+    /// drain.
     pub(crate) fn touch(&self, group: GroupId) {
         if let Some(group) = self.known(group) {
             group.touch();
@@ -282,40 +285,41 @@ impl Registry {
         self.tell();
     }
 
-    /// The current view of each group.
+    /// Returns the current view of each group.
     pub fn views(&self) -> Vec<(GroupId, Arc<Snapshot>)> {
         let groups: Vec<_> = self.shared.groups.read().values().cloned().collect();
         groups.iter().filter_map(|group| Some((group.id, group.view()?))).collect()
     }
 
-    /// Restores the group's known voters, and the view that they had settled.
+    /// Restores a group's voters and last agreed view, as read from the store.
     pub fn remember(&self, group: GroupId, mut electorate: Electorate, view: Option<Snapshot>) {
         electorate.voters.retain(|voter| !self.is_revoked(*voter));
         self.entry(group).remember(electorate, view);
         self.tell();
     }
 
+    /// Returns the group's epoch, applied index and voters, as last agreed.
     pub fn electorate(&self, group: GroupId) -> Electorate {
         self.entry(group).electorate()
     }
 
-    /// The view that most voters of each group have reported.
+    /// Returns each group's last view that a majority of its voters agreed on.
     pub fn settled(&self) -> Vec<(GroupId, Settled)> {
         let groups: Vec<_> = self.shared.groups.read().values().cloned().collect();
         groups.iter().filter_map(|group| Some((group.id, group.settled()?))).collect()
     }
 
-    /// Whether the group's view is more than the claim of a minority while the other voters are away.
+    /// Returns whether a majority of the group's voters backs its current view.
     pub fn is_settled(&self, group: GroupId) -> bool {
         self.known(group).is_some_and(|group| group.is_settled())
     }
 
-    /// Whether any agent of the group has a tunnel here.
+    /// Returns whether any agent of the group has a tunnel to this gateway.
     pub fn has_tunnels(&self, group: GroupId) -> bool {
         self.known(group).is_some_and(|group| group.has_tunnels())
     }
 
-    /// Whether this very agent has a tunnel here.
+    /// Returns whether this agent has a tunnel to this gateway.
     pub fn has_tunnel_of(&self, group: GroupId, agent: AgentId) -> bool {
         self.known(group).is_some_and(|group| group.has_tunnel_of(agent))
     }
@@ -327,13 +331,13 @@ impl Registry {
         customers.next().is_some_and(|first| customers.any(|other| other != first))
     }
 
-    /// Groups that have a name here.
+    /// Returns the IDs of the groups that have been loaded from the store.
     pub fn named(&self) -> Vec<GroupId> {
         let groups = self.shared.groups.read();
         groups.values().filter(|group| group.is_named()).map(|group| group.id).collect()
     }
 
-    /// Every tunnel of every group.
+    /// Returns the tunnels of all groups.
     pub fn tunnels(&self) -> Vec<Arc<Tunnel>> {
         let groups: Vec<_> = self.shared.groups.read().values().cloned().collect();
         groups.iter().flat_map(|group| group.tunnels()).collect()

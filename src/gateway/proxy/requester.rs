@@ -1,35 +1,35 @@
-//! The client of a connection to the gateway's port.
+//! What request handlers know about the client of a connection to the main port.
 
 use std::net::SocketAddr;
 
 use tokio_util::sync::CancellationToken;
 use warren_identity::{IdentityError, PeerIdentity};
 
-/// The header, or trailer, with a stable identifier of why a request was refused.
+/// The header or trailer that carries a stable code for why a request was rejected.
 pub const REASON: &str = "warren-reason";
 
-/// The client of a connection. The listener puts it into the extensions of every request.
+/// The client of a connection. The listener adds this to the extensions of every request.
 #[derive(Debug, Clone)]
 pub struct Requester {
     pub address: SocketAddr,
     pub standing: Standing,
-    /// The agent whose certificate the connection showed, or why there is none. It may have expired or been revoked
-    /// since.
+    /// The agent identity in the client certificate, or why there is none. The certificate may have expired
+    /// or been revoked since the handshake.
     pub identity: Result<PeerIdentity, IdentityError>,
 }
 
-/// Whether a connection's client is identified. It is a stranger until one of its calls has brought a valid
+/// Records whether a connection has authenticated, which happens when one of its requests presents a valid
 /// token.
 #[derive(Debug, Clone, Default)]
 pub struct Standing(CancellationToken);
 
 impl Standing {
-    /// Waits until the client is identified.
+    /// Waits until the connection is authenticated.
     pub async fn known(&self) {
         self.0.cancelled().await;
     }
 
-    /// Marks the client as identified.
+    /// Marks the connection as authenticated.
     pub fn prove(&self) {
         self.0.cancel();
     }

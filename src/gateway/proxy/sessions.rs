@@ -1,8 +1,9 @@
-//! A record of every session: its caller, its member, how the member was chosen, and how the session ended.
+//! Records each session's caller, agent, routing decisions and outcome.
 //!
-//! Open sessions are all kept; of those that closed normally the latest [`CLOSED_MAX`], and of those that
-//! failed the latest [`FAILED_MAX`], also over a restart. So a busy resource does not make people forget what
-//! went wrong with another. Rejected connections have a history of their own, in memory only.
+//! The log holds all open sessions, the latest [`MAX_CLOSED`] that closed normally and the latest
+//! [`MAX_FAILED`] that failed. The limits are separate, so that a busy resource cannot push out another's
+//! failures. Failed sessions also survive a restart. Rejected connections have their own history, in memory
+//! only.
 
 use std::{
     collections::BTreeMap,
@@ -50,22 +51,22 @@ pub use search::Search;
 pub(crate) use spans::PassedOn;
 pub use spans::Spans;
 
-/// How many sessions are remembered that closed normally.
+/// Number of normally closed sessions that are retained.
 pub const CLOSED_MAX: usize = 10_000;
-/// How many failed sessions are remembered.
+/// Number of failed sessions that are retained.
 pub const FAILED_MAX: usize = 10_000;
-/// How many rejected connections are remembered.
+/// Number of rejected connections that are retained.
 const REJECTED_MAX: usize = 10_000;
 
-/// The sessions of this gateway process.
+/// The open and recently ended sessions of this gateway. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct SessionLog {
     state: Arc<Mutex<Log>>,
     spans: Spans,
     lines: Lines,
-    /// Takes failed sessions for the next process.
+    /// Persists failed sessions across restarts.
     kept: Option<Appender<SessionRecord>>,
-    /// The gateway stops, and ends sessions itself.
+    /// The gateway is shutting down, and ends the remaining sessions itself.
     stops: Arc<AtomicBool>,
 }
 
@@ -73,7 +74,7 @@ pub struct SessionLog {
 struct Log {
     last: u64,
     open: BTreeMap<u64, Live>,
-    /// Of the open ones. A group without any is left out.
+    /// Number of open sessions per group. Groups without any are omitted.
     counts: BTreeMap<GroupId, OpenSessions>,
     ended: Ended,
     rejections: RejectionLimits,
@@ -105,7 +106,7 @@ impl SessionLog {
         Self { lines, ..self }
     }
 
-    /// Remembers the failed sessions of earlier processes, and keeps those of this one, in the file at `path`.
+    /// Loads the failed sessions of earlier runs from the file at `path`, and appends new ones to it.
     pub fn keeping(self, path: &Path) -> Self {
         let (records, kept) = kept::open(path, SystemTime::now());
         let mut log = self.state.lock();
@@ -115,12 +116,12 @@ impl SessionLog {
         Self { kept, ..self }
     }
 
-    /// The gateway stops: sessions that end from now on are not kept for the next process.
+    /// Stops persisting failed sessions. Call this before shutdown resets the remaining ones.
     pub fn stop(&self) {
         self.stops.store(true, Relaxed);
     }
 
-    /// Waits until all that is known of ended sessions is written.
+    /// Waits until the queued access log entries and failed sessions are written.
     pub async fn flush(&self) {
         self.lines.flush().await;
         if let Some(kept) = &self.kept {
@@ -128,13 +129,13 @@ impl SessionLog {
         }
     }
 
-    /// The selected sessions: newest first, open ones before ended ones. Also how many sessions of this
-    /// gateway's own callers are open, in the groups that the filter is bound to.
+    /// Returns the matching sessions, open ones first and then newest first. Also returns the number of open
+    /// sessions of local callers in the groups that `filter.within` allows.
     pub fn list(&self, filter: &SessionFilter) -> (Vec<SessionRecord>, usize) {
         self.search(filter).finish()
     }
 
-    /// Like [`Self::list`], for a caller that does other things between two steps.
+    /// Like [`Self::list`], but incremental, so that the caller can yield between steps.
     pub fn search<'a>(&'a self, filter: &'a SessionFilter) -> Search<'a> {
         Search::new(self, filter)
     }
@@ -148,16 +149,16 @@ impl SessionLog {
         self.list(&SessionFilter { ended: true, limit: 1, ..filter.clone() }).0.pop()
     }
 
-    /// Number of sessions that are open or being opened.
+    /// Returns the number of sessions that are open or being opened.
     pub fn open_total(&self) -> usize {
         self.state.lock().open.len()
     }
 
-    /// Adds the bytes that open sessions have carried since the last call to the metrics. Returns how many
-    /// open sessions each group has.
+    /// Adds the bytes that open sessions have transferred since the last call to the metrics. Returns the
+    /// number of open sessions per group.
     pub fn count(&self) -> BTreeMap<GroupId, OpenSessions> {
         let mut from = Some(0);
-        // In pieces, as `Search` does.
+        // Work in batches, so that the lock is not held for long.
         while let Some(first) = from.take() {
             for (id, live) in self.state.lock().open.range_mut(first..).take(search::PIECE) {
                 live.count();
@@ -167,12 +168,12 @@ impl SessionLog {
         self.state.lock().counts.clone()
     }
 
-    /// Whether some sessions are told of in spans.
+    /// Returns whether sessions are being traced.
     pub(crate) fn has_spans(&self) -> bool {
         self.spans.are_wanted()
     }
 
-    /// Begins the record of a caller that has just connected.
+    /// Starts and lists the record of a caller that has just connected.
     pub fn begin(
         &self,
         wanted: &Wanted,
@@ -185,7 +186,7 @@ impl SessionLog {
         entry
     }
 
-    /// Begins the record of a session that is opened before its caller has come. See [`Entry::taken_by`].
+    /// Starts the record of a pre-opened session. It is not listed until [`SessionRecorder::assign_caller`].
     pub(crate) fn begin_ahead(
         &self,
         wanted: &Wanted,
@@ -197,9 +198,11 @@ impl SessionLog {
         entry
     }
 
-    /// Like [`Self::begin`], for a caller of another gateway. The record is listed only once a member is
-    /// tried: the other gateway lists it already, and asks again and again while there is no member. The
-    /// metrics here do not count it. `asked` is the other gateway's span for its request.
+    /// Like [`Self::begin`], for a session that a peer gateway forwarded. The peer already lists and counts
+    /// the session, and retries while there is no agent, so this record is listed only once an agent is
+    /// tried.
+    ///
+    /// `parent_span` is the peer's span for the forwarding attempt.
     pub(crate) fn begin_guest(
         &self,
         wanted: &Wanted,
@@ -255,20 +258,20 @@ impl SessionLog {
     }
 }
 
-/// The resource that a caller wants.
+/// Identifies a resource by its group and name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Wanted {
     pub group: GroupId,
     pub resource: Name,
 }
 
-/// Where a session comes from.
+/// Whether a session is local or forwarded, and what its metrics and spans need.
 struct Of {
     /// The group's name.
     label: Arc<str>,
-    /// Absent for a caller of another gateway.
+    /// `None` for a forwarded session.
     meters: Option<Arc<SessionMeters>>,
-    /// That gateway's span for its request.
+    /// The peer gateway's span, for a forwarded session.
     asked: Option<SpanId>,
 }
 
@@ -278,17 +281,17 @@ impl Of {
     }
 }
 
-/// Sessions of one group that are open or being opened.
+/// The number of one group's sessions that are open or being opened.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OpenSessions {
-    /// Of callers that connected to this gateway.
+    /// Sessions of callers that connected to this gateway.
     pub(crate) own: usize,
-    /// Of callers that connected to another one.
+    /// Sessions that peer gateways forwarded.
     pub(crate) guests: usize,
 }
 
 impl OpenSessions {
-    /// The count of such sessions.
+    /// Returns the counter that this session belongs to.
     fn like(&mut self, live: &Live) -> &mut usize {
         if live.is_own() { &mut self.own } else { &mut self.guests }
     }

@@ -1,4 +1,4 @@
-//! For tests: agents in this process, on real tunnels over memory pipes, and callers on real sockets.
+//! Test helpers: in-process agents on real tunnels over in-memory pipes, and callers on real sockets.
 #![allow(clippy::unwrap_used, missing_debug_implementations, reason = "only tests use it")]
 
 use std::{
@@ -32,7 +32,7 @@ pub fn identity(agent: AgentId) -> PeerIdentity {
     PeerIdentity { group: group(), agent, serial: "1".into(), validity }
 }
 
-/// Both sides of a new tunnel.
+/// Returns the gateway's and the agent's end of a new tunnel.
 pub fn tunnel(hello: Hello) -> (Handle, Handle) {
     let (near, far) = duplex(1 << 20);
     let budget = Budget::new(1 << 30);
@@ -45,7 +45,7 @@ pub fn tunnel(hello: Hello) -> (Handle, Handle) {
     (end(near, Role::Gateway, Hello::new(9, 0, 0)), end(far, Role::Agent, hello))
 }
 
-/// An agent's side, and the registry's record of the gateway's side.
+/// A connected test agent: its end of the tunnel, and the registry's record of the gateway's end.
 pub struct Connected {
     pub far: Handle,
     pub tunnel: Arc<Tunnel>,
@@ -56,6 +56,11 @@ pub async fn connect(registry: &Registry, number: u64, serve: fn(Incoming)) -> C
     connect_as(registry, number, Hello::new(number, 1, 0), serve).await.unwrap()
 }
 
+/// Like [`connect`], with a custom hello.
+///
+/// # Errors
+///
+/// Fails if the registry rejects the tunnel.
 pub async fn connect_as(
     registry: &Registry,
     number: u64,
@@ -81,12 +86,13 @@ pub async fn connect_as(
     Ok(Connected { far, tunnel })
 }
 
-/// A target that echoes everything.
+/// A session handler that echoes all data.
 pub fn echoing(incoming: Incoming) {
     tokio::spawn(serve_echo(incoming.accept()));
 }
 
-/// A member's report on a group with these members and resources.
+/// Returns the snapshot that agent `member` would report for a healthy group with these members and
+/// resources.
 pub fn snapshot(member: u64, members: &[u64], resources: &[&str]) -> Snapshot {
     let judged = Judged::default;
     let fact = |id: &u64| SnapshotMember {
@@ -125,7 +131,7 @@ pub fn snapshot(member: u64, members: &[u64], resources: &[&str]) -> Snapshot {
     }
 }
 
-/// Both sides of a connection: the caller's, and the one that the gateway accepted.
+/// Returns both ends of a TCP connection: the caller's, and the one that the gateway accepted.
 pub async fn caller() -> (TcpStream, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (near, accepted) =
@@ -133,12 +139,15 @@ pub async fn caller() -> (TcpStream, TcpStream) {
     (near.unwrap(), accepted.unwrap().0)
 }
 
-/// Waits until `is` holds, at most five seconds.
+/// Waits until `condition` holds, and panics after five seconds.
 pub async fn until(what: &str, mut is: impl FnMut() -> bool) {
     let waited = async {
         while !is() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    assert!(tokio::time::timeout(Duration::from_secs(5), waited).await.is_ok(), "waited in vain: {what}");
+    assert!(
+        tokio::time::timeout(Duration::from_secs(5), waited).await.is_ok(),
+        "timed out waiting until {what}"
+    );
 }

@@ -1,15 +1,17 @@
-//! Looks up the tokens of callers and users, so that wrong tokens can neither overload the store nor lock out valid
-//! ones.
+//! Looks up the tokens of callers and users, so that wrong tokens can neither overload the store nor lock out
+//! valid ones.
 //!
 //! No lookup is ever refused. Each takes one of three paths:
 //!
-//! 1. A token that is valid in the in-memory snapshot is checked against the store, so revocation is immediate.
+//! 1. A token that is valid in the in-memory snapshot is checked against the store, so revocation is
+//!    immediate.
 //! 2. Any other token is also checked against the store, within a small budget for the whole gateway.
-//! 3. Beyond the budget, the lookup waits for a snapshot that is read after it arrived, and is answered from that.
-//!    All waiting lookups share one read. A token created a moment ago, on any gateway, is therefore found.
+//! 3. Beyond the budget, the lookup waits for a snapshot that is read after it arrived, and is answered from
+//!    that. All waiting lookups share one read. A token created a moment ago, on any gateway, is therefore
+//!    found.
 //!
-//! The load that invalid and expired tokens put on the store does not depend on their rate. Tokens have 256 random
-//! bits, so no limit is needed against guessing.
+//! The load that invalid and expired tokens put on the store does not depend on their rate. Tokens have 256
+//! random bits, so no limit is needed against guessing.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -89,7 +91,8 @@ impl TokenLookup {
         self.look_up(|_| Some(*hash), in_store).await
     }
 
-    /// Finds the caller with this name that `is_proven` accepts. Each scope can have a caller of the same name.
+    /// Finds the caller with this name that `is_proven` accepts. Each scope can have a caller of the same
+    /// name.
     ///
     /// # Errors
     ///
@@ -114,7 +117,8 @@ impl TokenLookup {
         })
     }
 
-    /// `in_snapshot` returns the key of the wanted entry. `in_store` runs only if the store is to be asked directly.
+    /// `in_snapshot` returns the key of the wanted entry. `in_store` runs only if the store is to be asked
+    /// directly.
     async fn look_up(
         &self,
         in_snapshot: impl Fn(&Snapshot) -> Option<TokenHash>,
@@ -156,7 +160,8 @@ impl TokenLookup {
         Err(StoreError::Away { act: "look up a token", source })
     }
 
-    /// The read has its own task, because the client that requested it could otherwise cancel it by disconnecting.
+    /// The read has its own task, because the client that requested it could otherwise cancel it by
+    /// disconnecting.
     fn spawn_reload(&self) -> Reload {
         let (shared, (done, reload)) = (self.0.clone(), watch::channel(None));
         tokio::spawn(async move {

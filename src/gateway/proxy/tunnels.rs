@@ -1,4 +1,4 @@
-//! Agents' tunnels, from the request to the end.
+//! Authorizes, verifies and monitors agents' tunnels.
 //!
 //! ```text
 //! request ─ identity? revoked? ─▶ 101 ─▶ hello ─▶ echo ─▶ registry ─▶ echo every 10 s, control ─▶ end
@@ -37,18 +37,19 @@ mod known;
 
 pub(crate) use known::Known;
 
-/// Time limit for the rest of the hello, and again for the first echo.
+/// Timeout for the hello exchange, and again for the first echo.
 const READY_WITHIN: Duration = Duration::from_secs(5);
-/// A repeated echo must come back within this time.
+/// Timeout for each periodic echo check.
 const ECHO_WITHIN: Duration = Duration::from_secs(2);
-/// This many missed echoes in a row end a tunnel that answers pings but does not carry data.
+/// A tunnel is closed after this many consecutive failed echo checks, even if it still answers pings.
 const ECHO_MISSES_MAX: u32 = 2;
-/// One group gets at most half of all places for tunnels: its registration token can enrol very many agents.
+/// With this factor, one group gets at most half of all tunnels. Its registration token can enroll any number
+/// of agents.
 const GREED: usize = 1;
-/// How long a tunnel outlives the newest certificate of its agent.
+/// How long a tunnel may outlive its agent's newest certificate, in seconds.
 const EXPIRY_GRACE_S: u64 = 300;
 
-/// Serves agents' tunnels.
+/// Accepts and serves agents' tunnels. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Tunnels {
     shared: Arc<Shared>,
@@ -60,7 +61,7 @@ struct Shared {
     store: Store,
     known: Known,
     bundles: Bundles,
-    /// How long sessions wait for a new tunnel.
+    /// How long sessions wait for a new tunnel to resume on.
     resume_timeout: Duration,
     echo_every: Duration,
     hello: Hello,
@@ -69,19 +70,19 @@ struct Shared {
     draining: CancellationToken,
 }
 
-/// Limits and times of all tunnels.
+/// Settings and limits for all agent tunnels.
 #[derive(Debug, Clone)]
 pub struct TunnelLimits {
     pub gateway: GatewayId,
     pub machine: Config,
     pub echo_every: Duration,
-    /// Tunnels at once. One group cannot take all of them.
+    /// Maximum number of concurrent tunnels. One group gets at most half of them.
     pub tunnels_max: usize,
-    /// Memory for the sessions of all tunnels.
+    /// The memory budget for the sessions of all tunnels.
     pub budget: Budget,
 }
 
-/// Why a request for a tunnel is refused.
+/// Why an agent's tunnel request was rejected.
 #[derive(Debug, Error)]
 enum Refused {
     #[error("{0}")]
@@ -106,7 +107,7 @@ enum Refused {
 
 impl Tunnels {
     pub fn new(registry: Registry, store: Store, limits: TunnelLimits, draining: CancellationToken) -> Self {
-        // The boot number is random for each start, so that agents notice a restart.
+        // The boot ID is random, so that agents notice a gateway restart.
         let hello = Hello { place: limits.gateway.number(), ..Hello::new(rand::random(), 0, 0) };
         let shared = Shared {
             registry,
@@ -123,12 +124,12 @@ impl Tunnels {
         Self { shared: Arc::new(shared) }
     }
 
-    /// To be notified when the store answers.
+    /// Returns the authorization cache, which must be told whenever the store has been synced.
     pub fn known(&self) -> Known {
         self.shared.known.clone()
     }
 
-    /// Answers a request for a tunnel. When the answer is 101, serves the tunnel from then on.
+    /// Handles an agent's tunnel request. On success, responds with 101 and spawns a task for the tunnel.
     pub(crate) async fn answer<B>(
         &self,
         request: &mut Request<B>,
@@ -144,17 +145,17 @@ impl Tunnels {
         }
     }
 
-    /// Tells every agent that this gateway takes nothing new, and waits until their sessions are done or the
-    /// deadline is reached. Returns how many sessions were cut.
+    /// Tells every agent that this gateway is draining, and gives open sessions `deadline` to finish. Returns
+    /// how many had to be reset.
     pub async fn drain(&self, deadline: Duration) -> usize {
         ends::drain(&self.shared.bundles, &self.handles(), deadline).await
     }
 
-    /// Closes every tunnel, and waits briefly until the agents are notified.
+    /// Closes every tunnel, and waits briefly for the agents to be notified.
     pub async fn close(&self) {
         ends::close(&self.handles());
         self.shared.tasks.close();
-        // A peer that does not read is not waited for any longer.
+        // Do not wait long for an agent that has stopped reading.
         drop(timeout(Duration::from_secs(2), self.shared.tasks.wait()).await);
     }
 
@@ -162,7 +163,7 @@ impl Tunnels {
         self.shared.registry.tunnels().iter().map(|tunnel| tunnel.handle.clone()).collect()
     }
 
-    /// Serves a tunnel whose bytes the test moves.
+    /// Serves a tunnel that the test drives.
     #[cfg(any(test, feature = "testing"))]
     pub async fn attend(&self, handle: Handle, identity: PeerIdentity) {
         self.shared.attend(handle, identity).await;
@@ -194,9 +195,8 @@ impl Tunnels {
 }
 
 impl Shared {
-    /// Checks an agent in the store: the in-memory list of revocations may be a moment behind. While the
-    /// store does not answer, agents that it knew are let in, since their sessions matter more than that
-    /// moment.
+    /// Checks the agent in the store, since the in-memory revocation list may lag slightly. While the store
+    /// is unavailable, previously authorized agents are accepted, so that their sessions keep working.
     async fn check(&self, identity: &PeerIdentity) -> Result<(), Refused> {
         if self.registry.is_revoked(identity.agent) {
             return Err(Refused::Revoked(identity.agent));
@@ -219,7 +219,8 @@ impl Shared {
         }
     }
 
-    /// Runs in its own task, so that the tunnel does not wait for the store.
+    /// Records the agent's certificate for clone detection, in a separate task so that the tunnel does not
+    /// wait for the store.
     fn note_holder(&self, record: AgentRecord, serial: String) {
         let now_s = now_s();
         if !holders::is_news(&record, &serial, now_s) {
@@ -252,11 +253,11 @@ impl Shared {
         let (handle, driver) = self.bundles.join(identity.agent.number(), greeted);
         let driver = self.tasks.spawn(driver.into_task());
         self.attend(handle, identity).await;
-        // The driver ends when its last frame is sent, or at its own deadline.
+        // The driver exits after sending its last frame, or at its own deadline.
         drop(driver.await);
     }
 
-    /// Serves a tunnel, but does not move its bytes.
+    /// Verifies and registers a tunnel, then monitors it until it closes. A separate task drives its I/O.
     async fn attend(self: &Arc<Self>, handle: Handle, identity: PeerIdentity) {
         let member = identity.agent;
         let hello = match verify(&handle).await {
@@ -288,8 +289,8 @@ impl Shared {
         info!(group = %identity.group, agent = %member, tunnel = tunnel.number, %reason, detail, by_peer, "tunnel closed");
     }
 
-    /// Resets the sessions of an agent without tunnels as soon as other members know that its process has
-    /// ended. Until then the sessions wait for a new tunnel.
+    /// Resets a disconnected agent's sessions as soon as its peers confirm that its process has exited. Until
+    /// then, the sessions wait to resume.
     async fn mourn(self: Arc<Self>, group: GroupId, agent: AgentId) {
         let group = self.registry.entry(group);
         let mut changes = group.changes();
@@ -299,7 +300,7 @@ impl Shared {
                 match group.fate(agent) {
                     Fate::Here => return false,
                     Fate::Ended => return true,
-                    // `group` holds the sender.
+                    // This cannot fail, because `group` holds the sender.
                     Fate::Unknown => drop(changes.changed().await),
                 }
             }
@@ -315,8 +316,8 @@ impl Shared {
         }
     }
 
-    /// Reports changes of the tunnel's state. Ends the tunnel when it does not carry data, or when its
-    /// agent's certificate has expired.
+    /// Notifies the registry of the tunnel's status changes. Closes the tunnel if it fails its echo checks or
+    /// the agent's certificate expires.
     async fn watch_over(&self, tunnel: &Tunnel, identity: &PeerIdentity) -> Closed {
         let mut status = tunnel.handle.status();
         let mut echoes = interval_at(Instant::now() + self.echo_every, self.echo_every);
@@ -342,7 +343,7 @@ impl Shared {
                     if misses >= ECHO_MISSES_MAX {
                         tunnel.handle.close(CloseReason::NotAlive, "echo check failed");
                     } else if let Some(why) = self.expired(identity).await {
-                        // The agent was not revoked. It gets the full reason when it dials again.
+                        // The agent is not revoked, and gets the full reason when it reconnects.
                         tunnel.handle.close(CloseReason::Recycled, &why);
                     }
                 }
@@ -350,7 +351,8 @@ impl Shared {
         }
     }
 
-    /// A tunnel may outlive the certificate that it was made with, but not the newest one that its agent has.
+    /// Returns why the tunnel must close, if the agent's newest certificate has expired or its record is
+    /// gone. A tunnel may outlive the certificate that it was opened with.
     async fn expired(&self, identity: &PeerIdentity) -> Option<String> {
         if identity.check(SystemTime::now()).is_ok() {
             return None;
@@ -369,7 +371,7 @@ impl Shared {
     }
 }
 
-/// A tunnel counts once its hello has arrived and an echo went through it.
+/// Waits for the agent's hello, and checks that an echo gets through the tunnel.
 async fn verify(handle: &Handle) -> Result<Hello, VerifyError> {
     let ready = timeout(READY_WITHIN, handle.ready()).await.map_err(|_| VerifyError::Timeout)?;
     let hello = ready.map_err(VerifyError::Closed)?;
@@ -402,7 +404,7 @@ impl Refused {
         }
     }
 
-    /// The body is what the agent shows to people.
+    /// Builds the HTTP response. The agent shows its body to the operator.
     fn response(&self) -> Response<Body> {
         let status = match self {
             Self::NoIdentity(IdentityError::NoCertificate) => StatusCode::UNAUTHORIZED,

@@ -1,5 +1,5 @@
-//! Saves in the store what the voters of each group have settled. A restarted gateway, and the others on the
-//! same store, then believe no agent that says otherwise.
+//! Persists each group's agreed view in the store, so that a restarted or peer gateway does not trust an
+//! agent that contradicts it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,13 +19,14 @@ use warren_store::{AgentRecord, Result, Store, ViewRecord, VoterRecord};
 
 use crate::registry::{Registry, Settled};
 
-/// Changes come in bursts, and each one that is kept is a write to the store's disk.
+/// Delay that batches a burst of changes into one store write.
 const SETTLE: Duration = Duration::from_millis(200);
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(1);
-/// The pause between two writes of a view, for each of its resources. The largest view is written every two seconds at most.
+/// Minimum time between two writes of a view, per resource in it. The largest view is written at most every
+/// two seconds.
 const REST_EACH: Duration = Duration::from_millis(2);
 
-/// The view of a group that was saved last.
+/// The last saved view of a group.
 struct Kept {
     content: u64,
     electorate: Electorate,
@@ -38,14 +39,15 @@ impl Kept {
         Self { content: settled.content, electorate: settled.electorate, rests_until }
     }
 
-    /// Whether a newer view may wait. Other voters may not: they decide whom a restarted gateway believes.
+    /// Returns whether saving a newer view can wait. A change of epoch or voters cannot, because it
+    /// determines which agents a restarted gateway trusts.
     fn delays(&self, newer: &Electorate, now: Instant) -> bool {
         now < self.rests_until
             && (newer.epoch, &newer.voters) == (self.electorate.epoch, &self.electorate.voters)
     }
 }
 
-/// Saves each view that has changed. Never ends by itself.
+/// Saves each group's view whenever it changes. Runs for as long as the registry exists.
 pub async fn keep(registry: Registry, store: Store) {
     let mut changes = registry.changes();
     let mut kept: BTreeMap<GroupId, Kept> = BTreeMap::new();
@@ -82,7 +84,12 @@ pub async fn keep(registry: Registry, store: Store) {
     }
 }
 
-/// Saves the group's view before somebody is told of a change in it, so that [`catch_up`] knows of the change.
+/// Saves the group's view immediately. Call this before acknowledging a change, so that [`catch_up`] on other
+/// gateways waits for it.
+///
+/// # Errors
+///
+/// Fails if the store cannot be written.
 pub async fn keep_now(registry: &Registry, store: &Store, group: GroupId) -> Result<()> {
     if let Some((_, settled)) = registry.settled().into_iter().find(|(known, _)| *known == group) {
         store.snapshots().save(&record(group, &settled)).await?;
@@ -90,8 +97,13 @@ pub async fn keep_now(registry: &Registry, store: &Store, group: GroupId) -> Res
     Ok(())
 }
 
-/// Waits until this gateway knows of the group what another one has told somebody already. Gives up after a second: its agents here
-/// may be behind.
+/// Waits until this gateway's view of the group is as new as the stored one, which gives clients
+/// read-your-writes consistency across gateways. Gives up after a second, because the local agents may be
+/// lagging.
+///
+/// # Errors
+///
+/// Fails if the store cannot be read.
 pub async fn catch_up(registry: &Registry, store: &Store, group: GroupId) -> Result<()> {
     let (told, mut changes) = (store.snapshots().version(group).await?, registry.changes_of(group));
     let caught_up = async {
@@ -102,7 +114,7 @@ pub async fn catch_up(registry: &Registry, store: &Store, group: GroupId) -> Res
             }
         }
     };
-    // What is known so far has to do then.
+    // On timeout, serve the older view.
     let _ = timeout(CATCH_UP_WITHIN, caught_up).await;
     Ok(())
 }
@@ -112,7 +124,11 @@ fn record(group: GroupId, settled: &Settled) -> ViewRecord {
     ViewRecord { group, epoch, applied, snapshot: convert::lasting(&settled.view).encode_to_vec() }
 }
 
-/// Tells the registry which agents to believe, and what was settled last, where the store has newer data.
+/// Loads each group's voters and view into the registry, where the stored ones are newer.
+///
+/// # Errors
+///
+/// Fails if the store cannot be read.
 pub async fn read(registry: &Registry, store: &Store) -> Result<()> {
     for VoterRecord { group, founder, founded, epoch, applied } in store.snapshots().list_summaries().await? {
         let known = registry.electorate(group);
@@ -129,7 +145,8 @@ pub async fn read(registry: &Registry, store: &Store) -> Result<()> {
                 (snapshot.voters(), Some(snapshot))
             }
             None => match founder.filter(|founder| !registry.is_revoked(*founder)) {
-                // No view was saved, and the founder is revoked: most of the other agents decide.
+                // No view was saved and the bootstrap agent is revoked, so a majority of the other agents
+                // decides.
                 None if founded => (enrolled(store, group).await?, None),
                 founder => (founder.into_iter().collect(), None),
             },

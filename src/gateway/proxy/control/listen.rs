@@ -1,8 +1,7 @@
-//! Reads an agent's reports on its group, and limits the time that a gateway spends on them.
+//! Reads an agent's stream of group snapshots, and limits the CPU time that the gateway spends on it.
 //!
-//! An agent may send large reports without a pause. Their cost is measured: an agent may keep a thread busy
-//! for a tenth of the time, and for a short burst after it was quiet. The agents of one group take turns
-//! (`Hearing`).
+//! An agent could send large snapshots nonstop. Each agent may use a tenth of one thread, plus a short burst
+//! after an idle period. `ReportBudget` applies a similar limit to the whole group.
 
 use std::{
     pin::pin,
@@ -23,26 +22,26 @@ use warren_store::Store;
 use super::ControlError;
 use crate::registry::{Group, Registry, Tunnel};
 
-/// An agent gets one part in this many of the time.
+/// An agent may use one part in this many of a thread's time.
 const PARTS: u32 = 10;
-/// Time that an agent may use at once after it was quiet: urgent news, such as another leader, arrives in
-/// bursts.
+/// CPU time that an agent may use at once after an idle period. Urgent updates, such as a leader change, come
+/// in bursts.
 const BURST: Duration = Duration::from_millis(200);
-/// Handling a longer report takes as long as opening many sessions.
+/// Snapshots above this size, in bytes, are processed with `block_in_place`.
 const LONG_BYTES: usize = 32 * 1024;
-/// Each difference may copy the config. Copying this many bytes takes as long as a long report.
+/// Each delta may copy the config. Copying this many bytes costs as much as a large snapshot.
 const COPIED_BYTES: usize = 512 * 1024;
-/// Differences that are handled in one turn.
+/// Maximum number of deltas processed in one batch.
 const DIFFERENCES_MAX: usize = 32;
-/// How long at once an agent may keep a thread busy with outdated snapshots.
+/// Maximum time spent draining queued snapshots for one batch.
 const SKIPS_WITHIN: Duration = Duration::from_millis(20);
 
-/// An agent's reports on its group, one snapshot after the other.
+/// Reads an agent's snapshots in batches.
 pub(super) struct Words {
     snapshots: Streaming<GroupSnapshot>,
-    /// The newest snapshot is the last one. It is a difference to those before it.
+    /// The current batch, oldest first. Each message after the first is a delta.
     next: Vec<GroupSnapshot>,
-    /// Time that decoding `next` took.
+    /// CPU time spent decoding the current batch.
     decoded: Duration,
 }
 
@@ -54,8 +53,8 @@ impl Words {
         Ok(words)
     }
 
-    /// Waits for a snapshot, and takes the newest one that has arrived: many may be queued after the agent
-    /// had to wait.
+    /// Waits for a snapshot, then drains any that queued up while the agent was throttled. A full snapshot
+    /// replaces the messages before it.
     async fn read(&mut self) -> Result<(), Status> {
         let (next, decoded) = timed(self.snapshots.message()).await;
         self.next.extend(next?);
@@ -64,7 +63,7 @@ impl Words {
             match self.snapshots.message().now_or_never().transpose()? {
                 Some(Some(newer)) if newer.delta.is_some() => self.next.push(newer),
                 Some(Some(whole)) => self.next = vec![whole],
-                // Nothing newer, or the end of the reports, which the next read finds again.
+                // Nothing more is queued, or the stream has ended, which the next read will see.
                 Some(None) | None => break,
             }
         }
@@ -73,7 +72,7 @@ impl Words {
     }
 }
 
-/// Passes the agent's reports to the registry, until they end or one cannot be understood.
+/// Applies the agent's snapshots to the registry, until the stream ends or a snapshot is invalid.
 pub(super) async fn listen(
     registry: &Registry,
     tunnel: &Tunnel,
@@ -91,7 +90,7 @@ pub(super) async fn listen(
             || config.bytes() * (older.len() + 1) > COPIED_BYTES;
         let work = || hear(registry, tunnel, &mut config, older, newest);
         let heard = match is_long {
-            // Other tasks on this thread do not wait for it.
+            // Let other tasks move off this thread.
             true => block_in_place(work),
             false => work(),
         };
@@ -123,26 +122,26 @@ fn hear(
     Ok(facts)
 }
 
-/// The time that one agent may keep a thread busy.
+/// A token bucket for the CPU time that one agent's snapshots may use.
 struct Allowance {
     left: Duration,
     at: Instant,
 }
 
 impl Allowance {
-    /// Counts `spent`, and returns how long the agent must wait.
+    /// Charges `spent` to the bucket, and returns how long the agent must wait.
     fn spend(&mut self, spent: Duration, now: Instant) -> Duration {
         let earned = now.saturating_duration_since(self.at) / PARTS;
         let left = (self.left + earned).min(BURST);
         self.left = left.saturating_sub(spent);
         let wait = spent.saturating_sub(left) * PARTS;
-        // The wait pays for the excess, and earns nothing.
+        // The wait pays off the deficit, so the bucket does not refill during it.
         self.at = now + wait;
         wait
     }
 }
 
-/// Returns the result of `work`, and how long `work` kept a thread busy.
+/// Returns the output of `work`, and the time spent polling it.
 async fn timed<T>(work: impl Future<Output = T>) -> (T, Duration) {
     let (mut work, mut spent) = (pin!(work), Duration::ZERO);
     std::future::poll_fn(move |context| {
@@ -154,8 +153,8 @@ async fn timed<T>(work: impl Future<Output = T>) -> (T, Duration) {
     .await
 }
 
-/// The part of an agent's report that the store keeps. The store may be slow, and updates of the group's
-/// status do not wait for it.
+/// The part of a snapshot that is saved in the store. It is written separately, so that a slow store does not
+/// delay status updates.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Facts {
     version: Option<String>,
@@ -168,8 +167,8 @@ impl Facts {
     }
 }
 
-/// Saves changed facts, at most once a minute, through whichever tunnels they arrive. Ends when the sender of
-/// `told` is dropped.
+/// Saves the agent's version when it changes, at most once a minute across all of the agent's tunnels.
+/// Returns when the channel closes.
 pub(super) async fn keep_facts(
     store: &Store,
     group: &Group,
@@ -248,7 +247,7 @@ mod tests {
                 said.members.get_mut(&agent(1)).unwrap().version = version.to_owned();
                 tell.send_replace(Facts::of(&said));
                 while kept().await.is_empty() {}
-                // By the end of these writes, the next version would be saved too.
+                // These writes give the next version time to be saved, if it were not rate-limited.
                 for address in ["a:1", "a:2", "a:3", "a:4"] {
                     store.agents().set_peer_address(agent(1), address).await.unwrap();
                 }
@@ -256,7 +255,7 @@ mod tests {
         };
         tokio::select! {
             () = work => {}
-            () = keep_facts(&store, &group, &member.tunnel, told) => panic!("it ends last"),
+            () = keep_facts(&store, &group, &member.tunnel, told) => panic!("the version writer must not exit first"),
         }
         assert_eq!(kept().await, "1");
         assert!(group.hearing.note(agent(1), tokio::time::Instant::now()).is_some());

@@ -1,5 +1,5 @@
-//! What the gateway tells a member about its group, so that the member refuses the same agents as the
-//! gateway.
+//! Builds the trust update that tells a member about revoked agents, the group's voters and the gateway's
+//! signing key.
 
 use std::time::Duration;
 
@@ -7,17 +7,19 @@ use warren_api::{convert::Snapshot, v1::UpdateTrustRequest};
 use warren_core::belief::Electorate;
 use warren_store::AgentRecord;
 
-/// Revoked agents that one notice names. Members keep those of earlier notices.
+/// Maximum number of revoked agents per update. Members remember those from earlier updates.
 const REVOKED_MAX: usize = 1_024;
-/// A group with a quorum removes a revoked member by itself, within a fraction of this time. A group of two
-/// needs the revoked member's own vote for that, so members are told to refuse it a little later.
+/// Delay before members are told of a revocation, in seconds. A group with quorum removes the revoked member
+/// well within this time, and a group of two needs that member's vote to do so.
 const GOES_WITHIN_S: u64 = 3;
-/// Clocks on site may lag by this much, and still accept a certificate after its end.
+/// How long after its certificate expires an agent stays on the list, in seconds. A site's clocks may lag.
 const CLOCKS_DIFFER_S: u64 = 86_400;
 
-/// The notice due at `now_s`, and after how long to look again even if nothing has changed. `agents` are
-/// those of the group. Epoch and voters are the `settled` ones: the gateway must not spread the claims of a
-/// minority to members that were away.
+/// Returns the trust update for the group's `agents` at `now_s`, and the delay until a pending revocation is
+/// due.
+///
+/// The epoch and voters come from `settled`, so that the gateway never relays a minority's claims to
+/// returning members.
 pub(super) fn notice(
     agents: &[AgentRecord],
     view: Option<&Snapshot>,
@@ -37,8 +39,8 @@ pub(super) fn notice(
             revoked.push(agent);
         }
     }
-    // Agents still in the group come first, then the latest revocations: with a registration token, anyone
-    // can enrol many agents that are then revoked.
+    // List current members first, then the latest revocations. Anyone with a registration token could fill
+    // the list by enrolling agents that then get revoked.
     let counted = |agent: &AgentRecord| view.is_some_and(|view| view.members.contains_key(&agent.id));
     revoked.sort_by_key(|agent| (!counted(agent), std::cmp::Reverse(agent.revoked_s), agent.id));
     let notice = UpdateTrustRequest {

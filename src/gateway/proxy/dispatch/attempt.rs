@@ -1,4 +1,4 @@
-//! One try to open a session on one member.
+//! A single attempt to open a session on one agent.
 
 use std::time::Duration;
 
@@ -9,15 +9,15 @@ use warren_tunnel::{Handle, OpenAnswer, OpenError, OpenRequest, OpenResult, Rese
 use super::early::{Caller, Early};
 use crate::sessions::Failure;
 
-/// Why a try failed.
+/// Why an attempt failed.
 #[derive(Debug)]
 pub(super) enum Failed {
-    /// The member says why. It passed the caller's bytes to no target.
+    /// The agent rejected the request, and passed none of the caller's bytes to a target.
     Answered {
         result: OpenResult,
         detail: String,
     },
-    /// The tunnel broke. `said`: bytes of the caller were on their way and may have reached the target.
+    /// The tunnel broke. If `data_sent` is true, early data was in flight and may have reached the target.
     TunnelLost {
         said: bool,
         detail: String,
@@ -29,9 +29,10 @@ pub(super) enum Failed {
     CallerGone(std::io::Error),
 }
 
-/// Opens a session on `tunnel` and sends the caller's first bytes right behind the request. On success, all
-/// bytes in `early` have been sent. `preface` goes before them. `number` is set to the session's number in the tunnel once the request is
-/// sent.
+/// Opens a session on `tunnel`, and sends `preface` and the early data without waiting for the response. On
+/// success, all of `early` has been sent.
+///
+/// `number` is set to the session's ID in the tunnel once the request is sent.
 pub(super) async fn attempt(
     tunnel: &Handle,
     request: OpenRequest,
@@ -59,12 +60,12 @@ async fn open(
 ) -> Result<SessionStream, Failed> {
     let (session, mut answer) = tunnel.open_early(request).await.map_err(|error| Failed::of(error, false))?;
     *number = Some(session.id());
-    // If this fails, the answer says why.
+    // If this fails, the agent's response explains why.
     let _ = send(&session, preface).await;
     for bytes in early.kept() {
         *said = true;
         if session.send_bytes(bytes.clone()).await.is_err() {
-            // The answer says why.
+            // The agent's response explains why.
             break;
         }
     }
@@ -131,8 +132,8 @@ impl Failed {
         }
     }
 
-    /// Whether another member may be tried: only while no byte of the caller can have reached a target, unless the same bytes
-    /// may reach it twice. A denial by the site's rules is final.
+    /// Returns whether another agent may be tried. That requires that no early data can have reached a
+    /// target, or that it is safe to repeat. A denial by the site's egress policy is final.
     pub(super) fn may_retry(&self, may_repeat: bool) -> bool {
         match self {
             Self::Answered { result, .. } => *result != OpenResult::Denied,
@@ -149,7 +150,7 @@ impl Failed {
         }
     }
 
-    /// Whether the target is at fault, unless another member reaches it.
+    /// Returns whether the failure points to the target, unless another agent reaches it.
     pub(super) fn is_targets_fault(&self) -> bool {
         use OpenResult as R;
         matches!(

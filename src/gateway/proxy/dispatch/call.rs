@@ -1,4 +1,4 @@
-//! Sessions of callers that name their resource, instead of connecting to the resource's port.
+//! Sessions for callers that select a resource by name, instead of connecting to the resource's port.
 
 use std::{
     net::SocketAddr,
@@ -25,7 +25,7 @@ use crate::sessions::{Entry, Failure, Outcome, Wanted};
 
 const CANCEL_WITHIN: Duration = Duration::from_secs(1);
 static CACHED_GREETING: Bytes = Bytes::from_static(backend::CACHED_GREETING);
-/// Why a session of a caller without a valid token is cut.
+/// The detail recorded when a session is reset because its token expired or was revoked.
 pub(crate) const GONE: &str = "the caller's token is no longer valid";
 
 #[derive(Debug, Clone)]
@@ -34,43 +34,43 @@ pub(crate) struct Calling {
     pub(crate) name: Arc<str>,
 }
 
-/// What a session begins with.
+/// What a session is for, which determines its preface and retry behavior.
 #[derive(Debug)]
 pub(crate) enum Kind {
-    /// The caller's own bytes.
+    /// A plain byte stream.
     Plain,
-    /// What the agent needs for the login.
+    /// A login. The preface holds what the agent needs to log in to the target.
     Login(Bytes),
-    /// A cancel. A late one would hit a later statement, so it is tried once and soon.
+    /// A query cancellation. It is tried once and quickly, because a late one could hit a later statement.
     Cancel(Bytes),
     /// One HTTP request.
     Request { preface: Bytes, may_repeat: bool },
-    /// A login whose caller has not come yet. Failures are held against nobody.
+    /// A login opened in advance for a future caller. Failures do not count against the agent.
     Ahead(Bytes),
     /// A request for the server greeting in an agent's cache. It reaches no target and is not listed.
     CachedGreeting,
 }
 
-/// Why a call has no session.
+/// Why a caller's session could not be opened.
 #[derive(Debug)]
 pub(crate) struct NotOpened {
     pub(crate) failure: Failure,
     pub(crate) detail: String,
-    /// Its number, for the lists of sessions; 0 when it has none.
+    /// The ID of the session's record, or 0 if it has none.
     pub(crate) session: u64,
 }
 
-/// A session that has reached its target and waits for the caller's stream.
+/// A session that has reached its target and is ready to be joined with the caller's stream.
 pub(crate) struct Call {
     carried: Carried,
     entry: Entry,
     pub(super) cancel_key: Option<CancelKeyGuard>,
     _place: Place,
-    /// The gateway's shutdown waits for this session.
+    /// Makes gateway shutdown wait for this session.
     _task: TaskTrackerToken,
 }
 
-/// What a session holds while its stream is used elsewhere.
+/// The record and permits of one HTTP request, whose stream the HTTP client owns.
 pub(crate) struct Lent {
     pub(super) held: Held,
     pub(super) entry: Entry,
@@ -80,13 +80,13 @@ pub(crate) struct Lent {
 }
 
 impl Dispatcher {
-    /// Opens a session for a caller that sends nothing before the session is open. On an error, nothing is left
-    /// of the session.
+    /// Opens a session for a caller that sends no early data.
     pub(crate) async fn call(&self, wanted: Wanted, calling: Calling, kind: Kind) -> Result<Call, NotOpened> {
         self.call_of(Caller::Waits, wanted, calling, kind).await
     }
 
-    /// Opens a session for the request that is being written to `leg`. Its first bytes travel with the open.
+    /// Opens a session for the HTTP request that is being written to a [`PendingStream`]. The request's first
+    /// bytes are sent as early data.
     pub(crate) async fn request(
         &self,
         leg: &Leg,
@@ -113,8 +113,11 @@ impl Dispatcher {
         let shared = &self.shared;
         let (task, opening) = (shared.tasks.token(), shared.opening.token());
         let place = shared.room.take(wanted.group, calling.from.ip());
-        let place =
-            place.map_err(|detail| NotOpened { failure: Failure::GatewayFull, detail, session: 0 })?;
+        let place = place.map_err(|error| NotOpened {
+            failure: Failure::GatewayFull,
+            detail: error.to_string(),
+            session: 0,
+        })?;
         let (entry, opened) = shared.open_call(caller, &wanted, &calling, &kind).await;
         drop(opening);
         match opened {
@@ -127,20 +130,21 @@ impl Dispatcher {
         }
     }
 
-    /// Gives a session that was opened ahead to its caller.
+    /// Assigns a pre-opened session to its caller, and lists it.
     pub(crate) fn give(&self, call: &Call, wanted: &Wanted, from: SocketAddr) {
         call.entry.taken_by(from);
         self.shared.meters_of(wanted.group).opened(Duration::ZERO);
     }
 
-    /// Whether the member would get a session of the resource now. `revision` is that of the resource when the session was opened.
+    /// Returns whether the agent could still get a new session for the resource, and the resource is still at
+    /// `revision`.
     pub(crate) fn serves(&self, wanted: &Wanted, member: Option<AgentId>, revision: Revision) -> bool {
         let group = self.shared.registry.entry(wanted.group);
         member.is_some_and(|member| group.serves(member, &wanted.resource, revision))
     }
 
-    /// Opens and carries a session that was requested on a caller's own tunnel. Returns at once; the session
-    /// runs in its own task. The session is cut when `ended` resolves.
+    /// Spawns a task that opens and relays a session requested over a caller's own tunnel. The session is
+    /// reset when `ended` resolves.
     pub(crate) fn take_call(
         &self,
         incoming: Incoming,
@@ -152,7 +156,7 @@ impl Dispatcher {
         let opening = shared.opening.token();
         let place = match shared.room.take(wanted.group, calling.from.ip()) {
             Ok(place) => place,
-            Err(detail) => return incoming.refuse(warren_tunnel::OpenResult::Busy, &detail),
+            Err(error) => return incoming.refuse(warren_tunnel::OpenResult::Busy, &error.to_string()),
         };
         self.shared.tasks.spawn(async move {
             let (entry, opened) =
@@ -231,12 +235,12 @@ impl Shared {
 }
 
 impl Call {
-    /// Carries the caller's stream until both sides are done, or until `ended` resolves. `early` holds bytes that
-    /// were already read from the stream.
+    /// Proxies between the caller's stream and the session until both directions finish or `ended` resolves.
+    /// `early` holds bytes that were already read from the stream.
     pub(crate) async fn join(self, stream: ProxyStream, early: Bytes, ended: impl Future<Output = ()>) {
         let Self { carried: Carried { session, held }, entry, .. } = self;
         if !early.is_empty() {
-            // If this fails, so does what follows.
+            // If this fails, the splice below fails too.
             let _ = session.send_bytes(early).await;
         }
         let (outcome, detail) = tokio::select! {
@@ -245,7 +249,7 @@ impl Call {
                 SpliceEnd::Session(cut) => (Outcome::Cut(cut.reason), cut.detail),
                 SpliceEnd::Socket(error) => (Outcome::Cut(ResetReason::CallerGone), error.to_string()),
             },
-            // Dropping the splice cuts both sides.
+            // Dropping the splice resets both sides.
             () = ended => (Outcome::Cut(ResetReason::Revoked), GONE.to_owned()),
         };
         debug!(session = entry.id(), trace_id = %TraceId(entry.trace()), outcome = outcome.as_str(), detail, "caller session closed");
@@ -253,7 +257,7 @@ impl Call {
         drop(held);
     }
 
-    /// As [`Self::join`], for a caller with a tunnel of its own.
+    /// Like [`Self::splice`], for a caller that has its own tunnel.
     pub(crate) async fn relay(self, caller: SessionStream, ended: impl Future<Output = ()>) {
         let Self { carried: Carried { session, held }, entry, .. } = self;
         let (outcome, detail) = tokio::select! {
@@ -265,7 +269,7 @@ impl Call {
         drop(held);
     }
 
-    /// The member that carries the session; `None` if another gateway does.
+    /// Returns the agent that carries the session, or `None` if it was forwarded to a peer gateway.
     pub(crate) fn member(&self) -> Option<AgentId> {
         match &self.carried.held {
             Held::Lease { lease } => Some(lease.tunnel.agent),
@@ -273,12 +277,12 @@ impl Call {
         }
     }
 
-    /// The stream to the agent, for what comes before the caller's own bytes.
+    /// Returns the stream to the agent, for the exchange that precedes the caller's data.
     pub(crate) fn agent(&mut self) -> &mut SessionStream {
         &mut self.carried.session
     }
 
-    /// For a session whose answer says all.
+    /// Closes a session that has no more data to exchange.
     pub(crate) fn finish(self) {
         self.carried.session.finish();
         self.entry.end(Outcome::Closed, String::new());
@@ -286,12 +290,12 @@ impl Call {
 }
 
 impl Lent {
-    /// The session's number, for the lists of sessions.
+    /// Returns the ID of the session's record.
     pub(crate) fn id(&self) -> u64 {
         self.entry.id()
     }
 
-    /// What its session can be used for again.
+    /// Returns what a later request needs to reuse this session.
     pub(crate) fn carriage(&self) -> &Carriage {
         &self.carriage
     }
@@ -301,13 +305,13 @@ impl Lent {
         drop(self.held);
     }
 
-    /// See [`Entry::asks_for`].
+    /// See [`SessionRecorder::set_request`].
     pub(crate) fn asks_for(&self, request: String) {
         self.entry.asks_for(request);
     }
 }
 
-/// The outcome of a relay from a caller's session (first) to an agent's session (second).
+/// Returns the outcome of a relay between a caller's session (first) and an agent's session (second).
 fn of_relay(end: RelayEnd) -> (Outcome, String) {
     match end {
         RelayEnd::Finished => (Outcome::Closed, String::new()),

@@ -1,7 +1,7 @@
 //! The keys by which database clients cancel queries of open sessions.
 //!
-//! A cancellation arrives on a new connection, which a load balancer can send to any gateway. A gateway that does not
-//! know a key therefore asks its peers. An unknown key never reaches an agent.
+//! A cancellation arrives on a new connection, which a load balancer can send to any gateway. A gateway that
+//! does not know a key therefore asks its peers. An unknown key never reaches an agent.
 
 use std::{
     collections::BTreeMap,

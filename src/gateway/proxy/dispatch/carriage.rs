@@ -1,7 +1,7 @@
-//! Sessions that carry one request after the other.
+//! Reuses an open session for later HTTP requests.
 //!
-//! The balancer chooses a member for each request, as for any session. If the caller keeps an open session on that member, the
-//! request goes there, and nothing has to be opened.
+//! The balancer still chooses an agent for each request. If the caller has an idle session on that agent, the
+//! request uses it instead of opening a new one.
 
 use std::{
     sync::Arc,
@@ -17,19 +17,20 @@ use crate::{
     sessions::{Attempt, Wanted},
 };
 
-/// An open session, as later requests need to know it.
+/// What a later request needs to know about an open session.
 #[derive(Debug, Clone)]
 pub(crate) struct Carriage {
-    /// With the resource's revision. `None` if another gateway carries the session.
+    /// The agent, and the resource's revision when the session was opened. `None` if the session was
+    /// forwarded.
     pub(crate) member: Option<(AgentId, Revision)>,
-    /// The session's number in the member's tunnels.
+    /// The session's ID in the agent's tunnels.
     pub(crate) number: u64,
     pub(crate) meter: Arc<Meter>,
 }
 
 impl Dispatcher {
-    /// Begins another request on an open session. `take` gives one on this member, with the resource as it is now. `None` if the
-    /// request needs a session of its own.
+    /// Starts a request on an idle session. `take` must return an idle session for the given agent and
+    /// resource revision, if there is one. Returns `None` if the request needs a new session.
     pub(crate) fn carry_on<T>(
         &self,
         wanted: &Wanted,
@@ -38,7 +39,7 @@ impl Dispatcher {
     ) -> Option<(T, Lent)> {
         let (shared, began) = (&self.shared, Instant::now());
         if shared.sessions.has_spans() {
-            // The agent tells of sessions, and not of requests.
+            // Agents emit one span per session, so tracing needs a session for each request.
             return None;
         }
         let group = shared.registry.entry(wanted.group);

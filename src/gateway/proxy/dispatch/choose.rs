@@ -1,4 +1,4 @@
-//! Chooses who takes a session: a member connected here, or another gateway.
+//! Selects where a session goes: to a local agent or to a peer gateway.
 
 use std::{
     ops::ControlFlow::{self, Break, Continue},
@@ -21,14 +21,15 @@ use crate::{
 /// Where a session goes.
 pub(super) enum Choice {
     Member(Chosen),
-    /// Another gateway has taken it.
+    /// A peer gateway has accepted the session.
     Elsewhere(Taken),
 }
 
 impl Shared {
-    /// Chooses whom to try first. With no usable member, waits for one to connect and asks other gateways
-    /// meanwhile. With only members that the rules exclude, asks other gateways once before it tries those
-    /// members.
+    /// Selects the route for the first attempt.
+    ///
+    /// If no local agent is available, waits for one while asking the peer gateways. If only unhealthy agents
+    /// are available (panic routing), asks the peers once before using one of them.
     pub(super) async fn choose(
         &self,
         group: &Group,
@@ -46,7 +47,7 @@ impl Shared {
             came.mark_unchanged();
             let nobody = match Self::choose_next(group, asked) {
                 Ok(chosen) if chosen.plan.rule == Rule::Panic && may_ask => {
-                    // Releases its place on the member before it waits for other gateways.
+                    // Release the agent's slot while waiting for the peers.
                     drop(chosen);
                     may_ask = false;
                     match self.ask_beside(group, &mut changes, asked, pass_on).await? {
@@ -57,7 +58,8 @@ impl Shared {
                 Ok(chosen) => return Ok(Choice::Member(chosen)),
                 Err(nobody) => nobody,
             };
-            // Connected members know every resource. A view remembered from members that left may be old.
+            // An unknown resource is conclusive only while agents are connected. Otherwise, the view may be
+            // stale.
             let knows = nobody.failure == Failure::UnknownResource && group.has_tunnels();
             let drains = self.stages.drain.is_cancelled();
             let mut wake = until;
@@ -65,7 +67,7 @@ impl Shared {
                 let is_last_chance = drains || declined.is_none() && tokio::time::Instant::now() >= until;
                 match pass_on.turn() {
                     Err(next) if !is_last_chance => wake = next.min(until),
-                    // No byte of the caller has been read yet.
+                    // No early data has been read yet.
                     _ => match self.ask_beside(group, &mut changes, asked, pass_on).await? {
                         Break(choice) => return Ok(choice),
                         Continue(answer) => {
@@ -76,24 +78,24 @@ impl Shared {
                 }
             }
             if drains {
-                // Members no longer connect here.
+                // Agents no longer connect to this gateway.
                 return Err(Lost::stopping().and_elsewhere(declined));
             }
             if tokio::time::Instant::now() >= until {
                 return Err(nobody.and_elsewhere(declined));
             }
-            // After any of these events, the loop chooses again.
+            // Each of these events triggers another selection.
             tokio::select! {
                 () = self.stages.drain.cancelled() => {}
-                // The sender is in `self`.
+                // This cannot fail, because `self` holds the sender.
                 _ = came.changed() => {}
                 _ = timeout_at(wake, changes.changed()) => {}
             }
         }
     }
 
-    /// Asks other gateways, but stops as soon as a member here can take the caller: a gateway may be slow to
-    /// refuse. When no gateway takes the caller, returns `Continue` with the last refusal.
+    /// Asks the peer gateways, but gives up as soon as a local agent becomes available, since a peer may be
+    /// slow to decline. Returns `Continue` with the last rejection if no peer accepts.
     async fn ask_beside(
         &self,
         group: &Group,
@@ -108,7 +110,7 @@ impl Shared {
                     _ => {}
                 }
             }
-            // The group is gone, so no member will connect.
+            // The group was deleted, so no agent will connect.
             std::future::pending().await
         };
         let silent = Early::default();
@@ -122,7 +124,7 @@ impl Shared {
         }
     }
 
-    /// The best connected member that was not tried yet.
+    /// Returns the best local agent that has not been tried yet.
     pub(super) fn choose_next(group: &Group, asked: Asked<'_>) -> Result<Chosen, Lost> {
         let (failure, detail) = match group.plan(asked, rand::random(), Instant::now()) {
             Planned::Chosen(chosen) => return Ok(chosen),

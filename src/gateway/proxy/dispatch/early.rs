@@ -1,4 +1,4 @@
-//! The bytes that a caller sends before its target is reached.
+//! Buffers early data: the bytes that a caller sends before its target is reached.
 
 use std::io::{self, Read};
 
@@ -9,24 +9,24 @@ use warren_tunnel::Incoming;
 
 use super::leg::Leg;
 
-/// Bytes of a caller that are kept until its target is reached; further bytes wait in its socket.
+/// Maximum amount of buffered early data, in bytes. Further bytes wait in the caller's socket.
 pub(super) const EARLY_MAX: usize = 64 << 10;
-/// Size of the first read: most first messages are short. Later reads may take up to `READ_MAX`.
+/// Size of the first read, in bytes. Most first messages are short. Later reads use [`MAX_READ_BYTES`].
 const READ_MIN: usize = 1 << 10;
 const READ_MAX: usize = 16 << 10;
 
-/// The caller that wants a session.
+/// Where a session's early data comes from.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Caller<'a> {
     Socket(&'a TcpStream),
-    /// A caller of another gateway. Its bytes wait in its session until its target is reached.
+    /// A session that a peer gateway forwarded. It has no early data.
     Guest(&'a Incoming),
-    /// A caller with its own tunnel to this gateway.
+    /// A session in the caller's own tunnel to this gateway.
     Own(&'a Incoming),
     /// An HTTP request that is being written.
     Request(&'a Leg),
-    /// A caller that sends nothing before it has an answer. The code that opens the session notices when this
-    /// caller leaves.
+    /// A caller that sends nothing until it gets a response. The code that opens the session must detect a
+    /// disconnect itself.
     Waits,
 }
 
@@ -34,18 +34,18 @@ pub(super) enum Caller<'a> {
 pub(super) struct Early {
     kept: Vec<Bytes>,
     length: usize,
-    /// The caller will send nothing more.
+    /// The caller has finished sending.
     ended: bool,
 }
 
 impl Early {
-    /// All bytes received so far.
+    /// Returns all bytes received so far.
     pub(super) fn kept(&self) -> &[Bytes] {
         &self.kept
     }
 
-    /// Waits for more bytes from the caller. Returns none once the caller has finished sending or enough is
-    /// kept. May be dropped at any time without losing a byte. An error means that the caller is gone.
+    /// Reads and buffers more early data. Stays pending once the caller has finished sending or the buffer is
+    /// full. Cancel safe. An error means that the caller has disconnected.
     pub(super) async fn more(&mut self, caller: Caller<'_>) -> io::Result<Bytes> {
         match caller {
             Caller::Socket(socket) => self.more_of(socket).await,
@@ -113,8 +113,8 @@ impl Early {
     }
 }
 
-/// Reads the available bytes. A read that does not fill the buffer has emptied the socket. The next read then
-/// waits until the socket is readable, without a needless system call.
+/// Reads the available bytes. A short read has drained the socket, so it clears tokio's readiness flag to
+/// save the next read a system call.
 fn read(socket: &TcpStream, buffer: &mut [u8]) -> io::Result<usize> {
     let mut all = None;
     let outcome = socket.try_io(Interest::READABLE, || {
@@ -144,7 +144,7 @@ mod tests {
         while heard < expected {
             heard += timeout(SOON, early.more(Caller::Socket(accepted)))
                 .await
-                .expect("no word came")
+                .expect("no data arrived")
                 .unwrap()
                 .len();
         }
@@ -163,7 +163,7 @@ mod tests {
         }
     }
 
-    /// Data arrives while earlier data is being read, so that a missed wake-up would show.
+    /// Data arrives while earlier data is being read, which would expose a lost wakeup.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn no_word_is_missed_between_a_read_and_the_next_wait() {
         for _ in 0..50 {
@@ -200,7 +200,7 @@ mod tests {
                     }
                 }
             };
-            assert_eq!(timeout(SOON, read).await.expect("nothing was heard"), expected);
+            assert_eq!(timeout(SOON, read).await.expect("the read timed out"), expected);
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Sessions of guests: callers that another gateway passes on.
+//! Serves sessions that a peer gateway has forwarded to this one.
 //!
-//! A guest is dispatched like a direct caller, but is never passed on again and never waits for a member: the
-//! other gateway waits, and asks again.
+//! They are dispatched like local sessions, but are never forwarded again and never wait for an agent. The
+//! peer does the waiting, and asks again.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -18,19 +18,18 @@ use super::{Caller, Carried, DENIED, Dispatcher, Lost, OpenOptions, RETRY_WITHIN
 use crate::sessions::{Entry, Failure, Outcome, Wanted};
 
 impl Dispatcher {
-    /// Opens and carries a session to `wanted` for a guest. Returns at once; the session runs in its own
-    /// task. `from` is the number of the gateway that asks.
+    /// Spawns a task that opens and relays a forwarded session. `from` is the peer gateway's numeric ID.
     pub(crate) fn take_guest(&self, incoming: Incoming, wanted: Wanted, from: u64) {
         let shared = self.shared.clone();
         let opening = shared.opening.token();
-        // The other gateway may not know yet which callers the resource admits. A caller with a name has a
-        // token.
+        // The peer may not know the resource's allowed networks yet. They do not apply to a named caller,
+        // which has a token.
         if incoming.request().caller_name.is_empty() && !shared.lets_in(&wanted, caller(&incoming).ip()) {
             return incoming.refuse(OpenResult::Denied, DENIED);
         }
         let place = match shared.room.take(wanted.group, caller(&incoming).ip()) {
             Ok(place) => place,
-            Err(detail) => return incoming.refuse(OpenResult::Busy, &detail),
+            Err(error) => return incoming.refuse(OpenResult::Busy, &error.to_string()),
         };
         self.shared.tasks.spawn(async move {
             shared.carry_guest(incoming, wanted, from, opening).await;
@@ -39,7 +38,7 @@ impl Dispatcher {
     }
 }
 
-/// The caller's address as the other gateway saw it; unspecified if it cannot be parsed.
+/// Returns the caller's address as the peer gateway saw it, or the unspecified address if it is invalid.
 fn caller(incoming: &Incoming) -> SocketAddr {
     incoming.request().caller.parse().unwrap_or(SocketAddr::from(([0, 0, 0, 0], 0)))
 }
@@ -61,7 +60,7 @@ impl Shared {
         if !request.caller_name.is_empty() {
             entry.called_by(request.caller_name.as_str().into());
         }
-        // Without its preface the other gateway is gone, or as slow as no gateway is.
+        // The peer sends the preface right behind the request, so a timeout means that it has failed.
         let Ok(Ok(preface)) = timeout(request.deadline, incoming.preface()).await else {
             return Self::refuse(incoming, entry, Lost::late());
         };

@@ -1,7 +1,7 @@
-//! The stream under an HTTP request whose session is still being opened.
+//! A stream that an HTTP client can write to while its session is still being opened.
 //!
-//! The HTTP client writes the request at once. The dispatcher opens the session and sends these bytes along, so that the request
-//! costs no further round trip. Once the session is open, the client reads and writes it directly.
+//! The client writes its request immediately, and the dispatcher sends those bytes as early data, which saves
+//! a round trip. Once the session is open, reads and writes go straight to it.
 
 use std::{
     collections::VecDeque,
@@ -22,27 +22,28 @@ use warren_tunnel::SessionStream;
 
 use super::early::EARLY_MAX;
 
-/// Cheap to clone: the HTTP client has one, and the dispatcher the other.
+/// A stream that buffers writes until its session is open. The HTTP client and the dispatcher each hold a
+/// clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Leg(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
     session: Option<SessionStream>,
-    /// Written and not sent yet.
+    /// Bytes that have been written but not sent yet.
     said: VecDeque<Bytes>,
-    /// Bytes written before the session was open.
+    /// Number of bytes written before the session was open.
     length: usize,
-    /// The client, while it waits for the session.
+    /// Wakes the HTTP client when the session opens.
     client: Option<Waker>,
-    /// The dispatcher, while it waits for bytes.
+    /// Wakes the dispatcher when bytes are written.
     opener: Option<Waker>,
-    /// The client has said all.
+    /// The client has shut down its write side.
     is_shut: bool,
 }
 
 impl Drop for State {
-    /// A session that is dropped before the agent has ended its side, too, would be cut.
+    /// Closes the session gracefully. Dropping it before the agent has finished would reset it.
     fn drop(&mut self) {
         if let (Some(session), true, Ok(runtime)) = (self.session.take(), self.is_shut, Handle::try_current())
         {
@@ -52,7 +53,7 @@ impl Drop for State {
 }
 
 impl Leg {
-    /// The next bytes of the request. May be dropped at any time without losing a byte.
+    /// Waits for the next bytes that the client writes. Cancel safe.
     pub(super) async fn said(&self) -> Bytes {
         poll_fn(|cx| {
             let mut state = self.0.lock();
@@ -77,7 +78,7 @@ impl Leg {
 }
 
 impl State {
-    /// The session, once what was written before it has been sent.
+    /// Waits until the session is open and all buffered bytes are sent, then returns the session.
     fn poll_session(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<&mut SessionStream>> {
         let Some(session) = &mut self.session else {
             self.client = Some(cx.waker().clone());
@@ -111,7 +112,7 @@ impl AsyncWrite for Leg {
         self.poll_write_vectored(cx, &[io::IoSlice::new(bytes)])
     }
 
-    /// Otherwise hyper copies each upload into a buffer of its own first.
+    /// Without this, hyper copies each request body into its own buffer first.
     fn is_write_vectored(&self) -> bool {
         true
     }
@@ -139,7 +140,8 @@ impl AsyncWrite for Leg {
         Pin::new(session).poll_write_vectored(cx, slices)
     }
 
-    /// Pending until the session is open, so that the client comes back and sends what is left.
+    /// Stays pending until the session is open, so that the client polls again and the remaining bytes are
+    /// sent.
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.0.lock().poll_session(cx).map_ok(drop)
     }

@@ -1,7 +1,7 @@
-//! Passes a caller on to another gateway that has tunnels of its group.
+//! Forwards a session to a peer gateway that has tunnels to the group.
 //!
-//! No byte of the caller is sent before the other gateway has reached the target. After a failure before
-//! that, the next gateway may be asked.
+//! None of the caller's bytes are sent until the peer has reached the target, so a failed attempt can always
+//! be retried on the next peer.
 
 use std::{
     net::SocketAddr,
@@ -25,35 +25,35 @@ use crate::{
     sessions::{Entry, PassedOn, Wanted},
 };
 
-/// Time for the other gateway to try its members one after the other.
+/// How long a peer gateway may take to try its agents.
 const OPEN_WITHIN: Duration = Duration::from_secs(8);
 
-/// One caller's way to other gateways.
+/// Forwards one caller's session.
 pub(super) struct PassOn<'a> {
     shared: &'a Shared,
     entry: &'a Entry,
     wanted: &'a Wanted,
     from: SocketAddr,
-    /// No gateway is asked after this time.
+    /// No peer is tried after this time.
     until: Instant,
     preface: &'a Bytes,
 }
 
-/// The result of asking other gateways.
+/// The result of trying the peer gateways.
 pub(super) enum Asked {
     Taken(Taken),
-    /// No gateway took the caller. Holds the last refusal, if any gateway could be asked.
+    /// No peer accepted the session. Holds the last rejection, if any peer was tried.
     Nobody(Option<Declined>),
 }
 
-/// A session that another gateway carries.
+/// A session that a peer gateway has accepted.
 pub(super) struct Taken {
     pub(super) session: SessionStream,
     pub(super) gateway: GatewayId,
     pub(super) share: Permit<GroupId>,
 }
 
-/// Another gateway's refusal, after which the next gateway may be asked.
+/// A peer's rejection that allows trying the next peer.
 pub(super) struct Declined {
     gateway: GatewayId,
     failed: Failed,
@@ -73,8 +73,8 @@ impl Shared {
 }
 
 impl PassOn<'_> {
-    /// Asks the gateways that can be reached, one after the other, until one takes the caller. Returns an
-    /// error when a gateway's refusal is final. May be dropped at any time.
+    /// Tries the reachable peers in order until one accepts the session. Returns an error if a peer's
+    /// rejection is final. Cancel safe.
     pub(super) async fn ask(&self, early: &Early) -> Result<Asked, Lost> {
         let mut last = None;
         let neighbours = &self.shared.neighbours;
@@ -99,7 +99,7 @@ impl PassOn<'_> {
                     metrics::passed_on(OpenResult::Ok.as_str());
                     for bytes in early.kept() {
                         if session.send_bytes(bytes.clone()).await.is_err() {
-                            // The session is cut already; its next use reports that.
+                            // The session has been reset, which its next use will report.
                             break;
                         }
                     }
@@ -117,12 +117,12 @@ impl PassOn<'_> {
         Ok(Asked::Nobody(last))
     }
 
-    /// Takes the caller's turn to ask, or returns when the next turn is.
+    /// Claims the right to ask the peers about this resource now, or returns when to try again.
     pub(super) fn turn(&self) -> Result<(), tokio::time::Instant> {
         self.shared.neighbours.turn(self.wanted.group, &self.wanted.resource)
     }
 
-    /// Notes that all gateways refused, and returns when the next turn is.
+    /// Records that all peers declined, and returns when to try again.
     pub(super) fn in_vain(&self) -> tokio::time::Instant {
         self.shared.neighbours.asked_in_vain(self.wanted.group, &self.wanted.resource)
     }
@@ -154,7 +154,7 @@ impl PassOn<'_> {
             let (session, answer) = tunnel.open_early(request).await?;
             *number = Some(session.id());
             if !self.preface.is_empty() {
-                // If this fails, the answer says why.
+                // If this fails, the peer's response explains why.
                 let _ = session.send_bytes(self.preface.clone()).await;
             }
             answer.await.map(|()| session)
@@ -172,7 +172,7 @@ impl PassOn<'_> {
 }
 
 impl Lost {
-    /// Adds another gateway's refusal to the reason why the caller gets no session.
+    /// Appends a peer gateway's rejection to this error's detail.
     pub(super) fn and_elsewhere(mut self, declined: Option<Declined>) -> Self {
         if let Some(Declined { gateway, failed }) = declined {
             metrics::passed_on(failed.as_str());
@@ -192,8 +192,8 @@ fn told(gateway: GatewayId, failed: &Failed) -> String {
     }
 }
 
-/// Whether no other gateway would do better: this gateway had members for the session, but its target or the
-/// site's rules refused.
+/// Returns whether trying another peer is pointless: this peer had agents, but the target or the site's
+/// policy refused the session.
 fn is_final(failed: &Failed) -> bool {
     use OpenResult as R;
     let Failed::Answered { result, .. } = failed else { return false };

@@ -1,3 +1,5 @@
+//! Tests for routing, retries and session limits, with in-process agents.
+
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -29,7 +31,7 @@ impl Bench {
         Self { registry, sessions, dispatcher }
     }
 
-    /// A group with the resource `db`, whose members serve with the given functions.
+    /// Creates a group with the resource `db`, and one agent for each session handler.
     async fn of(members: &[fn(Incoming)]) -> (Self, Vec<Connected>) {
         let bench = Self::new();
         let ids: Vec<u64> = (1..=members.len() as u64).collect();
@@ -51,7 +53,7 @@ impl Bench {
         near
     }
 
-    /// The record of the only session, once it has ended.
+    /// Waits for the first session to end, and returns its record.
     async fn record(&self) -> SessionRecord {
         until("the session ends", || self.sessions.open_total() == 0).await;
         self.sessions.get(1).unwrap()
@@ -82,7 +84,7 @@ async fn a_caller_is_carried_and_recorded() {
     assert_eq!(in_flight, 0);
 }
 
-/// Receives the caller's first bytes, then refuses.
+/// Rejects the session after the early data has had time to arrive.
 fn busy(incoming: Incoming) {
     tokio::spawn(async move {
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -93,7 +95,7 @@ fn busy(incoming: Incoming) {
 #[tokio::test]
 async fn the_next_member_gets_the_same_first_bytes() {
     let (bench, _members) = Bench::of(&[busy, busy, echoing]).await;
-    // Whichever member is tried first, at most two refuse.
+    // Whichever agent is tried first, at most two reject the session.
     assert_eq!(say(bench.call().await, "first words").await.unwrap(), "first words");
     let record = bench.record().await;
     assert_eq!(record.outcome, Outcome::Closed);
@@ -142,7 +144,7 @@ async fn what_is_denied_is_not_asked_of_the_next() {
     assert_eq!(results(&bench.record().await), ["denied"]);
 }
 
-/// Refuses with a reason that only a later version knows.
+/// Rejects the session with a result code from a newer version.
 fn other(incoming: Incoming) {
     incoming.refuse(OpenResult::Other(200), "for a reason of its own");
 }
@@ -160,7 +162,7 @@ async fn after_an_answer_of_a_later_version_the_next_member_is_tried() {
 
 static LOST: AtomicUsize = AtomicUsize::new(0);
 
-/// Never answers.
+/// Never responds.
 fn silent(incoming: Incoming) {
     LOST.fetch_add(1, Relaxed);
     tokio::spawn(async move {
@@ -174,7 +176,7 @@ async fn a_tunnel_lost_with_bytes_on_their_way_is_no_reason_to_say_them_again() 
     let (bench, members) = Bench::of(&[silent]).await;
     let mut caller = bench.call().await;
     caller.write_all(b"pay 100").await.unwrap();
-    until("the open is asked", || members[0].far.stats().sessions == 1).await;
+    until("the open request arrives", || members[0].far.stats().sessions == 1).await;
     tokio::time::sleep(Duration::from_millis(50)).await;
     let other = connect(&bench.registry, 2, echoing).await;
     bench.registry.observe(&other.tunnel, snapshot(2, &[1, 2], &["db"]));
@@ -190,7 +192,7 @@ async fn a_tunnel_lost_with_bytes_on_their_way_is_no_reason_to_say_them_again() 
 async fn a_tunnel_lost_before_the_caller_said_anything_costs_nothing() {
     let (bench, members) = Bench::of(&[silent]).await;
     let caller = bench.call().await;
-    until("the open is asked", || members[0].far.stats().sessions == 1).await;
+    until("the open request arrives", || members[0].far.stats().sessions == 1).await;
     let other = connect(&bench.registry, 2, echoing).await;
     for member in [&members[0], &other] {
         bench.registry.observe(&member.tunnel, snapshot(1, &[1, 2], &["db"]));
@@ -259,7 +261,7 @@ async fn a_member_that_alone_cannot_reach_the_target_is_left_alone_for_it() {
     let (bench, _members) = Bench::of(&[refused, echoing]).await;
     let mut left_alone = false;
     for _ in 0..200 {
-        assert_eq!(say(bench.call().await, "hello").await.unwrap(), "hello", "nobody notices");
+        assert_eq!(say(bench.call().await, "hello").await.unwrap(), "hello", "the retry hides the failure");
         until("the session ends", || bench.sessions.open_total() == 0).await;
         let (records, _) =
             bench.sessions.list(&SessionFilter { ended: true, limit: 1, ..Default::default() });

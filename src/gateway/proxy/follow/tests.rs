@@ -1,3 +1,5 @@
+//! Tests for syncing with changes that other gateways make in the store.
+
 use std::net::IpAddr;
 
 use tokio_util::sync::CancellationToken;

@@ -1,4 +1,4 @@
-//! Accept loops: they never wait for a caller, and survive a process that is out of file descriptors.
+//! Accept loops that never block on a client and survive file descriptor exhaustion.
 
 use std::{
     error::Error,
@@ -21,15 +21,16 @@ use warren_net::{admission::Pool, sampled};
 
 use super::bind::BACKLOG;
 
-/// Pause when the process or the system has no room for another connection.
+/// Delay before retrying after an accept or listen error, such as too many open files.
 const FULL_PAUSE: Duration = Duration::from_millis(100);
 
-/// Connections accepted before other tasks get a turn. Tokio's own budget of 128 lets a flood spawn tasks faster
-/// than they run, which starves established tunnels and sessions.
+/// Connections accepted before other tasks get a turn. Tokio's own budget of 128 lets a flood spawn tasks
+/// faster than they run, which starves established tunnels and sessions.
 const BATCH: usize = 8;
 
-/// Hands every connection to `take` until `stop`. Accepted sockets inherit the options of their listener.
-/// `pool` is where `take` admits unauthenticated connections.
+/// Passes each accepted connection to `on_accept` until `stop` is canceled. Sockets inherit the listener's
+/// options. If `on_accept` admits connections to a `pool`, the loop waits until that pool is ready for
+/// another.
 pub(crate) async fn run(
     listener: &TcpListener,
     mut take: impl FnMut(TcpStream, SocketAddr),
@@ -59,7 +60,7 @@ pub(crate) async fn run(
                     yield_now().await;
                 }
             }
-            // The peer left before it was accepted; the next one is not affected.
+            // The client disconnected before it was accepted, which does not affect the next one.
             Err(error) if is_peers(&error) => {}
             Err(error) => {
                 sampled!(warn, error = &error as &dyn Error, "accept failed, retrying");
@@ -72,8 +73,8 @@ pub(crate) async fn run(
     }
 }
 
-/// Like [`run`], but refuses connections while `open` is false, like a port without a listener. The address
-/// stays taken. Only Linux can do that; on other systems every caller is accepted.
+/// Like [`run`], but refuses connections while `open` is false, without releasing the address. This works
+/// only on Linux. Other systems keep accepting.
 pub(super) async fn run_while(
     mut listener: TcpListener,
     mut take: impl FnMut(TcpStream, SocketAddr),
@@ -105,13 +106,13 @@ pub(super) async fn run_while(
     }
 }
 
-/// Keeps the port bound, but does not listen there until `open` is true.
+/// Stops listening but keeps the port bound, and listens again once `open` is true.
 async fn refuse(listener: TcpListener, open: &mut watch::Receiver<bool>) -> io::Result<TcpListener> {
-    // The runtime would take the shutdown below for an end, and report it again and again.
+    // Deregister the socket, or tokio would report the shutdown below as readiness forever.
     let listener = listener.into_std()?;
     let socket = SockRef::from(&listener);
     socket.shutdown(Shutdown::Read)?;
-    // Otherwise another process could listen here meanwhile, and get the callers.
+    // Otherwise, another process could bind the port and receive its callers.
     socket.set_reuse_address(false)?;
     open.wait_for(|open| *open).await.map_err(io::Error::other)?;
     let mut told = false;

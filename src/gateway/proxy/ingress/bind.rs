@@ -1,4 +1,4 @@
-//! Binds addresses.
+//! Parses listen addresses and binds TCP listeners.
 
 use std::{
     io,
@@ -13,9 +13,9 @@ use warren_tunnel::splice::RESETS_WHEN_KILLED;
 
 use super::IngressError;
 
-/// Connections that the system queues for one listener. This is the default of `net.core.somaxconn` on Linux.
+/// Listen backlog. Matches the default of `net.core.somaxconn` on Linux.
 pub(super) const BACKLOG: i32 = 4_096;
-/// A silent peer at the gateway's own port is cut after this. Agents and admins reconnect.
+/// TCP keepalive drops a dead client of the gateway's main port after this long.
 const PEER_GONE_AFTER: Duration = Duration::from_secs(120);
 const RETRY_FIRST: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(2);
@@ -33,15 +33,19 @@ pub fn parse(text: &str) -> Result<SocketAddr, IngressError> {
     Ok(address)
 }
 
-/// Binds exactly `address`, even while connections of an earlier listener linger.
+/// Binds a listener with `SO_REUSEADDR`, `TCP_NODELAY` and keepalive.
+///
+/// # Errors
+///
+/// Fails if the address is in use, is not local, or cannot be bound for another reason.
 pub fn bind(address: SocketAddr) -> Result<TcpListener, IngressError> {
     open(address, |socket| socket.set_tcp_keepalive(&keepalive(PEER_GONE_AFTER)))
         .map_err(|source| failed(address, source))
 }
 
-/// Like [`bind`], for callers of a resource. Their sockets are reset however they close, even when this
-/// process is killed: a caller must not take an empty or partial answer for the whole one. Only a normal end
-/// of both directions turns the reset off.
+/// Like [`bind`], for a resource's port. Accepted sockets send a reset when they close, even if this process
+/// is killed, so that a caller cannot mistake a truncated response for a complete one. Only a clean close in
+/// both directions disables the reset.
 pub(super) fn bind_for_callers(
     address: SocketAddr,
     dead_peer_timeout: Duration,
@@ -61,7 +65,7 @@ fn failed(address: SocketAddr, source: io::Error) -> IngressError {
     }
 }
 
-/// Binds the first of the ports that is free; `None` when each is in use.
+/// Binds the first free port in `ports`. Returns `None` if all are in use.
 pub(super) fn bind_any(
     host: IpAddr,
     ports: Vec<u16>,
@@ -76,7 +80,7 @@ pub(super) fn bind_any(
     Ok(None)
 }
 
-/// Pauses between tries to bind an address that is in use.
+/// Returns the exponential backoff delays for an address that is in use.
 pub(super) fn pauses() -> impl Iterator<Item = Duration> {
     std::iter::successors(Some(RETRY_FIRST), |pause| Some((*pause * 2).min(RETRY_MAX)))
 }
@@ -90,8 +94,7 @@ fn open(address: SocketAddr, more: impl Fn(&Socket) -> io::Result<()>) -> io::Re
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
-    // Small writes leave at once. Accepted sockets inherit these options from their listener, which saves five system calls for
-    // each caller.
+    // Accepted sockets inherit these options from the listener, which saves five system calls per connection.
     socket.set_tcp_nodelay(true)?;
     more(&socket)?;
     socket.bind(&address.into())?;

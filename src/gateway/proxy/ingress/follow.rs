@@ -1,4 +1,4 @@
-//! Listens where the other gateways on the same store listen.
+//! Syncs the local listeners with the addresses in the shared store.
 
 use std::{
     collections::BTreeMap,
@@ -14,7 +14,7 @@ use warren_store::ListenerRecord;
 
 use super::{Entry, IngressError, Shared, Wanted, bind};
 
-/// How long a member may still report a resource that another gateway has closed.
+/// How long an agent may still report a resource after a peer gateway has removed its listener.
 const LET_GO_FOR: Duration = Duration::from_secs(10);
 
 impl Shared {
@@ -28,7 +28,8 @@ impl Shared {
         let (gone, passed_over) = {
             let mut entries = self.entries.lock();
             let stale = entries.iter().filter(|(key, entry)| match kept.get(key) {
-                // A listener saved after `kept` was read from the store is missing there, but not closed.
+                // A listener that was saved after the store was read is missing from the list, but must stay
+                // open.
                 None => entry.seen_in_store,
                 Some(address) => entry.address != Some(*address),
             });
@@ -51,7 +52,7 @@ impl Shared {
         !passed_over
     }
 
-    /// Closes a listener that another gateway has closed.
+    /// Closes a listener that a peer gateway has removed or moved.
     fn let_go(&self, key: &Wanted) {
         let Some(entry) = self.entries.lock().remove(key) else { return };
         entry.stop.cancel();
@@ -97,8 +98,8 @@ impl Shared {
         });
     }
 
-    /// Binds the address that a resource waits for, and accepts callers. Does nothing if the address is bound
-    /// already or the resource is gone.
+    /// Binds a resource's stored address and starts accepting. Does nothing if it is already bound or the
+    /// resource is gone.
     pub(super) fn bind_restored(self: Arc<Self>, key: &Wanted) -> Result<(), IngressError> {
         let mut entries = self.entries.lock();
         let Some(entry) = entries.get_mut(key).filter(|entry| entry.waits.is_some()) else { return Ok(()) };

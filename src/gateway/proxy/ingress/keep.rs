@@ -1,4 +1,4 @@
-//! Listeners follow the groups' resources: new resources get an address, deleted ones give theirs back.
+//! Reconciles listeners with the groups' configs: new resources get a port, and deleted ones release theirs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,15 +14,15 @@ use warren_core::id::GroupId;
 
 use super::{IngressError, Shared, Wanted};
 
-/// How long a resource must be missing before its address is given up: a member that lags may not know it
+/// How long a resource must be missing before its port is released. A lagging agent may not know the resource
 /// yet.
 const GONE_AFTER: Duration = Duration::from_secs(10);
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How long the ports of a group whose agents were all revoked are kept for new agents.
+/// How long a group without any agents keeps its ports.
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3_600);
-/// Changes come in bursts.
+/// Delay that batches a burst of changes.
 const SETTLE: Duration = Duration::from_millis(20);
-/// New ports that one group gets in one pass. Each is a write to the store, and other groups wait for it too.
+/// Maximum number of new listeners per group and pass. Each is a store write that other groups wait for.
 const AT_ONCE: usize = 20;
 
 pub(super) async fn run(shared: &Arc<Shared>) {
@@ -55,18 +55,18 @@ pub(super) struct Keeper {
     seen: BTreeMap<GroupId, Arc<Snapshot>>,
     /// Listeners whose resource is missing from its group, and since when.
     missing: BTreeMap<Wanted, Instant>,
-    /// Resources that could not get an address; logged only once.
+    /// Resources that could not get a port. Each failure is logged only once.
     refused: BTreeSet<Wanted>,
     /// Groups with ports but without agents, and since when.
     abandoned: BTreeMap<GroupId, Instant>,
 }
 
 impl Keeper {
-    /// Checks the groups whose view has changed, or all of them. Returns whether some group has more
-    /// resources than could get a port in this pass.
+    /// Reconciles the groups whose view has changed, or `all` of them. Returns whether some resources had to
+    /// be left for another pass.
     pub(super) async fn look(&mut self, shared: &Arc<Shared>, all: bool, now: Instant) -> bool {
-        // A view outlives the tunnels that delivered it. Without tunnels here, other gateways know better and
-        // decide.
+        // A view outlives the tunnels that delivered it. Leave groups without local tunnels to the gateways
+        // that have some.
         let mut views = shared.registry.views();
         views.retain(|(group, _)| shared.registry.has_tunnels(*group));
         let is_new = |(group, view): &(GroupId, Arc<Snapshot>)| {
@@ -120,7 +120,7 @@ impl Keeper {
         let listening: BTreeSet<Wanted> = shared.entries.lock().keys().filter(of_group).cloned().collect();
         let keys = view.resources.keys().map(|resource| Wanted { group, resource: resource.clone() });
         let new: Vec<_> = keys.filter(|key| !listening.contains(key) && !shared.is_let_go(key)).collect();
-        // Resources that were refused before come last, so that they do not block the others.
+        // Resources that failed before go last, so that they do not block the others.
         let (again, first): (Vec<_>, Vec<_>) = new.into_iter().partition(|key| self.refused.contains(key));
         let more = first.len() > AT_ONCE;
         for key in first.into_iter().chain(again).take(AT_ONCE) {
@@ -129,7 +129,7 @@ impl Keeper {
         self.missing.retain(|key, _| {
             key.group != group || (listening.contains(key) && !view.resources.contains_key(&key.resource))
         });
-        // Without a majority the view may lack recent changes, and no single agent may close a port.
+        // Without a majority, the view may be stale. No single agent may cause a port to close.
         let sure = view.quorum && shared.registry.is_settled(group);
         for key in listening.into_iter().filter(|key| sure && !view.resources.contains_key(&key.resource)) {
             self.missing.entry(key).or_insert(now);
@@ -138,7 +138,7 @@ impl Keeper {
     }
 }
 
-/// Opens a port for a resource that was made elsewhere. Logs a refusal once.
+/// Starts a listener for a resource that was not created through this gateway. Logs only the first failure.
 async fn open(shared: &Arc<Shared>, key: Wanted, refused: &mut BTreeSet<Wanted>) {
     let opened = async {
         if shared.ports.lock().is_full(shared.host, std::time::Instant::now()) {
@@ -150,7 +150,7 @@ async fn open(shared: &Arc<Shared>, key: Wanted, refused: &mut BTreeSet<Wanted>)
     };
     match opened.await {
         Ok(_) => drop(refused.remove(&key)),
-        // The resource is being made through this gateway right now.
+        // The resource is being created through this gateway, or the gateway is stopping.
         Err(IngressError::Listening { .. } | IngressError::Stopping) => {}
         Err(error) => {
             if refused.insert(key.clone()) {

@@ -1,8 +1,8 @@
-//! Moves a resource to another address.
+//! Moves a resource's listener to another address.
 //!
 //! ```text
-//! prepare_move ─▶ bound but not accepting, the former address serves ─ commit ─▶ only the new one serves
-//!                    └─ dropped: nothing changes
+//! prepare_move ─▶ new address bound, old one still serves ─ commit ─▶ only the new address serves
+//!                    └─ drop: nothing changes
 //! ```
 
 use std::{net::SocketAddr, sync::Arc};
@@ -13,12 +13,13 @@ use warren_store::{ListenAt, ListenerRecord, StoreError};
 
 use super::{Entry, Ingress, IngressError, Reservation, Shared, Wanted, bind, ports::Claim};
 
-/// A new address that is bound for a resource, beside its present one.
+/// A pending move: the new address is bound, but the old one still serves callers. Dropping this cancels the
+/// move.
 #[derive(Debug)]
 pub struct Move {
     shared: Arc<Shared>,
     key: Wanted,
-    /// Reserves the resource, so that nothing else binds for it.
+    /// Keeps anything else from binding an address for the resource.
     held: Reservation,
     listener: TcpListener,
     /// The address that callers use until the commit.
@@ -27,12 +28,21 @@ pub struct Move {
 }
 
 impl Ingress {
-    /// Binds `listen` for a resource that listens elsewhere, HOST:PORT with port 0 for any.
+    /// Binds a new address for a resource that is already listening. `listen` is `IP:PORT`, where port 0
+    /// means any free port.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the address is invalid or in use, or if the resource has no listener or is reserved.
     pub fn prepare_move(&self, group: GroupId, resource: &Name, listen: &str) -> Result<Move, IngressError> {
         self.shared.clone().prepare_move(Wanted { group, resource: resource.clone() }, listen, &Claim::Any)
     }
 
-    /// Like [`Ingress::prepare_move`], with the limits of [`Ingress::reserve_share`].
+    /// Like [`Ingress::prepare_move`], for an admin whose scope is one customer or group.
+    ///
+    /// # Errors
+    ///
+    /// Also fails for the reasons that [`Ingress::reserve_with_quota`] adds.
     pub fn prepare_move_share(
         &self,
         group: GroupId,
@@ -43,7 +53,7 @@ impl Ingress {
         self.shared.clone().prepare_move(Wanted { group, resource: resource.clone() }, listen, &claim)
     }
 
-    /// Which resource has the address.
+    /// Returns the resource that listens on `address`.
     pub fn holder(&self, address: SocketAddr) -> Option<(GroupId, Name)> {
         let entries = self.shared.entries.lock();
         entries
@@ -54,8 +64,12 @@ impl Ingress {
 }
 
 impl Move {
-    /// Switches callers to the new address. The former address refuses new connections; open sessions
+    /// Switches callers to the new address. The old address refuses new connections, and open sessions
     /// continue.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store cannot be written, or has assigned the address to another resource.
     pub async fn commit(self) -> Result<(), IngressError> {
         let Self { shared, key, held, listener, address, .. } = self;
         let Wanted { group, resource } = key.clone();
@@ -93,7 +107,8 @@ impl Shared {
         Ok(Move { shared: self, key, held, listener, former, address })
     }
 
-    /// Reserves the resource for as long as the returned value lives.
+    /// Reserves a listening resource until the returned reservation is dropped, and returns its current
+    /// address.
     fn hold(self: Arc<Self>, key: &Wanted) -> Result<(Reservation, SocketAddr), IngressError> {
         let mut entries = self.entries.lock();
         let free = entries.get_mut(key).filter(|entry| !entry.reserved);

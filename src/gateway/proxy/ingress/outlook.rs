@@ -1,10 +1,10 @@
-//! Ports refuse callers while no member can take them.
+//! Makes a resource's port refuse connections while no agent can serve it.
 //!
-//! Health probes, and clients with a list of hosts, take an accepted connection for a working service. For
-//! many of them, a reset after that comes too late. So a port refuses connections, as the target's own port
-//! would, while every member says that the target is down, or when no member was connected for longer than a
-//! caller waits. A resource can turn this off (`when_down`). Callers that log in
-//! at the gateway are told the reason in their own protocol, so those ports stay open.
+//! Health checks and clients with a list of hosts treat an accepted connection as success, so a later reset
+//! comes too late for them. A port therefore refuses connections, as the target's own port would, while every
+//! agent reports the target as down or no agent has been connected for longer than callers wait. A resource
+//! can opt out with `when_down`. Ports whose protocol the gateway terminates stay open, so that callers get
+//! an error message.
 
 use std::{
     collections::BTreeMap,
@@ -25,9 +25,9 @@ use crate::{
 };
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Ports checked before other tasks get to run: one group may have a thousand.
+/// Number of ports checked between yields. One group may have a thousand.
 const TURN: usize = 50;
-/// Changes come in bursts.
+/// Delay that batches a burst of changes.
 const SETTLE: Duration = Duration::from_millis(100);
 
 pub(super) async fn run(shared: &Arc<Shared>) {
@@ -50,16 +50,17 @@ pub(super) async fn run(shared: &Arc<Shared>) {
     }
 }
 
-/// What the last look at a group's ports found.
+/// The result of the last check of a group's ports.
 struct Looked {
-    /// The counts of the group's changes and of its ports.
+    /// The group's change counter and number of ports at the time of the check.
     at: (u64, usize),
     refusing: u32,
-    /// Since when the group has no member here.
+    /// Since when the group has had no available agent on this gateway.
     nobody: Option<Instant>,
 }
 
-/// Looks at the groups that have changed, or at `all`. So reports of small groups cost no look at a large one.
+/// Checks the groups that have changed, or `all` of them, so that a small group's updates do not trigger a
+/// scan of a large one.
 async fn look(
     shared: &Shared,
     mut before: BTreeMap<GroupId, Looked>,
@@ -91,12 +92,12 @@ async fn look(
 }
 
 impl Looked {
-    /// Opens or closes one port. If the group has no member here, that is so `since` then.
+    /// Pauses or resumes one listener. `since` is when the group lost its last local agent, if it has none.
     fn check(&mut self, shared: &Shared, group: &Group, key: &Wanted, since: Instant) {
         let outlook = group.outlook(&key.resource);
         let hopeless = match outlook {
             Outlook::Good => false,
-            // Another gateway may have members that reach the target.
+            // A peer gateway may have agents that reach the target.
             Outlook::Down { everywhere } => shared.dispatcher.is_alone() || everywhere,
             Outlook::Nobody => {
                 self.nobody = Some(since);
@@ -107,7 +108,7 @@ impl Looked {
         let resource = view.as_ref().and_then(|view| view.resources.get(&key.resource));
         let when_down = resource.map(|known| known.resource.when_down).unwrap_or_default();
         let is_closed = resource.is_some_and(|known| known.resource.has_no_port());
-        // These callers are told the reason instead.
+        // These callers get an error in their own protocol instead.
         let answers = resource.is_some_and(|known| known.resource.speaks().is_some());
         let open = !is_closed && (!hopeless || answers || when_down == WhenDown::Accept);
         self.refusing += u32::from(!open);

@@ -1,10 +1,10 @@
-//! Which port of the range a resource gets.
+//! Allocates ports from the configured range.
 //!
-//! A freed port rests for a day before another resource gets it: callers that still use the old address would
-//! reach a different target. The former resource gets the port back at once.
+//! A freed port is quarantined for a day, because callers that still use the old address would reach a
+//! different target. The resource that had the port can get it back immediately.
 //!
-//! A claim with a share ([`Claim::Share`]) leaves ports to others, and gets none that rests for another
-//! group.
+//! Under [`PortQuota::Shared`], a customer must leave ports for others, and cannot take a port that is
+//! quarantined for another group.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,38 +18,38 @@ use warren_gateway_config::config::PortRange;
 use super::Wanted;
 
 const RESTS_FOR: Duration = Duration::from_secs(24 * 3_600);
-/// After a search without a free port, no automatic search starts for this long: each port costs a system
+/// After a search finds no free port, automatic searches pause for this long. Each port tried costs a system
 /// call.
 const FULL_FOR: Duration = Duration::from_secs(1);
-/// Of the free ports and its own, a group leaves one in this many to others.
+/// A customer must leave one part in this many of the ports that it could otherwise use.
 const PARTS: usize = 5;
 
 #[derive(Debug)]
 pub(super) struct Ports {
     range: PortRange,
-    /// Ports freed less than a day ago, including ports outside the range that people chose.
+    /// Addresses freed less than a day ago, including manually chosen ones outside the range.
     resting: BTreeMap<SocketAddr, (Wanted, Instant)>,
     full_until: BTreeMap<IpAddr, Instant>,
 }
 
-/// Addresses in use by listeners, and the group of each.
+/// The addresses that listeners use, and the group of each.
 pub(super) type Taken = BTreeMap<SocketAddr, GroupId>;
 
-/// Who wants a port.
+/// The limits that apply to a request for a port.
 #[derive(Debug, Clone)]
 pub(super) enum Claim {
     /// May take any port.
     Any,
-    /// Must leave ports to others. These groups have one share together.
+    /// Must leave ports for others. These groups share one quota.
     Share(BTreeSet<GroupId>),
 }
 
-/// Why a free port is denied to a [`Claim::Share`].
+/// Why a free port is denied under [`PortQuota::Shared`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Denied {
-    /// The port rests for another group, for this much longer.
+    /// The port is quarantined for another group for this much longer.
     Rests(Duration),
-    /// The groups hold this many ports already.
+    /// The groups have used up their quota with this many ports.
     Share { held: usize },
 }
 
@@ -58,7 +58,7 @@ impl Ports {
         Self { range, resting: BTreeMap::new(), full_until: BTreeMap::new() }
     }
 
-    /// Ports to try on `host`, the best first. Ports in use are left out.
+    /// Returns the unused ports on `host` in order of preference.
     pub(super) fn tries(
         &mut self,
         key: &Wanted,
@@ -72,11 +72,12 @@ impl Ports {
         if let Claim::Share(groups) = claim
             && !self.resting.values().any(|(of, _)| of.group == key.group)
         {
-            // An early exit: resources that a group makes by itself are tried again and again.
+            // Exit early, because automatic allocation retries on every pass.
             self.share(groups, taken)?;
         }
         let PortRange { low, high } = self.range;
-        // Gateways on one machine should not all take the lowest port while another gateway restarts.
+        // Start at a random port, so that gateways on one host do not all take the lowest port while its
+        // owner restarts.
         let start = low + random % (high - low).saturating_add(1);
         let free = (start..=high).chain(low..start).filter(|port| !taken.contains_key(&(host, *port).into()));
         let mut ports: Vec<_> = free.map(|port| (self.rank(key, (host, port).into()), port)).collect();
@@ -95,7 +96,7 @@ impl Ports {
         Ok(ports.into_iter().map(|(_, port)| port).collect())
     }
 
-    /// Whether a resource may have exactly this address, if it is free.
+    /// Checks that the quota and the quarantine allow the resource to use this address.
     pub(super) fn permits(
         &mut self,
         key: &Wanted,
@@ -112,7 +113,8 @@ impl Ports {
         if self.rests_for(key.group, address) { Ok(()) } else { self.share(groups, taken) }
     }
 
-    /// The resource's own former port, then ports not used lately, then those that have rested longest.
+    /// Returns a sort key: first the resource's own previous port, then unused ports, then the longest
+    /// quarantined.
     fn rank(&self, key: &Wanted, address: SocketAddr) -> (u8, Option<Instant>) {
         match self.resting.get(&address) {
             Some((of, _)) if of == key => (0, None),
@@ -135,7 +137,8 @@ impl Ports {
         self.resting.get(&address).is_some_and(|(of, _)| of.group == group)
     }
 
-    /// Ports that rest for groups other than `group` on an address that overlaps `host`, and since when.
+    /// Returns the ports that are quarantined for other groups on an address that overlaps `host`, and since
+    /// when.
     fn rest_for_others(&self, group: GroupId, host: IpAddr) -> BTreeMap<u16, Instant> {
         let all = |ip: IpAddr| ip.is_unspecified();
         let meets = |ip: IpAddr| ip == host || all(ip) || all(host);
@@ -147,14 +150,14 @@ impl Ports {
         self.full_until.insert(host, now + FULL_FOR);
     }
 
-    /// Whether a search on `host` has just failed.
+    /// Returns whether a recent search on `host` found no free port.
     pub(super) fn is_full(&mut self, host: IpAddr, now: Instant) -> bool {
         self.full_until.retain(|_, until| now < *until);
         self.full_until.contains_key(&host)
     }
 
-    /// Whether `groups` may have one more port together. Ports that rest for them count, since no other group
-    /// gets them.
+    /// Checks that `groups` may have one more port. Ports quarantined for them count, since no other group
+    /// can use those.
     fn share(&self, groups: &BTreeSet<GroupId>, taken: &Taken) -> Result<(), Denied> {
         let resting = self.resting.iter().filter(|(address, _)| !taken.contains_key(address));
         let all: Vec<&GroupId> = taken.values().chain(resting.map(|(_, (of, _))| &of.group)).collect();
@@ -162,7 +165,7 @@ impl Ports {
         if self.has_share(held, all.len()) { Ok(()) } else { Err(Denied::Share { held }) }
     }
 
-    /// Whether the holder of `held` ports may have one more while `all` ports are held in total.
+    /// Returns whether a customer with `held` ports may have another when `all` ports are held in total.
     fn has_share(&self, held: usize, all: usize) -> bool {
         let size = usize::from(self.range.high - self.range.low) + 1;
         held < size.saturating_sub(all) * (PARTS - 1)
@@ -199,7 +202,7 @@ mod tests {
         ports.freed(key("b"), (HOST, 12).into(), now + Duration::from_secs(1));
         let later = now + Duration::from_secs(60);
         assert_eq!(tries(&mut ports, "b", later), [12, 10, 13]);
-        assert_eq!(tries(&mut ports, "c", later), [10, 13, 12], "the longest rested first");
+        assert_eq!(tries(&mut ports, "c", later), [10, 13, 12], "the longest quarantined port comes first");
         assert_eq!(tries(&mut ports, "c", now + RESTS_FOR * 2), [12, 13, 10]);
     }
 
@@ -217,7 +220,11 @@ mod tests {
         let rests = Err(Denied::Rests(RESTS_FOR - Duration::from_secs(3_600)));
         let everywhere = IpAddr::from([0, 0, 0, 0]);
         assert_eq!(permits(of(2, "db"), HOST, 5_432, &claim, later), rests);
-        assert_eq!(permits(of(2, "db"), everywhere, 5_432, &claim, later), rests, "it has that host, too");
+        assert_eq!(
+            permits(of(2, "db"), everywhere, 5_432, &claim, later),
+            rests,
+            "the wildcard address overlaps that host"
+        );
         assert_eq!(permits(of(2, "db"), [127, 0, 0, 2].into(), 5_432, &claim, later), Ok(()));
         assert_eq!(permits(of(2, "db"), HOST, 5_432, &Claim::Any, later), Ok(()));
         assert_eq!(permits(of(1, "other"), HOST, 5_432, &share(&[1]), later), Ok(()));
@@ -227,7 +234,7 @@ mod tests {
         assert_eq!(tries, Ok(vec![10, 12, 13]));
     }
 
-    /// Otherwise, making and deleting resources again and again would have all ports rest.
+    /// Otherwise, repeatedly creating and deleting resources could quarantine every port.
     #[test]
     fn ports_that_rest_for_somebody_count_as_held() {
         let (mut ports, now) = (Ports::new(PortRange { low: 1, high: 10 }), Instant::now());
@@ -239,7 +246,7 @@ mod tests {
             ports.tries(key, HOST, &taken, &share(groups), 0, now).map(|ports| ports.len())
         };
         assert_eq!(tries(&of(1, "db"), &[1]), Ok(2));
-        assert_eq!(tries(&of(2, "db"), &[1, 2]), Ok(7), "only those that rest for it");
+        assert_eq!(tries(&of(2, "db"), &[1, 2]), Ok(7), "only its own quarantined ports");
         assert_eq!(tries(&of(3, "db"), &[1, 2, 3]), Err(Denied::Share { held: 8 }));
         assert_eq!(tries(&of(3, "db"), &[3]), Ok(2));
     }

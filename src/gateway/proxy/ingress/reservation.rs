@@ -1,8 +1,8 @@
-//! An address for a resource that is about to be made.
+//! Reserves a listen address for a resource that is about to be created.
 //!
 //! ```text
-//! reserve ─▶ bound, not yet accepting ──▶ kept in the store ─ commit
-//!                    └─ dropped: freed              └─ released: forgotten
+//! reserve ─▶ bound, not accepting ─ persist ─▶ saved in the store ─ commit ─▶ accepting
+//!               └─ drop: unbound                  └─ release: unbound and deleted
 //! ```
 
 use std::{
@@ -24,16 +24,16 @@ use super::{
     ports::{Claim, Denied, Taken},
 };
 
-/// An address that is bound for a resource; freed when dropped.
+/// An address that is bound for a resource but not accepting yet. Dropping this frees the address.
 #[derive(Debug)]
 pub struct Reservation {
     shared: Arc<Shared>,
     key: Wanted,
     address: SocketAddr,
     listener: Option<TcpListener>,
-    /// The store has the address.
+    /// The address has been saved in the store.
     kept: bool,
-    /// The resource listened before. Dropping the reservation leaves it unchanged.
+    /// The resource already had this listener, which dropping the reservation leaves unchanged.
     taken_up: bool,
 }
 
@@ -42,9 +42,13 @@ impl Reservation {
         self.address
     }
 
-    /// Saves the address in the store. From then on the resource listens there, even if this process dies
-    /// before the commit. If the resource is never made, its address is given up like that of a deleted
-    /// resource.
+    /// Saves the address in the store, so that the resource keeps it even if this process dies before the
+    /// commit. If the resource is never created, the address is released like that of a deleted resource.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store cannot be written, or has already assigned this address or this resource
+    /// differently.
     pub async fn keep(&mut self) -> Result<(), IngressError> {
         if self.kept {
             return Ok(());
@@ -54,7 +58,7 @@ impl Reservation {
         let record = ListenerRecord { group, resource, at };
         let kept =
             self.shared.store.listeners().get_or_insert(&record).await.map_err(|error| match error {
-                // A resource waits for this address to be free.
+                // The store has assigned the address to a resource that is waiting to bind it.
                 StoreError::Taken { .. } => IngressError::InUse { address: self.address },
                 error => error.into(),
             })?;
@@ -67,16 +71,19 @@ impl Reservation {
         Ok(())
     }
 
-    /// Gives the address up, in the store too. An address that the resource had before stays: a refusal does
-    /// not prove that the resource is missing. If it is missing, its address is closed later, like that of a
-    /// deleted resource.
+    /// Releases the address and removes it from the store, unless the resource already had it. A rejected
+    /// request does not prove that the resource is missing, so that case is left to reconciliation.
     pub async fn release(self) {
         if !self.taken_up {
             self.shared.close(&self.key).await;
         }
     }
 
-    /// Starts to accept callers. Saves the address in the store if that was not done.
+    /// Saves the address if necessary, starts accepting connections and returns the address.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::persist`], or if the listener was closed in the meantime.
     pub async fn commit(mut self) -> Result<SocketAddr, IngressError> {
         self.keep().await?;
         let stop = self.shared.entries.lock().get_mut(&self.key).map(|entry| {
@@ -96,7 +103,7 @@ impl Reservation {
 }
 
 impl Reservation {
-    /// For a resource that listens already and is marked as reserved.
+    /// Creates the reservation for an existing listener that the caller has marked as reserved.
     pub(super) const fn of_listening(shared: Arc<Shared>, key: Wanted, address: SocketAddr) -> Self {
         Self { shared, key, address, listener: None, kept: true, taken_up: true }
     }
@@ -142,7 +149,7 @@ impl Shared {
         entries.iter().filter_map(|(key, entry)| Some((entry.address?, key.group))).collect()
     }
 
-    /// Binds the wished address; without a wish, any port on the gateway's host for callers.
+    /// Binds the requested address or, without one, any free port on the ingress host.
     pub(super) fn bind_wish(
         &self,
         key: &Wanted,
@@ -193,8 +200,7 @@ impl Shared {
         IngressError::NoPort { low, high }
     }
 
-    /// Reserves the address that the resource has already, if it fits the wish and the resource is not being
-    /// made right now.
+    /// Reserves the resource's existing address, if it matches the request and is not already reserved.
     pub(super) fn take_up(
         self: Arc<Self>,
         key: &Wanted,
@@ -215,17 +221,18 @@ impl Shared {
                 key: key.clone(),
                 address,
                 listener: None,
-                // Another gateway may have given the address up meanwhile.
+                // A peer gateway may have removed the address from the store.
                 kept: false,
                 taken_up: true,
             }
         };
-        // Never hand out an address that another process has.
+        // Never return an address that another process has bound.
         self.bind_restored(key)?;
         Ok(Some(held))
     }
 
-    /// Reserves the resource, so that nothing else binds for it at the same time.
+    /// Inserts a reserved entry without an address, so that nothing else binds one for the resource
+    /// concurrently.
     pub(super) fn claim(self: Arc<Self>, key: Wanted) -> Result<Reservation, IngressError> {
         if self.stop.is_cancelled() {
             return Err(IngressError::Stopping);

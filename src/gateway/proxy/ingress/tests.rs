@@ -1,3 +1,5 @@
+//! Tests for reserving, persisting and reconciling resource listeners.
+
 use std::time::Duration;
 
 use tokio::{
@@ -88,7 +90,7 @@ async fn another_try_takes_up_the_address_that_the_first_has_left() {
     assert_eq!(reserve(None).unwrap_err().reason(), "listening", "one at a time");
     again.keep().await.unwrap();
     again.release().await;
-    assert!(TcpStream::connect(address).await.is_ok(), "a refusal may be of a resource that exists");
+    assert!(TcpStream::connect(address).await.is_ok(), "releasing must not close an existing listener");
     assert_eq!(reserve(Some("127.0.0.1:0")).unwrap().commit().await.unwrap(), address);
     assert!(TcpStream::connect(address).await.is_ok());
     let elsewhere = format!("127.0.0.1:{}", if address.port() == 20_000 { 20_001 } else { 20_000 });
@@ -249,7 +251,7 @@ async fn ports_of_a_group_without_agents_are_given_up_after_a_day() {
     keeper.look(&bench.ingress.shared, true, hours(24)).await;
     bench.registry.enrolled(group(), Default::default());
     keeper.look(&bench.ingress.shared, true, hours(25)).await;
-    assert!(listens(), "somebody was there in between");
+    assert!(listens(), "an enrolled agent restarted the timer");
     keeper.look(&bench.ingress.shared, true, hours(49)).await;
     assert!(!listens());
 }
@@ -289,7 +291,7 @@ async fn who_has_a_part_of_the_gateway_shares_ports_with_the_customers_other_gro
     assert_eq!(held.len(), 8);
     let refused = reserve(0, 10).unwrap_err();
     assert!(matches!(refused, IngressError::NoShare { held: 8 }), "{refused}");
-    assert!(reserve(2, 0).is_ok(), "a group of nobody is another one");
+    assert!(reserve(2, 0).is_ok(), "a group without a customer has its own quota");
     assert!(bench.ingress.reserve(groups[0], &name("asked-for"), None).is_ok());
 }
 
@@ -311,7 +313,7 @@ async fn a_port_that_was_another_groups_rests_until_a_time_that_is_told() {
     assert!(told(&before) || told(&tomorrow()), "{refused}");
 }
 
-/// Two gateways on one store, each with a host of its own.
+/// Uses two gateways that share a store and listen on different IP addresses.
 #[tokio::test]
 async fn a_resource_listens_on_every_gateway_until_one_closes_it() {
     let folder = tempfile::tempdir().unwrap();
@@ -322,18 +324,18 @@ async fn a_resource_listens_on_every_gateway_until_one_closes_it() {
     let there = two.ingress.address(group(), &name("db")).unwrap();
     assert_eq!((there.ip(), there.port()), ([127, 0, 0, 2].into(), address.port()));
     let another = two.ingress.reserve(group(), &name("db"), None).unwrap();
-    assert_eq!(another.address(), there, "whether there is such a resource is for its group to say");
+    assert_eq!(another.address(), there, "the existing address is reused");
     another.release().await;
     assert_eq!(two.ingress.address(group(), &name("db")), Some(there));
 
-    // Members of the second gateway still report the resource for a moment.
+    // The second gateway's agents still report the resource for a moment.
     let member = connect(&two.registry, 1, echoing).await;
     two.registry.observe(&member.tunnel, snapshot(1, &[1], &["db"]));
     one.ingress.close(group(), &name("db")).await;
     two.ingress.follow().await.unwrap();
     keep::Keeper::default().look(&two.ingress.shared, true, tokio::time::Instant::now()).await;
     assert_eq!(two.ingress.address(group(), &name("db")), None);
-    assert!(one.store.listeners().list().await.unwrap().is_empty(), "it is not made again");
+    assert!(one.store.listeners().list().await.unwrap().is_empty(), "the listener is not recreated");
 }
 
 #[tokio::test]
@@ -343,10 +345,7 @@ async fn of_two_gateways_that_choose_a_port_at_once_the_first_has_chosen_for_bot
     let first = one.ingress.reserve(group(), &name("db"), None).unwrap();
     let second = two.ingress.reserve(group(), &name("db"), None).unwrap();
     let address = first.commit().await.unwrap();
-    assert!(
-        !two.ingress.follow().await.unwrap(),
-        "the second one is being made, and has to be looked at again"
-    );
+    assert!(!two.ingress.follow().await.unwrap(), "a conflicting reservation needs another sync");
     assert_eq!(second.commit().await.unwrap_err().reason(), "listening");
     assert!(two.ingress.follow().await.unwrap());
     assert_eq!(two.ingress.address(group(), &name("db")).unwrap().port(), address.port());

@@ -1,4 +1,4 @@
-//! Calls of the admin API that another gateway passes on, over a control session of its tunnel.
+//! Serves admin API requests that a peer gateway forwards over a control session.
 
 use std::{convert::Infallible, net::SocketAddr, time::Duration};
 
@@ -13,10 +13,10 @@ use warren_tunnel::Incoming;
 
 use crate::requester::Requester;
 
-/// Each session carries one call, and no call takes longer.
+/// Timeout for the session, which carries one request.
 const WITHIN: Duration = Duration::from_secs(30);
 
-/// Lets `api` answer the call. `api` identifies the caller itself.
+/// Serves one forwarded request with `api`, which must authenticate the user itself.
 pub async fn serve(incoming: Incoming, api: Router) {
     let address = incoming.request().caller.parse().unwrap_or(SocketAddr::from(([0, 0, 0, 0], 0)));
     let caller =
@@ -34,7 +34,7 @@ pub async fn serve(incoming: Incoming, api: Router) {
     let serving = server.timer(TokioTimer::new()).serve_connection(stream, service);
     match timeout(WITHIN, serving).await {
         Ok(Ok(())) => {}
-        // The other side hangs up as soon as it has its answer.
+        // The peer closes the session as soon as it has the response.
         Ok(Err(error)) => {
             debug!(error = &error as &dyn std::error::Error, "API connection from peer gateway closed")
         }

@@ -1,5 +1,4 @@
-//! Tunnels to the other gateways: one to each, dialled again for as long as the store says that the gateway
-//! serves.
+//! Maintains an outbound tunnel to each peer gateway that the store lists as alive.
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map},
@@ -29,17 +28,17 @@ use warren_tunnel::{
 use super::Neighbours;
 use crate::ends;
 
-/// How often to read from the store which gateways serve, if it does not report a change.
+/// How often the list of gateways is read if the store sends no notification.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// A new tunnel has to carry an echo within this time.
+/// Timeout for the echo check on a new tunnel.
 const ECHO_WITHIN: Duration = Duration::from_secs(5);
 
-/// Keeps the tunnels up, see [`Links::run`].
+/// Dials the peer gateways, and reconnects when a tunnel breaks.
 #[derive(Debug)]
 pub struct Links {
     store: Store,
     dialer: Dialer,
-    /// By id and address: a gateway that has moved may be listed twice for a while.
+    /// Keyed by ID and address, because a gateway that has moved may be listed twice for a while.
     known: BTreeMap<PeerEndpoint, Known>,
     tasks: TaskTracker,
 }
@@ -60,14 +59,15 @@ struct PeerEndpoint {
 
 #[derive(Debug)]
 struct Known {
-    /// Whether the gateway serves at this address, according to the store. If not, it is not dialled again;
-    /// an open tunnel stays up.
+    /// Whether the store lists the gateway as alive at this address. If not, it is not dialed again, but an
+    /// open tunnel stays up.
     serves: watch::Sender<bool>,
     task: JoinHandle<()>,
 }
 
 impl Links {
-    /// `tls` shows this gateway's certificate; `budget` bounds the memory of sessions.
+    /// Creates the dialer. `tls` presents this gateway's certificate, and `budget` limits the sessions'
+    /// memory.
     pub fn new(
         neighbours: Neighbours,
         store: Store,
@@ -82,8 +82,8 @@ impl Links {
         Self { store, dialer, known: BTreeMap::new(), tasks: TaskTracker::new() }
     }
 
-    /// Dials every gateway that serves, until `stop`. Tunnels that are up by then are left to
-    /// [`Neighbours::drain`].
+    /// Dials every live gateway until `stop` is canceled. Established tunnels are left for
+    /// [`PeerGateways::drain`].
     pub async fn run(mut self, stop: CancellationToken) {
         let mut bell = self.store.changes().subscribe();
         let mut looks = interval(LOOK_EVERY);
@@ -92,7 +92,7 @@ impl Links {
             tokio::select! {
                 () = stop.cancelled() => break,
                 _ = looks.tick() => {}
-                // Without its sender the store is being closed, and this gateway too.
+                // The sender is dropped only when the store closes during shutdown.
                 Ok(()) = bell.changed() => {}
             }
             let looked = tokio::select! {
@@ -100,7 +100,7 @@ impl Links {
                 looked = self.look() => looked,
             };
             if let Err(error) = looked {
-                // Known gateways stay known. Other code reports that the store is away.
+                // Keep the known peers. Store outages are reported elsewhere.
                 debug!(error = &error as &dyn Error, "failed to list peer gateways");
             }
         }
@@ -158,13 +158,13 @@ impl Dialer {
             }
             tokio::select! {
                 () = sleep(backoff.next_wait(rand::random())) => {}
-                // An error means that the tunnel is not wanted any more.
+                // An error means that the tunnel is no longer wanted.
                 changed = serves.changed() => if changed.is_err() { return },
             }
         }
     }
 
-    /// Dials and serves one tunnel.
+    /// Dials a peer, verifies the tunnel and keeps it registered until it closes.
     async fn serve(&self, gateway: GatewayId, address: &str) -> Result<Closed, Box<dyn Error + Send + Sync>> {
         let (handle, driver) = self.dial(gateway, address).await?;
         let driving = tokio::spawn(driver.into_task());
@@ -195,8 +195,8 @@ impl Dialer {
 }
 
 impl Neighbours {
-    /// Opens no new sessions on other gateways, and lets open ones end until `deadline`. Returns how many
-    /// were cut.
+    /// Stops forwarding new sessions, and gives open ones `deadline` to finish. Returns how many had to be
+    /// reset.
     pub async fn drain(&self, deadline: Duration) -> usize {
         match self.shared.bundles.get() {
             Some(bundles) => ends::drain(bundles, &self.tunnels(), deadline).await,
@@ -204,6 +204,7 @@ impl Neighbours {
         }
     }
 
+    /// Closes all outbound peer tunnels.
     pub fn close(&self) {
         ends::close(&self.tunnels());
     }

@@ -1,8 +1,7 @@
-//! Turns to ask the other gateways.
+//! Throttles attempts to forward sessions that the peer gateways keep declining.
 //!
-//! A thousand callers may wait for a member of one group, and the answer to one of them holds for all. So one
-//! caller asks, and after a refusal the next one asks a moment later. As soon as one caller is taken, all may
-//! ask.
+//! A thousand callers may be waiting for the same resource, and the peers' response to one applies to all. So
+//! only one caller asks per interval. As soon as a peer accepts a session, all of them may ask.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,15 +10,15 @@ use tokio::time::Instant;
 use warren_core::id::{GroupId, Name};
 
 const AGAIN_AFTER: Duration = Duration::from_millis(250);
-/// With more resources than this, the other gateways may be asked more often.
+/// Maximum number of tracked resources. Further ones are not throttled.
 const PLACES_MAX: usize = 10_000;
 
-/// When other gateways were last asked for a resource, for a caller that was not taken.
+/// When the peers were last asked for each resource without accepting.
 #[derive(Debug, Default)]
 pub(super) struct Turns(Mutex<BTreeMap<(GroupId, Name), Instant>>);
 
 impl Turns {
-    /// Takes the turn, or returns when the next one is.
+    /// Claims the right to ask now, or returns when to try again.
     pub(super) fn take(&self, group: GroupId, resource: &Name, now: Instant) -> Result<(), Instant> {
         let (place, mut asked) = ((group, resource.clone()), self.0.lock());
         if let Some(next) = asked.get(&place).map(|at| *at + AGAIN_AFTER).filter(|next| *next > now) {
@@ -34,7 +33,7 @@ impl Turns {
         Ok(())
     }
 
-    /// Notes that all gateways refused. Returns when the next turn is.
+    /// Records that all peers declined, and returns when to try again.
     pub(super) fn in_vain(&self, group: GroupId, resource: &Name, now: Instant) -> Instant {
         if let Some(at) = self.0.lock().get_mut(&(group, resource.clone())) {
             *at = now;
@@ -42,12 +41,12 @@ impl Turns {
         now + AGAIN_AFTER
     }
 
-    /// Notes that a caller was taken. Returns whether others may wait for that.
+    /// Lifts the throttle for a resource. Returns whether it was throttled.
     pub(super) fn are_over(&self, group: GroupId, resource: &Name) -> bool {
         self.0.lock().remove(&(group, resource.clone())).is_some()
     }
 
-    /// Notes that there is a new gateway to ask.
+    /// Lifts all throttles, because a new peer has connected.
     pub(super) fn begin_anew(&self) {
         self.0.lock().clear();
     }
@@ -66,7 +65,7 @@ mod tests {
         let moment = Duration::from_millis(1);
         assert!(take("db", Duration::ZERO));
         assert!(!take("db", moment));
-        assert!(take("files", moment), "another resource may be had");
+        assert!(take("files", moment), "other resources are not throttled");
         assert!(take("db", AGAIN_AFTER) && !take("db", AGAIN_AFTER + moment));
         assert!(turns.are_over(group(), &db));
         assert!(take("db", AGAIN_AFTER + moment));
@@ -78,7 +77,7 @@ mod tests {
         turns.take(group(), &db, now).unwrap();
         assert_eq!(turns.take(group(), &db, now), Err(now + AGAIN_AFTER));
         assert!(!turns.are_over(group(), &name("other")));
-        // The refusal arrived late.
+        // A late rejection restarts the interval.
         let (late, next) = (now + AGAIN_AFTER, now + 2 * AGAIN_AFTER);
         assert_eq!(turns.in_vain(group(), &db, late), next);
         assert_eq!(turns.take(group(), &db, late), Err(next));

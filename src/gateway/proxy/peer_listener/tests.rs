@@ -1,4 +1,4 @@
-//! Gateways on real tunnels over memory pipes. The cluster scenarios test TLS.
+//! Tests for session forwarding, with real tunnels over in-memory pipes. The cluster tests cover TLS.
 
 use std::{
     net::SocketAddr,
@@ -72,7 +72,7 @@ impl Gateway {
         near
     }
 
-    /// An agent of the group, with the resource `db`.
+    /// Connects an agent whose group has the resource `db`.
     async fn has_agent(&self, serve: fn(Incoming)) -> Connected {
         let member = connect(&self.registry, 1, serve).await;
         self.registry.observe(&member.tunnel, snapshot(1, &[1], &["db"]));
@@ -88,7 +88,7 @@ impl Gateway {
         (near, from)
     }
 
-    /// The record of a session, once it has ended.
+    /// Waits for a session to end, and returns its record.
     async fn record(&self, number: u64) -> SessionRecord {
         until("the session ends", || self.sessions.open_total() == 0 && self.sessions.get(number).is_some())
             .await;
@@ -96,7 +96,7 @@ impl Gateway {
     }
 }
 
-/// Returns the target's answer to `text`. The target never speaks first.
+/// Sends `text` and returns the target's whole response.
 async fn say(mut caller: TcpStream, text: &[u8]) -> std::io::Result<Vec<u8>> {
     let (mut read, mut write) = caller.split();
     let mut heard = Vec::new();
@@ -147,7 +147,7 @@ async fn a_member_that_is_well_elsewhere_comes_before_one_here_that_is_not() {
     assert_eq!(say(here.call().await.0, b"hello").await.unwrap(), b"hello");
     assert_eq!(here.record(1).await.member_name, format!("via {}", there.id));
 
-    // Without a member elsewhere, the member here is tried all the same.
+    // Without an agent at the peer, the unhealthy local one is used anyway.
     there.registry.remove(&elsewhere.tunnel);
     assert_eq!(say(here.call().await.0, b"hello").await.unwrap(), b"hello");
     assert_eq!(here.record(2).await.member, Some(agent(1)));
@@ -196,7 +196,7 @@ async fn of_those_who_wait_for_a_member_one_asks_and_all_are_taken_once_one_is()
     for _ in 0..50 {
         callers.push(tokio::spawn(say(here.call().await.0, b"hello")));
     }
-    until("it was asked again and again", || asked.load(Relaxed) >= 3).await;
+    until("the peer is asked repeatedly", || asked.load(Relaxed) >= 3).await;
     assert!(asked.load(Relaxed) < 10, "{asked:?} times for {} callers", callers.len());
     takes.store(true, Relaxed);
     for caller in callers {
@@ -217,7 +217,9 @@ async fn a_member_that_comes_here_is_taken_while_another_gateway_still_tries() {
     let heard = tokio::spawn(say(caller, b"hello"));
     until("the other one tries", || there.sessions.open_total() == 1).await;
     let _member = here.has_agent(echoing).await;
-    let heard = tokio::time::timeout(Duration::from_secs(2), heard).await.expect("it waits for the other");
+    let heard = tokio::time::timeout(Duration::from_secs(2), heard)
+        .await
+        .expect("the caller is still waiting for the peer");
     assert_eq!(heard.unwrap().unwrap(), b"hello");
     assert_eq!(here.record(1).await.member, Some(agent(1)));
 }
@@ -235,7 +237,7 @@ async fn a_caller_for_whom_nobody_has_a_member_is_passed_on_once_and_reset_in_th
         there.id
     );
     assert!(record.detail.ends_with(&answer), "{}", record.detail);
-    assert!(here.sessions.get(2).is_none(), "it did not come back");
+    assert!(here.sessions.get(2).is_none(), "the session was not forwarded back");
 }
 
 #[tokio::test]
@@ -326,7 +328,7 @@ async fn whoever_is_no_gateway_on_this_store_is_refused() {
     assert_eq!(
         here.guests.lets_in(&identity(2, 60)).await,
         Ok(()),
-        "it was let in before the store went away"
+        "the peer was admitted before the store outage"
     );
     assert_eq!(here.guests.lets_in(&identity(3, 60)).await, Err("store_unavailable"));
 }

@@ -1,9 +1,9 @@
-//! Builds the view of a group from its agents' reports. `warren_core::belief` decides which reports to
-//! believe.
+//! Builds the gateway's view of a group from its agents' snapshots, without trusting any single agent. The
+//! rules for choosing a snapshot are in `warren_core`.
 //!
-//! Config and members' settings come as a whole from the believed report. Facts that change quickly do not:
-//! an agent's verdict on a resource comes from the agent itself, and leader, majority and the verdicts on
-//! members are what most voters report.
+//! The config and member settings come from the chosen snapshot as a whole. Fast-changing fields do not: each
+//! agent's resource health comes from that agent, and the leader, quorum and member health are what most
+//! voters report.
 
 use std::{
     collections::BTreeMap,
@@ -22,20 +22,21 @@ use super::{
     group::{Member, State},
 };
 
-/// Random for each process, so that no agent can craft two contents with one digest.
+/// Random per process, so that an agent cannot craft a hash collision.
 static KEYS: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
-/// An agent's last report, and the part of it that decides whether to believe the agent.
+/// An agent's latest snapshot, and the summary that is compared with other agents' snapshots.
 #[derive(Debug)]
 pub(super) struct Said {
     pub(super) report: Report,
     pub(super) snapshot: Arc<Snapshot>,
-    /// Digest of the resources and the document.
+    /// Hash of the resources and the config document.
     config: u64,
 }
 
 impl Said {
-    /// `before` is the same agent's last report.
+    /// Summarizes a snapshot. `before` is the same agent's previous one, whose config hash is reused if
+    /// possible.
     pub(super) fn new(snapshot: Snapshot, before: Option<&Self>) -> Self {
         let is_same = |before: &&Self| {
             Arc::ptr_eq(&before.snapshot.resources, &snapshot.resources)
@@ -53,8 +54,8 @@ impl Said {
     }
 }
 
-/// Digest of everything that the log alone decides. It is equal on members that have applied the same
-/// entries. Verdicts and program versions are left out, since they differ for a moment without any harm.
+/// Hashes the fields that the Raft log determines, which are equal on members that have applied the same
+/// entries. Health and software versions are left out, because brief differences in them are harmless.
 fn content(snapshot: &Snapshot, config: u64) -> u64 {
     let mut hasher = KEYS.build_hasher();
     (snapshot.revision, config).hash(&mut hasher);
@@ -69,17 +70,18 @@ fn config(snapshot: &Snapshot) -> u64 {
     KEYS.hash_one((&snapshot.document, &snapshot.resources))
 }
 
-/// A view that most voters of a group have reported, for the store.
+/// A view that a majority of a group's voters has reported, in the form that is saved in the store.
 #[derive(Debug, Clone)]
 pub struct Settled {
     pub(crate) electorate: Electorate,
-    /// Changes whenever the view is worth saving again. Means nothing to another process.
+    /// Changes whenever the view needs to be saved again. Only comparable within this process.
     pub(crate) content: u64,
     pub view: Arc<Snapshot>,
 }
 
 impl Group {
-    /// Restores what was settled before. Without a view, the founder is believed first.
+    /// Restores the last agreed voters and view. Without a view, only the bootstrap agent is trusted at
+    /// first.
     pub(super) fn remember(&self, electorate: Electorate, view: Option<Snapshot>) {
         let mut state = self.state.lock();
         let view = view.map(|view| (content(&view, config(&view)), Arc::new(view)));
@@ -93,7 +95,7 @@ impl Group {
         self.state.lock().belief.electorate().clone()
     }
 
-    /// Index up to which the group's log is known here.
+    /// Returns the highest Raft log index that this gateway knows of.
     pub(super) fn seen(&self) -> u64 {
         self.state.lock().belief.seen()
     }
@@ -104,19 +106,19 @@ impl Group {
         Some(Settled { electorate: state.belief.electorate().clone(), content, view: view.clone() })
     }
 
-    /// Whether the view is more than the claim of a minority while the other voters are away.
+    /// Returns whether a majority of the voters backs the current view.
     pub(super) fn is_settled(&self) -> bool {
         self.state.lock().belief.certainty() == Certainty::Settled
     }
 }
 
 impl State {
-    /// Decides again what to believe. Call it whenever an agent has reported, connected or left.
+    /// Recomputes the view. Call this whenever an agent reports, connects or disconnects.
     pub(super) fn believe(&mut self) {
         let present = self.members.iter().filter(|(_, member)| !member.tunnels.is_empty());
         let said = present.filter_map(|(id, member)| Some((*id, member.said.as_ref()?)));
-        // An agent that no longer belongs to its group reports so itself. Its view is old, but the agent
-        // counts as present.
+        // An agent whose Raft has stopped says so itself. Its snapshot is stale, but the agent counts as
+        // connected.
         let (well, ill): (Vec<_>, Vec<_>) = said.partition(|(_, said)| said.snapshot.trouble.is_empty());
         let well = well.into_iter().map(|(id, said)| (id, &said.report, &said.snapshot));
         self.belief.hear(well, ill.into_iter().map(|(id, _)| id));
@@ -138,7 +140,7 @@ impl State {
         }
     }
 
-    /// Fills in the facts that change quickly.
+    /// Overwrites the fast-changing fields with what the connected agents report.
     fn tell_now(&self, view: &mut Snapshot) {
         let said = |(id, member): (&AgentId, &Member)| {
             let said = member.said.as_ref().filter(|_| !member.tunnels.is_empty())?;
@@ -171,7 +173,7 @@ impl State {
     }
 }
 
-/// The most frequent value; the first one if several are equally frequent.
+/// Returns the most frequent value, or the first of several equally frequent ones.
 fn most<T: Copy + PartialEq>(all: impl Iterator<Item = T>) -> Option<T> {
     let all: Vec<T> = all.collect();
     let count = |one: &T| all.iter().filter(|other| *other == one).count();

@@ -1,7 +1,7 @@
-//! Members that are out for a drill: people take one out to see what callers feel.
+//! Failover drills, in which an operator takes one agent out of service to see the effect on callers.
 //!
-//! Only this process knows of a drill, and a drill ends by itself. So neither a command that was lost nor a
-//! restart of the gateway leaves a member out. It ends at once when no other member is left to stand in.
+//! A drill exists only in this process's memory and expires on its own, so neither a lost command nor a
+//! gateway restart can leave an agent out of service. It ends early if no other agent remains available.
 
 use std::time::{Duration, Instant};
 
@@ -16,12 +16,12 @@ use warren_tunnel::CloseReason;
 
 use super::{Registry, group::State};
 
-/// What a drill does to its member.
+/// How a drill takes an agent out of service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Out {
-    /// It gets no new sessions.
+    /// The agent gets no new sessions.
     Drained,
-    /// It has no tunnels, and gets none.
+    /// The agent's tunnels are closed, and new ones are rejected.
     Cut,
 }
 
@@ -30,12 +30,17 @@ pub(super) struct Drill {
     agent: AgentId,
     out: Out,
     until: Instant,
-    /// No member has had a tunnel to this gateway since the drill began: those that stand in are at others.
+    /// No agent has had a tunnel to this gateway since the drill began, so the remaining agents are at peer
+    /// gateways.
     is_elsewhere: bool,
 }
 
 impl Registry {
-    /// Takes `agent` out for `time`. Fails with the member that is out already: a group has one drill at once.
+    /// Takes `agent` out of service for `duration`.
+    ///
+    /// # Errors
+    ///
+    /// A group can run only one drill at a time. Returns the other agent that is already in a drill.
     pub fn begin_drill(
         &self,
         group: GroupId,
@@ -59,13 +64,13 @@ impl Registry {
         let registry = self.clone();
         tokio::spawn(async move {
             sleep(time).await;
-            // Whoever waits for a change learns that the drill is over.
+            // Wake anyone who is waiting for the drill to end.
             registry.touch(group);
         });
         Ok(())
     }
 
-    /// Takes `agent` back before the end of its drill.
+    /// Ends the agent's drill early.
     pub fn end_drill(&self, group: GroupId, agent: AgentId) {
         let ended = self.entry(group).state.lock().drill.take_if(|drill| drill.agent == agent);
         if ended.is_some() {
@@ -74,7 +79,7 @@ impl Registry {
         }
     }
 
-    /// How much longer the agent gets no tunnel.
+    /// Returns how much longer a drill keeps the agent disconnected, if one does.
     pub(crate) fn cut_for(&self, group: GroupId, agent: AgentId) -> Option<Duration> {
         let now = Instant::now();
         let group = self.known(group)?;
@@ -85,7 +90,7 @@ impl Registry {
 }
 
 impl State {
-    /// The member that is out now.
+    /// Returns the agent that is currently in a drill.
     pub(super) fn drilled(&self, now: Instant) -> Option<AgentId> {
         self.drill(now).map(|drill| drill.agent)
     }
@@ -103,7 +108,7 @@ impl State {
         other
     }
 
-    /// Ends the drill when the last member that could stand in has gone. Returns whom it takes back.
+    /// Ends the drill if no other agent can serve. Returns the agent that is back in service.
     pub(super) fn review_drill(&mut self) -> Option<AgentId> {
         let agent = self.drilled(Instant::now())?;
         let stands_in = self.members.iter().any(|(id, member)| {

@@ -1,8 +1,8 @@
-//! Whether an agent that has lost its tunnels still lives.
+//! Determines whether an agent that has lost its tunnels is still running.
 //!
-//! The agent's sessions wait for it, since a tunnel may break while the agent lives. When its process has
-//! ended, they wait in vain. The gateway cannot tell these cases apart, but the other members can: the
-//! agent's port refuses them. A minority of them is not believed, and none is while the agent has a tunnel.
+//! The agent's sessions wait for it to reconnect, which is pointless if its process has exited. The gateway
+//! cannot detect an exit, but the agent's peers can, because its port refuses their connections. The gateway
+//! requires a majority of them to agree, and ignores them while the agent has a tunnel.
 
 use warren_core::id::AgentId;
 
@@ -12,7 +12,7 @@ use super::{Group, group::State};
 pub(crate) enum Fate {
     /// The agent has a tunnel.
     Here,
-    /// Most of the other voters connected here say that its process has ended.
+    /// Most of the other connected voters report that the agent's process has exited.
     Ended,
     Unknown,
 }

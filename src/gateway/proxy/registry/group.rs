@@ -1,4 +1,4 @@
-//! One group: its members, their tunnels, and the balancer.
+//! The registry's entry for one group: its agents, their tunnels and the load balancer.
 
 use std::{
     collections::BTreeMap,
@@ -34,7 +34,7 @@ pub(crate) struct Group {
     label: RwLock<Option<Arc<str>>>,
     customer: RwLock<Option<CustomerId>>,
     pub(crate) hearing: Hearing,
-    /// Counts agents that were revoked since this gateway has known the group.
+    /// Number of revocations that this gateway has seen in the group.
     revocations: AtomicU64,
     pub(super) state: Mutex<State>,
     stand: Mutex<Stand>,
@@ -45,25 +45,26 @@ pub(crate) struct Group {
 pub(super) struct State {
     pub(super) members: BTreeMap<AgentId, Member>,
     pub(super) belief: Belief<Arc<Snapshot>>,
-    /// The believed view of the group. Outlives the tunnels, so that listeners stay as they are.
+    /// The gateway's view of the group. It outlives the tunnels, so that listeners stay open during an
+    /// outage.
     pub(super) view: Option<Arc<Snapshot>>,
     pub(super) balancer: Balancer,
     budget: RetryBudget,
     pub(super) drill: Option<Drill>,
 }
 
-/// An agent that has, or lately had, a tunnel.
+/// An agent that has, or recently had, a tunnel.
 #[derive(Debug)]
 pub(super) struct Member {
     pub(super) tunnels: Vec<Arc<Tunnel>>,
     pub(super) said: Option<Said>,
-    /// Sessions on it, those being opened included.
+    /// Number of sessions on the agent, including those being opened.
     pub(super) sessions: Arc<AtomicU32>,
-    /// Client of the agent's control service, and the number of the tunnel that it uses.
+    /// The ID of the tunnel that carries the control session, and the client for it.
     control: Option<(u64, ControlClient<Channel>)>,
-    /// The tunnel that holds the permit watches the group.
+    /// The tunnel that holds this permit runs the control session.
     turn: Arc<Semaphore>,
-    /// It took its leave before its last tunnel ended.
+    /// The agent announced a shutdown before its last tunnel closed.
     stopped: bool,
 }
 
@@ -150,7 +151,7 @@ impl Group {
         self.touch();
     }
 
-    /// Grows whenever an agent of the group is revoked, before the group itself changes.
+    /// Returns a counter that increases with each revocation, before the group's watchers are notified.
     pub(crate) fn revocations(&self) -> u64 {
         self.revocations.load(Relaxed)
     }
@@ -159,7 +160,7 @@ impl Group {
         self.revocations.fetch_add(1, Relaxed);
     }
 
-    /// Closes the tunnels of one member, or of all.
+    /// Closes the tunnels of one agent, or of all agents for `None`. Returns the number of tunnels.
     pub(super) fn cut(&self, agent: Option<AgentId>, reason: CloseReason) -> usize {
         let mut state = self.state.lock();
         let mut cut = 0;
@@ -174,7 +175,7 @@ impl Group {
             let gone: Vec<_> = state.members.keys().filter(revoked).copied().collect();
             for id in gone {
                 state.members.remove(&id);
-                // `remove` will not find the member any more when its tunnels end.
+                // `remove` will not find the agent when its tunnels close.
                 state.balancer.left(id, Instant::now());
             }
             if let Some(agent) = agent {
@@ -213,7 +214,8 @@ impl Group {
         }
     }
 
-    /// A session reached its target through `agent` after `took`. Through the `others` it had failed.
+    /// Tells the balancer that `agent` reached the target after `elapsed`, and that the `others` had failed
+    /// to.
     pub(crate) fn reached(
         &self,
         agent: AgentId,
@@ -231,7 +233,7 @@ impl Group {
         }
     }
 
-    /// Members that get no sessions because opens on them failed.
+    /// Returns the agents that are ejected from load balancing after failed attempts.
     #[cfg(test)]
     pub(crate) fn ejected(&self, now: Instant) -> Vec<AgentId> {
         let state = self.state.lock();
@@ -255,7 +257,7 @@ impl Group {
         self.state.lock().members.values().flat_map(|member| member.tunnels.clone()).collect()
     }
 
-    /// Whether any agent of the group has a tunnel.
+    /// Returns whether any agent of the group has a tunnel.
     pub(crate) fn has_tunnels(&self) -> bool {
         self.state.lock().members.values().any(|member| !member.tunnels.is_empty())
     }
@@ -285,7 +287,7 @@ impl Group {
         GroupObserved { group: self.id, label, view: state.view.clone(), members: members.collect() }
     }
 
-    /// The holder of its permit watches the group through the agent's tunnels.
+    /// Returns the semaphore that decides which of the agent's tunnels runs the control session.
     pub(crate) fn control_turn(&self, agent: AgentId) -> Option<Arc<Semaphore>> {
         self.state.lock().members.get(&agent).map(|member| member.turn.clone())
     }
@@ -303,8 +305,8 @@ impl Group {
         }
     }
 
-    /// Control services of the members, the leader's first. Other agents are left out: they could answer
-    /// anything.
+    /// Returns the members' control clients, the leader's first. Agents that are not members are left out,
+    /// because their responses cannot be trusted.
     pub(super) fn controls(&self) -> Vec<(AgentId, ControlClient<Channel>)> {
         let state = self.state.lock();
         let (view, voters) = (state.view.as_ref(), &state.belief.electorate().voters);
@@ -338,22 +340,22 @@ impl Member {
         }
     }
 
-    /// Closes the tunnels that `new` replaces. Returns whether the agent has just arrived, for the first time
-    /// or after a restart.
+    /// Closes the tunnels that `new` replaces, or rejects `new` if it is stale or one too many. Returns
+    /// whether the agent has just connected or restarted.
     fn fence(&mut self, new: &Tunnel) -> Result<bool, NotAdmitted> {
         let same = |old: &Tunnel| old.hello.boot == new.hello.boot;
         let stale = self
             .tunnels
             .iter()
             .any(|old| same(old) && old.hello.slot == new.hello.slot && old.hello.epoch >= new.hello.epoch);
-        // Of two processes with one identity the later start wins. Otherwise each would close the other's
-        // tunnels again and again.
+        // If two processes share an identity, the one that started later wins. Otherwise, they would keep
+        // closing each other's tunnels.
         let alive = |old: &Tunnel| old.state().0 != Liveness::Dead;
         let overtaken = self.tunnels.iter().any(|old| old.hello.boot > new.hello.boot && alive(old));
         if stale || overtaken {
             return Err(NotAdmitted::Stale);
         }
-        // An agent runs as one process: tunnels of an earlier boot are dead or about to be.
+        // An agent is a single process, so tunnels from an earlier boot are dead or soon will be.
         let fenced = |old: &Arc<Tunnel>| !same(old) || old.hello.slot == new.hello.slot;
         let kept = self.tunnels.iter().filter(|old| !fenced(old)).count();
         if kept >= SLOTS_MAX {
@@ -361,8 +363,8 @@ impl Member {
         }
         let restarted = self.tunnels.iter().any(|old| !same(old));
         if restarted {
-            // The new process may know less than the old one reported, and must not wait for a permit that
-            // the old one holds.
+            // The new process may know less than the old one reported, and must not wait for the old one's
+            // control permit.
             self.said = None;
             self.control = None;
             self.turn = Arc::new(Semaphore::new(1));

@@ -1,4 +1,4 @@
-//! Limits how much of its time a gateway spends on the reports of one group's agents.
+//! Limits the CPU time and store writes that one group's snapshots can cause.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,29 +8,29 @@ use tokio::{
 };
 use warren_core::id::AgentId;
 
-/// Work up to this needs no rest: short reports are not worth one each, and several members report the same
-/// news at once.
+/// Work up to this amount needs no pause. Small snapshots do not warrant one, and all members report a change
+/// at the same time.
 const RESTS_FROM: Duration = Duration::from_millis(50);
-/// One part in this many of a gateway's time is for the reports of one group's agents.
+/// A group may use one part in this many of a thread's time.
 const PARTS: u32 = 10;
-/// How often the store may be written to on behalf of one agent.
+/// Minimum time between two store writes for one agent.
 const NOTED_EVERY: Duration = Duration::from_secs(60);
 
-/// Each group has one, which outlives its agents' tunnels. Reports of the group's agents are handled one
-/// after the other, for a tenth of the time at most. The rest is for other work on the same thread.
+/// Serializes the processing of one group's snapshots, and limits it to a tenth of a thread's time. The
+/// budget outlives tunnels, so reconnecting does not reset it.
 #[derive(Debug, Default)]
 pub(crate) struct Hearing {
-    /// Time spent since the last rest.
+    /// CPU time spent since the last pause.
     spent: Mutex<Duration>,
     noted: parking_lot::Mutex<BTreeMap<AgentId, Instant>>,
 }
 
-/// The right to have one report handled.
+/// Permission to process one snapshot.
 #[derive(Debug)]
 pub(crate) struct Turn<'a>(MutexGuard<'a, Duration>);
 
 impl Hearing {
-    /// Waits until earlier reports are handled, then for the time that they owe to other work.
+    /// Waits for earlier snapshots to be processed, and then for any pause that their cost requires.
     pub(crate) async fn turn(&self) -> Turn<'_> {
         let mut spent = self.spent.lock().await;
         if *spent >= RESTS_FROM {
@@ -40,8 +40,8 @@ impl Hearing {
         Turn(spent)
     }
 
-    /// Returns how long to wait before the store may be written to for this agent. `None` means now, and then
-    /// not again for a minute.
+    /// Returns how long the agent's next store write must wait. `None` allows the write now, and starts a new
+    /// interval.
     pub(crate) fn note(&self, agent: AgentId, now: Instant) -> Option<Duration> {
         let mut noted = self.noted.lock();
         noted.retain(|_, at| now.duration_since(*at) < NOTED_EVERY);
@@ -54,7 +54,7 @@ impl Hearing {
 }
 
 impl Turn<'_> {
-    /// Ends the turn, and counts the time that the report took.
+    /// Releases the permit and charges the processing time to the budget.
     pub(crate) fn took(mut self, spent: Duration) {
         *self.0 += spent;
     }
@@ -75,7 +75,7 @@ mod tests {
         drop(hearing.turn().await);
         assert_eq!(start.elapsed(), Duration::from_millis(900));
         drop(hearing.turn().await);
-        assert_eq!(start.elapsed(), Duration::from_millis(900), "it has rested");
+        assert_eq!(start.elapsed(), Duration::from_millis(900), "the pause is not repeated");
     }
 
     #[tokio::test(start_paused = true)]
@@ -95,6 +95,6 @@ mod tests {
         assert_eq!((hearing.note(agent(1), now), hearing.note(agent(2), now)), (None, None));
         assert_eq!(hearing.note(agent(1), at(20)), Some(Duration::from_secs(40)));
         assert_eq!(hearing.note(agent(1), at(60)), None);
-        assert_eq!(hearing.noted.lock().len(), 1, "the other one is forgotten");
+        assert_eq!(hearing.noted.lock().len(), 1, "the expired entry is evicted");
     }
 }

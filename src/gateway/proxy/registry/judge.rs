@@ -1,4 +1,4 @@
-//! Judges groups and agents by what the gateway sees, for people.
+//! Evaluates the health of a group and its agents for status displays, metrics and alerts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,22 +15,22 @@ use warren_core::{
 
 use super::{GroupObserved, MemberObserved, observed::count};
 
-/// A gateway judges each group once a second.
+/// How long an evaluation may be reused, in milliseconds. The gateway evaluates each group once a second.
 const LATELY_MS: u64 = 2_000;
 
 type Members = BTreeMap<AgentId, MemberObserved>;
 
-/// The status of a group and of each of its agents.
+/// The health of a group and of each of its agents.
 #[derive(Debug, Clone)]
 pub struct Judgement {
     pub group: GroupJudged,
-    /// Members, agents with a tunnel, and agents that have enrolled.
+    /// Covers all members, connected agents and enrolled agents.
     pub members: BTreeMap<AgentId, Judged<MemberStatus>>,
-    /// What the other members report about each agent.
+    /// Each agent's reachability, as its peers report it.
     pub witness: BTreeMap<AgentId, Witness>,
 }
 
-/// A judgement, and since when it holds. Times are milliseconds since the Unix epoch.
+/// A health evaluation, and when each status last changed, in milliseconds since the Unix epoch.
 #[derive(Debug, Clone)]
 pub struct Standing {
     pub judgement: Judgement,
@@ -38,7 +38,8 @@ pub struct Standing {
     pub members_since_ms: BTreeMap<AgentId, u64>,
 }
 
-/// Judges a group by what the gateway sees and by its agents that have `enrolled` and were not revoked.
+/// Evaluates a group's health from what the gateway observes. `enrolled` lists its enrolled, unrevoked
+/// agents.
 pub fn judge(observed: Option<&GroupObserved>, enrolled: &[AgentId]) -> Judgement {
     let view = observed.and_then(|observed| observed.view.as_deref());
     let seen = observed.map(|observed| &observed.members);
@@ -100,7 +101,7 @@ fn facts(
     }
 }
 
-/// What the other members that are connected here report about the member `id`.
+/// Summarizes what the other connected agents report about agent `id`.
 fn witness(members: Option<&Members>, id: AgentId) -> Witness {
     let others =
         members.into_iter().flatten().filter(|(other, seen)| **other != id && seen.serving_tunnels() > 0);
@@ -115,7 +116,7 @@ fn witness(members: Option<&Members>, id: AgentId) -> Witness {
     })
 }
 
-/// Resources that some member judges Down, and which members do.
+/// Returns each resource that is down for some agents, with those agents.
 fn downs(view: &Snapshot) -> BTreeMap<&Name, BTreeSet<AgentId>> {
     let mut downs: BTreeMap<&Name, BTreeSet<AgentId>> = BTreeMap::new();
     let down = view.verdicts.iter().filter(|(_, judged)| judged.verdict == Verdict::Down);
@@ -125,9 +126,9 @@ fn downs(view: &Snapshot) -> BTreeMap<&Name, BTreeSet<AgentId>> {
     downs
 }
 
-/// For each member, how many resources it judges Down that another serving member reaches. When no member
-/// reaches a target, the target is at fault. Counted for all members at once: a group may have very many
-/// verdicts.
+/// Counts, for each agent, the resources that are down for it but that another serving agent reaches. If no
+/// agent reaches a target, the target is at fault. All agents are counted in one pass, because a group may
+/// have very many health entries.
 fn missed(view: &Snapshot, seen: Option<&Members>) -> BTreeMap<AgentId, u32> {
     let serving = seen.into_iter().flatten().filter(|(_, member)| member.serving_tunnels() > 0);
     let serving: BTreeSet<AgentId> = serving.map(|(id, _)| *id).collect();
@@ -147,7 +148,7 @@ fn missed(view: &Snapshot, seen: Option<&Members>) -> BTreeMap<AgentId, u32> {
     missed
 }
 
-/// How many resources no serving member reaches, and how many only one of several reaches.
+/// Counts the resources that no serving agent reaches, and those that only one of several reaches.
 fn unreached(view: &Snapshot, serves: impl Fn(&AgentId) -> bool) -> (u32, u32) {
     let serving: BTreeSet<AgentId> = view.members.keys().copied().filter(serves).collect();
     let left = |down: &BTreeSet<AgentId>| serving.difference(down).count();
@@ -156,13 +157,12 @@ fn unreached(view: &Snapshot, serves: impl Fn(&AgentId) -> bool) -> (u32, u32) {
     (with(0), with(1))
 }
 
-/// What this gateway remembers for judging a group.
+/// What the gateway remembers between health evaluations of a group.
 #[derive(Debug, Default)]
 pub(super) struct Stand {
-    /// Agents that are enrolled and not revoked, and their names, as the store had them when it was last
-    /// read.
+    /// The enrolled, unrevoked agents and their names, as last read from the store.
     pub(super) enrolled: BTreeMap<AgentId, Name>,
-    /// The latest judgement, its time, and how many agents were enrolled for it.
+    /// The latest result, its time in milliseconds, and the number of enrolled agents at that time.
     latest: Option<(GroupJudged, u64, usize)>,
     group: Since<GroupHealth>,
     members: BTreeMap<AgentId, Since<MemberStatus>>,
@@ -219,8 +219,8 @@ mod tests {
         GroupObserved { group: group(), label: "site".into(), view: Some(view), members }
     }
 
-    /// Three members, the third one silent, with these verdicts on the one resource; returns the first two
-    /// members' status.
+    /// Returns the status of the first two of three agents, given each one's health for a resource. The third
+    /// agent is disconnected.
     fn status(said: [Verdict; 3]) -> [MemberStatus; 2] {
         let mut view = snapshot(1, &[1, 2, 3], &["db"]);
         for (number, verdict) in (1..).zip(said) {
@@ -240,7 +240,7 @@ mod tests {
         let table: [(_, &str); 4] = [
             ([(true, Some(&[2][..])), (true, Some(&[1])), (false, None)], "unreachable from 2 peers"),
             ([(true, Some(&[2, 3])), (true, Some(&[1])), (false, None)], "reachable from 1 of 2 peers"),
-            // The report of a member without a tunnel is old and does not count.
+            // The report of an agent without a tunnel is stale and does not count.
             ([(false, Some(&[2, 3])), (true, Some(&[1])), (false, None)], "unreachable from 1 peer"),
             ([(true, None), (true, None), (false, None)], "no peers are available"),
         ];
@@ -298,8 +298,8 @@ mod tests {
         use Verdict::{Down, Suspect, Up};
         assert_eq!(status([Down, Up, Up]), [Degraded, Active]);
         assert_eq!(status([Down, Down, Down]), [Active, Active]);
-        // An old report of a silent member, or a Suspect verdict, does not prove that the target can be
-        // reached.
+        // Neither a disconnected agent's stale report nor a suspect result proves that the target is
+        // reachable.
         assert_eq!(status([Down, Down, Up]), [Active, Active]);
         assert_eq!(status([Down, Suspect, Down]), [Active, Active]);
     }

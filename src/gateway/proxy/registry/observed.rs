@@ -1,4 +1,4 @@
-//! The registry's state for people and the balancer: plain values, true at one moment.
+//! Point-in-time copies of the registry's state, for the admin API, metrics and health evaluation.
 
 use std::{
     collections::BTreeMap,
@@ -14,11 +14,11 @@ use warren_tunnel::Liveness;
 #[derive(Debug, Clone)]
 pub struct GroupObserved {
     pub group: GroupId,
-    /// Its name, for people and metric labels.
+    /// The group's display name, also used as a metric label.
     pub label: Arc<str>,
-    /// What most of its voters report.
+    /// The state that most of the group's voters report.
     pub view: Option<Arc<Snapshot>>,
-    /// Agents that have, or lately had, a tunnel to this gateway.
+    /// The agents that have, or recently had, a tunnel to this gateway.
     pub members: BTreeMap<AgentId, MemberObserved>,
 }
 
@@ -27,42 +27,42 @@ pub struct GroupObserved {
 pub struct MemberObserved {
     /// Verified tunnels only.
     pub tunnels: Vec<TunnelObserved>,
-    /// Sessions of this gateway on the agent, those being opened included.
+    /// Number of this gateway's sessions on the agent, including those being opened.
     pub sessions: u32,
-    /// The agent's last report about its group and itself.
+    /// The agent's latest snapshot.
     pub snapshot: Option<Arc<Snapshot>>,
-    /// It took its leave before its last tunnel ended, as for an upgrade.
+    /// The agent announced a shutdown before its last tunnel closed, as it does for an upgrade.
     pub stopped: bool,
-    /// People have taken it out for a drill.
+    /// An operator has taken the agent out of service for a drill.
     pub drilled: bool,
 }
 
 /// One verified tunnel.
 #[derive(Debug, Clone)]
 pub struct TunnelObserved {
-    /// Which of the agent's parallel tunnels it is.
+    /// The tunnel's index among the agent's parallel tunnels.
     pub slot: u16,
     pub since: Instant,
     pub liveness: Liveness,
     pub rtt: Option<Duration>,
-    /// The agent wants no new sessions on it.
+    /// The agent accepts no new sessions on this tunnel.
     pub draining: bool,
 }
 
 impl TunnelObserved {
-    /// Whether new sessions may be opened on it.
+    /// Returns whether new sessions may be opened on the tunnel.
     pub fn serves(&self) -> bool {
         self.liveness == Liveness::Alive && !self.draining
     }
 }
 
 impl MemberObserved {
-    /// Tunnels on which new sessions may be opened.
+    /// Returns the number of tunnels that accept new sessions.
     pub fn serving_tunnels(&self) -> u32 {
         count(self.tunnels.iter().filter(|tunnel| tunnel.serves()))
     }
 
-    /// Round trip of the best tunnel.
+    /// Returns the lowest RTT among the agent's tunnels.
     pub fn rtt(&self) -> Option<Duration> {
         self.tunnels.iter().filter_map(|tunnel| tunnel.rtt).min()
     }

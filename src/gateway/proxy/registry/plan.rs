@@ -1,4 +1,4 @@
-//! Plans which member a session is tried on: passes what the registry knows to the balancer.
+//! Chooses the agent and tunnel for a session, by passing the registry's state to the load balancer.
 
 use std::{
     sync::{
@@ -21,52 +21,52 @@ use super::{
     group::{Member, State},
 };
 
-/// What a session asks for.
+/// The inputs for routing one session.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Asked<'a> {
     pub(crate) resource: &'a Name,
-    /// Members that were tried already.
+    /// Agents that have already been tried.
     pub(crate) tried: &'a [AgentId],
-    /// Key of the caller, see `warren_core::balance::caller_key`.
+    /// The caller's hash key for sticky balancing.
     pub(crate) caller: u64,
 }
 
-/// The result of planning.
+/// The result of routing a session.
 #[derive(Debug)]
 pub(crate) enum Planned {
     /// No agent of the group has reported anything yet.
     UnknownGroup,
     UnknownResource,
-    /// No member may take the session.
+    /// No agent is available for the session.
     Nobody(Plan),
     Chosen(Chosen),
 }
 
-/// What a caller of a resource can expect.
+/// Whether a resource can currently be served through this gateway.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Outlook {
-    /// Some member may reach the target, or the target is not known yet.
+    /// Some agent may reach the target, or the resource is not known yet.
     Good,
-    /// Every member that takes sessions here says that the target is down; `everywhere` when every member of
-    /// the group does.
+    /// Every available local agent reports the target as down. `everywhere` is true if all of the group's
+    /// members do.
     Down { everywhere: bool },
-    /// No member takes sessions at this gateway.
+    /// No agent is available on this gateway.
     Nobody,
 }
 
-/// The member to try.
+/// The agent that was chosen for an attempt.
 #[derive(Debug)]
 pub(crate) struct Chosen {
     pub(crate) plan: Plan,
     pub(crate) lease: Lease,
-    /// Its name in the group.
+    /// The agent's name.
     pub(crate) name: String,
-    /// Config revision that the agent must have applied.
+    /// The config revision that the agent must have applied.
     pub(crate) revision: Revision,
 }
 
-/// A session's place on a tunnel. It counts from the choice on, so that callers that arrive together spread
-/// over the members.
+/// Counts a session against its agent and tunnel until it is dropped. Counting starts at routing time, so
+/// that callers that arrive together are spread across agents.
 #[derive(Debug)]
 pub(crate) struct Lease {
     pub(crate) tunnel: Arc<Tunnel>,
@@ -89,8 +89,7 @@ impl Drop for Lease {
 }
 
 impl Group {
-    /// Chooses a member for a session, and takes a place on it. `random` must be a new random number for each
-    /// call.
+    /// Chooses an agent for a session and takes a lease on it. `random` must be a fresh random number.
     pub(crate) fn plan(&self, asked: Asked<'_>, random: u64, now: Instant) -> Planned {
         self.state.lock().plan(asked, random, now)
     }
@@ -99,7 +98,8 @@ impl Group {
         self.state.lock().outlook(resource)
     }
 
-    /// Whether nothing speaks against a session on this member, and the resource is still that of `revision`.
+    /// Returns whether the agent is healthy and enabled for the resource, and the resource is still at
+    /// `revision`.
     pub(crate) fn serves(&self, agent: AgentId, resource: &Name, revision: Revision) -> bool {
         let state = self.state.lock();
         let (Some(view), Some(member)) = (&state.view, state.members.get(&agent)) else { return false };
@@ -130,7 +130,7 @@ impl State {
         if here.peek().is_none() {
             return Outlook::Nobody;
         }
-        // After one good check a member does not yet say that a target is back, but a caller may try it.
+        // One successful probe does not mark a target as up yet, but it is enough to let callers try.
         let hopes = |member: &Member| {
             let own = member.snapshot();
             own.is_some_and(|own| own.own.recovering_resources.iter().any(|name| name == resource.as_str()))
@@ -180,7 +180,7 @@ impl Member {
             (Liveness::Suspect, false) => Tunnels::Suspect,
             (Liveness::Alive, false) => Tunnels::Serving,
         });
-        // An agent drains as a whole, but reports it tunnel by tunnel.
+        // An agent drains as a whole, but announces it on each tunnel separately.
         each.fold(Tunnels::None, |sum, one| match (sum, one) {
             (Tunnels::Draining, _) | (_, Tunnels::Draining) => Tunnels::Draining,
             (Tunnels::Serving, _) | (_, Tunnels::Serving) => Tunnels::Serving,
@@ -190,7 +190,7 @@ impl Member {
     }
 }
 
-/// `drilled` is the member that is out for a drill.
+/// Describes an agent to the load balancer. `drilled` is the agent that is in a drill, if any.
 fn candidate(
     view: &Snapshot,
     resource: &Name,
@@ -209,7 +209,7 @@ fn candidate(
             None => Intent::Enabled,
         },
         revision: own.map_or(0, |own| own.revision),
-        // From the agent's own report.
+        // Resource health comes from the agent's own snapshot.
         verdict: own.map_or(Verdict::Up, |own| own.resource_verdict(agent, resource)),
         weight: known.map_or(WEIGHT_DEFAULT, |known| known.weight),
         tier: known.map_or(0, |known| known.tier),

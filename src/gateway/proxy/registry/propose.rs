@@ -1,4 +1,4 @@
-//! Sends requests to a group, through any member that answers.
+//! Sends requests to a group's control service, with failover and hedging across its members.
 
 use std::{
     fmt::Display,
@@ -20,17 +20,17 @@ use warren_core::id::{AgentId, GroupId, Name};
 
 use super::Registry;
 
-/// How long one member may be silent before the next is asked as well. A group replaces a leader that hangs
-/// sooner.
+/// Delay before a request is also sent to the next member. A group replaces a hung leader faster than this.
 const NEXT_AFTER: Duration = Duration::from_secs(1);
-/// How long to wait for a group none of whose members can be asked yet.
+/// How long to wait for the group's first control session.
 const COMES_WITHIN: Duration = Duration::from_millis(1_500);
-/// People wait for the whole answer for 10 s: one slow member must not keep the others' words back.
+/// Timeout for a probe or log request. Clients wait 10 s in total, and one slow agent must not cost them the
+/// other agents' results.
 const LOOK_WITHIN: Duration = Duration::from_secs(8);
-/// Added to the message of a member that cannot decide, when another member may.
+/// Appended to a member's error if another member may still apply the change.
 const NOT_ALONE: &str = " (the request was also sent to another agent, so the change may still be applied)";
 
-/// Why a group gave no answer.
+/// Why a group did not respond to a request.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ProposeError {
     #[error("no agents in the group are connected to this gateway or to a reachable peer gateway")]
@@ -42,7 +42,7 @@ pub enum ProposeError {
 }
 
 impl ProposeError {
-    /// A stable identifier of the error, for programs.
+    /// Returns a stable code for API clients.
     pub const fn reason(&self) -> &'static str {
         match self {
             Self::NoMember => "no_agent_available",
@@ -53,9 +53,12 @@ impl ProposeError {
 }
 
 impl Registry {
-    /// Proposes a change to the leader first, then to the next member when one cannot be reached, cannot
-    /// decide, or is silent. Each member gets the same request with the same id, so the change is applied
-    /// once. Answers within `timeout`.
+    /// Signs a change request and sends it to the leader. Tries the next member if one is unreachable, cannot
+    /// decide or is slow. All of them get the same request ID, so the change is applied at most once.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no member responds within `timeout`. A member's own failure is returned in the response.
     pub async fn propose(
         &self,
         group: GroupId,
@@ -84,7 +87,7 @@ impl Registry {
         Ok(response)
     }
 
-    /// The request, signed for the group's leader: it does not believe a member's claim that a gateway asked.
+    /// Signs a request, so that the leader can verify that it came from a gateway.
     fn signed(&self, group: GroupId, ask: v1::ChangeRequest) -> v1::ProposeRequest {
         let ask =
             v1::ChangeRequest { group: group.to_string(), known_index: self.entry(group).seen(), ..ask }
@@ -93,7 +96,11 @@ impl Registry {
         v1::ProposeRequest { change_request: ask.into(), signature: signature.into(), timeout_ms: 0 }
     }
 
-    /// Config revisions, newest first; 0 for all that are kept.
+    /// Returns up to `limit` config revisions, newest first. A limit of 0 returns all retained revisions.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no member responds within 5 s.
     pub async fn history(&self, group: GroupId, limit: u32) -> Result<Vec<v1::HistoryEntry>, ProposeError> {
         const TIMEOUT: Duration = Duration::from_secs(5);
         let deadline = Instant::now() + TIMEOUT;
@@ -104,7 +111,7 @@ impl Registry {
         asked.answer_within(TIMEOUT).map(|response: v1::HistoryResponse| response.entries)
     }
 
-    /// Has every member that can be asked try to reach a resource, all at once.
+    /// Has all connected members probe a resource concurrently, and returns their results.
     pub async fn look(&self, group: GroupId, resource: &Name) -> Vec<(AgentId, v1::ProbeResponse)> {
         let begun = Instant::now();
         let controls = self.controls_soon(group, begun + LOOK_WITHIN).await;
@@ -121,7 +128,8 @@ impl Registry {
         join_all(looks).await
     }
 
-    /// The last lines of a member's log. `None` if it cannot be asked.
+    /// Fetches an agent's recent log lines. Returns `None` if the agent has no control session on this
+    /// gateway.
     pub async fn log_of(
         &self,
         group: GroupId,
@@ -136,8 +144,8 @@ impl Registry {
         Some(answered.map(tonic::Response::into_inner))
     }
 
-    /// Members that can be asked. Waits for the first one: an agent says that it serves a moment before the
-    /// gateway can ask it.
+    /// Returns the members' control clients, waiting briefly if there is none. An agent reports that it is
+    /// serving slightly before its control session is up.
     async fn controls_soon(
         &self,
         group: GroupId,
@@ -154,7 +162,7 @@ impl Registry {
         }
     }
 
-    /// Asks members until `go_on` is false for an answer; otherwise returns the last answer.
+    /// Sends a request to the group's members with [`hedged_request`].
     async fn ask<T, F: Future<Output = Result<tonic::Response<T>, Status>>>(
         &self,
         group: GroupId,
@@ -171,13 +179,13 @@ impl Registry {
     }
 }
 
-/// The result of asking members.
+/// The result of a hedged request.
 #[derive(Debug)]
 struct Asked<T> {
     members: usize,
-    /// The answer that ended the search, or else the last one.
+    /// The final response or, if none was final, the last one.
     answer: Option<T>,
-    /// Why the last member that failed could not be asked.
+    /// The error from the last member that failed.
     last: Option<String>,
     timed_out: bool,
 }
@@ -194,8 +202,8 @@ impl<T> Asked<T> {
     }
 }
 
-/// Asks members until `go_on` is false for an answer. Asks the next member when one fails, and also when one
-/// is silent for long, while it still waits for the silent one.
+/// Sends a request to one member after another until `try_next` returns false for a response. The next member
+/// is tried when one fails, or in parallel when one is slow.
 async fn ask_each<C, T, E: Display, F: Future<Output = Result<T, E>>>(
     members: Vec<(AgentId, C)>,
     deadline: Instant,
@@ -233,7 +241,7 @@ async fn ask_each<C, T, E: Display, F: Future<Output = Result<T, E>>>(
     }
 }
 
-/// A member that could not decide speaks for itself alone. Another one may have got the request.
+/// Marks a failure as possibly applied, because the request also went to a member whose outcome is unknown.
 fn doubt(response: &mut v1::ProposeResponse) {
     if let Some(Outcome::Failed(failed)) = &mut response.outcome
         && !failed.maybe_applied
@@ -266,7 +274,7 @@ mod tests {
 
     use super::*;
 
-    /// After how many milliseconds a member answers, and its answer.
+    /// A member's delay in milliseconds, and its response.
     type Word = (u64, Result<u32, String>);
 
     async fn asked(words: &[Word]) -> (Asked<u32>, Duration) {
@@ -277,7 +285,7 @@ mod tests {
             sleep(Duration::from_millis(after)).await;
             word
         };
-        // Numbers below 10 are no decision.
+        // Responses below 10 are not final.
         let go_on = |answer: &u32| *answer < 10;
         let asked = ask_each(members.collect(), started + Duration::from_secs(8), go_on, ask).await;
         (asked, started.elapsed())
@@ -300,7 +308,11 @@ mod tests {
         assert_eq!((told.answer, told.members, told.last.as_deref()), (Some(10), 3, Some("broken")));
         assert!(took < Duration::from_millis(50), "{took:?}");
         let (told, _) = asked(&[(5, Ok(1)), (5, Ok(2))]).await;
-        assert_eq!((told.answer, told.timed_out), (Some(2), false), "the last word, for want of a better");
+        assert_eq!(
+            (told.answer, told.timed_out),
+            (Some(2), false),
+            "the last response is returned if none is final"
+        );
     }
 
     #[test]
@@ -313,11 +325,15 @@ mod tests {
         let message = "no quorum: 1 of 3 voters in touch".to_owned();
         let failed =
             v1::Failed { reason: "no_quorum".into(), message: message.clone(), maybe_applied: false };
-        let Outcome::Failed(doubted) = told(Outcome::Failed(failed)) else { panic!("it is no decision") };
+        let Outcome::Failed(doubted) = told(Outcome::Failed(failed)) else { panic!("expected a failure") };
         assert_eq!((doubted.reason.as_str(), doubted.maybe_applied), ("no_quorum", true));
         assert!(doubted.message.starts_with(&message) && doubted.message.contains("may still be applied"));
-        assert_eq!(told(Outcome::Failed(doubted.clone())), Outcome::Failed(doubted), "said once");
-        assert_eq!(told(Outcome::Revision(7)), Outcome::Revision(7), "a decision is one");
+        assert_eq!(
+            told(Outcome::Failed(doubted.clone())),
+            Outcome::Failed(doubted),
+            "the note is added only once"
+        );
+        assert_eq!(told(Outcome::Revision(7)), Outcome::Revision(7), "a decision is unchanged");
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,3 +1,5 @@
+//! Tests for tunnel admission, group views, routing and drills.
+
 use std::time::Duration;
 
 use tokio::time::timeout;
@@ -53,7 +55,7 @@ async fn of_two_processes_with_one_identity_the_later_start_keeps_its_place() {
     let second = connect_as(&registry, 1, Hello::new(8, 1, 0), echoing).await.unwrap();
     assert_eq!(timeout(SOON, first.far.closed()).await.unwrap().reason, CloseReason::Fenced);
     registry.remove(&first.tunnel);
-    // The earlier process tries again. Without an order the two would replace each other in turns.
+    // The earlier process reconnects. Without an ordering, the two would keep replacing each other.
     let again = connect_as(&registry, 1, Hello::new(7, 2, 0), echoing).await;
     assert_eq!(again.err(), Some(NotAdmitted::Stale));
     assert_eq!(second.far.stats().liveness, Liveness::Alive);
@@ -82,7 +84,7 @@ async fn a_revocation_is_news_to_one_group() {
     assert_eq!((one.revocations(), two.revocations()), (1, 0));
     assert!(near.has_changed().unwrap() && !far.has_changed().unwrap());
     registry.cut_agent(group(), agent(1), CloseReason::Revoked);
-    assert_eq!(one.revocations(), 1, "it was known");
+    assert_eq!(one.revocations(), 1, "a repeated revocation is not counted");
 }
 
 /// At most half of a group is ejected, and a revoked agent does not count as part of the group.
@@ -109,7 +111,7 @@ async fn a_change_counts_once_most_voters_report_it() {
     let (one, two) = (connect(&registry, 1, echoing).await, connect(&registry, 2, echoing).await);
     assert!(matches!(plan(&registry), Planned::UnknownGroup));
     registry.observe(&two.tunnel, snapshot(2, &[2], &["db"]));
-    assert!(matches!(plan(&registry), Planned::UnknownGroup), "it is not the founder");
+    assert!(matches!(plan(&registry), Planned::UnknownGroup), "only the bootstrap agent is trusted at first");
     registry.observe(&one.tunnel, Snapshot { applied: 9, ..snapshot(1, &[1, 2], &["db"]) });
     registry.observe(&two.tunnel, snapshot(2, &[1, 2], &[]));
     assert!(matches!(plan(&registry), Planned::Chosen(_)), "the one that lags changes nothing");
@@ -145,7 +147,7 @@ async fn a_voter_speaks_for_itself_alone() {
     for connected in &connected {
         registry.observe(&connected.tunnel, snapshot(1, &[1, 2, 3], &["db"]));
     }
-    // Member 3 has the same config, but reports the others as down and no majority.
+    // Agent 3 has the same config, but claims that the others are down and that there is no quorum.
     let mut lie = Snapshot { quorum: false, leader: None, ..snapshot(3, &[1, 2, 3], &["db"]) };
     let down = || warren_core::state::Judged { verdict: Verdict::Down, ..Default::default() };
     for number in [1, 2] {
@@ -156,7 +158,7 @@ async fn a_voter_speaks_for_itself_alone() {
     let view = registry.group(group()).unwrap().view.clone().unwrap();
     assert!(view.quorum && view.verdicts.is_empty() && view.leader == Some(agent(1)), "{view:?}");
     assert!(view.members.values().all(|member| member.verdict.verdict == Verdict::Up));
-    let Planned::Chosen(chosen) = plan(&registry) else { panic!("somebody fits") };
+    let Planned::Chosen(chosen) = plan(&registry) else { panic!("expected an available agent") };
     assert_eq!(chosen.plan.choices.len(), 3);
 }
 
@@ -178,7 +180,7 @@ async fn who_was_recovered_alone_needs_the_others_to_be_revoked() {
     assert_eq!((choices(), resources()), (vec![agent(1)], 2));
     let two = connect_as(&registry, 2, Hello::new(8, 1, 0), echoing).await.unwrap();
     registry.observe(&two.tunnel, Snapshot { applied: 90, quorum: false, ..snapshot(2, &[1, 2], &["db"]) });
-    assert_eq!((choices().len(), resources()), (2, 2), "one word against another");
+    assert_eq!((choices().len(), resources()), (2, 2), "two voters disagree");
     registry.cut_agent(group(), agent(2), CloseReason::Revoked);
     assert_eq!((choices(), resources()), (vec![agent(1)], 2));
     assert!(registry.is_settled(group()));
@@ -196,7 +198,7 @@ async fn what_people_took_out_does_not_come_back_with_who_has_not_heard() {
     registry.observe(&two.tunnel, Snapshot { quorum: false, ..snapshot(2, &[1, 2], &["db"]) });
     assert!(matches!(plan(&registry), Planned::Nobody(_)), "member 2 drains");
     let observed = registry.group(group()).unwrap();
-    assert!(!observed.view.as_ref().unwrap().quorum, "and how the group does is fresh all the same");
+    assert!(!observed.view.as_ref().unwrap().quorum, "the quorum flag is still current");
 }
 
 #[tokio::test]
@@ -208,7 +210,7 @@ async fn a_session_goes_to_a_member_that_fits_and_is_counted_at_once() {
     view.verdicts.insert((agent(1), name("db")), down);
     registry.observe(&one.tunnel, view.clone());
     registry.observe(&two.tunnel, Snapshot { member: agent(2), ..view });
-    let Planned::Chosen(chosen) = plan(&registry) else { panic!("somebody fits") };
+    let Planned::Chosen(chosen) = plan(&registry) else { panic!("expected an available agent") };
     assert_eq!((chosen.lease.tunnel.agent, chosen.name.as_str()), (agent(2), "a2"));
     let sessions = |number| registry.group(group()).unwrap().members[&agent(number)].sessions;
     assert_eq!(sessions(2), 1);

@@ -1,4 +1,4 @@
-//! One tunnel as the registry keeps it.
+//! The registry's record of one agent tunnel.
 
 use std::{
     sync::atomic::{AtomicU32, Ordering::Relaxed},
@@ -13,13 +13,13 @@ use warren_tunnel::{CloseReason, Closed, Handle, Hello, Liveness, Status};
 
 use super::TunnelObserved;
 
-/// Tunnels that one agent may have to one gateway.
+/// Maximum number of tunnels from one agent to one gateway.
 pub(crate) const SLOTS_MAX: usize = 8;
 
-/// A verified tunnel.
+/// An agent's tunnel that has passed the echo check.
 #[derive(Debug)]
 pub struct Tunnel {
-    /// Unique for the life of the process.
+    /// Unique within this process.
     pub(crate) number: u64,
     pub(crate) group: GroupId,
     pub(crate) agent: AgentId,
@@ -27,11 +27,11 @@ pub struct Tunnel {
     pub(crate) handle: Handle,
     since: Instant,
     status: watch::Receiver<Status>,
-    /// Sessions on it, those being opened included.
+    /// Number of sessions on the tunnel, including those being opened.
     pub(super) sessions: AtomicU32,
 }
 
-/// Why the registry refuses a tunnel.
+/// Why the registry rejected a tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum NotAdmitted {
     #[error("the agent has been revoked")]
@@ -85,14 +85,14 @@ impl Tunnel {
         TunnelObserved { slot: self.hello.slot, since: self.since, liveness, rtt, draining }
     }
 
-    /// The tunnel's liveness, and whether the agent wants no new sessions on it.
+    /// Returns the tunnel's liveness, and whether the agent is draining it.
     pub(super) fn state(&self) -> (Liveness, bool) {
         let status = self.status.borrow();
         let liveness = if status.closed.is_some() { Liveness::Dead } else { status.liveness };
         (liveness, status.peer_drain.is_some())
     }
 
-    /// Whether the agent has said that it stops.
+    /// Returns whether the agent announced a drain or a shutdown.
     pub(super) fn said_goodbye(&self) -> bool {
         let status = self.status.borrow();
         let closed = |closed: &Closed| closed.by_peer && closed.reason == CloseReason::Shutdown;

@@ -1,6 +1,7 @@
-//! Appends lines to a file, on a separate thread.
+//! Appends lines to a file from a background thread.
 //!
-//! Nobody waits for the disk: lines go through a bounded queue. Lines that do not fit are dropped and counted.
+//! Sessions never wait for the disk. Lines go through a bounded queue, and those that do not fit are dropped
+//! and counted.
 
 use std::{
     error::Error,
@@ -16,29 +17,29 @@ use tracing::warn;
 
 use crate::metrics::{LineResult, session_lines};
 
-/// Lines that are written at once.
+/// Maximum number of lines per write.
 const BATCH: usize = 1_024;
 
-/// A file that takes a line for each `T`. Cheap to clone.
+/// Writes each `T` to a file as one line. Cheap to clone.
 pub struct Appender<T>(mpsc::Sender<Message<T>>);
 
 enum Message<T> {
     Line(Box<T>),
-    /// Answered once all earlier lines are written.
+    /// Acknowledged once all earlier lines are written.
     Flush(oneshot::Sender<()>),
 }
 
-/// What happens to a file that has grown.
+/// How the file is rotated.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Growth {
-    /// Another program moves it away.
+    /// An external program, such as logrotate, renames the file.
     Others,
-    /// With this many bytes it replaces the file with `.1` after its name, and a new one is begun.
+    /// At this size in bytes, the file is renamed to `NAME.1` and a new one is started.
     Turns(usize),
 }
 
 impl Growth {
-    /// Lines that wait for the disk: a few megabytes.
+    /// Returns the capacity of the queue in lines, which amounts to a few megabytes.
     const fn waiting_max(self) -> usize {
         match self {
             Self::Others => 16_384,
@@ -48,7 +49,7 @@ impl Growth {
 }
 
 impl<T: Send + 'static> Appender<T> {
-    /// `line` writes a `T` as a line with its end. Fails when the file cannot be opened.
+    /// Opens the file and starts the writer thread. `format` must append one line, including its newline.
     pub(super) fn begin(
         path: &Path,
         growth: Growth,
@@ -74,7 +75,7 @@ impl<T: Send + 'static> Appender<T> {
     pub(super) async fn flush(&self) {
         let (done, written) = oneshot::channel();
         if self.0.send(Message::Flush(done)).await.is_ok() {
-            // No answer means that the thread has ended, and nothing is left to wait for.
+            // An error means that the thread has exited, so there is nothing to wait for.
             drop(written.await);
         }
     }
@@ -92,7 +93,7 @@ impl<T> fmt::Debug for Appender<T> {
     }
 }
 
-/// The thread's work. Ends when every sender is dropped.
+/// Runs the writer thread until every sender is dropped.
 fn write<T>(
     mut file: LineFile,
     mut waiting: mpsc::Receiver<Message<T>>,
@@ -121,7 +122,7 @@ fn write<T>(
     }
 }
 
-/// A file that may be renamed at any time. Then a new one with the old name is created.
+/// An open log file, which is recreated if it gets renamed or deleted.
 struct LineFile {
     path: PathBuf,
     file: File,
@@ -130,7 +131,7 @@ struct LineFile {
     /// The last write failed.
     failed: bool,
     growth: Growth,
-    /// The file's length, if it turns.
+    /// The file's size in bytes, for size-based rotation.
     bytes: usize,
 }
 
@@ -152,7 +153,7 @@ impl LineFile {
             warn!(path = %self.path.display(), error = &error as &dyn Error, "failed to write session records");
         }
         (self.failed, self.torn) = (failed, failed);
-        // A full disk must not make the file turn, which deletes the former one.
+        // A full disk must not trigger a rotation, which would delete the previous file.
         self.bytes += if failed { 0 } else { text.len() };
         !failed
     }
@@ -162,7 +163,7 @@ impl LineFile {
             && self.bytes >= most
         {
             match fs::rename(&self.path, former(&self.path)) {
-                // Somebody has deleted it.
+                // The file has been deleted.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 renamed => renamed?,
             }
@@ -175,7 +176,7 @@ impl LineFile {
     }
 }
 
-/// Where the lines before those of the file at `path` are.
+/// Returns the path that the file at `path` is rotated to.
 pub(super) fn former(path: &Path) -> PathBuf {
     path.with_added_extension("1")
 }
@@ -193,8 +194,8 @@ fn is_at(_file: &File, path: &Path) -> io::Result<bool> {
     fs::exists(path)
 }
 
-/// Opens a file to append to it. Its group may read a new file, whatever the process's umask: programs that
-/// collect logs need that. An existing file keeps its permissions.
+/// Opens a file for appending. A new file is group-readable regardless of the umask, which log collectors
+/// need. An existing file keeps its permissions.
 fn open(path: &Path) -> io::Result<File> {
     let made = OpenOptions::new().create_new(true).append(true).open(path);
     let Ok(file) = made else { return OpenOptions::new().create(true).append(true).open(path) };
@@ -257,6 +258,6 @@ mod tests {
         assert_eq!(mode(), 0o640);
         fs::set_permissions(&path, PermissionsExt::from_mode(0o600)).unwrap();
         open(&path).unwrap();
-        assert_eq!(mode(), 0o600, "as people wanted it");
+        assert_eq!(mode(), 0o600, "existing permissions are kept");
     }
 }

@@ -1,4 +1,4 @@
-//! The sessions that have ended, as far as they are remembered.
+//! Bounded in-memory history of ended sessions, with separate buffers for closed, failed and rejected ones.
 
 use std::collections::VecDeque;
 
@@ -11,15 +11,15 @@ pub(super) struct Ended {
     rejected: Part,
 }
 
-/// The oldest first.
+/// A ring buffer of records, oldest first.
 #[derive(Debug, Default)]
 struct Part {
     records: VecDeque<Box<SessionRecord>>,
-    /// How many have been forgotten: the number of the first one that is left.
+    /// Number of evicted records, which is also the absolute index of the oldest remaining one.
     forgotten: usize,
 }
 
-/// Between two ended sessions. Stays there while others end and are forgotten.
+/// A position in the history. It stays valid while records are added and evicted.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Place {
     closed: usize,
@@ -28,14 +28,14 @@ pub(super) struct Place {
 }
 
 impl Place {
-    /// The same place, with no session left that has closed normally.
+    /// Returns this position with the normally closed sessions skipped.
     pub(super) const fn among_failed(self) -> Self {
         Self { closed: 0, ..self }
     }
 }
 
 impl Ended {
-    /// Returns the record that is forgotten for it.
+    /// Adds a record, and returns the one that it evicts.
     pub(super) fn add(&mut self, record: Box<SessionRecord>) -> Option<Box<SessionRecord>> {
         match record.outcome.is_failure() {
             true if record.outcome.is_rejection() => self.rejected.add(record, REJECTED_MAX),
@@ -44,12 +44,12 @@ impl Ended {
         }
     }
 
-    /// Behind the newest.
+    /// Returns a cursor positioned after the newest record.
     pub(super) fn newest(&self) -> Place {
         Place { closed: self.closed.end(), failed: self.failed.end(), rejected: self.rejected.end() }
     }
 
-    /// The newest session before `place`, which moves in front of it.
+    /// Returns the newest record before the cursor, and moves the cursor past it.
     pub(super) fn older(&self, place: &mut Place) -> Option<&SessionRecord> {
         let parts = [
             (&self.rejected, &mut place.rejected),
@@ -75,7 +75,7 @@ impl Part {
         self.forgotten + self.records.len()
     }
 
-    /// The one before the one with this number.
+    /// Returns the record just before this absolute index, unless it has been evicted.
     fn before(&self, number: usize) -> Option<&SessionRecord> {
         let index = number.checked_sub(self.forgotten + 1)?;
         self.records.get(index).map(|record| &**record)

@@ -1,4 +1,4 @@
-//! Writes the record of one session.
+//! Updates one session's record as the session progresses.
 
 use std::{
     net::SocketAddr,
@@ -18,18 +18,18 @@ use warren_tunnel::Meter;
 
 use super::{Attempt, Failure, Outcome, PassedOn, SessionLog, kept, live::Live};
 
-/// The record of a running session. If it is dropped without [`Entry::end`], the session counts as stopped by
-/// the gateway.
+/// A handle for updating a running session's record. Dropping it without calling [`SessionRecorder::end`]
+/// records a gateway shutdown or a caller disconnect.
 #[derive(Debug)]
 pub struct Entry {
     pub(super) log: SessionLog,
     pub(super) id: u64,
     pub(super) trace: [u8; 16],
-    /// The record until it is listed.
+    /// Holds the record until it is listed.
     pub(super) draft: Mutex<Option<Live>>,
-    /// Opened before its caller has come. It is listed with its caller, and never without one.
+    /// The session was pre-opened, and is listed only once it has a caller.
     pub(super) is_ahead: bool,
-    /// A drop without an end means that the caller has left.
+    /// Dropping the recorder means that the caller disconnected.
     pub(super) by_caller: AtomicBool,
 }
 
@@ -42,17 +42,18 @@ impl Entry {
         self.trace
     }
 
-    /// Sets the caller's name, as its token has it.
+    /// Sets the name of the caller that the token was issued to.
     pub(crate) fn called_by(&self, name: Arc<str>) {
         self.note(|live| live.record.caller_name = Some(name));
     }
 
-    /// Notes what the caller asks for, such as `POST /reindex`. The record's detail begins with it, however the session ends.
+    /// Sets a summary of the request, such as `POST /reindex`. The record's detail starts with it, whatever
+    /// the outcome.
     pub(crate) fn asks_for(&self, request: String) {
         self.note(|live| live.record.detail = request);
     }
 
-    /// The caller has come for whom the session was opened ahead.
+    /// Assigns a pre-opened session to a caller, and lists it.
     pub(crate) fn taken_by(&self, caller: SocketAddr) {
         self.note(|live| (live.record.caller, live.record.opened) = (caller, SystemTime::now()));
         self.show();
@@ -69,7 +70,7 @@ impl Entry {
         name.as_deref().unwrap_or_default().to_owned()
     }
 
-    /// The session is tried on `member`, called `name` in its group.
+    /// Records that the session is being tried on this agent.
     pub(crate) fn tries(&self, member: AgentId, name: String) {
         if !self.is_ahead {
             self.show();
@@ -80,12 +81,12 @@ impl Entry {
         });
     }
 
-    /// The session was not opened on the member that was tried last.
+    /// Records a failed attempt.
     pub(crate) fn attempted(&self, attempt: Attempt) {
         self.note(|live| live.attempted(attempt));
     }
 
-    /// The session is open on the member that was tried last; `meter` counts its bytes from here on.
+    /// Records the successful attempt. `meter` counts the session's bytes from here on.
     pub(crate) fn carried(&self, attempt: Attempt, meter: Arc<Meter>) {
         let note = |live: &mut Live| {
             live.attempted(attempt);
@@ -94,7 +95,8 @@ impl Entry {
         if self.is_ahead { self.note(note) } else { self.opened(note) }
     }
 
-    /// As [`Self::carried`], over what was open for earlier ones. `meter` has counted their bytes.
+    /// Like [`Self::record_opened`], for a reused session. Bytes that `meter` has already counted are
+    /// excluded.
     pub(crate) fn carried_on(&self, attempt: Attempt, meter: Arc<Meter>) {
         self.opened(|live| {
             live.attempted(attempt);
@@ -103,7 +105,7 @@ impl Entry {
         });
     }
 
-    /// The session is open on another gateway, which has the record of its member.
+    /// Records that a peer gateway accepted the session. The peer records which agent carries it.
     pub(crate) fn passed_on(&self, gateway: GatewayId, meter: Arc<Meter>) {
         self.opened(|live| {
             (live.record.member, live.record.member_name) = (None, format!("via {gateway}"));
@@ -111,14 +113,14 @@ impl Entry {
         });
     }
 
-    /// Another gateway was asked.
+    /// Emits the span for an attempt to forward the session, if it is traced.
     pub(crate) fn asked(&self, asked: &PassedOn) {
         if self.log.spans.follows(self.trace) {
             self.log.spans.passed_on(TraceId(self.trace), self.id, asked);
         }
     }
 
-    /// Updates the record, listed or not.
+    /// Updates the record, whether or not it is listed yet.
     fn note(&self, note: impl FnOnce(&mut Live)) {
         if let Some(live) = self.draft.lock().as_mut() {
             return note(live);
@@ -128,7 +130,7 @@ impl Entry {
         }
     }
 
-    /// Marks the session as open; `note` updates its record.
+    /// Updates the record of a session that has just opened, and emits the spans of its attempts.
     fn opened(&self, note: impl FnOnce(&mut Live)) {
         let followed = self.log.spans.follows(self.trace);
         let mut log = self.log.state.lock();
@@ -141,6 +143,7 @@ impl Entry {
         }
     }
 
+    /// Records the session's outcome, and moves it to the history.
     pub fn end(self, outcome: Outcome, detail: String) {
         self.close(outcome, detail);
     }
@@ -166,7 +169,7 @@ impl Entry {
         let is_listed = !is_rejection || log.rejections.admit(&mut live.record, Instant::now());
         let story = (followed && is_listed).then(|| live.story());
         let line = if is_listed { self.log.lines.of(&live) } else { None };
-        // When the gateway stops, it would push out what people will look for.
+        // Sessions that fail during shutdown would push out the failures that operators look for.
         let keeps = outcome.is_failure() && !is_rejection && !self.log.stops.load(Relaxed);
         let kept = self.log.kept.as_ref().filter(|_| keeps);
         let kept = kept.map(|kept| (kept, kept::short(&live.record)));

@@ -1,4 +1,4 @@
-//! Which sessions somebody asks for.
+//! Filters for listing sessions.
 
 use std::{
     collections::BTreeSet,
@@ -13,28 +13,28 @@ use warren_core::{
 
 use super::SessionRecord;
 
-/// Selects sessions; `None` means any.
+/// Selects sessions. A field that is `None` matches any session.
 #[derive(Debug, Clone, Default)]
 pub struct SessionFilter {
     pub group: Option<GroupId>,
     pub resource: Option<Name>,
     pub member: Option<AgentId>,
     pub caller: Option<CalledBy>,
-    /// Only sessions that were never open, or were cut.
+    /// Only sessions that failed to open or were reset.
     pub failed: bool,
-    /// Only sessions that began since.
+    /// Only sessions that started at or after this time.
     pub since: Option<SystemTime>,
-    /// Only the session with this id.
+    /// Only the session with this ID.
     pub id: Option<u64>,
     /// Only sessions of this trace.
     pub trace: Option<TraceId>,
     /// Only sessions of these groups.
     pub within: Option<BTreeSet<GroupId>>,
-    /// Also sessions that have ended.
+    /// Include sessions that have ended.
     pub ended: bool,
-    /// Only sessions that come behind this one in the list.
+    /// Only sessions that come after this position in the list.
     pub after: Option<Mark>,
-    /// At most this many.
+    /// Maximum number of sessions to return.
     pub limit: usize,
 }
 
@@ -59,7 +59,7 @@ impl SessionFilter {
     }
 }
 
-/// A session's place in the list. It stays a place when the session ends or is forgotten.
+/// A position in the session list, for pagination. It stays valid after that session ends or is evicted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mark {
     pub id: u64,
@@ -67,7 +67,7 @@ pub struct Mark {
     pub closed_ms: u64,
 }
 
-/// A caller's name, as its token has it, or its address with or without the port.
+/// Matches a caller by name, by IP address, or by IP address and port.
 #[derive(Debug, Clone)]
 pub struct CalledBy {
     name: String,

@@ -1,4 +1,4 @@
-//! Failed sessions, kept in a file over a restart of the gateway.
+//! Persists failed sessions in a JSON Lines file, so that they survive a gateway restart.
 
 use std::{
     error::Error,
@@ -14,16 +14,16 @@ use super::{
     appender::{Appender, Growth, former},
 };
 
-/// Older ones are forgotten at the next start: they name people's addresses.
+/// Older records are not loaded at startup, because they contain callers' addresses.
 const KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 3_600);
 
-/// Bytes of each of the two files: some ten thousand sessions.
+/// Size at which the file is rotated, in bytes. Roughly ten thousand sessions.
 const FILE_MAX: usize = 8 << 20;
-/// Candidates that are kept of each try, beside the one that was chosen.
+/// Number of routing candidates saved per attempt, in addition to the chosen agent.
 const CANDIDATES_MAX: usize = 8;
 
-/// Reads what an earlier process has kept at `path`, the oldest first, and returns where to add to it. That
-/// is `None` if the file cannot be opened: a gateway serves without it.
+/// Loads the records at `path`, oldest first, and returns them with an appender for new ones. The appender is
+/// `None` if the file cannot be opened, and the gateway then runs without it.
 pub(super) fn open(path: &Path, now: SystemTime) -> (Vec<SessionRecord>, Option<Appender<SessionRecord>>) {
     let failed = |error: &io::Error| {
         warn!(
@@ -44,7 +44,8 @@ pub(super) fn open(path: &Path, now: SystemTime) -> (Vec<SessionRecord>, Option<
     (records, appender.inspect_err(failed).ok())
 }
 
-/// What is kept of a session: a group may have hundreds of members, and each try names them all.
+/// Returns a copy of the record with shorter candidate lists. Each attempt lists every agent, and a group may
+/// have hundreds.
 pub(super) fn short(record: &SessionRecord) -> Box<SessionRecord> {
     let mut record = Box::new(record.clone());
     for attempt in &mut record.attempts {
@@ -58,13 +59,13 @@ pub(super) fn short(record: &SessionRecord) -> Box<SessionRecord> {
 }
 
 fn write(record: &SessionRecord, text: &mut Vec<u8>) {
-    // This cannot fail: keys are strings, and memory takes all.
+    // Serializing to a `Vec` with string keys cannot fail.
     if serde_json::to_writer(&mut *text, record).is_ok() {
         text.push(b'\n');
     }
 }
 
-/// `None` for a line of another release, and for one that a crash has cut short.
+/// Parses one line. Returns `None` if it has expired, was cut short by a crash or has an unknown format.
 fn read(line: &[u8], now: SystemTime) -> Option<SessionRecord> {
     let record: SessionRecord = serde_json::from_slice(line).ok()?;
     let age = now.duration_since(record.closed?).unwrap_or_default();

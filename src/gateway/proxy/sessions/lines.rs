@@ -1,4 +1,4 @@
-//! Writes a line for each session that has ended, to show later who used what.
+//! The access log, with one entry for each ended session.
 
 use std::{io, net::SocketAddr, path::PathBuf, sync::Arc, time::SystemTime};
 
@@ -18,7 +18,7 @@ use super::{
 };
 use crate::metrics::{LineResult, session_lines};
 
-/// Where the lines go. Cheap to clone; nowhere by default.
+/// Where access log entries are written. Cheap to clone, and off by default.
 #[derive(Debug, Clone, Default)]
 pub enum Lines {
     #[default]
@@ -27,7 +27,7 @@ pub enum Lines {
     File(Appender<Line>),
 }
 
-/// The content of a session's line.
+/// One entry of the access log.
 #[derive(Debug)]
 pub struct Line {
     id: u64,
@@ -47,9 +47,13 @@ pub struct Line {
 }
 
 impl Lines {
-    /// Fails when the file cannot be opened, and returns the file's path.
+    /// Opens the configured destination.
+    ///
+    /// # Errors
+    ///
+    /// Returns the file's path and the I/O error if the file cannot be opened.
     pub fn open(to: &SessionLines, gateway: GatewayId) -> Result<Self, (PathBuf, io::Error)> {
-        // A counter that first appears with its first loss hides that loss from every rate.
+        // Register every result up front. `rate()` misses the first increment of a new series.
         LineResult::ALL.into_iter().for_each(|result| session_lines(result, 0));
         match to {
             SessionLines::Off => Ok(Self::Off),
@@ -62,7 +66,7 @@ impl Lines {
         }
     }
 
-    /// The line for a session that has just ended; `None` when lines are off.
+    /// Builds the entry for a session that has just ended, or returns `None` if the access log is off.
     pub(super) fn of(&self, live: &Live) -> Option<Box<Line>> {
         if matches!(self, Self::Off) {
             return None;
@@ -107,7 +111,7 @@ impl Lines {
         }
     }
 
-    /// Waits until all earlier lines are written.
+    /// Waits until all earlier entries are written.
     pub(super) async fn flush(&self) {
         if let Self::File(file) = self {
             file.flush().await;
@@ -153,7 +157,7 @@ impl Line {
             trace_id: self.trace.to_string(),
             gateway,
         };
-        // This cannot fail: keys are strings, and memory takes all.
+        // Serializing to a `Vec` with string keys cannot fail.
         if serde_json::to_writer(&mut *text, &fields).is_ok() {
             text.push(b'\n');
         }

@@ -1,4 +1,4 @@
-//! A running session.
+//! The record and byte counters of a session that has not ended yet.
 
 use std::sync::Arc;
 
@@ -10,25 +10,25 @@ use super::{Attempt, SessionMeters, SessionRecord, spans::Story};
 /// A session that is open or being opened.
 #[derive(Debug)]
 pub(super) struct Live {
-    /// On the heap, so that it moves to the ended ones without a copy.
+    /// Boxed, so that it can move to the history without a copy.
     pub(super) record: Box<SessionRecord>,
-    /// As in the record. A search passes over other groups' sessions without reading theirs.
+    /// A copy of `record.group`, so that a search can skip other groups without following the pointer.
     pub(super) group: GroupId,
-    /// Absent for a caller of another gateway, which counts the session.
+    /// `None` for a forwarded session, which the peer gateway counts.
     pub(super) meters: Option<Arc<SessionMeters>>,
     pub(super) meter: Option<Arc<Meter>>,
     /// The group's name.
     pub(super) label: Arc<str>,
-    /// The span of the gateway that passed its caller on.
+    /// The peer gateway's span, for a forwarded session.
     pub(super) asked: Option<SpanId>,
-    /// Bytes up and down that `meter` had counted before this session.
+    /// Bytes up and down that `meter` had counted for earlier requests.
     pub(super) before: (u64, u64),
-    /// Bytes up and down that metrics have seen.
+    /// Bytes up and down that have been added to the metrics.
     pub(super) counted: (u64, u64),
 }
 
 impl Live {
-    /// Whether the caller connected to this gateway.
+    /// Returns whether the caller connected to this gateway, rather than to a peer.
     pub(super) fn is_own(&self) -> bool {
         self.meters.is_some()
     }
@@ -48,7 +48,7 @@ impl Live {
         Story { record: (*self.record).clone(), group: self.label.clone(), asked: self.asked }
     }
 
-    /// Bytes up and down so far.
+    /// Returns the bytes sent to the target and to the caller so far.
     pub(super) fn carried(&self) -> (u64, u64) {
         let (up, down) = self.before;
         let count =

@@ -9,12 +9,12 @@ use crate::metrics::{SESSION_BYTES_TOTAL, SESSION_OPEN_DURATION, SESSIONS_TOTAL}
 
 const CLOSED: &str = Outcome::Closed.as_str();
 
-/// The metrics of one group's sessions, looked up once instead of for each session.
+/// Handles to one group's session metrics, which saves a registry lookup for each session.
 pub struct SessionMeters {
     /// The group's name.
     pub(crate) label: Arc<str>,
     opened: Histogram,
-    /// Counts the most frequent result.
+    /// The counter for the most common result.
     closed: Counter,
     up: Counter,
     down: Counter,
@@ -24,7 +24,7 @@ impl SessionMeters {
     pub fn of(label: Arc<str>) -> Arc<Self> {
         let group = || label.to_string();
         let bytes = |direction| counter!(SESSION_BYTES_TOTAL, "group" => group(), "direction" => direction);
-        // A counter that first appears with its first failure hides that failure from every rate.
+        // Register every result up front. `rate()` misses the first increment of a new series.
         for result in Outcome::ends() {
             counter!(SESSIONS_TOTAL, "group" => group(), "result" => result).increment(0);
         }
@@ -50,7 +50,7 @@ impl SessionMeters {
         }
     }
 
-    /// Adds bytes that went up and down.
+    /// Adds the bytes sent to the target (`up`) and to the caller (`down`).
     pub(crate) fn carried(&self, up: u64, down: u64) {
         self.up.increment(up);
         self.down.increment(down);

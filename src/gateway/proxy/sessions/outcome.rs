@@ -1,4 +1,4 @@
-//! The state of a session, or how it ended.
+//! Session outcomes and their stable codes.
 
 use std::collections::BTreeSet;
 
@@ -12,34 +12,34 @@ pub enum Outcome {
     Open,
     /// Both directions ended normally.
     Closed,
-    /// The session was open, and was cut.
+    /// The session was open, and was then reset.
     Cut(ResetReason),
-    /// No member connected the session to its target.
+    /// The session never reached its target.
     NotOpened(Failure),
 }
 
-/// Why a session was never open.
+/// Why a session never reached its target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Failure {
-    /// The answer of the last member that was asked.
+    /// The last agent that was tried rejected the session with this result.
     Answered(OpenResult),
-    /// The tunnel broke while bytes of the caller were on their way: they may have reached the target.
+    /// The tunnel broke during the attempt. Early data may have reached the target.
     TunnelLost,
-    /// The member did not answer in time.
+    /// The agent did not respond in time.
     NoAnswer,
-    /// No member has a tunnel, or none may take sessions.
+    /// No agent is connected and available.
     NoMember,
     /// The group has no such resource.
     UnknownResource,
-    /// The caller went away first.
+    /// The caller disconnected first.
     CallerGone,
-    /// The resource does not admit callers from this address.
+    /// The caller's address is not in the resource's allowed networks.
     CallerDenied,
     /// The gateway rejected the connection for this reason, before it looked for an agent.
     Rejected(&'static str),
-    /// The gateway holds as many sessions as it may.
+    /// The gateway has reached its session limit.
     GatewayFull,
-    /// The gateway stops.
+    /// The gateway is shutting down.
     Stopping,
 }
 
@@ -62,7 +62,7 @@ impl Failure {
 }
 
 impl Outcome {
-    /// One word for metrics, the API and the CLI.
+    /// Returns the stable code for metrics, the API and the CLI.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Open => "open",
@@ -72,17 +72,17 @@ impl Outcome {
         }
     }
 
-    /// Whether the session was never open, or was cut.
+    /// Returns whether the session failed to open or was reset.
     pub(crate) const fn is_failure(self) -> bool {
         !matches!(self, Self::Open | Self::Closed)
     }
 
-    /// Whether anyone on the network can cause this outcome.
+    /// Returns whether an unauthenticated client can cause this outcome.
     pub(super) const fn is_rejection(self) -> bool {
         matches!(self, Self::NotOpened(Failure::CallerDenied | Failure::Rejected(_)))
     }
 
-    /// Every word for the end of a session.
+    /// Returns the codes of all final outcomes, except for rejections with a custom reason.
     pub(crate) fn ends() -> BTreeSet<&'static str> {
         Self::all_ends().map(Self::as_str).collect()
     }
@@ -119,7 +119,7 @@ pub struct UnknownOutcome(String);
 impl TryFrom<String> for Outcome {
     type Error = UnknownOutcome;
 
-    /// Several ends can have the same word. This returns the first of them.
+    /// Parses a code. If several outcomes share it, returns the first.
     fn try_from(word: String) -> Result<Self, UnknownOutcome> {
         Self::all_ends().find(|end| end.as_str() == word).ok_or(UnknownOutcome(word))
     }

@@ -1,4 +1,4 @@
-//! What is known of one session.
+//! The record of a session and of its attempts.
 
 use std::{
     net::SocketAddr,
@@ -14,53 +14,53 @@ use warren_core::{
 
 use super::Outcome;
 
-/// What is known of one session.
+/// The record of one open or ended session.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SessionRecord {
-    /// Unique among the sessions that this gateway remembers.
+    /// Unique among the sessions that this gateway retains.
     pub id: u64,
     pub group: GroupId,
     pub resource: Name,
     pub caller: SocketAddr,
-    /// The name that the caller's token is for; `None` for a caller that connected to the resource's port.
+    /// The name of the caller that the token was issued to. `None` for a caller without a token.
     pub caller_name: Option<Arc<str>>,
-    /// The member that carries the session, or was tried last; `None` when there was no member to try.
+    /// The agent that carries the session or was tried last. `None` if no agent was tried.
     pub member: Option<AgentId>,
-    /// The member's name in the group; for a session that was passed on, the gateway that carries it.
+    /// The agent's name or, for a forwarded session, `via` and the peer gateway's ID.
     pub member_name: String,
     /// When the caller connected.
     pub opened: SystemTime,
-    /// `None` while it is open.
+    /// When the session ended, or `None` while it is open.
     pub closed: Option<SystemTime>,
-    /// From the caller to the target.
+    /// Bytes sent from the caller to the target.
     pub bytes_up: u64,
-    /// From the target to the caller.
+    /// Bytes sent from the target to the caller.
     pub bytes_down: u64,
     pub outcome: Outcome,
-    /// More on the outcome, for people.
+    /// A human-readable explanation of the outcome.
     pub detail: String,
-    /// In order; the last one decided the outcome.
+    /// The attempts in order. The last one determined the outcome.
     pub attempts: Vec<Attempt>,
-    /// The trace id, which also goes to the target's side.
+    /// The trace ID, which the agent also receives.
     pub trace: [u8; 16],
 }
 
-/// One of a fixed set of words.
+/// One of a fixed set of result codes. The alias keeps serde from borrowing it from the input.
 type Word = &'static str;
 
-/// One try to open a session on a member.
+/// One attempt to open a session on an agent.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Attempt {
     pub candidates: Vec<CandidateRecord>,
     pub chosen: AgentId,
     pub rule: Rule,
-    /// `ok`, or the typed result of the open.
+    /// `ok`, or the code of the failure.
     #[serde(deserialize_with = "word")]
     pub result: Word,
-    /// Time from the caller's connection to the start of this try.
+    /// Time from the caller's connection to the start of this attempt.
     pub after: Duration,
     pub took: Duration,
-    /// The session's number in the member's tunnels; `None` when there was no tunnel to ask on.
+    /// The session's ID in the agent's tunnels. `None` if the request could not be sent.
     pub number: Option<u64>,
 }
 

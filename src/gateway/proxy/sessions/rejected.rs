@@ -1,7 +1,7 @@
 //! Records of connections that the gateway rejected before it opened a session.
 //!
-//! Anyone can cause these records. They are rate-limited, have a history of their own so that they cannot displace
-//! sessions, and are never written to disk.
+//! Anyone can cause these records. They are rate-limited, have a history of their own so that they cannot
+//! displace sessions, and are never written to disk.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -16,7 +16,8 @@ use warren_core::{
 
 use super::{Failure, Outcome, SessionLog, SessionRecord, Wanted};
 
-/// The group of a rejected connection that named no known resource. Only users without a scope see such records.
+/// The group of a rejected connection that named no known resource. Only users without a scope see such
+/// records.
 pub const NO_GROUP: GroupId = GroupId::from_random(u64::MAX);
 
 /// Limits how many rejections are recorded.
@@ -53,8 +54,8 @@ impl RejectionLimits {
 }
 
 impl SessionLog {
-    /// Records a rejected connection. The resource's customer can read `detail`, so it must not name anything of
-    /// another customer.
+    /// Records a rejected connection. The resource's customer can read `detail`, so it must not name anything
+    /// of another customer.
     pub(crate) fn reject(
         &self,
         wanted: Option<&Wanted>,

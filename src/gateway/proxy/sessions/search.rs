@@ -1,29 +1,31 @@
-//! Looks through the sessions in pieces. Every session that opens or ends needs the log's lock, so nobody may hold it for as
-//! long as it takes to look at all of them.
+//! Searches the session log in batches. Opening or ending any session needs the log's lock, so a search must
+//! not hold it for long.
 
 use std::{collections::BTreeSet, time::UNIX_EPOCH};
 
 use super::{Log, Mark, SessionFilter, SessionLog, SessionRecord, ended::Place};
 
-/// Records that are looked at before the lock is given up.
+/// Number of records examined each time the lock is taken.
 pub(super) const PIECE: usize = 1_000;
 
-/// A search that goes on with each [`step`](Self::step). Finds the newest first, open ones before ended ones.
+/// An incremental search that advances with each [`step`](Self::step). Finds open sessions first, then ended
+/// ones, newest first.
 #[derive(Debug)]
 pub struct Search<'a> {
     log: &'a SessionLog,
     filter: &'a SessionFilter,
     at: At,
     found: Vec<SessionRecord>,
-    /// Open sessions among those found. One that ends meanwhile must not be found again.
+    /// IDs of the open sessions found so far, so that one that ends during the search is not found twice.
     open: BTreeSet<u64>,
 }
 
 #[derive(Debug, Clone, Copy)]
 enum At {
-    /// Open sessions with lower ids than this.
+    /// Scanning the open sessions with IDs below this one.
     Open(u64),
-    /// Looks for the ended session behind which the list goes on. `by_time` is its place in case that it is forgotten.
+    /// Looking for the ended session at which the previous page stopped. `by_time` is the fallback position
+    /// if it has been evicted.
     Seeking {
         mark: Mark,
         place: Place,
@@ -37,7 +39,7 @@ impl<'a> Search<'a> {
     pub(super) fn new(log: &'a SessionLog, filter: &'a SessionFilter) -> Self {
         let is_behind_open = filter.after.is_some_and(|mark| mark.closed_ms > 0);
         let now = log.state.lock();
-        // No open session has failed.
+        // Open sessions never match a filter for failed ones.
         let at = if !is_behind_open
             && !filter.failed
             && now.counts.keys().any(|group| filter.takes_from(*group))
@@ -49,7 +51,7 @@ impl<'a> Search<'a> {
         Self { log, filter, at, found: Vec::new(), open: BTreeSet::new() }
     }
 
-    /// Looks at some more sessions. False once there is nothing more to look at.
+    /// Examines the next batch of sessions. Returns false once the search is complete.
     pub fn step(&mut self) -> bool {
         let log = self.log;
         self.at = match self.at {
@@ -61,7 +63,7 @@ impl<'a> Search<'a> {
         !matches!(self.at, At::Done)
     }
 
-    /// What was found, and how many of the gateway's own callers have a session open.
+    /// Completes the search. Returns the matching sessions, and the number of open sessions of local callers.
     pub fn finish(mut self) -> (Vec<SessionRecord>, usize) {
         while self.step() {}
         let log = self.log.state.lock();
@@ -105,7 +107,8 @@ impl<'a> Search<'a> {
 }
 
 impl At {
-    /// The time alone would mislead after a clock was set back.
+    /// Finds the previous page's last session by ID and time. The time alone is unreliable if the clock was
+    /// set back.
     fn seek(log: &Log, mark: Mark, mut place: Place, mut by_time: Place) -> Self {
         for _ in 0..PIECE {
             let Some(record) = log.ended.older(&mut place) else { return Self::Ended(by_time) };

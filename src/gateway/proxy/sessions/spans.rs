@@ -1,4 +1,4 @@
-//! Turns the record of a session into trace spans.
+//! Converts session records to trace spans.
 
 use std::{
     sync::Arc,
@@ -13,28 +13,28 @@ use warren_tunnel::{OpenResult, ResetReason};
 
 use super::{Attempt, Failure, Outcome, SessionRecord};
 
-/// Sends a gateway's spans. Cheap to clone; by default none are sent.
+/// Emits a gateway's session spans. Cheap to clone, and disabled by default.
 #[derive(Debug, Clone, Default)]
 pub struct Spans {
     tracer: Tracer,
     gateway: Option<GatewayId>,
 }
 
-/// A session's record, and what else its spans need.
+/// A session's record, with the other data that its spans need.
 #[derive(Debug)]
 pub(crate) struct Story {
     pub(crate) record: SessionRecord,
     /// The group's name.
     pub(crate) group: Arc<str>,
-    /// The span of the gateway that passed its caller on.
+    /// The peer gateway's span, for a forwarded session.
     pub(crate) asked: Option<SpanId>,
 }
 
-/// A request to another gateway to carry a caller.
+/// One attempt to forward a session to a peer gateway.
 #[derive(Debug)]
 pub(crate) struct PassedOn {
     pub(crate) to: GatewayId,
-    /// The session's number in the tunnel to that gateway, if it got one.
+    /// The session's ID in the tunnel to the peer, if the request was sent.
     pub(crate) number: Option<u64>,
     pub(crate) result: &'static str,
     pub(crate) start: SystemTime,
@@ -54,7 +54,7 @@ impl Spans {
         self.tracer.follows(TraceId(trace))
     }
 
-    /// Sends what happened before the session was open: the session may last for days.
+    /// Emits the spans of the attempts right away, because the session itself may last for days.
     pub(crate) fn opened(&self, story: &Story) {
         let attempts = &story.record.attempts;
         for (place, attempt) in attempts.iter().enumerate() {
@@ -72,7 +72,7 @@ impl Spans {
 }
 
 impl Story {
-    /// The span of the session itself.
+    /// Builds the span of the whole session.
     fn session(&self, gateway: Option<GatewayId>) -> Span {
         let record = &self.record;
         let mut attributes: Vec<(&'static str, Value)> = vec![
@@ -118,7 +118,7 @@ impl Story {
         }
     }
 
-    /// The span of one try on a member; `place` is its place in the record.
+    /// Builds the span of the attempt at `index` in the record.
     fn attempt(&self, attempt: &Attempt, place: usize, gateway: Option<GatewayId>) -> Span {
         let (trace, gateway) = (self.trace(), number(gateway));
         let id = match attempt.number {
@@ -162,7 +162,7 @@ impl PassedOn {
     fn span(&self, trace: TraceId, record: u64, gateway: u64) -> Span {
         let id = match self.number {
             Some(number) => SpanId::asked(trace, gateway, number),
-            // A caller may be passed on more than once; the start time makes the ids differ.
+            // A session may have several forwarding attempts. The start time makes their IDs unique.
             None => SpanId::not_asked(trace, gateway, record, nanos(self.start)),
         };
         let mut attributes: Vec<(&'static str, Value)> =
@@ -171,7 +171,7 @@ impl PassedOn {
         Span {
             trace,
             id,
-            // Only callers that connected to this gateway are passed on.
+            // Only sessions of local callers are forwarded, so the parent is the root span.
             parent: Some(SpanId::root(trace)),
             name: "forward",
             kind: Kind::Client,
@@ -183,7 +183,7 @@ impl PassedOn {
     }
 }
 
-/// A caller that leaves is no error.
+/// Returns whether the outcome marks the span as failed. A caller that disconnects is not an error.
 const fn is_error(outcome: Outcome) -> bool {
     !matches!(
         outcome,
@@ -194,7 +194,8 @@ const fn is_error(outcome: Outcome) -> bool {
     )
 }
 
-/// What an attempt failed with, unless its caller went away.
+/// If the attempt failed, adds `error.type` to the attributes and returns the error. A caller that
+/// disconnects is not an error.
 fn failure(result: &'static str, attributes: &mut Vec<(&'static str, Value)>) -> Option<String> {
     let is_well = result == OpenResult::Ok.as_str() || result == Failure::CallerGone.as_str();
     (!is_well).then(|| {

@@ -1,3 +1,5 @@
+//! Tests for recording, retaining and listing sessions.
+
 use std::time::Duration;
 
 use warren_core::{balance::Rule, id::AgentId, trace::TraceId};
@@ -77,7 +79,7 @@ fn the_ring_forgets_the_oldest() {
     }
     assert!(log.get(6).is_none());
     assert!(log.get(7).is_some());
-    assert!(log.get(1).is_some(), "one that failed is not forgotten for those that did not");
+    assert!(log.get(1).is_some(), "closed sessions do not evict failed ones");
     let all = log.list(&SessionFilter { ended: true, limit: usize::MAX, ..Default::default() }).0;
     assert_eq!(all.len(), CLOSED_MAX + 1);
     assert!(all.is_sorted_by_key(|record| std::cmp::Reverse(record.closed)));
@@ -91,7 +93,7 @@ fn a_search_finds_each_once_while_sessions_come_and_go() {
     let filter = SessionFilter { ended: true, limit: usize::MAX, ..Default::default() };
     let mut search = log.search(&filter);
     assert!(search.step());
-    // One that was looked at ends, one that was not, and one comes.
+    // One session that was already scanned ends, one that was not ends, and a new one starts.
     let (newest, oldest) = (open.pop().unwrap(), open.remove(0));
     let ids = [newest.id(), oldest.id()];
     newest.end(Outcome::Closed, String::new());
@@ -120,7 +122,7 @@ async fn the_next_process_remembers_what_failed() {
     let failed = SessionFilter { failed: true, ended: true, limit: 10, ..Default::default() };
     let (records, open) = next.list(&failed);
     assert_eq!((records.len(), records[0].id, records[0].detail.as_str(), open), (1, 2, "no tunnel", 0));
-    assert_eq!(begin(&next).id(), 3, "no two are called the same");
+    assert_eq!(begin(&next).id(), 3, "IDs continue after a restart");
 }
 
 #[test]
@@ -174,9 +176,9 @@ fn a_list_goes_on_behind_a_session_that_has_ended_or_is_forgotten() {
     }
     assert_eq!(ids(2, 0), [1, 6, 5, 4, 3]);
     assert_eq!(ids(5, 30), [4, 3]);
-    assert_eq!(ids(99, 20), [3], "a forgotten one has its place by its time");
+    assert_eq!(ids(99, 20), [3], "an evicted session is located by its time");
     assert_eq!(ids(99, 10), [3], "one of the same millisecond is not lost");
-    assert_eq!(ids(5, 1), ids(99, 1), "a guess tells nothing about a session");
+    assert_eq!(ids(5, 1), ids(99, 1), "a guessed cursor reveals nothing about a session");
     assert!(ids(3, 10).is_empty());
     drop(open);
     assert_eq!(ids(2, 0), [2, 1, 6, 5, 4, 3], "those that end meanwhile are not lost");

@@ -1,7 +1,7 @@
-//! Agents that the store knew, for use while the store does not answer.
+//! Caches which agents the store has authorized, so that they can reconnect during a store outage.
 //!
-//! An agent that was revoked meanwhile, through another gateway, gets in until the store is back. That is why
-//! this lasts only a short while.
+//! An agent that is revoked through another gateway during the outage is still accepted here, so the cache
+//! expires after an hour.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -9,25 +9,25 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use warren_core::id::AgentId;
 
-/// How long after the store's last answer.
+/// How long the cache stays valid after the store's last response.
 const WHILE: Duration = Duration::from_secs(3_600);
-/// With more agents, the one that connected longest ago is forgotten.
+/// Maximum number of cached agents. The one that connected least recently is evicted.
 const AGENTS_MAX: usize = 100_000;
 
-/// Agents that the store knew. Cheap to clone.
+/// The agents that the store has confirmed as enrolled and not revoked. Cheap to clone.
 #[derive(Debug, Default, Clone)]
 pub struct Known(Arc<Mutex<Inner>>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// Agents that the store confirmed, and when.
+    /// When the store last confirmed each agent.
     agents: BTreeMap<AgentId, Instant>,
-    /// The store's last answer to any query. Later revocations may have been missed.
+    /// When the store last responded. Later revocations may have been missed.
     answered: Option<Instant>,
 }
 
 impl Known {
-    /// Notes that the store knows the agent, and has not revoked it.
+    /// Records that the store has confirmed the agent.
     pub(super) fn saw(&self, agent: AgentId, now: Instant) {
         let mut inner = self.0.lock();
         inner.agents.insert(agent, now);
@@ -39,7 +39,7 @@ impl Known {
         }
     }
 
-    /// Notes that the store has answered, and that all its revocations were read.
+    /// Records that the store has responded, and that all of its revocations have been read.
     pub(crate) fn answered(&self, now: Instant) {
         self.0.lock().answered = Some(now);
     }
@@ -73,6 +73,6 @@ mod tests {
         known.answered(now + 5 * WHILE);
         assert!(known.vouches(agent, now + 5 * WHILE + WHILE / 2), "it was connected all the time");
         assert!(!known.vouches(agent, now + 6 * WHILE));
-        assert!(!known.vouches(AgentId::from_random(2), now + 5 * WHILE), "never let in");
+        assert!(!known.vouches(AgentId::from_random(2), now + 5 * WHILE), "never authorized");
     }
 }

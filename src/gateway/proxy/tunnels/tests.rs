@@ -1,3 +1,5 @@
+//! Tests for authorizing and verifying agent tunnels.
+
 use warren_store::testing::{agent, enrol, group, store};
 use warren_tunnel::{OpenResult, SessionKind, echo::serve_echo};
 
@@ -15,7 +17,7 @@ async fn tunnels(folder: &tempfile::TempDir) -> Tunnels {
     Tunnels::new(Registry::default(), store(folder).await, limits, CancellationToken::new())
 }
 
-/// An agent's side that echoes this many times, and then only answers pings.
+/// Plays an agent that passes this many echo checks, and afterward only answers pings.
 fn echoes(far: Handle, mut times: u32) {
     tokio::spawn(async move {
         let mut held = Vec::new();
@@ -42,7 +44,7 @@ async fn a_tunnel_that_pings_but_does_not_carry_data_is_recycled() {
     tokio::spawn(async move { served.attend(near, identity(agent(1))).await });
     let registry = &tunnels.shared.registry;
     until("it is verified", || registry.group(group()).is_some()).await;
-    // Two echoes of two seconds each are missed.
+    // Two echo checks time out, after two seconds each.
     let closed = timeout(Duration::from_secs(8), far.closed()).await.unwrap();
     assert_eq!((closed.reason, closed.detail.as_str()), (CloseReason::NotAlive, "echo check failed"));
     until("it is forgotten", || registry.tunnels().is_empty()).await;
@@ -99,7 +101,7 @@ async fn one_group_leaves_tunnels_to_others() {
         response.headers()["warren-reason"].to_str().unwrap().to_owned()
     };
     let room = &tunnels.shared.room;
-    assert_eq!(reason().await, "invalid_upgrade", "there is room, and the request asks for no tunnel");
+    assert_eq!(reason().await, "invalid_upgrade", "below the limit, the request fails only at the upgrade");
     let held: Vec<_> = std::iter::from_fn(|| room.try_acquire(group()).ok()).collect();
     assert_eq!((held.len(), reason().await), (5, "tunnel_limit".into()));
     room.try_acquire(GroupId::from_random(2)).unwrap();

@@ -1,3 +1,5 @@
+//! Tests for saving and loading group views.
+
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use warren_tunnel::CloseReason;
@@ -27,7 +29,7 @@ async fn a_restarted_gateway_believes_whom_it_believed_before() {
     assert_eq!(
         registry.electorate(group()).voters,
         BTreeSet::from([agent(1), agent(2)]),
-        "a revoked one is none"
+        "a revoked agent is not a voter"
     );
     let liar = connect(&registry, 9, echoing).await;
     registry.observe(&liar.tunnel, snapshot(9, &[9], &["other"]));

@@ -1,3 +1,5 @@
+//! Tests for the IDs, attributes and timing of session spans.
+
 use parking_lot::Mutex;
 use warren_core::{
     balance::Rule,
@@ -85,7 +87,7 @@ fn a_guest_is_a_part_of_what_the_other_gateway_asked() {
     assert_eq!((session.parent, session.id), (Some(asked), asked.answered(TRACE)));
     let attempt = guest.attempt(&guest.record.attempts[0], 0, Some(gateway()));
     assert_eq!(attempt.parent, Some(session.id));
-    // The same ids on the gateway that the caller connected to.
+    // The gateway that the caller connected to derives the same IDs.
     let (start, took) = (SystemTime::UNIX_EPOCH, Duration::from_millis(1));
     let passed = PassedOn { to: gateway(), number: Some(8), result: "ok", start, took };
     let passed = passed.span(TRACE, 3, 77);
@@ -111,7 +113,7 @@ fn only_what_is_somebodys_trouble_is_an_error() {
     assert_eq!(failure(Outcome::NotOpened(Failure::NoMember)).as_deref(), Some("no_agent_available"));
 }
 
-/// Keeps the names of all spans.
+/// Collects the names of all emitted spans.
 #[derive(Debug, Clone, Default)]
 struct Kept(Arc<Mutex<Vec<&'static str>>>);
 
