@@ -71,7 +71,7 @@ pub(crate) use carriage::Carriage;
 use choose::Choice;
 use early::{Caller, Early};
 pub(crate) use leg::Leg;
-use pass_on::{Asked as Elsewhere, Taken};
+use pass_on::{ForwardOutcome, Taken};
 use room::Room;
 
 pub(crate) const DENIED: &str = "the source address is not in this resource's allowed networks";
@@ -415,9 +415,13 @@ impl Shared {
                         let may_pass_on = options.may_pass_on && target_failed.is_empty();
                         // The last failure is more useful than "no agent is available".
                         let lost = last.take().unwrap_or(nobody);
-                        match if may_pass_on { pass_on.ask(&early).await? } else { Elsewhere::Nobody(None) } {
-                            Elsewhere::Taken(taken) => Choice::Elsewhere(taken),
-                            Elsewhere::Nobody(declined) => return Err(lost.and_elsewhere(declined)),
+                        match if may_pass_on {
+                            pass_on.ask(&early).await?
+                        } else {
+                            ForwardOutcome::Nobody(None)
+                        } {
+                            ForwardOutcome::Taken(taken) => Choice::Elsewhere(taken),
+                            ForwardOutcome::Nobody(declined) => return Err(lost.and_elsewhere(declined)),
                         }
                     }
                 },

@@ -17,7 +17,7 @@ use warren_core::{
     config::Resource,
     id::AgentId,
     state::{Intent, Judged, WEIGHT_DEFAULT},
-    view::Role as Vote,
+    view::Role as RaftRole,
 };
 use warren_identity::{PeerIdentity, Validity};
 pub use warren_store::testing::{agent, enrol, group, name, store};
@@ -102,7 +102,7 @@ pub fn snapshot(member: u64, members: &[u64], resources: &[&str]) -> Snapshot {
         weight: WEIGHT_DEFAULT,
         tier: 0,
         verdict: judged(),
-        role: Some(Vote::Voter),
+        role: Some(RaftRole::Voter),
         version: String::new(),
     };
     let resource = |text: &&str| {

@@ -11,7 +11,7 @@ use warren_core::balance::Rule;
 use super::{
     Lost, OpenOptions, Shared,
     early::Early,
-    pass_on::{Asked as Elsewhere, Declined, PassOn, Taken},
+    pass_on::{Declined, ForwardOutcome, PassOn, Taken},
 };
 use crate::{
     registry::{Asked, Chosen, Group, Planned},
@@ -117,8 +117,8 @@ impl Shared {
         tokio::select! {
             biased;
             answer = pass_on.ask(&silent) => Ok(match answer? {
-                Elsewhere::Taken(taken) => Break(Choice::Elsewhere(taken)),
-                Elsewhere::Nobody(declined) => Continue(declined),
+                ForwardOutcome::Taken(taken) => Break(Choice::Elsewhere(taken)),
+                ForwardOutcome::Nobody(declined) => Continue(declined),
             }),
             chosen = comes => Ok(Break(Choice::Member(chosen))),
         }

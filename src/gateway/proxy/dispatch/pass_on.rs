@@ -40,7 +40,7 @@ pub(super) struct PassOn<'a> {
 }
 
 /// The result of trying the peer gateways.
-pub(super) enum Asked {
+pub(super) enum ForwardOutcome {
     Taken(Taken),
     /// No peer accepted the session. Holds the last rejection, if any peer was tried.
     Nobody(Option<Declined>),
@@ -75,7 +75,7 @@ impl Shared {
 impl PassOn<'_> {
     /// Tries the reachable peers in order until one accepts the session. Returns an error if a peer's
     /// rejection is final. Cancel safe.
-    pub(super) async fn ask(&self, early: &Early) -> Result<Asked, Lost> {
+    pub(super) async fn ask(&self, early: &Early) -> Result<ForwardOutcome, Lost> {
         let mut last = None;
         let neighbours = &self.shared.neighbours;
         for neighbour in neighbours.choices(self.wanted.group) {
@@ -103,7 +103,7 @@ impl PassOn<'_> {
                             break;
                         }
                     }
-                    return Ok(Asked::Taken(Taken { session, gateway, share }));
+                    return Ok(ForwardOutcome::Taken(Taken { session, gateway, share }));
                 }
                 Err(failed) => failed,
             };
@@ -114,7 +114,7 @@ impl PassOn<'_> {
             }
             last = Some(Declined { gateway, failed });
         }
-        Ok(Asked::Nobody(last))
+        Ok(ForwardOutcome::Nobody(last))
     }
 
     /// Claims the right to ask the peers about this resource now, or returns when to try again.

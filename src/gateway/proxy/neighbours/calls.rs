@@ -3,7 +3,7 @@
 use std::{convert::Infallible, net::SocketAddr, time::Duration};
 
 use axum::{Router, body::Body};
-use hyper::{Request, body::Incoming as Sent, server::conn::http2, service::service_fn};
+use hyper::{Request, body::Incoming as RequestBody, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::time::timeout;
 use tower::ServiceExt;
@@ -21,7 +21,7 @@ pub async fn serve(incoming: Incoming, api: Router) {
     let address = incoming.request().caller.parse().unwrap_or(SocketAddr::from(([0, 0, 0, 0], 0)));
     let caller =
         Requester { address, standing: Default::default(), identity: Err(IdentityError::NoCertificate) };
-    let service = service_fn(move |mut request: Request<Sent>| {
+    let service = service_fn(move |mut request: Request<RequestBody>| {
         request.extensions_mut().insert(caller.clone());
         let api = api.clone();
         async move {

@@ -190,7 +190,7 @@ impl Stand {
 mod tests {
     use std::{sync::Arc, time::Instant};
 
-    use warren_core::state::Judged as Said;
+    use warren_core::state::Judged as ReportedHealth;
     use warren_store::testing::{agent, group, name};
     use warren_tunnel::Liveness;
 
@@ -224,7 +224,8 @@ mod tests {
     fn status(said: [Verdict; 3]) -> [MemberStatus; 2] {
         let mut view = snapshot(1, &[1, 2, 3], &["db"]);
         for (number, verdict) in (1..).zip(said) {
-            view.verdicts.insert((agent(number), name("db")), Said { verdict, ..Said::default() });
+            view.verdicts
+                .insert((agent(number), name("db")), ReportedHealth { verdict, ..ReportedHealth::default() });
         }
         let observed = observed(view, [(true, None), (true, None), (false, None)]);
         let judgement = judge(Some(&observed), &[]);
@@ -258,7 +259,7 @@ mod tests {
         let of = |down: &[u64]| {
             let mut view = snapshot(1, &[1, 2, 3], &["db"]);
             for number in down {
-                let said = Said { verdict: Verdict::Down, ..Said::default() };
+                let said = ReportedHealth { verdict: Verdict::Down, ..ReportedHealth::default() };
                 view.verdicts.insert((agent(*number), name("db")), said);
             }
             judge(Some(&observed(view, [(true, None); 3])), &[]).group.why.as_str()
