@@ -2,13 +2,9 @@
 //!
 //! [`warren_core::admission`] decides whom to evict. This module notifies the evicted task.
 
-use std::{
-    convert::Infallible,
-    future::pending,
-    net::IpAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{convert::Infallible, future::pending, net::IpAddr, sync::Arc};
 
+use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use warren_core::admission::{Admission, EntryId};
 
@@ -52,7 +48,7 @@ impl Pool {
 
     /// The number of slots.
     pub fn capacity(&self) -> usize {
-        self.lock().capacity()
+        self.0.admission.lock().capacity()
     }
 
     /// Waits while many evicted holders have yet to close their connections. An accept loop calls this before
@@ -67,17 +63,13 @@ impl Pool {
     /// Takes a slot without waiting. If the pool is full, evicts the oldest ticket of the heaviest source.
     pub fn admit(&self, source: IpAddr) -> Ticket {
         let (sender, eviction) = oneshot::channel();
-        let (id, evicted) = self.lock().admit(source, sender);
+        let (id, evicted) = self.0.admission.lock().admit(source, sender);
         if evicted.is_some() {
             self.0.closing.send_modify(|closing| *closing += 1);
         }
         // Nothing is ever sent: the dropped sender is the signal.
         drop(evicted);
         Ticket { pool: self.clone(), id, eviction }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Admission<oneshot::Sender<Infallible>>> {
-        self.0.admission.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -104,7 +96,7 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        let was_evicted = self.pool.lock().remove(self.id).is_none();
+        let was_evicted = self.pool.0.admission.lock().remove(self.id).is_none();
         if was_evicted {
             self.pool.0.closing.send_modify(|closing| *closing -= 1);
         }

@@ -1,10 +1,8 @@
 //! Sampling for log lines that an unauthenticated client can trigger.
 
-use std::{
-    sync::{Mutex, PoisonError},
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use warren_core::rate_limit::RateLimit;
 
 const BURST: u32 = 20;
@@ -38,7 +36,7 @@ impl LogSampler {
 
     /// Returns the number of lines suppressed since the previous one, or `None` if this line is suppressed.
     pub fn sample(&self) -> Option<u64> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).sample((), Instant::now())
+        self.0.lock().sample((), Instant::now())
     }
 }
 

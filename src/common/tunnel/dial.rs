@@ -56,8 +56,7 @@ pub struct Dialed {
 /// Fails if the URL is invalid, if any step fails or times out, or if the gateway rejects the request.
 pub async fn dial(url: &str, tls: Arc<ClientConfig>, connector: &dyn Connector) -> Result<Dialed, DialError> {
     let gateway = Gateway::parse(url)?;
-    let name = ServerName::try_from(gateway.host.clone())
-        .map_err(|_| DialError::Url { url: format!("https://{}", gateway.authority) })?;
+    let name = gateway.server_name()?;
     reach(&gateway, name, tls, connector).await
 }
 
@@ -73,8 +72,7 @@ pub async fn dial_with_token(
     authorization: HeaderValue,
 ) -> Result<Dialed, DialError> {
     let gateway = Gateway { authorization: Some(authorization), ..Gateway::parse(url)? };
-    let name = ServerName::try_from(gateway.host.clone())
-        .map_err(|_| DialError::Url { url: format!("https://{}", gateway.authority) })?;
+    let name = gateway.server_name()?;
     reach(&gateway, name, tls, connector).await
 }
 
@@ -135,6 +133,11 @@ struct Gateway {
 }
 
 impl Gateway {
+    fn server_name(&self) -> Result<ServerName<'static>, DialError> {
+        ServerName::try_from(self.host.clone())
+            .map_err(|_| DialError::Url { url: format!("https://{}", self.authority) })
+    }
+
     fn parse(url: &str) -> Result<Self, DialError> {
         let bad = || DialError::Url { url: url.to_owned() };
         let uri: Uri = url.parse().map_err(|_| bad())?;

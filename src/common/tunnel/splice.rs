@@ -126,7 +126,7 @@ const fn is_of_a_socket(reason: ResetReason) -> bool {
 async fn carry(session: &SessionStream, socket: &mut TcpStream) -> SpliceEnd {
     let (ended, broke) = (Notify::new(), AtomicBool::new(false));
     let (read, write) = socket.split();
-    let mut from = pin!(from_socket(session, read, (&ended, &broke)));
+    let mut from = pin!(from_socket(session, read, &ended, &broke));
     let mut to = pin!(to_socket(session, write.as_ref()));
     // Until EOF, a read reports the socket's reset after its last bytes. After EOF, only this future does.
     let mut silent = pin!(async {
@@ -179,7 +179,8 @@ async fn carry(session: &SessionStream, socket: &mut TcpStream) -> SpliceEnd {
 async fn from_socket(
     session: &SessionStream,
     mut socket: ReadHalf<'_>,
-    (ended, broke): (&Notify, &AtomicBool),
+    ended: &Notify,
+    broke: &AtomicBool,
 ) -> Result<(), SpliceEnd> {
     let finish = || {
         if broke.load(Relaxed) {

@@ -10,8 +10,6 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::{BufMut, BytesMut};
 use hyper::header::HeaderValue;
 
-use crate::machine::Role;
-
 mod decode;
 #[cfg(test)]
 mod tests;
@@ -30,15 +28,6 @@ pub const HEADER_MAX: usize = 14;
 pub enum Side {
     Client,
     Server,
-}
-
-impl From<Role> for Side {
-    fn from(role: Role) -> Self {
-        match role {
-            Role::Gateway => Self::Server,
-            Role::Agent => Self::Client,
-        }
-    }
 }
 
 /// The supported frame opcodes (RFC 6455, section 5.2).

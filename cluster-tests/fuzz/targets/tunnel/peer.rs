@@ -164,7 +164,7 @@ impl World {
     fn hear(&mut self, key: TunnelKey, frame: Frame) {
         if let Err(error) = self.end.bundle.handle_frame(key, frame, self.now) {
             let ended = self.end.bundle.tunnel(key).is_none_or(Tunnel::is_ended);
-            assert!(ended, "goes on after: {}", error.chain());
+            assert!(ended, "goes on after: {error:?}");
         }
     }
 

@@ -8,10 +8,11 @@ use std::{
     collections::HashMap,
     fmt, io,
     net::{IpAddr, ToSocketAddrs},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
 /// Only lookups slower than this are cached, because they may have outlasted a caller's timeout.
@@ -63,7 +64,7 @@ impl Resolver {
             return Ok(vec![literal]);
         }
         let mut running = {
-            let mut known = self.known();
+            let mut known = self.known.lock();
             let name = known.entry(host.to_owned()).or_default();
             let kept = name.kept.as_ref().filter(|(_, at)| at.elapsed() < KEPT_FOR);
             if let Some((addresses, _)) = kept.filter(|(_, at)| at.elapsed() < FRESH_FOR) {
@@ -107,7 +108,7 @@ impl Resolver {
     }
 
     fn note(&self, host: &str, answer: &Answer, took: Duration) {
-        let mut known = self.known();
+        let mut known = self.known.lock();
         if let Some(name) = known.get_mut(host) {
             name.running = None;
             match answer {
@@ -119,10 +120,6 @@ impl Resolver {
         }
         let is_kept = |name: &Name| name.kept.as_ref().is_some_and(|(_, at)| at.elapsed() < KEPT_FOR);
         known.retain(|_, name| name.running.is_some() || is_kept(name));
-    }
-
-    fn known(&self) -> MutexGuard<'_, HashMap<String, Name>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -178,7 +175,7 @@ mod tests {
         for number in 0..3 {
             assert_eq!(resolver.addresses("db").await.unwrap(), [IpAddr::from([10, 0, 0, number])]);
         }
-        assert!(resolver.known().is_empty());
+        assert!(resolver.known.lock().is_empty());
     }
 
     #[tokio::test]

@@ -13,7 +13,8 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 /// Whether `signature` over `message` is valid for the public key in the DER certificate `leaf`.
 pub(super) fn has_signed(
     leaf: &[u8],
-    (scheme, signature): (SignatureScheme, &[u8]),
+    scheme: SignatureScheme,
+    signature: &[u8],
     message: &[u8],
     known: &WebPkiSupportedAlgorithms,
 ) -> bool {
@@ -59,7 +60,7 @@ wKZ/sRDf6xZMukskDfQLsfSXxuU542wFzghshvFs\n\
         // Use the certificate's self-signature as test data.
         let (_, read) = X509Certificate::from_der(&leaf).unwrap();
         let (message, signature) = (read.tbs_certificate.as_ref(), &*read.signature_value.data);
-        let has = |scheme, message| has_signed(&leaf, (scheme, signature), message, &known);
+        let has = |scheme, message| has_signed(&leaf, scheme, signature, message, &known);
         assert!(has(SignatureScheme::RSA_PKCS1_SHA256, message));
         assert!(!has(SignatureScheme::RSA_PKCS1_SHA512, message));
         assert!(!has(SignatureScheme::RSA_PKCS1_SHA256, &message[1..]));

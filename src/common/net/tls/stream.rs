@@ -332,17 +332,24 @@ impl TlsStream {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.poll_encipher(cx, (slices, true))
+        self.poll_encipher(cx, slices, true)
     }
 
     /// Flushes pending ciphertext, then encrypts `slices`. Returns the number of plaintext bytes accepted.
     fn poll_encipher(
         &mut self,
         cx: &mut Context<'_>,
-        slices: (&[IoSlice<'_>], bool),
+        slices: &[IoSlice<'_>],
+        separate_records: bool,
     ) -> Poll<io::Result<usize>> {
         ready!(self.poll_send(cx))?;
-        let taken = self.records.encipher(slices, &mut self.incoming, &mut self.plain, &mut self.outgoing)?;
+        let taken = self.records.encipher(
+            slices,
+            separate_records,
+            &mut self.incoming,
+            &mut self.plain,
+            &mut self.outgoing,
+        )?;
         // Only now is rustls certain to have nothing buffered: it defers its reply to a KeyUpdate until data
         // is written.
         if self.keys == Keys::Wanted && taken > 0 && self.incoming.is_empty() {
@@ -382,7 +389,7 @@ impl AsyncRead for TlsStream {
 
 impl AsyncWrite for TlsStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.get_mut().poll_encipher(cx, (&[IoSlice::new(bytes)], false))
+        self.get_mut().poll_encipher(cx, &[IoSlice::new(bytes)], false)
     }
 
     fn poll_write_vectored(
@@ -390,7 +397,7 @@ impl AsyncWrite for TlsStream {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.get_mut().poll_encipher(cx, (slices, false))
+        self.get_mut().poll_encipher(cx, slices, false)
     }
 
     fn is_write_vectored(&self) -> bool {

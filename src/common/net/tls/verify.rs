@@ -86,7 +86,7 @@ impl Lenient {
         let known = &self.provider.signature_verification_algorithms;
         match judged {
             Err(Error::InvalidCertificate(_))
-                if legacy_cert::has_signed(leaf, (signed.scheme, signed.signature()), message, known) =>
+                if legacy_cert::has_signed(leaf, signed.scheme, signed.signature(), message, known) =>
             {
                 Ok(HandshakeSignatureValid::assertion())
             }

@@ -2,10 +2,11 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex, PoisonError, Weak},
+    sync::{Arc, Weak},
 };
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     time::{Instant, sleep_until},
@@ -39,7 +40,11 @@ struct Inner {
 }
 
 /// A peer process and its bundle.
-type Known = (u64, Weak<Shared>);
+#[derive(Debug)]
+struct Known {
+    boot_id: u64,
+    bundle: Weak<Shared>,
+}
 
 impl Bundles {
     /// Creates an empty set in which the agent is the WebSocket client. All tunnels share `process_budget`.
@@ -66,7 +71,7 @@ impl Bundles {
         hello: Hello,
     ) -> Result<Greeted<S>, Closed> {
         let Inner { role, side, config, process, .. } = &*self.inner;
-        greet::greet(stream, read_buf, (*role, *side), config.clone(), hello, process).await
+        greet::greet(stream, read_buf, *role, *side, config.clone(), hello, process).await
     }
 
     /// Adds a tunnel to the bundle of its peer process, and resumes that bundle's parked sessions on it.
@@ -91,7 +96,7 @@ impl Bundles {
     /// Waits until `deadline` if any sessions are parked, then resets those that remain and returns their
     /// number. Call this at shutdown, once the tunnels are drained and no new ones can join.
     pub async fn drain(&self, until: Instant) -> usize {
-        let waiting = |bundle: &Arc<Shared>| bundle.lock().bundle.parked() > 0;
+        let waiting = |bundle: &Arc<Shared>| bundle.state.lock().bundle.parked() > 0;
         if self.all().iter().any(waiting) {
             sleep_until(until).await;
         }
@@ -102,39 +107,39 @@ impl Bundles {
     /// `detail` becomes the reset message. Sessions that are still on a tunnel are not affected.
     pub fn ended(&self, place: u64, detail: &str) -> usize {
         let bundles: Vec<_> = {
-            let places = self.inner.places.lock().unwrap_or_else(PoisonError::into_inner);
-            places.get(&place).into_iter().flatten().filter_map(|(_, bundle)| bundle.upgrade()).collect()
+            let places = self.inner.places.lock();
+            places.get(&place).into_iter().flatten().filter_map(|peer| peer.bundle.upgrade()).collect()
         };
         let give_up = |bundle: &mut Bundle| bundle.give_up_waiting(ResetReason::TunnelLost, detail, now());
         bundles.iter().map(|bundle| bundle.tell(give_up)).sum()
     }
 
     fn all(&self) -> Vec<Arc<Shared>> {
-        let places = self.inner.places.lock().unwrap_or_else(PoisonError::into_inner);
-        places.values().flatten().filter_map(|(_, bundle)| bundle.upgrade()).collect()
+        let places = self.inner.places.lock();
+        places.values().flatten().filter_map(|peer| peer.bundle.upgrade()).collect()
     }
 
     /// Returns the bundle of this peer process, and the bundles of the processes that it replaces.
     fn find(&self, place: u64, boot: u64) -> (Arc<Shared>, Vec<Arc<Shared>>) {
-        let mut places = self.inner.places.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut places = self.inner.places.lock();
         places.retain(|_, bundles| {
-            bundles.retain(|(_, bundle)| bundle.strong_count() > 0);
+            bundles.retain(|peer| peer.bundle.strong_count() > 0);
             !bundles.is_empty()
         });
         let bundles = places.entry(place).or_default();
         let mut gone = Vec::new();
         let mut found = None;
-        for (known, bundle) in bundles.iter() {
-            let Some(bundle) = bundle.upgrade() else { continue };
-            if *known == boot {
+        for peer in bundles.iter() {
+            let Some(bundle) = peer.bundle.upgrade() else { continue };
+            if peer.boot_id == boot {
                 found = Some(bundle);
-            } else if self.inner.role == Role::Agent || *known < boot {
+            } else if self.inner.role == Role::Agent || peer.boot_id < boot {
                 gone.push(bundle);
             }
         }
         let shared = found.unwrap_or_else(|| {
             let shared = Shared::new(Bundle::new(self.inner.config.clone(), self.inner.role));
-            bundles.push((boot, Arc::downgrade(&shared)));
+            bundles.push(Known { boot_id: boot, bundle: Arc::downgrade(&shared) });
             shared
         });
         (shared, gone)
@@ -154,7 +159,7 @@ impl Shared {
     fn tell<T>(&self, change: impl FnOnce(&mut Bundle) -> T) -> T {
         let mut wakers = Vec::new();
         let told = {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             let told = change(&mut state.bundle);
             state.dispatch_parked(&mut wakers);
             state.wake_touched(&mut wakers);

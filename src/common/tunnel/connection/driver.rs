@@ -13,6 +13,7 @@ use tokio::{
     time::{Instant, Sleep, sleep_until},
 };
 use tracing::{debug, trace, warn};
+use warren_core::text::causes;
 use warren_net::tls::TlsStream;
 
 use super::{
@@ -193,7 +194,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         self.traffic[0].bytes.increment(count as u64);
         if let Some(error) = fault {
             metrics::protocol_error();
-            warn!(role = role.as_str(), error = error.chain(), "tunnel protocol violation");
+            warn!(role = role.as_str(), error = causes(&error), "tunnel protocol violation");
         }
         self.note_end();
         count
@@ -229,7 +230,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     }
 
     fn has_transmit(&self) -> bool {
-        self.shared.lock().bundle.tunnel(self.port.key).is_some_and(Tunnel::has_transmit)
+        self.shared.state.lock().bundle.tunnel(self.port.key).is_some_and(Tunnel::has_transmit)
     }
 
     /// Builds the next batch. Returns `false` if there is nothing to send or the peer has closed the
@@ -238,7 +239,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     /// A busy runtime may notice a close late, so the socket is checked directly before an open or resume
     /// frame is sent. That keeps callers from being routed to a closed tunnel.
     fn fill(&mut self) -> bool {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         let key = self.port.key;
         if state.bundle.tunnel(key).is_some_and(Tunnel::is_about_to_ask) && self.wire.has_ended() {
             drop(state);
@@ -274,7 +275,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
 
     /// Runs `act` under the lock, then dispatches the resulting events.
     fn act<T>(&mut self, act: impl FnOnce(&mut State, &mut Vec<Frame>) -> T) -> T {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         let result = act(&mut state, &mut self.frames);
         state.dispatch(self.port.key, &mut self.after);
         drop(state);
@@ -285,7 +286,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     /// Starts closing the stream if the tunnel has ended.
     fn note_end(&mut self) {
         if matches!(self.phase, Phase::Fresh | Phase::Running) {
-            let state = self.shared.lock();
+            let state = self.shared.state.lock();
             if let Some(tunnel) = state.bundle.tunnel(self.port.key).filter(|tunnel| tunnel.is_ended()) {
                 self.phase = Phase::Parting { until: Instant::now() + tunnel.config().close_within };
             }
@@ -321,9 +322,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     /// Sets the timer to the next deadline and publishes the counters. Returns whether the deadline has
     /// passed.
     fn arm(&mut self, cx: &mut Context<'_>) -> bool {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         let key = self.port.key;
-        let next = state.arm(key, self.bytes);
+        let next = state.arm(key, self.bytes.0, self.bytes.1);
         let (frames_in, frames_out) = state.bundle.tunnel(key).map_or((0, 0), Tunnel::frames);
         drop(state);
         self.traffic[0].frames.increment(frames_in - self.frames_counted.0);
@@ -341,11 +342,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     }
 
     fn is_closed(&self) -> bool {
-        self.shared.lock().bundle.tunnel(self.port.key).is_none_or(Tunnel::is_closed)
+        self.shared.state.lock().bundle.tunnel(self.port.key).is_none_or(Tunnel::is_closed)
     }
 
     fn closed(&self) -> Closed {
-        let closed = self.shared.lock().closed(self.port.key).cloned();
+        let closed = self.shared.state.lock().closed(self.port.key).cloned();
         closed.unwrap_or_else(|| Closed {
             reason: CloseReason::NotAlive,
             detail: "the tunnel task was stopped".to_owned(),
@@ -359,7 +360,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Future for Driver<S> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Closed> {
         let this = self.get_mut();
-        this.shared.lock().park(this.port.key, cx);
+        this.shared.state.lock().park(this.port.key, cx);
         if this.crowd.should_wait() {
             cx.waker().wake_by_ref();
             return Poll::Pending;
@@ -388,7 +389,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Future for Driver<S> {
 impl<S> Drop for Driver<S> {
     fn drop(&mut self) {
         let key = self.port.key;
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         state.bundle.act(key, now(), |tunnel| tunnel.lost("the tunnel task was stopped"));
         state.dispatch(key, &mut self.after);
         let closed = state.closed(key).cloned();

@@ -54,7 +54,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Greeted<S> {
 pub(super) async fn greet<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
     read_buf: Bytes,
-    (role, side): (Role, Side),
+    role: Role,
+    side: Side,
     config: Config,
     hello: Hello,
     process: &Budget,

@@ -155,7 +155,7 @@ impl Handle {
         loop {
             let told = self.port.incoming.notified();
             {
-                let mut state = self.shared.lock();
+                let mut state = self.shared.state.lock();
                 let waiting = state.ends.get_mut(&self.port.key).map(|end| &mut end.incoming);
                 if let Some((waiting, (session, request))) =
                     waiting.and_then(|waiting| waiting.pop_front().map(|first| (waiting, first)))
@@ -228,7 +228,7 @@ impl Handle {
 
     /// Returns the tunnel's current counters.
     pub fn stats(&self) -> Stats {
-        let state = self.shared.lock();
+        let state = self.shared.state.lock();
         let (key, parked) = (self.port.key, state.bundle.parked());
         let (bytes_in, bytes_out) = state.ends.get(&key).map_or((0, 0), |end| (end.bytes_in, end.bytes_out));
         let tunnel = state.bundle.tunnel(key);

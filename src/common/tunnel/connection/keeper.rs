@@ -18,7 +18,7 @@ async fn keep(shared: Arc<Shared>) {
     loop {
         let mut wakers = Vec::new();
         let next = {
-            let mut state = shared.lock();
+            let mut state = shared.state.lock();
             state.bundle.expire(now());
             state.dispatch_parked(&mut wakers);
             let next = state.bundle.poll_expiry();

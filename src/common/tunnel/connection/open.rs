@@ -59,7 +59,7 @@ impl Future for OpenAnswer {
     type Output = Result<(), OpenError>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         let internal =
             |detail: &str| OpenError::Answered { result: OpenResult::Internal, detail: detail.to_owned() };
         let Some(slot) = state.slots.get_mut(&self.session) else {
@@ -178,7 +178,7 @@ impl Incoming {
     /// Resolves when the session is reset, so that a connection attempt to the target can be canceled.
     pub async fn cancelled(&self) {
         poll_fn(|cx| {
-            let mut state = self.shared.lock();
+            let mut state = self.shared.state.lock();
             match state.slots.get_mut(&self.session) {
                 Some(slot) if slot.error.is_none() => {
                     slot.watcher = Some(cx.waker().clone());

@@ -3,11 +3,12 @@
 use std::{
     collections::{HashMap, VecDeque},
     hash::BuildHasherDefault,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::{Context, Poll, Waker},
     time::Instant,
 };
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use super::{
@@ -34,7 +35,7 @@ pub(super) fn register(place: &mut Option<Waker>, cx: &Context<'_>) {
 
 #[derive(Debug)]
 pub(super) struct Shared {
-    state: Mutex<State>,
+    pub(super) state: Mutex<State>,
 }
 
 /// The channels through which a tunnel's driver notifies its handles.
@@ -99,14 +100,10 @@ impl Shared {
         Arc::new(Self { state: Mutex::new(state) })
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Adds a tunnel to the bundle.
     pub(super) fn join(&self, tunnel: Tunnel) -> TunnelKey {
         let (key, wakers) = {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             let key = state.bundle.join(tunnel, now());
             state.ends.insert(key, End::default());
             let mut wakers = Vec::new();
@@ -119,7 +116,7 @@ impl Shared {
 
     /// Runs `operation` under the lock, then wakes the tunnel's driver if it has work.
     pub(super) fn with<T>(&self, key: TunnelKey, act: impl FnOnce(&mut State) -> T) -> T {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let result = act(&mut state);
         let mut wakers = Vec::new();
         let driver = state.driver_to_wake(key);
@@ -131,7 +128,7 @@ impl Shared {
 
     /// Runs `operation` under the lock, then wakes the driver of the session's tunnel if it has work.
     pub(super) fn with_session<T>(&self, session: u64, act: impl FnOnce(&mut State) -> T) -> T {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let home = state.bundle.home(session);
         let result = act(&mut state);
         let driver = home.and_then(|key| state.driver_to_wake(key));
@@ -170,7 +167,7 @@ impl State {
     }
 
     /// Records the driver's byte counts and its next timeout, and returns that timeout.
-    pub(super) fn arm(&mut self, key: TunnelKey, (bytes_in, bytes_out): (u64, u64)) -> Option<Instant> {
+    pub(super) fn arm(&mut self, key: TunnelKey, bytes_in: u64, bytes_out: u64) -> Option<Instant> {
         let next = self.bundle.tunnel(key).and_then(Tunnel::poll_timeout);
         let end = self.ends.entry(key).or_default();
         (end.bytes_in, end.bytes_out, end.armed) = (bytes_in, bytes_out, next);

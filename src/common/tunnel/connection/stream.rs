@@ -82,7 +82,7 @@ impl SessionStream {
     /// Gateway: the number of leading received bytes that come from the agent rather than the target. Valid
     /// once the open has succeeded, and 0 unless the open had a preface.
     pub fn preface(&self) -> usize {
-        self.shared.lock().bundle.preface(self.session).into()
+        self.shared.state.lock().bundle.preface(self.session).into()
     }
 
     /// The session's byte counters, which outlive the stream.
@@ -197,7 +197,7 @@ impl SessionStream {
     /// writer.
     pub(crate) async fn backlog_sent(&self) {
         poll_fn(|cx| {
-            let mut state = self.shared.lock();
+            let mut state = self.shared.state.lock();
             if !state.bundle.has_backlog(self.session) {
                 return Poll::Ready(());
             }
@@ -209,7 +209,7 @@ impl SessionStream {
 
     /// The number of queued or sent bytes that the peer's application has not read yet.
     pub fn unacknowledged(&self) -> u64 {
-        self.shared.lock().bundle.unacknowledged(self.session)
+        self.shared.state.lock().bundle.unacknowledged(self.session)
     }
 
     /// Closes the sending direction once the queued bytes are sent.
@@ -249,7 +249,7 @@ impl SessionStream {
     /// not resolve.
     pub async fn cut(&self) -> SessionError {
         poll_fn(|cx| {
-            let mut state = self.shared.lock();
+            let mut state = self.shared.state.lock();
             let State { slots, bundle, .. } = &mut *state;
             let slot = slots.entry(self.session).or_default();
             match &slot.error {

@@ -13,7 +13,6 @@ use http_body_util::{BodyExt, Empty, Limited};
 use hyper::{Request, Response, body::Incoming, client::conn::http1, header};
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
-use rustls_pki_types::ServerName;
 use tokio::{net::TcpStream, time::timeout};
 use warren_net::tls::TlsStream;
 
@@ -41,8 +40,7 @@ pub struct Greeting {
 /// Fails if the URL is invalid, or if the handshake fails or takes more than 5 s.
 pub async fn secure(url: &str, tls: Arc<ClientConfig>, socket: TcpStream) -> Result<TlsStream, DialError> {
     let gateway = Gateway::parse(url)?;
-    let name = ServerName::try_from(gateway.host.clone())
-        .map_err(|_| DialError::Url { url: format!("https://{}", gateway.authority) })?;
+    let name = gateway.server_name()?;
     tune(&socket).map_err(|source| DialError::Connect { address: gateway.authority.clone(), source })?;
     handshake(&gateway, name, tls, socket).await
 }

@@ -28,7 +28,10 @@ struct Authority {
     root: CertificateDer<'static>,
 }
 
-type Identity = (CertificateDer<'static>, PrivatePkcs8KeyDer<'static>);
+struct Identity {
+    cert: CertificateDer<'static>,
+    key: PrivatePkcs8KeyDer<'static>,
+}
 
 impl Authority {
     fn new() -> Self {
@@ -44,7 +47,7 @@ impl Authority {
         let mut params = CertificateParams::new(vec![name.to_owned()]).unwrap();
         change(&mut params);
         let cert = params.signed_by(&key, &self.issuer).unwrap();
-        (cert.der().clone(), PrivatePkcs8KeyDer::from(key.serialize_der()))
+        Identity { cert: cert.der().clone(), key: PrivatePkcs8KeyDer::from(key.serialize_der()) }
     }
 
     fn roots(&self) -> Arc<RootCertStore> {
@@ -53,7 +56,7 @@ impl Authority {
         Arc::new(roots)
     }
 
-    fn client(&self, (cert, key): Identity) -> Arc<ClientConfig> {
+    fn client(&self, Identity { cert, key }: Identity) -> Arc<ClientConfig> {
         let config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()
@@ -63,7 +66,7 @@ impl Authority {
         Arc::new(config)
     }
 
-    fn server(&self, (cert, key): Identity) -> TlsAcceptor {
+    fn server(&self, Identity { cert, key }: Identity) -> TlsAcceptor {
         let provider = Arc::new(aws_lc_rs::default_provider());
         let verifier =
             WebPkiClientVerifier::builder_with_provider(self.roots(), provider.clone()).build().unwrap();

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::websocket::Side;
+
 /// Payload bytes that fit in one kernel (GSO) packet along with frame and TLS headers. Such a packet is just
 /// under 64 KiB, so a power-of-two write would leave a tiny extra packet that costs a full pass through the
 /// TCP stack.
@@ -20,6 +22,15 @@ impl Role {
         match self {
             Self::Gateway => "gateway",
             Self::Agent => "agent",
+        }
+    }
+}
+
+impl From<Role> for Side {
+    fn from(role: Role) -> Self {
+        match role {
+            Role::Gateway => Self::Server,
+            Role::Agent => Self::Client,
         }
     }
 }

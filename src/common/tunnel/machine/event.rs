@@ -72,20 +72,6 @@ pub enum ProtocolError {
     AnswersUnread { count: usize },
 }
 
-impl ProtocolError {
-    /// Formats the error and its causes on one line, as it is sent to the peer.
-    pub fn chain(&self) -> String {
-        let mut text = self.to_string();
-        let mut cause = std::error::Error::source(self);
-        while let Some(error) = cause {
-            text.push_str(": ");
-            text.push_str(&error.to_string());
-            cause = error.source();
-        }
-        text
-    }
-}
-
 /// Why an open was rejected locally, before it was sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {

@@ -142,7 +142,8 @@ impl Tunnel {
     pub(super) fn receive_resume_answer(
         &mut self,
         session: u64,
-        (result, preface): (ResumeResult, u16),
+        result: ResumeResult,
+        preface: u16,
         point: ResumePoint,
         now: Instant,
     ) -> Result<(), ProtocolError> {

@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use warren_core::text::causes;
+
 use super::{Entry, Event, Lane, Phase, ProtocolError, Role, SessionPhase, Tunnel, Upcall};
 use crate::frame::{CloseReason, Frame, Hello, OpenRequest, OpenResult, ResetReason, SessionKind};
 
@@ -26,7 +28,7 @@ impl Tunnel {
 
     /// Closes the tunnel because of a protocol violation, such as a frame that could not be decoded.
     pub fn fail(&mut self, error: &ProtocolError) {
-        self.end(CloseReason::ProtocolError, &error.chain(), false, true);
+        self.end(CloseReason::ProtocolError, &causes(error), false, true);
     }
 
     fn receive(&mut self, frame: Frame, now: Instant) -> Result<(), ProtocolError> {
@@ -88,7 +90,7 @@ impl Tunnel {
             Frame::Close { reason, detail } => self.end(reason, &reason.explain(detail), true, false),
             Frame::Resume { session, point } => self.receive_resume(session, point)?,
             Frame::ResumeAck { session, result, point, preface } => {
-                self.receive_resume_answer(session, (result, preface), point, now)?;
+                self.receive_resume_answer(session, result, preface, point, now)?;
             }
             Frame::Abandon { epoch } => self.upcalls.push(Upcall::Abandon { epoch }),
             Frame::ResumeDone { epoch } => self.receive_settled(epoch)?,

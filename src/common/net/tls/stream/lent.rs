@@ -5,14 +5,12 @@
 //! limited number of buffers, and returns copies beyond that.
 
 use std::{
-    sync::{
-        Mutex, PoisonError,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
 use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
 
 /// Limit per connection, about 8 MiB.
 pub(super) const LENT_MAX: usize = 32;
@@ -79,7 +77,7 @@ impl Orphans {
     }
 
     fn adopt(&self, buffers: &mut Vec<Bytes>) {
-        let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.held.lock();
         held.0.append(buffers);
         self.count.store(held.0.len(), Relaxed);
     }
@@ -87,7 +85,7 @@ impl Orphans {
     /// Whether the process-wide limit is reached. Also frees unreferenced buffers, at most once per interval.
     fn are_too_many(&self, now: impl FnOnce() -> Instant) -> bool {
         if self.count.load(Relaxed) > 0
-            && let Ok(mut held) = self.held.try_lock()
+            && let Some(mut held) = self.held.try_lock()
         {
             let ((buffers, collected), now) = (&mut *held, now());
             if collected.is_none_or(|collected| now >= collected + COLLECT_EVERY) {

@@ -87,7 +87,8 @@ impl Records {
     /// no record contains bytes of two slices.
     pub(super) fn encipher(
         &mut self,
-        (slices, apart): (&[IoSlice<'_>], bool),
+        slices: &[IoSlice<'_>],
+        apart: bool,
         incoming: &mut BytesMut,
         spare: &mut Plain,
         outgoing: &mut Outgoing,

@@ -23,7 +23,9 @@ pub(super) struct Key {
 }
 
 impl Key {
-    pub(super) fn new((sequence, secrets): (u64, ConnectionTrafficSecrets)) -> Result<Self, Error> {
+    /// `extracted` is the sequence number and key material as rustls exports them.
+    pub(super) fn new(extracted: (u64, ConnectionTrafficSecrets)) -> Result<Self, Error> {
+        let (sequence, secrets) = extracted;
         let unknown = || Error::General("unsupported cipher suite".to_owned());
         let (algorithm, key, iv) = match secrets {
             ConnectionTrafficSecrets::Aes128Gcm { key, iv } => (&aead::AES_128_GCM, key, iv),

@@ -38,8 +38,10 @@ impl End {
     }
 
     fn say(&mut self, plain: &[u8]) -> Vec<u8> {
-        let slices = (&[IoSlice::new(plain)][..], false);
-        self.records.encipher(slices, &mut self.incoming, &mut self.plain, &mut self.outgoing).unwrap();
+        let slices = [IoSlice::new(plain)];
+        self.records
+            .encipher(&slices, false, &mut self.incoming, &mut self.plain, &mut self.outgoing)
+            .unwrap();
         self.sent()
     }
 
