@@ -1,5 +1,7 @@
 //! The validated settings of an HTTP resource.
 
+use thiserror::Error;
+
 use super::{
     login::{SecretRef, Text},
     oauth::OAuth,
@@ -121,22 +123,31 @@ impl Credentials {
     }
 }
 
+/// Why a name in the HTTP settings is invalid.
+#[derive(Debug, Error)]
+pub(crate) enum HttpNameError {
+    #[error("invalid host `{0}`, expected a name such as shop.corp.internal")]
+    Host(String),
+    #[error("header name `{0}` is invalid or reserved")]
+    Header(String),
+}
+
 /// Validates and lowercases a host name with an optional port.
-pub(super) fn host_name(text: &str) -> Result<String, String> {
+pub(super) fn host_name(text: &str) -> Result<String, HttpNameError> {
     let as_target = if text.contains(':') { text.to_owned() } else { format!("{text}:80") };
     match as_target.parse::<Target>() {
         Ok(_) => Ok(text.to_ascii_lowercase()),
-        Err(_) => Err(format!("invalid host `{text}`, expected a name such as shop.corp.internal")),
+        Err(_) => Err(HttpNameError::Host(text.to_owned())),
     }
 }
 
 /// Validates and lowercases the name of a custom authentication header.
-pub(crate) fn header_name(name: &str) -> Result<String, String> {
+pub(crate) fn header_name(name: &str) -> Result<String, HttpNameError> {
     let lower = name.to_ascii_lowercase();
     let is_good = (1..=64).contains(&name.len())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
         && !HEADERS_TAKEN.contains(&lower.as_str());
-    if is_good { Ok(lower) } else { Err(format!("header name `{name}` is invalid or reserved")) }
+    if is_good { Ok(lower) } else { Err(HttpNameError::Header(name.to_owned())) }
 }
 
 #[cfg(test)]

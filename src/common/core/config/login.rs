@@ -94,12 +94,5 @@ impl From<Text> for String {
 
 /// Parses a SHA-256 fingerprint: 64 hexadecimal digits, with or without colons.
 pub(crate) fn read_digest(text: &str) -> Option<[u8; 32]> {
-    let digits: Vec<u8> = text
-        .chars()
-        .filter(|c| *c != ':')
-        .map(|c| c.to_digit(16).and_then(|digit| u8::try_from(digit).ok()))
-        .collect::<Option<_>>()?;
-    let bytes: Vec<u8> =
-        digits.chunks(2).map(|pair| pair.iter().fold(0, |byte, digit| byte << 4 | digit)).collect();
-    if digits.len() == 64 { bytes.try_into().ok() } else { None }
+    hex::decode(text.replace(':', "")).ok()?.try_into().ok()
 }

@@ -352,10 +352,7 @@ impl TlsSpec {
     }
 
     fn with_pin(digest: &[u8; 32]) -> Self {
-        Self {
-            pin: Some(digest.iter().map(|byte| format!("{byte:02x}")).collect()),
-            ..TlsMode::Verify.into()
-        }
+        Self { pin: Some(hex::encode(digest)), ..TlsMode::Verify.into() }
     }
 }
 

@@ -130,7 +130,7 @@ mod tests {
 
     #[test]
     fn spans_are_called_the_same_in_every_release() {
-        let hex = |id: SpanId| id.bytes().map(|byte| format!("{byte:02x}")).concat();
+        let hex = |id: SpanId| hex::encode(id.bytes());
         let asked = SpanId::asked(TRACE, 7, 42);
         assert_eq!(hex(SpanId::root(TRACE)), "090a0b0c0d0e0f10");
         assert_eq!(

@@ -76,7 +76,10 @@ impl Otlp {
             Some(url) if !url.is_tls() => {
                 Some(format!("requires an https:// collector URL, but otlp.endpoint is {url}"))
             }
-            _ => check_ca(path, &read, check_roots).err(),
+            _ => match read(path) {
+                Ok(pem) => check_roots(&pem).err().map(|error| format!("`{}`: {error}", path.display())),
+                Err(error) => Some(format!("failed to read `{}`: {error}", path.display())),
+            },
         });
         if let Some(wrong) = wrong {
             section.note("ca", wrong);
@@ -113,15 +116,6 @@ impl Otlp {
         section.extend((!held.is_empty()).then(|| ("headers".to_owned(), json!(held))));
         Value::Object(section)
     }
-}
-
-fn check_ca<E: fmt::Display>(
-    path: &Path,
-    read: impl Fn(&Path) -> io::Result<String>,
-    check_roots: impl FnOnce(&str) -> Result<(), E>,
-) -> Result<(), String> {
-    let pem = read(path).map_err(|error| format!("failed to read `{}`: {error}", path.display()))?;
-    check_roots(&pem).map_err(|error| format!("`{}`: {error}", path.display()))
 }
 
 fn read_headers(section: &mut Fields<'_>, given: &OtlpOverrides) -> Vec<Header> {
