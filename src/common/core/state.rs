@@ -61,6 +61,7 @@ pub struct GroupState {
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
     pub departed: VecDeque<AgentId>,
     /// The health of each resource as seen from each member. A missing entry means up.
+    #[serde(rename = "resource_verdicts")]
     pub resource_verdicts: BTreeMap<AgentId, BTreeMap<Name, Judged>>,
     /// The latest [`MAX_HISTORY_ENTRIES`] revisions, oldest first. Entries are shared, to make cloning the
     /// state cheap.
@@ -79,7 +80,7 @@ pub struct Member {
     pub name: String,
     /// Where the other members reach it, `host:port`.
     pub peer_address: String,
-    #[serde(default)]
+    #[serde(default, rename = "intent")]
     pub intent: Intent,
     /// Share of new sessions, 1 ..= [`WEIGHT_MAX`].
     pub weight: u16,
@@ -87,6 +88,7 @@ pub struct Member {
     #[serde(default, skip_serializing_if = "is_first")]
     pub tier: u8,
     /// The member's health as observed by its peers.
+    #[serde(rename = "verdict")]
     pub verdict: Judged,
     /// The Warren version that the agent runs.
     #[serde(default)]
@@ -139,6 +141,7 @@ impl Verdict {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Judged {
+    #[serde(rename = "verdict")]
     pub verdict: Verdict,
     /// Milliseconds since the Unix epoch, by the leader's clock.
     pub since_ms: u64,
@@ -155,7 +158,7 @@ pub struct HistoryEntry {
     pub author: String,
     /// The member that forwarded the change from a gateway. `None` if a member made the change itself, or
     /// below [`FeatureLevel::VIA_AGENT`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none", rename = "through")]
     pub through: Option<AgentId>,
     /// Milliseconds since the Unix epoch, by the leader's clock.
     pub at_ms: u64,

@@ -24,7 +24,7 @@ pub struct Proposal {
     pub author: String,
     /// The member that forwarded the request from a gateway, or `None` if a member made it itself. The leader
     /// sets this from [`FeatureLevel::VIA_AGENT`] on.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none", rename = "through")]
     pub through: Option<AgentId>,
     /// The leader's time, milliseconds since the Unix epoch.
     pub at_ms: u64,
@@ -39,7 +39,13 @@ pub enum Command {
     Config { expected: Option<Revision>, change: Change },
     /// Sets a member's admin state. Draining or disabling the last member that serves a resource requires
     /// `force`.
-    Intent { member: AgentId, intent: Intent, force: bool },
+    #[serde(rename = "intent")]
+    Intent {
+        member: AgentId,
+        #[serde(rename = "intent")]
+        intent: Intent,
+        force: bool,
+    },
     /// The member's share of new sessions.
     Weight { member: AgentId, weight: u16 },
     /// The member's tier; lower tiers go first.
@@ -49,6 +55,7 @@ pub enum Command {
     /// Permanently removes an agent, whether or not it is a member. This is idempotent.
     Leave { member: AgentId },
     /// A batch of health changes.
+    #[serde(rename = "verdicts")]
     Verdicts { changes: Vec<VerdictChange> },
     /// Raises the group's feature level.
     Level { level: Level },
@@ -88,6 +95,7 @@ pub enum Change {
 pub struct VerdictChange {
     pub member: AgentId,
     pub resource: Option<Name>,
+    #[serde(rename = "verdict")]
     pub verdict: Verdict,
     pub detail: String,
 }
@@ -151,9 +159,11 @@ pub enum Refusal {
     TooManyMembers(usize),
     /// Never enters the log.
     #[error("the request does not have a valid gateway signature")]
+    #[serde(rename = "not_asked")]
     NotAsked,
     /// Never enters the log.
     #[error("the request has expired; try again")]
+    #[serde(rename = "late")]
     Late,
     /// Never enters the log.
     #[error(
