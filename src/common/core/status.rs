@@ -10,7 +10,7 @@ mod since;
 #[cfg(test)]
 mod testing;
 
-pub use group::{GroupFacts, GroupHealth, GroupJudged, Why, judge_group};
+pub use group::{GroupFacts, GroupHealth, GroupHealthReason, GroupJudged, judge_group};
 pub use member::{MemberFacts, MemberStatus, Witness, judge_member};
 pub use since::Since;
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use metrics::gauge;
 use warren_core::{
     id::{AgentId, Name},
-    status::{GroupHealth, MemberStatus, Why},
+    status::{GroupHealth, GroupHealthReason, MemberStatus},
 };
 use warren_tunnel::Liveness;
 
@@ -50,7 +50,7 @@ pub fn show_group(
     for state in GroupHealth::ALL {
         gauge!(GROUP_STATE, "group" => label(), "state" => state.label()).set(is(state == judged.status));
     }
-    for reason in Why::WORDS {
+    for reason in GroupHealthReason::CODES {
         gauge!(GROUP_REASON, "group" => label(), "reason" => reason).set(is(reason == judged.why.as_str()));
     }
     gauge!(GROUP_STATE_CHANGE, "group" => label()).set(standing.since_ms as f64 / 1e3);
@@ -99,7 +99,7 @@ pub fn clear_group(label: &str) {
     for state in GroupHealth::ALL {
         gauge!(GROUP_STATE, "group" => label.to_owned(), "state" => state.label()).set(f64::NAN);
     }
-    for reason in Why::WORDS {
+    for reason in GroupHealthReason::CODES {
         gauge!(GROUP_REASON, "group" => label.to_owned(), "reason" => reason).set(f64::NAN);
     }
 }

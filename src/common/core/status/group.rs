@@ -43,22 +43,22 @@ impl GroupHealth {
     }
 }
 
-macro_rules! whys {
-    ($($(#[$doc:meta])* $name:ident $({ $($count:ident),+ })?: $health:ident $word:literal,)+) => {
+macro_rules! health_reasons {
+    ($($(#[$doc:meta])* $name:ident $({ $($count:ident),+ })?: $health:ident $code:literal,)+) => {
         /// The reason for a group's health, from worst to best. Only the worst one is shown.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub enum Why {
+        pub enum GroupHealthReason {
             $($(#[$doc])* $name $({ $($count: u32),+ })?,)+
         }
 
-        impl Why {
+        impl GroupHealthReason {
             /// Every code that [`Self::as_str`] can return.
-            pub const WORDS: [&'static str; [$($word),+].len()] = [$($word),+];
+            pub const CODES: [&'static str; [$($code),+].len()] = [$($code),+];
 
             /// A stable reason code for API clients and metrics.
             pub const fn as_str(self) -> &'static str {
                 match self {
-                    $(Self::$name { .. } => $word,)+
+                    $(Self::$name { .. } => $code,)+
                 }
             }
 
@@ -71,54 +71,56 @@ macro_rules! whys {
     };
 }
 
-whys! {
+health_reasons! {
     /// No agent has joined yet.
-    NobodyJoined: AwaitingSetup "no_agents_joined",
+    NoAgentsJoined: AwaitingSetup "no_agents_joined",
     /// Agents are enrolled, and none has a tunnel.
     NoTunnel: Down "no_tunnel",
     NoMembers: Down "group_empty",
-    NobodyServes { members }: Down "no_agents_serving",
+    NoAgentsServing { members }: Down "no_agents_serving",
     NoQuorum: Degraded "no_quorum",
     /// No serving member reaches these resources.
-    ResourcesLost { resources }: Degraded "resources_unreachable",
-    OneMember: AtRisk "single_agent",
-    OneServes { members }: AtRisk "one_agent_serving",
+    ResourcesUnreachable { resources }: Degraded "resources_unreachable",
+    SingleAgent: AtRisk "single_agent",
+    OneAgentServing { members }: AtRisk "one_agent_serving",
     /// Losing one more voter would lose quorum.
-    QuorumThin { in_touch, voters }: AtRisk "quorum_at_risk",
+    QuorumAtRisk { reachable, voters }: AtRisk "quorum_at_risk",
     /// Only one serving member reaches these resources.
-    ResourcesThin { resources }: AtRisk "resources_at_risk",
-    SomeServe { serving, members }: Healthy "some_agents_serving",
-    AllServe: Healthy "all_agents_serving",
+    ResourcesAtRisk { resources }: AtRisk "resources_at_risk",
+    SomeAgentsServing { serving, members }: Healthy "some_agents_serving",
+    AllAgentsServing: Healthy "all_agents_serving",
 }
 
 /// A human-readable explanation, which is empty if all members are serving.
-impl fmt::Display for Why {
+impl fmt::Display for GroupHealthReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let are = |count| counted(count, "resource is", "resources are");
         match self {
-            Self::NobodyJoined => write!(f, "no agents have joined yet"),
+            Self::NoAgentsJoined => write!(f, "no agents have joined yet"),
             Self::NoTunnel => write!(f, "no agents are connected to this gateway"),
             Self::NoMembers => write!(f, "the group has no agents"),
-            Self::NobodyServes { members } => {
+            Self::NoAgentsServing { members } => {
                 write!(f, "0 of {} available", counted(*members, "agent", "agents"))
             }
             Self::NoQuorum => write!(f, "no quorum: sessions continue, but config changes are rejected"),
-            Self::ResourcesLost { resources } => write!(f, "{} unreachable from all agents", are(*resources)),
-            Self::OneMember => write!(f, "only one agent, so there is no failover"),
-            Self::OneServes { members } => write!(f, "only 1 of {members} agents available"),
-            Self::QuorumThin { in_touch, voters } => {
+            Self::ResourcesUnreachable { resources } => {
+                write!(f, "{} unreachable from all agents", are(*resources))
+            }
+            Self::SingleAgent => write!(f, "only one agent, so there is no failover"),
+            Self::OneAgentServing { members } => write!(f, "only 1 of {members} agents available"),
+            Self::QuorumAtRisk { reachable, voters } => {
                 write!(
                     f,
-                    "quorum will be lost if one more agent fails ({in_touch} of {voters} voters reachable)"
+                    "quorum will be lost if one more agent fails ({reachable} of {voters} voters reachable)"
                 )
             }
-            Self::ResourcesThin { resources } => {
+            Self::ResourcesAtRisk { resources } => {
                 write!(f, "{} reachable from only one agent", are(*resources))
             }
-            Self::SomeServe { serving, members } => {
+            Self::SomeAgentsServing { serving, members } => {
                 write!(f, "{serving} of {members} agents available")
             }
-            Self::AllServe => Ok(()),
+            Self::AllAgentsServing => Ok(()),
         }
     }
 }
@@ -127,7 +129,7 @@ impl fmt::Display for Why {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GroupJudged {
     pub status: GroupHealth,
-    pub why: Why,
+    pub why: GroupHealthReason,
 }
 
 /// The inputs from which a group's health is computed.
@@ -151,30 +153,36 @@ pub fn judge_group(facts: &GroupFacts) -> GroupJudged {
     GroupJudged { status: why.health(), why }
 }
 
-fn why(facts: &GroupFacts) -> Why {
+fn why(facts: &GroupFacts) -> GroupHealthReason {
     let joined = || facts.members.iter().filter(|(member, _)| member.intent.is_some());
     let members = count(joined());
     if members == 0 {
         let may_come = facts.members.is_empty() || facts.members.iter().any(|(member, _)| member.tunnels > 0);
         return match (facts.known, may_come) {
-            (true, _) => Why::NoMembers,
-            (false, true) => Why::NobodyJoined,
-            (false, false) => Why::NoTunnel,
+            (true, _) => GroupHealthReason::NoMembers,
+            (false, true) => GroupHealthReason::NoAgentsJoined,
+            (false, false) => GroupHealthReason::NoTunnel,
         };
     }
     let serving = count(joined().filter(|(_, status)| status.serves()));
     let voters = count(joined().filter(|(member, _)| member.voter));
-    let in_touch = count(joined().filter(|(member, _)| member.voter && member.is_in_touch()));
+    let reachable = count(joined().filter(|(member, _)| member.voter && member.is_in_touch()));
     match serving {
-        0 => Why::NobodyServes { members },
-        _ if !facts.quorum => Why::NoQuorum,
-        _ if facts.resources_lost > 0 => Why::ResourcesLost { resources: facts.resources_lost },
-        1 if members == 1 => Why::OneMember,
-        1 => Why::OneServes { members },
-        _ if voters > 0 && in_touch <= voters / 2 + 1 => Why::QuorumThin { in_touch, voters },
-        _ if facts.resources_thin > 0 => Why::ResourcesThin { resources: facts.resources_thin },
-        _ if serving == members => Why::AllServe,
-        _ => Why::SomeServe { serving, members },
+        0 => GroupHealthReason::NoAgentsServing { members },
+        _ if !facts.quorum => GroupHealthReason::NoQuorum,
+        _ if facts.resources_lost > 0 => {
+            GroupHealthReason::ResourcesUnreachable { resources: facts.resources_lost }
+        }
+        1 if members == 1 => GroupHealthReason::SingleAgent,
+        1 => GroupHealthReason::OneAgentServing { members },
+        _ if voters > 0 && reachable <= voters / 2 + 1 => {
+            GroupHealthReason::QuorumAtRisk { reachable, voters }
+        }
+        _ if facts.resources_thin > 0 => {
+            GroupHealthReason::ResourcesAtRisk { resources: facts.resources_thin }
+        }
+        _ if serving == members => GroupHealthReason::AllAgentsServing,
+        _ => GroupHealthReason::SomeAgentsServing { serving, members },
     }
 }
 
@@ -258,7 +266,7 @@ mod tests {
         for (facts, status, reason) in table {
             let judged = judge_group(&facts);
             assert_eq!((judged.status, judged.why.to_string().as_str()), (status, reason));
-            assert!(Why::WORDS.contains(&judged.why.as_str()));
+            assert!(GroupHealthReason::CODES.contains(&judged.why.as_str()));
         }
     }
 }

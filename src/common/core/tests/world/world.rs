@@ -33,7 +33,7 @@ use super::{
     tunnel::{Message, Side, TunnelId},
 };
 
-/// How many events are printed for a failed run, unless `WARREN_WORLD_TOLD` sets another number.
+/// How many events are printed for a failed run, unless `WARREN_WORLD_TRACE_LEN` sets another number.
 const TOLD: u64 = 60;
 pub(crate) const GROUP_EVERY: Ms = 250;
 
@@ -102,7 +102,7 @@ impl World {
             deeds: Vec::new(),
             is_healed: false,
             trace: VecDeque::new(),
-            told: usize::try_from(crate::number("WARREN_WORLD_TOLD", TOLD)).unwrap(),
+            told: usize::try_from(crate::number("WARREN_WORLD_TRACE_LEN", TOLD)).unwrap(),
             broken: None,
             setup,
         };
