@@ -1,4 +1,4 @@
-# Prometheus alerting rules for Warren. Each alert has a runbook in docs/reference/alerts.md, and `grafana/check` tests that it fires.
+# Prometheus alerting rules for Warren. Each alert has a runbook in docs/reference/alerts.md, and `grafana/check-dashboards` tests that it fires.
 #
 # Agent metrics have no group label, so the rules join them with warren_agent_info. An agent may be connected to only some of
 # the gateways, so the rules take the maximum across gateways.

@@ -1,4 +1,5 @@
-# The agents' chart. To be sourced by helm/prove.
+# shellcheck shell=bash
+# Tests of the agent chart. Sourced by helm/test-on-kubernetes.
 
 chart=helm/warren-agent
 

@@ -1,5 +1,6 @@
-# A Kubernetes control plane on loopback: etcd, API server, controller manager and scheduler as they are, nodes and pods by kwok.
-# To be sourced. `up DIR` starts it with all that it keeps in DIR, and sets KUBECONFIG; `down` ends it.
+# shellcheck shell=bash
+# Runs a Kubernetes control plane on loopback, with nodes and pods simulated by kwok. Source this file. `up
+# DIR` starts the cluster with its state in DIR and sets KUBECONFIG, and `down` stops it.
 
 bin=${WARREN_KUBE_BIN:-$HOME/.cache/warren-kube}
 nodes=8

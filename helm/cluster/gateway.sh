@@ -1,4 +1,5 @@
-# The gateway's chart. To be sourced by helm/prove.
+# shellcheck shell=bash
+# Tests of the gateway chart. Sourced by helm/test-on-kubernetes.
 
 chart=helm/warren-gateway
 

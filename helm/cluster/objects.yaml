@@ -1,5 +1,5 @@
 # What a cluster has before anybody installs a chart: disks, a class of theirs that is the default, priorities, and the kinds of
-# the Prometheus operator, as far as their names go (helm/check compares with their schemas).
+# the Prometheus operator, as far as their names go (helm/lint-charts compares with their schemas).
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:

@@ -2,7 +2,7 @@
 //! downgraded in between.
 //!
 //! `WARREN_OLD_BIN` names the binary of the earlier version.
-//! `cluster-tests/e2e/versions` builds such a program and runs this test.
+//! `cluster-tests/upgrade/test-mixed-versions` builds such a program and runs this test.
 
 use std::{env, time::Duration};
 

@@ -1,6 +1,7 @@
-# What helm/prove does with both charts. To be sourced.
+# shellcheck shell=bash
+# Test steps for both charts. Sourced by helm/test-on-kubernetes.
 
-# Each set of values that helm/check renders comes up, is tested, and goes without a trace.
+# Each set of values that helm/lint-charts renders comes up, is tested, and goes without a trace.
 every_set() {
     local values set
     for values in "$1"/ci/*.yaml; do

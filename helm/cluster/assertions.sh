@@ -1,4 +1,5 @@
-# How helm/prove tells what it has seen. To be sourced.
+# shellcheck shell=bash
+# Assertions and reporting. Sourced by helm/test-on-kubernetes.
 
 passed=0
 told_steps=()

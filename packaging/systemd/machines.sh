@@ -1,9 +1,10 @@
-# Sourced by those who need machines with a real systemd: each boots in namespaces of its own, on a copy of this machine that is thrown
-# away (an overlay in memory, its own network). Takes root and systemd.
+# shellcheck shell=bash
+# Boots disposable machines with a real systemd. Each runs in its own namespaces, on an in-memory overlay of
+# this machine. Source this file. Requires root and systemd.
 scratch=$(mktemp -d)
 cgroups=/sys/fs/cgroup/unified
 [ -d "$cgroups" ] || cgroups=/sys/fs/cgroup
-group=$cgroups/warren-prove-$$
+group=$cgroups/warren-test-$$
 # The first process of each machine, and the process here that waits for it.
 declare -A machines=() waiting=()
 # Other processes that end with the machines.
