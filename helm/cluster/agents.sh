@@ -1,4 +1,4 @@
-# shellcheck shell=bash
+# shellcheck shell=bash disable=SC2154 # The script that sources this file sets the variables.
 # Tests of the agent chart. Sourced by helm/test-on-kubernetes.
 
 chart=helm/warren-agent

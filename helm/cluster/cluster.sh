@@ -1,4 +1,4 @@
-# shellcheck shell=bash
+# shellcheck shell=bash disable=SC2154 # The script that sources this file sets the variables.
 # Runs a Kubernetes control plane on loopback, with nodes and pods simulated by kwok. Source this file. `up
 # DIR` starts the cluster with its state in DIR and sets KUBECONFIG, and `down` stops it.
 

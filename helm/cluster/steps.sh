@@ -1,4 +1,4 @@
-# shellcheck shell=bash
+# shellcheck shell=bash disable=SC2154 # The script that sources this file sets the variables.
 # Test steps for both charts. Sourced by helm/test-on-kubernetes.
 
 # Each set of values that helm/lint-charts renders comes up, is tested, and goes without a trace.

@@ -54,6 +54,7 @@ boot() {
     mkdir "$scratch/$name" "$group/$name"
     (
         echo "$BASHPID" >"$group/$name/cgroup.procs"
+        # shellcheck disable=SC2016 # The inner shell expands these.
         exec unshare --mount --pid --uts --ipc --cgroup --net --fork --propagation private bash -euc '
             mem=$1 root=$1/root name=$2 system=$3
             shift 3
