@@ -1,4 +1,5 @@
-//! Runs the commands that a site exposes to callers, over a JSON API and as Model Context Protocol (MCP) tools.
+//! Runs the commands that a site exposes to callers, over a JSON API and as Model Context Protocol (MCP)
+//! tools.
 //!
 //! ```text
 //! POST /reindex ─┬─▶ validate parameters ─┬─▶ new process ───────▶ output and exit code

@@ -1,8 +1,8 @@
 //! WebDAV `COPY` and `MOVE` (RFC 4918, sections 9.8 and 9.9) that either succeed or change nothing.
 //!
 //! dav-server checks the headers, preconditions and locks, but then deletes the destination before it knows
-//! whether the operation can succeed. So it gets [`Transfer`] as its file system for these requests. The first
-//! call that would change something performs the whole operation, and the remaining calls do nothing.
+//! whether the operation can succeed. So it gets [`Transfer`] as its file system for these requests. The
+//! first call that would change something performs the whole operation, and the remaining calls do nothing.
 
 use std::{
     io,

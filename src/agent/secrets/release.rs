@@ -1,7 +1,7 @@
 //! The only access to a secret's bytes.
 //!
-//! The fields of [`SecretValue`] and [`Secret`] are private to this module, and [`Secret::release`] is the only
-//! function that returns the bytes. It checks the intended use against the secret's policy first.
+//! The fields of [`SecretValue`] and [`Secret`] are private to this module, and [`Secret::release`] is the
+//! only function that returns the bytes. It checks the intended use against the secret's policy first.
 
 use std::{fmt, sync::Arc};
 

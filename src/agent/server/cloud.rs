@@ -226,7 +226,8 @@ fn judge(gateway: &GatewayUrl, status: &Status, opened: &Opened) -> CloudError {
     }
 }
 
-/// Adds the command that approves this agent. Until it is enrolled, the agent knows its ID only from `message`.
+/// Adds the command that approves this agent. Until it is enrolled, the agent knows its ID only from
+/// `message`.
 fn with_approval_hint(message: &str) -> String {
     let agent = message.split_whitespace().find(|word| word.starts_with("agt-")).unwrap_or("AGENT");
     format!("{message} (run `warren agents approve {agent}`)")

@@ -88,7 +88,8 @@ pub struct AgentConfig {
     pub peer_advertise: Option<Target>,
     /// Listen address for metrics. Default: disabled.
     pub metrics: Option<SocketAddr>,
-    /// The address that the binary bound for `metrics`, with the actual port. The agent refuses it as a target.
+    /// The address that the binary bound for `metrics`, with the actual port. The agent refuses it as a
+    /// target.
     #[serde(skip)]
     pub metrics_bound: Option<SocketAddr>,
     /// Number of parallel tunnels, from 1 to [`MAX_TUNNELS`]. Default: 2.

@@ -375,7 +375,7 @@ mod tests {
         assert!(second > first, "the clock was set back");
         let later = folder.next_boot(now + Duration::from_secs(1), 0).unwrap();
         assert!(later > second);
-        // A copy of the folder that starts later gets a greater number.
+        // An older copy of the data directory that starts later still gets a greater ID.
         fs::write(folder.path("boot-id"), first.to_string()).unwrap();
         assert!(folder.next_boot(now + Duration::from_secs(2), 0).unwrap() > later);
     }

@@ -43,8 +43,8 @@ impl ProcessUsage {
 }
 
 impl DiskSpace {
-    /// Returns the space on the file system that contains `path`, or `None` if `path` does not exist. Blocks if
-    /// the file system hangs.
+    /// Returns the space on the file system that contains `path`, or `None` if `path` does not exist. Blocks
+    /// if the file system hangs.
     #[cfg(unix)]
     pub fn of(path: &Path) -> Option<Self> {
         let stat = rustix::fs::statvfs(path).ok()?;
