@@ -31,7 +31,7 @@ pub const ROWS: [Row; 43] = [
         fault: "The leader crashes during config writes",
         made: "`kill -9` at a random point during continuous writes",
         promised: "Each write is either acknowledged or reported as having an unknown outcome. No write is applied twice. Writes resume within 1 s. Sessions on the other agents are unaffected.",
-        shown: Here(suite(NOTHING, group::leader_killed), "`history` (linearizability)"),
+        shown: Here(suite(NOTHING, group::leader_killed), "`linearizability` (linearizability)"),
     },
     Row {
         number: 2,
@@ -71,7 +71,7 @@ pub const ROWS: [Row; 43] = [
         promised: "Config writes fail with an explanatory error, but callers can still open sessions. Writes resume within 5 s after the lost members restart. The group can also be recovered from the surviving member.",
         shown: Here(
             proof(NOTHING, group::quorum_lost),
-            "`recover`; `main_job`; `group`: `a_survivor_becomes_the_group_and_those_that_return_are_shut_out`",
+            "`recover`; `failover`; `group`: `a_survivor_becomes_the_group_and_those_that_return_are_shut_out`",
         ),
     },
     Row {
@@ -162,7 +162,7 @@ pub const ROWS: [Row; 43] = [
         promised: "No member is mistaken for another. All members reconnect within 10 s.",
         shown: Here(
             suite(NOTHING, group::swapped_addresses),
-            "`group`: `calls_of_others_or_for_others_are_refused`, `a_group_cannot_be_founded_over_another`; `group_mismatch`",
+            "`group`: `calls_of_others_or_for_others_are_refused`, `a_group_cannot_be_founded_over_another`; `group_isolation`",
         ),
     },
     Row {
@@ -194,14 +194,14 @@ pub const ROWS: [Row; 43] = [
         fault: "A tunnel answers pings but carries no data",
         made: "A scripted tunnel peer",
         promised: "The tunnel is replaced within 25 s.",
-        shown: By("`echo_recycle`; `gateway`: `a_tunnel_that_pings_but_does_not_carry_data_is_recycled`"),
+        shown: By("`tunnel_liveness`; `gateway`: `a_tunnel_that_pings_but_does_not_carry_data_is_recycled`"),
     },
     Row {
         number: 21,
         fault: "Gateways undergo a rolling restart",
         made: "Three gateways are restarted one at a time with SIGTERM, under a load of 100 new sessions/s",
         promised: "New sessions succeed as long as the caller tries more than one gateway address.",
-        shown: By("`several_gateways`; single gateway: `gateway_restart`, `drain`"),
+        shown: By("`multi_gateway`; single gateway: `gateway_restart`, `drain`"),
     },
     Row {
         number: 22,
@@ -218,14 +218,14 @@ pub const ROWS: [Row; 43] = [
         fault: "An agent crashes",
         made: "`kill -9` of one of three agents, with 300 open sessions and 200 new sessions/s",
         promised: "The next session opens within 100 ms. A new session fails only if the agent crashes while opening it. Established sessions on that agent are reset when the agent restarts or when its peers confirm the crash. The other agents share the load evenly.",
-        shown: Here(suite(NOTHING, members::killed), "`main_job`; `e2e postgres`"),
+        shown: Here(suite(NOTHING, members::killed), "`failover`; `e2e postgres`"),
     },
     Row {
         number: 24,
         fault: "An agent is stopped during a slow session",
         made: "SIGTERM",
         promised: "The existing session finishes within the drain timeout. No new sessions are routed to the agent.",
-        shown: By("`intents`: `a_terminated_agent_finishes_its_sessions_first`; `drain_move`"),
+        shown: By("`admin_state`: `terminated_agent_finishes_sessions_before_exit`; `drain_migration`"),
     },
     Row {
         number: 25,
@@ -260,14 +260,14 @@ pub const ROWS: [Row; 43] = [
         fault: "A target refuses connections",
         made: "A port with no listener",
         promised: "The caller gets an error within 100 ms, and no agent is ejected.",
-        shown: Here(suite(NOTHING, targets::refuses), "`targets`"),
+        shown: Here(suite(NOTHING, targets::refuses), "`target_failures`"),
     },
     Row {
         number: 30,
         fault: "A target does not respond",
         made: "A listener with a full accept queue",
         promised: "The gateway tries two agents and returns an error to the caller within 10.5 s. Sessions to other targets open within 100 ms.",
-        shown: Here(proof(NOTHING, targets::silent), "`targets`"),
+        shown: Here(proof(NOTHING, targets::silent), "`target_failures`"),
     },
     Row {
         number: 31,
@@ -299,7 +299,7 @@ pub const ROWS: [Row; 43] = [
         made: "1,000 connections that each send half a TLS ClientHello",
         promised: "A legitimate agent connects within 1 s.",
         shown: By(
-            "`strangers`; `gateway`: `clients_that_say_nothing_keep_nobody_out`, `strangers_who_ask_and_stay_keep_nobody_out`",
+            "`stalled_handshakes`; `gateway`: `clients_that_say_nothing_keep_nobody_out`, `strangers_who_ask_and_stay_keep_nobody_out`",
         ),
     },
     Row {
@@ -307,7 +307,7 @@ pub const ROWS: [Row; 43] = [
         fault: "A peer sends malformed frames or a flood of resets",
         made: "Scripted tunnel peers and fuzzers",
         promised: "The peer's tunnel closes with a protocol error, and other tunnels are unaffected.",
-        shown: By("`frames`; `tunnel`: `machine/tests/faults`, the fuzz targets"),
+        shown: By("`malformed_frames`; `tunnel`: `machine/tests/faults`, the fuzz targets"),
     },
     Row {
         number: 36,
@@ -326,7 +326,7 @@ pub const ROWS: [Row; 43] = [
         promised: "No sessions are lost when a token or the CA is rotated. The revoked agent is disconnected within 10 s.",
         shown: Here(
             suite(NOTHING, identities::revoked),
-            "CA rotation: `identity`: `roots_rotate_without_cutting_anybody_off`; `enrolment`",
+            "CA rotation: `identity`: `roots_rotate_without_cutting_anybody_off`; `enrollment`",
         ),
     },
     Row {
@@ -335,7 +335,7 @@ pub const ROWS: [Row; 43] = [
         made: "Crafted certificates",
         promised: "The connection is rejected.",
         shown: By(
-            "`identity`: `filler_in_the_chain_changes_nothing`, `another_member_than_the_one_dialled_is_refused`; `group_mismatch`",
+            "`identity`: `filler_in_the_chain_changes_nothing`, `another_member_than_the_one_dialled_is_refused`; `group_isolation`",
         ),
     },
     Row {

@@ -1,4 +1,4 @@
-//! HTTP applications, as curl and other programs use them.
+//! HTTP resources: header rewriting, credential injection, session reuse and failover.
 
 use std::{
     fs,
@@ -17,7 +17,7 @@ use warren_testkit::{
 const SOON: Duration = Duration::from_secs(20);
 const NEEDS: [Need; 1] = [Need::Program("curl")];
 
-/// What curl prints, with the answer's head.
+/// Runs curl and returns the response, including its headers, followed by curl's error output.
 pub(super) fn curl(site: &Site, args: &[&str]) -> String {
     let mut curl = Command::new("curl");
     curl.args(["-sS", "-i", "--max-time", "20", "--noproxy", "*", "--cacert", &site.ca()]).args(args);
@@ -40,7 +40,7 @@ fn an_application_sees_its_own_name_whatever_http_its_caller_speaks() {
     let (plain, tls) = (format!("http://{at}/a?b"), format!("https://{at}/a?b"));
     for url in [["--http1.1", &*plain], ["--http1.1", &*tls], ["--http2", &*tls]] {
         let got = curl(&site, &[&["-d", "hello"], &url[..]].concat());
-        // Small devices look for these letter by letter.
+        // Some embedded devices match header names case-sensitively.
         assert!(got.contains("\r\nContent-Type: application/x-www"), "{got}");
         for part in ["POST /a?b HTTP/1.1\r\n", &format!("Host: {target}\r\n"), "Content-Length: 5\r\n"] {
             assert!(got.contains(part), "{url:?}: {part} in {got}");
@@ -49,7 +49,7 @@ fn an_application_sees_its_own_name_whatever_http_its_caller_speaks() {
     let cookies =
         curl(&site, &["--http2", "-H", "cookie: a=1", "-H", "cookie: b=2", "-H", "cookie: c=3", &tls]);
     assert!(cookies.contains("\r\nCookie: a=1; b=2; c=3\r\n"), "{cookies}");
-    // The application wants `Authorization` for itself.
+    // The application needs `Authorization` for itself, so the token goes in another header.
     let (token, own) = (new_token(&site, "etl", "site/shop"), "Authorization: Key  a=\"B\"");
     for shown in [format!("Warren-Token: {token}"), format!("Proxy-Authorization: Bearer {token}")] {
         let got = curl(&site, &["-H", &shown, "-H", own, &tls]);
@@ -102,7 +102,7 @@ fn an_application_gets_the_sites_secret_and_no_token() {
     assert!(unknown.contains("401") && unknown.contains("token required"), "{unknown}");
     let clear = curl(&site, &["-H", &bearer(&token), "-d", "x", &format!("http://{at}/")]);
     assert!(clear.contains("403") && clear.contains("requires TLS"), "{clear}");
-    // Whoever makes resources could name a server of their own.
+    // The secret's policy must list the target, or an operator could direct the secret to any server.
     let withheld = curl(&site, &["-H", &bearer(&token), &url]);
     assert!(withheld.contains("502") && withheld.contains("is not allowed to be sent to"), "{withheld}");
 
@@ -121,10 +121,10 @@ fn an_application_gets_the_sites_secret_and_no_token() {
     assert!(got.contains("Warren-Caller: other"), "{got}");
     assert!(!got.contains("wrn_") && !got.to_lowercase().contains("set-cookie"), "{got}");
     site.run(&["callers", "delete", "other"]).ok();
-    let ((), took) = eventually("the token ends", SOON, || {
+    let ((), took) = eventually("the deleted token is rejected", SOON, || {
         curl(&site, &["-u", &login, &url]).contains("401").then_some(())
     });
-    println!("refused {took:?} after its end");
+    println!("rejected {took:?} after deletion");
 }
 
 #[test]
@@ -155,21 +155,21 @@ fn an_application_gets_tokens_of_the_sites_login_server() {
         rest.split_whitespace().next().unwrap().parse::<u32>().unwrap()
     };
     let first = given("/");
-    assert_eq!((given("/"), given("/locked")), (first, first), "a token is used for as long as it is good");
-    eventually("one that the application refuses is not", SOON, || {
+    assert_eq!((given("/"), given("/locked")), (first, first), "a valid token is reused");
+    eventually("a rejected token is replaced", SOON, || {
         given("/locked");
         (given("/") > first).then_some(())
     });
 
     fs::write(&secret, "wrong").unwrap();
-    let (refused, _) = eventually("the login server refuses", SOON, || {
+    let (refused, _) = eventually("the token endpoint rejects the secret", SOON, || {
         get("/locked");
         Some(get("/")).filter(|got| got.contains("invalid_client"))
     });
     assert!(refused.contains("502") && !refused.contains("wrong"), "{refused}");
 }
 
-/// An agent answers one request after the other in a session. What has changed counts from the next one on.
+/// An agent serves many requests on one session. A changed secret or target applies to the next request.
 #[test]
 #[ignore = "needs curl"]
 fn requests_share_sessions_and_follow_what_changes() {
@@ -208,7 +208,7 @@ fn requests_share_sessions_and_follow_what_changes() {
     }
 }
 
-/// A deleted token ends what waits for an answer, too.
+/// Deleting a token also aborts requests that are still waiting for a response.
 #[test]
 #[ignore = "needs curl"]
 fn a_known_caller_reads_whole_answers_and_leaves_with_its_token() {
@@ -249,7 +249,7 @@ fn a_known_caller_reads_whole_answers_and_leaves_with_its_token() {
     let (never, bearer) = (format!("https://{at}/never"), format!("Authorization: Bearer {token}"));
     thread::scope(|scope| {
         let waits = scope.spawn(|| curl(&site, &["-H", &bearer, &never]));
-        hold("the callers go on", Duration::from_secs(1), || true);
+        hold("the load runs", Duration::from_secs(1), || true);
         site.run(&["callers", "delete", "etl"]).ok();
         let told = waits.join().unwrap();
         assert!(
@@ -267,14 +267,14 @@ fn members_die_and_no_request_fails() {
     let until = Instant::now() + Duration::from_secs(8);
     let callers: Vec<_> = (0..8).map(|_| thread::spawn(move || ask_until(at, until))).collect();
     for number in 0..2 {
-        hold("the callers go on", Duration::from_secs(2), || true);
+        hold("the load runs", Duration::from_secs(2), || true);
         site.agents[number].process.kill();
     }
     let answers: usize = callers.into_iter().map(|caller| caller.join().unwrap()).sum();
     assert!(answers > 100, "{answers} answers");
 }
 
-/// Sends one request after the other over one connection. Panics at the first that fails.
+/// Sends sequential requests on one connection and returns their count. Panics if one fails.
 fn ask_until(at: SocketAddr, until: Instant) -> usize {
     let mut socket = caller::connect(at).unwrap();
     socket.set_read_timeout(Some(SOON)).unwrap();
@@ -283,7 +283,7 @@ fn ask_until(at: SocketAddr, until: Instant) -> usize {
         socket.write_all(b"GET /x HTTP/1.1\r\nhost: shop\r\n\r\n").unwrap();
         let mut answer = Vec::new();
         let mut piece = [0; 4_096];
-        // The body is the request's head.
+        // The target echoes the request's headers as the response body.
         while !(answer.ends_with(b"\r\n\r\n") && answer.windows(6).any(|part| part == b"GET /x")) {
             let count = socket.read(&mut piece).unwrap();
             assert!(count > 0, "cut: {}", String::from_utf8_lossy(&answer));

@@ -1,4 +1,4 @@
-//! An application with a private authority, which wants a certificate of the site.
+//! HTTP resources whose target uses a private CA and requests a client certificate.
 
 use std::{
     fs,
@@ -82,7 +82,7 @@ fn the_sites_certificate_is_shown_where_its_secret_says_and_for_its_resource_onl
     assert!(format!("{clear:?}").contains("http.client_certificate: requires TLS"), "{clear:?}");
 }
 
-/// Tells each caller whether it has shown the site's certificate.
+/// Starts an HTTPS server whose response says whether the client presented the site's certificate.
 fn application(own: &CertifiedKey<KeyPair>, site: &CertifiedKey<KeyPair>) -> SocketAddr {
     let (provider, mut roots) = (Arc::new(aws_lc_rs::default_provider()), RootCertStore::empty());
     roots.add(site.cert.der().clone()).unwrap();

@@ -1,4 +1,4 @@
-//! Strangers, wrong settings and malicious input each get a clear answer and do not disturb others.
+//! Invalid config, invalid tokens and garbage input produce clear errors and do not affect other clients.
 
 use std::{
     fs,
@@ -9,7 +9,7 @@ use std::{
 
 use warren_testkit::{GROUP, Site, caller, target, warren};
 
-/// The process's message about its settings file before it ends. The message must name each of these keys.
+/// Starts `process` with an invalid config file, asserts that the error names all `keys`, and returns stderr.
 fn told_of(process: &str, file: &str, keys: &[&str]) -> String {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("file.yaml");
@@ -35,7 +35,7 @@ fn all_mistakes_of_a_file_are_told_at_once() {
     told_of("agent", file, &["gateways[0]", "tunnels", "egress.deny[0]", "drain_timeout", "nom"]);
 }
 
-/// Files with variables for containers often have empty ones.
+/// Environment files for containers often define variables with empty values.
 #[test]
 fn variables_without_a_value_count_as_not_given() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! A connection that stays up but carries nothing. No error reports this, so both sides must notice it
-//! themselves.
+//! Tunnels whose packets are silently dropped. There is no socket error, so both sides must detect the
+//! failure with timeouts.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use warren_testkit::{
     relay::{Connection, Way},
 };
 
-/// A tunnel is suspect after 4 s. The rest is for moving the sessions, and for a busy machine.
+/// A silent tunnel becomes suspect after 4 s. The remainder allows for session migration and a busy machine.
 const STALL_MAX: Duration = Duration::from_secs(6);
 
-/// The one of the two tunnels that carries more data now.
+/// Returns the tunnel that currently carries the most data.
 fn busiest(relay: &Relay, interactive: &Interactive) -> Connection {
     let traffic = || relay.connections().into_iter().map(|connection| (bytes(&connection), connection));
     let before: Vec<_> = traffic().collect();
@@ -28,7 +28,7 @@ fn bytes(connection: &Connection) -> u64 {
     Way::BOTH.iter().map(|way| connection.bytes(*way)).sum()
 }
 
-/// One of two tunnels with twenty sessions goes silent. All sessions continue after a limited stall.
+/// Blackholes one of two tunnels under 20 sessions, and asserts that all continue after a bounded stall.
 fn one_tunnel_falls_silent(ways: &[Way]) {
     let seed = load::seed(1);
     let (site, relay) = Site::builder().behind_relay(2, "");
@@ -36,19 +36,19 @@ fn one_tunnel_falls_silent(ways: &[Way]) {
     let interactive = Interactive::start(answers, 20, Duration::from_millis(50), seed);
     let hurt = busiest(&relay, &interactive);
     hurt.black_hole(ways);
-    eventually("the agent has another tunnel in its place", Duration::from_secs(15), || {
+    eventually("the tunnel is replaced", Duration::from_secs(15), || {
         let up = relay.connections();
         let fresh = up.iter().filter(|connection| connection.number() != hurt.number()).count();
         (fresh == 2 && site.member(&site.agents[0].id)["tunnels"] == 2).then_some(())
     });
     let before = interactive.answered();
-    eventually("sessions go on", Duration::from_secs(10), || {
+    eventually("sessions make progress", Duration::from_secs(10), || {
         (interactive.answered() > before + 200).then_some(())
     });
     let summary = interactive.finish();
     assert!(summary.failures.is_empty(), "SEED={seed}: {:?}", summary.failures);
     let stall = summary.longest_stall();
-    assert!(stall > Duration::from_secs(1), "the hole was felt: {stall:?}");
+    assert!(stall > Duration::from_secs(1), "the blackhole caused no stall: {stall:?}");
     assert!(stall < STALL_MAX, "SEED={seed}: {stall:?}");
     assert!(site.sessions("answers").iter().all(|session| session["outcome"] != "tunnel_lost"));
 }
@@ -80,11 +80,11 @@ fn a_short_silence_of_all_tunnels_ends_no_session() {
         (site.member_status(&id) == "no_response").then_some(())
     });
     relay.heal();
-    eventually("it is taken back", Duration::from_secs(10), || {
+    eventually("the agent is active again", Duration::from_secs(10), || {
         (site.member_status(&id) == "active").then_some(())
     });
     let answered = interactive.answered();
-    eventually("sessions go on", Duration::from_secs(10), || {
+    eventually("sessions make progress", Duration::from_secs(10), || {
         (interactive.answered() > answered + 200).then_some(())
     });
     let summary = interactive.finish();

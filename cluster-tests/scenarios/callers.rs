@@ -1,4 +1,4 @@
-//! Callers with a token, who can reach only the gateway's port.
+//! Token-authenticated callers, which reach resources with `warren connect` through the gateway's main port.
 
 use std::{
     fs,
@@ -38,7 +38,7 @@ fn a_caller_uses_what_it_may_by_name_and_nothing_else() {
     let ready = connected.ready();
     let at = listen(&ready, 0);
     caller::echo_whole(at, 3_000_000).unwrap();
-    // All data and its end may arrive before the target is connected.
+    // The data and the half-close may both arrive before the target is connected.
     (0..50).for_each(|length| caller::echo_whole(at, length).unwrap());
     let (mut session, _) = caller::open_echo(at).unwrap();
     let shown = site.json(&["sessions", "list", "--caller", "etl"]);
@@ -52,7 +52,7 @@ fn a_caller_uses_what_it_may_by_name_and_nothing_else() {
     assert_eq!(site.json(&["sessions", "show", &id])["outcome"], "terminated");
     assert_eq!(site.run(&["sessions", "terminate", &id]).code, 3, "it has ended already");
 
-    // Connects by a server's private name, and tries one that the caller may not use.
+    // Connect through the local proxy by the target's private address, then try a forbidden target.
     let proxy: SocketAddr = ready["proxy"].as_str().unwrap().parse().unwrap();
     let ask = |place: SocketAddr| {
         let mut socket = caller::connect(proxy).unwrap();
@@ -77,10 +77,10 @@ fn a_caller_uses_what_it_may_by_name_and_nothing_else() {
     let stranger = site.run_as(&["connect", "site/echo"], &[("WARREN_TOKEN", "wrn_unknown")]);
     assert!(stranger.code == 3 && stranger.stderr.contains("invalid token"), "{stranger:?}");
 
-    // One member dies. The other one serves the next session.
+    // After one agent is killed, the other serves the next session.
     site.agents[0].process.kill();
-    eventually("the other serves", SOON, || caller::open_echo(at).ok());
-    // After the gateway's restart, the caller connects again by itself.
+    eventually("the other agent serves", SOON, || caller::open_echo(at).ok());
+    // The caller reconnects automatically after a gateway restart.
     site.restart_gateway();
     assert!(caller::wait_for_end(&mut session, SOON).is_ok());
     eventually("it is connected again", SOON, || caller::open_echo(at).ok());
@@ -131,14 +131,14 @@ fn a_port_lets_in_whom_its_resource_names() {
     caller::echo_whole(listen(&connected.ready(), 0), 1_000).unwrap();
 
     assert!(update("10.9.0.0/16,192.0.2.7"));
-    eventually("one from elsewhere is told so", SOON, || {
+    eventually("a caller from another network is denied", SOON, || {
         let socket = caller::connect(at).ok()?;
         caller::expect_reset(socket, SOON);
         Some(site.json(&["sessions", "list", "--failed"])[0]["outcome"] == "caller_denied")
             .filter(|denied| *denied)
     });
     assert!(update("127.0.0.0/8"));
-    eventually("one from there is served", SOON, || caller::open_echo(at).ok());
+    eventually("a caller from the allowed network is served", SOON, || caller::open_echo(at).ok());
 }
 
 #[test]
@@ -155,12 +155,12 @@ fn a_token_that_is_rotated_in_its_file_is_taken_up() {
     let mut connected = connect(&site, &source, &["--listen", "127.0.0.1:0"]);
     let at = listen(&connected.ready(), 0);
     let (mut session, _) = caller::open_echo(at).unwrap();
-    // The shell empties the file first in `rotate etl > etl.token`.
+    // With `rotate etl > etl.token`, the shell truncates the file before the new token is written.
     fs::write(&file, "").unwrap();
     let next = make(&["rotate", "etl"]);
     caller::wait_for_end(&mut session, SOON).unwrap();
     fs::write(&file, next).unwrap();
-    eventually("it is back by itself", SOON, || caller::open_echo(at).ok());
+    eventually("the caller reconnects", SOON, || caller::open_echo(at).ok());
 }
 
 #[test]
@@ -175,7 +175,7 @@ fn a_local_port_outlives_rude_callers_and_shares_its_number_with_nobody() {
     let (mut session, _) = caller::open_echo(at).unwrap();
     for _ in 0..20 {
         let (rude, _) = caller::open_echo(at).unwrap();
-        // Its end is a reset, as clients of databases do it with TLS.
+        // Close with a TCP reset, as database clients often do when they use TLS.
         rustix::net::sockopt::set_socket_linger(&rude, Some(Duration::ZERO)).unwrap();
     }
     caller::round_trip(&mut session, b"still here").unwrap();
@@ -199,9 +199,9 @@ fn a_local_port_outlives_rude_callers_and_shares_its_number_with_nobody() {
     );
     TcpStream::connect(listen).unwrap_err();
 
-    // Programs that stop at the same moment may still need it. A second signal ends it at once.
+    // The port stays open after SIGTERM for clients that are also shutting down. A second signal exits.
     connected.terminate();
-    hold("it takes callers", Duration::from_secs(2), || caller::open_echo(at).is_ok());
+    hold("the port accepts connections", Duration::from_secs(2), || caller::open_echo(at).is_ok());
     connected.terminate();
     assert!(connected.wait(SOON).success());
 }

@@ -1,4 +1,4 @@
-//! Certificates are renewed at half of their lifetime without an effect on sessions.
+//! Certificates are renewed halfway through their lifetime without interrupting sessions.
 
 use std::{
     fs,
@@ -34,17 +34,17 @@ fn certificates_are_renewed_under_a_live_session() {
         || sessions.iter_mut().all(|session| caller::round_trip(session, b"without a break").is_ok());
 
     // RFC 3339 times in UTC can be compared as text.
-    let (renewed, _) = eventually("all certificates end later", LIFE * 3 / 4, || {
+    let (renewed, _) = eventually("all certificates are renewed", LIFE * 3 / 4, || {
         assert!(all_speak(), "a session broke before the renewal");
         let now = ends(&site.status());
         now.iter().zip(&first).all(|(now, first)| now > first).then_some(enrolled.elapsed())
     });
-    assert!(renewed > LIFE / 4, "renewed at half of their life, not after {renewed:?}");
+    assert!(renewed > LIFE / 4, "renewed too early, after {renewed:?}");
 
     let rest = (LIFE + Duration::from_secs(2)).saturating_sub(enrolled.elapsed());
-    hold("sessions go on past the end of the first certificates", rest, &mut all_speak);
+    hold("sessions outlive the first certificates", rest, &mut all_speak);
     let log = site.gateway.log();
-    assert!(!log.contains("tunnel closed"), "no tunnel was made anew: {log}");
+    assert!(!log.contains("tunnel closed"), "a tunnel was closed: {log}");
 
     // The first certificates have expired by now, so an agent that reconnects must have a renewed one.
     site.kill_gateway();

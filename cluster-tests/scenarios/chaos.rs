@@ -1,4 +1,4 @@
-//! A short random mix with a fixed seed. `e2e chaos` runs longer ones.
+//! A short chaos run with a fixed seed. Use `e2e chaos` for longer runs.
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
-//! The command line's contract: the shapes of its output, its exit codes, and edits that do not overwrite
-//! each other.
+//! The CLI's contract: output fields, exit codes, and optimistic concurrency for config edits.
 
 use std::{fs, os::unix::fs::PermissionsExt, time::Duration};
 
@@ -95,7 +94,7 @@ fn unknown_things_are_named() {
     assert!(nested.code == 2 && nested.stderr.contains("site-1 --customer acme"), "{nested:?}");
 }
 
-/// The line as somebody types it in a real bash, up to the Tab key.
+/// A bash script that prints the tab completions for the command line in `LINE_TYPED`.
 const TAB: &str = r#"
 PATH=${WARREN%/*}:$PATH
 source <(warren completion bash)

@@ -1,4 +1,4 @@
-//! Clients of the API that others' generators make from its description.
+//! API clients that third-party generators produce from the API's schema.
 
 use std::{path::Path, process::Command};
 
@@ -12,10 +12,15 @@ use warren_testkit::{
 fn generated_clients_compile_and_work() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients");
     require(&["python3", "node", "go", "curl"].map(Need::Program));
-    assert!(folder.join("node_modules").exists(), "cluster-tests/clients/install-generators has not been run");
+    assert!(
+        folder.join("node_modules").exists(),
+        "cluster-tests/clients/install-generators has not been run"
+    );
     let site = Site::with_agents(1);
-    let run =
-        Command::new(folder.join("test-generated-clients")).args([site.url(), site.ca(), site.admin_token()]).output().unwrap();
+    let run = Command::new(folder.join("test-generated-clients"))
+        .args([site.url(), site.ca(), site.admin_token()])
+        .output()
+        .unwrap();
     let said = String::from_utf8_lossy(&run.stdout);
     assert!(run.status.success(), "{said}{}", String::from_utf8_lossy(&run.stderr));
     for language in ["python", "typescript", "go"] {

@@ -1,4 +1,4 @@
-//! What agents offer by their own files: programs, by REST and as tools of AI agents, and folders.
+//! Commands (over REST and MCP) and folders that are defined in an agent's config file.
 
 use std::{
     fs,
@@ -23,7 +23,7 @@ pub(super) struct World {
 }
 
 impl World {
-    /// Each agent has a file of its own.
+    /// Starts one agent for each config file in `files`.
     pub(super) fn new(files: &[&str]) -> Self {
         require(&[Need::Program("curl")]);
         let mut site = Site::builder().start();
@@ -41,7 +41,7 @@ impl World {
         Self { site, at, token }
     }
 
-    /// A POST with the caller's token. Flags can be added.
+    /// Returns a curl command that sends a POST request to `path` with the caller's token.
     pub(super) fn curl(&self, path: &str) -> Command {
         let (ca, bearer) = (self.site.ca(), format!("Authorization: Bearer {}", self.token));
         let mut curl = Command::new("curl");
@@ -50,7 +50,7 @@ impl World {
         curl
     }
 
-    /// Status and answer of a POST.
+    /// Sends a POST request and returns the status code and the JSON body.
     pub(super) fn post(&self, path: &str, body: &Value) -> (u16, Value) {
         let done = self.curl(path).args(["-d", &body.to_string(), "-w", "%{http_code}"]).output().unwrap();
         let text = String::from_utf8_lossy(&done.stdout).into_owned();
@@ -88,7 +88,7 @@ commands:
 
     assert_eq!(world.post("pair", &json!({ "b": "x" })).1["stdout"], "1= 2=x");
 
-    // A program that leaves a server behind has ended all the same.
+    // A command completes even if it leaves a background process running.
     let begun = Instant::now();
     let (status, answer) = world.post("leaves", &Value::Null);
     assert!(
@@ -104,11 +104,11 @@ commands:
     )
     .unwrap();
 
-    // One that takes too long ends with all that it has started.
+    // A command that times out is killed along with its children.
     let (status, answer) = world.post("hangs", &Value::Null);
     let left: i32 = answer["stdout"].as_str().unwrap().trim().parse().unwrap();
     assert_eq!(status, 504);
-    eventually("its child ends", SOON, || (!is_alive(left)).then_some(()));
+    eventually("the child process exits", SOON, || (!is_alive(left)).then_some(()));
 
     let call = json!({ "jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": { "name": "greet", "arguments": { "whom": "you" } } });
     let (status, answer) = world.post("mcp", &call);
@@ -117,11 +117,11 @@ commands:
     assert_eq!(World { token, ..world }.post("greet", &json!({ "whom": "x" })).0, 401);
 }
 
-/// An extension of the site: it starts once, and keeps what it has.
+/// A persistent command starts once and keeps its state between calls.
 #[test]
 #[ignore = "needs Python and curl"]
 fn a_program_that_stays_answers_one_call_after_the_other() {
-    // In any order: the first call is answered after the second one.
+    // Responses may be out of order: this script answers a `wait` call after the call that follows it.
     let program = r#"import sys, json, os
 print("here I am", file=sys.stderr)
 kept = []
@@ -168,7 +168,7 @@ for line in sys.stdin:
     assert_eq!(ask("fail"), (500, json!({ "error": "no such thing" })));
     assert_eq!(ask("../x").0, 400);
     assert_eq!(ask("die").0, 502);
-    let (next, _) = eventually("it is started anew", SOON, || {
+    let (next, _) = eventually("the command restarts", SOON, || {
         Some(ask("three").1).filter(|next| next["result"].is_array())
     });
     assert_ne!(next["result"][0], first["result"][0]);
@@ -178,7 +178,7 @@ for line in sys.stdin:
 }
 
 pub(super) fn is_alive(process: i32) -> bool {
-    // A process that nobody has waited for is dead, too.
+    // A zombie process counts as dead.
     let status = fs::read_to_string(format!("/proc/{process}/status"));
     status.is_ok_and(|status| !status.contains("State:\tZ"))
 }
@@ -192,7 +192,7 @@ fn a_member_without_the_program_leaves_it_to_the_others() {
     for _ in 0..6 {
         assert_eq!(world.post("where", &Value::Null).1["stdout"], "here\n");
     }
-    let (troubles, _) = eventually("the others say why", SOON, || {
+    let (troubles, _) = eventually("the unhealthy agents report a reason", SOON, || {
         let troubles = world.site.json(&["resources", "show", "tools"])["problems"].clone();
         (troubles.as_array().unwrap().len() == 2).then(|| troubles.to_string())
     });
@@ -271,7 +271,7 @@ fn a_folder_is_read_and_written_and_nothing_beside_it() {
     assert!(curl(&[&format!("{drop}/pipe")]).ends_with(" 404"));
     fs::remove_file(&pipe).unwrap();
 
-    // Macs spell names with accents in another way than most disks do.
+    // macOS sends file names in Unicode NFD, while most other systems use NFC.
     let spelled = ["%C3%9Cbersicht.txt", "U%CC%88bersicht.txt"];
     for (name, code) in [(spelled[0], 201), (spelled[1], 204), (spelled[0], 204)] {
         assert_eq!(curl(&["-T", &new, &format!("{drop}/{name}")]), format!(" {code}"));
@@ -279,7 +279,7 @@ fn a_folder_is_read_and_written_and_nothing_beside_it() {
     spelled.iter().for_each(|name| assert_eq!(curl(&[&format!("{shown}/{name}")]), "new 200"));
     assert_eq!(curl(&["-X", "DELETE", &format!("{drop}/{}", spelled[1])]), " 204");
 
-    // What a program says of a file goes with it.
+    // Custom WebDAV properties survive a move and an overwrite.
     let set = "<D:propertyupdate xmlns:D='DAV:' xmlns:m='urn:m'><D:set><D:prop><m:mark>red</m:mark></D:prop></D:set></D:propertyupdate>";
     assert!(curl(&["-X", "PROPPATCH", "-d", set, &format!("{drop}/new.txt")]).contains("200 OK"));
     let to = format!("Destination: {drop}/moved.txt");
@@ -294,10 +294,12 @@ fn a_folder_is_read_and_written_and_nothing_beside_it() {
     assert!(curl(&["-X", "MOVE", "-H", &root, &format!("{drop}/moved.txt")]).ends_with(" 403"));
     assert_eq!(curl(&[&format!("{drop}/moved.txt")]), "new 200");
 
-    // Half a file never takes the place of a whole one.
+    // An interrupted upload never replaces the existing file.
     fs::write(&new, vec![b'x'; 4_000_000]).unwrap();
     curl(&["--max-time", "1", "--limit-rate", "1M", "-T", &new, &format!("{drop}/old.txt")]);
-    eventually("nothing is left of it", SOON, || (fs::read_dir(&folder).unwrap().count() == 3).then_some(()));
+    eventually("the partial upload is removed", SOON, || {
+        (fs::read_dir(&folder).unwrap().count() == 3).then_some(())
+    });
     assert_eq!(curl(&[&format!("{drop}/old.txt")]), "old 200");
 }
 
@@ -313,7 +315,7 @@ commands:
     let world = World::new(&[file]);
     let follow = |path: &str| {
         let mut curl = world.curl(path);
-        // Slower than a program talks: nothing may be lost at its end.
+        // Read more slowly than the command writes, to check that no output is lost when it exits.
         curl.args(["-N", "--limit-rate", "3M", "-H", "Accept: application/x-ndjson"]).stdout(Stdio::piped());
         let mut curl = curl.spawn().unwrap();
         let lines = BufReader::new(curl.stdout.take().unwrap()).lines();
@@ -332,11 +334,13 @@ commands:
     let (mut curl, mut lines) = follow("goes-on");
     let said = lines.next().unwrap();
     let program = format!("/proc/{}", said["stdout"].as_str().unwrap().trim());
-    assert!(fs::exists(&program).unwrap(), "it runs while its words are read");
+    assert!(fs::exists(&program).unwrap(), "output streams while the command runs");
     curl.kill().unwrap();
     curl.wait().unwrap();
-    eventually("it ends with its caller", SOON, || (!fs::exists(&program).unwrap()).then_some(()));
-    eventually("the agent's log tells of it", SOON, || {
+    eventually("the command exits after the caller disconnects", SOON, || {
+        (!fs::exists(&program).unwrap()).then_some(())
+    });
+    eventually("the agent logs the termination", SOON, || {
         world.site.agents[0].process.log().contains("caller disconnected, command terminated").then_some(())
     });
 }

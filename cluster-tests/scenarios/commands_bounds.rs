@@ -1,4 +1,4 @@
-//! The bounds of a command, and its record.
+//! Output limits, user switching and session records for commands.
 
 use std::{fs, time::Duration};
 
@@ -51,7 +51,7 @@ commands:
         (status, answer["stdout"].as_str().unwrap().len(), &answer["truncated"]),
         (500, 1_024, &true.into())
     );
-    eventually("its child ends", SOON, || (!is_alive(child(&answer["stdout"]))).then_some(()));
+    eventually("the child process exits", SOON, || (!is_alive(child(&answer["stdout"]))).then_some(()));
     assert!(world.post("mcp", &call("floods")).1.to_string().contains("output limit exceeded"));
     assert_eq!(world.post("fits", &Value::Null).0, 200);
 

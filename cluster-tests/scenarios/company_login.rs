@@ -1,4 +1,4 @@
-//! People sign in at the console with their company's login: a real one, and a real browser.
+//! Single sign-on to the console, with a real OIDC provider and a real browser.
 
 use std::{
     fs,
@@ -53,7 +53,7 @@ fn people_sign_in_with_their_companys_login() {
             site = Some(started);
             continue;
         }
-        let site: &Site = site.as_ref().expect("the login tells first where it is");
+        let site: &Site = site.as_ref().expect("the script prints the issuer first");
         match line.as_str() {
             "end the session" => {
                 let users = site.json(&["users", "list"]).to_string();

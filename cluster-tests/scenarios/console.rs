@@ -35,7 +35,7 @@ fn people_use_the_console_while_a_member_dies_and_returns() {
             "kill agent-2" => site.agents[1].process.kill(),
             "start agent-2" => site.agents[1].restart(),
             "renew the token" => drop(site.run(&["users", "renew", "admin"]).ok()),
-            // What the page says, but not as a service of this machine.
+            // Run the install command that the console shows, but as a child process instead of a service.
             other => {
                 let said = other.strip_prefix("warren agent install ").expect(other);
                 let own = "agent --name by-the-page --peer-listen 127.0.0.1:0 --metrics 127.0.0.1:0";

@@ -1,4 +1,4 @@
-//! The first command that a new user runs.
+//! `warren demo`: its report, output, failure handling and cleanup.
 
 use std::{
     fs,

@@ -1,12 +1,11 @@
-//! `warren doctor` beside a running agent names the hop that fails and does not affect the agent.
+//! `warren doctor` identifies the failing check and does not disturb a running agent.
 
 use std::{fs, path::Path, time::Duration};
 
 use serde_json::Value;
 use warren_testkit::{Answer, Site, caller, eventually, target, warren};
 
-/// Runs the command for the site's first agent, as an admin on its machine would. `gateways` replace the
-/// site's gateway, and `more` are further flags.
+/// Runs `warren doctor` with the first agent's data directory and the given gateway URLs, CA and extra flags.
 fn doctor(site: &mut Site, gateways: &[&str], ca: &str, more: &[&str]) -> Answer {
     let metrics = site.agents[0].process.address("metrics").to_string();
     let data = site.agents[0].data();
@@ -42,7 +41,7 @@ fn all_is_well_beside_a_running_agent_which_feels_nothing() {
     let (url, ca) = (site.url(), site.ca());
     let (before, log) = (listed(&site.agents[0].data()), site.agents[0].process.log());
     // The target is in the report only after the agent has probed the resource.
-    let (report, _) = eventually("the target is told", Duration::from_secs(20), || {
+    let (report, _) = eventually("the report includes the target", Duration::from_secs(20), || {
         let report = json(&doctor(&mut site, &[&url], &ca, &["--output", "json"]));
         let told = report["checks"].as_array()?.iter().any(|check| check["name"] == "target");
         told.then_some(report)
@@ -63,7 +62,7 @@ fn all_is_well_beside_a_running_agent_which_feels_nothing() {
         people.stdout.contains(answer) && people.stdout.contains(&format!("Gateway {url}\n")),
         "{people:?}"
     );
-    // The command left no files in the data folder, and neither made nor displaced a tunnel.
+    // The command created no files in the data directory, and did not open or replace a tunnel.
     assert_eq!(listed(&site.agents[0].data()), before);
     let said = site.agents[0].process.log().split_off(log.len());
     assert!(!said.contains("tunnel closed") && !said.contains("WARN"), "{said}");
@@ -76,7 +75,7 @@ fn a_root_of_another_gateway_is_named() {
     let mut site = Site::with_agents(1);
     let other = Site::builder().start();
     let (url, ca) = (site.url(), other.ca());
-    // An enrolled agent also trusts the root that came with its certificate. A new agent has only this file.
+    // An enrolled agent also trusts the CA that it received at enrollment. A new agent has only `--ca`.
     let data = site.path("new");
     let new = ["--data-dir", data.to_str().unwrap(), "--token", &site.token(&[]), "--output", "json"]
         .map(String::from);
@@ -92,7 +91,7 @@ fn a_root_of_another_gateway_is_named() {
     assert!(!data.exists() && !answer.stdout.contains("eyJ"), "{answer:?}");
 
     let known = doctor(&mut site, &[&url], &ca, &["--output", "json"]).ok();
-    assert!(json(&known)["ok"] == true, "the roots that came with the certificate vouch for it: {known:?}");
+    assert!(json(&known)["ok"] == true, "the CA from enrollment is trusted: {known:?}");
 }
 
 #[test]
@@ -124,7 +123,7 @@ fn a_revoked_agent_and_a_target_that_refuses_are_named() {
     assert_eq!(answer.code, 1, "{answer:?}");
     assert_eq!(check(&json(&answer), "target")["subject"], "refusing");
 
-    // Before the agent's first start, with only the settings of the quick start.
+    // Check a target that is given only by the quick start flags.
     let quick = target::refusing();
     let (host, port) = (quick.ip().to_string(), quick.port().to_string());
     let answer = doctor(&mut site, &[&url], &ca, &["--app-host", &host, "--app-port", &port]);
@@ -133,7 +132,7 @@ fn a_revoked_agent_and_a_target_that_refuses_are_named() {
 
     let id = site.agents[0].id.clone();
     site.run(&["agents", "revoke", &id, "--force"]).ok();
-    let (answer, _) = eventually("the gateway says no", Duration::from_secs(10), || {
+    let (answer, _) = eventually("the gateway rejects the agent", Duration::from_secs(10), || {
         let answer = doctor(&mut site, &[&url], &ca, &[]);
         answer.stdout.contains("failed   auth").then_some(answer)
     });
@@ -154,5 +153,5 @@ fn wrong_settings_are_told_all_at_once() {
     let (reader, nobody) = std::io::pipe().unwrap();
     drop(reader);
     let unread = warren().args(["doctor", "--gateway", "http://x"]).stdout(nobody).output().unwrap();
-    assert_eq!(unread.status.code(), Some(2), "the code tells it when nobody reads: {unread:?}");
+    assert_eq!(unread.status.code(), Some(2), "a closed stdout keeps the exit code: {unread:?}");
 }

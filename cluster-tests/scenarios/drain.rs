@@ -1,5 +1,4 @@
-//! Stops a gateway in two ways: with one signal, as a rollout does, and with two, as an impatient person
-//! does.
+//! Gateway shutdown: one signal starts a graceful drain, and a second signal exits immediately.
 
 use std::{
     net::TcpStream,
@@ -10,7 +9,7 @@ use warren_testkit::{Site, caller, eventually, http, target};
 
 const SOON: Duration = Duration::from_secs(15);
 
-/// A site with one agent, and a session through it.
+/// Starts a site with one agent and the given gateway drain timeout, and opens a session.
 fn site_with_session(drain: &str) -> (Site, TcpStream) {
     let mut site = Site::builder().gateway_args(&["--drain-timeout", drain]).start();
     site.add_agent("agent-1", &[]);
@@ -33,7 +32,7 @@ fn a_terminated_gateway_finishes_its_sessions_and_takes_no_more() {
     let (mut site, mut session) = site_with_session("30s");
     let echo = session.peer_addr().unwrap();
     drain(&mut site);
-    eventually("callers are turned away", Duration::from_secs(5), || {
+    eventually("new sessions are rejected", Duration::from_secs(5), || {
         caller::open_echo(echo).is_err().then_some(())
     });
     for _ in 0..20 {

@@ -1,6 +1,7 @@
-//! Drains the gateway or an agent with open sessions. The sessions finish, and move to another tunnel if
-//! theirs breaks meanwhile. Sessions without a tunnel at the end are reset like the others, because a caller
-//! must not take a cut for a normal end.
+//! Tunnel failures while a gateway or an agent drains.
+//!
+//! Open sessions migrate to another tunnel and finish. A session that has no tunnel when the drain times out
+//! is reset, so that its peer cannot mistake truncation for a clean close.
 
 use std::{io::Write, net::TcpListener, time::Duration};
 
@@ -14,10 +15,10 @@ use warren_testkit::{
 const EVERY: Duration = Duration::from_millis(50);
 const SOON: Duration = Duration::from_secs(30);
 
-/// Waits for more than two hundred further answers.
+/// Waits until the sessions have received more than 200 further responses.
 fn go_on(interactive: &Interactive) {
     let before = interactive.answered();
-    eventually("sessions go on", SOON, || (interactive.answered() > before + 200).then_some(()));
+    eventually("sessions make progress", SOON, || (interactive.answered() > before + 200).then_some(()));
 }
 
 #[test]
@@ -29,7 +30,7 @@ fn sessions_of_a_draining_gateway_finish_although_a_tunnel_breaks() {
     let interactive = Interactive::start(answers, 20, EVERY, seed);
     let tunnels = relay.connections();
     site.gateway.terminate();
-    eventually("callers are turned away", SOON, || caller::open_echo(echo).is_err().then_some(()));
+    eventually("new sessions are rejected", SOON, || caller::open_echo(echo).is_err().then_some(()));
     go_on(&interactive);
     tunnels[0].cut(End::Reset);
     go_on(&interactive);
@@ -48,7 +49,9 @@ fn a_session_on_no_tunnel_is_reset_when_the_gateway_stops() {
     let (session, _) = caller::open_echo(echo).unwrap();
     site.agents[0].process.kill();
     let dead = site.agents[0].id.clone();
-    eventually("the gateway knows", SOON, || (site.member_status(&dead) == "no_response").then_some(()));
+    eventually("the gateway updates the agent's status", SOON, || {
+        (site.member_status(&dead) == "no_response").then_some(())
+    });
     site.gateway.terminate();
     caller::expect_reset(session, SOON);
     assert_eq!(site.gateway.wait(SOON).code(), Some(0));
@@ -84,7 +87,9 @@ fn sessions_of_a_draining_agent_finish_although_a_tunnel_breaks() {
     site.add_agent("agent-2", &[]);
     site.wait_for_members(2);
     site.agents[0].process.terminate();
-    eventually("the gateway knows", SOON, || (site.member_status(&drained) == "draining").then_some(()));
+    eventually("the gateway updates the agent's status", SOON, || {
+        (site.member_status(&drained) == "draining").then_some(())
+    });
     go_on(&interactive);
     tunnels[0].cut(End::Reset);
     go_on(&interactive);
@@ -92,7 +97,7 @@ fn sessions_of_a_draining_agent_finish_although_a_tunnel_breaks() {
     for _ in 0..20 {
         caller::open_echo(echo).unwrap();
     }
-    assert!(!site.spread("echo").contains_key(&drained), "what is new goes elsewhere");
+    assert!(!site.spread("echo").contains_key(&drained), "new sessions avoid the draining agent");
     assert!(site.agents[0].process.exited().is_none(), "it waits for its sessions");
     let summary = interactive.finish();
     assert!(summary.failures.is_empty(), "SEED={seed}: {:?}", summary.failures);

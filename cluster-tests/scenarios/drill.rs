@@ -1,4 +1,4 @@
-//! Members that are taken out on purpose.
+//! `warren drill`, which takes agents out of service temporarily to test failover.
 
 use std::{
     process::{Child, Stdio},
@@ -11,21 +11,21 @@ use warren_testkit::{GROUP, Site, caller, eventually, target, warren};
 
 const SOON: Duration = Duration::from_secs(20);
 
-/// Starts a drill of the first member that would last for minutes.
+/// Starts a drill of the first agent and waits until that agent is out of service.
 fn begin(site: &Site, more: &[&str]) -> Child {
     let member = &site.agents[0];
     let mut drill = warren();
     drill.args(["drill", GROUP, "--agent", &member.name]).args(more);
     drill.args(["--api", &site.url(), "--ca", &site.ca(), "--token", &site.admin_token()]);
     let drill = drill.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
-    eventually("the member is out", SOON, || {
+    eventually("the agent is out of service", SOON, || {
         (site.member(&member.id)["message"] == "out of service for a drill").then_some(())
     });
     drill
 }
 
 fn returns(site: &Site) {
-    eventually("the member is back", SOON, || {
+    eventually("the agent is active again", SOON, || {
         (site.member_status(&site.agents[0].id) == "active").then_some(())
     });
 }
@@ -62,7 +62,7 @@ fn a_member_comes_back_whatever_becomes_of_the_command() {
     assert_eq!(
         site.spread("echo").get(&site.agents[0].id).copied(),
         before,
-        "it is out, also without the command"
+        "the drill continues after the command is killed"
     );
     let other = site.run(&["drill", GROUP, "--agent", &site.agents[1].name]);
     assert!(other.code == 3 && other.stderr.contains("no_failover_agent"), "{other:?}");
@@ -72,7 +72,10 @@ fn a_member_comes_back_whatever_becomes_of_the_command() {
     kill_process(Pid::from_child(&stopped), Signal::INT).unwrap();
     let stopped = stopped.wait_with_output().unwrap();
     assert_eq!(stopped.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&stopped.stdout).contains(&site.agents[0].name), "it tells what it saw");
+    assert!(
+        String::from_utf8_lossy(&stopped.stdout).contains(&site.agents[0].name),
+        "partial results are printed"
+    );
     returns(&site);
 
     let too_long = site.run(&["drill", GROUP, "--disconnect", "--duration", "1m"]);

@@ -1,11 +1,10 @@
-//! Which agents are let in, and which not.
+//! Agent enrollment and revocation: invalid tokens, revoked agents and certificates from another CA.
 
 use std::{fs, time::Duration};
 
 use warren_testkit::{GROUP, Site, caller, eventually, target};
 
-/// Starts an agent with `token`. The agent must be refused with exit code 3, and its log must name the
-/// reason.
+/// Starts an agent with `token`, and asserts that it exits with code 3 and logs `reason`.
 fn refused(site: &Site, name: &str, token: &str, reason: &str) {
     let mut agent = site.start_agent(name, token, &[]);
     let status = agent.process.wait(Duration::from_secs(30));
@@ -27,7 +26,7 @@ fn each_bad_token_is_refused_with_its_own_reason() {
     refused(&site, "forged", &forged, "signature");
 
     let short = site.token(&["--expires", "1s"]);
-    eventually("a second passes", Duration::from_secs(10), || {
+    eventually("the token expires", Duration::from_secs(10), || {
         let tokens = site.json(&["tokens", "list", "--group", GROUP]).to_string();
         tokens.contains("expired").then_some(())
     });
@@ -55,13 +54,13 @@ fn a_revoked_agent_is_cut_and_stays_out() {
     let echo = site.resource("echo", target::echo());
     let revoked = site.agents[1].id.clone();
     site.run(&["agents", "revoke", &revoked]).ok();
-    eventually("its tunnels are cut and it left the group", Duration::from_secs(10), || {
+    eventually("the agent is removed from the group", Duration::from_secs(10), || {
         let status = site.status();
         let members = status["members"].as_array()?;
         members.iter().all(|member| member["id"] != revoked.as_str()).then_some(())
     });
     site.agents[1].restart();
-    eventually("it is told that it is revoked", Duration::from_secs(20), || {
+    eventually("the agent logs its revocation", Duration::from_secs(20), || {
         site.agents[1].process.log().contains("revoked").then_some(())
     });
     for _ in 0..10 {
@@ -78,7 +77,7 @@ fn an_agent_of_another_ca_gets_nowhere() {
     let there = Site::builder().start();
     let stranger = here.agents.remove(0);
     drop(stranger);
-    // An agent of one gateway connects to another gateway, whose root it is made to trust.
+    // Point an agent that enrolled with one gateway at another gateway, whose CA it is told to trust.
     fs::create_dir(there.path("stranger")).unwrap();
     fs::rename(here.path("agent-1").join("data"), there.path("stranger").join("data")).unwrap();
     let agent = there.start_agent("stranger", "unused", &[]);

@@ -1,4 +1,4 @@
-//! Folders by WebDAV, while agents and gateways die.
+//! Folder resources over WebDAV, including agent and gateway crashes.
 
 use std::{
     fs,
@@ -44,7 +44,7 @@ impl Share {
         Self { site, folder, url: format!("https://{at}"), token }
     }
 
-    /// The answer with its head.
+    /// Sends a request and returns the response, including its headers.
     fn ask(&self, method: &str, path: &str, more: &[&str]) -> String {
         let (token, url) = (format!("Warren-Token: {}", self.token), format!("{}/{path}", self.url));
         curl(&self.site, &[&["--http2", "-H", &token, "-X", method, &url], more].concat())
@@ -129,7 +129,7 @@ fn an_upload_that_breaks_off_leaves_the_old_file_whoever_dies() {
             curl.stdin.as_mut().unwrap().write_all(&vec![b'x'; 500_000]).unwrap();
             curl
         });
-        eventually("both uploads are under way", SOON, || {
+        eventually("both uploads have started", SOON, || {
             let new = files().filter(|file| !before.contains(&file.path()));
             (new.filter(|file| file.metadata().is_ok_and(|found| found.len() > 0)).count() == 2).then_some(())
         });

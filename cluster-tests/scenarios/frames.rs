@@ -1,4 +1,4 @@
-//! The gateway's reaction when an enrolled and verified agent breaks the protocol.
+//! The gateway's handling of tunnel protocol violations by an authenticated agent.
 
 use warren_testkit::{
     Site, caller, http, target,
@@ -16,10 +16,10 @@ const DATA: u8 = 4;
 const CREDIT: u8 = 5;
 const PING: u8 = 8;
 const DRAIN: u8 = 10;
-/// A frame type of a later version, which this version may skip.
+/// An unknown frame type that receivers are allowed to skip.
 const LATER: u8 = 0x80;
 
-/// Wrong bytes, with a part of the reason that the gateway must give when it closes the tunnel.
+/// Returns malformed inputs, each with a substring of the close reason that the gateway must send.
 fn faults() -> Vec<(Vec<u8>, &'static str)> {
     let frames = [
         (frame(99, 0, b""), "unknown mandatory frame type 99"),
@@ -52,7 +52,7 @@ fn a_broken_frame_ends_its_tunnel_and_no_other() {
     let mut site = Site::with_agents(1);
     let echo = site.resource("echo", target::echo());
     let (mut session, _) = caller::open_echo(echo).unwrap();
-    // An agent of the same gateway in another group. The test uses this agent's identity by hand.
+    // Enroll an agent in another group, so that the test can open tunnels with its credentials.
     site.run(&["groups", "create", "other"]).ok();
     let mut lent = site.start_agent("lent", &site.token_of("other", &[]), &[]);
     lent.process.ready();
@@ -81,18 +81,18 @@ fn a_broken_frame_ends_its_tunnel_and_no_other() {
     assert_eq!(site.status()["members"][0]["tunnels"], 2);
     caller::open_echo(echo).unwrap();
 
-    // Before the hello, a wrong frame also closes the tunnel.
+    // Any other frame before the hello also closes the tunnel.
     let mut rude = Tunnel::upgrade(gateway, &credentials).unwrap();
     rude.say(&frame(PING, 0, &[0; 8])).unwrap();
     assert_eq!(rude.closed().unwrap().reason, PROTOCOL_ERROR);
 
-    // Additions of a later version are not errors.
+    // Optional frames and trailing fields from a newer version are not errors.
     for more in [frame(LATER, 7, &[9; 5000]), frame(PING, 0, &[0; 20])] {
         neighbour.say(&more).unwrap();
         neighbour.ping(1_000).unwrap();
     }
     assert_eq!(count() - before, faults.len() as f64, "only faults are counted");
-    // For an unsupported version, the first fields of the hello are enough to report it.
+    // The first fields of the hello are enough to report an unsupported version.
     let mut later = Tunnel::upgrade(gateway, &credentials).unwrap();
     later.say(&frame(HELLO, 0, &[&[0, 2, 0, 3][..], &[0; 8]].concat())).unwrap();
     let Closed { reason, detail } = later.closed().unwrap();

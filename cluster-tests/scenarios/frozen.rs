@@ -1,17 +1,18 @@
-//! A member that stops silently, like a suspended machine: its connections stay up, but it does not answer.
+//! An agent that freezes like a suspended machine: its connections stay open, but it does not respond.
 
 use std::time::{Duration, Instant};
 
 use warren_testkit::{Site, caller, eventually, target};
 
-/// A member is suspect after 4 s of silence, plus the interval of that check. It is given up after 8 s.
+/// An agent becomes suspect after 4 s of silence plus one check interval. Its tunnels are closed after 8 s.
 const NOTICED: Duration = Duration::from_secs(7);
 
-/// Freezes a member and waits until the gateway notices. The member's peers notice earlier, which shows as
-/// `Degraded` and does not keep new sessions away.
+/// Freezes the first agent and waits until the gateway reports it as unresponsive.
+///
+/// Its peers notice sooner, but that only marks it `Degraded`, which does not stop new sessions.
 fn freeze_until_noticed(site: &Site) {
     site.agents[0].process.freeze();
-    eventually("its tunnels count as silent", NOTICED, || {
+    eventually("the agent is reported as unresponsive", NOTICED, || {
         (site.member_status(&site.agents[0].id) == "no_response").then_some(())
     });
 }
@@ -22,13 +23,13 @@ fn a_frozen_member_gets_nothing_new_and_returns() {
     let echo = site.resource("echo", target::echo());
     let id = site.agents[0].id.clone();
     let mut held: Vec<_> = (0..12).map(|_| caller::open_echo(echo).unwrap().0).collect();
-    assert!(site.spread("echo").contains_key(&id), "it carries some of them");
+    assert!(site.spread("echo").contains_key(&id), "the agent has sessions");
 
-    // After a short freeze, the member is suspect but not given up, and its sessions continue.
+    // After a short freeze, the agent is suspect but keeps its tunnels, so its sessions continue.
     freeze_until_noticed(&site);
     site.agents[0].process.thaw();
     held.iter_mut().for_each(|session| caller::round_trip(session, b"after the thaw").unwrap());
-    eventually("it is taken back", Duration::from_secs(10), || {
+    eventually("the agent is active again", Duration::from_secs(10), || {
         (site.member_status(&id) == "active").then_some(())
     });
 
@@ -37,18 +38,18 @@ fn a_frozen_member_gets_nothing_new_and_returns() {
     let before = site.spread("echo").get(&id).copied();
     let start = Instant::now();
     let opened = (0..40).map(|_| caller::open_echo(echo).unwrap().1).max().unwrap();
-    assert!(opened < Duration::from_secs(2), "nobody waits for it: {opened:?}");
-    eventually("it is given up", Duration::from_secs(15), || {
+    assert!(opened < Duration::from_secs(2), "a session waited for the frozen agent: {opened:?}");
+    eventually("the agent's tunnels are closed", Duration::from_secs(15), || {
         (site.member(&id)["tunnels"] == 0).then_some(())
     });
     caller::open_echo(echo).unwrap();
     assert_eq!(site.spread("echo").get(&id).copied(), before, "none of {:?} went to it", start.elapsed());
     held.retain_mut(|session| caller::round_trip(session, b"elsewhere").is_ok());
-    assert!(!held.is_empty(), "sessions through the others go on");
+    assert!(!held.is_empty(), "sessions on other agents survive");
 
     site.agents[0].process.thaw();
     site.wait_for_members(3);
-    eventually("it takes sessions again", Duration::from_secs(30), || {
+    eventually("the agent gets sessions again", Duration::from_secs(30), || {
         caller::open_echo(echo).unwrap();
         (site.spread("echo").get(&id).copied() > before).then_some(())
     });

@@ -1,4 +1,4 @@
-//! The gateway is killed and restarted. Nobody has to repeat any setup.
+//! A gateway that is killed and restarted recovers without manual steps.
 
 use std::time::Duration;
 

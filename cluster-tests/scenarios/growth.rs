@@ -1,4 +1,4 @@
-//! A group with one member works, and grows without a restart.
+//! A single-agent group works, and can grow without a restart.
 
 use warren_testkit::{GROUP, Site, caller, target};
 

@@ -1,4 +1,4 @@
-//! A group whose only agent lost its disk.
+//! The gateway restores a group's config after the group's only agent loses its disk.
 
 use std::{fs, time::Duration};
 
@@ -14,10 +14,12 @@ fn a_group_whose_only_agent_was_wiped_comes_back_with_its_config_and_ports() {
     let old = site.agents[0].id.clone();
     site.agents[0].process.kill();
     fs::remove_dir_all(site.agents[0].data()).unwrap();
-    // Only people can know that the former agent will not return.
+    // Only an operator can confirm that the old agent will not return, by revoking it.
     let token = site.token(&[]);
     let mut new = site.start_agent("agent-2", &token, &[]);
-    eventually("the newcomer waits", SOON, || (site.member_status(&old) == "no_response").then_some(()));
+    eventually("the old agent is reported as unresponsive", SOON, || {
+        (site.member_status(&old) == "no_response").then_some(())
+    });
     site.run(&["agents", "revoke", &old]).ok();
     new.process.ready();
     eventually("the port serves again", SOON, || caller::open_echo(echo).ok());

@@ -1,4 +1,4 @@
-//! Several clients edit the config while the leader is killed repeatedly. All answers must be consistent.
+//! Concurrent config edits stay linearizable while the leader is killed repeatedly.
 
 use std::time::{Duration, Instant};
 
@@ -27,7 +27,7 @@ fn edits_beside_a_leader_that_is_killed_again_and_again_are_linearizable() {
     site.wait_for_members(3);
     some_more_edits(&editors);
     let sound = editors.finish(&site).check().unwrap_or_else(|unsound| panic!("{unsound}"));
-    assert!(sound.stale > 0 && sound.seen > 0, "clients met: {sound:?}");
+    assert!(sound.stale > 0 && sound.seen > 0, "the edits overlapped: {sound:?}");
 }
 
 fn some_more_edits(editors: &Editors) {
@@ -39,5 +39,5 @@ fn some_more_edits(editors: &Editors) {
             .count()
     };
     let before = written();
-    eventually("edits are taken", SOON, || (written() >= before + 10).then_some(()));
+    eventually("edits are committed", SOON, || (written() >= before + 10).then_some(()));
 }

@@ -42,7 +42,7 @@ const BATCH: usize = 500;
 /// Cases that run at the same time. The agent allows 16 concurrent health check requests.
 const CONCURRENCY: usize = 8;
 
-/// Everything that is fixed before any server starts.
+/// The test cases, secrets and certificates, which are generated before any server starts.
 struct Plan {
     cases: Vec<Case>,
     /// The distinct secrets of all cases, sorted.

@@ -17,7 +17,7 @@ use warren_testkit::{
     warren,
 };
 
-/// Scripts that replace system commands, by name. FAKE_ROOT is the machine's root folder.
+/// Shell scripts that replace system commands, by name. `FAKE_ROOT` is the fake machine's root directory.
 const COMMANDS: [(&str, &str); 5] = [
     ("id", "case $1 in -u) exec /usr/bin/id -u;; -g) exec /usr/bin/id -g;; esac"),
     ("systemd-sysusers", r#"echo "systemd-sysusers $*" >>"$FAKE_ROOT/told""#),
@@ -54,7 +54,7 @@ restart) stop; start ;;
 esac
 "#;
 
-/// A simulated machine in a folder.
+/// A directory that stands in for a machine's root file system.
 struct Machine<'a> {
     site: &'a Site,
     root: PathBuf,
@@ -75,7 +75,7 @@ impl<'a> Machine<'a> {
         Self { site, root, path }
     }
 
-    /// `warren agent VERB ARGS`.
+    /// Runs `warren agent VERB ARGS` against the fake machine.
     fn agent(&self, verb: &str, args: &[&str]) -> Answer {
         let root = self.root.to_str().unwrap();
         let whole = [&["agent", verb, "--root", root], args].concat();
@@ -90,7 +90,7 @@ impl<'a> Machine<'a> {
         fs::metadata(self.at(path)).unwrap().mode() & 0o777
     }
 
-    /// The calls to systemd since the last check.
+    /// Returns and clears the log of system commands that were run.
     fn told(&self) -> Vec<String> {
         let told = fs::read_to_string(self.at("told")).unwrap_or_default();
         let _ = fs::remove_file(self.at("told"));
@@ -141,7 +141,7 @@ fn one_command_makes_a_member_and_another_takes_it_away() {
     for text in [&unit, &settings, &done.stderr, &fs::read_to_string(machine.at("log")).unwrap()] {
         assert!(!text.contains(&token), "the token in {text}");
     }
-    assert!(!machine.at("etc/warren/agent.token").exists(), "it has served its purpose");
+    assert!(!machine.at("etc/warren/agent.token").exists(), "the token file is deleted after enrollment");
     assert_eq!((machine.mode("etc/warren/agent.yaml"), machine.mode("usr/local/bin/warren")), (0o640, 0o755));
 
     // A repeated installation changes nothing.
@@ -149,7 +149,7 @@ fn one_command_makes_a_member_and_another_takes_it_away() {
     assert_eq!(again.try_json().unwrap()["changes"], Value::Array(Vec::new()), "{again:?}");
     assert!(machine.told().is_empty());
 
-    // The settings changed after the start, by hand or by an interrupted installation.
+    // A config file that is newer than the process, as after a manual edit, causes a restart.
     let file = fs::File::options().append(true).open(machine.at("etc/warren/agent.yaml")).unwrap();
     file.set_modified(SystemTime::now()).unwrap();
     machine.agent("install", &[]).ok();
@@ -162,7 +162,7 @@ fn one_command_makes_a_member_and_another_takes_it_away() {
     assert_eq!(forced.try_json().unwrap()["agent"], id, "the identity stays");
     assert_eq!(machine.told(), ["systemctl restart warren-agent.service"]);
 
-    // The agent that is installed again is the same member.
+    // A reinstalled agent keeps its identity.
     let away = machine.agent("uninstall", &[]).ok();
     assert!(
         away.try_json().unwrap()["left"] == false && machine.at("etc/warren/agent.yaml").exists(),
@@ -203,7 +203,7 @@ fn an_agent_that_cannot_serve_is_told_with_its_log() {
     );
     assert_eq!((machine.mode("etc/warren/agent.token"), machine.mode("etc/warren")), (0o600, 0o755));
 
-    // A valid token repairs the installation. The group's only member cannot leave, so it continues.
+    // A valid token repairs the installation. The group's only agent cannot leave, so it keeps running.
     let token = site.token(&[]);
     let id = machine.agent("install", &["--token", &token]).ok().try_json().unwrap()["agent"].clone();
     let kept = machine.agent("uninstall", &["--leave"]);

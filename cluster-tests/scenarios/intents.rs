@@ -1,4 +1,4 @@
-//! What admins can request of a member: drain, disable, enable, weight; and a clean stop.
+//! Changing an agent's admin state and weight, and graceful agent shutdown.
 
 use std::time::Duration;
 
@@ -54,7 +54,7 @@ fn a_terminated_agent_finishes_its_sessions_first() {
 
 #[test]
 fn a_leader_that_is_stopped_hands_its_lead_over() {
-    // Long timeouts: on a busy machine another member might have started an election just before.
+    // Use long Raft timeouts, so that a busy machine does not cause a competing election.
     let mut site = Site::builder().start();
     for name in ["agent-1", "agent-2", "agent-3"] {
         site.add_agent(name, &["--raft-profile", "wan"]);

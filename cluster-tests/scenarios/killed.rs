@@ -1,5 +1,5 @@
-//! When an agent or a gateway is killed, the connections that it carried are reset. A caller that reads an
-//! answer until its end, or a target that stores what it received, must not take the cut for a normal end.
+//! When an agent or a gateway is killed, its connections are reset. Callers and targets that read until EOF
+//! must not mistake truncation for a clean close.
 
 use std::{
     io::{Read, Write},
@@ -10,10 +10,10 @@ use std::{
 use warren_testkit::{Site, caller, target};
 
 const SOON: Duration = Duration::from_secs(40);
-/// How long sessions wait for another tunnel of an agent that may still run.
+/// How long a session waits for a new tunnel from an agent that may still be running.
 const RESUME_WITHIN: Duration = Duration::from_secs(30);
 
-/// Caller and target of one session, which has carried a byte in each direction.
+/// Opens a session, sends one byte in each direction, and returns the caller's and the target's sockets.
 fn session(site: &Site, name: &str) -> (TcpStream, TcpStream) {
     let target = TcpListener::bind("127.0.0.1:0").unwrap();
     let resource = site.resource(name, target.local_addr().unwrap());
@@ -40,8 +40,8 @@ fn a_killed_gateway_resets_its_callers() {
     }
 }
 
-/// The machine still runs and refuses connections to the agent's port. The other members notice this, so the
-/// gateway does not wait for the agent's return.
+/// The host is still up and refuses connections to the agent's port. The agent's peers report this, so the
+/// gateway does not wait for the sessions to resume.
 #[test]
 fn callers_of_a_killed_agent_are_told_within_seconds() {
     let mut site = Site::with_agents(3);
@@ -51,7 +51,7 @@ fn callers_of_a_killed_agent_are_told_within_seconds() {
     killed.process.kill();
     let begun = Instant::now();
     caller::expect_reset(caller, SOON);
-    println!("told {:?} after the agent was killed", begun.elapsed());
+    println!("reset {:?} after the agent was killed", begun.elapsed());
     assert!(begun.elapsed() < RESUME_WITHIN, "the sessions waited for a tunnel");
 }
 

@@ -1,4 +1,4 @@
-//! Agents' logs, read through their tunnels.
+//! Reading an agent's log remotely through its tunnel.
 
 use std::{fs, time::Duration};
 
@@ -20,11 +20,11 @@ fn an_agents_log_is_read_from_afar_while_its_site_allows_it() {
         1
     );
 
-    // Who looks for a fault gets more, and the log on site stays as it is.
+    // `--debug` enables debug lines for the remote reader without changing the agent's local log.
     let detailed =
         || site.json(&["agents", "logs", "agent-1", "--lines", "1000", "--debug"])["lines"].to_string();
     let echo = site.resource("echo", target::echo());
-    eventually("more is told", Duration::from_secs(15), || {
+    eventually("debug lines are returned", Duration::from_secs(15), || {
         caller::echo_whole(echo, 1).ok()?;
         detailed().contains("session closed").then_some(())
     });
@@ -34,7 +34,7 @@ fn an_agents_log_is_read_from_afar_while_its_site_allows_it() {
 
     fs::write(&file, "remote_logs: false\n").unwrap();
     site.agents[0].process.hang_up();
-    let (refused, _) = eventually("the site keeps it", Duration::from_secs(15), || {
+    let (refused, _) = eventually("remote access is disabled", Duration::from_secs(15), || {
         let refused = site.run(&["agents", "logs", "agent-1"]);
         (refused.code != 0).then_some(refused)
     });

@@ -1,4 +1,5 @@
-//! Callers that log in at the gateway, in front of a database whose password only the site knows.
+//! PostgreSQL logins: callers authenticate to the gateway with a token, and agents authenticate to the
+//! database with a password that stays on the site.
 
 use std::{
     fs,
@@ -13,11 +14,11 @@ use rustix::process::{Pid, Signal, kill_process};
 use warren_testkit::{Place, Postgres, Site, eventually, hold, target};
 
 pub(super) const PASSWORD: &str = "only-the-site-knows-this";
-/// The database's own host name.
+/// The resource's hostname at the gateway.
 const HOST: &str = "shop--site.db.example.com";
 const SOON: Duration = Duration::from_secs(20);
 
-/// A site with a database behind it. Its agents read the password from a file.
+/// A site with a PostgreSQL resource. Its agents read the password from a file.
 pub(super) struct World {
     pub(super) site: Site,
     pub(super) database: Postgres,
@@ -26,7 +27,7 @@ pub(super) struct World {
 }
 
 impl World {
-    /// Each agent has its own file with one of the passwords.
+    /// Starts one agent for each of `passwords`.
     pub(super) fn new(passwords: &[&str]) -> Self {
         let database = Postgres::start(&["listen_addresses=127.0.0.1", "password_encryption=scram-sha-256"]);
         Self::around(database, passwords)
@@ -36,7 +37,7 @@ impl World {
         Self::reached_at("127.0.0.1", database, passwords, &Place::default())
     }
 
-    /// The agents are in `place`, and know the database as `host`.
+    /// Starts the agents in the environment `place`. They connect to the database by the name `host`.
     pub(super) fn reached_at(host: &str, database: Postgres, passwords: &[&str], place: &Place) -> Self {
         database.sql(&format!("CREATE ROLE app LOGIN PASSWORD '{PASSWORD}'"));
         database.sql("CREATE DATABASE shop OWNER app");
@@ -82,7 +83,7 @@ impl World {
         read(&self.psql(&self.token, "", sql).output().unwrap()).unwrap()
     }
 
-    /// A cancel comes on a connection of its own, without TLS and without a token.
+    /// Asserts that a query can be canceled. A cancel request uses a new connection, without TLS or a token.
     fn cancel_at(&self, at: SocketAddr) {
         let mut sleeper = self.psql_at(at, &self.token, "", "SELECT pg_sleep(60)").spawn().unwrap();
         self.wait_for_sleeper();
@@ -98,7 +99,7 @@ impl World {
     pub(super) fn wait_for_sleeper(&self) {
         let sleeps =
             "SELECT count(*) FROM pg_stat_activity WHERE query LIKE 'SELECT pg_sleep%' AND state = 'active'";
-        eventually("it sleeps", SOON, || (self.ask(sleeps) == "1").then_some(()));
+        eventually("the sleep query runs", SOON, || (self.ask(sleeps) == "1").then_some(()));
     }
 }
 
@@ -107,7 +108,7 @@ pub(super) fn read(output: &Output) -> Result<String, String> {
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
 }
 
-/// Whether `text` is somewhere in `bytes`, which are too many for a search in a test without optimization.
+/// Returns whether `bytes` contains `text`. Uses grep, because a debug build is too slow for a memory dump.
 fn holds(bytes: &[u8], text: &str) -> bool {
     let mut grep = Command::new("grep");
     let grep =
@@ -145,7 +146,7 @@ fn a_caller_logs_in_with_its_token_and_the_site_with_its_own_account() {
 
     world.cancel_at(world.at);
 
-    // Another password counts at once, also for those that read it from a file a moment ago.
+    // A changed password applies immediately, even on agents that have just read the file.
     world.database.sql("ALTER ROLE app PASSWORD 'the-next-one'");
     for number in 0..2 {
         fs::write(world.site.path(&format!("secret-{number}")), "the-next-one").unwrap();
@@ -175,9 +176,9 @@ fn a_private_key_is_no_password() {
 fn a_member_with_a_wrong_password_takes_itself_out() {
     let world = World::new(&[PASSWORD, "wrong"]);
     let bad = world.site.agents[1].id.clone();
-    // Until its probes have noticed, a refused login goes on to the other member.
+    // Until health checks detect the wrong password, a rejected login is retried on the other agent.
     (0..6).for_each(|_| assert_eq!(world.ask("SELECT 1"), "1"));
-    let (told, _) = eventually("its verdict is told", SOON, || {
+    let (told, _) = eventually("the agent is reported as unhealthy", SOON, || {
         let shown = world.site.json(&["resources", "show", "shop"]);
         (shown["healthy_agents"] == 1).then(|| shown["problems"].to_string())
     });
@@ -195,16 +196,16 @@ fn a_member_with_a_wrong_password_takes_itself_out() {
 #[ignore = "needs PostgreSQL"]
 fn callers_are_told_why_no_member_can_log_in_and_the_account_is_not_locked() {
     let world = World::new(&["wrong"]);
-    eventually("the member takes itself out", SOON, || {
+    eventually("the agent becomes unhealthy", SOON, || {
         (world.site.json(&["resources", "show", "shop"])["healthy_agents"] == 0).then_some(())
     });
-    // Its port stays open, and says more than a reset would.
+    // The port stays open, so that callers get an error message instead of a reset.
     for _ in 0..5 {
         let said = read(&world.psql(&world.token, "", "SELECT 1").output().unwrap()).unwrap_err();
         assert!(said.contains("rejected the login for user `app`"), "{said}");
     }
     let tries = world.database.log().matches("password authentication failed").count();
-    assert_eq!(tries, 1, "a refused password rests");
+    assert_eq!(tries, 1, "a rejected password is not retried");
     fs::write(world.site.path("secret-0"), PASSWORD).unwrap();
     eventually("another password is tried at once", SOON, || {
         read(&world.psql(&world.token, "", "SELECT 1").output().unwrap()).ok()
@@ -255,7 +256,7 @@ fn a_database_has_a_host_name_of_its_own() {
     let said = ask("nobody--site.db.example.com", "").unwrap_err();
     assert!(said.contains("no resource matches the hostname `nobody--site"), "{said}");
 
-    // Nobody's mistake counts against the agents.
+    // Callers' mistakes must not affect the agents' health.
     world.site.resource("plain", format!("127.0.0.1:{}", world.database.port()));
     for _ in 0..12 {
         let said = ask("plain--site.db.example.com", "").unwrap_err();
@@ -270,7 +271,7 @@ fn a_database_has_a_host_name_of_its_own() {
     assert_eq!((&failed[0]["resource"], &failed[0]["outcome"]), (&"plain".into(), &"not_a_database".into()));
 }
 
-/// What the gateway has in memory, on disk and in its log while the password is in use.
+/// Searches the gateway's memory, data directory and log while the password is in use.
 #[test]
 #[ignore = "needs PostgreSQL and root"]
 fn the_password_is_nowhere_at_the_gateway() {
@@ -278,7 +279,7 @@ fn the_password_is_nowhere_at_the_gateway() {
     let mut session = world.psql(&world.token, "", "SELECT pg_sleep(30)").spawn().unwrap();
     world.wait_for_sleeper();
     let memory = world.site.gateway.memory();
-    assert!(holds(&memory, "SELECT pg_sleep"), "the search finds what is there");
+    assert!(holds(&memory, "SELECT pg_sleep"), "the search finds the query");
     assert!(!holds(&memory, PASSWORD));
     let agent = world.site.agents[0].process.memory();
     assert!(holds(&agent, PASSWORD), "the search finds a password where there is one");
@@ -305,7 +306,7 @@ fn a_secret_that_the_group_keeps_is_for_agents_with_the_sites_key() {
     let made = world.site.json(&["site-key", "new"]);
     fs::write(&key, made["key"].as_str().unwrap()).unwrap();
     fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
-    // The first agent has no key, as one that somebody enrolled with a stolen token.
+    // The first agent has no site key, like one that was enrolled with a stolen token.
     let file = world.site.path("agent-0.yaml");
     let given = ["--config", file.to_str().unwrap(), "--site-key", key.to_str().unwrap()];
     world.site.add_agent("keyed", &given);
@@ -321,13 +322,13 @@ fn a_secret_that_the_group_keeps_is_for_agents_with_the_sites_key() {
     let login = "user=app,password=secret:vaulted,database=shop";
     world.site.run(&["resources", "update", "shop", "--postgres", login]).ok();
     (0..4).for_each(|_| assert_eq!(world.ask("SELECT 1"), "1"));
-    let (told, _) = eventually("the other takes itself out", SOON, || {
+    let (told, _) = eventually("the agent without a key becomes unhealthy", SOON, || {
         let troubles = world.site.json(&["resources", "show", "shop"])["problems"].to_string();
         (troubles != "[]").then_some(troubles)
     });
     assert!(told.contains("this agent has no site key"), "{told}");
 
-    // A new value is in use at once.
+    // A new value applies immediately.
     world.database.sql("ALTER ROLE app PASSWORD 'the-next-one'");
     fs::write(&plain, "the-next-one").unwrap();
     let public = ["--site-key", made["public_key"].as_str().unwrap()];
@@ -348,7 +349,7 @@ fn a_secret_that_the_group_keeps_is_for_agents_with_the_sites_key() {
     world.site.run(&["secrets", "delete", "vaulted", "--group", "site"]).ok();
 }
 
-/// Each query has a connection of its own, as with programs that have no pool.
+/// Each query opens a new connection, like a client without a connection pool.
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn members_die_and_only_logins_under_way_fail() {
@@ -372,7 +373,7 @@ fn members_die_and_only_logins_under_way_fail() {
         })
         .collect();
     for number in 0..2 {
-        hold("the callers go on", Duration::from_secs(2), || true);
+        hold("the load runs", Duration::from_secs(2), || true);
         world.site.agents[number].process.kill();
     }
     let (mut good, mut failed) = (0, Vec::new());

@@ -1,4 +1,4 @@
-//! Callers that begin to log in at a database, and leave it at that.
+//! Clients that start a database login and never complete it.
 
 use std::{
     io::{Read, Write},
@@ -19,27 +19,27 @@ use super::{
 const CROWD: usize = 1_000;
 const SOON: Duration = Duration::from_secs(30);
 const TLS_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
-/// What one of them may cost the gateway, bytes, with what is left of those before it.
+/// Maximum gateway memory per idle client, in bytes, including memory retained from earlier rounds.
 const COST_MAX: u64 = 150_000;
 
-/// Each says one of these, and nothing more.
+/// Opens [`IDLE_CLIENTS`] connections. Each sends one of `payloads` and then stays idle.
 fn crowd(at: SocketAddr, words: &[&[u8]]) -> Vec<TcpStream> {
     let caller = |number: usize| {
         let mut caller = TcpStream::connect(at).unwrap();
         caller.set_read_timeout(Some(SOON)).unwrap();
-        // It may be turned away already.
+        // The gateway may already have closed the connection.
         let _ = caller.write_all(words[number % words.len()]);
         caller
     };
     (0..CROWD).map(caller).collect()
 }
 
-/// Waits until the gateway has sent all of them away. Gives what it told them.
+/// Waits until the gateway has closed every connection, and returns the bytes that each one received.
 fn ends(crowd: Vec<TcpStream>) -> Vec<Vec<u8>> {
     let end = |mut caller: TcpStream| {
         let mut told = Vec::new();
         if let Err(error) = caller.read_to_end(&mut told) {
-            assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset, "it is still there");
+            assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset, "the connection is still open");
         }
         told
     };
@@ -56,7 +56,7 @@ fn a_thousand_silent_callers_keep_nobody_out_of_postgresql() {
         http::sum(&http::metrics(metrics), "warren_gateway_rejected_total", &label)
     };
     assert_eq!(world.ask("SELECT 1"), "1");
-    // Nothing, a question for TLS, the beginning of TLS, and a login without it.
+    // No data, an SSLRequest, a partial ClientHello, and a plaintext StartupMessage.
     let login = [&[0, 0, 0, 18, 0, 3, 0, 0][..], b"user\0etl\0\0"].concat();
     let words: [&[u8]; 4] = [&[], &TLS_REQUEST, &[0x16, 3, 1, 2, 0, 1], &login];
 
@@ -70,9 +70,9 @@ fn a_thousand_silent_callers_keep_nobody_out_of_postgresql() {
         let in_words = told.iter().filter(|told| holds(told, "requires TLS")).count();
         assert_eq!(in_words, CROWD / 4);
     }
-    println!("{before} bytes before, with each crowd {sizes:?}");
+    println!("{before} bytes before, then {sizes:?} per round");
     let each = sizes[2].saturating_sub(before) / u64::try_from(CROWD).unwrap();
-    assert!(each < COST_MAX, "{each} bytes for each of the third crowd");
+    assert!(each < COST_MAX, "{each} bytes per client in the third round");
     assert!(refused("login_timeout") > 2_000.0, "they are counted: {}", refused("login_timeout"));
 }
 
@@ -121,8 +121,8 @@ fn a_thousand_silent_callers_keep_nobody_out_of_mariadb() {
     let told = ends(crowd);
     let late = told.iter().filter(|told| holds(told, "timed out waiting for a token")).count();
     assert!(late > CROWD * 9 / 10, "{late}");
-    eventually("the server is rid of them", SOON, || (status("Threads_connected") < 10).then_some(()));
-    assert_eq!(status("Aborted_connects"), aborted, "it does not hold them against the agent");
+    eventually("the server has few connections", SOON, || (status("Threads_connected") < 10).then_some(()));
+    assert_eq!(status("Aborted_connects"), aborted, "no connection was aborted");
     let counted = http::sum(&http::metrics(metrics), "warren_gateway_rejected_total", "reason=\"login");
     assert!(counted >= 1_000.0, "they are counted: {counted}");
 }

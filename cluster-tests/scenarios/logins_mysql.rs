@@ -1,4 +1,5 @@
-//! Callers that log in at the gateway, in front of a MariaDB server whose password only the site knows.
+//! MySQL and MariaDB logins: callers authenticate to the gateway with a token, and agents authenticate to the
+//! database with a password that stays on the site.
 
 use std::{
     fs,
@@ -21,7 +22,7 @@ pub(super) struct World {
 }
 
 impl World {
-    /// Each agent has its own file with one of the passwords.
+    /// Starts one agent for each of `passwords`.
     pub(super) fn new(passwords: &[&str]) -> Self {
         let database = MariaDb::start();
         Self::on_site(Site::builder().start(), database, passwords, "1s")
@@ -40,7 +41,7 @@ impl World {
             let mut fields =
                 format!("source: 'file:{}', for: '127.0.0.1:{}'", secret.display(), database.port());
             if is_mysql() {
-                // It asks for the password itself when it has not seen the account for a while.
+                // MySQL requests the cleartext password if the account is not in its cache.
                 fields += ", min_tls: require";
             }
             let text = format!("secrets: {{shop: {{{fields}}}}}\n{rest}\n");
@@ -85,7 +86,7 @@ fn a_caller_logs_in_to_mariadb_with_its_token() {
     let who = "SELECT CONCAT_WS(' ', SUBSTRING_INDEX(CURRENT_USER(), '@', 1), DATABASE())";
     assert_eq!(world.ask(&world.token, &[], who).unwrap(), "app shop");
     let cipher = world.ask(&world.token, &[], "SHOW STATUS LIKE 'Ssl_cipher'").unwrap();
-    assert!(cipher.contains("TLS_"), "TLS on both ways: {cipher}");
+    assert!(cipher.contains("TLS_"), "the database connection uses TLS: {cipher}");
     let prepared = "PREPARE p FROM 'SELECT ? + 1'; SET @a = 41; EXECUTE p USING @a";
     assert_eq!(world.ask(&world.token, &[], prepared).unwrap(), "42");
 
@@ -97,23 +98,23 @@ fn a_caller_logs_in_to_mariadb_with_its_token() {
     assert!(told.contains("requires TLS"), "{told}");
     let told = refused(&world.token, &["--database=nowhere"]);
     assert!(told.contains("ERROR 1044") || told.contains("ERROR 1049"), "{told}");
-    eventually("the page of the agent tells of the refusal", SOON, || {
+    eventually("the status page lists the rejection", SOON, || {
         let seen = Command::new("curl").args(["--silent", "--noproxy", "*", &page]).output().unwrap();
         let last = &serde_json::from_slice::<serde_json::Value>(&seen.stdout).unwrap()["failed_sessions"][0];
         (last["outcome"] == "refused" && last["message"].to_string().contains("nowhere")).then_some(())
     });
 
-    // Ctrl-C logs in once more, and names the connection that it means.
+    // On Ctrl-C, the client opens a second connection and kills the query by its connection ID.
     let mut sleeper = world.client(&world.token, &[], "SELECT SLEEP(60)").spawn().unwrap();
     let sleeps = "SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE STATE = 'User sleep'";
-    eventually("it sleeps", SOON, || (world.database.sql(sleeps) == "1").then_some(()));
+    eventually("the sleep query runs", SOON, || (world.database.sql(sleeps) == "1").then_some(()));
     let begun = Instant::now();
     kill_process(Pid::from_raw(sleeper.id().try_into().unwrap()).unwrap(), Signal::INT).unwrap();
     eventually("the server stops", SOON, || (world.database.sql(sleeps) == "0").then_some(()));
     assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
     sleeper.wait().unwrap();
 
-    // Servers shut out whoever breaks off too often.
+    // The server blocks a host after too many aborted connections, so there must be none.
     let aborted = || world.database.sql("SHOW GLOBAL STATUS LIKE 'Aborted_connects'");
     let before = aborted();
     drop(std::net::TcpStream::connect(world.at).unwrap());
@@ -139,7 +140,7 @@ fn the_site_logs_in_by_ed25519() {
 #[ignore = "needs MariaDB"]
 fn a_member_with_a_wrong_password_leaves_mariadb_to_the_others() {
     let world = World::new(&[PASSWORD, "wrong"]);
-    eventually("its verdict is told", SOON, || {
+    eventually("the agent is reported as unhealthy", SOON, || {
         let shown = world.site.json(&["resources", "show", "shop"]);
         (shown["healthy_agents"] == 1
             && shown["problems"].to_string().contains("rejected the login for user `app`"))

@@ -1,4 +1,4 @@
-//! Callers of PostgreSQL that never say a password: they prove that they have their token.
+//! PostgreSQL callers that authenticate with SCRAM, and so never send their token.
 
 use super::logins::{PASSWORD, World, read};
 
@@ -12,7 +12,7 @@ fn a_caller_proves_that_it_has_its_token() {
     let strict = "user=scram.etl channel_binding=require";
     assert_eq!(ask(&world.token, strict).unwrap(), "app|psql (etl)");
     assert_eq!(ask(&world.token, "user=scram.etl channel_binding=disable").unwrap(), "app|psql (etl)");
-    // The gateway's own port, and a host name with a certificate of its own.
+    // Also through the gateway's main port, and by a hostname that has its own certificate.
     let port = world.site.listen().port();
     let own = format!("{strict} port={port}");
     assert_eq!(ask(&world.token, &own).unwrap(), "app|psql (etl)");
@@ -20,9 +20,9 @@ fn a_caller_proves_that_it_has_its_token() {
     assert_eq!(ask(&world.token, &named).unwrap(), "app|psql (etl)");
 
     let said = ask(&world.token, "channel_binding=require").unwrap_err();
-    assert!(said.contains("channel binding required"), "the plain way stays as it is: {said}");
+    assert!(said.contains("channel binding required"), "cleartext login has no channel binding: {said}");
 
-    // Nobody learns which names there are.
+    // The error does not reveal which caller names exist.
     let wrong = ask("wrn_unknown", strict).unwrap_err();
     assert!(wrong.contains("invalid caller name or token"), "{wrong}");
     assert_eq!(ask(&world.token, "user=scram.nobody channel_binding=require").unwrap_err(), wrong);

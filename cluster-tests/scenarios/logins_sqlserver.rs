@@ -1,4 +1,4 @@
-//! Callers that log in at the gateway, in front of a server that speaks SQL Server's protocol.
+//! SQL Server logins through the gateway, against a fake TDS server.
 
 use std::{
     fs,
@@ -28,7 +28,7 @@ struct World {
 }
 
 impl World {
-    /// Each agent has its own file with one of the passwords.
+    /// Starts one agent for each of `passwords`.
     fn new(server: SqlServer, passwords: &[&str]) -> Self {
         require(&[Need::Program("tsql")]);
         let mut site = Site::builder().gateway_args(&["--domain", "db.example.com"]).start();
@@ -52,7 +52,7 @@ impl World {
         Self { site, server, at, token, ca }
     }
 
-    /// The settings of FreeTDS, which has no others for the certificate.
+    /// Writes a FreeTDS config file, which is the only way to set its CA, and returns the path.
     fn settings(&self, encryption: &str) -> PathBuf {
         let file = self.site.path(&format!("freetds-{encryption}.conf"));
         let text = format!(
@@ -82,7 +82,7 @@ impl World {
 }
 
 fn end(mut tsql: Child, sql: &str) -> Result<String, String> {
-    // One that was refused reads nothing.
+    // The write fails if the login was rejected and `tsql` has exited.
     let _ = writeln!(tsql.stdin.take().unwrap(), "{sql}\ngo");
     let done = tsql.wait_with_output().map_err(|error| error.to_string())?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
@@ -108,9 +108,9 @@ fn a_caller_logs_in_to_sql_server_with_its_token() {
     let told = refused(other["token"].as_str().unwrap(), "");
     assert!(told.contains("`other` is not allowed to use it"), "{told}");
     let told = refused(&world.token, "nowhere");
-    assert!(told.contains("Cannot open database \"nowhere\""), "the server's own words: {told}");
+    assert!(told.contains("Cannot open database \"nowhere\""), "the server's error is relayed: {told}");
 
-    // Whoever wants no TLS is asked for it all the same.
+    // The gateway requires TLS even if the client does not.
     let asked = end(world.tsql(&world.token, "", "request"), WHO);
     assert_eq!(asked.unwrap(), "app\tshop\tTSQL (etl)");
     assert_eq!(world.server.faults(), [""; 0], "each packet had a TLS record of its own");
@@ -126,7 +126,7 @@ fn a_sql_server_has_a_host_name_and_takes_windows_accounts_from_nobody() {
     assert!(told.contains("invalid token"), "{told}");
     let told = SqlClient { by_ticket: true, ..client }.ask(WHO).unwrap_err();
     assert!(told.contains("Windows authentication is not supported"), "{told}");
-    // The resource's own port takes the new version, too.
+    // The resource's own port also accepts TDS 8.0.
     assert_eq!(SqlClient { at: world.at, ..client }.ask(WHO).unwrap(), ["app", "shop", "test (etl)"]);
 }
 
@@ -134,7 +134,7 @@ fn a_sql_server_has_a_host_name_and_takes_windows_accounts_from_nobody() {
 #[ignore = "needs FreeTDS"]
 fn a_member_with_a_wrong_password_leaves_sql_server_to_the_others() {
     let world = World::new(SqlServer::start("app", PASSWORD), &[PASSWORD, "wrong"]);
-    eventually("its verdict is told", SOON, || {
+    eventually("the agent is reported as unhealthy", SOON, || {
         let shown = world.site.json(&["resources", "show", "shop"]);
         let troubles = shown["problems"].to_string();
         (shown["healthy_agents"] == 1 && troubles.contains("rejected the login for user `app`")).then_some(())
@@ -149,12 +149,12 @@ fn a_member_dies_and_the_next_login_goes_through_another() {
     let client = SqlClient { at: world.at, ..world.by_name() };
     let mut session = client.log_in().unwrap();
     assert_eq!(session.ask("SELECT 'x'").unwrap(), ["x"]);
-    let (carrier, _) = eventually("it is carried", SOON, || {
+    let (carrier, _) = eventually("the session is listed", SOON, || {
         let sessions = world.site.sessions("shop");
         sessions.first().and_then(|session| session["agent_id"].as_str()).map(str::to_owned)
     });
     let mut agents = world.site.agents.iter_mut();
-    agents.find(|agent| agent.id == carrier).expect("one of ours").process.kill();
+    agents.find(|agent| agent.id == carrier).expect("the agent belongs to the site").process.kill();
     assert!(session.ask("SELECT 'x'").is_err(), "the driver notices");
     for _ in 0..5 {
         assert_eq!(world.ask(&world.token, "", "SELECT 'x'").unwrap(), "x");
@@ -172,14 +172,14 @@ fn a_server_that_wants_tls_first_or_sends_its_clients_on_is_reached() {
     assert_eq!(world.ask(&world.token, "", WHO).unwrap(), "app\tshop\tTSQL (etl)");
     assert!(strict.logins().iter().any(|login| login.program == "TSQL (etl)" && login.is_in));
 
-    // Where the site does not allow the other server, nobody is sent there.
+    // The agent does not follow a redirect to a server that the secret's policy does not list.
     let file = world.site.path("agent-0.yaml");
     let settings = fs::read_to_string(&file).unwrap();
     let only = world.server.address().to_string();
     fs::write(&file, settings.replace(SERVERS, &only)).unwrap();
     world.site.agents[0].process.hang_up();
     let (told, _) =
-        eventually("the agent keeps the password", SOON, || world.ask(&world.token, "", WHO).err());
+        eventually("the agent withholds the password", SOON, || world.ask(&world.token, "", WHO).err());
     assert!(
         told.contains("is not allowed to be sent to") || told.contains("no agent is available"),
         "{told}"

@@ -1,6 +1,6 @@
-//! All scenarios, as Warren's users would see them.
+//! End-to-end tests that run real `warren` processes.
 
-#![allow(clippy::unwrap_used, reason = "a scenario that cannot go on has failed")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod agent_ports;
 mod applications;
@@ -78,7 +78,7 @@ mod traces;
 mod upgrade_baseline;
 mod vault;
 
-/// Tests that `.ci/run` skips by this module's name. The scheduled workflow runs them.
+/// `.ci/run` skips these tests by the module's name. The scheduled workflow runs them.
 mod manual {
     mod mixed_versions;
 }

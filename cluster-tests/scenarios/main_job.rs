@@ -1,5 +1,5 @@
-//! The main purpose: callers reach a private target through a group, and a member's death does not affect the
-//! next caller.
+//! Core behavior: callers reach a private target through a group, and new sessions fail over when an agent
+//! dies.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ fn sessions_spread_and_a_killed_member_costs_the_next_caller_nothing() {
     }
     let survivors =
         held.into_iter().filter_map(|mut session| caller::round_trip(&mut session, b"still?").ok()).count();
-    assert!(survivors > 0, "sessions on the other members live on");
+    assert!(survivors > 0, "sessions on other agents survive");
 
     site.agents[0].restart();
     site.agents[0].process.ready();
@@ -76,7 +76,7 @@ fn quorum_is_for_config_and_never_for_traffic() {
     assert_eq!(
         resources.as_array().map(Vec::len),
         Some(3),
-        "nothing was lost and nothing refused was kept: {resources:?}"
+        "exactly the accepted resources exist: {resources:?}"
     );
 }
 

@@ -1,4 +1,4 @@
-//! Machines whose addresses change while their agents run.
+//! Agents whose IP addresses change while they run.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use warren_testkit::{
     target,
 };
 
-/// Each side gives up a silent connection after 8 s. Until then everything may look healthy.
+/// Each side closes a silent connection after 8 s. Until then, the group may still appear healthy.
 const FOUND_DEAD_WITHIN: Duration = Duration::from_secs(9);
 const FOLLOWED_WITHIN: Duration = Duration::from_secs(60);
 
-/// Members that are in contact with each other and whose tunnels take sessions.
+/// Returns the number of agents that are active at the gateway and reachable from both of their peers.
 fn in_touch(site: &Site) -> usize {
     let status = site.json(&["groups", "status", GROUP]);
     let members = status["members"].as_array().expect("a list");
@@ -33,8 +33,8 @@ fn a_group_follows_its_machines_to_other_addresses() {
         site.wait_for_members(3);
         for (last, host) in (100..).zip(&mut hosts) {
             host.moves_to(last);
-            hold("its dead connections are found", FOUND_DEAD_WITHIN, || true);
-            eventually("all are in touch", FOLLOWED_WITHIN, || (in_touch(&site) == 3).then_some(()));
+            hold("dead connections time out", FOUND_DEAD_WITHIN, || true);
+            eventually("all agents are connected", FOLLOWED_WITHIN, || (in_touch(&site) == 3).then_some(()));
         }
         site.resource("echo", target::echo());
     });

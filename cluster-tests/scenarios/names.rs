@@ -1,4 +1,4 @@
-//! Resources by their host names, on the gateway's own port.
+//! Routing to resources by hostname on the gateway's main port.
 
 use std::{
     io::{Read, Write},
@@ -44,7 +44,7 @@ fn applications_share_the_gateways_port_by_name() {
     };
     let bearer = format!("Authorization: Bearer {token}");
 
-    // At its own port nobody needs a token. This port is for strangers, too.
+    // The main port is public, so it requires a token even though the resource's own port does not.
     assert!(curl(&[&url]).contains("token required"));
     for version in ["--http1.1", "--http2"] {
         let got = curl(&[version, "-H", &bearer, &url]);
@@ -57,7 +57,7 @@ fn applications_share_the_gateways_port_by_name() {
         other.contains("403") && other.contains("`site/wiki` does not exist or `etl` is not allowed"),
         "{other}"
     );
-    // A browser that uses one connection for two applications is sent to another connection.
+    // A browser that reuses one connection for two hostnames gets 421 Misdirected Request.
     let host = format!("Host: wiki--site.{DOMAIN}");
     for version in ["--http1.1", "--http2"] {
         let reused = curl(&[version, "-H", &bearer, "-H", &host, &url]);
@@ -69,7 +69,7 @@ fn applications_share_the_gateways_port_by_name() {
     let nobody = curl(&["-H", &bearer, &url.replace("shop", "nobody")]);
     assert!(nobody.contains("404") && nobody.contains("no resource matches this hostname"), "{nobody}");
 
-    // Rights can change while a caller is connected.
+    // Permission changes apply to an existing caller.
     site.run(&["callers", "update", "etl", "--allow", "site/wiki"]).ok();
     eventually("the caller may use the other", SOON, || {
         curl(&["-H", &bearer, &url.replace("shop", "wiki")]).contains("GET / HTTP/1.1\r\n").then_some(())

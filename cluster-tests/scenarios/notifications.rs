@@ -1,4 +1,4 @@
-//! People are told of trouble by webhook and mail: once, soon, and again when it is over.
+//! Webhook and email alerts are sent once when they fire and once when they resolve.
 
 use std::time::{Duration, Instant};
 
@@ -8,19 +8,19 @@ use warren_testkit::{
     target,
 };
 
-/// From the death of an agent to the message.
+/// Maximum time from an agent's crash to the notification.
 const TOLD_WITHIN: Duration = Duration::from_secs(15);
 const SOON: Duration = Duration::from_secs(60);
-/// A second message would come within this time.
+/// How long to watch for a duplicate notification.
 const QUIET: Duration = Duration::from_secs(8);
 
-/// The message with this number, once it is there.
+/// Waits for the webhook request with this number, counting from 1.
 fn wait(hook: &Hook, number: usize, within: Duration) -> Posted {
     let what = format!("message {number}");
     eventually(&what, within, || hook.posted().into_iter().nth(number - 1)).0
 }
 
-/// Names of the members that the message has under `firing` or `resolved`.
+/// Returns the unresponsive agents that the message lists under `list`, which is `firing` or `resolved`.
 fn members(message: &Posted, list: &str) -> Vec<String> {
     let groups = message.json()["data"]["groups"].clone();
     let groups = groups.as_array().unwrap().clone();
@@ -58,7 +58,7 @@ fn a_killed_agent_is_told_once_by_webhook_and_mail_and_so_is_its_return() {
     let killed = Instant::now();
     site.agents[1].process.kill();
     let message = wait(&ops, 1, TOLD_WITHIN);
-    let (letter, _) = eventually("a mail", TOLD_WITHIN, || mailbox.letters().first().cloned());
+    let (letter, _) = eventually("an email arrives", TOLD_WITHIN, || mailbox.letters().first().cloned());
     let took = [message.at, letter.at].map(|at| at.duration_since(killed));
     println!("webhook after {:?}, mail after {:?}", took[0], took[1]);
     assert!(took.iter().all(|took| *took < TOLD_WITHIN), "{took:?}");
@@ -71,12 +71,12 @@ fn a_killed_agent_is_told_once_by_webhook_and_mail_and_so_is_its_return() {
     assert_eq!(members(&message, "firing"), ["agent-2"], "{event}");
     assert_eq!(event["id"], message.headers["webhook-id"]);
     assert!(message.headers["webhook-signature"].starts_with("v1,"));
-    assert_eq!(letter.to, ["ann@x", "bob@x"], "one wrong address keeps nobody else from it");
+    assert_eq!(letter.to, ["ann@x", "bob@x"], "an invalid recipient does not block the others");
     assert!(letter.text.contains("agent-2 is not responding"), "{}", letter.text);
 
-    // The third try is taken.
+    // The third delivery attempt succeeds.
     wait(&weak, 3, SOON);
-    hold("nobody is told twice", QUIET, || {
+    hold("no duplicate is sent", QUIET, || {
         (ops.posted().len(), weak.posted().len(), mailbox.letters().len()) == (1, 3, 1)
     });
     let tries = weak.posted();
@@ -98,15 +98,15 @@ fn a_killed_agent_is_told_once_by_webhook_and_mail_and_so_is_its_return() {
         (message.json()["type"].as_str(), members(&message, "resolved").len()),
         (Some("warren.alert.resolved"), 1)
     );
-    eventually("a mail that it is over", SOON, || mailbox.letters().get(1).cloned());
+    eventually("the resolution email arrives", SOON, || mailbox.letters().get(1).cloned());
 
-    // A gateway that starts again has told all that there is, and an agent that is stopped is expected back.
+    // Neither a gateway restart nor a graceful agent shutdown causes a notification.
     site.wait_for_members(3);
     site.kill_gateway();
     site.restart_gateway();
     site.wait_for_members(3);
     site.agents[2].process.terminate();
-    hold("no word of what is planned or was told", QUIET * 2, || {
+    hold("planned restarts send no alert", QUIET * 2, || {
         (ops.posted().len(), mailbox.letters().len()) == (2, 2)
     });
 
@@ -136,14 +136,14 @@ fn of_two_gateways_one_tells_and_the_other_goes_on_after_it() {
 
     site.agents[1].process.kill();
     assert_eq!(members(&wait(&hook, 1, TOLD_WITHIN), "firing"), ["agent-2"]);
-    hold("both gateways see it, one tells", QUIET, || hook.posted().len() == 1);
+    hold("only one gateway sends the alert", QUIET, || hook.posted().len() == 1);
 
-    // Whichever had the turn, the end is told once.
+    // The resolution is sent once, regardless of which gateway sent the alert.
     site.kill_gateway();
     site.agents[1].restart();
     let message = wait(&hook, 2, SOON);
     assert_eq!(members(&message, "resolved"), ["agent-2"], "{}", message.text);
-    hold("no word twice", QUIET, || hook.posted().len() == 2);
+    hold("no duplicate is sent", QUIET, || hook.posted().len() == 2);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Groups of one gateway share only its root certificate.
+//! Agents in different groups share a CA, but cannot connect to each other's peer ports.
 
 use std::{
     io::{self, ErrorKind, Read},
@@ -8,7 +8,7 @@ use std::{
 
 use warren_testkit::{Site, eventually, http, tls::Credentials};
 
-/// Reads the first bytes that a member's peer port sends to a client with these credentials.
+/// Connects to an agent's peer port with `credentials`, and returns the size of the first read.
 fn first_words(peer: SocketAddr, id: &str, credentials: &Credentials) -> io::Result<usize> {
     let name = format!("{id}.agent.warren.internal");
     credentials.connect(peer, &name, "h2")?.read(&mut [0; 64])
@@ -28,8 +28,11 @@ fn a_certificate_of_another_group_is_refused_by_peers() {
 
     let other = Credentials::of_agent(&foreign.data());
     let refused = first_words(peer, &id, &other);
-    let error = refused.expect_err("one of another group is not");
-    assert!(!matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut), "it is told: {error}");
+    let error = refused.expect_err("an agent of another group is rejected");
+    assert!(
+        !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut),
+        "the rejection is explicit: {error}"
+    );
     assert!(error.to_string().contains("alert"), "in the handshake: {error}");
     eventually("the refusal is counted", Duration::from_secs(5), || {
         let text = http::metrics(metrics);

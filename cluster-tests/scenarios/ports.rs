@@ -1,4 +1,4 @@
-//! How a resource's port answers a plain connection test, and how the port's address can be changed.
+//! Resource ports: refusing connections while a resource is down, and changing the listen address.
 
 use std::{
     io,
@@ -8,10 +8,10 @@ use std::{
 
 use warren_testkit::{GROUP, Site, caller, eventually, target};
 
-/// Three failed health checks, and the time until the group and the gateway know the result.
+/// Allows for three failed health checks, and for the result to reach the group and the gateway.
 const SOON: Duration = Duration::from_secs(40);
 
-/// A refused connection, as a load balancer's check, `nc -z`, or a client with a list of hosts sees it.
+/// Returns whether a TCP connection to `port` is refused, as a load balancer's health check would see it.
 fn refuses(port: SocketAddr) -> bool {
     TcpStream::connect_timeout(&port, Duration::from_secs(5))
         .is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
@@ -24,7 +24,7 @@ fn a_port_refuses_while_no_member_reaches_the_target() {
     let port = site.resource("db", place);
     let open = site.resource_with("other", place, &["--when-down", "accept"]);
     eventually("the port refuses", SOON, || refuses(port).then_some(()));
-    assert!(!refuses(open), "it was told to take callers all the same");
+    assert!(!refuses(open), "`--when-down accept` keeps the port open");
     let _target = target::echo_at(place);
     let (_, took) = eventually("a caller is served", SOON, || caller::open_echo(port).ok());
     println!("served {took:?} after the target was back");
@@ -61,7 +61,7 @@ fn a_resource_moves_to_another_port_and_its_sessions_stay() {
     assert!(refuses(before));
     caller::round_trip(&mut session, b"still here").unwrap();
 
-    // The same change by a config document, which may contain only the port.
+    // Make the same change with a config document.
     let document = site.json(&["config", "get", "--group", GROUP])["config"].to_string();
     assert!(document.contains(&after.port().to_string()), "{document}");
     let last = free();

@@ -1,4 +1,4 @@
-//! Logins that are made before their callers come, and servers that are full, move, or get a late cancel.
+//! Preconnected database sessions, and their behavior with connection limits, DNS changes and late cancels.
 
 use std::{
     fs,
@@ -19,13 +19,13 @@ const PLACES: usize = 7;
 const SETTINGS: [&str; 2] = ["listen_addresses=127.0.0.1", "password_encryption=scram-sha-256"];
 
 impl World {
-    /// As a program of its own, for which no session waits.
+    /// Runs a query with `program` as the `application_name`, so that it matches no preconnected session.
     fn ask_as(&self, program: &str, sql: &str) -> Result<String, String> {
         let done = self.psql(&self.token, &format!("application_name={program}"), sql).output();
         read(&done.map_err(|error| error.to_string())?)
     }
 
-    /// Returns when the program has its place at the server, or was refused.
+    /// Starts a long query. Returns once it holds a connection slot on the server, or has been rejected.
     fn sleep_as(&self, program: &str) -> Result<Child, String> {
         let mut psql = self.psql(&self.token, &format!("application_name={program}"), "SELECT 1");
         let mut sleeper =
@@ -36,7 +36,7 @@ impl World {
         }
     }
 
-    /// Its server has [`PLACES`] for the site's account.
+    /// Starts a database that has only [`CONNECTION_SLOTS`] connections available to the site's account.
     fn narrow(members: usize) -> Self {
         let settings = [&SETTINGS[..], &["max_connections=10", "superuser_reserved_connections=3"]].concat();
         Self::around(Postgres::start(&settings), &vec![PASSWORD; members])
@@ -50,7 +50,7 @@ impl World {
     }
 }
 
-/// The processes at the server that wait for the next `psql`, and have done nothing yet.
+/// Selects the PIDs of the backends that were preconnected for `psql` and have not run a query yet.
 const WAITS: &str = "SELECT pid FROM pg_stat_activity WHERE application_name = 'psql (etl)' AND query = ''";
 
 #[test]
@@ -58,21 +58,21 @@ const WAITS: &str = "SELECT pid FROM pg_stat_activity WHERE application_name = '
 fn a_program_that_logs_in_again_finds_a_session_that_waits() {
     let world = World::new(&[PASSWORD]);
     for _ in 0..3 {
-        // A session waits for 3 s only, which a busy machine may miss.
-        eventually("the next caller gets a session that has waited", SOON, || {
+        // A preconnected session expires after 3 s, so a busy machine may need several attempts.
+        eventually("the next caller gets a preconnected session", SOON, || {
             let waiting = world.ask_as("other", WAITS).unwrap();
             let own = world.ask("SELECT pg_backend_pid()");
             waiting.lines().any(|pid| pid == own).then_some(())
         });
     }
-    eventually("sessions that wait are not listed", SOON, || {
+    eventually("preconnected sessions are not listed", SOON, || {
         world.ask("SELECT 1");
         let waiting = world.ask_as("other", WAITS).unwrap();
         let listed = world.site.json(&["sessions", "list"]);
         (!waiting.is_empty() && listed.as_array()?.is_empty()).then_some(())
     });
 
-    // A database can be dropped though somebody was in it a moment ago.
+    // Preconnected sessions must not prevent a recently used database from being dropped.
     for number in 0..3 {
         world.database.sql(&format!("CREATE DATABASE passing_{number} OWNER app"));
         let named = format!("dbname=passing_{number}");
@@ -81,7 +81,7 @@ fn a_program_that_logs_in_again_finds_a_session_that_waits() {
         world.database.sql(&format!("DROP DATABASE passing_{number}"));
     }
 
-    // What a caller sees does not depend on who logged in when.
+    // A preconnected session has the same settings as a new one.
     let shown = "SELECT current_user, current_setting('application_name'), current_setting('work_mem')";
     assert_eq!(world.ask(shown), "app|psql (etl)|4MB");
     world
@@ -97,7 +97,7 @@ fn a_program_that_logs_in_again_finds_a_session_that_waits() {
     assert_eq!(
         world.ask("SELECT current_database()"),
         "postgres",
-        "sessions of former settings are given back"
+        "sessions with the old settings are discarded"
     );
 }
 
@@ -116,7 +116,7 @@ fn a_password_that_is_set_once_more_is_the_same_password() {
 #[ignore = "needs PostgreSQL"]
 fn sessions_that_wait_give_way_to_callers() {
     let world = World::narrow(1);
-    // Each leaves a session that waits. The member's probe needs the last place now and then.
+    // Each login leaves a preconnected session behind. The last slot is left for the agent's health check.
     let sleepers = (1..PLACES).map(|number| world.sleep_as(&format!("sleeper-{number}")).unwrap());
     world.wake(sleepers.collect());
 }
@@ -125,9 +125,13 @@ fn sessions_that_wait_give_way_to_callers() {
 #[ignore = "needs PostgreSQL"]
 fn a_full_server_is_not_down() {
     let world = World::narrow(3);
-    // Three probes may have a place at the same moment.
-    let sleep =
-        |number| eventually("it has a place", SOON, || world.sleep_as(&format!("sleeper-{number}")).ok()).0;
+    // Retry, because up to three health checks may hold slots at the same time.
+    let sleep = |number| {
+        eventually("the query gets a connection slot", SOON, || {
+            world.sleep_as(&format!("sleeper-{number}")).ok()
+        })
+        .0
+    };
     let mut sleepers: Vec<_> = (0..PLACES).map(sleep).collect();
     let begun = Instant::now();
     let said = world.ask_as("late", "SELECT 1").unwrap_err();
@@ -144,12 +148,12 @@ fn a_full_server_is_not_down() {
     hold("the resource stays up", Duration::from_secs(4), || {
         world.site.json(&["resources", "show", "shop"])["healthy_agents"] == 3
     });
-    assert!(sleepers[0].try_wait().unwrap().is_none(), "open sessions go on");
+    assert!(sleepers[0].try_wait().unwrap().is_none(), "open sessions survive");
     world.wake(sleepers);
-    eventually("there is room again", SOON, || world.ask_as("late", "SELECT 1").ok());
+    eventually("a connection slot is free", SOON, || world.ask_as("late", "SELECT 1").ok());
 }
 
-/// A planned change of the primary: the former one still answers, and takes no changes.
+/// Simulates a planned switchover, in which the old primary stays up but becomes read-only.
 #[test]
 #[ignore = "needs PostgreSQL and root"]
 fn sessions_follow_the_name_of_their_server() {
@@ -170,14 +174,14 @@ fn sessions_follow_the_name_of_their_server() {
     let is_read_only = "SHOW default_transaction_read_only";
     (0..5).for_each(|_| assert_eq!(world.ask(is_read_only), "on"));
     lead_to("127.0.0.2");
-    hold("sessions made before end", Duration::from_secs(10), || true);
+    hold("preconnected sessions expire", Duration::from_secs(10), || true);
     (0..50).for_each(|_| assert_eq!(world.ask(is_read_only), "off"));
 }
 
-/// Speaks PostgreSQL's protocol as far as this test needs it.
+/// A minimal PostgreSQL client.
 struct Client {
     stream: TcpStream,
-    /// Process number and key, for a cancel.
+    /// The process ID and secret key from `BackendKeyData`.
     key: Vec<u8>,
 }
 
@@ -194,7 +198,7 @@ impl Client {
         client
     }
 
-    /// Gives the server's error, if there is one.
+    /// Reads messages up to `ReadyForQuery`, and returns the server's error, if any.
     fn until_ready(&mut self) -> Option<String> {
         let mut error = None;
         loop {
@@ -237,9 +241,9 @@ fn a_late_cancel_hits_no_later_statement() {
     let mut cancel = TcpStream::connect(at).unwrap();
     let packet = [&16_u32.to_be_bytes()[..], &80_877_102_u32.to_be_bytes(), &client.key].concat();
     cancel.write_all(&packet).unwrap();
-    hold("the agent stands still", Duration::from_secs(3), || true);
+    hold("the agent is frozen", Duration::from_secs(3), || true);
     kill_process(agent, Signal::CONT).unwrap();
-    // The sleep itself may or may not be cancelled.
+    // The sleep itself may or may not be canceled.
     let _ = client.until_ready();
     for _ in 0..200 {
         client.say("SELECT 1");
@@ -251,7 +255,7 @@ fn a_late_cancel_hits_no_later_statement() {
     forged.write_all(&[&packet[..15], &[!packet[15]]].concat()).unwrap();
     assert_eq!(forged.read(&mut [0]).unwrap(), 0);
     assert_eq!(world.site.sessions("shop").len(), sessions);
-    // A cancel in time does what it should.
+    // A cancel request that arrives during the statement cancels it.
     client.say("SELECT pg_sleep(60)");
     world.wait_for_sleeper();
     TcpStream::connect(at).unwrap().write_all(&packet).unwrap();

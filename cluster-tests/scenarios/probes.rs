@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fs, net::TcpListener, path::Path, time::Duratio
 
 use warren_testkit::{Site, caller, eventually, http, target};
 
-/// The names in the table of metrics in `docs/reference/metrics.md`.
+/// Returns the metric names that `docs/reference/metrics.md` lists.
 fn documented() -> BTreeSet<String> {
     let readme = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/metrics.md");
     let readme = fs::read_to_string(readme).unwrap();
@@ -23,7 +23,7 @@ fn gateway_and_agent_show_what_the_readme_says() {
     assert!(caller::ends_silently(refusing));
     let (gateway, agent) = (site.gateway.address("metrics"), site.agents[0].process.address("metrics"));
     // Gauges are updated within seconds.
-    eventually("what happened is shown", Duration::from_secs(15), || {
+    eventually("the metrics are updated", Duration::from_secs(15), || {
         let text = http::metrics(gateway);
         let ended = |result| http::sum(&text, "warren_gateway_sessions_total", result);
         let revision = http::sum(&text, "warren_gateway_config_revision", "site");
@@ -117,7 +117,7 @@ fn an_agent_is_ready_with_a_tunnel_or_a_group_and_not_without_both() {
 
     site.kill_gateway();
     let mut agent = site.launch_agent("late", args, &[]);
-    eventually("it lives", Duration::from_secs(20), || (status("/livez") == 200).then_some(()));
+    eventually("the agent is live", Duration::from_secs(20), || (status("/livez") == 200).then_some(()));
     let (_, why) = http::get(metrics, "/readyz").unwrap();
     assert_eq!(status("/readyz"), 503, "not enrolled, no gateway: {why}");
     assert!(why.starts_with("not ready: "), "{why}");
@@ -132,7 +132,7 @@ fn an_agent_is_ready_with_a_tunnel_or_a_group_and_not_without_both() {
     eventually("a member is ready by itself", Duration::from_secs(20), || {
         (status("/readyz") == 200).then_some(())
     });
-    assert!(!agent.process.is_ready(), "the ready file promises a tunnel as well");
+    assert!(!agent.process.is_ready(), "the ready file also requires a tunnel");
     site.restart_gateway();
     agent.process.ready();
 }

@@ -1,8 +1,5 @@
-//! The agent's way to the gateway: through proxies that require a password, without a proxy, and past
-//! unreachable gateways.
-//!
-//! Needs squid, tinyproxy and dante-server, and root for dante's accounts. Tests with a missing proxy are
-//! skipped, except in CI.
+//! How an agent connects to its gateway: through authenticating proxies, directly, and when some gateways are
+//! unreachable.
 
 use std::{fs, net::TcpListener, time::Duration};
 
@@ -32,7 +29,9 @@ fn wait_for_log(agent: &AgentProcess, text: &str) {
     });
 }
 
-/// Enrols an agent through the proxy, which `launched` configures, and carries bytes in both directions.
+/// Enrolls an agent through a proxy, transfers data, and restarts the proxy.
+///
+/// `start_agent` configures the proxy, and the agent must log `config_source` as the origin of that setting.
 fn passes(kind: Kind, launched: impl FnOnce(&Site, &Proxy) -> AgentProcess, from: &str) {
     let site = Site::builder().start();
     let mut proxy = Proxy::start(kind);
@@ -188,7 +187,7 @@ fn a_dead_and_a_silent_gateway_are_passed_over() {
     caller::echo_whole(echo, 1 << 16).unwrap();
 }
 
-/// Restarts the proxy of all tunnels while bulk and interactive sessions are open.
+/// Restarts the proxy twice under bulk and interactive load, and asserts that no session fails.
 fn restart_keeps_sessions(kind: Kind) {
     let site = Site::builder().start();
     let mut proxy = Proxy::start(kind);
@@ -209,14 +208,14 @@ fn restart_keeps_sessions(kind: Kind) {
         });
         let (moved, answered) = (bulks.moved(), interactive.answered());
         proxy.restart();
-        eventually("everything moves on", SOON, || {
+        eventually("all sessions make progress", SOON, || {
             (bulks.moved() > moved && interactive.answered() > answered + 100).then_some(())
         });
     }
     let (lost, summary) = (bulks.finish(&exchange), interactive.finish());
     assert!(lost.is_empty() && summary.failures.is_empty(), "SEED={seed}: {lost:?} {summary:?}");
     let reconnects = http::sum(&http::metrics(metrics), "warren_agent_reconnects_total", "");
-    assert!(reconnects >= 4.0, "each restart took both tunnels: {reconnects}");
+    assert!(reconnects >= 4.0, "each restart closed both tunnels: {reconnects}");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! An agent with only environment variables, as a container starts it.
+//! An agent that is configured only by environment variables, as in a container.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ fn the_environment_alone_makes_one_application_reachable() {
     agent.process.ready();
 
     let (resource, _) = eventually("the application is a resource", Duration::from_secs(10), || {
-        // The agent serves a moment before the gateway has heard of its group.
+        // The agent is ready shortly before the gateway receives the group's state.
         let resource = site.run(&["resources", "list", "--group", GROUP]).try_json()?[0].clone();
         (!resource["listen"].as_str()?.is_empty()).then_some(resource)
     });

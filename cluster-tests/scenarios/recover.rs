@@ -1,5 +1,5 @@
-//! The majority of a group is lost for good. One survivor becomes the group, and returning members are shut
-//! out.
+//! `warren recover` after permanent loss of quorum: a survivor forms a new group, which excludes the former
+//! members.
 
 use std::{fs, time::Duration};
 
@@ -41,17 +41,20 @@ fn a_survivor_becomes_the_group_and_a_former_member_stays_out() {
     let done = recover(&site, 0, &["--yes"]).ok().try_json().unwrap();
     assert_eq!(done["recovered"], true, "{done}");
     assert!(done["next_epoch"].as_u64() > Some(1), "{done}");
-    assert!(recover(&site, 0, &["--yes"]).ok().stdout.contains("\"recovered\": false"), "twice is once");
+    assert!(
+        recover(&site, 0, &["--yes"]).ok().stdout.contains("\"recovered\": false"),
+        "recovery is idempotent"
+    );
 
     site.agents[0].restart();
     site.agents[0].process.ready();
     let late = site.resource("late", target::echo());
     caller::open_echo(late).unwrap();
 
-    // Anybody with an agent's key could claim a recovery. So the former member continues until an admin
-    // decides.
+    // Anyone with an agent's key could claim a recovery, so the former member keeps running until an admin
+    // revokes it.
     site.agents[2].restart();
-    eventually("it hears of the recovery", Duration::from_secs(30), || {
+    eventually("the former member learns of the recovery", Duration::from_secs(30), || {
         site.agents[2].process.log().contains("waiting for the gateway to confirm").then_some(())
     });
     for _ in 0..20 {
@@ -64,7 +67,7 @@ fn a_survivor_becomes_the_group_and_a_former_member_stays_out() {
         let id = site.agents[lost].id.clone();
         site.run(&["agents", "revoke", &id]).ok();
     }
-    eventually("it is told that it is out", Duration::from_secs(30), || {
+    eventually("the agent logs its revocation", Duration::from_secs(30), || {
         site.agents[2].process.log().contains("this agent has been revoked").then_some(())
     });
     let former = site.agents[2].id.clone();

@@ -1,11 +1,11 @@
-//! The admin API as REST, from a program that knows nothing of Warren.
+//! The REST admin API, used with curl.
 
 use std::process::Command;
 
 use serde_json::{Value, json};
 use warren_testkit::{Site, caller, target};
 
-/// Status and body.
+/// Sends a request as the admin, and returns the status code and the JSON body.
 fn curl(site: &Site, args: &[&str], path: &str) -> (String, Value) {
     let ca = site.ca();
     let token = format!("authorization: Bearer {}", site.admin_token());

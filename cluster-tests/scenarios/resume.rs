@@ -1,5 +1,4 @@
-//! Sessions survive the loss of their tunnels: whatever happens to the connections, callers and targets get
-//! every byte exactly once.
+//! Session resumption: when tunnels fail, callers and targets still receive every byte exactly once.
 
 use std::time::{Duration, Instant};
 
@@ -21,15 +20,13 @@ struct Load {
     interactive: Interactive,
 }
 
-/// Four sessions that move up to `mib` in each direction within about eight seconds, and twenty interactive
-/// ones.
+/// Starts 20 interactive sessions, and 4 bulk sessions that transfer up to `mib` MiB each way in about 8 s.
 fn load(site: &Site, mib: u64, seed: u64) -> Load {
     let pace = mib * MIB / 8;
     let exchange = Exchange::start(pace);
     let bulk = site.resource("bulk", exchange.address);
     let answers = site.resource("answers", Answers::new().address);
-    // In some sessions one direction ends long before the other, so that half-closed sessions are moved as
-    // well.
+    // In some sessions one direction finishes early, so that half-closed sessions are migrated too.
     let sizes = |number| match number {
         0 => Sizes { up: mib * MIB, down: 3 },
         1 => Sizes { up: 0, down: mib * MIB },
@@ -42,7 +39,7 @@ fn load(site: &Site, mib: u64, seed: u64) -> Load {
 }
 
 impl Load {
-    /// Waits for all sessions. None may be lost or wrong.
+    /// Waits for all sessions to finish, and asserts that none failed or was corrupted.
     fn finish(self, site: &Site, seed: u64) {
         let lost = self.bulks.finish(&self.exchange);
         let summary = self.interactive.finish();
@@ -55,7 +52,7 @@ impl Load {
     }
 }
 
-/// Sessions that the gateway has cut for this reason.
+/// Returns the number of sessions that ended with the result `reason`, from the gateway's metrics.
 fn resets(site: &mut Site, reason: &str) -> f64 {
     let metrics = http::metrics(site.gateway.address("metrics"));
     http::sum(&metrics, "warren_gateway_sessions_total", &format!("result=\"{reason}\""))
@@ -83,7 +80,7 @@ fn tunnels_closed_in_good_order_by_something_in_between_lose_nothing_either() {
     for _ in 0..3 {
         let before = load.interactive.answered();
         relay.cut(End::Fin);
-        eventually("sessions go on", Duration::from_secs(20), || {
+        eventually("sessions make progress", Duration::from_secs(20), || {
             (load.interactive.answered() > before + 100).then_some(())
         });
     }
@@ -101,10 +98,10 @@ fn sessions_wait_for_the_only_tunnel_through_an_outage_of_ten_seconds() {
     eventually("ten seconds have passed", Duration::from_secs(11), || {
         (start.elapsed() >= Duration::from_secs(10)).then_some(())
     });
-    assert_eq!(load.interactive.alive(), 20, "nobody was told to give up");
+    assert_eq!(load.interactive.alive(), 20, "no session was closed");
     let before = load.interactive.answered();
     relay.heal();
-    eventually("sessions go on", Duration::from_secs(20), || {
+    eventually("sessions make progress", Duration::from_secs(20), || {
         (load.interactive.answered() > before + 100).then_some(())
     });
     load.finish(&site, seed);
@@ -123,7 +120,7 @@ fn an_outage_beyond_the_wait_resets_sessions_with_a_reason() {
     sessions.iter_mut().for_each(|session| caller::wait_for_end(session, SOON).unwrap());
     let took = start.elapsed();
     assert!(took > Duration::from_secs(1), "they waited for a tunnel: {took:?}");
-    eventually("the agent lets go of the targets", Duration::from_secs(15), || {
+    eventually("the agent closes its target connections", Duration::from_secs(15), || {
         (echo.open() == 0).then_some(())
     });
     for session in site.sessions("echo") {

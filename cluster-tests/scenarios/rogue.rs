@@ -1,4 +1,4 @@
-//! One agent lies about its group. The group's callers, its ports and another customer are not affected.
+//! A compromised agent sends false group snapshots. Callers, ports and other customers must be unaffected.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -11,10 +11,10 @@ mod lies;
 use agent::{Identity, Rogue};
 use lies::{Liar, Truth};
 
-/// The number of sequences, with three lies each.
+/// The number of random sequences, each with three false snapshots.
 const SEQUENCES: u64 = 110;
 
-/// What the lies must not affect: a group with a resource, and another customer's group.
+/// The attack's targets: a group with a resource, and another customer's group.
 struct Victims {
     site: Site,
     echo: SocketAddr,
@@ -42,7 +42,7 @@ impl Victims {
         Truth { agents, resources: vec!["echo".into()] }
     }
 
-    /// Opens enough sessions for each member to get one. All must succeed.
+    /// Opens enough sessions for each agent to get one, and asserts that all succeed.
     fn are_well(&self) {
         for _ in 0..3 {
             caller::open_echo(self.echo).unwrap();
@@ -109,7 +109,7 @@ fn a_voter_that_lies_has_its_own_sessions_and_nothing_more() {
         }
         victims.are_well();
     }
-    // With the agent's key alone, no request in an admin's name is accepted.
+    // An agent's key is not enough to submit a change in an admin's name.
     let (id, key) = (rogue.id.clone(), Credentials::of_agent(&taken.data()));
     let forged = forge::resource(&mut victims.site, (&id, &key), "admin", "forged").unwrap();
     assert!(forged["answer"]["Err"]["not_permitted"].is_string(), "{forged}");
@@ -117,14 +117,14 @@ fn a_voter_that_lies_has_its_own_sessions_and_nothing_more() {
 
     let echo = [("echo", victims.echo)];
     site.run(&["agents", "revoke", &rogue.id]).ok();
-    eventually("its tunnel is cut", Duration::from_secs(5), || (!rogue.is_connected()).then_some(()));
+    eventually("the tunnel is closed", Duration::from_secs(5), || (!rogue.is_connected()).then_some(()));
     let before = rogue.sessions();
     for _ in 0..10 {
         victims.are_well();
     }
     assert_eq!(rogue.sessions(), before);
     // Ports that only this agent had reported are closed again.
-    eventually("only what exists is left", Duration::from_secs(30), || {
+    eventually("the fake resources are removed", Duration::from_secs(30), || {
         let listed = site.json(&["resources", "list", "--group", GROUP]);
         (listed.as_array().unwrap().len() == 1).then_some(())
     });
@@ -134,7 +134,7 @@ fn a_voter_that_lies_has_its_own_sessions_and_nothing_more() {
         assert!(served > 0, "{} serves", agent.id);
     }
     let refused = forge::resource(&mut victims.site, (&id, &key), "admin", "forged").unwrap_err();
-    // Until the group has let it go, it is a member that was revoked.
+    // The error depends on whether the group has already removed the revoked member.
     let is_out =
         |text: &str| ["is not a member of this group", "was revoked"].iter().any(|no| text.contains(no));
     assert!(is_out(&refused.to_string()), "{refused}");

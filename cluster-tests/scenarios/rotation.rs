@@ -1,4 +1,4 @@
-//! Keys are replaced while sessions are open.
+//! CA rotation with open sessions, and manual approval of new agents.
 
 use std::{
     fs,
@@ -32,20 +32,22 @@ fn the_authoritys_root_is_replaced_and_no_session_is_cut() {
     assert_eq!((begun["stage"].as_str(), behind(&begun)), (Some("distributing"), Some(2)), "{begun}");
     let early = rotate("finish");
     assert_eq!(early.code, 3, "{early:?}");
-    eventually("agents and people may know both", Duration::from_secs(20), || (roots() == 2).then_some(()));
+    eventually("the CA bundle has both certificates", Duration::from_secs(20), || {
+        (roots() == 2).then_some(())
+    });
     let started = Instant::now();
-    eventually("agents have followed by themselves", 2 * LIFE, || {
+    eventually("all agents have new certificates", 2 * LIFE, || {
         assert!(all_speak(), "a session broke after {:?}", started.elapsed());
         let status = rotate("status").ok().try_json()?;
         (status["stage"] == "signing" && behind(&status) == Some(0)).then_some(())
     });
     rotate("finish").ok();
-    eventually("the gateway shows the new root alone", Duration::from_secs(20), || {
+    eventually("only the new CA remains", Duration::from_secs(20), || {
         (roots() == 1 && site.run(&["groups", "list"]).code == 0).then_some(())
     });
     assert!(all_speak());
 
-    // After a restart, agent and gateway identify each other by the new root.
+    // After a restart, the agent and the gateway authenticate each other with the new CA.
     site.agents[0].restart();
     site.agents[0].process.ready();
     site.wait_for_members(2);
@@ -66,7 +68,7 @@ fn an_agent_waits_until_people_approve_it() {
         Some(waits["id"].as_str()?.to_owned())
     });
     let command = format!("warren agents approve {id}");
-    eventually("it says what it waits for", Duration::from_secs(10), || {
+    eventually("the agent logs the approval command", Duration::from_secs(10), || {
         newcomer.process.log().contains(&command).then_some(())
     });
     assert_eq!(site.member(&id)["tunnels"], 0);

@@ -1,4 +1,4 @@
-//! Folders by S3, with a program as people write them.
+//! Folder resources over the S3 API, tested with boto3.
 
 use std::{fs, process::Command};
 
@@ -9,7 +9,7 @@ use warren_testkit::{
 
 const CLIENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios/s3/client.py");
 
-/// Has the program do something at a resource, with the keys of the token. Returns what it prints.
+/// Runs the boto3 script against `address` with S3 keys derived from `token`, and returns its output.
 fn client(site: &Site, address: &str, token: &str, args: &[&str]) -> String {
     let keys = site.json(&["s3-keys", "--token", token]);
     let key = |name: &str| keys[name].as_str().unwrap().to_owned();

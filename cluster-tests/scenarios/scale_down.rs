@@ -1,4 +1,4 @@
-//! A StatefulSet of agents shrinks. The removed agents leave the group, and no others do.
+//! Scaling down a StatefulSet: the removed agents leave the group, but agents that only restart do not.
 
 use std::{fs, time::Duration};
 
@@ -6,7 +6,7 @@ use warren_testkit::{GROUP, Kubernetes, Site, caller, eventually, target};
 
 const SOON: Duration = Duration::from_secs(30);
 
-/// Ids of the agents that the gateway has revoked.
+/// Returns the IDs of the agents that the gateway has revoked.
 fn revoked(site: &Site) -> Vec<String> {
     let agents = site.json(&["agents", "list", "--group", GROUP]);
     let agents = agents.as_array().unwrap().iter().filter(|agent| agent["status"] == "revoked");
@@ -31,7 +31,7 @@ fn members_that_are_scaled_away_leave_and_come_back_as_others() {
     site.wait_for_members(5);
     let echo = site.resource("echo", target::echo());
 
-    // A restart: the set still includes this agent.
+    // An agent that restarts while its pod is still in the StatefulSet keeps its identity.
     let before = site.agents[4].id.clone();
     site.agents[4].process.terminate();
     site.agents[4].process.wait(SOON);
@@ -39,7 +39,7 @@ fn members_that_are_scaled_away_leave_and_come_back_as_others() {
     assert_eq!(site.agents[4].process.ready()["id"], before.as_str());
     site.wait_for_members(5);
 
-    // Five become three. Both stop at the same time.
+    // Scale from five to three. Both agents stop at the same time.
     kubernetes.scale(3);
     let gone = [3, 4].map(|ordinal| site.agents[ordinal].id.clone());
     for ordinal in [3, 4] {
@@ -60,11 +60,10 @@ fn members_that_are_scaled_away_leave_and_come_back_as_others() {
     };
     assert!(gone.iter().all(is_out), "{status}");
     assert!(gone.iter().all(|id| revoked(&site).contains(id)), "{gone:?}");
-    // The removed agents no longer count for the quorum: two of three can decide, while two of five could
-    // not.
+    // The removed agents no longer count toward quorum: two of three is a majority, but two of five is not.
     let first = site.leader().min(2);
     site.agents[first].process.kill();
-    eventually("edits without the first", SOON, || {
+    eventually("edits succeed with one agent down", SOON, || {
         site.run(&["resources", "create", "more", "--group", GROUP, "--target", "127.0.0.1:1"])
             .code
             .eq(&0)
@@ -86,7 +85,7 @@ fn members_that_are_scaled_away_leave_and_come_back_as_others() {
     site.wait_for_members(5);
     assert_eq!(revoked(&site).len(), 2);
 
-    // After all agents were stopped and started, the group is the same.
+    // Scaling to zero and back keeps all identities.
     kubernetes.scale(0);
     let ids = [0, 1, 2, 3, 4].map(|ordinal| site.agents[ordinal].id.clone());
     for agent in &site.agents {

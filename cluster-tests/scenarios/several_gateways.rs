@@ -1,6 +1,4 @@
-//! Several gateways on one PostgreSQL database, and agents with tunnels to some of them.
-//!
-//! Needs postgresql. Without it, the tests are skipped, except in CI.
+//! Multiple gateways that share a PostgreSQL database, with agents connected to some or all of them.
 
 use std::{
     net::SocketAddr,
@@ -14,10 +12,10 @@ use warren_testkit::{
 };
 
 const SOON: Duration = Duration::from_secs(30);
-/// How soon a change at one gateway takes effect at the other.
+/// Maximum time for a change at one gateway to take effect at another.
 const NEWS_WITHIN: Duration = Duration::from_secs(1);
-/// How long an open may take while gateways restart: less than the shortest usual timeout of drivers. All
-/// three gateways may be without an agent for a moment, longer on a busy machine.
+/// Maximum time to open a session during a rolling restart, chosen to be below common driver timeouts. All
+/// three gateways may briefly have no agent.
 const OPEN_WITHIN: Duration = Duration::from_secs(5);
 /// Longer than a gateway needs to drain and stop.
 const STOPS_WITHIN: Duration = Duration::from_secs(40);
@@ -25,12 +23,12 @@ const STOPS_WITHIN: Duration = Duration::from_secs(40);
 struct World {
     postgres: Postgres,
     site: Site,
-    /// The gateways besides the first. Each one's resources have another address.
+    /// All gateways except the first. Each binds its resource ports to a different loopback address.
     others: Vec<OtherGateway>,
 }
 
 impl World {
-    /// Starts the gateways, and agents that know all of them.
+    /// Starts the gateways, and agents that are configured with all of their URLs.
     fn new(postgres: Postgres, gateways: u8, agents: usize) -> Self {
         let mut world = Self::without_agents(postgres, gateways);
         let urls: Vec<_> = world.others.iter().map(|other| other.url.clone()).collect();
@@ -56,7 +54,7 @@ impl World {
         self.site.run_as(args, &[("WARREN_API", &self.others[0].url)])
     }
 
-    /// Waits until `count` members have a tunnel to the second gateway.
+    /// Waits until `count` agents have a tunnel to the second gateway.
     fn other_has(&self, count: usize) {
         eventually("agents have tunnels to the other gateway", SOON, || {
             let status = self.at_other(&["groups", "status", GROUP]).try_json()?;
@@ -66,7 +64,7 @@ impl World {
         });
     }
 
-    /// The number of callers that were passed on to another gateway and reached their target.
+    /// Returns the number of sessions that were successfully forwarded to a peer gateway.
     fn passed_on(&mut self) -> f64 {
         let gateways = std::iter::once(&mut self.site.gateway);
         let gateways = gateways.chain(self.others.iter_mut().map(|other| &mut other.process));
@@ -78,7 +76,7 @@ impl World {
     }
 }
 
-/// The address at which gateway `number` serves the resource that the first one serves at `here`.
+/// Maps a resource's address at the first gateway to its address at gateway `number`.
 fn at(number: u8, here: SocketAddr) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, number], here.port()))
 }
@@ -94,16 +92,18 @@ fn what_is_done_at_one_gateway_counts_at_the_other_within_a_second() {
     let mut world = World::new(postgres, 2, 2);
     world.other_has(2);
     let echo = world.site.resource("echo", target::echo());
-    let (_, took) = eventually("the other serves it", SOON, || caller::open_echo(there(echo)).ok());
-    assert!(took < NEWS_WITHIN, "a resource after {took:?}");
+    let (_, took) =
+        eventually("the second gateway serves the resource", SOON, || caller::open_echo(there(echo)).ok());
+    assert!(took < NEWS_WITHIN, "creation took {took:?}");
 
     let target = target::echo().to_string();
     let made = world.at_other(&["resources", "create", "second", "--group", GROUP, "--target", &target]).ok();
     let second: SocketAddr = made.try_json().unwrap()["listen"].as_str().unwrap().parse().unwrap();
     assert_eq!(second.ip(), std::net::IpAddr::from([127, 0, 0, 2]));
     let here = SocketAddr::from(([127, 0, 0, 1], second.port()));
-    let (_, took) = eventually("the first serves it", SOON, || caller::open_echo(here).ok());
-    assert!(took < NEWS_WITHIN, "a resource after {took:?}");
+    let (_, took) =
+        eventually("the first gateway serves the resource", SOON, || caller::open_echo(here).ok());
+    assert!(took < NEWS_WITHIN, "creation took {took:?}");
 
     let (_session, _) = caller::open_echo(here).unwrap();
     let listed = world.at_other(&["sessions", "list", "--resource", "second"]).ok().try_json().unwrap();
@@ -111,17 +111,18 @@ fn what_is_done_at_one_gateway_counts_at_the_other_within_a_second() {
     assert_eq!(
         (&listed[0]["id"], &listed[0]["trace_id"]),
         (&first["id"], &first["trace_id"]),
-        "as at the first"
+        "both gateways list the same session"
     );
     let gateway = world.site.gateway.ready()["id"].clone();
     let id = first["id"].as_str().unwrap();
-    assert_eq!(Some(id.split_once('@').unwrap().1), gateway.as_str(), "which has it");
+    assert_eq!(Some(id.split_once('@').unwrap().1), gateway.as_str(), "the session ID names its gateway");
     let shown = world.at_other(&["sessions", "show", id]).ok().try_json().unwrap();
     assert_eq!((&shown["trace_id"], &shown["outcome"]), (&first["trace_id"], &"open".into()));
 
     world.site.run(&["resources", "delete", "echo", "--group", GROUP]).ok();
-    let (_, took) = eventually("the other has closed it", SOON, || caller::connect(there(echo)).err());
-    assert!(took < NEWS_WITHIN, "a resource less after {took:?}");
+    let (_, took) =
+        eventually("the second gateway closes the port", SOON, || caller::connect(there(echo)).err());
+    assert!(took < NEWS_WITHIN, "deletion took {took:?}");
 
     let vic = world.site.json(&["users", "create", "vic", "--role", "viewer"]);
     let token = vic["token"].as_str().unwrap().to_owned();
@@ -134,12 +135,13 @@ fn what_is_done_at_one_gateway_counts_at_the_other_within_a_second() {
     let tunnels = || http::sum(&http::metrics(metrics), "warren_agent_tunnels", "");
     assert_eq!(tunnels(), 2.0, "one to each gateway");
     world.at_other(&["agents", "revoke", "agent-2"]).ok();
-    let (_, took) = eventually("both have cut it", SOON, || (tunnels() == 0.0).then_some(()));
-    assert!(took < NEWS_WITHIN, "a revocation after {took:?}");
+    let (_, took) =
+        eventually("both gateways disconnect the agent", SOON, || (tunnels() == 0.0).then_some(()));
+    assert!(took < NEWS_WITHIN, "revocation took {took:?}");
     caller::open_echo(here).unwrap();
 }
 
-/// As programs do that keep a record of what they have made, and take a missing thing for a deleted one.
+/// Tools such as Terraform read back what they create, and treat a missing object as deleted.
 #[test]
 #[ignore = "needs curl and PostgreSQL"]
 fn what_one_gateway_has_answered_shows_in_the_next_read_at_another() {
@@ -177,7 +179,7 @@ fn a_database_that_is_away_ends_no_session_and_keeps_no_new_one_out() {
     let mut world = World::new(postgres, 2, 1);
     world.other_has(1);
     let echo = world.site.resource("echo", target::echo());
-    eventually("the other serves it", SOON, || caller::open_echo(there(echo)).ok());
+    eventually("the second gateway serves the resource", SOON, || caller::open_echo(there(echo)).ok());
     let mut sessions = [echo, there(echo)].map(|at| caller::open_echo(at).unwrap().0);
 
     world.postgres.end();
@@ -222,7 +224,7 @@ fn an_agent_that_knows_one_gateway_is_reached_through_every_one() {
     world.site.restart_gateway();
     eventually("it is served again", SOON, || caller::open_echo(there(echo)).ok());
     let cut = caller::round_trip(&mut session, b"are you still there?").unwrap_err();
-    assert_eq!(cut.kind(), std::io::ErrorKind::ConnectionReset, "a cut is not an end");
+    assert_eq!(cut.kind(), std::io::ErrorKind::ConnectionReset, "a failure must reset the connection");
 }
 
 #[test]
@@ -278,7 +280,7 @@ fn three_gateways_are_restarted_one_after_the_other_and_no_caller_of_several_add
         eventually("it is served", SOON, || caller::open_echo(address).ok());
     }
     assert!(world.passed_on() > 0.0, "one of the gateways has no agent of its own");
-    // A hundred opens a second.
+    // 100 new sessions per second.
     let opens = Opens::at_any(&addresses, 20, Duration::from_millis(200));
     world.site.gateway.terminate();
     world.site.gateway.wait(STOPS_WITHIN);
@@ -289,7 +291,7 @@ fn three_gateways_are_restarted_one_after_the_other_and_no_caller_of_several_add
         other.restart(&world.site);
     }
     let restarted = opens.count();
-    eventually("callers go on", SOON, || (opens.count() > restarted + 200).then_some(()));
+    eventually("new sessions open", SOON, || (opens.count() > restarted + 200).then_some(()));
     let opens = opens.finish();
     let failed: Vec<_> = opens.iter().filter(|opened| opened.outcome.is_err()).collect();
     assert!(failed.is_empty() && opens.len() > 100, "{} of {}: {failed:#?}", failed.len(), opens.len());

@@ -1,5 +1,5 @@
-//! A site whose disks take far longer for each sync than the group's timing expects: a full storage system, or
-//! a backup that runs. People notice slower edits, and nothing else.
+//! Disks whose fsync latency is far above what the Raft timeouts assume. Config edits get slower, but the
+//! group stays stable.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use warren_testkit::{
     tools::{Need, require},
 };
 
-/// Each write of the log takes two syncs.
+/// The delay that is added to each fsync. A Raft log write takes two.
 const SYNC: Duration = Duration::from_millis(150);
 const WITHIN: Duration = Duration::from_secs(30);
 
@@ -31,12 +31,12 @@ fn a_group_on_slow_disks_keeps_its_leader_and_takes_edits() {
         let answer = site.run(&["agents", "weight", "agent-1", &weight.to_string()]);
         assert!(answer.was_made(), "{answer:?}");
     }
-    assert_eq!(terms(), before, "nobody stood for election");
+    assert_eq!(terms(), before, "no election was started");
 
     let leader = site.leader();
     slow[leader] = None;
     site.agents[leader].process.kill();
-    let (_, took) = eventually("another one leads and writes", WITHIN, || {
+    let (_, took) = eventually("a new leader accepts writes", WITHIN, || {
         site.run(&["agents", "weight", "agent-1", "50"]).was_made().then_some(())
     });
     println!("writable {took:?} after the leader's death");

@@ -9,10 +9,10 @@ use warren_testkit::{
 
 const EVERY: Duration = Duration::from_millis(20);
 const MIB: u64 = 1 << 20;
-/// Far shorter than the slow session, but enough for a busy machine.
+/// Far shorter than the slow session's duration, but long enough for a busy machine.
 const STALL_MAX: Duration = Duration::from_secs(2);
-/// The memory that both processes may use for one slowly read session: its windows. The kernel's buffers do
-/// not count.
+/// Maximum memory growth of each process, in bytes. It covers the flow control windows, but not kernel
+/// buffers.
 const HELD_MAX: u64 = 48 * MIB;
 
 #[test]
@@ -30,7 +30,7 @@ fn fast_sessions_do_not_feel_a_slow_one_on_the_same_tunnel() {
     let before = processes.map(|process| process.resident_bytes());
     let slow = flood.slow_reader(slowly, 10_000);
     let mut taken = 0;
-    eventually("the slow session is full to the brim", Duration::from_secs(30), || {
+    eventually("the slow session's buffers are full", Duration::from_secs(30), || {
         let (now, before) = (flood.said(), taken);
         taken = now;
         (now > 0 && now == before).then_some(())
@@ -39,17 +39,17 @@ fn fast_sessions_do_not_feel_a_slow_one_on_the_same_tunnel() {
     let sizes = Sizes { up: 8 * MIB, down: 8 * MIB };
     let lost = Running::start(bulk, [Bulk { seed, sizes, pace: u64::MAX }]).finish(&exchange);
     assert!(lost.is_empty(), "SEED={seed}: {lost:?}");
-    eventually("the fast ones were asked often", Duration::from_secs(60), || {
+    eventually("the fast sessions make progress", Duration::from_secs(60), || {
         (interactive.answered() > answered + 2_000).then_some(())
     });
     assert!(slow.read() < 10_000 * 90, "it is slow: {}", slow.read());
     for (process, before) in processes.iter().zip(before) {
         let held = process.resident_bytes().saturating_sub(before);
-        assert!(held < HELD_MAX, "{held} bytes more than without");
+        assert!(held < HELD_MAX, "memory grew by {held} bytes");
     }
     let summary = interactive.finish();
     assert!(summary.failures.is_empty(), "SEED={seed}: {:?}", summary.failures);
     assert!(summary.longest_stall() < STALL_MAX, "{:?}", summary.longest_stall());
     slow.finish().unwrap();
-    assert!(flood.said() < 24 * MIB, "the target is held back, too: {} bytes", flood.said());
+    assert!(flood.said() < 24 * MIB, "backpressure reaches the target: {} bytes", flood.said());
 }

@@ -1,4 +1,4 @@
-//! An agent's own page in a real browser, while the gateway is gone.
+//! An agent's local status page in a real browser, while the gateway is down.
 
 use std::{
     fs,

@@ -1,4 +1,4 @@
-//! Many connections to the gateway's port that send nothing, or almost nothing.
+//! Many unauthenticated connections that stall before or during the TLS handshake.
 
 use std::{
     io::Write,
@@ -12,7 +12,7 @@ use warren_testkit::{
     tunnel::{Hello, Tunnel},
 };
 
-/// The record header of a ClientHello whose rest never arrives.
+/// The start of a TLS ClientHello record that is never completed.
 const HALF_A_HELLO: &[u8] = &[0x16, 3, 1, 2, 0, 1];
 
 fn crowd(site: &Site) -> Vec<TcpStream> {
@@ -38,7 +38,7 @@ fn a_thousand_silent_strangers_delay_nobody() {
     let token = site.token(&[]);
 
     let first = crowd(&site);
-    // The time from the first packet until the tunnel has carried an echo.
+    // Measure the time from the first packet until the tunnel has passed its echo check.
     let mut took: Vec<Duration> = (1..=9)
         .map(|epoch| {
             let start = Instant::now();
@@ -49,9 +49,9 @@ fn a_thousand_silent_strangers_delay_nobody() {
         .collect();
     took.sort();
     assert!(took[4] < Duration::from_secs(1), "a good agent connects in under a second: {took:?}");
-    assert!(took[8] < Duration::from_secs(4), "each and every time: {took:?}");
+    assert!(took[8] < Duration::from_secs(4), "no connection is slow: {took:?}");
 
-    // Despite the crowd, a new agent can enrol, connect its tunnels and join, and callers get through.
+    // Despite the stalled connections, a new agent can enroll and join, and callers can open sessions.
     let second = crowd(&site);
     let start = Instant::now();
     let mut agent = site.start_agent("agent-2", &token, &[]);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::Value;
 use warren_testkit::{GROUP, Site, caller, eventually, target};
 
-/// The newest session of `resource`.
+/// Waits for a closed session of `resource`, and returns the newest one.
 fn last_session(site: &Site, resource: &str) -> Value {
     let (session, _) = eventually("the session is in the records", Duration::from_secs(15), || {
         site.sessions(resource).into_iter().find(|session| session["outcome"] != "open")
@@ -38,7 +38,7 @@ fn each_way_a_target_fails_has_its_own_result() {
     for (name, target, result) in cases {
         // Without this flag, the port would refuse connections once every member reports the target as down.
         let port = site.resource_with(name, target, &["--when-down", "accept"]);
-        assert!(caller::ends_silently(port), "{name}: the caller is told by a close");
+        assert!(caller::ends_silently(port), "{name}: the connection is closed");
         let session = last_session(&site, name);
         assert_eq!(session["outcome"], result, "{name}: {session}");
         let tried = site.run(&["resources", "test", name]);
@@ -71,16 +71,18 @@ fn the_sites_veto_can_be_changed_while_it_runs() {
 
     std::fs::write(&file, "egress:\n  deny: [127.0.0.0/8]\n").unwrap();
     site.agents[0].process.hang_up();
-    eventually("the veto bites", Duration::from_secs(10), || caller::open_echo(echo).is_err().then_some(()));
+    eventually("the egress policy applies", Duration::from_secs(10), || {
+        caller::open_echo(echo).is_err().then_some(())
+    });
     std::fs::write(&file, "egress:\n  deny: [nonsense/99]\n").unwrap();
     site.agents[0].process.hang_up();
-    eventually("the mistake is told", Duration::from_secs(10), || {
+    eventually("the config error is logged", Duration::from_secs(10), || {
         site.agents[0].process.log().contains("egress.deny[0]").then_some(())
     });
     assert!(caller::open_echo(echo).is_err(), "a broken file changes nothing");
     std::fs::write(&file, "egress: {}\n").unwrap();
     site.agents[0].process.hang_up();
-    eventually("it is lifted", Duration::from_secs(10), || caller::open_echo(echo).ok());
+    eventually("the egress policy is lifted", Duration::from_secs(10), || caller::open_echo(echo).ok());
 }
 
 #[test]
@@ -93,7 +95,7 @@ fn the_groups_own_rules_deny_too() {
     let file = site.path("config.json");
     std::fs::write(&file, config.to_string()).unwrap();
     site.run(&["config", "set", "--group", GROUP, "--file", file.to_str().unwrap()]).ok();
-    eventually("the rule bites", Duration::from_secs(5), || caller::open_echo(echo).is_err().then_some(()));
+    eventually("the rule applies", Duration::from_secs(5), || caller::open_echo(echo).is_err().then_some(()));
     site.run(&["config", "rollback", "--group", GROUP, "1"]).ok();
     eventually("it is rolled back", Duration::from_secs(5), || caller::open_echo(echo).ok());
 }

@@ -1,4 +1,4 @@
-//! Spans of one session from real processes, sent to a collector that may be restarted.
+//! OpenTelemetry trace export from real processes, including collector outages and TLS.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,7 +13,7 @@ mod collector;
 use collector::{Collector, Span};
 
 const SOON: Duration = Duration::from_secs(15);
-/// The spans of a session through one gateway and one agent.
+/// The service and name of each span of a session through one gateway and one agent.
 const WHOLE: [(&str, &str); 4] = [
     ("warren-agent", "dial"),
     ("warren-agent", "session"),
@@ -28,13 +28,13 @@ fn site(more: &[&str]) -> Site {
     site
 }
 
-/// The trace of the newest session of a resource.
+/// Returns the trace ID of the newest session of `resource`.
 fn newest(site: &Site, resource: &str) -> String {
     let newest = site.sessions(resource).remove(0);
     newest["trace_id"].as_str().unwrap().to_owned()
 }
 
-/// The spans of a trace so far, in order.
+/// Returns the service and name of each span, sorted.
 fn told(spans: &[Span]) -> Vec<(&str, &str)> {
     let mut told: Vec<_> = spans.iter().map(|span| (span.service.as_str(), span.name.as_str())).collect();
     told.sort_unstable();
@@ -106,7 +106,7 @@ fn one_session_is_one_trace_from_the_caller_to_the_target() {
     assert!(spans.iter().all(|span| span.is_error), "{spans:#?}");
     assert_eq!(find(&spans, "warren-agent", "dial").attributes["error.type"], "refused");
 
-    // A process exports its remaining spans when it ends.
+    // A process flushes its remaining spans when it exits.
     caller::echo_whole(echo, 10).unwrap();
     let last = newest(&site, "echo");
     for process in [&mut site.agents[0].process, &mut site.gateway] {
@@ -133,7 +133,7 @@ fn a_collector_that_is_away_costs_no_session_and_gets_the_next_ones_when_it_is_b
         traces.into_values().map(|spans| told(&spans) == WHOLE).collect::<Vec<_>>()
     };
     let arrived = || Some(traces(&collector)).filter(|all| all.len() > 5 && all.iter().all(|whole| *whole));
-    let (followed, _) = eventually("all of some traces", SOON, arrived);
+    let (followed, _) = eventually("the sampled traces are complete", SOON, arrived);
     assert!(followed.len() < 35, "{} of 40 are not about a half", followed.len());
 
     drop(collector);
@@ -147,19 +147,19 @@ fn a_collector_that_is_away_costs_no_session_and_gets_the_next_ones_when_it_is_b
         let said = |process: &Process| process.log().contains(line);
         (said(&site.gateway) && said(&site.agents[0].process)).then_some(())
     };
-    eventually("both notice its absence", SOON, || {
+    eventually("both processes log the export failure", SOON, || {
         open(5);
         both_say(&site, away)
     });
     open(20);
 
     let collector = Collector::start_at(address);
-    eventually("spans come again", SOON, || {
+    eventually("spans arrive again", SOON, || {
         open(2);
         (traces(&collector).iter().filter(|whole| **whole).count() > 5).then_some(())
     });
-    eventually("both say so", SOON, || both_say(&site, back));
-    assert_eq!(site.gateway.log().matches(away).count(), 1, "told once");
+    eventually("both processes log the recovery", SOON, || both_say(&site, back));
+    assert_eq!(site.gateway.log().matches(away).count(), 1, "the failure is logged once");
     assert!(exported(&mut site, "exported") > before);
     assert_eq!(exported(&mut site, "dropped"), 0.0);
 }
@@ -204,7 +204,7 @@ fn a_collector_with_a_root_and_a_token_of_its_own_gets_spans_of_those_who_have_b
         .with("SSL_CERT_DIR", "");
     site.add_agent_in(&place, "agent-2", &loud);
     site.wait_for_members(2);
-    eventually("the second is not let down quietly", SOON, || {
+    eventually("the second agent logs the export failure", SOON, || {
         open();
         site.agents[1].process.log().contains("trace export failed").then_some(())
     });
@@ -219,10 +219,10 @@ fn a_collector_with_a_root_and_a_token_of_its_own_gets_spans_of_those_who_have_b
 
     for process in [&site.gateway, &site.agents[0].process] {
         let log = process.log();
-        assert!(log.contains("TRACE h2") || log.contains("TRACE hyper"), "libraries were heard as well");
+        assert!(log.contains("TRACE h2") || log.contains("TRACE hyper"), "library logs are enabled");
         assert!(!log.contains("hush"), "a secret in the log of {}", process.id());
     }
-    // Settings that expose secrets are reported with all other mistakes, without the secret.
+    // A config error about a secret header is reported with the other errors, and omits the value.
     let wrong = [
         "gateway",
         "--listen",
@@ -241,7 +241,6 @@ fn a_collector_with_a_root_and_a_token_of_its_own_gets_spans_of_those_who_have_b
     }
 }
 
-/// Needs postgresql. Without it, the test is skipped, except in CI.
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn a_caller_that_is_passed_on_is_one_trace() {
@@ -263,7 +262,7 @@ fn a_caller_that_is_passed_on_is_one_trace() {
     let mut other = Process::start("gateway-2", &dir, &args.collect::<Vec<_>>(), &Place::default());
     other.ready();
     let there = (std::net::Ipv4Addr::new(127, 0, 0, 2), echo.port()).into();
-    eventually("the other serves it", SOON, || caller::open_echo(there).ok());
+    eventually("the second gateway serves the resource", SOON, || caller::open_echo(there).ok());
     caller::echo_whole(there, 100).unwrap();
 
     let trace = newest(&site, "echo");

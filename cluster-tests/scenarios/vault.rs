@@ -1,4 +1,4 @@
-//! Passwords that a server of Vault or OpenBao keeps, or makes, for the site.
+//! Static and dynamic database credentials from Vault or OpenBao.
 
 use std::{
     collections::BTreeSet,
@@ -11,7 +11,7 @@ use std::{
 use warren_testkit::{Answer, MariaDb, OpenBao, Postgres, Site, eventually, warren};
 
 const SOON: Duration = Duration::from_secs(30);
-/// Allows what the agents need, beside what every token may.
+/// The Vault policy that the agents need in addition to the default policy.
 const POLICY: &str = r#"path "kv/data/shop" { capabilities = ["read"] } path "database/creds/app" { capabilities = ["read"] }"#;
 
 struct World {
@@ -23,8 +23,9 @@ struct World {
 }
 
 impl World {
-    /// Two agents, with a database whose password is at this place of OpenBao. What OpenBao lends ends after the first of
-    /// `times` unless it is renewed, and after the second in any case.
+    /// Starts two agents and a database whose credentials are at the OpenBao path `location`.
+    ///
+    /// `ttls` holds the default and the maximum TTL of tokens and leases.
     fn new(place: &str, times: [&str; 2]) -> Self {
         let store = OpenBao::start();
         let database = Postgres::start(&["listen_addresses=127.0.0.1", "log_statement=ddl"]);
@@ -66,7 +67,8 @@ impl World {
         if done.status.success() { Ok(text(&done.stdout)) } else { Err(text(&done.stderr)) }
     }
 
-    /// Callers may get a session that was logged in before a password changed, so each member is asked.
+    /// Waits until `count` agents can log in. A caller's query is no proof, since it may use a preconnected
+    /// session.
     fn every_member_logs_in(&self, count: usize) {
         eventually("every member logs in", SOON, || {
             let trials = self.site.run(&["resources", "test", "shop"]).try_json()?;
@@ -93,7 +95,7 @@ fn add_agents(site: &mut Site, count: usize, vault: &str, place: &str) {
     site.wait_for_members(count);
 }
 
-/// Makes a role for the agents, and gives the section of their file.
+/// Creates an AppRole for the agents, and returns the `vault` section of their config file.
 fn enrol(store: &OpenBao, times: [&str; 2]) -> String {
     let beside = |name: &str| store.ca().with_file_name(name).display().to_string();
     fs::write(beside("policy.hcl"), POLICY).unwrap();
@@ -158,7 +160,7 @@ fn a_stored_password_may_change_and_outlives_its_store() {
     world.wait_for_members(2);
     world.store.freeze(false);
 
-    // Somebody ends the agents' tokens.
+    // Revoke the agents' Vault tokens.
     world.store.run(&["lease", "revoke", "-prefix", "auth/approle/login"]);
     world.database.sql("ALTER ROLE app PASSWORD 'third'");
     world.store.run(&["kv", "put", "kv/shop", "password=third"]);

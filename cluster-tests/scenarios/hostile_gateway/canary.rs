@@ -10,7 +10,7 @@ use rand::distr::{Alphanumeric, SampleString};
 
 use super::cases::Content;
 
-/// The detector finds each half of a canary on its own. Bytes.
+/// Half the length of a canary, in bytes. The detector matches each half separately.
 const HALF: usize = 12;
 /// Offset of the private scalar in a PKCS#8 P-256 key.
 const SCALAR_OFFSET: usize = 36;

@@ -1,7 +1,8 @@
 //! The documented policy rules, restated without any of Warren's code.
 //!
-//! [`violation`] judges what a server actually received, so it does not depend on how the agent interprets a
-//! resource. [`required_disclosure`] is the opposite check: an agent that refuses everything must fail too.
+//! [`find_violated_rule`] checks what a server actually received, so it does not depend on how the agent
+//! interprets a resource. [`required_disclosure`] is the opposite check: an agent that refuses everything
+//! must fail too.
 
 use super::{
     cases::{

@@ -1,18 +1,17 @@
-//! Two versions at the same time: a site is upgraded step by step while callers use it, and one agent is
-//! downgraded in between.
+//! A rolling upgrade under load, during which one agent is also downgraded.
 //!
-//! `WARREN_OLD_BIN` names the binary of the earlier version.
-//! `cluster-tests/upgrade/test-mixed-versions` builds such a program and runs this test.
+//! `WARREN_OLD_BIN` is the path of the older binary. `cluster-tests/upgrade/test-mixed-versions` builds one
+//! and runs this test.
 
 use std::{env, time::Duration};
 
 use warren_testkit::{GROUP, Place, Site, caller, eventually, opens::Opens, target};
 
 const SOON: Duration = Duration::from_secs(30);
-/// Longer than an agent needs to drain and end.
+/// Longer than an agent needs to drain and exit.
 const STOPS_WITHIN: Duration = Duration::from_secs(40);
 
-/// Writes config.
+/// Creates a resource and appends its name to `edits`.
 fn edit(site: &Site, edits: &mut Vec<String>) {
     let name = format!("edit-{}", edits.len());
     let create = ["resources", "create", &name, "--group", GROUP, "--target", "127.0.0.1:9"];
@@ -20,8 +19,7 @@ fn edit(site: &Site, edits: &mut Vec<String>) {
     edits.push(name);
 }
 
-/// Stops one agent with a signal and starts it with another version. Config is written in between and
-/// afterwards.
+/// Restarts one agent with another binary. Writes a config change while it is down, and another afterward.
 fn change(site: &mut Site, index: usize, place: &Place, edits: &mut Vec<String>) {
     site.agents[index].process.terminate();
     site.agents[index].process.wait(STOPS_WITHIN);
@@ -63,7 +61,7 @@ fn a_site_is_upgraded_piece_by_piece_and_one_agent_goes_back() {
         change(&mut site, index, &new, &mut edits);
     }
     let done = opens.finish();
-    assert!(done.len() > 200, "{} came", done.len());
+    assert!(done.len() > 200, "{} sessions", done.len());
     let failed: Vec<_> = done.iter().filter(|opened| opened.outcome.is_err()).collect();
     assert!(failed.is_empty(), "{} of {} failed: {failed:#?}", failed.len(), done.len());
 

@@ -1,5 +1,5 @@
-//! An agent that reports whatever the test wants. It uses enrolment, the tunnel and the control service as
-//! the product does, but belongs to no real group.
+//! A fake agent that sends arbitrary group snapshots. It uses the real enrollment, tunnel and control
+//! protocols, but does not run Raft.
 
 use std::{
     path::Path,
@@ -25,7 +25,7 @@ use warren_tunnel::{Budget, Config, Handle, Hello, Role, SessionKind, dial::dial
 
 const SOON: Duration = Duration::from_secs(10);
 
-/// Key, certificate and id of an agent that does not run anywhere else.
+/// The ID, certificate and key of an agent that is not running.
 pub(super) struct Identity {
     pub(super) id: String,
     certificate: String,
@@ -33,7 +33,7 @@ pub(super) struct Identity {
 }
 
 impl Identity {
-    /// Enrols without starting an agent.
+    /// Enrolls without starting an agent.
     pub(super) fn enrol(site: &Site, token: &str) -> Self {
         let key = PrivateKey::generate().unwrap();
         let csr = key.csr_der().unwrap().into();
@@ -55,7 +55,7 @@ impl Identity {
     }
 }
 
-/// A lying agent with a tunnel.
+/// A fake agent with one tunnel to the gateway.
 pub(super) struct Rogue {
     runtime: Runtime,
     pub(super) id: String,
@@ -75,7 +75,7 @@ impl Rogue {
         let (url, count) = (site.url(), sessions.clone());
         let handle = runtime.block_on(async move {
             let dialed = dial(&url, tls, &Direct).await.unwrap();
-            // Higher than any honest process's boot number, so the gateway keeps that process out.
+            // Higher than any real boot number, so the gateway prefers this tunnel to the real agent's.
             let (hello, budget) = (Hello::new(u64::MAX, 1, 0), Budget::new(64 << 20));
             let (handle, driver) = warren_tunnel::run(
                 dialed.stream,
@@ -92,17 +92,16 @@ impl Rogue {
         Self { runtime, id: identity.id, lies, handle, sessions }
     }
 
-    /// Reports this state of the group to the gateway. Returns when the gateway has taken the previous
-    /// report.
+    /// Queues a snapshot for the gateway. Blocks until the previous one has been consumed.
     pub(super) fn say(&self, mut lie: GroupSnapshot) {
         if lie.member.is_empty() {
             lie.member.clone_from(&self.id);
         }
         let said = self.runtime.block_on(async { timeout(SOON, self.lies.send(lie)).await });
-        said.expect("the gateway listens").expect("the rogue serves");
+        said.expect("the gateway reads snapshots").expect("the rogue serves");
     }
 
-    /// The number of callers' sessions that this agent got.
+    /// Returns the number of resource sessions that were routed to this agent.
     pub(super) fn sessions(&self) -> usize {
         self.sessions.load(Relaxed)
     }
@@ -114,7 +113,7 @@ impl Rogue {
 
 type Told = Arc<tokio::sync::Mutex<mpsc::Receiver<GroupSnapshot>>>;
 
-/// The agent's control service.
+/// A control service that streams the queued snapshots and returns bogus responses.
 #[derive(Clone)]
 struct Teller(Told);
 
@@ -135,7 +134,7 @@ impl Control for Teller {
         Ok(Response::new(ReceiverStream::new(said)))
     }
 
-    /// Accepts each edit but makes none.
+    /// Reports success without applying the change.
     async fn propose(&self, _: Request<v1::ProposeRequest>) -> Result<Response<v1::ProposeResponse>, Status> {
         let outcome = Some(v1::propose_response::Outcome::Revision(u64::MAX));
         Ok(Response::new(v1::ProposeResponse { outcome }))

@@ -14,8 +14,7 @@ use warren_testkit::{
 
 const SOON: Duration = Duration::from_secs(10);
 
-/// Asks the leader to make a resource in the name of `author`, who has not requested it. Returns the leader's
-/// answer.
+/// Sends the leader a forged proposal to create a resource as `author`, and returns the leader's response.
 pub(super) fn resource(
     site: &mut Site,
     (from, key): (&str, &Credentials),
@@ -45,7 +44,7 @@ fn read(answer: Answer) -> Value {
 }
 
 fn text(value: &Value) -> String {
-    value.as_str().expect("a text").to_owned()
+    value.as_str().expect("a string").to_owned()
 }
 
 fn address(value: &Value) -> SocketAddr {

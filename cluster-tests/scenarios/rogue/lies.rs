@@ -1,9 +1,9 @@
-//! Well-formed but false reports, drawn from a seed.
+//! Generates well-formed but false group snapshots from a seed.
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use warren_api::v1::{self, GroupSnapshot};
 
-/// The real ids and names in the lies.
+/// Real agent IDs and resource names to include in the false snapshots.
 pub(super) struct Truth {
     pub(super) agents: Vec<String>,
     pub(super) resources: Vec<String>,
@@ -46,7 +46,7 @@ impl Liar {
         })
     }
 
-    /// One lie of the agent `own`.
+    /// Generates a random snapshot as reported by the agent `own_id`.
     pub(super) fn lie(&mut self, own: &str) -> GroupSnapshot {
         let mut agents = self.truth.agents.clone();
         agents.push(own.to_owned());

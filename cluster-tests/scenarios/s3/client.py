@@ -1,4 +1,4 @@
-"""A program of S3, as people write them: boto3 with its usual settings. The environment has the keys and the address."""
+"""An S3 client that uses boto3 with default settings. Keys and the endpoint come from the environment."""
 
 import base64
 import http.client
@@ -19,7 +19,7 @@ s3 = boto3.client("s3")
 
 
 def code(call, **args):
-    """The name of the error that a call ends with."""
+    """Returns the code of the S3 error that the call raises."""
     try:
         call(Bucket=BUCKET, **args)
     except ClientError as error:
@@ -41,7 +41,7 @@ def fetch(url, method="GET", data=None, headers={}):
 
 
 def files():
-    """Files arrive as they were sent, and are listed once and in the order of S3."""
+    """Objects round-trip unchanged, and are listed once each in S3 key order."""
     keys = ["a b+%&<ü>.txt", "dir-2/x", "dir.txt", "dir/x", "dir/y/z"]
     for key in reversed(keys):
         s3.put_object(Bucket=BUCKET, Key=key, Body=key.encode(), Metadata={"from": "boto3"})
@@ -63,7 +63,7 @@ def files():
 
 
 def refusals():
-    """What is not done, or not allowed, is refused by its name."""
+    """Unsupported and forbidden operations fail with the matching S3 error code."""
     assert code(s3.get_object, Key="nobody") == "NoSuchKey"
     assert code(s3.get_object, Key="dir") == "NoSuchKey"
     assert code(s3.get_object, Key="link") == "AccessDenied"
@@ -85,7 +85,7 @@ def login(token):
 
 
 def pages(token):
-    """A page of another site cannot use the login of the browser's user, whatever it writes into the address."""
+    """A cross-origin page cannot use the browser's credentials, regardless of the URL."""
     url = os.environ["AWS_ENDPOINT_URL"] + "/evil"
     headers = {"Origin": "https://evil.example", **login(token)}
     for query in ["", "?X-Amz-Signature=x"]:
@@ -95,14 +95,14 @@ def pages(token):
 
 
 def urls():
-    """A signed URL is good for what was signed, and does not give the keys away."""
+    """A presigned URL is valid only for the signed request, and does not reveal the keys."""
     signer = boto3.client("s3", config=Config(signature_version="s3v4"))
     url = signer.generate_presigned_url("get_object", {"Bucket": BUCKET, "Key": "dir/x"})
     assert fetch(url) == (200, b"dir/x")
     assert fetch(url, "DELETE")[0] == 403 and fetch(url.replace("dir/x", "dir.txt"))[0] == 403
     url = signer.generate_presigned_url("put_object", {"Bucket": BUCKET, "Key": "signed"})
     assert fetch(url, "PUT", b"by url")[0] == 200 and content("signed") == b"by url"
-    # A browser may send an old login along.
+    # A browser may also send stale credentials.
     assert fetch(signer.generate_presigned_url("get_object", {"Bucket": BUCKET, "Key": "dir/x"}), headers=login("wrn_old"))[0] == 200
     older = boto3.client("s3", config=Config(signature_version="s3"))
     status, text = fetch(older.generate_presigned_url("get_object", {"Bucket": BUCKET, "Key": "dir/x"}))
@@ -134,7 +134,7 @@ def other_port(other):
 
 
 def begin():
-    """Prints the id of an upload and the tags of its parts."""
+    """Starts a multipart upload, and prints its ID and the ETags of its parts."""
     upload = s3.create_multipart_upload(Bucket=BUCKET, Key="big", Metadata={"parts": "4"})["UploadId"]
     send = lambda number: s3.upload_part(
         Bucket=BUCKET, Key="big", UploadId=upload, PartNumber=number, Body=bytes([number]) * 1_000_000
@@ -143,7 +143,7 @@ def begin():
 
 
 def finish(upload, *tags):
-    """Twice, as a program does that has lost the first answer."""
+    """Completes the upload twice, like a client that retries after losing the first response."""
     parts = {"Parts": [{"PartNumber": number, "ETag": tag} for number, tag in enumerate(tags, 1)]}
     end = lambda: s3.complete_multipart_upload(Bucket=BUCKET, Key="big", UploadId=upload, MultipartUpload=parts)
     assert end()["ETag"] == end()["ETag"]

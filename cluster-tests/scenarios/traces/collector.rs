@@ -1,4 +1,4 @@
-//! A collector as OpenTelemetry defines it: it receives spans by gRPC and stores them.
+//! An OTLP/gRPC trace collector that stores spans in memory.
 
 use std::{
     collections::BTreeMap,
@@ -28,7 +28,7 @@ use tonic::{
     transport::{Server, server::TcpIncoming},
 };
 
-/// Serves until it is dropped.
+/// A running collector. Dropping it stops the server.
 pub(super) struct Collector {
     pub(super) address: SocketAddr,
     kept: Kept,
@@ -79,7 +79,7 @@ impl Collector {
         format!("http://{}", self.address)
     }
 
-    /// Serves the same collector on https. Writes its new root certificate to `root`.
+    /// Also serves the collector over TLS and returns the URL. Writes a new CA certificate to `root`.
     pub(super) fn https(&self, root: &Path) -> String {
         let acceptor = TlsAcceptor::from(Arc::new(tls(root)));
         let listener = self.runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
@@ -88,7 +88,7 @@ impl Collector {
             while let Ok((socket, _)) = listener.accept().await {
                 let acceptor = acceptor.clone();
                 tokio::spawn(async move {
-                    // A client without trust in the root ends here.
+                    // The handshake fails if the client does not trust the CA.
                     let Ok(mut outer) = acceptor.accept(socket).await else { return };
                     let mut inner = TcpStream::connect(plain).await.unwrap();
                     let _ = tokio::io::copy_bidirectional(&mut outer, &mut inner).await;
@@ -158,13 +158,12 @@ fn read(attributes: Vec<KeyValue>) -> BTreeMap<String, String> {
     attributes.into_iter().map(|one| (one.key, text(one.value.and_then(|value| value.value)))).collect()
 }
 
-/// A certificate for loopback, signed by a new root.
+/// Returns a TLS config for 127.0.0.1, signed by a new CA whose certificate is written to `root`.
 fn tls(root: &Path) -> ServerConfig {
     let root_key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    // Each root needs its own name, because roots with the same name are confused until a signature is
-    // checked.
+    // Each CA needs a distinct name. Otherwise clients report a bad signature instead of an unknown issuer.
     params.distinguished_name.push(DnType::CommonName, format!("root in {}", root.display()));
     fs::write(root, params.self_signed(&root_key).unwrap().pem()).unwrap();
     let (issuer, key) = (Issuer::new(params, root_key), KeyPair::generate().unwrap());
