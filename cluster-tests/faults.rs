@@ -1,9 +1,9 @@
-//! The catalogue of faults: how a fault is caused, what is promised, and what was measured.
+//! The fault catalog: how each fault is injected, the expected behavior, and the measured results.
 //!
-//! Most rows are run here and give figures. One run of a short row is a scenario of the test suite.
-//! `e2e faults` runs any row many times and keeps the worst value. The other rows name the tests that cover
-//! them. The table in `FAULTS.md` is written from this catalogue and from the figures in `faults/seen.json`; a
-//! test compares them.
+//! Most cases are implemented in this module and produce measurements. Short cases run once as part of the
+//! test suite, and `e2e faults` runs any case repeatedly and keeps the worst value. The remaining cases list
+//! the tests that cover them. The table in `FAULTS.md` is generated from this catalog and `faults/seen.json`,
+//! and a test checks that it is current.
 
 use std::{
     any::Any,
@@ -34,37 +34,37 @@ mod tunnels;
 pub use catalogue::ROWS;
 pub use table::{Figures, table};
 
-/// One fault.
+/// One entry in the fault catalog.
 #[derive(Debug)]
 pub struct Row {
     pub number: u8,
     pub fault: &'static str,
-    /// How the fault is caused.
+    /// How the fault is injected.
     pub made: &'static str,
-    /// What Warren promises for this fault.
+    /// The behavior that Warren guarantees under this fault.
     pub promised: &'static str,
     pub shown: Shown,
 }
 
-/// Where a row is tested.
+/// How a fault case is tested.
 #[derive(Debug)]
 pub enum Shown {
-    /// By a run here, which gives figures, and perhaps by other tests too.
+    /// By a test in this module that takes measurements. The string lists any additional tests.
     Here(Trial, &'static str),
-    /// By these tests.
+    /// Only by the listed tests, which are defined elsewhere.
     By(&'static str),
 }
 
-/// How to run a row once.
+/// The test function for a fault case, and what it requires of the host.
 #[derive(Debug)]
 pub struct Trial {
     pub needs: &'static [Need],
-    /// Whether one run is a scenario of the test suite.
+    /// Whether the regular test suite runs this case.
     pub in_suite: bool,
     pub run: fn(&mut Seen),
 }
 
-/// The figures of one run, and its random numbers.
+/// Collects the measurements of one run and provides its seeded random numbers.
 #[derive(Debug)]
 pub struct Seen {
     values: Vec<Value>,
@@ -72,13 +72,13 @@ pub struct Seen {
     stretch: u32,
 }
 
-/// One figure. Smaller is better.
+/// One measured value. Lower is better.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Value {
     pub what: &'static str,
     pub value: f64,
     pub unit: Unit,
-    /// The promised upper limit. `None` if the figure is only for information.
+    /// The documented upper limit, or `None` if the value is only informational.
     pub promised: Option<f64>,
 }
 
@@ -90,12 +90,12 @@ pub enum Unit {
 }
 
 impl Seen {
-    /// Faults of free duration last `stretch` times as long as necessary.
+    /// Creates a recorder. `duration_factor` lengthens faults whose duration is adjustable.
     pub fn new(seed: u64, stretch: u32) -> Self {
         Self { values: Vec::new(), random: Random::new(seed), stretch }
     }
 
-    /// The duration for a fault of free duration.
+    /// Multiplies a fault's minimum duration by the run's duration factor.
     pub fn stretched(&self, time: Duration) -> Duration {
         time * self.stretch
     }
@@ -105,22 +105,22 @@ impl Seen {
         self.random.below(end)
     }
 
-    /// Records a duration and its promised limit. Panics above `at_most`, which holds for any machine,
-    /// however busy.
+    /// Records a duration with its documented `limit`. Panics only above `hard_limit`, which must hold even
+    /// on a busy machine.
     pub fn time(&mut self, what: &'static str, took: Duration, promised: Duration, at_most: Duration) {
         self.note(what, Unit::Millis, millis(took), Some(millis(promised)));
-        assert!(took <= at_most, "{what}: {took:.2?}, promised is {promised:?}");
+        assert!(took <= at_most, "{what}: {took:.2?}, limit is {promised:?}");
     }
 
-    /// Records a duration without a promise.
+    /// Records an informational duration that has no limit.
     pub fn told(&mut self, what: &'static str, took: Duration) {
         self.note(what, Unit::Millis, millis(took), None);
     }
 
-    /// Records a count. Panics above `promised`, which holds for any machine.
+    /// Records a count, and panics if it exceeds `limit`.
     pub fn count(&mut self, what: &'static str, count: usize, promised: usize) {
         self.note(what, Unit::Count, count as f64, Some(promised as f64));
-        assert!(count <= promised, "{what}: {count}, promised is at most {promised}");
+        assert!(count <= promised, "{what}: {count}, limit is {promised}");
     }
 
     /// Records cases that must never happen. Panics with the list if there are any.
@@ -129,18 +129,18 @@ impl Seen {
         assert!(cases.is_empty(), "{what}: {cases:#?}");
     }
 
-    /// Records a count without a promise.
+    /// Records an informational count that has no limit.
     pub fn counted(&mut self, what: &'static str, count: usize) {
         self.note(what, Unit::Count, count as f64, None);
     }
 
-    /// Records a percentage. Panics above `at_most`, which holds for any machine.
+    /// Records a percentage with its documented `limit`. Panics only above `hard_limit`.
     pub fn percent(&mut self, what: &'static str, share: f64, promised: f64, at_most: f64) {
         self.note(what, Unit::Percent, share, Some(promised));
-        assert!(share <= at_most, "{what}: {share:.1} %, promised is at most {promised} %");
+        assert!(share <= at_most, "{what}: {share:.1} %, limit is {promised} %");
     }
 
-    /// Callers record a value before they check it, so that a failed run shows it too.
+    /// Stores a measurement. Call this before asserting, so that a failed run still reports the value.
     fn note(&mut self, what: &'static str, unit: Unit, value: f64, promised: Option<f64>) {
         self.values.push(Value { what, value, unit, promised });
     }
@@ -150,16 +150,16 @@ impl Seen {
     }
 }
 
-/// The row with this number.
+/// Returns the catalog entry with this number.
 pub fn row(number: u8) -> Option<&'static Row> {
     ROWS.iter().find(|row| row.number == number)
 }
 
-/// One run of a row.
+/// The result of running a fault case once.
 #[derive(Debug)]
 pub struct Run {
     pub seed: u64,
-    /// The figures. For a failed run, those until the failure.
+    /// The measurements, up to the point of failure if the run failed.
     pub seen: Seen,
     pub end: End,
 }
@@ -168,16 +168,16 @@ pub struct Run {
 #[derive(Debug)]
 pub enum End {
     Fine,
-    /// A value was outside its limit for any machine. The panic has printed which one.
+    /// The test panicked, for example because a hard limit was exceeded. Holds the panic payload.
     Failed(Box<dyn Any + Send>),
-    /// The run was not started, because this was missing.
+    /// The test did not run because the named requirement is missing.
     Skipped(String),
 }
 
-/// Runs a row of the kind `Here`.
+/// Runs the fault case with this number once. Panics unless its coverage is `Measured`.
 pub fn run(number: u8, seed: u64, stretch: u32) -> Run {
     let Some(Row { shown: Shown::Here(trial, _), .. }) = row(number) else {
-        panic!("row {number} is not made here");
+        panic!("fault {number} is covered by other tests");
     };
     trial.run(seed, stretch)
 }
@@ -197,7 +197,7 @@ impl Trial {
 }
 
 impl Run {
-    /// Judges the run as a scenario of the test suite. Panics if it failed or lacked a requirement.
+    /// Panics if the run failed or was skipped.
     pub fn judge(self) {
         match self.end {
             End::Fine => {}

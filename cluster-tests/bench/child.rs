@@ -1,5 +1,5 @@
-//! Child processes of the bench: peers, and parts of the bench itself. Each ends with its handle, including
-//! its descendants.
+//! Child processes: the tunnels under test and the benchmark's own helpers. Dropping a handle kills the
+//! process and its descendants.
 
 use std::{
     env,
@@ -18,7 +18,7 @@ use warren_testkit::hold;
 
 use crate::{HELD, usage};
 
-/// How many bytes of a log's end an error contains.
+/// Number of bytes from the end of a log to include in an error message.
 const TAIL: usize = 400;
 /// The pause between two checks of a child.
 const PAUSE: Duration = Duration::from_millis(10);
@@ -32,7 +32,7 @@ pub(crate) struct Child {
 }
 
 impl Child {
-    /// Starts the program with its output in `dir`/`name`.log.
+    /// Starts the program and redirects its output to `dir`/`name`.log.
     pub(crate) fn start(name: &str, command: &mut Command, dir: &Path) -> Result<Self> {
         let log = dir.join(format!("{name}.log"));
         let output = File::create(&log).with_context(|| format!("creating {}", log.display()))?;
@@ -45,11 +45,11 @@ impl Child {
         self.process.id()
     }
 
-    /// Fails with the end of the log if the program has ended.
+    /// Returns an error with the tail of the log if the process has exited.
     pub(crate) fn check(&mut self) -> Result<()> {
         match self.process.try_wait()? {
             None => Ok(()),
-            Some(status) => bail!("{} has ended with {status}: {}", self.name, tail(&self.log)),
+            Some(status) => bail!("{} exited with {status}: {}", self.name, tail(&self.log)),
         }
     }
 }
@@ -60,7 +60,8 @@ impl Drop for Child {
     }
 }
 
-/// `bench target` or `bench relay`. It ends when its stdin closes, so it never outlives the bench.
+/// A `bench target` or `bench relay` process. It exits when its stdin closes, so it never outlives the
+/// benchmark.
 #[derive(Debug)]
 pub(crate) struct Part {
     process: Process,
@@ -75,13 +76,13 @@ impl Part {
             .spawn()
             .with_context(|| format!("starting bench {args:?}"))?;
         let mut line = String::new();
-        let stdout = process.stdout.take().context("the part has an output")?;
+        let stdout = process.stdout.take().context("the helper has no stdout")?;
         let read = BufReader::new(stdout).read_line(&mut line);
         match read.map_err(anyhow::Error::from).and_then(|_| Ok(line.trim().parse()?)) {
             Ok(address) => Ok(Self { process, address }),
             Err(error) => {
                 end(&mut process);
-                Err(error.context(format!("bench {args:?} told no address")))
+                Err(error.context(format!("bench {args:?} did not print its address")))
             }
         }
     }
@@ -93,12 +94,12 @@ impl Drop for Part {
     }
 }
 
-/// Runs `bench load …` for `limit` at most, and reads the JSON object that it prints.
+/// Runs `bench load …` with a timeout and parses the JSON object that it prints.
 pub(crate) fn load(args: &[String], limit: Duration) -> Result<Value> {
     Load::start(args, limit)?.result()
 }
 
-/// A running load.
+/// A running `bench load` process.
 #[derive(Debug)]
 pub(crate) struct Load {
     process: Process,
@@ -118,30 +119,29 @@ impl Load {
             .stderr(errors.reopen()?)
             .spawn()?;
         let stdin = process.stdin.take();
-        let stdout = BufReader::new(process.stdout.take().context("a load has an output")?);
+        let stdout = BufReader::new(process.stdout.take().context("the load has no stdout")?);
         Ok(Self { process, stdin, stdout, errors, deadline: Instant::now() + limit })
     }
 
-    /// Waits until an idle load holds its sessions open.
+    /// Waits until the idle load has opened all of its sessions.
     pub(crate) fn held(&mut self) -> Result<()> {
-        // The load limits the time of each of its own steps, so either this line or the end of the output
-        // arrives.
+        // No timeout is needed: the load times out each of its own steps, so we get either the line or EOF.
         let mut line = String::new();
         self.stdout.read_line(&mut line)?;
-        ensure!(line.trim() == HELD, "the sessions cannot be held: {}", tail(self.errors.path()));
+        ensure!(line.trim() == HELD, "failed to open the idle sessions: {}", tail(self.errors.path()));
         Ok(())
     }
 
-    /// Lets an idle load continue.
+    /// Tells the idle load to verify its sessions and exit.
     pub(crate) fn release(&mut self) -> Result<()> {
-        self.stdin.take().context("it was released already")?.write_all(b"\n")?;
+        self.stdin.take().context("the load was already released")?.write_all(b"\n")?;
         Ok(())
     }
 
     pub(crate) fn result(mut self) -> Result<Value> {
-        // A load's output fits into the pipe, so the load can end before its output is read.
+        // The output fits in the pipe buffer, so it is safe to wait for the exit before reading.
         while self.process.try_wait()?.is_none() {
-            ensure!(Instant::now() < self.deadline, "a load does not end in time");
+            ensure!(Instant::now() < self.deadline, "the load timed out");
             hold("the load runs", PAUSE, || true);
         }
         let mut printed = String::new();
@@ -157,17 +157,17 @@ impl Drop for Load {
 }
 
 fn this_program(args: &[String]) -> Result<Command> {
-    let mut command = Command::new(env::current_exe().context("the bench has a path")?);
+    let mut command = Command::new(env::current_exe().context("failed to locate the bench executable")?);
     command.args(args);
     Ok(command)
 }
 
-/// Kills the process with its descendants, and waits for it.
+/// Kills the process and its descendants, then reaps it.
 fn end(process: &mut Process) {
     if let Ok(None) = process.try_wait() {
         for pid in usage::with_descendants(&[process.id()]) {
             if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
-                // The process may have ended meanwhile.
+                // The process may have exited already.
                 let _ = kill_process(pid, Signal::KILL);
             }
         }

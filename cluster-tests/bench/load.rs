@@ -1,4 +1,4 @@
-//! The loads. Each opens sessions at an address, measures, and prints one JSON object.
+//! Load generators. Each opens sessions to an address, takes measurements, and prints one JSON object.
 
 mod bulk;
 mod idle;
@@ -21,22 +21,22 @@ use crate::wire::{READY, Request, damage};
 use bulk::Streams;
 use interactive::Callers;
 
-/// The limit for each connect, answer and end of a stream.
+/// Timeout for each connect, each response, and the end of each stream.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// Bytes of a request and of its answer.
+/// Size of an echo request and its response, in bytes.
 const MESSAGE: usize = 64;
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum Load {
     /// Throughput of streams that start together
     Bulk(Bulk),
-    /// Requests and answers, one under way on each session
+    /// Request/response, with one request in flight per session
     RoundTrips(RoundTrips),
     /// Sessions that are opened, used for one round trip and closed
     Opens(Opens),
-    /// Small messages at a fixed rate, with bulk or a slow reader beside them
+    /// Small messages at a fixed rate, optionally competing with bulk streams or a slow reader
     Interactive(Interactive),
-    /// Sessions that are held; asks on stdin and answers on stdout
+    /// Idle sessions, held open until a line arrives on stdin
     Idle(Idle),
 }
 
@@ -67,19 +67,19 @@ pub(crate) struct Opens {
 pub(crate) struct Interactive {
     address: SocketAddr,
     callers: usize,
-    /// Messages a second of all callers together
+    /// Total messages per second across all callers
     rate: f64,
     seconds: f64,
-    /// Bulk streams beside them
+    /// Number of competing bulk streams
     #[arg(long, default_value_t = 0)]
     bulk: usize,
-    /// Their direction
+    /// Direction of the bulk streams
     #[arg(long, default_value = "up")]
     way: Way,
-    /// Bytes a second of all bulk streams together; 0 is as many as go
+    /// Total bytes per second across all bulk streams; 0 is unlimited
     #[arg(long, default_value_t = 0)]
     bulk_rate: u64,
-    /// A caller beside them that takes 10 KB/s of all that the target would give
+    /// Add a caller that reads an unlimited download at 10 KB/s
     #[arg(long)]
     slow_reader: bool,
 }
@@ -90,7 +90,7 @@ pub(crate) struct Idle {
     sessions: usize,
 }
 
-/// Where bulk goes: from the caller to the target, or back.
+/// Direction of a bulk transfer. `Up` is from the caller to the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Way {
     Up,
@@ -133,16 +133,16 @@ async fn interactive_beside(load: Interactive) -> Result<Value> {
     Ok(json!({"times": times?.to_json(), "bulk": bulk?}))
 }
 
-/// Opens a session of this kind. For bulk, the target has already answered.
+/// Opens a session and sends `request`. For a bulk transfer, also waits for the target's `READY`.
 async fn open(address: SocketAddr, request: Request) -> io::Result<TcpStream> {
-    within("a session is open", async {
+    within("opening a session", async {
         let mut socket = TcpStream::connect(address).await?;
         socket.set_nodelay(true)?;
         socket.write_all(&request.encode()).await?;
         if request != Request::Echo {
             let ready = socket.read_u8().await?;
             if ready != READY {
-                return Err(damage(format!("{ready:#04x} where READY was due")));
+                return Err(damage(format!("expected READY, got {ready:#04x}")));
             }
         }
         Ok(socket)
@@ -152,7 +152,7 @@ async fn open(address: SocketAddr, request: Request) -> io::Result<TcpStream> {
 
 /// Opens an echo session, sends the first message right after the request, and waits for the answer.
 async fn open_and_use(address: SocketAddr) -> io::Result<TcpStream> {
-    within("a session is open and has answered", async {
+    within("opening an echo session", async {
         let mut socket = TcpStream::connect(address).await?;
         socket.set_nodelay(true)?;
         let message = [b'o'; MESSAGE];
@@ -164,7 +164,7 @@ async fn open_and_use(address: SocketAddr) -> io::Result<TcpStream> {
 }
 
 async fn round_trip(socket: &mut TcpStream, message: &[u8; MESSAGE]) -> io::Result<()> {
-    within("a request is answered", async {
+    within("waiting for a response", async {
         socket.write_all(message).await?;
         answer(socket, message).await
     })
@@ -174,11 +174,11 @@ async fn round_trip(socket: &mut TcpStream, message: &[u8; MESSAGE]) -> io::Resu
 async fn answer(socket: &mut TcpStream, message: &[u8; MESSAGE]) -> io::Result<()> {
     let mut answer = [0; MESSAGE];
     socket.read_exact(&mut answer).await?;
-    if answer == *message { Ok(()) } else { Err(damage("an echo is not what was sent".into())) }
+    if answer == *message { Ok(()) } else { Err(damage("the echo does not match the request".into())) }
 }
 
 async fn within<T>(what: &str, step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     timeout(PATIENCE, step).await.unwrap_or_else(|_| {
-        Err(io::Error::new(io::ErrorKind::TimedOut, format!("not within {PATIENCE:?}: {what}")))
+        Err(io::Error::new(io::ErrorKind::TimedOut, format!("timed out after {PATIENCE:?}: {what}")))
     })
 }

@@ -1,7 +1,7 @@
 //! Compares Warren with other tunnels on this machine in one run. See `bench --help`, and README.md for the
 //! method.
 
-#![expect(clippy::print_stdout, reason = "figures are what it is for")]
+#![expect(clippy::print_stdout, reason = "the benchmark prints its results")]
 
 use std::{net::SocketAddr, path::PathBuf, process::ExitCode, time::Duration};
 
@@ -33,13 +33,13 @@ use report::Report;
 use rounds::{Contender, Run};
 use tools::Tools;
 
-/// The line that an idle load prints when it holds its sessions open.
+/// The line that the idle load prints once all of its sessions are open.
 const HELD: &str = "held";
 
 #[derive(Parser, Debug)]
 #[command(
     name = "bench",
-    about = "Measure Warren beside other tunnels",
+    about = "Compare Warren with other tunnels",
     args_conflicts_with_subcommands = true
 )]
 struct Cli {
@@ -53,36 +53,38 @@ struct Cli {
 struct Bench {
     /// What to measure, of bulk1 bulk16 rr1 rr64 opens busy paced slow idle far http postgres [default: all]
     rows: Vec<String>,
-    /// How often; medians are told
+    /// Number of rounds; the median is reported
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// Peers, by comma, of warren warren-before rathole chisel ssh stunnel wstunnel frp frp-nomux direct [default: all]
+    /// Comma-separated tunnels to measure, from warren warren-before rathole chisel ssh stunnel wstunnel frp
+    /// frp-nomux direct [default: all]
     #[arg(long, value_delimiter = ',', value_name = "NAMES")]
     peers: Vec<String>,
-    /// Where programs of peers are looked for before the PATH; repeat it for several
+    /// Directory to search for peer binaries before the PATH (repeatable)
     #[arg(long, value_name = "DIR")]
     bin_dir: Vec<PathBuf>,
     /// Do not install peers that are missing
     #[arg(long)]
     no_install: bool,
-    /// Write everything there, with every round's values
+    /// Write the full results, including each round's values, to this file
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
-    /// Let each measurement wait so long, and be taken again, until other programs leave the CPUs alone
+    /// How long each measurement may wait and retry while other processes are using the CPUs
     #[arg(long, default_value_t = 20, value_name = "SECONDS")]
     wait_quiet: u64,
-    /// Short loads, for a first look
+    /// Use short loads for a rough result
     #[arg(long)]
     quick: bool,
 }
 
-/// Processes of their own, so that neither callers nor targets share anything with what is measured.
+/// Helpers that run as separate processes, so that callers and targets share nothing with the tunnel under
+/// test.
 #[derive(Subcommand, Debug)]
 enum Part {
     /// The target behind a tunnel
     #[command(hide = true)]
     Target,
-    /// A path of some length to an address
+    /// A TCP relay that adds latency
     #[command(hide = true)]
     Relay { to: SocketAddr, delay_ms: u64 },
     /// One load against an address
@@ -164,7 +166,7 @@ fn run_part(part: Part) -> Result<()> {
     done
 }
 
-/// Serves until the parent process ends, which closes this process's stdin.
+/// Runs `serve` until stdin closes, which happens when the parent process exits.
 async fn while_wanted(serve: impl Future<Output = std::io::Result<()>>) -> Result<()> {
     let mut byte = [0];
     let mut stdin = tokio::io::stdin();
@@ -174,7 +176,7 @@ async fn while_wanted(serve: impl Future<Output = std::io::Result<()>>) -> Resul
     }
 }
 
-/// The named items in the order of `all`, or all of them if none was named.
+/// Returns the requested items in their original order, or all items if none were requested.
 fn chosen<T>(
     all: impl Iterator<Item = &'static T>,
     name: fn(&T) -> &'static str,
@@ -183,17 +185,18 @@ fn chosen<T>(
     let all: Vec<_> = all.collect();
     let names: Vec<_> = all.iter().map(|one| name(one)).collect();
     if let Some(unknown) = wanted.iter().find(|wanted| !names.contains(&wanted.as_str())) {
-        bail!("there is no {unknown}, only {}", names.join(" "));
+        bail!("unknown name {unknown}; expected one of: {}", names.join(" "));
     }
     let asked = |one: &&T| wanted.is_empty() || wanted.iter().any(|wanted| wanted == name(one));
     Ok(all.into_iter().filter(asked).collect())
 }
 
-/// Child processes inherit the limit. Not every peer raises it itself.
+/// Raises the soft file descriptor limit to the hard limit. Peers inherit it, and not all of them raise it
+/// themselves.
 fn raise_fd_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
     if let Err(error) = raised {
-        eprintln!("the limit of file descriptors stays as it is: {error}");
+        eprintln!("failed to raise the file descriptor limit: {error}");
     }
 }

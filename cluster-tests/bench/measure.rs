@@ -1,4 +1,4 @@
-//! One function for each group of rows: which loads it runs, and which figures it takes from them.
+//! One function per metric group. Each runs its loads and extracts the group's values from their output.
 
 use std::{
     net::SocketAddr,
@@ -18,29 +18,27 @@ use crate::{
     usage,
 };
 
-/// Added to the measured time. More than any load waits for a single step.
+/// Timeout for a whole load. Longer than the timeout of any single step in it.
 const GRACE: Duration = Duration::from_secs(60);
-/// The limit for opening thousands of sessions and testing each again. The load itself limits each single
-/// step.
+/// Timeout for opening thousands of sessions and probing each of them again.
 const IDLE_MAX: Duration = Duration::from_secs(300);
 const BUSY_STREAMS: usize = 4;
-/// Messages per second beside bulk.
+/// Interactive messages per second while bulk streams are running.
 const BUSY_RATE: f64 = 500.0;
 const PACED_RATE: u64 = 100_000_000;
-/// The share of its rate that a paced bulk load must have carried. With less load beside it, a latency means
-/// little.
+/// Fraction of its target rate that a paced bulk load must reach for the latency result to be valid.
 const PACED_LEAST: f64 = 0.9;
 const CALLERS: usize = 100;
-/// Messages per second of all these callers together.
+/// Total messages per second across the `CALLERS` callers.
 const CALLERS_RATE: f64 = 2_000.0;
 const AT_ONCE: usize = 32;
 const SINGLE_OPENS: usize = 20;
-/// File descriptors that a peer needs besides those of sessions.
+/// File descriptors reserved for a peer's uses other than sessions.
 const OTHER_FDS: u64 = 2_000;
-/// File descriptors for each session on one side of a peer that opens a connection for each session.
+/// File descriptors per session on one side of a peer that does not multiplex.
 const FDS_PER_SESSION: u64 = 2;
 
-/// A running peer, and how long it is measured.
+/// A running peer with its environment and the load sizes to measure it with.
 pub(crate) struct Bed<'a> {
     pub(crate) running: &'a Running,
     pub(crate) place: &'a Place,
@@ -59,7 +57,7 @@ pub(crate) struct Scale {
     pub(crate) idle_settle: Duration,
 }
 
-/// One value for each row of the group, in the rows' order, and the loads' complete output.
+/// The result of one measurement: a value for each metric of the group, in order, and the raw load output.
 #[derive(Debug)]
 pub(crate) struct Sample {
     pub(crate) values: Vec<f64>,
@@ -67,7 +65,7 @@ pub(crate) struct Sample {
 }
 
 impl Scale {
-    /// For results that are published.
+    /// Load sizes for published results.
     pub(crate) fn full() -> Self {
         Self {
             bulk_seconds: 2.5,
@@ -80,7 +78,7 @@ impl Scale {
         }
     }
 
-    /// For a first impression.
+    /// Smaller loads for a rough result.
     pub(crate) fn quick() -> Self {
         Self {
             bulk_seconds: 1.0,
@@ -104,8 +102,7 @@ impl Scale {
     }
 }
 
-/// The number of sessions that every peer can hold with this process's limit of file descriptors, `wanted` at
-/// most.
+/// Caps `requested` at the number of sessions that any peer can hold within the file descriptor limit.
 fn sessions_max(wanted: usize) -> usize {
     let fds = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let most = fds.saturating_sub(OTHER_FDS) / FDS_PER_SESSION;
@@ -179,7 +176,7 @@ pub(crate) fn beside_paced_bulk(bed: &Bed<'_>) -> Result<Sample> {
     let detail = bed.load("interactive", &paced)?;
     let carried = number(&detail, "/bulk/mb_s")?;
     let wanted = PACED_RATE as f64 / 1e6;
-    ensure!(carried >= PACED_LEAST * wanted, "it carries {carried:.0} MB/s of the {wanted} beside");
+    ensure!(carried >= PACED_LEAST * wanted, "bulk load reached only {carried:.0} of {wanted} MB/s");
     Ok(Sample { values: vec![p99(&detail)?], detail })
 }
 
@@ -241,7 +238,7 @@ impl Bed<'_> {
         [name.to_owned(), entry.to_string()].into_iter().chain(more).collect()
     }
 
-    /// The CPU time of both sides.
+    /// Total CPU time used by both ends of the tunnel.
     fn cpu_seconds(&self) -> f64 {
         usage::of(&[self.running.server.as_slice(), &self.running.client].concat()).cpu_seconds
     }
@@ -256,7 +253,7 @@ fn number(load: &Value, pointer: &str) -> Result<f64> {
     found.with_context(|| format!("no number {pointer} in {load}"))
 }
 
-/// Rows with their values, for the output of single rounds.
+/// Maps metric names to values, for per-round output.
 pub(crate) fn named(rows: &[crate::plan::Row], values: &[f64]) -> Map<String, Value> {
     rows.iter().zip(values).map(|(row, value)| (row.name.trim().to_owned(), json!(value))).collect()
 }

@@ -1,4 +1,4 @@
-//! The measured tunnels, one file each.
+//! The tunnels under test, called peers. Each submodule finds, configures and starts one of them.
 
 use std::{
     cell::RefCell,
@@ -45,50 +45,51 @@ pub(crate) const PEERS: [Peer; 10] = [
     direct::PEER,
 ];
 
-/// How soon after its start a peer must carry its first round trip.
+/// Time allowed for a peer to start and complete its first round trip.
 const START_MAX: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// A program that carries TCP from an entry to a target.
+/// A tunnel implementation that forwards TCP from a listen address to a target.
 pub(crate) struct Peer {
     pub(crate) name: &'static str,
     /// How the peer is configured, for readers of the results.
     pub(crate) how: &'static str,
-    /// Only an encrypted peer can be the best in a row.
+    /// Unencrypted peers are excluded when choosing the best result for a metric.
     pub(crate) encrypted: bool,
     pub(crate) find: fn(&Tools) -> Result<Tool>,
     pub(crate) start: fn(&Tool, &Place) -> Result<Running>,
 }
 
-/// A peer's programs on this machine.
+/// The paths and version of a peer's installed binaries.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tool {
     pub(crate) programs: Vec<PathBuf>,
     pub(crate) version: String,
 }
 
-/// What a peer needs to start: a target, a path between its two sides, and a folder.
+/// The environment that a peer runs in: a target, optional latency between the tunnel's ends, and a temporary
+/// directory.
 pub(crate) struct Place {
     pub(crate) dir: TempDir,
     pub(crate) openssl: Option<PathBuf>,
     target: Part,
-    /// Takes the place of `target`.
+    /// A real server to use instead of `target`.
     pub(crate) server: Option<Server>,
     delay: Option<Duration>,
     relays: RefCell<Vec<Part>>,
 }
 
-/// A running peer. It ends when dropped.
+/// A running peer. Dropping it stops its processes.
 pub(crate) struct Running {
     /// Where callers connect.
     pub(crate) entry: SocketAddr,
-    /// With which callers log in at a database.
+    /// The password that callers use to log in to the database.
     pub(crate) password: String,
-    /// Processes of the side to which callers connect.
+    /// PIDs on the caller's side of the tunnel.
     pub(crate) server: Vec<u32>,
-    /// Processes of the side beside the target.
+    /// PIDs on the target's side of the tunnel.
     pub(crate) client: Vec<u32>,
-    /// The client ends before the server, so that it does not try to connect again.
+    /// Ordered so that the client is killed before the server and does not try to reconnect.
     children: Vec<Child>,
     /// Warren's processes.
     _site: Option<Site>,
@@ -121,7 +122,8 @@ impl Place {
         self.dir.path()
     }
 
-    /// The address at which a client reaches the server: the server's own, or that of a relay in front of it.
+    /// Returns the address to dial to reach `server`. If a delay is configured, starts a relay and returns
+    /// its address.
     pub(crate) fn towards(&self, server: SocketAddr) -> Result<SocketAddr> {
         let Some(delay) = self.delay else { return Ok(server) };
         let relay = Part::start(&["relay".to_owned(), server.to_string(), delay.as_millis().to_string()])?;
@@ -148,8 +150,7 @@ impl Place {
 }
 
 impl Running {
-    /// A peer with one server and one client, each a process with its descendants. Waits until a session
-    /// works.
+    /// Wraps a server process and a client process, and waits until a session through them succeeds.
     fn pair(place: &Place, entry: SocketAddr, server: Child, client: Child) -> Result<Self> {
         let mut running = Self {
             entry,
@@ -163,7 +164,7 @@ impl Running {
         Ok(running)
     }
 
-    /// Waits until a session has carried a round trip.
+    /// Waits until a round trip through the tunnel succeeds.
     fn wait(&mut self, place: &Place) -> Result<()> {
         let start = Instant::now();
         let first = || match &place.server {
@@ -174,7 +175,7 @@ impl Running {
             self.children.iter_mut().try_for_each(Child::check)?;
             let late = start.elapsed() > START_MAX;
             ensure!(!late, "no session works after {START_MAX:?}: {error}");
-            hold("it comes up", PAUSE, || true);
+            hold("waiting for startup", PAUSE, || true);
         }
         Ok(())
     }
@@ -199,7 +200,7 @@ pub(crate) fn wait_for(server: &mut Child, address: SocketAddr) -> Result<()> {
     while let Err(error) = TcpStream::connect(address) {
         server.check()?;
         ensure!(start.elapsed() < START_MAX, "nothing listens at {address}: {error}");
-        hold("it comes up", PAUSE, || true);
+        hold("waiting for startup", PAUSE, || true);
     }
     Ok(())
 }

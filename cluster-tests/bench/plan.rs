@@ -1,4 +1,4 @@
-//! What is measured: groups of rows with a common measurement, and Warren's targets.
+//! The benchmark's metrics, grouped by the measurement that produces them, and Warren's goal for each.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use crate::{
     servers::Protocol,
 };
 
-/// The delay of each direction between the two sides of a tunnel.
+/// One-way delay between the ends of the tunnel in the high-latency topology.
 pub(crate) const FAR: Duration = Duration::from_millis(25);
 
-/// Rows that are measured together, with the name that selects them.
+/// Metrics that come from one measurement. `name` selects the group on the command line.
 pub(crate) struct Group {
     pub(crate) name: &'static str,
     pub(crate) setting: Setting,
@@ -20,16 +20,16 @@ pub(crate) struct Group {
     pub(crate) measure: fn(&Bed<'_>) -> Result<Sample>,
 }
 
-/// The condition of a peer before a measurement.
+/// How a peer is deployed for a measurement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Setting {
-    /// Both sides on this machine.
+    /// Both ends on this machine, with no added delay.
     Near,
-    /// Like `Near`, but started only for this measurement.
+    /// Like `Local`, but with new processes for this measurement.
     Fresh,
     /// [`FAR`] of delay in each direction between the two sides.
     Far,
-    /// Like `Near`, with a real server as the target.
+    /// Like `Local`, with a real server as the target.
     Before(Protocol),
 }
 
@@ -47,7 +47,7 @@ pub(crate) enum Better {
     Less,
 }
 
-/// The target for Warren's median: a minimum or a maximum, depending on the row's [`Better`].
+/// The goal for Warren's median: a minimum or a maximum, depending on the metric's [`Better`].
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Wanted {
     /// This multiple of the best encrypted peer's value.
@@ -175,7 +175,7 @@ const fn row(name: &'static str, unit: &'static str, better: Better, wanted: Opt
 }
 
 impl Row {
-    /// The best of the values, with the item that belongs to it.
+    /// Returns the entry with the best value for this metric.
     pub(crate) fn best<T: Copy>(&self, values: impl Iterator<Item = (T, f64)>) -> Option<(T, f64)> {
         match self.better {
             More => values.max_by(|a, b| a.1.total_cmp(&b.1)),
@@ -193,8 +193,8 @@ impl Row {
         }
     }
 
-    /// Whether `warren` reaches the target. `None` without a target, or if the peer to compare with is
-    /// missing.
+    /// Returns whether the value `warren` meets the goal, or `None` if there is no goal or no peer to compare
+    /// with.
     pub(crate) fn met(
         &self,
         warren: f64,

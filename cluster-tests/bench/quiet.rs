@@ -1,5 +1,5 @@
-//! Measures how much CPU time other programs use. Figures of a busy machine are unreliable, and the report
-//! must say so.
+//! Measures CPU use by unrelated processes. Results from a busy machine are unreliable, so the report
+//! includes this.
 
 use std::{
     fs, process,
@@ -10,12 +10,12 @@ use warren_testkit::hold;
 
 use crate::usage;
 
-/// With this many CPUs in use by others, a measurement still counts as undisturbed.
+/// Background load, in CPUs, up to which a measurement counts as undisturbed.
 pub(crate) const QUIET: f64 = 0.1;
 /// How long the CPU usage is observed before a measurement.
 const LOOK: Duration = Duration::from_millis(400);
 
-/// The CPU time of all other programs since this value was made.
+/// Measures the CPU time used by processes outside the benchmark.
 #[derive(Debug)]
 pub(crate) struct Others {
     since: Instant,
@@ -27,7 +27,7 @@ impl Others {
         Self { since: Instant::now(), before: others_seconds() }
     }
 
-    /// The average number of CPUs that the others used.
+    /// Returns the average background load since the meter started, in CPUs.
     pub(crate) fn cpus(&self) -> f64 {
         ((others_seconds() - self.before) / self.since.elapsed().as_secs_f64()).max(0.0)
     }
@@ -37,22 +37,22 @@ impl Others {
 pub(crate) fn wait(deadline: Instant) {
     while Instant::now() < deadline {
         let others = Others::watch();
-        hold("the machine is looked at", LOOK, || true);
+        hold("sampling background load", LOOK, || true);
         if others.cpus() <= QUIET {
             return;
         }
     }
 }
 
-/// The machine's CPU time since its start, without that of the bench and its descendants.
+/// Returns the machine's CPU time since boot, minus that of the benchmark and its descendants.
 fn others_seconds() -> f64 {
     let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
     let all = busy_ticks(stat.lines().next().unwrap_or_default()) as f64 / usage::TICKS_PER_SECOND;
     all - usage::of(&[process::id()]).cpu_seconds
 }
 
-/// The sum of user, nice, system, irq, softirq and steal. Idle time is left out, and so are guests, which
-/// user includes.
+/// Sums user, nice, system, irq, softirq and steal from a `/proc/stat` line. Guest time is already included
+/// in user.
 fn busy_ticks(line: &str) -> u64 {
     let ticks: Vec<u64> = line.split_whitespace().skip(1).map_while(|field| field.parse().ok()).collect();
     [0, 1, 2, 5, 6, 7].iter().filter_map(|at| ticks.get(*at)).sum()

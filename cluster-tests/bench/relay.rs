@@ -1,7 +1,7 @@
-//! Simulates distance between the two sides of a tunnel: a TCP relay that forwards data after a delay.
+//! A TCP relay that adds latency between the two ends of a tunnel.
 //!
-//! The relay ends TCP on both sides. So the measurements include the delay's effect on a tunnel's own windows
-//! and round trips, but not on those of the kernel.
+//! The relay terminates TCP on both sides, so the delay affects a tunnel's own flow control and round trips,
+//! but not the kernel's.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -18,10 +18,10 @@ use tokio::{
 const PIECE: usize = 64 << 10;
 /// Bytes that may be delayed in one direction of a connection: enough for 2.5 GB/s at 25 ms.
 const UNDER_WAY_MAX: usize = 64 << 20;
-/// Pieces may be small. Beyond this number, data waits in the kernel.
+/// Bounds the queue when chunks are small. Further data waits in the socket buffer.
 const PIECES_MAX: usize = 64 << 10;
 
-/// Relays to `to` from a free loopback port. Calls `listening` with its address.
+/// Listens on a free loopback port, passes its address to `on_listening`, and relays connections to `to`.
 pub(crate) async fn serve(
     to: SocketAddr,
     delay: Duration,
@@ -31,7 +31,7 @@ pub(crate) async fn serve(
     listening(listener.local_addr()?);
     loop {
         let (near, _) = listener.accept().await?;
-        // When one side ends, the other one ends too, and its program notices.
+        // Errors need no handling: both connections close, which the peers notice.
         tokio::spawn(relay(near, to, delay));
     }
 }
@@ -46,7 +46,7 @@ async fn relay(near: TcpStream, to: SocketAddr, delay: Duration) -> io::Result<(
     Ok(())
 }
 
-/// Carries one direction. An empty piece means the end of the stream, and is delayed like any other.
+/// Copies one direction, delaying each chunk. An empty chunk marks EOF and is delayed too.
 async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay: Duration) -> io::Result<()> {
     let (sender, mut pieces) = mpsc::channel::<(Instant, Vec<u8>)>(PIECES_MAX);
     let room = Arc::new(Semaphore::new(UNDER_WAY_MAX));

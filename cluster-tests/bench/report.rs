@@ -1,4 +1,4 @@
-//! Medians, the best peer of each row, and Warren's targets, as a table and as JSON.
+//! Renders the results as a table and as JSON: medians, the best peer for each metric, and Warren's goals.
 
 use std::{collections::BTreeMap, fmt::Write, fs, thread};
 
@@ -20,7 +20,7 @@ pub(crate) struct Report<'a> {
     pub(crate) missing: &'a [(&'static str, String)],
 }
 
-/// The result of one row.
+/// One metric's results across all peers.
 struct Judged {
     medians: BTreeMap<&'static str, f64>,
     best: Option<(&'static str, f64)>,
@@ -80,7 +80,7 @@ impl Report<'_> {
         })
     }
 
-    /// The CPUs that other programs used: the average over all measurements, and the maximum.
+    /// Returns the mean and maximum background load over all measurements, in CPUs.
     fn others(&self) -> (f64, f64) {
         let others = &self.results.others;
         let mean = others.iter().sum::<f64>() / others.len().max(1) as f64;
@@ -113,7 +113,7 @@ impl Report<'_> {
     fn judge(&self, group: &Group, row: &Row) -> Judged {
         let median = |contender: &Contender| {
             let name = contender.peer.name;
-            // One failed round is enough: the other rounds' figure would hide it.
+            // Report no median if any round failed, because it would hide the failure.
             let failed = self.results.failures.contains_key(&(group.name, name));
             let values = self.results.values.get(&(row.name, name)).filter(|_| !failed)?;
             Some((name, median(values)?))
@@ -128,7 +128,7 @@ impl Report<'_> {
             row.best(named).map(|(_, value)| value)
         };
         let met = warren.and_then(|warren| row.met(warren, best.map(|(_, value)| value), of));
-        // For a target that is a fixed value, a comparison with other peers means nothing.
+        // A ratio to other peers is meaningless when the goal is an absolute value.
         let compared = !matches!(row.wanted, Some(Wanted::Value(_)));
         let ratio = warren.zip(best).filter(|_| compared).map(|(warren, (_, value))| warren / value);
         Judged { medians, best, ratio, met }
@@ -163,7 +163,7 @@ impl Report<'_> {
     }
 }
 
-/// The machine on which the figures were measured.
+/// Describes the machine that ran the benchmark.
 fn machine() -> Value {
     let system = uname();
     let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
@@ -175,7 +175,7 @@ fn machine() -> Value {
     })
 }
 
-/// About three digits.
+/// Formats a value with about three significant digits.
 fn short(value: f64) -> String {
     match value.abs() {
         large if large >= 10_000.0 => format!("{:.1}k", value / 1e3),

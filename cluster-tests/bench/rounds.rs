@@ -1,5 +1,5 @@
-//! Runs the selected measurements round by round. Each round includes all peers, so that a busy minute of the
-//! machine affects all of them.
+//! Runs the selected measurements in rounds. Every round includes all peers, so that background load affects
+//! them equally.
 
 use std::{
     collections::BTreeMap,
@@ -18,19 +18,18 @@ use crate::{
     tools::Tools,
 };
 
-/// An available peer.
+/// A peer whose binaries were found.
 pub(crate) struct Contender {
     pub(crate) peer: &'static Peer,
     pub(crate) tool: Tool,
 }
 
-/// The results of all rounds: values for each row and peer, failures for each group and peer, and the raw
-/// output.
+/// Results of all rounds: values by metric and peer, failures by group and peer, and the raw output.
 #[derive(Debug, Default)]
 pub(crate) struct Results {
     pub(crate) values: BTreeMap<(&'static str, &'static str), Vec<f64>>,
     pub(crate) failures: BTreeMap<(&'static str, &'static str), String>,
-    /// The CPUs that other programs used during each measurement.
+    /// Background load during each measurement, in CPUs.
     pub(crate) others: Vec<f64>,
     pub(crate) raw: Vec<Value>,
 }
@@ -70,7 +69,7 @@ impl Run<'_> {
         results
     }
 
-    /// Starts the peer once for all groups of the setting, and again after a failure.
+    /// Measures all groups that use this topology. The peer is started once, and restarted after a failure.
     fn in_setting(&self, round: usize, contender: &Contender, setting: Setting, results: &mut Results) {
         let mut started = None;
         for group in self.groups.iter().filter(|group| group.setting == setting) {
@@ -92,10 +91,10 @@ impl Run<'_> {
         }
     }
 
-    /// Tries twice. A busy machine may miss a deadline, and the start is not what is measured.
+    /// Starts a peer, retrying once because startup can time out on a busy machine.
     fn start(&self, contender: &Contender, setting: Setting) -> Result<Started> {
         self.try_start(contender, setting).or_else(|error| {
-            eprintln!("  {} does not start, once more: {error:#}", contender.peer.name);
+            eprintln!("  {} failed to start, retrying: {error:#}", contender.peer.name);
             self.try_start(contender, setting)
         })
     }
@@ -109,7 +108,8 @@ impl Run<'_> {
         Ok((running, place))
     }
 
-    /// The sample with the least disturbance from other programs, and the CPUs that these used meanwhile.
+    /// Measures until the machine is quiet or time runs out. Returns the least disturbed sample and its
+    /// background load.
     fn measure(&self, group: &Group, (running, place): &Started) -> Result<(Sample, f64)> {
         let deadline = Instant::now() + self.wait_quiet;
         let mut best: Option<(Sample, f64)> = None;
@@ -118,7 +118,7 @@ impl Run<'_> {
             let watched = Others::watch();
             let sample = (group.measure)(&Bed { running, place, scale: &self.scale });
             let others = watched.cpus();
-            let sample = sample.with_context(|| format!("others had {others:.2} CPUs"))?;
+            let sample = sample.with_context(|| format!("background load was {others:.2} CPUs"))?;
             if best.as_ref().is_none_or(|(_, least)| others < *least) {
                 best = Some((sample, others));
             }
@@ -150,7 +150,7 @@ impl Results {
     }
 
     fn add_failure(&mut self, round: usize, peer: &'static str, group: &Group, error: &Error) {
-        // Some reasons are a program's last output, with several lines.
+        // Flatten the error, which may include several lines of a process's output.
         let reason = format!("round {round}: {error:#}").split_whitespace().collect::<Vec<_>>().join(" ");
         eprintln!("  {:8} failed: {reason}", group.name);
         self.raw.push(json!({"round": round, "peer": peer, "group": group.name, "failed": reason}));

@@ -1,4 +1,5 @@
-//! Real servers as targets, and their clients. Every hop has TLS. A peer carries it from end to end; Warren ends it and begins it anew.
+//! Real servers (nginx, PostgreSQL) as targets, and their clients. Every hop uses TLS: other tunnels pass it
+//! through, while Warren terminates and re-originates it.
 
 use std::{
     net::SocketAddr,
@@ -14,7 +15,7 @@ use crate::{
     tools::Tools,
 };
 
-/// What a client fetches is a multiple of this, bytes.
+/// Downloads are a multiple of this size, in bytes.
 pub(crate) const PORTION: usize = 16_000_000;
 const ROW: usize = 64_000;
 pub(crate) const PASSWORD: &str = "of-the-bench";
@@ -25,7 +26,7 @@ pub(crate) enum Protocol {
     Postgres,
 }
 
-/// Ends when dropped.
+/// A running nginx or PostgreSQL server. Dropping it stops the server.
 pub(crate) struct Server {
     pub(crate) address: SocketAddr,
     /// The flag and its value for `warren resources create`.
@@ -46,7 +47,8 @@ impl Server {
         }
     }
 
-    /// Has `clients` programs fetch `portions` each, at the same time. Both programs fail on an answer that is cut short.
+    /// Runs `clients` concurrent clients that each download `chunks` chunks. Both curl and psql fail on a
+    /// truncated response.
     pub(crate) fn fetch(
         &self,
         entry: SocketAddr,
@@ -68,7 +70,7 @@ impl Server {
                     "-o",
                     "/dev/null",
                 ]);
-                // What follows the # is not sent, and makes curl ask again.
+                // curl repeats the request for each value in the range, and does not send the fragment.
                 client.arg(format!("https://{entry}/portion#[1-{portions}]"))
             }
             Process::Postgres(postgres) => {
@@ -107,7 +109,7 @@ impl Server {
         let told =
             openssl.args(["x509", "-noout", "-fingerprint", "-sha256", "-in", &certificate]).output()?;
         let told = String::from_utf8(told.stdout)?.replace(':', "").to_lowercase();
-        let (_, pin) = told.trim().split_once('=').context("openssl tells no fingerprint")?;
+        let (_, pin) = told.trim().split_once('=').context("openssl printed no fingerprint")?;
         Ok(Self {
             address,
             resource: ["--http".into(), format!("tls=pin:{pin}")],

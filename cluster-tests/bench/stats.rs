@@ -1,10 +1,10 @@
-//! Medians, and percentiles of complete lists of times.
+//! Exact medians and percentiles.
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-/// The times of one run, sorted.
+/// The latencies of one run, sorted.
 #[derive(Debug)]
 pub(crate) struct Times(Vec<Duration>);
 
@@ -18,14 +18,14 @@ impl Times {
         self.0.len()
     }
 
-    /// The smallest time that this share of all times does not exceed, in milliseconds.
+    /// Returns the nearest-rank `quantile` (0 to 1), in milliseconds.
     pub(crate) fn millis(&self, share: f64) -> f64 {
         let rank = (self.0.len() as f64 * share).ceil() as usize;
         let time = self.0.get(rank.saturating_sub(1)).copied().unwrap_or_default();
         time.as_secs_f64() * 1e3
     }
 
-    /// The figures that every load reports about its times.
+    /// Returns the count, p50, p99 and maximum.
     pub(crate) fn to_json(&self) -> Value {
         json!({
             "count": self.count(),

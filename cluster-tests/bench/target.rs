@@ -1,4 +1,4 @@
-//! The private target behind every tunnel of the bench.
+//! The echo and bulk transfer server that every tunnel in the benchmark forwards to.
 
 use std::{io, net::SocketAddr, time::Duration};
 
@@ -9,14 +9,14 @@ use tokio::{
 
 use crate::wire::{GO, READY, REQUEST, Request, damage, receive_blocks, send_blocks};
 
-/// Connections that can wait for `accept`, so that the target drops none in a burst of opens.
+/// Listen backlog, large enough that a burst of opens drops no connections.
 const BACKLOG: u32 = 4096;
-/// Thousands of idle sessions each hold such a buffer, and requests are small.
+/// Kept small because each of thousands of idle sessions holds one.
 const ECHO_BUFFER: usize = 2048;
-/// The pause after a failed accept, for example without free file descriptors.
+/// Delay after a failed accept, such as when file descriptors run out.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Serves on a free loopback port while the future is polled. Calls `listening` with the address.
+/// Listens on a free loopback port, passes its address to `on_listening`, and serves sessions.
 pub(crate) async fn serve(listening: impl FnOnce(SocketAddr)) -> io::Result<()> {
     let socket = TcpSocket::new_v4()?;
     socket.bind(SocketAddr::from(([127, 0, 0, 1], 0)))?;
@@ -24,7 +24,7 @@ pub(crate) async fn serve(listening: impl FnOnce(SocketAddr)) -> io::Result<()> 
     listening(listener.local_addr()?);
     loop {
         match listener.accept().await {
-            // A caller whose connection breaks notices this itself.
+            // Session errors are reported by the caller.
             Ok((socket, _)) => drop(tokio::spawn(session(socket))),
             Err(error) => {
                 eprintln!("accept: {error}");
@@ -50,7 +50,7 @@ async fn session(mut socket: TcpStream) -> io::Result<()> {
             socket.write_u8(READY).await?;
             let go = socket.read_u8().await?;
             if go != GO {
-                return Err(damage(format!("{go:#04x} where GO was due")));
+                return Err(damage(format!("expected GO, got {go:#04x}")));
             }
             send_blocks(&mut socket, Duration::from_millis(millis.into()), rate).await?;
             until_closed(socket).await
@@ -68,7 +68,7 @@ async fn echo(mut socket: TcpStream) -> io::Result<()> {
     }
 }
 
-/// The caller closes first, so that no tunnel cuts off a stream's end because of an early close.
+/// Waits for the caller to close first, because some tunnels truncate the stream if the target closes early.
 async fn until_closed(mut socket: TcpStream) -> io::Result<()> {
     while socket.read(&mut [0; 64]).await? > 0 {}
     Ok(())

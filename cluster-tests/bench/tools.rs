@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 
-/// Folders of servers that are not on every user's PATH.
+/// Directories of server binaries, which may not be on the user's PATH.
 const SYSTEM_DIRS: [&str; 2] = ["/usr/sbin", "/sbin"];
 
 #[derive(Debug)]
@@ -23,9 +23,10 @@ pub(crate) struct Tools {
 impl Tools {
     /// `bin_dirs` are searched before the PATH. Without `install`, nothing is built.
     pub(crate) fn new(bin_dirs: &[PathBuf], install: bool) -> Result<Self> {
-        let executable = env::current_exe().context("the bench has a path")?;
+        let executable = env::current_exe().context("failed to locate the bench executable")?;
         // <target>/<profile>/bench
-        let target = executable.ancestors().nth(2).context("the bench stands in target/profile")?;
+        let target =
+            executable.ancestors().nth(2).context("the bench executable is not in target/<profile>")?;
         let own = target.join("bench-peers");
         let mut dirs = bin_dirs.to_vec();
         dirs.push(own.join("bin"));
@@ -40,8 +41,8 @@ impl Tools {
         found.with_context(|| format!("no {program} on the PATH or in a --bin-dir"))
     }
 
-    /// The program's path. If it is missing, runs the command from `build`, which gets the folder to install
-    /// into.
+    /// Returns the program's path. If it is missing, first installs it with the command that `build` returns
+    /// for the install root.
     pub(crate) fn find_or_build(
         &self,
         program: &str,
@@ -69,17 +70,17 @@ impl Tools {
 /// The first line with a digit in the program's version output.
 pub(crate) fn version(program: &Path, args: &[&str]) -> Result<String> {
     let output = Command::new(program).args(args).output();
-    let output = output.with_context(|| format!("{} does not start", program.display()))?;
+    let output = output.with_context(|| format!("failed to start {}", program.display()))?;
     let text =
         format!("{}\n{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     let line = text.lines().find(|line| line.contains(|c: char| c.is_ascii_digit()));
     Ok(line.unwrap_or("unknown").trim().to_owned())
 }
 
-/// Runs a helper program to its end. The helper must succeed.
+/// Runs a program in `dir` and returns an error if it fails.
 pub(crate) fn run(program: &Path, args: &[&str], dir: &Path) -> Result<()> {
     let output = Command::new(program).args(args).current_dir(dir).output();
-    let output = output.with_context(|| format!("{} does not start", program.display()))?;
+    let output = output.with_context(|| format!("failed to start {}", program.display()))?;
     let errors = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{} {args:?} failed: {errors}", program.display());
     Ok(())

@@ -23,7 +23,7 @@ pub(crate) fn of(roots: &[u32]) -> Usage {
     usage
 }
 
-/// The processes, each before its children.
+/// Returns the PIDs in `roots` and all of their descendants, parents first.
 pub(crate) fn with_descendants(roots: &[u32]) -> Vec<u32> {
     let mut children: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
     for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
@@ -52,7 +52,7 @@ impl Stat {
         Self::parse(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
     }
 
-    /// The program's name, the second field, may hold spaces and parentheses.
+    /// Parses `/proc/PID/stat`. The second field, the process name, may contain spaces and parentheses.
     fn parse(line: &str) -> Option<Self> {
         let (_, fields) = line.rsplit_once(") ")?;
         let fields: Vec<&str> = fields.split(' ').collect();

@@ -13,16 +13,16 @@ use tokio::{
 };
 
 pub(crate) const REQUEST: usize = 13;
-/// The target has read the request. This keeps the time to open sessions out of the bulk measurements.
+/// Sent by the target once it has read the request, so that session setup is excluded from bulk measurements.
 pub(crate) const READY: u8 = b'r';
-/// The caller wants the target to start sending blocks.
+/// Sent by the caller to start a download.
 pub(crate) const GO: u8 = b'g';
 
 const BLOCK: usize = 64 << 10;
-/// The block's number, and whether it is the last one.
+/// The header holds the block number (8 bytes) and a last-block flag.
 const BLOCK_HEAD: usize = 9;
-/// The head of every block is checked, but the body of only one in this many, because reading all of it would
-/// affect the measurement.
+/// Every header is verified, but only one body in this many, because verifying all would slow the
+/// measurement.
 const BODY_EVERY: u64 = 16;
 /// How many blocks fit into the receiver's buffer.
 const WINDOW: usize = 8;
@@ -142,7 +142,7 @@ fn head(number: u64, last: bool) -> [u8; BLOCK_HEAD] {
     head
 }
 
-/// Bytes that no peer can compress.
+/// Returns a block of pseudorandom bytes, so that compression gives no peer an advantage.
 fn body() -> Vec<u8> {
     let mut state = 1_u64;
     let mut body = Vec::with_capacity(BLOCK);

@@ -1,4 +1,4 @@
-//! The rows of the catalogue.
+//! The list of fault cases, from which the table in `FAULTS.md` is generated.
 
 use warren_testkit::tools::Need;
 
@@ -14,17 +14,17 @@ const DISK: &[Need] = &[Need::Root, Need::Namespaces];
 const TRACE: &[Need] = &[Need::Root, Need::Program("strace")];
 const CLOCK: &[Need] = &[Need::FakeTime];
 
-/// A short row, which is a scenario of the test suite.
+/// A short test that runs in the regular test suite.
 const fn suite(needs: &'static [Need], run: fn(&mut super::Seen)) -> Trial {
     Trial { needs, in_suite: true, run }
 }
 
-/// A row that takes too long for the suite, or repeats what other scenarios test.
+/// A test that only `e2e faults` runs, because it is slow or overlaps with other scenarios.
 const fn proof(needs: &'static [Need], run: fn(&mut super::Seen)) -> Trial {
     Trial { needs, in_suite: false, run }
 }
 
-/// The whole catalogue, in order.
+/// All fault cases, ordered by number.
 pub const ROWS: [Row; 43] = [
     Row {
         number: 1,

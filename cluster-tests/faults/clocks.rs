@@ -1,4 +1,4 @@
-//! The time of day changes on one machine.
+//! Wall clock faults.
 
 use std::time::Duration;
 
@@ -11,12 +11,12 @@ use super::{
 };
 
 const HOUR: i64 = 3_600;
-/// Several of the leader's leases.
+/// Long enough to span several leader leases.
 const WATCHED: Duration = Duration::from_millis(1_500);
 
-/// Row 8.
+/// Fault 8: one member's clock jumps forward and back by an hour.
 pub(super) fn set_on_one(seen: &mut Seen) {
-    // The founder's clock, because the founder usually leads.
+    // Change the clock of the member that bootstraps the group, because it is usually the leader.
     let (mut site, clock) = one_in(|_| {
         let clock = Clock::new();
         let place = clock.place();
@@ -31,7 +31,11 @@ pub(super) fn set_on_one(seen: &mut Seen) {
     let (before, ended_before) = (all(), ended());
     for hours in [1, -1, 0] {
         clock.set(hours * HOUR);
-        assert_eq!(hours_ahead(&site.agents[0].process), hours.rem_euclid(24) as u64, "its clock is set");
+        assert_eq!(
+            hours_ahead(&site.agents[0].process),
+            hours.rem_euclid(24) as u64,
+            "the agent's clock did not change"
+        );
         hold("callers are served", WATCHED, || caller::open_echo(echo).is_ok());
         writable(&site, &format!("at-{}", hours + 1));
     }
@@ -41,8 +45,8 @@ pub(super) fn set_on_one(seen: &mut Seen) {
     seen.count("sessions lost", held.lost(), 0);
 }
 
-/// How many hours (of a day) the process's clock is ahead of this machine's. The time is taken from its log
-/// line about reading its settings again.
+/// Returns how far the process's clock is ahead of ours, in hours modulo 24. Sends SIGHUP and reads the
+/// timestamp of the resulting log line.
 fn hours_ahead(process: &Process) -> u64 {
     let told = || {
         let log = process.log();
@@ -50,7 +54,7 @@ fn hours_ahead(process: &Process) -> u64 {
     };
     let before = told().len();
     process.hang_up();
-    let (at, _) = eventually("it reads its settings again", SOON, || told().get(before).copied());
+    let (at, _) = eventually("the agent reloads its config", SOON, || told().get(before).copied());
     let ahead = at + DAY - Moment::now().day;
     (ahead.as_secs_f64() / HOUR as f64).round() as u64 % 24
 }

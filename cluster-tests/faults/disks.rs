@@ -1,4 +1,4 @@
-//! Disks that are full, slow, damaged or wiped.
+//! Disk faults: full, slow, corrupted and wiped disks.
 
 use std::{
     fs,
@@ -18,10 +18,10 @@ use super::{
     sites::one_in,
 };
 
-/// The delay of each sync.
+/// Delay injected into each fsync.
 const SLOW: Duration = Duration::from_secs(2);
 
-/// Row 9.
+/// Fault 9: a member's disk fills up.
 pub(super) fn full(seen: &mut Seen) {
     let (mut site, disk) = one_in(|site| {
         let disk = SmallDisk::over(&site.path("agent-1").join("data"), 8 << 10);
@@ -34,15 +34,15 @@ pub(super) fn full(seen: &mut Seen) {
     let own = site.agents[0].process.address("metrics");
     disk.fill();
     let start = Instant::now();
-    // The log's file has free space for a while.
+    // The log file has preallocated space, so it takes several writes to hit the error.
     let mut number = 0;
-    eventually("it takes no part any more", Duration::from_secs(60), || {
+    eventually("the member stops Raft", Duration::from_secs(60), || {
         number += 1;
         writable(&site, &format!("one-{number}"));
         said(own).filter(|said| said.stopped)
     });
     let log = site.agents[0].process.log();
-    assert!(log.contains("pausing Raft until disk space is available"), "it says so aloud: {log}");
+    assert!(log.contains("pausing Raft until disk space is available"), "no warning was logged: {log}");
     seen.counted("writes until the disk was full", number);
     seen.told("fault detected", start.elapsed());
     let start = Instant::now();
@@ -53,7 +53,7 @@ pub(super) fn full(seen: &mut Seen) {
     caller::open_echo(echo).expect("callers are served");
     disk.free();
     let start = Instant::now();
-    eventually("it takes part again", SOON, || said(own).filter(|said| !said.stopped));
+    eventually("the member resumes Raft", SOON, || said(own).filter(|said| !said.stopped));
     seen.time("recovery after freeing space", start.elapsed(), Duration::from_secs(5), SOON);
     site.wait_for_members(3);
 }
@@ -63,7 +63,7 @@ fn appending(metrics: SocketAddr) -> Duration {
     Duration::from_secs_f64(http::sum(&http::metrics(metrics), "warren_raft_append_duration_seconds_sum", ""))
 }
 
-/// Row 10.
+/// Fault 10: a follower's fsync calls are slow, and then fail.
 pub(super) fn slow(seen: &mut Seen) {
     let mut site = Site::with_agents(3);
     let echo = site.resource("echo", target::echo());
@@ -71,7 +71,7 @@ pub(super) fn slow(seen: &mut Seen) {
     let addresses = metrics(&mut site);
     let leader = site.leader();
     let slow = (leader + 1) % 3;
-    let before = said(addresses[leader]).expect("it answers");
+    let before = said(addresses[leader]).expect("member serves metrics");
     let before_syncs = appending(addresses[slow]);
     let syncs = Syncs::delayed(&site.agents[slow].process, SLOW);
     let (mut longest, mut number) = (Duration::ZERO, 0);
@@ -87,16 +87,16 @@ pub(super) fn slow(seen: &mut Seen) {
         answers && caller::open_echo(echo).is_ok()
     });
     let late = || appending(addresses[slow]).saturating_sub(before_syncs);
-    eventually("its disk is felt to be slow", SOON, || (late() >= SLOW).then_some(()));
+    eventually("the fsync delay shows in metrics", SOON, || (late() >= SLOW).then_some(()));
     drop(syncs);
     seen.time("write during the fault", written, WRITABLE, SOON);
     seen.time("slowest metrics response", longest, Duration::from_millis(500), SOON);
     site.wait_for_members(3);
-    let after = said(addresses[leader]).expect("it answers");
+    let after = said(addresses[leader]).expect("member serves metrics");
     seen.counted("additional terms", (after.term - before.term) as usize);
     let syncs = Syncs::failing(&site.agents[slow].process);
     let mut number = 0;
-    eventually("it takes no part any more", SOON, || {
+    eventually("the member stops Raft", SOON, || {
         number += 1;
         written = written.max(writable(&site, &format!("failing-{number}")));
         said(addresses[slow]).filter(|said| said.stopped)
@@ -111,9 +111,9 @@ pub(super) fn slow(seen: &mut Seen) {
     seen.time("recovery after restart", start.elapsed(), Duration::from_secs(5), SOON);
 }
 
-/// Row 11.
+/// Fault 11: a follower's Raft log has flipped bits.
 pub(super) fn damaged(seen: &mut Seen) {
-    // The first page identifies the file, so it stays intact. This is the size of a page.
+    // The first page holds the file header and is left intact.
     const PAGE: usize = 4_096;
     let mut site = Site::with_agents(3);
     let damaged = (site.leader() + 1) % 3;
@@ -122,7 +122,7 @@ pub(super) fn damaged(seen: &mut Seen) {
     agent.process.kill();
     let path = agent.data().join("group.redb");
     let mut file = fs::read(&path).expect("a member's log");
-    // Changes one bit in each page, so that pages with data are among them.
+    // Flip a bit in every page, to be sure of hitting pages that hold data.
     for page in file.chunks_mut(PAGE).skip(1) {
         let at = seen.draw(page.len() as u64) as usize;
         page[at] ^= 1;
@@ -132,18 +132,19 @@ pub(super) fn damaged(seen: &mut Seen) {
     let status = agent.process.wait(SOON);
     assert_eq!(status.code(), Some(1), "{}", agent.process.log());
     let log = agent.process.log();
-    assert!(log.contains("is corrupt") && log.contains("enroll it again"), "it says what to do: {log}");
+    assert!(log.contains("is corrupt") && log.contains("enroll it again"), "no recovery instructions: {log}");
     seen.count("panics", log.matches("panicked").count(), 0);
     let start = Instant::now();
     writable(&site, "without-it");
     seen.time("write without the member", start.elapsed(), WRITABLE, SOON);
-    // The remedy that the documentation gives.
+    // Follow the documented recovery procedure.
     let agent = &site.agents[damaged];
-    fs::rename(agent.data(), agent.data().with_extension("damaged")).expect("an agent's folder");
+    fs::rename(agent.data(), agent.data().with_extension("damaged")).expect("agent data directory");
     enrolled_anew(seen, &mut site, damaged);
 }
 
-/// Starts an agent without its folder. The agent gets a new identity, and its old one is removed.
+/// Restarts an agent whose data directory is gone, waits until it is a voter with a new ID, and revokes the
+/// old ID.
 fn enrolled_anew(seen: &mut Seen, site: &mut Site, index: usize) {
     let agent = &mut site.agents[index];
     let old = agent.id.clone();
@@ -151,7 +152,7 @@ fn enrolled_anew(seen: &mut Seen, site: &mut Site, index: usize) {
     agent.restart();
     let fresh = agent.process.ready()["id"].as_str().expect("an id").to_owned();
     assert_ne!(fresh, old, "ids are never used twice");
-    eventually("it is a voter", SOON, || (site.member(&fresh)["role"] == "voter").then_some(()));
+    eventually("the member is a voter", SOON, || (site.member(&fresh)["role"] == "voter").then_some(()));
     seen.told("time to rejoin as a voter with a new ID", start.elapsed());
     let start = Instant::now();
     site.run(&["agents", "revoke", &old]).ok();
@@ -160,13 +161,13 @@ fn enrolled_anew(seen: &mut Seen, site: &mut Site, index: usize) {
     seen.told("old ID revoked", start.elapsed());
 }
 
-/// Row 13.
+/// Fault 13: a voter's data directory is deleted.
 pub(super) fn wiped(seen: &mut Seen) {
     let mut site = Site::with_agents(3);
     let wiped = (site.leader() + 1) % 3;
     let agent = &mut site.agents[wiped];
     agent.process.kill();
-    fs::remove_dir_all(agent.data()).expect("an agent's folder");
+    fs::remove_dir_all(agent.data()).expect("agent data directory");
     enrolled_anew(seen, &mut site, wiped);
     let logs = site.agents.iter().map(|agent| agent.process.log()).collect::<String>();
     seen.count("panics", logs.matches("panicked").count(), 0);

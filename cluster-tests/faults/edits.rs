@@ -1,5 +1,4 @@
-//! Edits the config again and again over a lasting connection, so that each edit's time is the group's, not
-//! that of starting the CLI.
+//! Writes config repeatedly over a persistent connection, so that timings exclude CLI startup.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -15,12 +14,12 @@ use warren_testkit::{
     },
 };
 
-/// Longer than the gateway waits for its group.
+/// Longer than the gateway's own timeout for requests to a group.
 const CALL_MAX: Duration = Duration::from_secs(10);
 /// The resource that is edited.
 const MARK: &str = "mark";
 
-/// Makes edits. Each edit writes a new document.
+/// Writes a different config document on each call.
 #[derive(Debug)]
 pub(super) struct Editor {
     admin: Rpc,
@@ -29,14 +28,14 @@ pub(super) struct Editor {
     next: u64,
 }
 
-/// One edit and its result.
+/// The completion time and result of one config write.
 #[derive(Debug, Clone)]
 pub(super) struct Edit {
     pub(super) ended: Instant,
     pub(super) outcome: Result<(), Failure>,
 }
 
-/// Edits without a pause, until `finish`.
+/// Writes config back to back on another thread until `finish` is called.
 #[derive(Debug)]
 pub(super) struct Editing {
     done: Arc<Mutex<Vec<Edit>>>,
@@ -49,9 +48,9 @@ impl Editor {
         let admin = site.admin();
         let told: ConfigDocument = admin
             .call("Config/Get", GetConfig { group: GROUP.to_owned() }, CALL_MAX)
-            .expect("the config of a group that is well");
+            .expect("config of a healthy group");
         let head = format!("  {MARK}:\n");
-        let (before, after) = told.document.split_once(&head).expect("the resource was just made");
+        let (before, after) = told.document.split_once(&head).expect("the resource was just created");
         let around = (format!("{before}{head}    description: n"), format!("\n{after}"));
         Self { admin, around, next: 0 }
     }
@@ -79,7 +78,7 @@ impl Editor {
 }
 
 impl Editing {
-    /// How many edits succeeded after `moment`.
+    /// Counts the writes that succeeded after `moment`, or all successful writes if it is `None`.
     pub(super) fn made_since(&self, moment: Option<Instant>) -> usize {
         let done = self.done.lock().unwrap_or_else(PoisonError::into_inner);
         done.iter().filter(|edit| edit.outcome.is_ok() && moment.is_none_or(|from| edit.ended > from)).count()
@@ -87,13 +86,13 @@ impl Editing {
 
     pub(super) fn finish(self) -> Vec<Edit> {
         for author in self.author.finish() {
-            author.expect("an author does not panic");
+            author.expect("the writer thread panicked");
         }
         std::mem::take(&mut *self.done.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
-/// The end of the longest time without a successful edit after `since`.
+/// Returns when writes resumed: the end of the longest gap between successful writes after `since`.
 pub(super) fn writable_again(edits: &[Edit], since: Instant) -> Instant {
     let made: Vec<_> = edits
         .iter()

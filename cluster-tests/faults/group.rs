@@ -1,4 +1,4 @@
-//! Members of a group that die, freeze or swap addresses.
+//! Raft faults: members that crash, pause, fall behind or swap addresses.
 
 use std::{
     fs,
@@ -14,7 +14,7 @@ use super::{
     reach::{Held, Moment, SOON, WRITABLE, metrics, refused_without_quorum, resources, said, writable},
 };
 
-/// Row 1.
+/// Fault 1: the leader crashes during config writes.
 pub(super) fn leader_killed(seen: &mut Seen) {
     let mut site = Site::with_agents(3);
     let echo = site.resource("echo", target::echo());
@@ -26,16 +26,16 @@ pub(super) fn leader_killed(seen: &mut Seen) {
         site.agents.remove(index)
     };
     let editing = editor.start();
-    eventually("edits are made", SOON, || (editing.made_since(None) > 5).then_some(()));
+    eventually("writes succeed", SOON, || (editing.made_since(None) > 5).then_some(()));
     warren_testkit::wait::until(Instant::now() + Duration::from_millis(seen.draw(60)));
     let killed = Moment::now();
     leader.process.kill();
     let dead = Instant::now();
-    eventually("edits are made again", SOON, || (editing.made_since(Some(dead)) > 20).then_some(()));
+    eventually("writes resume", SOON, || (editing.made_since(Some(dead)) > 20).then_some(()));
     let edits = editing.finish();
     let again = writable_again(&edits, killed.instant) - killed.instant;
     seen.time("writes resume", again, WRITABLE, SOON);
-    // The parts of this time, from the survivors' logs.
+    // Break the outage down into phases, using the survivors' logs.
     let logs = site.agents.iter().map(|agent| agent.process.log()).collect::<String>();
     let stood = killed.first_after(&logs, "starting leader election");
     let led = killed.last_after(&logs, "leader changed leader=");
@@ -54,21 +54,21 @@ pub(super) fn leader_killed(seen: &mut Seen) {
     seen.counted("rejected writes", failures.count() - unsure);
     let now = site.status()["revision"].as_u64().expect("a number");
     let more = (now - revision) as usize;
-    assert!(more >= made, "{made} were acknowledged, {more} are there");
+    assert!(more >= made, "{made} writes acknowledged, {more} applied");
     seen.count("writes duplicated or applied despite rejection", (more - made).saturating_sub(unsure), 0);
-    // The dead leader's sessions end at its next start.
+    // The crashed leader's sessions are reset when it restarts.
     leader.restart();
     held.cut(&leader.id, SOON);
     seen.count("sessions lost on other agents", held.lost(), 0);
 }
 
-/// Row 2.
+/// Fault 2: the leader crashes while a learner is being promoted.
 pub(super) fn leader_killed_in_a_change(seen: &mut Seen) {
     let mut site = Site::with_agents(3);
     let token = site.token(&[]);
     let mut newcomer = site.start_agent("agent-4", &token, &[]);
     let id = newcomer.process.ready()["id"].as_str().expect("an id").to_owned();
-    eventually("it is a learner", SOON, || (site.member(&id)["role"] == "learner").then_some(()));
+    eventually("the new member is a learner", SOON, || (site.member(&id)["role"] == "learner").then_some(()));
     // The learner becomes a voter two seconds after it has caught up. The leader is killed around that time.
     let delay = Duration::from_millis(1_200 + seen.draw(1_000));
     warren_testkit::wait::until(Instant::now() + delay);
@@ -77,8 +77,9 @@ pub(super) fn leader_killed_in_a_change(seen: &mut Seen) {
     site.agents[leader].process.kill();
     writable(&site, "after");
     seen.time("writes resume after the change", killed.elapsed(), WRITABLE, SOON);
-    let (_, took) =
-        eventually("it becomes a voter", SOON, || (site.member(&id)["role"] == "voter").then_some(()));
+    let (_, took) = eventually("the new member is promoted", SOON, || {
+        (site.member(&id)["role"] == "voter").then_some(())
+    });
     seen.told("new member promoted", took);
     site.agents[leader].restart();
     site.agents[leader].process.ready();
@@ -90,7 +91,7 @@ pub(super) fn leader_killed_in_a_change(seen: &mut Seen) {
     assert_eq!(terms.iter().filter(|(_, leads)| *leads).count(), 1, "{terms:?}");
 }
 
-/// Row 6, the time without a quorum.
+/// Fault 6: two of three members crash. Covers the outage, but not `warren recover`.
 pub(super) fn quorum_lost(seen: &mut Seen) {
     let lasts = seen.stretched(Duration::from_secs(10));
     let mut site = Site::with_agents(3);
@@ -98,7 +99,7 @@ pub(super) fn quorum_lost(seen: &mut Seen) {
     let mut held = Held::open(&site, "echo", echo, 30);
     let stays = (site.leader() + 1) % 3;
     let opens = Opens::start(echo, 4, Duration::from_millis(40));
-    eventually("callers come", SOON, || (opens.count() > 50).then_some(()));
+    eventually("sessions are opened", SOON, || (opens.count() > 50).then_some(()));
     let gone: Vec<_> = (0..3).filter(|index| *index != stays).collect();
     let mut deaths = Vec::new();
     for index in &gone {
@@ -107,10 +108,10 @@ pub(super) fn quorum_lost(seen: &mut Seen) {
     }
     let lost = Instant::now();
     seen.told("write rejected with a reason", refused_without_quorum(&site, "meanwhile"));
-    eventually("it lasts", lasts + SOON, || (lost.elapsed() >= lasts).then_some(()));
+    eventually("the outage has elapsed", lasts + SOON, || (lost.elapsed() >= lasts).then_some(()));
     let done = opens.finish();
     let after = done.iter().filter(|opened| opened.begun >= lost).count();
-    assert!(after as u128 > lasts.as_millis() / 20, "only {after} came");
+    assert!(after as u128 > lasts.as_millis() / 20, "only {after} opens");
     seen.counted("opens without quorum", after);
     count_failed(seen, &site, &done, &deaths);
     gone.iter().for_each(|index| site.agents[*index].restart());
@@ -122,10 +123,10 @@ pub(super) fn quorum_lost(seen: &mut Seen) {
     }
     seen.count("sessions lost on the survivor", held.lost(), 0);
     site.wait_for_members(3);
-    caller::open_echo(echo).expect("a group that is well");
+    caller::open_echo(echo).expect("session after recovery");
 }
 
-/// Row 7.
+/// Fault 7: the leader is paused with SIGSTOP and later resumed.
 pub(super) fn leader_frozen(seen: &mut Seen) {
     let mut site = Site::with_agents(3);
     let metrics = metrics(&mut site);
@@ -137,8 +138,7 @@ pub(super) fn leader_frozen(seen: &mut Seen) {
     seen.time("write during the fault", frozen.elapsed(), Duration::from_secs(2), SOON);
     site.agents[old].process.thaw();
     let thawed = Instant::now();
-    // Whichever member gets the edit must know the current revision. An edit of an old revision is refused,
-    // and no member makes it.
+    // A write based on a stale revision must be rejected, whichever member receives it.
     let file = site.path("config.yaml");
     fs::write(&file, "resources: {}\n").expect("the site's directory can be written");
     let file = file.to_str().expect("a temporary path is text");
@@ -148,12 +148,14 @@ pub(super) fn leader_frozen(seen: &mut Seen) {
         assert_eq!(answer.code, 3, "a stale edit: {answer:?}");
     }
     assert_eq!(resources(&site), ["meanwhile"]);
-    eventually("it follows", SOON, || said(metrics[old]).filter(|said| !said.leads && said.revision == 1));
+    eventually("the member replicates the write", SOON, || {
+        said(metrics[old]).filter(|said| !said.leads && said.revision == 1)
+    });
     seen.time("old leader becomes a follower after SIGCONT", thawed.elapsed(), Duration::from_secs(2), SOON);
     site.wait_for_members(3);
 }
 
-/// Row 14.
+/// Fault 14: a follower restarts at the same address.
 pub(super) fn restarted_where_it_was(seen: &mut Seen) {
     let mut site = Site::with_agents(3);
     let follower = (site.leader() + 1) % 3;
@@ -162,18 +164,18 @@ pub(super) fn restarted_where_it_was(seen: &mut Seen) {
     let start = Instant::now();
     site.agents[follower].restart();
     let metrics = site.agents[follower].process.address("metrics");
-    eventually("it has caught up", SOON, || said(metrics).filter(|said| said.revision == 1));
+    eventually("the member catches up", SOON, || said(metrics).filter(|said| said.revision == 1));
     seen.time("restart and catch-up", start.elapsed(), Duration::from_secs(2), SOON);
     writable(&site, "next");
     let next = Instant::now();
-    eventually("it follows", SOON, || said(metrics).filter(|said| said.revision == 2));
+    eventually("the member replicates the write", SOON, || said(metrics).filter(|said| said.revision == 2));
     seen.time("next write replicated", next.elapsed(), Duration::from_secs(1), SOON);
     site.wait_for_members(3);
 }
 
-/// Row 15.
+/// Fault 15: the leader crashes while a member is catching up from a snapshot.
 pub(super) fn snapshot_while_the_leader_dies(seen: &mut Seen) {
-    // More entries than a member keeps in its log besides the snapshot.
+    // More entries than the log retains after compaction.
     const BEHIND: u64 = 1_050;
     let mut site = Site::with_agents(3);
     let leader = site.leader();
@@ -185,13 +187,13 @@ pub(super) fn snapshot_while_the_leader_dies(seen: &mut Seen) {
         let edit = editor.edit();
         assert_eq!(edit.outcome, Ok(()), "edit {number}");
     }
-    let revision = said(leads).expect("it answers").revision;
+    let revision = said(leads).expect("member serves metrics").revision;
     site.agents[late].restart();
     let start = Instant::now();
     warren_testkit::wait::until(start + Duration::from_millis(100 + seen.draw(300)));
     site.agents[leader].process.kill();
     let own = site.agents[late].process.address("metrics");
-    eventually("it has caught up", SOON, || said(own).filter(|said| said.revision >= revision));
+    eventually("the member catches up", SOON, || said(own).filter(|said| said.revision >= revision));
     seen.time("restart and catch-up", start.elapsed(), Duration::from_secs(5), SOON);
     writable(&site, "after");
     site.agents[leader].restart();
@@ -199,7 +201,7 @@ pub(super) fn snapshot_while_the_leader_dies(seen: &mut Seen) {
     assert_eq!(resources(&site), ["after", "mark"]);
 }
 
-/// Row 16.
+/// Fault 16: two members restart with each other's ports.
 pub(super) fn swapped_addresses(seen: &mut Seen) {
     let mut site = Site::with_agents(3);
     let leader = site.leader();
@@ -207,15 +209,15 @@ pub(super) fn swapped_addresses(seen: &mut Seen) {
     let ports: Vec<_> = others.iter().map(|index| site.agents[*index].data().join("peer.port")).collect();
     let kept: Vec<_> = ports.iter().map(|port| fs::read(port).expect("a port that was picked")).collect();
     others.iter().for_each(|index| site.agents[*index].process.kill());
-    fs::write(&ports[0], &kept[1]).expect("an agent's folder");
-    fs::write(&ports[1], &kept[0]).expect("an agent's folder");
+    fs::write(&ports[0], &kept[1]).expect("agent data directory");
+    fs::write(&ports[1], &kept[0]).expect("agent data directory");
     let start = Instant::now();
     for index in &others {
         site.agents[*index].restart();
     }
     writable(&site, "after");
     let metrics = metrics(&mut site);
-    eventually("all know of it", SOON, || {
+    eventually("all members apply the write", SOON, || {
         metrics.iter().all(|address| said(*address).is_some_and(|said| said.revision == 1)).then_some(())
     });
     seen.time("write replicated to all members", start.elapsed(), Duration::from_secs(10), SOON);

@@ -1,4 +1,4 @@
-//! Agents that are revoked, and agents that run twice.
+//! Identity faults: revoked agents, duplicate identities and expired certificates.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use super::{
     reach::{Held, SOON, writable},
 };
 
-/// Row 37.
+/// Fault 37: a token is rotated and an agent is revoked while sessions are open.
 pub(super) fn revoked(seen: &mut Seen) {
     const BOUND: Duration = Duration::from_secs(10);
     let site = Site::with_agents(3);
@@ -28,15 +28,15 @@ pub(super) fn revoked(seen: &mut Seen) {
     writable(&site, "after");
 }
 
-/// Row 39.
+/// Fault 39: two processes use the same agent identity.
 pub(super) fn there_twice(seen: &mut Seen) {
     let mut site = Site::with_agents(3);
     let echo = site.resource("echo", target::echo());
     let copied = (site.leader() + 1) % 3;
     let start = Instant::now();
     let mut twin = site.copy_agent(copied, "twin");
-    eventually("the later start serves", SOON, || twin.process.is_ready().then_some(()));
-    eventually("the earlier one says what is wrong", SOON, || {
+    eventually("the duplicate is ready", SOON, || twin.process.is_ready().then_some(()));
+    eventually("the original logs the conflict", SOON, || {
         let log = site.agents[copied].process.log();
         log.contains("another process is using this agent's identity").then_some(())
     });
@@ -44,7 +44,7 @@ pub(super) fn there_twice(seen: &mut Seen) {
     let later = twin.process.address("metrics");
     let lost = || http::sum(&http::metrics(later), "warren_agent_reconnects_total", "") as usize;
     let before = lost();
-    // The earlier process tries to connect again meanwhile.
+    // The older process keeps trying to reconnect during this time.
     hold("callers are served", Duration::from_secs(7), || caller::open_echo(echo).is_ok());
     seen.count("tunnels lost by the newer process", lost() - before, 0);
     writable(&site, "after");
@@ -52,7 +52,7 @@ pub(super) fn there_twice(seen: &mut Seen) {
     site.wait_for_members(3);
 }
 
-/// Row 36.
+/// Fault 36: a connected agent's certificate expires and cannot be renewed.
 pub(super) fn expired(seen: &mut Seen) {
     /// The shortest lifetime that the gateway accepts.
     const LIFE: Duration = Duration::from_secs(60);
@@ -64,19 +64,19 @@ pub(super) fn expired(seen: &mut Seen) {
     // Open tunnels stay up. A renewal needs a new connection, which is refused.
     relay.refuse();
     hold(
-        "sessions go on past the end",
+        "sessions outlive the certificate",
         (LIFE + Duration::from_secs(5)).saturating_sub(enrolled.elapsed()),
         || held.lost() == 0,
     );
     for warning in ["certificate expires soon and renewal failed", "certificate has expired"] {
         eventually(&format!("it warns: {warning}"), SOON, || agent.log().contains(warning).then_some(()));
     }
-    assert!(!agent.log().contains("certificate renewed"), "it could not be: {}", agent.log());
+    assert!(!agent.log().contains("certificate renewed"), "unexpected renewal: {}", agent.log());
     relay.heal();
     relay.cut(End::Reset);
     let healed = Instant::now();
-    eventually("it is back", SOON, || caller::open_echo(echo).ok());
-    eventually("it came by its token", SOON, || {
+    eventually("the agent reconnects", SOON, || caller::open_echo(echo).ok());
+    eventually("the agent re-enrolls", SOON, || {
         agent.log().contains("re-enrolled with the same ID").then_some(())
     });
     seen.time("recovery once renewal is possible", healed.elapsed(), Duration::from_secs(10), SOON * 3);

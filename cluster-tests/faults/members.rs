@@ -1,4 +1,4 @@
-//! Members that die, are slow, or restart one after the other.
+//! Agent faults under load: crashes, restarts, added latency, scaling and unreachable targets.
 
 use std::time::{Duration, Instant};
 
@@ -17,14 +17,13 @@ use super::{
 
 const EVERY: Duration = Duration::from_millis(20);
 const NEXT_OPEN: Duration = Duration::from_millis(100);
-/// Opens this soon after a death may still go to the dead member: its connections end at once, but the
-/// gateway needs CPU time to notice. On two busy cores this takes tens of milliseconds. Later opens have no
-/// excuse.
+/// How long after a crash an open may still be routed to the crashed agent. Its connections close
+/// immediately, but on two busy cores the gateway takes tens of milliseconds to notice.
 const NOT_SEEN_YET: Duration = Duration::from_millis(200);
-/// Sessions that are open when the member dies.
+/// Number of sessions that are open when the agent crashes.
 const HELD: usize = 300;
 
-/// Row 23.
+/// Fault 23: an agent crashes under load.
 pub(super) fn killed(seen: &mut Seen) {
     let mut site = Site::with_agents(3);
     let echo = site.resource("echo", target::echo());
@@ -34,34 +33,34 @@ pub(super) fn killed(seen: &mut Seen) {
         (0..3).filter(|index| *index != victim).map(|index| site.agents[index].id.clone()).collect();
     let id = site.agents[victim].id.clone();
     let opens = Opens::start(echo, 4, EVERY);
-    eventually("callers come", SOON, || (opens.count() > 50).then_some(()));
+    eventually("sessions are opened", SOON, || (opens.count() > 50).then_some(()));
     let dying = Instant::now();
     site.agents[victim].process.kill();
     let killed = Instant::now();
-    // Measured by a new caller. The regular callers may each have an open in progress on the dead member and
-    // wait for that.
+    // Measure with a new caller, because each background caller may be blocked on an open to the crashed
+    // agent.
     let next = caller::open_echo(echo).map(|_| killed.elapsed());
-    eventually("callers come", SOON, || (opens.count() > 450).then_some(()));
+    eventually("sessions are opened", SOON, || (opens.count() > 450).then_some(()));
     let done = opens.finish();
     let after = |opened: &&Opened| opened.begun >= killed;
     let answered = done.iter().filter(|opened| opened.outcome.is_ok()).filter(after);
-    seen.time("next open", next.expect("it is served by the others"), NEXT_OPEN, Duration::from_secs(3));
+    seen.time("next open", next.expect("session on a surviving agent"), NEXT_OPEN, Duration::from_secs(3));
     seen.told("slowest of the next 400 opens", answered.map(|opened| opened.took).max().unwrap_or_default());
     count_failed(seen, &site, &done, &[(id.clone(), dying)]);
     seen.count("sessions lost on other agents", held.lost_but(&id), 0);
-    // The load on the other members, after as many new sessions as the dead member had carried.
+    // Replace the crashed agent's sessions and check how evenly the survivors are loaded.
     let more = Held::open(&site, "echo", echo, held.on(&id));
     let loads = others.iter().map(|other| (held.on(other) + more.on(other)) as f64).collect::<Vec<_>>();
     let uneven = (loads[0] - loads[1]).abs() * 100.0 / (loads[0] + loads[1]);
     seen.percent("load imbalance among other agents", uneven, 15.0, 100.0);
-    // These sessions wait for the member until its next start, because a broken tunnel looks the same.
+    // The crashed agent's sessions wait until it restarts, because a crash looks the same as a broken tunnel.
     let start = Instant::now();
     site.agents[victim].restart();
     let cut = held.cut(&id, SOON) - start;
     seen.time("sessions reset after restart", cut, Duration::from_secs(2), SOON);
 }
 
-/// Row 41.
+/// Fault 41: members restart one after another, faster than the group stabilizes.
 pub(super) fn restarted_in_turn(seen: &mut Seen) {
     let mut site = Site::with_agents(3);
     let echo = site.resource("echo", target::echo());
@@ -80,16 +79,16 @@ pub(super) fn restarted_in_turn(seen: &mut Seen) {
     count_failed(seen, &site, &opens.finish(), &deaths);
 }
 
-/// Row 32.
+/// Fault 32: one agent has 100 ms of added round-trip latency.
 pub(super) fn slow(seen: &mut Seen) {
     let (site, relay) = one_behind_relay();
     let echo = site.resource("echo", target::echo());
     let slow = site.agents[0].id.clone();
     relay.delay(Duration::from_millis(50));
     let opens = Opens::start(echo, 4, Duration::from_millis(10));
-    eventually("the gateway learns", SOON, || (opens.count() > 100).then_some(()));
+    eventually("latency estimates warm up", SOON, || (opens.count() > 100).then_some(()));
     let before = site.spread("echo");
-    eventually("callers come", SOON, || (opens.count() > 700).then_some(()));
+    eventually("sessions are opened", SOON, || (opens.count() > 700).then_some(()));
     let after = site.spread("echo");
     seen.count("failed opens", failed(&opens.finish()), 0);
     let count = |id: &String| (after.get(id).unwrap_or(&0) - before.get(id).unwrap_or(&0)) as f64;
@@ -97,7 +96,7 @@ pub(super) fn slow(seen: &mut Seen) {
     seen.percent("slow agent's share", count(&slow) * 100.0 / all, 5.0, 15.0);
 }
 
-/// Row 42.
+/// Fault 42: the group grows to five members, then shrinks to three and loses its leader.
 pub(super) fn scaled(seen: &mut Seen) {
     let mut site = Site::with_agents(3);
     let echo = site.resource("echo", target::echo());
@@ -108,7 +107,7 @@ pub(super) fn scaled(seen: &mut Seen) {
     }
     site.wait_for_members(5);
     seen.told("growth to five members", start.elapsed());
-    // The leader and one more member leave for good.
+    // Revoke the leader and one other member.
     let leader = site.leader();
     let start = Instant::now();
     let mut gone = Vec::new();
@@ -133,16 +132,16 @@ pub(super) fn scaled(seen: &mut Seen) {
         agent.restart();
     }
     for agent in &gone {
-        eventually("it is told that it was revoked", SOON, || {
+        eventually("the agent logs its revocation", SOON, || {
             agent.process.log().contains("revoked").then_some(())
         });
     }
-    hold("those that left stay out", Duration::from_secs(1), || {
+    hold("revoked members do not rejoin", Duration::from_secs(1), || {
         site.status()["members"].as_array().is_some_and(|members| members.len() == 3)
     });
 }
 
-/// Row 31.
+/// Fault 31: one agent cannot reach a target.
 pub(super) fn cut_from_its_target(seen: &mut Seen) {
     netns::within(|| {
         let mut lan = netns::Lan::new();
@@ -160,19 +159,19 @@ pub(super) fn cut_from_its_target(seen: &mut Seen) {
         let echo = site.resource("echo", served);
         let hurt = site.agents[0].id.clone();
         let opens = Opens::start(echo, 2, EVERY);
-        eventually("callers come", SOON, || (opens.count() > 50).then_some(()));
+        eventually("sessions are opened", SOON, || (opens.count() > 50).then_some(()));
         hosts[0].is_refused_at(served);
         let cut = Instant::now();
         let before = opens.count();
-        eventually("callers come", SOON, || (opens.count() > before + 300).then_some(()));
-        // The target rightly resets a session that was open at that moment.
+        eventually("sessions are opened", SOON, || (opens.count() > before + 300).then_some(()));
+        // Ignore sessions that started before the fault, which are expected to be reset.
         let done: Vec<_> = opens.finish().into_iter().filter(|opened| opened.begun > cut).collect();
         seen.count("failed opens", failed(&done), 0);
         let tried = site.sessions("echo").iter().filter(|session| refused_by(session, &hurt)).count();
         seen.count("failed attempts on the agent", tried, 5);
         hosts[0].heals();
-        let (_, took) = eventually("it is a candidate again", Duration::from_secs(60), || {
-            caller::open_echo(echo).expect("the others serve");
+        let (_, took) = eventually("the agent is eligible again", Duration::from_secs(60), || {
+            caller::open_echo(echo).expect("session on another agent");
             let newest = site.sessions("echo").into_iter().next()?;
             let candidates = newest["attempts"][0]["candidates"].as_array()?.clone();
             let it = candidates.into_iter().find(|candidate| candidate["agent_id"] == hurt.as_str())?;
@@ -192,9 +191,8 @@ pub(super) fn failed(opens: &[Opened]) -> usize {
     opens.iter().filter(|opened| opened.outcome.is_err()).count()
 }
 
-/// Counts the failed opens. An open in progress on a member when it died has an excuse: its bytes may have
-/// reached a target, so no other member may be tried. `deaths` has the members' ids and the times of their
-/// deaths.
+/// Asserts that the only failed opens are those interrupted by a crash. These cannot be retried on another
+/// agent, because their data may have reached the target. `crashes` lists agent IDs and crash times.
 pub(super) fn count_failed(seen: &mut Seen, site: &Site, opens: &[Opened], deaths: &[(String, Instant)]) {
     let records = site.sessions("echo");
     let member = |opened: &Opened| {
@@ -210,7 +208,7 @@ pub(super) fn count_failed(seen: &mut Seen, site: &Site, opens: &[Opened], death
     seen.none("other failed opens", &others);
 }
 
-/// Whether a failed open was in progress on this member when it died.
+/// Returns whether the open was in flight on `member` when it crashed.
 fn died_with(opened: &Opened, member: &str, deaths: &[(String, Instant)]) -> bool {
     deaths.iter().any(|(id, died)| {
         id == member && opened.begun < *died + NOT_SEEN_YET && opened.begun + opened.took >= *died
@@ -238,9 +236,9 @@ mod tests {
         };
         let before = died - Duration::from_millis(50);
         assert!(died_with(&open(before, 60), "a", &deaths));
-        assert!(died_with(&open(died + NOT_SEEN_YET / 2, 5_000), "a", &deaths), "it was given to the dead");
+        assert!(died_with(&open(died + NOT_SEEN_YET / 2, 5_000), "a", &deaths), "routed to the dead agent");
         assert!(!died_with(&open(before, 60), "b", &deaths));
-        assert!(!died_with(&open(before, 40), "a", &deaths), "it had failed before");
-        assert!(!died_with(&open(died + NOT_SEEN_YET, 10), "a", &deaths), "the death was known");
+        assert!(!died_with(&open(before, 40), "a", &deaths), "failed before the crash");
+        assert!(!died_with(&open(died + NOT_SEEN_YET, 10), "a", &deaths), "opened after detection");
     }
 }

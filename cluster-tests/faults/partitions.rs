@@ -1,4 +1,4 @@
-//! Members that cannot reach each other, while each keeps its tunnels.
+//! Network partitions between group members. Tunnels to the gateway stay up.
 
 use std::time::{Duration, Instant};
 
@@ -10,11 +10,11 @@ use super::{
     sites::on_hosts,
 };
 
-/// After this time, a cut member's packets and earlier requests are gone.
+/// Long enough for packets and requests from before the partition to expire.
 const CUT: Duration = Duration::from_secs(4);
 const HEALED: Duration = Duration::from_secs(5);
 
-/// Row 3.
+/// Fault 3: the leader can receive packets from its peers but not send to them.
 pub(super) fn one_way(seen: &mut Seen) {
     netns::within(|| {
         let (mut site, hosts) = on_hosts(3);
@@ -28,7 +28,7 @@ pub(super) fn one_way(seen: &mut Seen) {
             hosts[other].is_deaf_to(&hosts[old]);
         }
         let mut stepped_down = None;
-        eventually("another one leads, and it does not", SOON, || {
+        eventually("a new leader replaces the old one", SOON, || {
             let all: Vec<_> = metrics.iter().map(|address| said(*address)).collect();
             for (member, said) in all.iter().enumerate() {
                 said.iter().for_each(|said| terms.note(member, *said));
@@ -57,33 +57,33 @@ pub(super) fn one_way(seen: &mut Seen) {
     });
 }
 
-/// Row 4.
+/// Fault 4: a follower is isolated and then rejoins.
 pub(super) fn isolated(seen: &mut Seen) {
     netns::within(|| {
         let (mut site, hosts) = on_hosts(3);
         let metrics = metrics(&mut site);
         let (leader, lonely) = (site.leader(), (site.leader() + 1) % 3);
-        let before = said(metrics[leader]).expect("it answers");
-        let stood = said(metrics[lonely]).expect("it answers").stood;
+        let before = said(metrics[leader]).expect("member serves metrics");
+        let stood = said(metrics[lonely]).expect("member serves metrics").stood;
         hosts[lonely].is_isolated();
         let cut = Instant::now();
         let took = writable(&site, "meanwhile");
         seen.time("write during the fault", took, WRITABLE, SOON);
-        hold("it is alone", CUT.saturating_sub(cut.elapsed()), || true);
-        let expected = said(metrics[leader]).expect("it answers").revision;
+        hold("the follower stays isolated", CUT.saturating_sub(cut.elapsed()), || true);
+        let expected = said(metrics[leader]).expect("member serves metrics").revision;
         hosts[lonely].heals();
-        let (_, took) = eventually("it has caught up", SOON, || {
+        let (_, took) = eventually("the member catches up", SOON, || {
             said(metrics[lonely]).filter(|said| said.revision == expected)
         });
         seen.time("catch-up after healing", took, HEALED, SOON);
         site.wait_for_members(3);
-        let after = said(metrics[lonely]).expect("it answers");
+        let after = said(metrics[lonely]).expect("member serves metrics");
         seen.count("elections started by the follower", (after.stood - stood) as usize, 0);
         seen.counted("additional terms", (after.term - before.term) as usize);
     });
 }
 
-/// Row 5.
+/// Fault 5: all three members are partitioned from each other.
 pub(super) fn each_alone(seen: &mut Seen) {
     netns::within(|| {
         let (site, hosts) = on_hosts(3);
@@ -100,14 +100,14 @@ pub(super) fn each_alone(seen: &mut Seen) {
             opened += 1;
             caller::open_echo(echo).is_ok()
         });
-        assert!(opened > 5, "{opened} were");
+        assert!(opened > 5, "only {opened} sessions opened");
         hosts.iter().for_each(netns::Host::heals);
         let healed = Instant::now();
         writable(&site, "after");
         seen.time("write after healing", healed.elapsed(), HEALED, SOON);
         seen.count("sessions lost", held.lost(), 0);
         site.wait_for_members(3);
-        // The refused edit may have been in a log before the cut, so the resource may exist once.
+        // The rejected write may have been appended to a log already, so it may be applied, but at most once.
         let known = resources(&site);
         assert!(known.iter().filter(|name| *name == "alone").count() <= 1, "{known:?}");
     });

@@ -1,4 +1,4 @@
-//! Shared parts of the trials: a group, its members' metrics, and sessions that stay open.
+//! Helpers for the fault tests: config writes, Raft metrics, log timestamps and long-lived sessions.
 
 use std::{
     collections::BTreeMap,
@@ -8,13 +8,13 @@ use std::{
 
 use warren_testkit::{GROUP, Site, caller, eventually, http};
 
-/// For events that must happen at some time.
+/// Generous timeout for anything that must happen eventually.
 pub(super) const SOON: Duration = Duration::from_secs(30);
-/// How soon config can be written again after a leader's death or a cut.
+/// How quickly config writes must resume after the leader crashes or is partitioned.
 pub(super) const WRITABLE: Duration = Duration::from_secs(1);
 
-/// Writes config and retries until it succeeds. Returns the time until the acknowledgement, including the
-/// CLI's starts.
+/// Creates a resource, retrying until the write is acknowledged. Returns the elapsed time, including CLI
+/// startup.
 pub(super) fn writable(site: &Site, name: &str) -> Duration {
     // No caller uses this target.
     let create = ["resources", "create", name, "--group", GROUP, "--target", "127.0.0.1:9"];
@@ -23,26 +23,26 @@ pub(super) fn writable(site: &Site, name: &str) -> Duration {
     took
 }
 
-/// Waits until an edit is refused because there is no quorum. Returns the time.
+/// Retries a write until it is rejected for lack of a quorum, and returns the elapsed time.
 pub(super) fn refused_without_quorum(site: &Site, name: &str) -> Duration {
     let create = ["resources", "create", name, "--group", GROUP, "--target", "127.0.0.1:9"];
-    let (refused, took) = eventually("nobody writes", SOON, || {
+    let (refused, took) = eventually("writes are rejected", SOON, || {
         let answer = site.run(&create);
-        // An edit in progress may have an unknown outcome first.
+        // Early attempts may report an unknown outcome instead.
         (answer.code == 3).then_some(answer)
     });
     assert!(refused.stderr.contains("quorum"), "{refused:?}");
     took
 }
 
-/// Names of the resources that the group's config has.
+/// Returns the names of the group's resources.
 pub(super) fn resources(site: &Site) -> Vec<String> {
     let listed = site.json(&["resources", "list", "--group", GROUP]);
     let names = listed.as_array().into_iter().flatten().filter_map(|one| one["name"].as_str());
     names.map(str::to_owned).collect()
 }
 
-/// The state that a member's metrics show.
+/// A member's Raft state, as reported by its metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Said {
     pub(super) term: u64,
@@ -53,7 +53,7 @@ pub(super) struct Said {
     pub(super) revision: u64,
     /// How many elections it has started.
     pub(super) stood: u64,
-    /// It no longer takes part.
+    /// Whether it has stopped participating in Raft.
     pub(super) stopped: bool,
 }
 
@@ -62,7 +62,7 @@ pub(super) fn metrics(site: &mut Site) -> Vec<SocketAddr> {
     site.agents.iter_mut().map(|agent| agent.process.address("metrics")).collect()
 }
 
-/// `None` while the member does not answer.
+/// Reads a member's Raft state from its metrics endpoint. Returns `None` if it does not respond.
 pub(super) fn said(metrics: SocketAddr) -> Option<Said> {
     let (status, text) = http::get(metrics, "/metrics").ok()?;
     let whole = |name| http::sum(&text, name, "") as u64;
@@ -76,7 +76,7 @@ pub(super) fn said(metrics: SocketAddr) -> Option<Said> {
     })
 }
 
-/// A moment by two clocks: the test's own, and that of the processes' logs.
+/// A point in time on both the monotonic clock and the wall clock that logs use.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Moment {
     pub(super) instant: Instant,
@@ -88,17 +88,17 @@ pub(super) const DAY: Duration = Duration::from_secs(86_400);
 
 impl Moment {
     pub(super) fn now() -> Self {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("a clock of this century");
+        let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("system time is after the epoch");
         let seconds = since.as_secs() % DAY.as_secs();
         Self { instant: Instant::now(), day: Duration::new(seconds, since.subsec_nanos()) }
     }
 
-    /// The time from this moment to the log's first line with these words.
+    /// Returns the time from this timestamp to the first later log line that contains `pattern`, or zero.
     pub(super) fn first_after(&self, log: &str, words: &str) -> Duration {
         self.after(log, words).min().unwrap_or_default()
     }
 
-    /// The time to the last such line.
+    /// Returns the time from this timestamp to the last log line that contains `pattern`, or zero.
     pub(super) fn last_after(&self, log: &str, words: &str) -> Duration {
         self.after(log, words).max().unwrap_or_default()
     }
@@ -113,7 +113,7 @@ impl Moment {
     }
 }
 
-/// `2026-11-25T13:08:57.194805Z  INFO …`
+/// Parses the time since midnight from a log line such as `2026-11-25T13:08:57.194805Z INFO …`.
 pub(super) fn time_of_day(line: &str) -> Option<Duration> {
     let time = line.get(11..26)?;
     let mut parts = time.splitn(3, ':').map(|part| part.parse::<f64>().ok());
@@ -121,7 +121,7 @@ pub(super) fn time_of_day(line: &str) -> Option<Duration> {
     Some(Duration::from_secs_f64(hours * 3_600.0 + minutes * 60.0 + seconds))
 }
 
-/// Which member led in which term. A term never has two leaders.
+/// Tracks the leader of each term, and asserts that no term has two.
 #[derive(Debug, Default)]
 pub(super) struct Terms(BTreeMap<u64, usize>);
 
@@ -134,11 +134,11 @@ impl Terms {
     }
 }
 
-/// Sessions that stay open, with their members.
+/// Echo sessions that are kept open during a fault, and the agent that serves each.
 #[derive(Debug)]
 pub(super) struct Held {
     pub(super) sessions: Vec<TcpStream>,
-    /// The members' ids, in the same order.
+    /// The agent ID for each entry in `sessions`.
     pub(super) members: Vec<String>,
 }
 
@@ -159,12 +159,13 @@ impl Held {
         Self { sessions, members }
     }
 
-    /// How many sessions the member carries.
+    /// Counts the sessions that `member` serves.
     pub(super) fn on(&self, member: &str) -> usize {
         self.members.iter().filter(|one| *one == member).count()
     }
 
-    /// Waits until all sessions of the member are cut, and removes them. Returns when the last one was cut.
+    /// Waits until all of `member`'s sessions are closed and removes them. Returns the time that the last one
+    /// closed.
     pub(super) fn cut(&mut self, member: &str, deadline: Duration) -> Instant {
         let (gone, kept): (Vec<_>, Vec<_>) =
             self.sessions.drain(..).zip(self.members.drain(..)).partition(|(_, one)| one == member);
@@ -177,12 +178,12 @@ impl Held {
         Instant::now()
     }
 
-    /// How many sessions do not answer.
+    /// Counts the sessions that fail an echo round trip.
     pub(super) fn lost(&mut self) -> usize {
         self.lost_but("")
     }
 
-    /// How many sessions do not answer, without those of this member.
+    /// Counts the sessions that fail an echo round trip, ignoring those on `member`.
     pub(super) fn lost_but(&mut self, member: &str) -> usize {
         let asked = self.sessions.iter_mut().zip(&self.members).filter(|(_, one)| *one != member);
         asked.filter_map(|(session, _)| caller::round_trip(session, b"still there?").err()).count()

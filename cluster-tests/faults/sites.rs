@@ -1,4 +1,4 @@
-//! Groups in which one member, or each, runs in another place than the others.
+//! Builds test sites in which a fault can be injected into individual agents.
 
 use warren_testkit::{
     Place, Relay, Site,
@@ -25,7 +25,7 @@ pub(super) fn one_behind_relay() -> (Site, Relay) {
     (with_two_more(site), relay)
 }
 
-/// Three agents. The first one, which founds the group, runs in the place that `make` returns.
+/// Starts three agents. The first bootstraps the group and runs in the environment that `setup` returns.
 pub(super) fn one_in<T>(make: impl FnOnce(&Site) -> (T, Place)) -> (Site, T) {
     let mut site = Site::builder().start();
     let (made, place) = make(&site);

@@ -1,4 +1,4 @@
-//! The catalogue with its figures, as a table and as JSON.
+//! Aggregates fault measurements, stores them as JSON, and renders the table in `FAULTS.md`.
 
 use std::{collections::BTreeMap, fmt::Write};
 
@@ -6,7 +6,8 @@ use serde_json::{Value as Json, json};
 
 use super::{End, ROWS, Row, Run, Shown, Unit, Value};
 
-/// The results of all rows: the worst value of each figure, the number of runs, and the date.
+/// Aggregated results by fault number: the median and worst value of each measurement, the run count, and the
+/// date.
 #[derive(Debug, Default)]
 pub struct Figures(BTreeMap<u8, Figure>);
 
@@ -15,7 +16,7 @@ struct Figure {
     date: String,
     build: String,
     runs: u64,
-    /// The number of failed runs. The figures that they gave are included.
+    /// Number of failed runs. Their measurements are included in the summaries.
     failed: u64,
     values: Vec<Worst>,
 }
@@ -32,9 +33,9 @@ struct Worst {
 impl Figures {
     pub fn read(text: &str) -> Result<Self, String> {
         let json: Json = serde_json::from_str(text).map_err(|error| error.to_string())?;
-        let rows = json.as_object().ok_or("no object of rows")?;
+        let rows = json.as_object().ok_or("expected a JSON object")?;
         let rows = rows.iter().map(|(number, row)| {
-            let broken = || format!("row {number} cannot be understood");
+            let broken = || format!("invalid results for fault {number}");
             let number = number.parse().map_err(|_| broken())?;
             Ok((number, Figure::read(row).ok_or_else(broken)?))
         });
@@ -48,7 +49,7 @@ impl Figures {
         format!("{{\n{}\n}}\n", lines.join(",\n"))
     }
 
-    /// Replaces a row's figures with those of these runs. If all runs were skipped, nothing changes.
+    /// Replaces a fault's results with a summary of `runs`. Does nothing if all runs were skipped.
     pub fn put(&mut self, number: u8, date: &str, build: &str, runs: &[Run]) {
         let made: Vec<_> = runs.iter().filter(|run| !matches!(run.end, End::Skipped(_))).collect();
         if made.is_empty() {
@@ -77,7 +78,7 @@ impl Figures {
         self.0.insert(number, Figure { date, build, runs: made.len() as u64, failed, values });
     }
 
-    /// One row's figures, one per line.
+    /// Formats a fault's results, one line per measurement.
     pub fn lines(&self, number: u8) -> Vec<String> {
         let Some(figure) = self.0.get(&number) else { return Vec::new() };
         let line = |worst: &Worst| {
@@ -90,7 +91,7 @@ impl Figures {
         figure.values.iter().map(line).collect()
     }
 
-    /// Whether a figure of the row breaks its promise.
+    /// Returns whether any of the fault's measurements exceeded its documented limit.
     pub fn is_missed(&self, number: u8) -> bool {
         self.0.get(&number).is_some_and(|figure| figure.values.iter().any(Worst::is_missed))
     }
@@ -175,7 +176,7 @@ fn round(value: f64) -> f64 {
     (value * 10.0).round() / 10.0
 }
 
-/// The table in `FAULTS.md`.
+/// Renders the Markdown table for `FAULTS.md`.
 pub fn table(figures: &Figures) -> String {
     let mut text = String::from(
         "| # | Fault | Injection | Expected behavior | Worst result | Tests |\n|---|---|---|---|---|---|\n",

@@ -1,4 +1,4 @@
-//! Connections to the gateway that are silent in one or both directions, idle, or lossy.
+//! Tunnel faults: blackholes, idle timeouts, gateway outages and packet loss.
 
 use std::{
     collections::BTreeMap,
@@ -21,45 +21,45 @@ use super::{
     sites::one_behind_relay,
 };
 
-/// A member that was silent for this long gets no new sessions.
+/// The gateway routes no new sessions to an agent that has been silent for this long.
 const SUSPECT: Duration = Duration::from_secs(4);
-/// After this silence, the side that receives nothing gives up the tunnels.
+/// A tunnel is closed after receiving nothing for this long.
 const DEAD: Duration = Duration::from_secs(8);
-/// How far ticks and wakeups may exceed a time limit.
+/// Allowance for timer granularity and scheduling delay.
 const TICK: Duration = Duration::from_millis(100);
 const RETURN: Duration = Duration::from_secs(10);
 
-/// Row 17.
+/// Fault 17: an agent's tunnels are blackholed in both directions.
 pub(super) fn silent_both_ways(seen: &mut Seen) {
     silent(seen, &Way::BOTH);
 }
 
-/// Row 18.
+/// Fault 18: an agent's tunnels are blackholed in one randomly chosen direction.
 pub(super) fn silent_one_way(seen: &mut Seen) {
     let one = Way::BOTH[seen.draw(2) as usize];
     silent(seen, &[one]);
 }
 
-/// All connections of one of three members go silent while callers open sessions.
+/// Blackholes the tunnels of one of three agents while callers are opening sessions.
 fn silent(seen: &mut Seen, ways: &[Way]) {
     let (site, relay) = one_behind_relay();
     let echo = site.resource("echo", target::echo());
     let mut held = Held::open(&site, "echo", echo, 30);
     let silent = site.agents[0].id.clone();
-    // The gateway takes everything that a member sends as a sign of life. A member that receives nothing must
-    // give up itself.
+    // The gateway treats any traffic from an agent as proof of liveness, so an agent that can only send must
+    // detect the fault itself.
     let is_deaf = *ways == [Way::ToAgent];
     let (given_up, last_new) = match is_deaf {
         true => ("send-only agent's tunnels closed after", "last session routed to a send-only agent"),
         false => ("tunnels closed after", "last session routed to the agent"),
     };
     let opens = Opens::start(echo, 8, Duration::from_millis(100));
-    eventually("callers come", SOON, || (opens.count() > 50).then_some(()));
+    eventually("sessions are opened", SOON, || (opens.count() > 50).then_some(()));
     let hole = Instant::now();
     relay.black_hole(ways);
-    eventually("its tunnels are given up", SOON, || (site.member(&silent)["tunnels"] == 0).then_some(()));
+    eventually("the agent's tunnels close", SOON, || (site.member(&silent)["tunnels"] == 0).then_some(()));
     seen.time(given_up, hole.elapsed(), DEAD + Duration::from_secs(1), SOON);
-    // Sessions on the other members are not affected. Sessions on the silent member wait for it.
+    // Sessions on other agents are unaffected. Those on the blackholed agent stall until it is back.
     let (quiet, lively): (Vec<_>, Vec<_>) =
         held.sessions.drain(..).zip(held.members.drain(..)).partition(|(_, member)| *member == silent);
     (held.sessions, held.members) = lively.into_iter().unzip();
@@ -75,13 +75,13 @@ fn silent(seen: &mut Seen, ways: &[Way]) {
     seen.counted("failed opens before detection", failed(&done) - failed(&late));
     let healed = Instant::now();
     relay.heal();
-    eventually("it is taken back", SOON, || (site.member_status(&silent) == "active").then_some(()));
+    eventually("the agent is active again", SOON, || (site.member_status(&silent) == "active").then_some(()));
     seen.time("recovery after healing", healed.elapsed(), RETURN, SOON);
     (held.sessions, held.members) = quiet.into_iter().unzip();
     seen.count("sessions lost on the agent", held.lost(), 0);
 }
 
-/// Addresses of callers whose session was tried on this member.
+/// Returns the addresses of callers whose session was attempted on `member`.
 fn tried_on(site: &Site, member: &str) -> BTreeMap<String, ()> {
     let records = site.sessions("echo");
     let tried = records.iter().filter(|record| {
@@ -92,7 +92,7 @@ fn tried_on(site: &Site, member: &str) -> BTreeMap<String, ()> {
     tried.filter_map(|record| Some((record["caller_address"].as_str()?.to_owned(), ()))).collect()
 }
 
-/// Row 19. Firewalls and proxies do not cut a connection that has carried a byte within `CUT_AFTER`.
+/// Fault 19: idle tunnels send keepalives often enough to survive a middlebox's idle timeout.
 pub(super) fn idle(seen: &mut Seen) {
     const CUT_AFTER: Duration = Duration::from_secs(60);
     const WATCHED: Duration = Duration::from_secs(7);
@@ -104,7 +104,7 @@ pub(super) fn idle(seen: &mut Seen) {
     let mut last: Vec<_> =
         Way::BOTH.iter().flat_map(|way| count(*way)).map(|bytes| (bytes, Instant::now())).collect();
     let mut longest = Duration::ZERO;
-    hold("all is idle", WATCHED, || {
+    hold("tunnels stay idle", WATCHED, || {
         let now = Instant::now();
         for ((known, since), bytes) in last.iter_mut().zip(Way::BOTH.iter().flat_map(|way| count(*way))) {
             longest = longest.max(now - *since);
@@ -119,7 +119,7 @@ pub(super) fn idle(seen: &mut Seen) {
     seen.count("tunnel reconnects", relay.connections().len().abs_diff(connections.len()), 0);
 }
 
-/// Row 22, with few agents.
+/// Fault 22: the gateway crashes and all five agents reconnect.
 pub(super) fn gateway_lost(seen: &mut Seen) {
     const AWAY: Duration = Duration::from_secs(3);
     let mut site = Site::with_agents(5);
@@ -128,22 +128,22 @@ pub(super) fn gateway_lost(seen: &mut Seen) {
     let tunnels = || {
         http::get(metrics, "/metrics").map_or(0.0, |(_, text)| http::sum(&text, "warren_gateway_tunnels", ""))
     };
-    eventually("all have both", SOON, || (tunnels() == 10.0).then_some(()));
+    eventually("every agent has two tunnels", SOON, || (tunnels() == 10.0).then_some(()));
     site.kill_gateway();
     let killed = Instant::now();
-    eventually("it is away", SOON, || (killed.elapsed() >= AWAY).then_some(()));
+    eventually("the downtime has elapsed", SOON, || (killed.elapsed() >= AWAY).then_some(()));
     site.restart_gateway();
     let back = Instant::now();
     let (_, took) = eventually("callers are served", SOON, || caller::open_echo(echo).ok());
     seen.time("first session after restart", took, RETURN, SOON);
-    eventually("all are back", SOON, || {
+    eventually("all tunnels reconnect", SOON, || {
         let (_, text) = http::get(site.gateway.address("metrics"), "/metrics").ok()?;
         (http::sum(&text, "warren_gateway_tunnels", "") == 10.0).then_some(())
     });
     seen.time("all tunnels reconnected", back.elapsed(), RETURN, SOON);
 }
 
-/// Row 28, packet loss.
+/// Fault 28: bulk transfers under 5% packet loss.
 pub(super) fn lossy(seen: &mut Seen) {
     const EACH: u64 = 16 << 20;
     netns::within(|| {

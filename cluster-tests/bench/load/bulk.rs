@@ -1,4 +1,4 @@
-//! Streams of blocks that start together.
+//! Throughput load: concurrent bulk transfers that start at the same time.
 
 use std::{
     io,
@@ -26,8 +26,8 @@ pub(super) struct Streams {
 }
 
 impl Streams {
-    /// `time` is how long each stream sends. `rate` is each stream's limit in bytes per second; 0 means no
-    /// limit.
+    /// Opens `count` sessions that will each send for `duration`. `rate` limits each stream, in bytes per
+    /// second (0 is unlimited).
     pub(super) async fn open(
         address: SocketAddr,
         count: usize,
@@ -46,7 +46,7 @@ impl Streams {
         Ok(Self { sockets, way, time, rate })
     }
 
-    /// The received bytes, and the time from the start until the slowest stream had all of its bytes.
+    /// Runs all transfers and reports the bytes received and the time until the slowest stream finished.
     pub(super) async fn run(self) -> io::Result<Value> {
         let Self { sockets, way, time, rate } = self;
         let start = Instant::now();
@@ -54,8 +54,7 @@ impl Streams {
         for socket in sockets {
             tasks.spawn(async move {
                 let moved = timeout(time + PATIENCE, stream(socket, way, time, rate)).await;
-                let late =
-                    || io::Error::new(io::ErrorKind::TimedOut, "a bulk stream does not come to its end");
+                let late = || io::Error::new(io::ErrorKind::TimedOut, "a bulk stream timed out");
                 Ok::<_, io::Error>((moved.map_err(|_| late())??, start.elapsed()))
             });
         }
@@ -75,7 +74,7 @@ impl Streams {
     }
 }
 
-/// The number of bytes that the receiving side has counted.
+/// Runs one transfer and returns the number of bytes that the receiver counted.
 async fn stream(mut socket: TcpStream, way: Way, time: Duration, rate: u64) -> io::Result<u64> {
     match way {
         Way::Up => {
@@ -84,7 +83,7 @@ async fn stream(mut socket: TcpStream, way: Way, time: Duration, rate: u64) -> i
             if received == sent {
                 Ok(received)
             } else {
-                Err(damage(format!("the target has {received} bytes of {sent}")))
+                Err(damage(format!("the target received {received} of {sent} bytes")))
             }
         }
         Way::Down => {

@@ -14,7 +14,7 @@ use tokio::{
 use super::{MESSAGE, open_and_use, round_trip};
 use crate::HELD;
 
-/// Sessions that are opened or tested at the same time.
+/// Number of sessions that are opened or probed concurrently.
 const AT_ONCE: usize = 64;
 
 /// Opens all sessions, prints a line to stdout, waits for a line on stdin, and checks that each session still
@@ -33,7 +33,7 @@ pub(super) async fn run(address: SocketAddr, sessions: usize) -> Result<Value> {
     let again = held.into_iter().map(|mut socket| {
         with_slot(slots.clone(), async move { round_trip(&mut socket, &[b'i'; MESSAGE]).await })
     });
-    let answered = all(again).await.context("asking sessions that were idle")?.len();
+    let answered = all(again).await.context("probing idle sessions")?.len();
     Ok(json!({"sessions": sessions, "answered": answered}))
 }
 

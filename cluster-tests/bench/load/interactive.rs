@@ -1,7 +1,7 @@
-//! Sends small messages at a fixed rate, independent of the answers.
+//! Open-loop latency load: sends small messages at a fixed rate without waiting for responses.
 //!
-//! A message's time counts from when it was due, so time spent waiting behind delayed messages is included. A
-//! load that sends the next request only after an answer would miss most of a stall.
+//! Latency is measured from each message's scheduled send time, which avoids coordinated omission. A
+//! closed-loop load would miss most of a stall.
 
 use std::{
     io::{self, Write},
@@ -26,9 +26,9 @@ use crate::{
     wire::{GO, Request, damage},
 };
 
-/// Time for bulk and slow readers to reach their speed before messages count.
+/// Time for the competing load to ramp up before latencies are recorded.
 pub(super) const WARM_UP: Duration = Duration::from_secs(1);
-/// The pause before a retry when the socket's buffer was full.
+/// Delay before retrying a write when the socket buffer is full.
 const RETRY: Duration = Duration::from_micros(200);
 /// The slow reader reads this many bytes ten times a second.
 const SLOW_PIECE: usize = 1_000;
@@ -54,7 +54,8 @@ impl Callers {
         Ok(Self(sockets))
     }
 
-    /// `rate` is the number of messages per second of all callers together. Each message must be answered.
+    /// Sends a total of `rate` messages per second and returns their latencies. Fails if any message gets no
+    /// response.
     pub(super) async fn run(self, rate: f64, time: Duration) -> Result<Times> {
         let schedule = Schedule {
             start: Instant::now(),
@@ -125,7 +126,7 @@ async fn answers(mut socket: TcpStream, caller: u64, schedule: Schedule) -> io::
         let late = || io::Error::new(io::ErrorKind::TimedOut, format!("no answer to message {message}"));
         read.map_err(|_| late())??;
         if answer[..8] != message.to_be_bytes() {
-            return Err(damage(format!("message {message} is answered by another")));
+            return Err(damage(format!("wrong response to message {message}")));
         }
         let due = schedule.due(message);
         if due >= schedule.start + WARM_UP {
@@ -135,7 +136,7 @@ async fn answers(mut socket: TcpStream, caller: u64, schedule: Schedule) -> io::
     Ok(times)
 }
 
-/// Opens a session in which the target sends without a limit, and reads 10 KB/s of it until the process ends.
+/// Starts an unlimited download and reads it at 10 KB/s until the process exits.
 pub(super) async fn slow_reader(address: SocketAddr) -> io::Result<()> {
     let mut socket = open(address, Request::Give { millis: u32::MAX, rate: 0 }).await?;
     socket.write_u8(GO).await?;
@@ -146,7 +147,7 @@ pub(super) async fn slow_reader(address: SocketAddr) -> io::Result<()> {
             ticks.tick().await;
             socket.read_exact(&mut piece).await?;
         }
-        #[expect(unreachable_code, reason = "it says what the task may fail with")]
+        #[expect(unreachable_code, reason = "sets the task's error type")]
         Ok::<_, io::Error>(())
     });
     Ok(())

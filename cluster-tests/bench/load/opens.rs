@@ -1,4 +1,4 @@
-//! Short sessions as on a busy site: connect, one request, its answer, close.
+//! Session setup load: each session connects, makes one round trip, and closes.
 
 use std::{
     cell::Cell,
@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use super::open_and_use;
 use crate::stats::Times;
 
-/// Stops after `count_max` sessions or after `time`, whichever is earlier. Sessions in progress are finished
-/// and counted.
+/// Opens sessions until `max_sessions` or `duration` is reached. Sessions in progress are completed and
+/// counted.
 pub(super) async fn run(
     address: SocketAddr,
     at_once: usize,

@@ -1,4 +1,4 @@
-//! Requests on long sessions. Each session has one request in progress.
+//! Request/response load on long-lived sessions, with one request in flight per session.
 
 use std::{
     io,
@@ -32,7 +32,7 @@ pub(super) async fn run(address: SocketAddr, sessions: usize, time: Duration) ->
     Ok(json!({"per_s": times.count() as f64 / time.as_secs_f64(), "times": times.to_json()}))
 }
 
-/// The latencies of requests that began between `from` and `to`.
+/// Returns the latencies of the requests that started within the measurement window.
 async fn session(mut socket: TcpStream, from: Instant, to: Instant) -> io::Result<Vec<Duration>> {
     let mut times = Vec::new();
     loop {

@@ -29,8 +29,7 @@ fn find(tools: &Tools) -> Result<Tool> {
     Ok(Tool { version: format!("chisel {}", module_version(&program)?), programs: vec![program] })
 }
 
-/// The module's version that Go has stored in the program. The program itself knows its version only in
-/// official releases.
+/// Reads the module version from the Go build info. `--version` only works in official releases.
 fn module_version(program: &Path) -> Result<String> {
     let about = Command::new("go").args(["version", "-m"]).arg(program).output().ok();
     let about = about.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();

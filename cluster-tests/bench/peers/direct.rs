@@ -1,4 +1,4 @@
-//! No tunnel: the limits of the machine and of the loads.
+//! Baseline without a tunnel, which shows the limits of the machine and the load generators.
 
 use anyhow::Result;
 

@@ -1,4 +1,4 @@
-//! frp over TLS: all sessions in one connection (tcpMux), and a connection for each.
+//! frp over TLS, with and without multiplexing (`tcpMux`).
 
 use std::process::Command;
 

@@ -25,7 +25,7 @@ fn find(tools: &Tools) -> Result<Tool> {
 }
 
 fn start(tool: &Tool, place: &Place) -> Result<Running> {
-    let [ssh, sshd, keygen] = &tool.programs[..] else { unreachable!("find has given all three") };
+    let [ssh, sshd, keygen] = &tool.programs[..] else { unreachable!("all three binaries were found") };
     let (listen, entry) = (free_address()?, free_address()?);
     for key in ["host", "user"] {
         tools::run(keygen, &["-q", "-t", "ed25519", "-N", "", "-f", key], place.path())?;
@@ -62,7 +62,7 @@ fn start(tool: &Tool, place: &Place) -> Result<Running> {
     Running::pair(place, entry, server, Child::start("ssh", &mut command, place.path())?)
 }
 
-/// The user who runs the bench. An sshd without root rights accepts no other user.
+/// Returns the current user's name. An unprivileged sshd accepts no other user.
 fn user() -> Result<String> {
     let output =
         Command::new(Path::new("id")).arg("-un").output().context("asking id for the user's name")?;

@@ -42,7 +42,7 @@ pub(super) const BEFORE: Peer = Peer {
     start,
 };
 
-/// The commit, if it is known. For a binary from `WARREN_BIN` it is not.
+/// Describes the commit that the binary was built from. It is unknown if `WARREN_BIN` is set.
 fn built_from() -> String {
     if env::var_os("WARREN_BIN").is_some() {
         return "WARREN_BIN, commit unknown".into();
