@@ -1,15 +1,15 @@
-//! Runs a random mix of faults, drawn from a seed, on a site under load. Afterwards the site must recover.
+//! Runs a seeded random fault schedule against a site under load, then checks invariants and recovery.
 //!
 //! ```text
-//! seed ─▶ plan ─▶ director ─▶ world: kills, freezes, network faults, admins' orders, newcomers
-//!                    │           ▲           ▲
-//!                    ▼        callers     editors         always: every byte, open and edit is checked
-//!                 ledger         │           │
-//!                    └──▶ invariants: all observations, without what the faults excuse ──▶ report
+//! seed ─▶ schedule ─▶ injector ─▶ cluster: kills, freezes, network faults, admin actions
+//!                        │           ▲         ▲
+//!                        ▼        callers   editors     every byte, open and edit is recorded
+//!                     ledger         │         │
+//!                        └──▶ invariants: failures that no fault explains ──▶ report
 //! ```
 //!
-//! The seed determines what is drawn. Each fault is printed with its time when it happens. Which member leads
-//! at that moment, and which byte is on the way when a connection is cut, depends on the machine.
+//! The seed determines the schedule, and each fault is logged with its time. Runs are not fully reproducible:
+//! which member is the leader, and which byte is in flight at a cut, depend on timing.
 
 use std::time::{Duration, Instant};
 
@@ -34,7 +34,7 @@ pub use report::Report;
 /// How long the load runs before the first fault.
 const WARM: Duration = Duration::from_secs(4);
 
-/// Duration and strength of the faults, and the load.
+/// Parameters of a chaos run.
 #[derive(Debug, Clone)]
 pub struct Options {
     pub seed: u64,
@@ -51,7 +51,7 @@ pub struct Options {
 pub struct Load {
     /// Sessions opened per second, each with one request.
     pub opens_per_second: u32,
-    /// Sessions that talk for a while and are then replaced.
+    /// Number of concurrent long-lived sessions. Each is replaced when it ends.
     pub talkers: u32,
     /// Bytes per second in each direction of the bulk session.
     pub bulk: u64,
@@ -71,11 +71,16 @@ impl Options {
     }
 }
 
-/// Runs one mix and prints every event when it happens. After a panic, the site's directories are kept.
+/// Performs a chaos run and passes each event to `log`. After a panic, the site's directories are kept.
 pub fn run(options: &Options, mut say: impl FnMut(&str)) -> Report {
     let plan = plan::draw(options);
     let mut world = world::World::start();
-    say(&format!("seed {}: {} faults drawn; logs in {}", options.seed, plan.len(), world.home().display()));
+    say(&format!(
+        "seed {}: {} faults scheduled; logs in {}",
+        options.seed,
+        plan.len(),
+        world.home().display()
+    ));
     let start = Instant::now();
     let records = records::Records::start(&world.site, start);
     let callers = callers::Callers::start(&world, options, start);
@@ -89,12 +94,11 @@ pub fn run(options: &Options, mut say: impl FnMut(&str)) -> Report {
     let after = healed.is_ok().then(|| usage::wait_for(&mut world, &before));
     let told = editors.finish(&world.site);
     let sessions = callers.finish();
-    violations.extend(healed.err().map(|why| format!("not healed: {why}")));
+    violations.extend(healed.err().map(|why| format!("not recovered: {why}")));
     violations.extend(after.as_ref().and_then(|(_, found)| found.clone()));
     violations.extend(usage::wait_for_silence(&mut world));
     let evidence = evidence::Evidence::gather(&world, ledger, sessions, &records, told);
-    violations
-        .extend(evidence.keep(&world).err().map(|error| format!("the evidence cannot be kept: {error}")));
+    violations.extend(evidence.keep(&world).err().map(|error| format!("cannot save the evidence: {error}")));
     let findings = invariants::check(&evidence);
     let usage = (before, after.map(|(usage, _)| usage));
     Report::new(options, world, &evidence, events, violations, findings, usage)

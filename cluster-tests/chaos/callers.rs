@@ -1,5 +1,4 @@
-//! Callers that run throughout the mix: some send one request, some talk for a while, one moves much data.
-//! Each session's result is recorded.
+//! The traffic of a chaos run: one-shot, interactive, bulk and forbidden sessions. Every result is recorded.
 
 use std::{
     io::ErrorKind,
@@ -20,9 +19,9 @@ use warren_testkit::{
 
 use super::{Options, world::World};
 
-/// Callers that send one request each. There are several, so that one that waits does not delay the others.
+/// Number of one-shot callers. There are several so that a blocked one does not stall the load.
 const OPENERS: u32 = 8;
-/// The interval of a talker's requests, and the longest life of its sessions in milliseconds.
+/// Interval between the requests of an interactive session.
 const TALKS_EVERY: Duration = Duration::from_millis(150);
 const TALKS_FOR_MAX: u64 = 40_000;
 /// How long one bulk session takes at its rate.
@@ -33,22 +32,22 @@ const FORBIDDEN_EVERY: Duration = Duration::from_millis(900);
 /// What a caller does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// One request and its answer.
+    /// Sends one request and reads its response.
     Open,
     Talk,
     Bulk,
-    /// Tries a target that the group's rules or the site's veto deny.
+    /// Connects to a target that the group's rules or the agent's egress policy deny.
     Forbidden,
 }
 
-/// One session from its caller's view. Times count from the start.
+/// One session as its caller observed it. Times are relative to the start of the run.
 #[derive(Debug, Clone)]
 pub(super) struct Seen {
     pub(super) kind: Kind,
-    /// The caller's local address, which finds the gateway's record.
+    /// The caller's local address, used to find the gateway's record.
     pub(super) local: Option<SocketAddr>,
     pub(super) begun: Duration,
-    /// When the first answer arrived.
+    /// When the first response arrived.
     pub(super) opened: Option<Duration>,
     pub(super) ended: Duration,
     pub(super) end: End,
@@ -63,7 +62,7 @@ pub(super) enum End {
     Lost(String),
     /// Without an error, but before all bytes had arrived.
     Silent(String),
-    /// With a wrong byte.
+    /// With corrupted data.
     Wrong(String),
 }
 
@@ -122,7 +121,7 @@ impl Shared {
         self.seeds.fetch_add(1, SeqCst)
     }
 
-    /// Pauses after a failure, since the gateway may be down.
+    /// Records a session. Backs off after a failure, because the gateway may be down.
     fn note(&self, seen: Seen) {
         if seen.end != End::Fine {
             wait::until(Instant::now() + TALKS_EVERY);
@@ -191,7 +190,7 @@ impl Shared {
             let end = if caller::ends_silently(address) {
                 End::Lost("denied".to_owned())
             } else {
-                End::Wrong("a denied destination answered, or held the caller".to_owned())
+                End::Wrong("a denied destination responded or kept the session open".to_owned())
             };
             let ended = self.start.elapsed();
             self.note(Seen { kind: Kind::Forbidden, local: None, begun, opened: None, ended, end });
@@ -212,11 +211,11 @@ impl End {
         }
     }
 
-    /// The result, from the errors on both sides of a bulk session.
+    /// Classifies the errors from both sides of a bulk session.
     fn of_bulk(said: &[String]) -> Self {
         let find =
             |words: &[&str]| said.iter().find(|why| words.iter().any(|word| why.contains(word))).cloned();
-        if let Some(why) = find(&["stands what belongs", "bytes heard of"]) {
+        if let Some(why) = find(&["data mismatch", "excess data"]) {
             return Self::Wrong(why);
         }
         if let Some(why) = find(&["ended after"]) {

@@ -1,5 +1,5 @@
-//! Carries out an admin's orders one after the other. This runs beside the director, because an admin's call
-//! waits while the group has no quorum.
+//! Executes admin actions in order on a separate thread, because an admin call blocks while the group has no
+//! quorum.
 
 use std::{
     sync::mpsc::{Receiver, Sender, channel},
@@ -17,7 +17,7 @@ use warren_testkit::{
 
 const CALL_MAX: Duration = Duration::from_secs(12);
 
-/// Values of `Intent` in `proto/common.proto`.
+/// Values of `AdminState` in `proto/common.proto`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Intent {
     Enabled = 1,
@@ -29,19 +29,19 @@ pub(super) enum Intent {
 pub(super) enum Order {
     Intent(String, Intent),
     Rotate,
-    /// A registration token.
+    /// Creates a registration token.
     Token,
     Revoke(String),
 }
 
-/// The result of an order that belongs to a fault.
+/// The result of an admin action that a fault requested.
 #[derive(Debug)]
 pub(super) struct Done {
     pub(super) fault: usize,
     pub(super) order: Order,
-    /// The new token, or an empty text.
+    /// The new token for `CreateToken`, otherwise an empty string.
     pub(super) result: Result<String, Failure>,
-    /// The time since the start.
+    /// Completion time, relative to the start of the run.
     pub(super) at: Duration,
 }
 
@@ -67,7 +67,7 @@ impl Desk {
     }
 
     pub(super) fn give(&self, fault: usize, order: Order) {
-        self.orders.send((fault, order)).expect("the desk does not panic");
+        self.orders.send((fault, order)).expect("admin worker is running");
     }
 
     pub(super) fn done(&self) -> Option<Done> {

@@ -1,4 +1,4 @@
-//! Starts the faults of the plan, ends each when its time is over, and keeps the ledger.
+//! Injects the scheduled faults, reverts them when they expire, and records them in the ledger.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ mod room;
 mod strike;
 
 const TICK: Duration = Duration::from_millis(20);
-/// How long the repair of a fault may take after the fault's end.
+/// How long recovery may take after a fault ends.
 const OVER_MAX: Duration = Duration::from_secs(90);
 
 pub(super) struct Director<'a> {
@@ -26,20 +26,20 @@ pub(super) struct Director<'a> {
     start: Instant,
     say: &'a mut dyn FnMut(&str),
     active: Vec<Active>,
-    /// For each founder, since when no fault affects it.
+    /// For each initial member, the time from which it may be hit by another fault.
     at_peace: [Duration; FOUNDERS],
     violations: Vec<String>,
     events: Events,
 }
 
-/// How many faults were started, and how many were skipped for lack of room.
+/// How many faults were started, and how many were skipped because they conflicted with active ones.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct Events {
     pub(super) begun: usize,
     pub(super) passed_over: usize,
 }
 
-/// The director's result of a mix.
+/// What the injector recorded during a run.
 pub(super) struct Outcome {
     pub(super) ledger: Ledger,
     pub(super) violations: Vec<String>,
@@ -61,13 +61,13 @@ struct Active {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// The admin's order is not done yet.
+    /// An admin action is in progress.
     Asked,
     /// The fault lasts until this time.
     Holds(Duration),
-    /// The fault is over and its victims are not back yet, or a newcomer is not a member yet.
+    /// Waiting for the victims to restart, or for a temporary agent to join.
     Returns,
-    /// A newcomer is a member until this time.
+    /// A temporary agent is a member until this time.
     Serves(Duration),
     Gone,
 }
@@ -88,7 +88,7 @@ impl<'a> Director<'a> {
         }
     }
 
-    /// Runs until the duration is over and no fault lasts.
+    /// Runs the schedule until `duration` has passed and no fault is active.
     pub(super) fn run(&mut self, plan: &[Planned], duration: Duration) {
         let begun = self.now();
         let mut due = plan.iter().enumerate().peekable();
@@ -112,7 +112,7 @@ impl<'a> Director<'a> {
         let Planned { fault, hold, .. } = planned;
         let Some(victims) = self.victims(fault) else {
             self.events.passed_over += 1;
-            return self.tell(number, &format!("{fault}: passed over, there is no room beside the others"));
+            return self.tell(number, &format!("{fault}: skipped, conflicts with active faults"));
         };
         self.events.begun += 1;
         let names: Vec<_> = victims.iter().map(|index| format!("agent-{}", index + 1)).collect();
@@ -127,7 +127,7 @@ impl<'a> Director<'a> {
         self.active.push(active);
     }
 
-    /// The fault's victims, if there is room for it.
+    /// Returns the fault's victims, or `None` if the fault cannot start now.
     fn victims(&mut self, fault: Fault) -> Option<Vec<usize>> {
         let mute =
             self.active.iter().filter(|one| one.fault.hurts_vote()).flat_map(|one| one.victims.clone());
@@ -144,7 +144,7 @@ impl<'a> Director<'a> {
         (in_peace && room::is_there(fault, &victims, &active)).then_some(victims)
     }
 
-    /// Handles the results of an admin's orders. A failed order may have taken effect all the same.
+    /// Handles completed admin actions. A failed action may still have taken effect.
     fn hear_the_desk(&mut self) {
         while let Some(Done { fault: number, order, result, at }) = self.desk.done() {
             let Some(position) = self.active.iter().position(|active| active.number == number) else {
@@ -197,7 +197,7 @@ impl<'a> Director<'a> {
             }
             if active.phase != Phase::Gone && now > active.begun + active.hold + OVER_MAX {
                 self.violations.push(format!(
-                    "#{} {}: all is not as before after {OVER_MAX:?}, {:?}",
+                    "#{} {}: not recovered after {OVER_MAX:?}, {:?}",
                     active.number, active.fault, active.phase
                 ));
                 self.close(active);
@@ -212,19 +212,19 @@ impl<'a> Director<'a> {
         self.active = all;
     }
 
-    /// Checks that no agent ends by itself.
+    /// Reports and restarts any process that exited without a fault.
     fn watch(&mut self) {
         for index in 0..FOUNDERS {
             let meant = self.active.iter().any(|active| active.victims.contains(&index));
             let agent = &mut self.world.site.agents[index];
             if !meant && let Some(status) = agent.process.exited() {
-                self.violations.push(format!("{} ended by itself with {status}", agent.name));
+                self.violations.push(format!("{} exited unexpectedly with {status}", agent.name));
                 agent.restart();
             }
         }
         let meant = self.active.iter().any(|active| active.fault.is_gateways());
         if !meant && let Some(status) = self.world.site.gateway.exited() {
-            self.violations.push(format!("the gateway ended by itself with {status}"));
+            self.violations.push(format!("the gateway exited unexpectedly with {status}"));
             self.world.site.restart_gateway();
         }
     }
@@ -244,7 +244,7 @@ impl<'a> Director<'a> {
     }
 }
 
-/// The admin's order that the fault needs, if any.
+/// Returns the admin action that starts the fault, if any.
 fn order(fault: Fault, world: &World, victims: &[usize]) -> Option<Order> {
     let id = || world.site.agents[victims[0]].id.clone();
     match fault {

@@ -19,7 +19,7 @@ pub(super) struct Evidence {
     /// All records of the gateway.
     pub(super) records: Vec<Record>,
     pub(super) looks: Vec<Look>,
-    /// The answers that the config's editors got.
+    /// The history of config reads and writes.
     pub(super) told: Told,
     /// How often a connection reached a denied target.
     pub(super) tripped: usize,
@@ -50,7 +50,7 @@ impl Evidence {
         }
     }
 
-    /// Writes the observations beside the processes' logs, for people who examine a run.
+    /// Writes the observations next to the process logs, for debugging.
     pub(super) fn keep(&self, world: &World) -> io::Result<()> {
         let calls = self.told.entries.iter().map(|entry| format!("{entry:?}\n"));
         fs::write(world.home().join("calls"), calls.collect::<String>())?;
@@ -59,13 +59,13 @@ impl Evidence {
         fs::write(world.home().join("faults"), format!("{:#?}", self.ledger))
     }
 
-    /// The member that carried the session, according to the gateway. Records of bulk sessions are not looked
-    /// up.
+    /// Returns the member that served the session, according to the gateway. Bulk sessions have no record.
     pub(super) fn member_of(record: Option<&Record>) -> Option<&str> {
         record.map(|record| &*record.member).filter(|member| !member.is_empty())
     }
 
-    /// Whether the gateway was restarted shortly before. It may not know its group's latest decisions yet.
+    /// Returns whether the gateway had a fault at or shortly before `at`, so that its view of the group may
+    /// be stale.
     pub(super) fn is_gateway_new(&self, at: Duration) -> bool {
         const HEARS_WITHIN: Duration = Duration::from_secs(3);
         let gateways = self.ledger.hurts().filter(|hurt| hurt.fault.is_gateways());

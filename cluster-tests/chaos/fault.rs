@@ -1,4 +1,4 @@
-//! The possible faults, and whom each one affects.
+//! The kinds of fault in a chaos run, and what each affects.
 
 use std::{fmt, time::Duration};
 
@@ -7,7 +7,7 @@ use warren_testkit::relay::{End, Way};
 /// The affected member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Who {
-    /// One of the founders, by its position.
+    /// One of the initial members, by index.
     Member(usize),
     /// The leader at the time of the fault.
     Leader,
@@ -20,7 +20,7 @@ pub(super) enum Fault {
     /// SIGTERM.
     Stop(Who),
     Freeze(Who),
-    /// SIGHUP: the agent reads its file again.
+    /// SIGHUP: the agent reloads its config file.
     HangUp(Who),
     /// Cuts the connections of the agent's tunnels at any byte.
     Cut(Who, End),
@@ -30,7 +30,7 @@ pub(super) enum Fault {
     Refuse(Who),
     /// Delays every byte of the agent's tunnels by this time.
     Delay(Who, Duration),
-    /// Blocks what the agent's peers send to it, or its answers.
+    /// Black-holes connections from the agent's peers to the agent.
     PeerHole(Who, Ways),
     /// Cuts the peers' connections to the agent.
     PeerCut(Who, End),
@@ -40,19 +40,19 @@ pub(super) enum Fault {
     KillGateway,
     StopGateway,
     FreezeGateway,
-    /// Kills two of the three founders.
+    /// Kills two of the three initial members.
     LoseQuorum,
     KillAll,
     /// Rotates the registration tokens.
     Rotate,
-    /// Another agent enrols, serves for a while, and is revoked.
+    /// An additional agent enrolls, serves for a while, and is revoked.
     Newcomer,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ways {
     Both,
-    /// Between members, this is the direction of the affected member's answers.
+    /// On peer connections, this is the direction toward the victim.
     ToGateway,
     ToAgent,
 }
@@ -99,7 +99,7 @@ impl Fault {
         }
     }
 
-    /// Whether the victims can take no new sessions.
+    /// Returns whether the victims cannot accept new sessions.
     pub(super) const fn hurts_traffic(self) -> bool {
         matches!(
             self,
@@ -144,14 +144,14 @@ impl fmt::Display for Fault {
             Self::Kill(who) => write!(f, "kill {who}"),
             Self::Stop(who) => write!(f, "stop {who}"),
             Self::Freeze(who) => write!(f, "freeze {who}"),
-            Self::HangUp(who) => write!(f, "hang up {who}"),
+            Self::HangUp(who) => write!(f, "send SIGHUP to {who}"),
             Self::Cut(who, end) => write!(f, "cut tunnels of {who} by {end:?}"),
             Self::Hole(who, ways) => write!(f, "black hole for tunnels of {who}, {ways:?}"),
             Self::Refuse(who) => write!(f, "cut and refuse tunnels of {who}"),
             Self::Delay(who, delay) => write!(f, "delay tunnels of {who} by {delay:?}"),
             Self::PeerHole(who, ways) => write!(f, "black hole between peers and {who}, {ways:?}"),
             Self::PeerCut(who, end) => write!(f, "cut peers' connections to {who} by {end:?}"),
-            Self::PeerDelay(who, delay) => write!(f, "delay peers' words to {who} by {delay:?}"),
+            Self::PeerDelay(who, delay) => write!(f, "delay peer traffic to {who} by {delay:?}"),
             Self::Drain(who) => write!(f, "drain {who}"),
             Self::Disable(who) => write!(f, "disable {who}"),
             Self::KillGateway => f.write_str("kill gateway"),
@@ -160,7 +160,7 @@ impl fmt::Display for Fault {
             Self::LoseQuorum => f.write_str("kill two of three"),
             Self::KillAll => f.write_str("kill all members"),
             Self::Rotate => f.write_str("rotate registration tokens"),
-            Self::Newcomer => f.write_str("newcomer enrols, is revoked later"),
+            Self::Newcomer => f.write_str("enroll a temporary agent, revoke it later"),
         }
     }
 }

@@ -22,8 +22,8 @@ const CONVERGES_WITHIN: Duration = Duration::from_secs(60);
 const SPREADS_WITHIN: Duration = Duration::from_secs(60);
 const CALL_MAX: Duration = Duration::from_secs(5);
 
-/// Waits until all members are active, one of them leads, all have the same revision, and each one gets new
-/// sessions. Returns what is still wrong otherwise.
+/// Waits until all members are active, have the same revision and receive new sessions, and one is the
+/// leader. On timeout, returns the condition that is not met.
 pub(super) fn heal(
     world: &mut World,
     records: &Records,
@@ -51,7 +51,7 @@ pub(super) fn heal(
     });
     well.ok_or_else(|| format!("after {CONVERGES_WITHIN:?} {last}"))?;
     let at = start.elapsed();
-    say(&format!("{:9.3} well again, {:.1?} after the last fault", at.as_secs_f64(), begun.elapsed()));
+    say(&format!("{:9.3} healthy again, {:.1?} after the last fault", at.as_secs_f64(), begun.elapsed()));
     let ids: Vec<&String> = world.site.agents.iter().map(|agent| &agent.id).collect();
     let spread = within(SPREADS_WITHIN, || {
         let carriers = records.carriers("answers", at);
@@ -67,14 +67,14 @@ fn is_well(world: &mut World, admin: &Rpc) -> Result<(), String> {
     let ask = GroupStatus { group: GROUP.to_owned() };
     let status: GroupState = admin
         .call("Groups/GetStatus", ask, CALL_MAX)
-        .map_err(|failure| format!("the gateway does not say: {failure}"))?;
+        .map_err(|failure| format!("cannot get group status: {failure}"))?;
     let strange = status.members.iter().find(|member| {
         member.status() != AgentStatus::Active
             || member.revision != status.revision
             || !matches!(member.role(), MemberRole::Leader | MemberRole::Voter)
     });
     if let Some(member) = strange {
-        return Err(format!("a member is not well at revision {}: {member:?}", status.revision));
+        return Err(format!("a member is unhealthy at revision {}: {member:?}", status.revision));
     }
     if status.members.len() != FOUNDERS || !status.quorum {
         return Err(format!("the group is {status:?}"));

@@ -19,7 +19,7 @@ mod veto;
 #[derive(Debug, Clone)]
 pub(super) struct Finding {
     pub(super) invariant: &'static str,
-    /// What was checked, in numbers.
+    /// Statistics about what was checked.
     pub(super) seen: String,
     pub(super) violations: Vec<String>,
 }

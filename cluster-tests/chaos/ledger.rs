@@ -1,33 +1,32 @@
-//! Records each fault with its victims and times, and decides which failures a fault excuses.
+//! Records each fault with its victims and times, and decides which session failures a fault explains.
 
 use std::time::Duration;
 
 use super::fault::{Fault, Ways};
 
-/// Tolerance around a fault: its times are noted before it begins and after it ends, and causing it takes a
-/// moment.
+/// Tolerance around a fault's recorded times, because injecting it is not instantaneous.
 const MOMENT: Duration = Duration::from_millis(200);
 /// A silent member gets no new session after 4 s, plus the interval of that check.
 const SUSPECTED: Duration = Duration::from_millis(5_500);
-/// A member that receives nothing but still sends gives up its tunnels itself, after 8 s. The gateway takes
-/// everything that the member sends as a sign of life.
+/// A member that can send but not receive closes its tunnels after 8 s. Until then, the gateway considers it
+/// alive.
 const GIVES_UP: Duration = Duration::from_millis(9_500);
-/// How long a restarted gateway may be without members, which reconnect one after the other.
+/// How long members may take to reconnect to a restarted gateway.
 const MEMBERS_BACK: Duration = Duration::from_secs(10);
-/// How long sessions wait for a lost member to return, plus the time to settle this.
+/// How long a session waits to resume after its member is lost, plus a margin.
 const SESSIONS_WAIT: Duration = Duration::from_secs(36);
-/// Drain time of all processes in the mix.
+/// Drain timeout of all processes in the run.
 pub(super) const DRAIN: Duration = Duration::from_secs(5);
 /// A revoked agent is cut off within this time.
 pub(super) const REVOKED: Duration = Duration::from_secs(10);
-/// A session may be given up if its tunnels were down for this part of the waiting time. A single fault of 12
-/// s at most, with the reconnect, stays below it.
+/// A session may be lost if its tunnels were down for this much of the resume timeout. A single fault (at
+/// most 12 s) and its reconnect stay below this.
 const OUTAGE: Duration = Duration::from_secs(24);
 
 /// Longer than any run.
 const NEVER: Duration = Duration::from_secs(u32::MAX as u64);
 
-/// One fault as it happened. Times count from the start.
+/// An injected fault. Times are relative to the start of the run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Hurt {
     pub(super) fault: Fault,
@@ -45,7 +44,7 @@ pub(super) struct Ledger {
     pub(super) revocations: Vec<Revocation>,
 }
 
-/// A revoked agent. Times count from the start.
+/// An agent's revocation. Times are relative to the start of the run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Revocation {
     pub(super) id: String,
@@ -56,7 +55,7 @@ pub(super) struct Revocation {
 }
 
 impl Ledger {
-    /// Returns the entry's number.
+    /// Records the start of a fault and returns the index of its entry.
     pub(super) fn begin(&mut self, fault: Fault, members: Vec<String>, at: Duration) -> usize {
         self.hurts.push(Hurt { fault, members, from: at, until: None });
         self.hurts.len() - 1
@@ -84,7 +83,7 @@ impl Ledger {
         self.hurts.iter()
     }
 
-    /// Whether a session that could not be opened has an excuse. `member` is the last one that was tried, if
+    /// Returns whether a fault explains a failure to open a session. `member` is the last one tried, if
     /// known.
     pub(super) fn excuses_open(&self, member: Option<&str>, begun: Duration, ended: Duration) -> bool {
         let overlaps = |from: Duration, until: Duration| begun <= until && ended + MOMENT >= from;
@@ -96,8 +95,8 @@ impl Ledger {
             || self.hurts.iter().any(|hurt| match hurt.fault {
                 Fault::KillGateway | Fault::StopGateway => overlaps(hurt.from, hurt.over() + MEMBERS_BACK),
                 Fault::KillAll => overlaps(hurt.from, hurt.over() + MEMBERS_BACK),
-                // Bytes were on the way to the member when it died. They may have reached a target, so no
-                // other member may be tried.
+                // Data was in flight when the member died. It may have reached the target, so the gateway
+                // cannot retry on another member.
                 Fault::Kill(_) | Fault::LoseQuorum => {
                     hurt.is_about(member) && overlaps(hurt.from, hurt.from + MOMENT)
                 }
@@ -108,20 +107,20 @@ impl Ledger {
                         && begun <= hurt.from + MOMENT
                         && overlaps(hurt.from, hurt.from + DRAIN + MOMENT)
                 }
-                // Also excuses opens until the gateway notices the silence, and opens that were in progress
-                // when it began.
+                // Opens can fail until the gateway detects the silence, including those already in progress.
                 Fault::Freeze(_) | Fault::Hole(..) => {
                     let one_way = matches!(hurt.fault, Fault::Hole(_, Ways::ToAgent));
                     let noticed = hurt.from + if one_way { GIVES_UP } else { SUSPECTED };
                     hurt.is_about(member) && overlaps(hurt.from, noticed)
                 }
-                // The answer to an open in progress arrives only after the reconnect, which may be too late.
+                // The response to an open in progress arrives only after the reconnect, which may be too
+                // late.
                 Fault::Refuse(_) => hurt.is_about(member) && overlaps(hurt.from, hurt.from + MOMENT),
                 _ => false,
             })
     }
 
-    /// The time since the gateway's last return. Zero while the gateway was down.
+    /// Returns the time since the gateway last restarted, or zero if it was down at `at`.
     pub(super) fn since_gateway(&self, at: Duration) -> Option<Duration> {
         let away = |hurt: &&Hurt| {
             matches!(hurt.fault, Fault::KillGateway | Fault::StopGateway) && hurt.from <= at + MOMENT
@@ -129,7 +128,7 @@ impl Ledger {
         self.hurts.iter().rfind(away).map(|hurt| at.saturating_sub(hurt.over()))
     }
 
-    /// Whether a session on `member` that broke at this time has an excuse.
+    /// Returns whether a fault explains the loss of a session on `member` at this time.
     pub(super) fn excuses_loss(&self, member: Option<&str>, at: Duration) -> bool {
         let within = |from: Duration, until: Duration| at + MOMENT >= from && at <= until;
         let revoked = self
@@ -147,8 +146,8 @@ impl Ledger {
             || self.outage(member, at) >= OUTAGE
     }
 
-    /// For how much of the waiting time before `at` the member was unreachable. Without a known member, any
-    /// member counts.
+    /// Returns how long the member was unreachable during the resume timeout before `at`. If the member is
+    /// unknown, faults on any member count.
     fn outage(&self, member: Option<&str>, at: Duration) -> Duration {
         let since = at.saturating_sub(SESSIONS_WAIT);
         let mut spans: Vec<(Duration, Duration)> = self
@@ -174,7 +173,7 @@ impl Ledger {
 }
 
 impl Hurt {
-    /// When the fault was over. Never, while it lasts.
+    /// Returns when the fault ended, or a far-future time if it is still active.
     pub(super) fn over(&self) -> Duration {
         self.until.unwrap_or(NEVER)
     }
@@ -186,7 +185,7 @@ impl Hurt {
 }
 
 impl Revocation {
-    /// When the revocation was acknowledged. Never, while it is not.
+    /// Returns when the revocation was acknowledged, or a far-future time if it has not been.
     fn over(&self) -> Duration {
         self.done.unwrap_or(NEVER)
     }
@@ -256,7 +255,7 @@ mod tests {
     fn a_stop_excuses_what_was_under_way_and_nothing_that_came_later() {
         let ledger = ledger(Fault::Stop(Who::Member(0)), 10, 16);
         assert!(ledger.excuses_open(Some("a"), s(9), s(15)) && !ledger.excuses_open(Some("b"), s(9), s(15)));
-        assert!(!ledger.excuses_open(Some("a"), s(11), s(12)), "it turns away what comes");
+        assert!(!ledger.excuses_open(Some("a"), s(11), s(12)), "a draining member rejects new opens");
         assert!(!ledger.excuses_open(Some("a"), s(8), s(9)), "it had failed before");
     }
 
@@ -264,7 +263,7 @@ mod tests {
     fn a_revocation_excuses_from_the_first_time_that_it_was_asked_for() {
         let mut ledger = Ledger::default();
         ledger.asks_to_revoke("a", s(10));
-        assert!(ledger.excuses_open(Some("a"), s(11), s(12)), "it may be done though nobody was told");
+        assert!(ledger.excuses_open(Some("a"), s(11), s(12)), "it may apply before it is acknowledged");
         ledger.asks_to_revoke("a", s(14));
         ledger.is_revoked("a", s(16));
         assert!(ledger.excuses_open(Some("a"), s(11), s(12)) && !ledger.excuses_open(Some("a"), s(8), s(9)));

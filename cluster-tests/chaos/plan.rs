@@ -1,4 +1,4 @@
-//! The times of all faults: a pure function of the options.
+//! Generates the fault schedule as a pure function of the options.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ use super::{
 };
 
 pub(super) const FOUNDERS: usize = 3;
-/// The gateway is the callers' only entrance, so its faults affect all callers.
+/// Kept short, because all callers depend on the single gateway.
 const GATEWAY_AWAY_MAX: f64 = 3.0;
 
-/// One drawn fault.
+/// A fault with its start time and duration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Planned {
     pub(super) at: Duration,
@@ -21,15 +21,15 @@ pub(super) struct Planned {
     pub(super) hold: Duration,
 }
 
-/// All faults in order of time. Some have no room beside others when their time comes, and are skipped.
+/// Returns the faults in time order. The injector skips those that conflict with active faults.
 pub(super) fn draw(options: &Options) -> Vec<Planned> {
-    // The seed is scrambled. Otherwise the next seed would draw the same numbers shifted by one.
+    // Scramble the seed. Otherwise consecutive seeds would give the same sequence, shifted by one.
     let mut random = Random::new(Random::new(options.seed).bits());
     let mean = 60.0 / options.per_minute;
     let mut plan = Vec::new();
     let mut at = 0.0;
     loop {
-        // The waits are evenly distributed: some faults are close together, some far apart.
+        // Gaps are uniformly distributed, so some faults overlap and others are far apart.
         at += mean * 2.0 * share(&mut random);
         if at >= options.duration.as_secs_f64() {
             return plan;
@@ -72,7 +72,7 @@ fn fault(random: &mut Random) -> (Fault, f64) {
         (1, Fault::KillAll, between(0.2, 3.0)),
         (3, Fault::Newcomer, between(4.0, 15.0)),
     ];
-    // Rotation has no duration, and takes the rest of the draw.
+    // Token rotation has no duration and gets the remaining weight.
     let rotate = 2;
     let mut drawn = random.below(weights.iter().map(|(weight, ..)| weight).sum::<u64>() + rotate);
     for (weight, fault, hold) in weights {
@@ -84,7 +84,7 @@ fn fault(random: &mut Random) -> (Fault, f64) {
     (Fault::Rotate, 0.0)
 }
 
-/// From 0 to below 1.
+/// Returns a number in `[0, 1)`.
 fn share(random: &mut Random) -> f64 {
     random.below(1 << 32) as f64 / (1_u64 << 32) as f64
 }

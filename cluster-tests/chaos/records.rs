@@ -42,9 +42,9 @@ pub(super) struct Record {
     pub(super) resource: String,
     /// Agent id of the member that was tried last.
     pub(super) member: String,
-    /// When the caller connected,
+    /// When the caller connected.
     pub(super) begun: Duration,
-    /// and when that member was tried.
+    /// When the last member was tried.
     pub(super) tried: Duration,
     pub(super) outcome: String,
     pub(super) detail: String,
@@ -69,7 +69,7 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The key is the caller's address with the record's own time.
+    /// Keyed by the caller's address and the session's start time.
     sessions: BTreeMap<(String, u64), Record>,
     looks: Vec<Look>,
 }
@@ -84,7 +84,7 @@ impl Records {
             let shared = shared.clone();
             move || {
                 while !shared.stop.load(SeqCst) {
-                    // A poll without an answer is repeated soon.
+                    // The next poll makes up for a failed one.
                     let _ = shared.look(&admin);
                     wait::until(Instant::now() + EVERY);
                 }
@@ -111,7 +111,7 @@ impl Records {
         self.shared.lock().looks.clone()
     }
 
-    /// The members that got a session of the resource since then.
+    /// Returns the members that have served a session of `resource` since the given time.
     pub(super) fn carriers(&self, resource: &str, since: Duration) -> Vec<String> {
         let state = self.shared.lock();
         let recent = state.sessions.values().filter(|one| one.begun >= since && one.resource == resource);
@@ -172,7 +172,7 @@ fn unix_ms() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// How long after the caller's connection the last member was tried. A try without an answer is not in
+/// Returns the time from the caller's connection to the last attempt. An unfinished attempt is not in
 /// `attempts`, and began after all of them.
 fn tried_after(member: &str, attempts: &[Attempt]) -> Duration {
     let Some(last) = attempts.last() else { return Duration::ZERO };

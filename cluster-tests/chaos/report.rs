@@ -1,4 +1,4 @@
-//! The result of a mix, as a table and as JSON.
+//! Formats the result of a chaos run as a table or as JSON.
 
 use std::{fmt, path::PathBuf};
 
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::{Options, director::Events, evidence::Evidence, invariants::Finding, usage::Usage, world::World};
 
-/// Keeps the site until it is dropped.
+/// The result of a chaos run. The site and its logs are kept until the report is dropped.
 #[derive(Debug)]
 pub struct Report {
     seed: u64,
@@ -14,7 +14,7 @@ pub struct Report {
     events: Events,
     sessions: usize,
     calls: usize,
-    /// Violations found by the director and during the recovery.
+    /// Violations found during fault injection and recovery.
     violations: Vec<String>,
     findings: Vec<Finding>,
     usage: (Usage, Option<Usage>),
@@ -44,7 +44,7 @@ impl Report {
         self.violations.iter().cloned().chain(found).collect()
     }
 
-    /// The folder with the processes' directories.
+    /// Returns the directory that holds each process's logs and data.
     pub fn home(&self) -> PathBuf {
         self.world.home()
     }
@@ -62,7 +62,7 @@ impl Report {
             "seed": self.seed,
             "seconds": self.seconds,
             "faults": self.events.begun,
-            "passed_over": self.events.passed_over,
+            "skipped": self.events.passed_over,
             "sessions": self.sessions,
             "config_calls": self.calls,
             "invariants": findings,
@@ -76,17 +76,13 @@ impl Report {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { seed, seconds, events, sessions, calls, .. } = self;
-        writeln!(
-            f,
-            "seed {seed}, {seconds:.0} s: {} faults, {} passed over",
-            events.begun, events.passed_over
-        )?;
+        writeln!(f, "seed {seed}, {seconds:.0} s: {} faults, {} skipped", events.begun, events.passed_over)?;
         writeln!(f, "{sessions} sessions, {calls} config calls")?;
         for Finding { invariant, seen, violations } in &self.findings {
             let verdict = if violations.is_empty() {
                 "holds".to_owned()
             } else {
-                format!("{} times not", violations.len())
+                format!("{} violations", violations.len())
             };
             writeln!(f, "| {invariant} | {verdict} | {seen} |")?;
         }
@@ -97,8 +93,8 @@ impl fmt::Display for Report {
                 .collect();
             told.join(", ")
         };
-        writeln!(f, "held before: {}", tell(&self.usage.0))?;
-        self.usage.1.iter().try_for_each(|after| writeln!(f, "held after: {}", tell(after)))?;
+        writeln!(f, "usage before: {}", tell(&self.usage.0))?;
+        self.usage.1.iter().try_for_each(|after| writeln!(f, "usage after: {}", tell(after)))?;
         self.violations().iter().try_for_each(|violation| writeln!(f, "VIOLATION {violation}"))
     }
 }

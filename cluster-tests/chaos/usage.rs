@@ -1,4 +1,4 @@
-//! Memory, open files and sessions of the processes.
+//! Checks for leaks of memory, file descriptors and sessions.
 
 use std::{
     fs,
@@ -11,8 +11,8 @@ use super::world::World;
 
 /// How soon the processes must release what they used during the faults.
 const BACK_WITHIN: Duration = Duration::from_secs(60);
-/// Allowed beyond a tenth: bounded data that fills slowly (session records, the group's history), and the
-/// allocator's last pages.
+/// Growth allowed beyond 10%, for bounded data that fills slowly (session records, the revision history) and
+/// memory that the allocator retains.
 const RESIDENT_SLACK: u64 = 12 << 20;
 const FILES_SLACK: usize = 12;
 
@@ -22,7 +22,7 @@ pub(super) struct Usage(pub(super) Vec<(String, Held)>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Held {
-    /// Memory that the process has filled itself, in bytes. The program's code is not part of it.
+    /// Anonymous resident memory, in bytes.
     pub(super) resident: u64,
     pub(super) files: usize,
 }
@@ -33,7 +33,7 @@ impl Usage {
         Self([("gateway".to_owned(), Held::of(&world.site.gateway))].into_iter().chain(agents).collect())
     }
 
-    /// What exceeds the former usage by more than a tenth and the slack.
+    /// Describes the processes whose usage exceeds the baseline by more than 10% plus the slack.
     fn beyond(&self, before: &Self) -> Option<String> {
         let grown = self.0.iter().zip(&before.0).filter(|((_, now), (_, then))| {
             now.resident > then.resident * 11 / 10 + RESIDENT_SLACK
@@ -61,8 +61,7 @@ impl Held {
     }
 }
 
-/// Waits under the same load until the usage is back to its former level. Returns the usage, and what is
-/// still too much.
+/// Waits, still under load, until usage returns to the baseline. Returns the usage and any remaining excess.
 pub(super) fn wait_for(world: &mut World, before: &Usage) -> (Usage, Option<String>) {
     let fits = within(BACK_WITHIN, || {
         let usage = Usage::of(world);
@@ -73,13 +72,13 @@ pub(super) fn wait_for(world: &mut World, before: &Usage) -> (Usage, Option<Stri
         None => {
             let usage = Usage::of(world);
             let beyond =
-                usage.beyond(before).map(|beyond| format!("not given back within {BACK_WITHIN:?}: {beyond}"));
+                usage.beyond(before).map(|beyond| format!("not released within {BACK_WITHIN:?}: {beyond}"));
             (usage, beyond)
         }
     }
 }
 
-/// After the last caller has left, waits until the gateway has no session either.
+/// Waits until the gateway reports no open sessions. Returns an error message on timeout.
 pub(super) fn wait_for_silence(world: &mut World) -> Option<String> {
     let address = world.site.gateway.address("metrics");
     let sessions = || {

@@ -1,5 +1,5 @@
-//! The site that the faults affect. Each agent reaches the gateway through its own relay, and its peers reach
-//! the agent through another relay.
+//! The cluster under test in a chaos run. Each agent has one relay for its tunnels and one for connections
+//! from its peers.
 
 use std::{
     fs,
@@ -28,7 +28,7 @@ use super::{Options, ledger::DRAIN, plan::FOUNDERS};
 
 /// Detailed logs, so that a logged secret is found.
 const LOG: &str = "info,warren_admin=debug,warren_gateway=debug,warren_proxy=debug,warren_agent=debug,warren_exec=debug,warren_files=debug,warren_secrets=debug,warren_group=debug,warren_identity=debug";
-/// Addresses that are denied: the first by the site's veto, the second by the group's rules.
+/// Denied addresses: the first by the agents' egress policy, the second by the group config.
 const VETOED: &str = "127.0.0.2";
 const RULED_OUT: &str = "127.0.0.3";
 
@@ -61,7 +61,7 @@ pub(super) struct Ways {
     listens: SocketAddr,
 }
 
-/// An agent that joined later.
+/// An agent that joins during the run and is later revoked.
 #[derive(Debug)]
 pub(super) struct Newcomer {
     pub(super) agent: AgentProcess,
@@ -127,8 +127,8 @@ impl World {
         self.tripped.load(SeqCst)
     }
 
-    /// Position of the founder that leads according to its own metrics. Founders in `mute` cannot answer and
-    /// are skipped.
+    /// Returns the index of the initial member whose metrics say that it is the leader. Skips `unresponsive`
+    /// members.
     pub(super) fn leader(&mut self, mute: &[usize]) -> Option<usize> {
         let leads = |agent: &mut AgentProcess| {
             let answers = agent.process.exited().is_none() && agent.process.is_ready();
@@ -145,7 +145,7 @@ impl World {
 }
 
 impl Newcomer {
-    /// The agent's id, once it was ready.
+    /// Returns the agent's ID once it has become ready.
     pub(super) fn id(&mut self) -> Option<String> {
         if self.agent.id.is_empty() && self.agent.process.is_ready() {
             self.agent.id = id(&mut self.agent);
@@ -217,5 +217,5 @@ fn rule_out(site: &Site) {
     let config: ConfigDocument = admin.call("Config/Get", ask, SOON).expect("the group's config");
     let document = format!("{}\ndestinations:\n  deny: [{RULED_OUT}/32]\n", config.document.trim_end());
     let ask = SetConfig { group: GROUP.to_owned(), document, expected_revision: Some(config.revision) };
-    admin.call::<_, Changed>("Config/Set", ask, SOON).expect("an edit of a group that is well");
+    admin.call::<_, Changed>("Config/Set", ask, SOON).expect("edit config of a healthy group");
 }

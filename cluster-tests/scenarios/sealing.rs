@@ -208,8 +208,8 @@ fn propose_as_gateway(site: &mut Site, group_id: &str) -> String {
         };
         let rpc = Rpc::to_peer(address, &to.id, &Credentials::of_agent(&from.data()));
         match rpc.call::<_, peer::Answer>("Peer/Propose", proposal, DEADLINE).ok()?.outcome? {
-            peer::Answered::Answer(json) => Some(json),
-            peer::Answered::Failed(_) => None,
+            peer::ProposeOutcome::Answer(json) => Some(json),
+            peer::ProposeOutcome::Failed(_) => None,
         }
     });
     String::from_utf8(answer).unwrap()

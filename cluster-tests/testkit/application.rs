@@ -1,4 +1,4 @@
-//! An HTTP application that shows what it was sent.
+//! HTTP test servers: an application that mirrors requests, and an OAuth 2.0 token endpoint.
 
 use std::{
     io::{self, BufRead, BufReader, Read, Write, copy},
@@ -8,11 +8,13 @@ use std::{
 
 use crate::target;
 
-/// Length of `/large`.
+/// Length of the response body of `/large`, in bytes.
 pub const LARGE: usize = 4_000_000;
 
-/// Answers each request with its own head, as it came. `/away` leads to another page of the application, `/never` has no answer, `/locked`
-/// has 401, and `/large` has 4 MB. A request for another protocol gets an echo.
+/// Starts a server that responds to each request with the request's own line and headers.
+///
+/// `/away` redirects to another page, `/never` never responds, `/locked` returns 401, and `/large` returns 4
+/// MB. An `Upgrade` request turns the connection into an echo stream.
 pub fn mirror() -> SocketAddr {
     target::serve(serve_mirror)
 }
@@ -32,7 +34,8 @@ fn serve_mirror(socket: TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// A login server that knows one account, as the header of a request has it. It numbers the tokens that it gives.
+/// Starts a token endpoint for the client credentials grant (RFC 6749, section 4.4). It accepts only this
+/// `Authorization` header value, and numbers the tokens that it issues.
 pub fn login_server(account: &'static str) -> SocketAddr {
     static GIVEN: AtomicU32 = AtomicU32::new(0);
     target::serve(move |mut socket| {
@@ -66,7 +69,7 @@ fn length_of(head: &str) -> u64 {
     length.and_then(|(_, length)| length.parse().ok()).unwrap_or_default()
 }
 
-/// `None` when the caller sends no more.
+/// Reads the request line and headers. Returns `None` at EOF.
 fn read_head(reader: &mut impl BufRead) -> io::Result<Option<String>> {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
@@ -77,7 +80,7 @@ fn read_head(reader: &mut impl BufRead) -> io::Result<Option<String>> {
     Ok(Some(head))
 }
 
-/// Says whether another request may follow.
+/// Responds to one request. Returns whether the connection can be reused.
 fn answer(reader: &mut BufReader<TcpStream>, mut socket: &TcpStream, head: &str) -> io::Result<bool> {
     let field = |name: &str| {
         let mut fields = head.lines().skip(1).filter_map(|line| line.split_once(": "));
@@ -92,7 +95,7 @@ fn answer(reader: &mut BufReader<TcpStream>, mut socket: &TcpStream, head: &str)
     }
     let path = head.split(' ').nth(1);
     if path == Some("/never") {
-        // Until the caller leaves.
+        // Block until the client disconnects.
         copy(reader, &mut io::sink())?;
         return Ok(false);
     }
@@ -107,7 +110,7 @@ fn answer(reader: &mut BufReader<TcpStream>, mut socket: &TcpStream, head: &str)
         Some("/away") => format!("302 Found\r\nLocation: http://{}/there", field("host").unwrap_or_default()),
         _ => "200 OK".to_owned(),
     };
-    // Many applications write head and body one after the other.
+    // Many applications write the headers and the body separately.
     write!(socket, "HTTP/1.1 {first}\r\nContent-Length: {}\r\n\r\n", body.len())?;
     socket.write_all(body.as_bytes())?;
     Ok(true)

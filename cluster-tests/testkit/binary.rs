@@ -1,3 +1,5 @@
+//! Locates or builds the `warren` binary, and creates commands that run it.
+
 use std::{
     env,
     path::{Path, PathBuf},
@@ -7,7 +9,7 @@ use std::{
 
 use crate::Place;
 
-/// Variables that the program reads besides `WARREN_*`.
+/// Environment variables that the binary reads besides `WARREN_*`.
 const PLAIN_NAMES: [&str; 10] = [
     "REGISTRATION_JWT",
     "NAME",
@@ -27,12 +29,12 @@ pub fn warren_binary() -> &'static Path {
     BINARY.get_or_init(|| env::var_os("WARREN_BIN").map_or_else(build, PathBuf::from))
 }
 
-/// A command that runs the binary, without the variables of the user who runs the tests.
+/// Returns a command that runs the binary without inheriting Warren settings from the environment.
 pub fn warren() -> Command {
     warren_in(&Place::default())
 }
 
-/// Like [`warren`], in another place.
+/// Like [`warren`], in the given launch environment.
 pub fn warren_in(place: &Place) -> Command {
     let binary = place.binary.as_deref().unwrap_or_else(|| warren_binary());
     let mut command = match &*place.prefix {
@@ -76,13 +78,13 @@ fn build() -> PathBuf {
     let mut cargo = cargo();
     cargo.args(["build", "--quiet", "--workspace", "--bin", "warren"]);
     cargo.args(if release { ["--release"; 1].as_slice() } else { &["--profile=test", "--test", "world"] });
-    let status = cargo.status().expect("cargo runs, it runs this test");
+    let status = cargo.status().expect("run cargo");
     assert!(status.success(), "cargo build of the warren binary failed");
-    // A test's program is in <target>/<profile>/deps, this package's other programs are in
-    // <target>/<profile>.
-    let executable = env::current_exe().expect("this program has a path");
-    let dir = executable.parent().expect("a program stands in a folder");
-    let profile = if dir.ends_with("deps") { dir.parent().expect("deps stands in a profile") } else { dir };
+    // Test binaries are in <target>/<profile>/deps. This package's other binaries are in <target>/<profile>.
+    let executable = env::current_exe().expect("path of the test binary");
+    let dir = executable.parent().expect("binary has a parent directory");
+    let profile =
+        if dir.ends_with("deps") { dir.parent().expect("deps has a parent directory") } else { dir };
     profile.join("warren")
 }
 
@@ -92,7 +94,7 @@ mod tests {
 
     use super::*;
 
-    /// Looks at every build script, so that it also notices the next library that watches such a variable.
+    /// Checks every build script, so that a new dependency that watches such a variable is caught too.
     #[test]
     fn a_second_cargo_inherits_no_variable_that_makes_it_build_again() {
         let (executable, cargo) = (env::current_exe().unwrap(), cargo());

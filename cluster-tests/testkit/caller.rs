@@ -1,4 +1,4 @@
-//! The caller's side: opens sessions as any client would, and checks every byte.
+//! Blocking TCP client helpers that open sessions and verify the bytes they receive.
 
 use std::{
     io::{self, Read, Write},
@@ -8,7 +8,11 @@ use std::{
 
 const PATIENCE: Duration = Duration::from_secs(15);
 
-/// A connection to a resource's port.
+/// Connects to a resource's port, with a 15 s timeout for connecting, reading and writing.
+///
+/// # Errors
+///
+/// Fails if the connection cannot be established.
 pub fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     let socket = TcpStream::connect_timeout(&address, PATIENCE)?;
     socket.set_read_timeout(Some(PATIENCE))?;
@@ -17,7 +21,11 @@ pub fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     Ok(socket)
 }
 
-/// Opens a session to an echo target and waits for one round trip. Returns the session and the time.
+/// Opens a session to an echo target and completes one round trip. Returns the socket and the elapsed time.
+///
+/// # Errors
+///
+/// Fails if the connection or the round trip fails.
 pub fn open_echo(address: SocketAddr) -> io::Result<(TcpStream, Duration)> {
     let start = Instant::now();
     let mut socket = connect(address)?;
@@ -25,7 +33,11 @@ pub fn open_echo(address: SocketAddr) -> io::Result<(TcpStream, Duration)> {
     Ok((socket, start.elapsed()))
 }
 
-/// One request and its echo.
+/// Sends `message` and reads its echo.
+///
+/// # Errors
+///
+/// Fails on an I/O error, or if the echo differs from `message`.
 pub fn round_trip(socket: &mut (impl Read + Write), message: &[u8]) -> io::Result<()> {
     socket.write_all(message)?;
     let mut echoed = vec![0; message.len()];
@@ -35,6 +47,10 @@ pub fn round_trip(socket: &mut (impl Read + Write), message: &[u8]) -> io::Resul
 
 /// Sends `length` bytes through an echo session, closes the sending side, and checks that exactly these bytes
 /// return.
+///
+/// # Errors
+///
+/// Fails on an I/O error, or if the echoed bytes differ.
 pub fn echo_whole(address: SocketAddr, length: usize) -> io::Result<()> {
     let mut socket = connect(address)?;
     let mut writer = socket.try_clone()?;
@@ -50,38 +66,42 @@ pub fn echo_whole(address: SocketAddr, length: usize) -> io::Result<()> {
     if received == expected {
         Ok(())
     } else {
-        Err(io::Error::other(format!("{} bytes came back of {length}, or others", received.len())))
+        Err(io::Error::other(format!("{} bytes echoed of {length}, or the data differs", received.len())))
     }
 }
 
-/// Whether the session ends by close or reset without a byte, as it must when no target was reached.
+/// Returns whether a new session is refused, closed or reset without any data, as expected when no target was
+/// reached.
 pub fn ends_silently(address: SocketAddr) -> bool {
     connect(address).map_or(true, |mut socket| wait_for_end(&mut socket, PATIENCE).is_ok())
 }
 
-/// Waits until a session without further data has ended, by close or reset. Another byte is an error, and so
-/// is a session that is still open after `patience`.
+/// Waits until the peer closes or resets the connection.
+///
+/// # Errors
+///
+/// Fails if data arrives, or if the connection is still open after `timeout`.
 pub fn wait_for_end(socket: &mut TcpStream, patience: Duration) -> Result<(), String> {
-    // The kernel takes zero for "no timeout".
+    // A zero timeout would mean "no timeout".
     socket
         .set_read_timeout(Some(patience.max(Duration::from_millis(1))))
         .map_err(|error| error.to_string())?;
     match socket.read(&mut [0]) {
-        Ok(1) => Err("it says a byte that nobody sent".to_owned()),
+        Ok(1) => Err("received unexpected data".to_owned()),
         Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
-            Err(format!("it is still there after {patience:.1?}"))
+            Err(format!("connection still open after {patience:.1?}"))
         }
         Ok(_) | Err(_) => Ok(()),
     }
 }
 
-/// Waits for the end of a connection without further data. The end must be a reset.
+/// Asserts that the peer resets the connection without sending more data.
 pub fn expect_reset(mut socket: TcpStream, patience: Duration) {
     let end = socket.set_read_timeout(Some(patience)).and_then(|()| socket.read(&mut [0]));
     assert_eq!(end.map_err(|error| error.kind()), Err(io::ErrorKind::ConnectionReset));
 }
 
-/// Bytes in which a lost, repeated or swapped piece is noticed.
+/// Returns non-repeating test data, so that lost, duplicated or reordered chunks are detected.
 pub fn pattern(length: usize) -> Vec<u8> {
     (0..length as u64).map(|index| (index.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 56) as u8).collect()
 }
@@ -94,7 +114,7 @@ mod tests {
 
     use super::*;
 
-    /// Both sides of a connection.
+    /// Returns both ends of a TCP connection.
     fn pair() -> (TcpStream, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let near = connect(listener.local_addr().unwrap()).unwrap();
@@ -105,9 +125,9 @@ mod tests {
     fn only_an_end_counts_as_one() {
         const SHORT: Duration = Duration::from_millis(20);
         let (mut near, mut far) = pair();
-        assert!(wait_for_end(&mut near, SHORT).unwrap_err().contains("still there"));
+        assert!(wait_for_end(&mut near, SHORT).unwrap_err().contains("still open"));
         far.write_all(b"x").unwrap();
-        assert!(wait_for_end(&mut near, PATIENCE).unwrap_err().contains("nobody sent"));
+        assert!(wait_for_end(&mut near, PATIENCE).unwrap_err().contains("unexpected data"));
         drop(far);
         wait_for_end(&mut near, PATIENCE).unwrap();
         let (mut near, far) = pair();

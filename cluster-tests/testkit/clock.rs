@@ -1,18 +1,20 @@
+//! Fakes the wall clock of child processes with libfaketime.
+
 use std::{fs, path::PathBuf};
 
 use tempfile::TempDir;
 
 use crate::{Place, tools};
 
-/// The time of day for processes in its [`place`](Self::place). A test can change it while they run.
-/// Monotonic time is not affected, as on a machine whose clock is set. Needs libfaketime.
+/// A wall clock for processes started in its [`launch_env`](Self::place). A test can step it while they run.
+/// Monotonic time is not affected. Requires libfaketime.
 #[derive(Debug)]
 pub struct Clock {
     dir: TempDir,
 }
 
 impl Clock {
-    #[expect(clippy::new_without_default, reason = "it makes a file")]
+    #[expect(clippy::new_without_default, reason = "creates a file")]
     pub fn new() -> Self {
         let dir = tempfile::Builder::new().prefix("warren-clock-").tempdir().expect("a temporary directory");
         let clock = Self { dir };
@@ -20,14 +22,14 @@ impl Clock {
         clock
     }
 
-    /// Sets how many seconds the clock is ahead.
+    /// Sets the offset from real time, in seconds.
     pub fn set(&self, seconds: i64) {
         let fresh = self.dir.path().join("fresh");
-        fs::write(&fresh, format!("{seconds:+}\n")).expect("a file of our own");
-        fs::rename(fresh, self.file()).expect("a file of our own");
+        fs::write(&fresh, format!("{seconds:+}\n")).expect("write temporary file");
+        fs::rename(fresh, self.file()).expect("write temporary file");
     }
 
-    /// The place for processes that use this clock.
+    /// Returns a launch environment whose processes use this clock.
     pub fn place(&self) -> Place {
         let library = tools::fake_time().expect("libfaketime is installed");
         Place::default()

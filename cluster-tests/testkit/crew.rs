@@ -1,4 +1,4 @@
-//! Threads that work in parallel to a test until the test ends them.
+//! Background threads that run until the test stops them.
 
 use std::{
     sync::{
@@ -8,15 +8,17 @@ use std::{
     thread,
 };
 
-/// Threads that end together: by `finish`, or when this value is dropped, also by a panic. Dropping does not
-/// wait for calls in progress; these end with the test's processes.
+/// A group of threads that share a stop flag.
+///
+/// Dropping the group, for example during a panic, sets the flag but does not join the threads. Their
+/// blocking calls return when the test's processes exit.
 #[derive(Debug)]
 pub struct Crew<T> {
     stop: Stop,
     threads: Vec<thread::JoinHandle<T>>,
 }
 
-/// Tells a thread when to stop.
+/// Signals a thread to stop.
 #[derive(Debug, Clone, Default)]
 pub struct Stop(Arc<AtomicBool>);
 
@@ -37,25 +39,24 @@ impl<T> Default for Crew<T> {
 }
 
 impl<T: Send + 'static> Crew<T> {
-    /// Adds a thread. `work` must check its `Stop` between two actions.
+    /// Spawns a thread. `work` must poll the stop flag regularly.
     pub fn spawn(&mut self, work: impl FnOnce(&Stop) -> T + Send + 'static) {
         let stop = self.stop.clone();
         self.threads.push(thread::spawn(move || work(&stop)));
     }
 
-    /// How many threads still run.
+    /// Returns the number of threads that are still running.
     pub fn at_work(&self) -> usize {
         self.threads.iter().filter(|thread| !thread.is_finished()).count()
     }
 
-    /// Stops all threads and waits until each has finished its current action. The results are in the order
-    /// of the starts.
+    /// Sets the stop flag and joins all threads. Returns their results in spawn order.
     pub fn finish(self) -> Vec<thread::Result<T>> {
         self.stop.set();
         self.wait()
     }
 
-    /// Waits until each thread has ended by itself.
+    /// Joins all threads without setting the stop flag.
     pub fn wait(mut self) -> Vec<thread::Result<T>> {
         std::mem::take(&mut self.threads).into_iter().map(thread::JoinHandle::join).collect()
     }
@@ -89,7 +90,7 @@ mod tests {
                 }
                 drop(works);
             });
-            assert_eq!(crew.at_work(), 0, "it has just begun");
+            assert_eq!(crew.at_work(), 0, "deliberate panic: the thread is still running");
         });
         assert!(panicked.is_err());
         assert_eq!(ended.recv_timeout(Duration::from_secs(10)), Err(RecvTimeoutError::Disconnected));

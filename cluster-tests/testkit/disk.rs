@@ -12,8 +12,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::{Place, Process, netns::Room};
 
-/// A small disk in memory. Only processes in its [`place`](Self::place) see it. Its content survives these
-/// processes, but not this value.
+/// A small tmpfs that is visible only to processes in its [`launch_env`](Self::place). Its contents survive
+/// process restarts and are discarded on drop.
 #[derive(Debug)]
 pub struct SmallDisk {
     room: Room,
@@ -21,19 +21,20 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Mounts the disk over `folder`, which is created. Needs root and a mount namespace.
+    /// Mounts a disk of `kib` KiB at `mount_point`, creating the directory. Requires root and mount
+    /// namespaces.
     pub fn over(folder: &Path, kib: u32) -> Self {
         fs::create_dir_all(folder).expect("the test's directory can be written");
         let mount = format!("mount -t tmpfs -o size={kib}k,mode=700 disk '{}'", folder.display());
         Self { room: Room::new(&["--mount"], &mount), folder: folder.to_owned() }
     }
 
-    /// The place for processes that see the disk.
+    /// Returns a launch environment whose processes see the disk.
     pub fn place(&self) -> Place {
         Place { prefix: self.room.prefix(&[("mount", "mnt")]), ..Place::default() }
     }
 
-    /// Fills the disk to the last byte.
+    /// Fills the disk completely.
     pub fn fill(&self) {
         let mut filler = File::create(self.filler()).expect("a file on the small disk");
         for piece in [64 << 10, 4 << 10, 1] {
@@ -50,7 +51,7 @@ impl SmallDisk {
 
     /// Frees the space that [`fill`](Self::fill) took.
     pub fn free(&self) {
-        fs::remove_file(self.filler()).expect("it was filled");
+        fs::remove_file(self.filler()).expect("remove filler file");
     }
 
     /// The path of the file that fills the disk, as seen from outside the disk's namespace.
@@ -60,19 +61,19 @@ impl SmallDisk {
     }
 }
 
-/// Changes every fsync of a process while this value lives. Uses strace, which slows the process down.
+/// Injects a fault into every fsync of a process until dropped. Uses strace, which slows the process down.
 #[derive(Debug)]
 pub struct Syncs {
     tracer: Child,
 }
 
 impl Syncs {
-    /// Delays each fsync by this time.
+    /// Delays each fsync by `delay`.
     pub fn delayed(process: &Process, by: Duration) -> Self {
         Self::tampered(process, &format!("delay_enter={}", by.as_micros()))
     }
 
-    /// Makes each fsync fail with an input/output error and no other effect.
+    /// Makes each fsync fail with `EIO`.
     pub fn failing(process: &Process) -> Self {
         Self::tampered(process, "error=EIO")
     }
@@ -83,7 +84,7 @@ impl Syncs {
         tracer.args(["-f", "-e", "trace=fsync,fdatasync", "-e", &inject, "-o", "/dev/null", "-p"]);
         tracer.arg(process.id().to_string()).stdin(Stdio::null()).stderr(Stdio::piped());
         let mut tracer = tracer.spawn().expect("strace is installed");
-        let said = BufReader::new(tracer.stderr.take().expect("it is piped"));
+        let said = BufReader::new(tracer.stderr.take().expect("output is piped"));
         let attached = said.lines().map_while(Result::ok).any(|line| line.contains("attached"));
         assert!(attached, "strace cannot be attached");
         Self { tracer }

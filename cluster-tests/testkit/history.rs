@@ -1,11 +1,12 @@
-//! Checks a group's config for consistency: whether the answers that clients got can all be true.
+//! Records concurrent reads and writes of a group's config, and checks that the history is linearizable.
 //!
-//! A group's config is one document with a revision number. A [`Write`](Op::Write) may name the revision that
-//! it expects. Its outcome is written, refused or unknown. The history is consistent if all answers fit one
-//! order of the writes, in which each call takes effect between its invocation and its answer
-//! ([`Told::check`]). A write with an unknown outcome may take effect at any time after its invocation, or
-//! never. So no acknowledged write is lost, no write is made twice (a repeated request is one write), and no
-//! refused write is ever seen.
+//! The config is one document with a revision number. A [`Write`](Op::Write) may name the revision that it
+//! expects, and is applied, rejected or indeterminate. The history is consistent if one order of the writes
+//! explains all responses, with each call taking effect between its invocation and its response
+//! ([`Told::check`]). An indeterminate write may take effect at any time after its invocation, or never.
+//!
+//! This implies that no acknowledged write is lost, no write is applied twice (a retried request is one
+//! write), and no rejected write is ever visible.
 
 use std::{
     sync::{Mutex, PoisonError},
@@ -25,19 +26,19 @@ pub use register::{Sound, Unsound};
 
 /// Number of a config revision.
 pub type Revision = u64;
-/// Number of a document. Each write has its own document.
+/// Identifies a config document. Every write uses a new ID.
 pub type Document = u64;
 
-/// Number of the client that reads the group's own history at the end.
+/// Client number of the final reads of the group's revision history.
 const LOOK_BACK: usize = usize::MAX;
 
-/// One call and its answer.
+/// A completed call and its outcome.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Entry {
     pub client: usize,
     pub op: Op,
     pub outcome: Outcome,
-    /// Both count from the history's start.
+    /// Invocation time. Like `returned`, it is relative to the start of the history.
     pub invoked: Duration,
     pub returned: Duration,
 }
@@ -51,30 +52,31 @@ pub enum Op {
     Read,
 }
 
-/// The answer to a request.
+/// The outcome of a call, as the client observed it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// The write was made.
+    /// The write was applied.
     Written { revision: Revision },
-    /// The write was not made, because the config has another revision.
+    /// The write was rejected because the config has a different revision.
     Stale { actual: Revision },
-    /// The write was not made and never will be, for another reason that the group gave.
+    /// The write was rejected for another reason, and will never be applied.
     Refused,
-    /// The write may have been made, or may still be made.
+    /// The write may have been applied, or may be applied later.
     Unknown,
-    /// The result of a read. It may be old, but never shows an undecided write.
+    /// A successful read. It may be stale, but never returns an uncommitted write.
     Seen { revision: Revision, document: Document },
-    /// A read without a result.
+    /// A failed read.
     Unseen,
 }
 
-/// All answers that clients got.
+/// All calls of a finished run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Told {
     /// The config before the first call.
     pub first: (Revision, Document),
     pub entries: Vec<Entry>,
-    /// Repeated requests with another answer than the first one, and clients without any answer.
+    /// Errors that clients detected themselves: a replayed request got a different response, or no request
+    /// got any.
     pub contradictions: Vec<String>,
 }
 
@@ -86,6 +88,11 @@ pub struct History {
 }
 
 impl Told {
+    /// Checks that the history is linearizable.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first inconsistency found.
     pub fn check(&self) -> Result<Sound, Unsound> {
         if let Some(contradiction) = self.contradictions.first() {
             return Err(Unsound(contradiction.clone()));
@@ -100,7 +107,7 @@ impl History {
         Self { start, entries: Mutex::default() }
     }
 
-    /// Makes one call and records it.
+    /// Performs one call and records its outcome and timing.
     pub fn call(&self, client: usize, op: Op, make: impl FnOnce() -> Outcome) -> Outcome {
         let invoked = self.start.elapsed();
         let outcome = make();

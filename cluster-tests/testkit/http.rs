@@ -1,4 +1,4 @@
-//! Reads a metrics address as a scraper or a probe does.
+//! A minimal HTTP client for metrics and health endpoints, and helpers for the Prometheus text format.
 
 use std::{
     io::{self, Read, Write},
@@ -7,19 +7,23 @@ use std::{
 
 use crate::caller;
 
-/// Status and body of a GET.
+/// Sends a GET request and returns the status code and body.
+///
+/// # Errors
+///
+/// Fails on an I/O error or a malformed response.
 pub fn get(address: SocketAddr, path: &str) -> io::Result<(u16, String)> {
     let mut socket = caller::connect(address)?;
     write!(socket, "GET {path} HTTP/1.1\r\nhost: probe\r\nconnection: close\r\n\r\n")?;
     let mut answer = String::new();
     socket.read_to_string(&mut answer)?;
-    let broken = || io::Error::other(format!("not an HTTP answer: {answer}"));
+    let broken = || io::Error::other(format!("malformed HTTP response: {answer}"));
     let (head, body) = answer.split_once("\r\n\r\n").ok_or_else(broken)?;
     let status = head.split(' ').nth(1).and_then(|code| code.parse().ok()).ok_or_else(broken)?;
     Ok((status, body.to_owned()))
 }
 
-/// The text of `/metrics`. Panics without an answer.
+/// Returns the body of `/metrics`. Panics if the request fails.
 pub fn metrics(address: SocketAddr) -> String {
     let (status, text) = get(address, "/metrics").expect("metrics are served");
     assert_eq!(status, 200, "{text}");

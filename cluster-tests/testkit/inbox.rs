@@ -1,4 +1,4 @@
-//! Those who are told of trouble: a webhook and a mail server, each on a port of its own.
+//! Mock webhook and SMTP servers that record the alert notifications they receive.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -11,23 +11,23 @@ use std::{
 
 use serde_json::Value;
 
-/// Takes what is posted to it.
+/// An HTTP server that records webhook requests.
 #[derive(Debug)]
 pub struct Hook {
     address: SocketAddr,
     posted: Arc<Mutex<Vec<Posted>>>,
 }
 
-/// One request.
+/// A received webhook request.
 #[derive(Debug, Clone)]
 pub struct Posted {
     pub at: Instant,
-    /// Names in small letters.
+    /// Header names are lowercase.
     pub headers: BTreeMap<String, String>,
     pub text: String,
 }
 
-/// Takes mail for everybody but `gone@…`.
+/// An SMTP server that accepts mail for every recipient except `gone@…`.
 #[derive(Debug)]
 pub struct Mailbox {
     address: SocketAddr,
@@ -42,14 +42,14 @@ pub struct Letter {
 }
 
 impl Posted {
-    /// The body, which must be JSON.
+    /// Parses the body as JSON. Panics if it is invalid.
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.text).unwrap_or_else(|error| panic!("{error}: {}", self.text))
     }
 }
 
 impl Hook {
-    /// Answers the first requests with these statuses, and 204 after that.
+    /// Starts a server that responds to the first requests with `statuses`, and to later ones with 204.
     pub fn start(statuses: &[u16]) -> Self {
         let (posted, statuses) = (Arc::default(), Arc::new(Mutex::new(VecDeque::from(statuses.to_vec()))));
         let kept: Arc<Mutex<Vec<Posted>>> = Arc::clone(&posted);
@@ -84,12 +84,12 @@ impl Mailbox {
 
 fn serve(take: impl Fn(TcpStream) -> io::Result<()> + Send + Sync + 'static) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has a free port");
-    let address = listener.local_addr().expect("it is bound");
+    let address = listener.local_addr().expect("listener has an address");
     let take = Arc::new(take);
     thread::spawn(move || {
         for socket in listener.incoming().flatten() {
             let take = take.clone();
-            // What the peer does with a broken connection is for the test to see.
+            // Tests detect connection errors on the sender's side.
             thread::spawn(move || drop(take(socket)));
         }
     });

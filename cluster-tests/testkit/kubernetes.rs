@@ -1,4 +1,4 @@
-//! The part of Kubernetes' API that a pod uses: one StatefulSet with its number of replicas.
+//! A mock Kubernetes API server that reports the replica count of one StatefulSet.
 
 use std::{
     fs,
@@ -19,7 +19,7 @@ use rustls_pki_types::PrivateKeyDer;
 /// The token that pods must send.
 const TOKEN: &str = "a pod's token";
 
-/// The API on loopback, with one service account.
+/// A mock API server on loopback, with one service account.
 #[derive(Debug)]
 pub struct Kubernetes {
     address: SocketAddr,
@@ -27,34 +27,34 @@ pub struct Kubernetes {
 }
 
 impl Kubernetes {
-    /// Serves the StatefulSet `set` in the namespace `site`. `account` becomes the folder that Kubernetes
-    /// gives to pods.
+    /// Serves `stateful_set` in the namespace `site`, and writes the service account's token and CA
+    /// certificate to `account_dir`.
     pub fn start(set: &str, replicas: u32, account: &Path) -> Self {
         let CertifiedKey { cert, signing_key } =
-            generate_simple_self_signed([String::from("127.0.0.1")]).expect("a certificate can be made");
-        fs::create_dir_all(account).expect("the folder can be made");
-        fs::write(account.join("token"), TOKEN).expect("the folder can be written");
-        fs::write(account.join("ca.crt"), cert.pem()).expect("the folder can be written");
-        let key = PrivateKeyDer::try_from(signing_key.serialize_der()).expect("the key is one");
+            generate_simple_self_signed([String::from("127.0.0.1")]).expect("generate certificate");
+        fs::create_dir_all(account).expect("create service account directory");
+        fs::write(account.join("token"), TOKEN).expect("write service account file");
+        fs::write(account.join("ca.crt"), cert.pem()).expect("write service account file");
+        let key = PrivateKeyDer::try_from(signing_key.serialize_der()).expect("valid private key");
         let tls = ServerConfig::builder()
             .with_no_client_auth()
             .with_single_cert(vec![cert.der().clone()], key)
             .expect("certificate and key are a pair");
         let tls = Arc::new(tls);
         let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has a free port");
-        let address = listener.local_addr().expect("it is bound");
+        let address = listener.local_addr().expect("listener has an address");
         let wanted = Arc::new(AtomicU32::new(replicas));
         let (replicas, path) = (wanted.clone(), format!("/apis/apps/v1/namespaces/site/statefulsets/{set}"));
         thread::spawn(move || {
             for socket in listener.incoming().flatten() {
-                // An error here is the client's: its own log shows it.
+                // Errors show up in the client's log.
                 let _ = answer(socket, &tls, &path, wanted.load(Relaxed));
             }
         });
         Self { address, replicas }
     }
 
-    /// Does what `kubectl scale` does. The test itself must start and stop the pods.
+    /// Sets the replica count, like `kubectl scale`. The test must start and stop the pods itself.
     pub fn scale(&self, replicas: u32) {
         self.replicas.store(replicas, Relaxed);
     }

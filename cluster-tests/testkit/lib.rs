@@ -1,12 +1,13 @@
-//! A test harness that uses Warren as its users do: real processes of the real binary, real TLS, real disks,
-//! real kill -9.
+//! A black-box test harness that runs the `warren` binary as real processes, with real TLS and disks.
 //!
-//! A test makes a [`Site`] (one gateway, a group, some agents) and points it at [`target`]s that the test
-//! itself serves. It causes faults with the methods of [`Process`] and of a [`Relay`] between agents and
-//! gateway. It judges by what a [`caller`] or a checked [`load`] gets. A test of misbehaving peers writes
-//! [`tls`] and the [`tunnel`] protocol by hand. All code is blocking and does not use the product's runtime,
-//! which could hide a fault. Waits are predicates with a deadline ([`eventually`]). Logs are kept when a test
-//! fails, and every process ends with the test.
+//! A test creates a [`Site`] (a gateway, a group and its agents) and points it at in-process [`target`]s. It
+//! injects faults through [`Process`] and through a [`Relay`] between the agents and the gateway, and checks
+//! the results with a [`caller`] or a verifying [`load`]. Tests of misbehaving peers use [`tls`] and
+//! [`tunnel`] to speak the protocols directly.
+//!
+//! The harness is blocking and does not use the product's runtime, which could hide a bug. Tests wait by
+//! polling a condition with a timeout ([`eventually`]). Logs are kept when a test fails, and all processes
+//! exit with the test.
 
 pub mod application;
 mod binary;

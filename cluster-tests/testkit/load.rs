@@ -1,9 +1,7 @@
-//! Loads in which both sides know every byte beforehand, so that a lost, repeated, swapped or foreign byte is
-//! noticed.
+//! Load generators that verify every byte, to detect loss, duplication, reordering and mixed-up sessions.
 //!
-//! [`Bulk`] moves much data in both directions at once. [`Interactive`] sends requests and answers at a
-//! steady pace. Both use plain threads: one caller for each session, and targets that the test itself serves.
-//! A session's bytes follow from its seed. Another [`seed`] in the environment tests other bytes.
+//! [`Bulk`] transfers data in both directions at once. [`Interactive`] sends small requests at a steady rate.
+//! Both use one thread per session and in-process targets. A session's data is derived from its [`seed`].
 
 use std::{env, time::Duration};
 
@@ -19,10 +17,10 @@ pub use conversation::{Broken, Conversation};
 pub use interactive::{Answers, Interactive, Summary};
 pub use slow::{Flood, SlowReader};
 
-/// How long each side waits for the next byte. This is longer than any outage that a session must survive.
+/// Read and write timeout on both sides. Longer than any outage that a session must survive.
 const PATIENCE: Duration = Duration::from_secs(75);
 
-/// `SEED` from the environment, or `usual`.
+/// Returns the value of the `SEED` environment variable, or `default`.
 pub fn seed(usual: u64) -> u64 {
     env::var("SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(usual)
 }

@@ -1,4 +1,4 @@
-//! Runs a real server of MariaDB for one test, or the one of MySQL that `WARREN_MYSQLD` names.
+//! Runs a MariaDB server for one test, or the MySQL server binary that `WARREN_MYSQLD` names.
 
 use std::{
     env,
@@ -17,8 +17,8 @@ const STARTS_WITHIN: Duration = Duration::from_secs(30);
 const SERVER: &str = "/usr/sbin/mariadbd";
 const MYSQL: &str = "WARREN_MYSQLD";
 
-/// A server on loopback, with TLS. It ends when this value is dropped, and also when the test process ends for any
-/// reason, because its shell then reads the end of its input.
+/// A server on loopback, with TLS. It stops on drop, or when the test process dies and its wrapper shell
+/// reads EOF.
 #[derive(Debug)]
 pub struct MariaDb {
     dir: TempDir,
@@ -32,7 +32,7 @@ impl MariaDb {
         Self::start_with(&[])
     }
 
-    /// The same with further options, such as `--bind-address=0.0.0.0`.
+    /// Like [`Self::start`], with extra options such as `--bind-address=0.0.0.0`.
     pub fn start_with(options: &[&str]) -> Self {
         assert!(program().exists(), "MariaDB is not installed");
         let dir = tempfile::Builder::new().prefix("warren-my-").tempdir().expect("a temporary directory");
@@ -49,12 +49,12 @@ impl MariaDb {
         };
         make.args(["--user=root", &format!("--datadir={}", server.path("data").display())]);
         make.env("TMPDIR", server.dir.path());
-        let made = make.output().expect("the server's files are made");
+        let made = make.output().expect("initialize data directory");
         assert!(made.status.success(), "{made:?}");
         let certified = rcgen::generate_simple_self_signed(["db.corp.internal".to_owned()]);
         let certified = certified.expect("a certificate");
-        fs::write(server.path("cert"), certified.cert.pem()).expect("a file of our own");
-        fs::write(server.path("key"), certified.signing_key.serialize_pem()).expect("a file of our own");
+        fs::write(server.path("cert"), certified.cert.pem()).expect("write temporary file");
+        fs::write(server.path("key"), certified.signing_key.serialize_pem()).expect("write temporary file");
         server.begin(options);
         server
     }
@@ -77,14 +77,14 @@ impl MariaDb {
         }
         serve.args(options);
         let log = File::create(self.path("log")).expect("a log can be written");
-        // A server that starts removes temporary tables from this folder, also those of others.
+        // At startup, the server deletes all temporary tables in this directory, including other servers'.
         serve.env("TMPDIR", self.dir.path());
         serve.stdin(Stdio::piped()).stdout(log.try_clone().expect("a file handle")).stderr(log);
         self.child = Some(serve.spawn().expect("mariadbd starts"));
-        eventually("MariaDB answers", STARTS_WITHIN, || self.run("SELECT 1").status.success().then_some(()));
+        eventually("MariaDB is ready", STARTS_WITHIN, || self.run("SELECT 1").status.success().then_some(()));
     }
 
-    /// Runs statements as the administrator, and gives what they print.
+    /// Runs statements as the administrator and returns their output. Panics on failure.
     pub fn sql(&self, statements: &str) -> String {
         let done = self.run(statements);
         assert!(done.status.success(), "{statements}: {done:?}");
@@ -97,7 +97,7 @@ impl MariaDb {
         mariadb.arg(self.path("socket")).output().expect("mariadb runs")
     }
 
-    /// The server's certificate, which vouches for itself.
+    /// Returns the path of the server's self-signed certificate.
     pub fn certificate(&self) -> PathBuf {
         self.path("cert")
     }
@@ -111,7 +111,7 @@ impl MariaDb {
     }
 }
 
-/// Whether tests run on a server of MySQL.
+/// Returns whether the tests use MySQL instead of MariaDB.
 pub fn is_mysql() -> bool {
     env::var_os(MYSQL).is_some()
 }

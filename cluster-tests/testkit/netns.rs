@@ -1,10 +1,9 @@
-//! Faults that the kernel causes: packets dropped, lost or refused, sockets killed, full disks. All of them
-//! happen in namespaces of the test, so other programs are not affected. Needs root, util-linux, iproute2 and
-//! nftables.
+//! Kernel-level network faults: dropped or rejected packets, and killed sockets. They are confined to the
+//! test's own namespaces. Requires root, util-linux, iproute2 and nftables.
 //!
-//! [`within`] runs a thread in a network with only a loopback interface. Processes that the thread starts use
-//! this network as well. A [`Lan`] adds hosts with their own addresses, so that members can run on them and
-//! be cut off from each other.
+//! [`within`] runs a thread in a network namespace that has only a loopback interface. Child processes
+//! inherit the namespace. A [`Lan`] adds hosts with their own addresses, so that members can be partitioned
+//! from each other.
 
 use std::{
     cell::Cell,
@@ -42,38 +41,37 @@ fn on<T: Send>(room: &Room, work: impl FnOnce() -> T + Send) -> T {
     thread::scope(|scope| scope.spawn(inside).join()).unwrap_or_else(|panic| resume_unwind(panic))
 }
 
-/// Moves this thread into the namespace of this file.
+/// Moves this thread into the network namespace at the given path.
 fn enter(network: &str) {
-    let network = std::fs::File::open(network).expect("a namespace of a process of ours");
+    let network = std::fs::File::open(network).expect("open namespace file");
     move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network))
         .expect("root may enter its namespaces");
     OWN.set(true);
 }
 
-/// The address of this thread's servers: loopback, or that of the [`Lan`]'s bridge.
+/// Returns the address on which this thread's servers listen: loopback, or the [`Lan`]'s bridge.
 pub(crate) fn here() -> IpAddr {
     HERE.get()
 }
 
-/// Namespaces that last as long as this value. An idle process holds them. It ends when the test process ends
-/// for any reason.
+/// Linux namespaces, kept alive by an idle process that exits on drop or when the test process dies.
 #[derive(Debug)]
 pub(crate) struct Room {
     holder: Child,
 }
 
 impl Room {
-    /// Makes namespaces of these kinds (flags of `unshare`) and runs `script` in them.
+    /// Creates the namespaces that the `unshare` flags in `kinds` select, and runs `script` in them.
     pub(crate) fn new(kinds: &[&str], script: &str) -> Self {
-        // `cat` ends with its input, which closes when the test process ends.
+        // `cat` exits when its stdin closes, which happens when the test process exits.
         let script = format!("{script} && echo made && exec cat");
         let mut holder = Command::new("unshare");
         holder.args(kinds).args(["--", "sh", "-e", "-c", &script]);
         let mut holder = holder.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("util-linux");
         let mut said = String::new();
-        let output = holder.stdout.take().expect("it is piped");
+        let output = holder.stdout.take().expect("output is piped");
         let heard = BufReader::new(output).read_line(&mut said);
-        assert!(heard.is_ok() && said == "made\n", "namespaces cannot be made: {script}");
+        assert!(heard.is_ok() && said == "made\n", "cannot create namespaces: {script}");
         Self { holder }
     }
 
@@ -81,12 +79,12 @@ impl Room {
         self.holder.id()
     }
 
-    /// The file of the namespace of this kind.
+    /// Returns the `/proc` path of the namespace of this kind.
     pub(crate) fn path(&self, kind: &str) -> String {
         format!("/proc/{}/ns/{kind}", self.id())
     }
 
-    /// The start of a command line that runs a program in the namespaces.
+    /// Returns the `nsenter` arguments that run a command in the namespaces.
     pub(crate) fn prefix(&self, kinds: &[(&str, &str)]) -> Vec<String> {
         let enter = kinds.iter().map(|(flag, kind)| format!("--{flag}={}", self.path(kind)));
         ["nsenter".to_owned()].into_iter().chain(enter).chain(["--".to_owned()]).collect()
@@ -105,9 +103,9 @@ impl Drop for Room {
 pub struct Firewall(());
 
 impl Firewall {
-    /// Panics outside of a test's own namespace.
+    /// Creates the nftables chain. Panics outside a test namespace.
     pub fn install() -> Self {
-        assert!(OWN.get(), "rules are made in a namespace of our own only");
+        assert!(OWN.get(), "firewall rules require a test namespace");
         run("nft", &["add", "table", "inet", "faults"]);
         let chain = "add chain inet faults in { type filter hook input priority 0 ; }";
         run("nft", &chain.split(' ').collect::<Vec<_>>());
@@ -119,14 +117,14 @@ impl Firewall {
         self.rule(port, &["drop"]);
     }
 
-    /// Answers packets from and to the port with a reset.
+    /// Rejects packets from and to the port with a TCP reset.
     pub fn reject_port(&self, port: u16) {
         // The reset itself arrives at the same interface and must pass.
         let no_reset = ["tcp", "flags", "&", "rst", "==", "0"];
         self.rule(port, &[&no_reset[..], &["reject", "with", "tcp", "reset"]].concat());
     }
 
-    /// Lets all packets pass again.
+    /// Removes all rules.
     pub fn clear(&self) {
         run("nft", &["flush", "chain", "inet", "faults", "in"]);
     }
@@ -149,9 +147,9 @@ pub fn connected_from(address: SocketAddr) -> Vec<u16> {
     listed.lines().filter_map(local).collect()
 }
 
-/// Kills both sides' sockets of all connections to `address`, as an administrator can.
+/// Kills the sockets at both ends of all connections to `address`, with `ss -K`.
 pub fn kill_connections(address: SocketAddr) {
-    assert!(OWN.get(), "sockets are killed in a namespace of our own only");
+    assert!(OWN.get(), "killing sockets requires a test namespace");
     let port = format!(":{}", address.port());
     run("ss", &["-K", "-tn", "state", "established", "dport", "=", &port]);
     run("ss", &["-K", "-tn", "state", "established", "sport", "=", &port]);

@@ -1,4 +1,4 @@
-//! Runs a real server of OpenBao, which speaks as HashiCorp's Vault does, for one test.
+//! Runs an OpenBao server, which implements the HashiCorp Vault API, for one test.
 
 use std::{
     fs::{self, File},
@@ -19,8 +19,8 @@ use crate::{
 const STARTS_WITHIN: Duration = Duration::from_secs(30);
 const ROOT: &str = "root-token-of-a-test";
 
-/// A server on loopback, with TLS, unsealed, that keeps all in its memory. It ends when this value is dropped, and also when
-/// the test process ends for any reason, because its shell then reads the end of its input.
+/// An unsealed in-memory server on loopback, with TLS. It stops on drop, or when the test process dies and
+/// its wrapper shell reads EOF.
 #[derive(Debug)]
 pub struct OpenBao {
     dir: TempDir,
@@ -45,11 +45,11 @@ impl OpenBao {
         serve.stdin(Stdio::piped()).stdout(log.try_clone().expect("a file handle")).stderr(log);
         let server = Self { child: serve.spawn().expect("bao starts"), dir, port };
         let answers = || server.bao(&["status"]).status.success().then_some(());
-        eventually("OpenBao answers", STARTS_WITHIN, answers);
+        eventually("OpenBao is ready", STARTS_WITHIN, answers);
         server
     }
 
-    /// Runs `bao` as the administrator, and gives what it prints.
+    /// Runs `bao` with the root token and returns its output. Panics on failure.
     pub fn run(&self, words: &[&str]) -> String {
         let done = self.bao(words);
         assert!(done.status.success(), "{words:?}: {done:?}");
@@ -66,16 +66,16 @@ impl OpenBao {
         format!("https://127.0.0.1:{}", self.port)
     }
 
-    /// File with the root that vouches for the server.
+    /// Returns the path of the server's CA certificate.
     pub fn ca(&self) -> PathBuf {
         self.dir.path().join("vault-ca.pem")
     }
 
-    /// Stops the server's process in the midst of its work, or lets it go on.
+    /// Suspends the server with SIGSTOP, or resumes it with SIGCONT.
     pub fn freeze(&self, is_frozen: bool) {
-        let pid = fs::read_to_string(self.dir.path().join("pid")).expect("its shell has written it");
+        let pid = fs::read_to_string(self.dir.path().join("pid")).expect("read pid file");
         let pid = Pid::from_raw(pid.trim().parse().expect("a number")).expect("a process");
-        kill_process(pid, if is_frozen { Signal::STOP } else { Signal::CONT }).expect("it runs");
+        kill_process(pid, if is_frozen { Signal::STOP } else { Signal::CONT }).expect("signal the server");
     }
 
     /// The server's whole log.

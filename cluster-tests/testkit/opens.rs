@@ -1,4 +1,4 @@
-//! Callers that open sessions all the time, also while something fails.
+//! A load that opens new sessions continuously, to measure availability during a fault.
 
 use std::{
     io,
@@ -16,29 +16,28 @@ pub struct Opens {
     callers: Crew<()>,
 }
 
-/// One session, from connecting until its first answer.
+/// One attempt to open a session, from connecting to the first response.
 #[derive(Debug, Clone)]
 pub struct Opened {
     pub begun: Instant,
     pub took: Duration,
-    /// Ok if the answer arrived, else the reason.
+    /// `Ok` if the response arrived, otherwise the last error.
     pub outcome: Result<(), String>,
-    /// Addresses that were tried.
+    /// Number of addresses that were tried.
     pub tried: usize,
-    /// The caller's own address, which is also in the gateway's records. Absent without a connection.
+    /// The caller's address, which also appears in the gateway's session record. `None` if it never
+    /// connected.
     pub from: Option<SocketAddr>,
 }
 
 impl Opens {
-    /// Starts the callers. Each opens a session `every` so often, or when its last one has ended if that is
-    /// later.
+    /// Starts the callers. Each opens one session per `interval`, and never two at once.
     pub fn start(address: SocketAddr, callers: usize, every: Duration) -> Self {
         Self::at_any(&[address], callers, every)
     }
 
-    /// Like [`start`](Self::start), but the callers know several addresses. Each caller begins with another
-    /// address. If an address does not serve, the caller tries the next one, as drivers with several hosts
-    /// do.
+    /// Like [`start`](Self::start), but each caller fails over to the next address, as multi-host database
+    /// drivers do. The first address rotates.
     pub fn at_any(addresses: &[SocketAddr], callers: usize, every: Duration) -> Self {
         let (all, mut crew) = (Arc::new(Mutex::new(Vec::new())), Crew::default());
         for number in 0..callers {
@@ -59,12 +58,12 @@ impl Opens {
         Self { done: all, callers: crew }
     }
 
-    /// How many sessions have ended, with or without an answer.
+    /// Returns the number of finished attempts, successful or not.
     pub fn count(&self) -> usize {
         self.done.lock().unwrap_or_else(PoisonError::into_inner).len()
     }
 
-    /// All sessions, in the order in which they began.
+    /// Stops the callers and returns all attempts, ordered by start time.
     pub fn finish(self) -> Vec<Opened> {
         for caller in self.callers.finish() {
             caller.expect("a caller does not panic");

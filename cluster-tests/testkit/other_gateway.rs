@@ -1,6 +1,8 @@
+//! Additional gateways for tests with several gateways.
+
 use crate::{Place, Process, Site};
 
-/// A further gateway of a site, on the same store. Its resources' ports are on another loopback address.
+/// An additional gateway that shares a site's store. Its resource ports use a separate loopback address.
 #[derive(Debug)]
 pub struct OtherGateway {
     pub process: Process,
@@ -11,8 +13,8 @@ pub struct OtherGateway {
 }
 
 impl OtherGateway {
-    /// `shared` are the flags that all gateways of the store have. The resources' ports are on
-    /// `127.0.0.<number>`.
+    /// Starts a gateway whose resource ports are on `127.0.0.<number>`. `shared_args` are the flags common to
+    /// all gateways of the store.
     pub fn start(site: &Site, number: u8, shared: &[&str]) -> Self {
         let name = format!("gateway-{number}");
         let dir = site.path(&name);
@@ -23,7 +25,8 @@ impl OtherGateway {
         let mut args: Vec<String> = own.map(ToString::to_string).collect();
         let mut process = Process::start(&name, &dir, &args, &Place::default());
         let ready = process.ready();
-        let field = |name: &str| ready[name].as_str().expect("a gateway tells where it is").to_owned();
+        let field =
+            |name: &str| ready[name].as_str().expect("ready file has the gateway's address").to_owned();
         // After a restart, agents must find the gateway at the same address.
         args[2] = field("listen");
         let url = field("url");

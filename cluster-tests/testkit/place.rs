@@ -1,10 +1,12 @@
+//! The environment in which a test launches a process.
+
 use std::{
     net::{IpAddr, Ipv4Addr},
     path::{Path, PathBuf},
 };
 
-/// Where a process runs: the start of its command line, its environment, the address on which it listens, and
-/// its binary.
+/// How to launch a process: a wrapper command such as `nsenter`, environment variables, the listen address,
+/// and the binary.
 #[derive(Debug, Clone)]
 pub struct Place {
     pub(crate) prefix: Vec<String>,
@@ -15,24 +17,24 @@ pub struct Place {
 }
 
 impl Default for Place {
-    /// This machine, without changes.
+    /// Runs the binary under test directly, on loopback.
     fn default() -> Self {
         Self { prefix: Vec::new(), env: Vec::new(), address: Ipv4Addr::LOCALHOST.into(), binary: None }
     }
 }
 
 impl Place {
-    /// Makes processes listen on all addresses of the place.
+    /// Makes processes listen on `0.0.0.0`.
     pub fn at_any_address(self) -> Self {
         Self { address: Ipv4Addr::UNSPECIFIED.into(), ..self }
     }
 
-    /// This machine, with another version of the program.
+    /// Returns an environment that runs a different binary, such as an older version.
     pub fn running(binary: impl Into<PathBuf>) -> Self {
         Self { binary: Some(binary.into()), ..Self::default() }
     }
 
-    /// This machine, whose `/etc/hosts` is `file` for processes started here.
+    /// Returns an environment in which `file` is mounted over `/etc/hosts`.
     pub fn with_hosts(file: &Path) -> Self {
         let mount = format!("mount --bind '{}' /etc/hosts && exec \"$@\"", file.display());
         let prefix = ["unshare", "--mount", "--", "sh", "-e", "-c", &mount, "sh"];

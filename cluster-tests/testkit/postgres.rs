@@ -14,14 +14,14 @@ use tempfile::TempDir;
 
 use crate::eventually;
 
-/// Versions in the folders of Debian and its derivatives. The newest one is used.
+/// Major versions to look for in Debian's install paths. The newest installed one is used.
 const VERSIONS: std::ops::RangeInclusive<u32> = 12..=19;
-/// The administrator, without a password on the socket.
+/// The superuser, which needs no password on the Unix socket.
 const USER: &str = "warren";
 const STARTS_WITHIN: Duration = Duration::from_secs(30);
 
-/// A server on a socket in its own directory. It ends when this value is dropped, and also when the test
-/// process ends for any reason, because its shell then reads the end of its input.
+/// A server on a Unix socket in a temporary directory. It stops on drop, or when the test process dies and
+/// its wrapper shell reads EOF.
 #[derive(Debug)]
 pub struct Postgres {
     dir: TempDir,
@@ -32,14 +32,14 @@ pub struct Postgres {
 }
 
 impl Postgres {
-    /// Starts a server. Panics if PostgreSQL is not installed.
-    /// `settings` are such as `listen_addresses=127.0.0.1`.
+    /// Starts a server with `settings` such as `listen_addresses=127.0.0.1`. Panics if PostgreSQL is not
+    /// installed.
     pub fn start(settings: &[&str]) -> Self {
         let port = TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr());
         Self::start_at(port.expect("a free port").port(), settings)
     }
 
-    /// The same at a port that is free at the server's address.
+    /// Like [`Self::start`], on the given port.
     pub fn start_at(port: u16, settings: &[&str]) -> Self {
         let mut folders =
             VERSIONS.rev().map(|version| PathBuf::from(format!("/usr/lib/postgresql/{version}/bin")));
@@ -47,11 +47,11 @@ impl Postgres {
             folders.find(|folder| folder.join("postgres").exists()).expect("PostgreSQL is not installed");
         let dir = tempfile::Builder::new().prefix("warren-pg-").tempdir().expect("a temporary directory");
         // The server runs as another user.
-        fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).expect("a directory of our own");
+        fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).expect("set up temporary directory");
         let settings = settings.iter().map(ToString::to_string).collect();
         let server = Self { dir, bin, port, settings, child: Mutex::default() };
         for folder in [server.data(), server.sockets()] {
-            fs::create_dir(&folder).expect("a directory of our own");
+            fs::create_dir(&folder).expect("set up temporary directory");
             server.give_away(&folder);
         }
         let mut make = server.as_its_user(&server.bin.join("initdb"));
@@ -63,7 +63,7 @@ impl Postgres {
         server
     }
 
-    /// Starts the server, the first time or again, and waits until it answers.
+    /// Starts or restarts the server process, and waits until it accepts connections.
     pub fn begin(&self) {
         let mut serve = self.as_its_user(Path::new("sh"));
         serve.args(["-c", r#""$@" & cat >/dev/null; kill -QUIT $!; wait"#, "sh"]);
@@ -79,14 +79,14 @@ impl Postgres {
         serve.stdin(Stdio::piped()).stdout(log.try_clone().expect("a file handle")).stderr(log);
         let child = serve.spawn().expect("postgres starts");
         *self.child.lock().unwrap_or_else(PoisonError::into_inner) = Some(child);
-        eventually("PostgreSQL answers", STARTS_WITHIN, || {
+        eventually("PostgreSQL is ready", STARTS_WITHIN, || {
             let mut asked = Command::new(self.bin.join("pg_isready"));
             asked.args(["-q", "-U", USER, "-d", "postgres", "-p", &self.port.to_string(), "-h"]);
             asked.arg(self.sockets()).status().ok().filter(|status| status.success())
         });
     }
 
-    /// Ends the server and all connections at once.
+    /// Stops the server immediately, closing all connections.
     pub fn end(&self) {
         let child = self.child.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(mut child) = child {
@@ -95,13 +95,13 @@ impl Postgres {
         }
     }
 
-    /// Makes a database and returns its URL.
+    /// Creates a database and returns its URL.
     pub fn database(&self, name: &str) -> String {
         self.sql(&format!("CREATE DATABASE {name}"));
         self.url(name)
     }
 
-    /// Has the server speak TLS, and let people in from the network as `rule` says, a line of `pg_hba.conf`.
+    /// Enables TLS and allows network clients according to `hba_rule`, a line of `pg_hba.conf`.
     pub fn speak_tls(&self, rule: &str) {
         let certified = rcgen::generate_simple_self_signed(["db.corp.internal".to_owned()]);
         let certified = certified.expect("a certificate");
@@ -112,8 +112,8 @@ impl Postgres {
         ];
         for (name, text) in files {
             let path = self.data().join(name);
-            fs::write(&path, text).expect("a file of our own");
-            fs::set_permissions(&path, Permissions::from_mode(0o600)).expect("a file of our own");
+            fs::write(&path, text).expect("write temporary file");
+            fs::set_permissions(&path, Permissions::from_mode(0o600)).expect("write temporary file");
             self.give_away(&path);
         }
         self.sql("ALTER SYSTEM SET ssl = on");
@@ -128,12 +128,12 @@ impl Postgres {
         assert!(done.status.success(), "{statement}: {done:?}");
     }
 
-    /// A database's URL, by the socket.
+    /// Returns a URL that connects to `database` over the Unix socket.
     pub fn url(&self, database: &str) -> String {
         format!("postgres://{USER}@localhost:{}/{database}?host={}", self.port, self.sockets().display())
     }
 
-    /// One of the programs that come with the server, such as `psql`.
+    /// Returns the path of a bundled tool, such as `psql`.
     pub fn program(&self, name: &str) -> PathBuf {
         self.bin.join(name)
     }
@@ -147,12 +147,12 @@ impl Postgres {
         fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
     }
 
-    /// The folder of the server's data and configuration.
+    /// Returns the server's data directory.
     pub fn data(&self) -> PathBuf {
         self.dir.path().join("data")
     }
 
-    /// Makes the server's user the owner of a file or folder.
+    /// Makes the server's user the owner of a file or directory.
     pub fn give_away(&self, path: &Path) {
         if is_root() {
             let given = Command::new("chown").arg("postgres:").arg(path).status();

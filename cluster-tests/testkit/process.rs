@@ -1,3 +1,5 @@
+//! Starts, signals and inspects one `warren` process.
+
 use std::{
     fs::{self, File},
     net::SocketAddr,
@@ -40,7 +42,7 @@ impl Process {
         Self { name: name.to_owned(), child, log, ready_file }
     }
 
-    /// The content of the ready file. Panics with the log if the process ends or takes too long.
+    /// Waits for the ready file and returns its contents. Panics if the process exits first or times out.
     pub fn ready(&mut self) -> Value {
         let (ready, _) = eventually(&format!("{} is ready", self.name), READY_MAX, || {
             if let Some(status) = self.exited() {
@@ -67,12 +69,12 @@ impl Process {
         self.child.try_wait().expect("a child can be waited for")
     }
 
-    /// Waits for the process to end by itself.
+    /// Waits for the process to exit. Panics after `timeout`.
     pub fn wait(&mut self, deadline: Duration) -> ExitStatus {
         eventually(&format!("{} ends", self.name), deadline, || self.exited()).0
     }
 
-    /// Sends SIGKILL and waits until the process has ended.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -94,16 +96,17 @@ impl Process {
         self.signal(Signal::HUP);
     }
 
-    /// Everything that the process can write to in its memory, for searches. Needs root.
+    /// Returns the contents of all writable memory mappings, for tests that search for secrets. Requires
+    /// root.
     pub fn memory(&self) -> Vec<u8> {
         let maps = fs::read_to_string(format!("/proc/{}/maps", self.id())).expect("a process has maps");
-        let memory = File::open(format!("/proc/{}/mem", self.id())).expect("root may read it");
+        let memory = File::open(format!("/proc/{}/mem", self.id())).expect("open process memory as root");
         let mut all = Vec::new();
         for line in maps.lines().filter(|line| line.contains(" rw")) {
             let (from, to) = line.split(' ').next().and_then(|range| range.split_once('-')).expect("a range");
             let read = |text| u64::from_str_radix(text, 16).expect("an address");
             let (from, to) = (read(from), read(to));
-            let mut part = vec![0; usize::try_from(to - from).expect("it fits")];
+            let mut part = vec![0; usize::try_from(to - from).expect("mapping size fits in usize")];
             // Some parts, such as the kernel's own, cannot be read.
             if memory.read_exact_at(&mut part, from).is_ok() {
                 all.extend(part);
@@ -121,12 +124,12 @@ impl Process {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// Resident memory, bytes. The program's own code is part of it.
+    /// Returns the resident set size in bytes, including mapped code.
     pub fn resident_bytes(&self) -> u64 {
         self.status("VmRSS:")
     }
 
-    /// Resident memory that the process has filled itself, bytes.
+    /// Returns the anonymous resident memory in bytes, which excludes mapped files.
     pub fn held_bytes(&self) -> u64 {
         self.status("RssAnon:")
     }

@@ -1,4 +1,4 @@
-//! Real proxies on loopback: squid, tinyproxy, dante. Each requires a user and a password.
+//! Runs Squid, Tinyproxy or Dante as a forward proxy on loopback. Each requires a user name and password.
 
 use std::{
     fs::{self, File, Permissions},
@@ -32,7 +32,7 @@ const APR1: &str = "$apr1$warren00$j8qJdRYVNFkJrfeyANRYO/";
 const SHA512: &str =
     "$6$warren00$XKt7nvRrQCI6UMpgvizc04kDXvjcO.7hlXKXwiq9x93AZw/utMc7uKOMsZxhRz3kIER7VD1QTVC8SHPoJ35eA/";
 const STARTS_WITHIN: Duration = Duration::from_secs(30);
-/// How many ports are tried: another process may take a free port in the meantime.
+/// Number of ports to try, because another process can take a free port first.
 const TRIES: usize = 5;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,7 +71,7 @@ impl Proxy {
         tools::require(kind.requirements());
         let dir = tempfile::Builder::new().prefix("warren-proxy-").tempdir().expect("a temporary directory");
         // Squid and dante switch to users of their own.
-        fs::set_permissions(dir.path(), Permissions::from_mode(0o777)).expect("a directory of our own");
+        fs::set_permissions(dir.path(), Permissions::from_mode(0o777)).expect("set up temporary directory");
         for _ in 0..TRIES {
             let address = free_address();
             if let Some(child) = launch(kind, address, dir.path()) {
@@ -136,7 +136,7 @@ impl Drop for Proxy {
     }
 }
 
-/// `None` if the proxy ends instead of listening.
+/// Starts the proxy. Returns `None` if it exits without listening.
 fn launch(kind: Kind, address: SocketAddr, dir: &Path) -> Option<Child> {
     let mut command = match kind {
         Kind::Squid => squid(address, dir),
@@ -247,7 +247,7 @@ fn dante(address: SocketAddr, dir: &Path) -> Command {
 
 fn write(dir: &Path, name: &str, text: &str) -> PathBuf {
     let path = dir.join(name);
-    fs::write(&path, text).expect("a file of our own");
+    fs::write(&path, text).expect("write temporary file");
     path
 }
 

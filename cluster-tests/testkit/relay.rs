@@ -1,8 +1,8 @@
-//! A relay between agents and gateway that fails as networks do.
+//! A fault-injecting TCP relay between agents and the gateway.
 //!
-//! The relay moves bytes below TLS and does not interpret them. It can end a connection in the middle of a
-//! record, go silent in one direction while all connections stay up, refuse connections, or add delay. Each
-//! method acts on [all](Relay) connections, including later ones, or on [one](Connection).
+//! The relay forwards bytes without terminating TLS. It can cut a connection in the middle of a record,
+//! black-hole one direction, refuse connections, or add latency. Faults apply to [all](Relay) connections,
+//! including future ones, or to [one](Connection).
 
 use std::{
     io,
@@ -29,7 +29,7 @@ mod tests;
 pub use connection::{Connection, End, Way};
 pub use cutter::Cutter;
 
-/// How soon a change affects bytes on the way.
+/// Polling interval, which bounds how long a fault takes to affect traffic.
 const TICK: Duration = Duration::from_millis(4);
 const CONNECT_MAX: Duration = Duration::from_secs(5);
 /// Connections that may wait to be accepted.
@@ -50,7 +50,7 @@ struct Shared {
     _port: OwnedFd,
     /// `None` while connections are refused.
     listener: Mutex<Option<TcpListener>>,
-    /// The orders for new connections.
+    /// The faults that new connections start with, by direction.
     ways: Mutex<[connection::Orders; 2]>,
     live: Mutex<Vec<Connection>>,
     accepted: AtomicUsize,
@@ -58,7 +58,7 @@ struct Shared {
 }
 
 impl Relay {
-    /// Forwards each connection to `towards`.
+    /// Starts a relay that forwards each connection to `upstream`.
     pub fn start(towards: SocketAddr) -> Self {
         let (port, address) = reserved_port();
         let shared = Arc::new(Shared {
@@ -87,7 +87,7 @@ impl Relay {
         format!("https://{}", self.shared.address)
     }
 
-    /// The connections that are up, the oldest first.
+    /// Returns the open connections, oldest first.
     pub fn connections(&self) -> Vec<Connection> {
         let mut live = lock(&self.shared.live);
         live.retain(Connection::is_up);
@@ -99,40 +99,40 @@ impl Relay {
         self.shared.accepted.load(SeqCst)
     }
 
-    /// Ends all current connections, at any byte.
+    /// Closes all current connections immediately.
     pub fn cut(&self, end: End) {
         self.connections().iter().for_each(|connection| connection.cut(end));
     }
 
-    /// Stops all bytes in these directions, on all connections. The connections stay up, and new ones are
+    /// Stops forwarding in these directions on all connections. Connections stay open, and new ones are
     /// accepted.
     pub fn black_hole(&self, ways: &[Way]) {
         self.order(|orders, way| orders.holed |= ways.contains(&way));
     }
 
-    /// Sends on all bytes that were held back, and accepts new connections.
+    /// Ends black holes, forwarding the bytes held back, and accepts new connections again.
     pub fn heal(&self) {
         self.order(|orders, _| orders.holed = false);
         lock(&self.shared.listener).get_or_insert_with(|| listening(self.shared.address));
     }
 
-    /// The kernel refuses new connections from now on. Current connections stay up.
+    /// Closes the listener, so that new connections are refused. Existing connections stay open.
     pub fn refuse(&self) {
         lock(&self.shared.listener).take();
     }
 
-    /// Delays every byte by this time in each direction, plus a few milliseconds.
+    /// Delays all bytes by `one_way` in each direction, plus a few milliseconds.
     pub fn delay(&self, each_way: Duration) {
         self.order(|orders, _| orders.delay = each_way);
     }
 
-    /// Ends connections at intervals: see [`Cutter`].
+    /// Resets connections periodically. See [`Cutter`].
     pub fn cut_every(&self, interval: Duration, how: Cut, seed: u64) -> Cutter {
         Cutter::start(self.shared.clone(), interval, how, seed)
     }
 
     fn order(&self, order: impl Fn(&mut connection::Orders, Way)) {
-        // The lock is held throughout, so that a connection made meanwhile is not missed.
+        // Hold the lock throughout, so that a concurrently accepted connection is not missed.
         let mut ways = lock(&self.shared.ways);
         for way in Way::BOTH {
             order(&mut ways[way as usize], way);
@@ -143,7 +143,7 @@ impl Relay {
     }
 }
 
-/// How many connections a [`Cutter`] ends each time.
+/// Which connections a [`Cutter`] resets in each interval.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cut {
     One,
@@ -191,7 +191,8 @@ impl Shared {
     }
 }
 
-/// A port for a process that listens there repeatedly. No other process gets it while the socket is held.
+/// Reserves a port for a process that restarts. The kernel does not assign it to anyone else while the socket
+/// is open.
 pub fn reserved_port() -> (OwnedFd, SocketAddr) {
     let port = bound(SocketAddr::from(([127, 0, 0, 1], 0)));
     let address = net::getsockname(&port).expect("a bound socket has an address");
@@ -200,7 +201,7 @@ pub fn reserved_port() -> (OwnedFd, SocketAddr) {
 
 fn bound(address: SocketAddr) -> OwnedFd {
     let socket = target::socket().expect("a socket");
-    sockopt::set_socket_reuseaddr(&socket, true).expect("an option of sockets");
+    sockopt::set_socket_reuseaddr(&socket, true).expect("set socket option");
     net::bind(&socket, &address).expect("a port that is free, or kept by its relay");
     socket
 }
@@ -209,7 +210,7 @@ fn listening(address: SocketAddr) -> TcpListener {
     let socket = bound(address);
     net::listen(&socket, BACKLOG).expect("a bound socket listens");
     let listener = TcpListener::from(socket);
-    listener.set_nonblocking(true).expect("an option of sockets");
+    listener.set_nonblocking(true).expect("set socket option");
     listener
 }
 

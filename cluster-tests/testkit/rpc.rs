@@ -1,9 +1,7 @@
-//! Simple gRPC calls over a lasting connection: to the admin API, as a program with many calls would use it,
-//! and between members.
+//! A blocking gRPC client for the admin API and the peer API.
 //!
-//! Requests and answers are written by hand from `proto/`, with only the necessary fields, so that the
-//! product's own encoding cannot hide a fault. Calls block, like everything here. A separate thread keeps the
-//! connection up.
+//! The messages are written by hand from `proto/`, with only the fields that tests need, so that the
+//! product's generated code cannot hide a bug. A background thread drives the connection.
 
 use std::{error::Error, fmt, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
@@ -30,7 +28,7 @@ pub mod signer;
 
 const DIAL_MAX: Duration = Duration::from_secs(3);
 
-/// A client of one server. Connects at the first call, and again after the connection was lost.
+/// A client for one server. It connects on the first call, and reconnects when needed.
 #[derive(Debug)]
 pub struct Rpc {
     runtime: runtime::Runtime,
@@ -38,12 +36,12 @@ pub struct Rpc {
     token: Option<MetadataValue<Ascii>>,
 }
 
-/// Why a call has no answer.
+/// Why a call failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Failure {
     /// The server cannot have received the request: there was no connection.
     NotSent(String),
-    /// The server's error, with its stable reason.
+    /// The server returned an error status with a machine-readable reason.
     Said { reason: String, message: String },
     /// The request was sent, but its outcome is unknown.
     Silence(String),
@@ -80,7 +78,11 @@ impl Rpc {
         Self { runtime, channel, token }
     }
 
-    /// One call, such as `Config/Get`.
+    /// Calls a unary method, such as `Config/Get`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the request cannot be sent, the server returns an error, or the call times out.
     pub fn call<Q, A>(&self, method: &str, ask: Q, within: Duration) -> Result<A, Failure>
     where
         Q: Message + 'static,
@@ -104,7 +106,7 @@ impl Rpc {
 }
 
 impl Failure {
-    /// The server's stable reason. Empty without an answer.
+    /// Returns the server's machine-readable reason, or an empty string if there was no response.
     pub fn reason(&self) -> &str {
         match self {
             Self::Said { reason, .. } => reason,
@@ -135,7 +137,7 @@ async fn dial(
 
 fn trusting(ca: &Path) -> ClientConfig {
     let mut roots = RootCertStore::empty();
-    for root in CertificateDer::pem_file_iter(ca).expect("a gateway has a root") {
+    for root in CertificateDer::pem_file_iter(ca).expect("read CA file") {
         roots.add(root.expect("roots are PEM")).expect("roots are certificates");
     }
     let builder = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));

@@ -1,3 +1,5 @@
+//! A test deployment: a gateway, a group and its agents, controlled through the CLI.
+
 use std::{
     collections::BTreeMap,
     fs,
@@ -14,7 +16,7 @@ use tempfile::TempDir;
 
 use crate::{Place, Process, Relay, eventually, netns, rpc::Rpc, warren};
 
-/// Longer than a process needs to drain and end.
+/// Longer than a process needs to drain and exit.
 const STOPS_WITHIN: Duration = Duration::from_secs(40);
 
 /// The group that every site has.
@@ -35,7 +37,7 @@ pub struct Site {
 #[derive(Debug)]
 pub struct AgentProcess {
     pub name: String,
-    /// Empty until the agent was ready once.
+    /// Empty until the agent first becomes ready.
     pub id: String,
     pub process: Process,
     dir: PathBuf,
@@ -72,14 +74,14 @@ impl SiteBuilder {
         self
     }
 
-    /// Sets where the gateway runs.
+    /// Sets the gateway's launch environment.
     pub fn gateway_in(mut self, place: Place) -> Self {
         self.gateway_place = Some(place);
         self
     }
 
-    /// Starts the gateway and one agent with this number of tunnels, all through a relay. `agent_file` is the
-    /// agent's configuration file.
+    /// Starts the gateway and one agent whose tunnels all pass through a relay. `agent_config` is the content
+    /// of the agent's config file.
     pub fn behind_relay(self, tunnels: usize, agent_file: &str) -> (Site, Relay) {
         let mut site = self.start();
         let relay = Relay::start(site.listen());
@@ -95,7 +97,7 @@ impl SiteBuilder {
         (site, relay)
     }
 
-    /// Starts the gateway and makes the group, without any agent.
+    /// Starts the gateway and creates the group, without agents.
     pub fn start(self) -> Site {
         let dir = tempfile::Builder::new().prefix("warren-test-").tempdir().expect("a temporary directory");
         let home = dir.path().join("gateway");
@@ -126,7 +128,7 @@ impl Site {
         SiteBuilder::default()
     }
 
-    /// A gateway and a group of `count` agents, all ready.
+    /// Starts a gateway and a group of `count` agents, and waits until all are ready.
     pub fn with_agents(count: usize) -> Self {
         let mut site = Self::builder().start();
         for number in 1..=count {
@@ -145,12 +147,12 @@ impl Site {
         });
     }
 
-    /// Enrols and starts one more agent, and waits until it is ready.
+    /// Enrolls and starts an agent, and waits until it is ready.
     pub fn add_agent(&mut self, name: &str, more: &[&str]) -> &mut AgentProcess {
         self.add_agent_at(&self.url(), &here(), name, more)
     }
 
-    /// Like [`Site::add_agent`], for an agent in another place.
+    /// Like [`Site::add_agent`], in the given launch environment.
     pub fn add_agent_in(&mut self, place: &Place, name: &str, more: &[&str]) -> &mut AgentProcess {
         self.add_agent_at(&self.url(), place, name, more)
     }
@@ -168,7 +170,7 @@ impl Site {
         self.agents.last_mut().expect("it was just pushed")
     }
 
-    /// Starts an agent with any token. It may fail to become ready.
+    /// Starts an agent with the given token, without waiting for it to become ready.
     pub fn start_agent(&self, name: &str, token: &str, more: &[&str]) -> AgentProcess {
         self.start_agent_at(&self.url(), &here(), name, token, more)
     }
@@ -196,22 +198,22 @@ impl Site {
         self.launch_agent_in(&place, name, args)
     }
 
-    /// Like [`Self::launch_agent`], in another place.
+    /// Like [`Self::launch_agent`], in the given launch environment.
     pub fn launch_agent_in(&self, place: &Place, name: &str, args: Vec<String>) -> AgentProcess {
         let dir = self.path(name);
         let process = Process::start(name, &dir, &args, place);
         AgentProcess { name: name.to_owned(), id: String::new(), process, dir, args, place: place.clone() }
     }
 
-    /// Starts a second process from a copy of an agent's current folder.
+    /// Starts a second process from a copy of an agent's data directory.
     pub fn copy_agent(&self, index: usize, directory: &str) -> AgentProcess {
         let agent = &self.agents[index];
         let (from, dir) = (agent.data(), self.path(directory));
         let to = dir.join("data");
         fs::create_dir_all(&to).expect("the site's directory can be written");
-        for file in fs::read_dir(&from).expect("an agent's folder") {
-            let name = file.expect("an agent's folder").file_name();
-            fs::copy(from.join(&name), to.join(&name)).expect("an agent's folder holds files only");
+        for file in fs::read_dir(&from).expect("read agent data directory") {
+            let name = file.expect("read agent data directory").file_name();
+            fs::copy(from.join(&name), to.join(&name)).expect("copy agent data file");
         }
         let (from, to) = (text(&from), text(&to));
         let args = agent.args.iter().map(|arg| if *arg == from { to.clone() } else { arg.clone() });
@@ -220,12 +222,12 @@ impl Site {
         twin
     }
 
-    /// A registration token of the site's group.
+    /// Creates a registration token for the site's group.
     pub fn token(&self, more: &[&str]) -> String {
         self.token_of(GROUP, more)
     }
 
-    /// A registration token of any group.
+    /// Creates a registration token for `group`.
     pub fn token_of(&self, group: &str, more: &[&str]) -> String {
         let mut args = vec!["tokens", "create", "--group", group, "--org-only"];
         args.extend(more);
@@ -257,7 +259,7 @@ impl Site {
         member.cloned().unwrap_or_default()
     }
 
-    /// The member's current status in the group, or an empty text.
+    /// Returns the member's status, or an empty string if the group has no such member.
     pub fn member_status(&self, id: &str) -> String {
         self.member(id)["status"].as_str().unwrap_or_default().to_owned()
     }
@@ -272,7 +274,7 @@ impl Site {
         records.iter().filter(|record| record["outcome"] != "port_closed").cloned().collect()
     }
 
-    /// How many of the resource's sessions each member has carried, by the member's id.
+    /// Counts the resource's sessions by agent ID.
     pub fn spread(&self, resource: &str) -> BTreeMap<String, usize> {
         let mut spread = BTreeMap::new();
         for session in self.sessions(resource) {
@@ -310,7 +312,7 @@ impl Site {
         self.gateway.kill();
     }
 
-    /// Sends SIGTERM, then starts the program of `place` on the same data.
+    /// Stops the gateway with SIGTERM, and restarts it with the same data in `launch_env`.
     pub fn upgrade_gateway(&mut self, place: Place) {
         self.gateway.terminate();
         self.gateway.wait(STOPS_WITHIN);
@@ -406,7 +408,7 @@ impl Site {
         field(&self.gateway_ready, "listen").parse().expect("the gateway has an address")
     }
 
-    /// A directory of the site's own.
+    /// Returns the path of `name` in the site's temporary directory.
     pub fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
@@ -419,13 +421,13 @@ impl AgentProcess {
         self.process = Process::start(&self.name, &self.dir, &self.args, &self.place);
     }
 
-    /// Ends the agent and starts the program of `place` on the same data. Does not wait until it is ready.
+    /// Kills the agent and restarts it with the same data in `launch_env`. Does not wait until it is ready.
     pub fn start_in(&mut self, place: Place) {
         self.place = place;
         self.restart();
     }
 
-    /// The folder with the agent's key, certificate and log, unless the agent was launched with another one.
+    /// Returns the agent's default data directory, which holds its key, certificate and Raft log.
     pub fn data(&self) -> PathBuf {
         self.dir.join("data")
     }
@@ -438,8 +440,8 @@ impl Answer {
         self
     }
 
-    /// Whether the resource exists after `resources create`. An earlier try may have made it without getting
-    /// an answer.
+    /// Returns whether the resource exists after `resources create`. An earlier attempt may have created it
+    /// and lost the response.
     pub fn was_made(&self) -> bool {
         self.code == 0 || self.stderr.contains("resource_exists")
     }
@@ -464,7 +466,7 @@ impl Drop for Site {
     fn drop(&mut self) {
         if thread::panicking() {
             self.dir.disable_cleanup(true);
-            #[expect(clippy::print_stderr, reason = "for whoever reads the failed test")]
+            #[expect(clippy::print_stderr, reason = "tells the developer where the logs are")]
             {
                 eprintln!("logs are kept in {}", self.dir.path().display());
             }
@@ -472,12 +474,12 @@ impl Drop for Site {
     }
 }
 
-/// The place of this thread's own servers.
+/// Returns the launch environment that matches this thread's network namespace.
 fn here() -> Place {
     Place { address: netns::here(), ..Place::default() }
 }
 
-/// Any free port in the place.
+/// Returns a listen address with port 0.
 fn any_port(place: &Place) -> String {
     format!("{}:0", place.address)
 }

@@ -1,5 +1,7 @@
-//! A small server that speaks SQL Server's protocol (TDS 7.2 to 8.0), since no real one can be had. It checks logins as the real one
-//! does, and is as strict about TLS: a record must hold exactly one packet. It knows a few statements.
+//! A mock SQL Server (TDS 7.2 to 8.0, specified in MS-TDS) for tests that cannot run the real one.
+//!
+//! It checks logins and supports a few statements. Like the real server, it requires each TLS record to hold
+//! exactly one packet.
 
 use std::{
     io,
@@ -22,31 +24,31 @@ mod wire;
 
 pub use client::{SqlClient, SqlSession};
 
-/// How a server takes its clients.
+/// Options of the mock server.
 #[derive(Debug, Clone, Default)]
 pub struct SqlServerOptions {
-    /// Takes version 8.0 only, which begins with TLS.
+    /// Accepts only TDS 8.0, which starts with a TLS handshake.
     pub is_strict: bool,
-    /// Has no TLS at all.
+    /// Disables TLS.
     pub is_clear: bool,
-    /// Sends whoever is logged in on to this address.
+    /// Redirects clients to this address after a successful login.
     pub sends_to: Option<SocketAddr>,
-    /// Listens here, and not at a free port of loopback.
+    /// The listen address. Defaults to a free loopback port.
     pub listen: Option<SocketAddr>,
 }
 
-/// What a client said in its login.
+/// A login attempt that the server received.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SqlLogin {
     pub user: String,
     pub database: String,
     pub program: String,
     pub server: String,
-    /// Whether the server let it in.
+    /// Whether the login succeeded.
     pub is_in: bool,
 }
 
-/// The databases are `shop` and `master`. It ends with the process.
+/// A mock server with the databases `shop` and `master`. It runs until the process exits.
 #[derive(Debug)]
 pub struct SqlServer {
     at: SocketAddr,
@@ -61,7 +63,7 @@ struct Site {
     password: Mutex<String>,
     is_locked: AtomicBool,
     tls: Arc<ServerConfig>,
-    /// For handshakes inside of packets, which know nothing newer than 1.2.
+    /// For handshakes inside PRELOGIN packets, which support at most TLS 1.2.
     older: Arc<ServerConfig>,
     logins: Mutex<Vec<SqlLogin>>,
     faults: Mutex<Vec<String>>,
@@ -78,9 +80,9 @@ impl SqlServer {
         let key = PrivateKeyDer::try_from(certified.signing_key.serialize_der()).expect("a key");
         let chain = vec![certified.cert.der().clone()];
         let older = ServerConfig::builder_with_protocol_versions(&[&TLS12]).with_no_client_auth();
-        let older = older.with_single_cert(chain.clone(), key.clone_key()).expect("a pair");
+        let older = older.with_single_cert(chain.clone(), key.clone_key()).expect("certificate matches key");
         let tls = ServerConfig::builder().with_no_client_auth();
-        let mut tls = tls.with_single_cert(chain, key).expect("a pair");
+        let mut tls = tls.with_single_cert(chain, key).expect("certificate matches key");
         tls.alpn_protocols = vec![b"tds/8.0".to_vec()];
         let listen = options.listen.unwrap_or(SocketAddr::from(([127, 0, 0, 1], 0)));
         let listener = TcpListener::bind(listen).expect("a free port");
@@ -112,7 +114,7 @@ impl SqlServer {
         *lock(&self.site.password) = password.to_owned();
     }
 
-    /// Whether the account is locked out, as after too many wrong passwords.
+    /// Locks or unlocks the account, as after too many failed logins.
     pub fn lock_out(&self, is_locked: bool) {
         self.site.is_locked.store(is_locked, Relaxed);
     }
@@ -122,7 +124,7 @@ impl SqlServer {
         lock(&self.site.logins).clone()
     }
 
-    /// Whatever made the server hang up on a client that was wrong about the protocol.
+    /// Returns the protocol violations for which the server disconnected a client.
     pub fn faults(&self) -> Vec<String> {
         lock(&self.site.faults).clone()
     }

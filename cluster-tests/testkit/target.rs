@@ -1,4 +1,4 @@
-//! Private targets that the test itself serves, each on its own loopback port.
+//! In-process TCP targets, each on its own loopback port.
 
 use std::{
     io::{self, Read, Write},
@@ -16,13 +16,17 @@ use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 
 use crate::netns;
 
-/// If connecting takes longer than this, the address's queue is full.
+/// A connection attempt that takes longer than this means that the accept queue is full.
 const FULL_AFTER: Duration = Duration::from_millis(100);
 /// Connections that can wait to be accepted.
 const BACKLOG: i32 = 128;
 
-/// The first connection that sends data, after one byte was read from it. Health checks connect as well, but
-/// send nothing.
+/// Accepts connections until one sends data, and returns it with one byte consumed. This skips health checks,
+/// which send nothing.
+///
+/// # Errors
+///
+/// Fails if accepting or reading fails.
 pub fn first_to_speak(target: &TcpListener) -> io::Result<TcpStream> {
     loop {
         let (mut socket, _) = target.accept()?;
@@ -32,7 +36,7 @@ pub fn first_to_speak(target: &TcpListener) -> io::Result<TcpStream> {
     }
 }
 
-/// Sends back what it receives. Closes its sending side when the caller does.
+/// Starts an echo server that half-closes when the caller does.
 pub fn echo() -> SocketAddr {
     serve(send_back)
 }
@@ -49,7 +53,7 @@ fn send_back(mut socket: TcpStream) -> io::Result<()> {
     socket.shutdown(std::net::Shutdown::Write)
 }
 
-/// An echo target that counts its open connections, and so the sessions that are left on the target's side.
+/// An echo target that counts its open connections, to detect leaked sessions.
 #[derive(Debug)]
 pub struct WatchedEcho {
     pub address: SocketAddr,
@@ -75,12 +79,12 @@ impl WatchedEcho {
     }
 }
 
-/// Sends its greeting to each caller and closes. This shows which member's target was reached.
+/// Starts a server that sends `greeting` and closes, so that a test can tell which target it reached.
 pub fn greeter(greeting: &'static str) -> SocketAddr {
     serve(move |mut socket| socket.write_all(greeting.as_bytes()))
 }
 
-/// Reads everything and answers with the number of bytes, as eight bytes big endian.
+/// Starts a server that reads to EOF and responds with the byte count as a big-endian `u64`.
 pub fn counter() -> SocketAddr {
     serve(|mut socket| {
         let mut buffer = vec![0; 64 << 10];
@@ -102,8 +106,8 @@ pub fn refusing() -> SocketAddr {
     address
 }
 
-/// An address that accepts a few connections and never answers further ones, like a firewall that drops
-/// packets. It stays reserved until the test process ends.
+/// Returns an address at which connection attempts time out, as behind a firewall that drops packets. It
+/// stays reserved until the test process exits.
 pub fn black_hole() -> SocketAddr {
     let socket = socket().expect("a socket");
     let address = bind(&socket);
@@ -113,7 +117,7 @@ pub fn black_hole() -> SocketAddr {
     address
 }
 
-/// An echo target that is not started yet. Its address refuses connections until it [wakes](Self::wake).
+/// An echo target whose address refuses connections until it is [started](Self::wake).
 #[derive(Debug)]
 pub struct SleepingEcho {
     pub address: SocketAddr,

@@ -1,5 +1,4 @@
-//! TLS as an attacker with an agent's key could use it: blocking, with plain rustls and without the product's
-//! code.
+//! A blocking mTLS client that uses an agent's key with plain rustls, as an attacker who stole the key could.
 
 use std::{io, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
@@ -8,10 +7,11 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject
 
 use crate::caller;
 
-/// A connection after the handshake. In TLS 1.3, a client notices a refusal only at its first read.
+/// An established connection. In TLS 1.3, a client learns that its certificate was rejected only on its first
+/// read.
 pub type TlsStream = StreamOwned<ClientConnection, std::net::TcpStream>;
 
-/// Key, certificate and roots from an agent's data folder.
+/// The key, certificate and CA certificates from an agent's data directory.
 #[derive(Debug)]
 pub struct Credentials {
     key: PrivateKeyDer<'static>,
@@ -21,19 +21,24 @@ pub struct Credentials {
 
 impl Credentials {
     pub fn of_agent(data: &Path) -> Self {
-        let chain = CertificateDer::pem_file_iter(data.join("agent.crt")).expect("an enrolled agent");
+        let chain = CertificateDer::pem_file_iter(data.join("agent.crt")).expect("read agent credentials");
         let mut roots = RootCertStore::empty();
-        for root in CertificateDer::pem_file_iter(data.join("ca-bundle.pem")).expect("an enrolled agent") {
+        for root in CertificateDer::pem_file_iter(data.join("ca-bundle.pem")).expect("read agent credentials")
+        {
             roots.add(root.expect("roots are PEM")).expect("roots are certificates");
         }
         Self {
-            key: PrivateKeyDer::from_pem_file(data.join("agent.key")).expect("an enrolled agent"),
+            key: PrivateKeyDer::from_pem_file(data.join("agent.key")).expect("read agent credentials"),
             chain: chain.collect::<Result<_, _>>().expect("the certificate is PEM"),
             roots,
         }
     }
 
     /// Connects to `address` and expects a certificate for `name`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection or the handshake fails.
     pub fn connect(&self, address: SocketAddr, name: &str, protocol: &str) -> io::Result<TlsStream> {
         let config = self.config(protocol)?;
         let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
@@ -46,7 +51,11 @@ impl Credentials {
         Ok(StreamOwned::new(connection, socket))
     }
 
-    /// A client with this certificate that trusts the agent's roots.
+    /// Returns a TLS 1.3 client config that presents the agent's certificate and trusts its CAs.
+    ///
+    /// # Errors
+    ///
+    /// Fails if rustls rejects the key or certificate.
     pub fn config(&self, protocol: &str) -> io::Result<ClientConfig> {
         let mut config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
             .with_protocol_versions(&[&TLS13])

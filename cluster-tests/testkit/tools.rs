@@ -14,12 +14,12 @@ use std::{
 pub enum Need {
     /// A program on the path.
     Program(&'static str),
-    /// A module of Python.
+    /// A Python module.
     Python(&'static str),
     Root,
     /// New network and mount namespaces. Needs root, util-linux and iproute2.
     Namespaces,
-    /// The library that gives a process another time.
+    /// libfaketime.
     FakeTime,
 }
 
@@ -35,14 +35,14 @@ pub fn require(needs: &[Need]) {
     }
 }
 
-/// The missing requirements, in words.
+/// Describes the missing requirements, if any.
 pub fn missing(needs: &[Need]) -> Option<String> {
     let missing: Vec<_> = needs.iter().filter_map(|need| need.missing()).collect();
     (!missing.is_empty()).then(|| missing.join(", "))
 }
 
 impl Need {
-    /// What is missing, in words.
+    /// Describes the requirement if it is not met.
     fn missing(self) -> Option<String> {
         let (is_here, what) = match self {
             Self::Program(name) => (find(name).is_some(), format!("{name} is not installed")),
@@ -55,7 +55,7 @@ impl Need {
     }
 }
 
-/// The path of libfaketime for programs with threads.
+/// Returns the path of the thread-safe build of libfaketime.
 pub(crate) fn fake_time() -> Option<PathBuf> {
     let folders = ["/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu", "/usr/lib64", "/usr/lib"];
     let places = folders.map(|folder| Path::new(folder).join("faketime/libfaketimeMT.so.1"));
@@ -64,7 +64,7 @@ pub(crate) fn fake_time() -> Option<PathBuf> {
 
 fn find(program: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
-    // Administrators' programs are not on every user's path.
+    // The sbin directories are not on every user's path.
     let folders = env::split_paths(&path).chain(["/usr/sbin", "/sbin"].map(PathBuf::from));
     folders.map(|folder| folder.join(program)).find(|file| file.exists())
 }

@@ -1,6 +1,6 @@
-//! The agent's side of a tunnel, written by hand byte by byte, so that tests can also send wrong bytes.
+//! A hand-written agent side of the tunnel protocol, with which tests can also send invalid frames.
 //!
-//! This is deliberately not the product's code: it defines the layout of frames a second time.
+//! It deliberately duplicates the frame layout instead of using the product's codec.
 
 use std::{
     io::{self, Read, Write},
@@ -46,7 +46,7 @@ pub struct Closed {
     pub detail: String,
 }
 
-/// The bytes of a frame with any type and payload.
+/// Encodes a frame with any type and payload.
 pub fn frame(kind: u8, session: u64, payload: &[u8]) -> Vec<u8> {
     frame_of_length(kind, session, payload.len() as u32, payload)
 }
@@ -60,7 +60,7 @@ pub fn frame_of_length(kind: u8, session: u64, length: u32, payload: &[u8]) -> V
     bytes
 }
 
-/// The bytes of a WebSocket frame from a client: masked, with a key of zero.
+/// Encodes a client WebSocket frame with an all-zero masking key (RFC 6455, section 5.2).
 pub fn message(opcode: u8, payload: &[u8]) -> Vec<u8> {
     let mut bytes = vec![0x80 | opcode];
     match payload.len() {
@@ -80,7 +80,11 @@ pub fn message(opcode: u8, payload: &[u8]) -> Vec<u8> {
 }
 
 impl Tunnel {
-    /// TLS and the upgrade. Sends no frame yet.
+    /// Performs the TLS handshake and the WebSocket upgrade, without sending a frame.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection fails or the gateway rejects the upgrade.
     pub fn upgrade(gateway: SocketAddr, credentials: &Credentials) -> io::Result<Self> {
         let mut stream = credentials.connect(gateway, &gateway.ip().to_string(), "http/1.1")?;
         stream.write_all(
@@ -99,7 +103,11 @@ impl Tunnel {
         Ok(Self { stream, wire: Vec::new(), frames: Vec::new() })
     }
 
-    /// Makes a tunnel and has the gateway verify it: sends the hello and answers the gateway's echo session.
+    /// Establishes a verified tunnel: sends the hello and serves the gateway's echo session.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O error, or if the gateway rejects or closes the tunnel.
     pub fn connect(gateway: SocketAddr, credentials: &Credentials, hello: Hello) -> io::Result<Self> {
         let mut tunnel = Self::upgrade(gateway, credentials)?;
         tunnel.say(&hello.frame())?;
@@ -113,17 +121,29 @@ impl Tunnel {
     }
 
     /// Sends frames, or any other bytes, in one binary message.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the write fails.
     pub fn say(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.say_raw(&message(2, bytes))
     }
 
     /// Sends raw bytes, without a WebSocket frame.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the write fails.
     pub fn say_raw(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.stream.write_all(bytes)?;
         self.stream.flush()
     }
 
-    /// Checks that the tunnel works: sends a ping and waits for its answer among other frames.
+    /// Sends a ping and waits for its pong, responding to other frames meanwhile.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O error, or if the gateway closes the tunnel.
     pub fn ping(&mut self, nonce: u64) -> io::Result<()> {
         self.say(&frame(PING, 0, &nonce.to_be_bytes()))?;
         loop {
@@ -136,11 +156,19 @@ impl Tunnel {
     }
 
     /// Reads until the gateway closes the tunnel, and checks that the stream ends afterwards.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no close frame arrives, or if the stream stays open after it.
     pub fn closed(self) -> io::Result<Closed> {
         self.closed_while_answering(|_| false)
     }
 
-    /// Like [`Tunnel::closed`], but answers the kinds of frames that `answers` accepts, as an agent must.
+    /// Like [`Tunnel::closed`], but responds to the frame types that `should_respond` selects.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no close frame arrives, or if the stream stays open after it.
     pub fn closed_while_answering(mut self, answers: impl Fn(u8) -> bool) -> io::Result<Closed> {
         let closed = loop {
             let frame = self.next_frame()?;
@@ -156,12 +184,12 @@ impl Tunnel {
         };
         match io::copy(&mut self.stream, &mut io::sink()) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(error),
-            // The stream may end without a TLS close message.
+            // The stream may end without a TLS close_notify.
             _ => Ok(closed),
         }
     }
 
-    /// Answers a frame as an agent must.
+    /// Responds to a frame as a real agent would.
     fn behave(&mut self, got: &Frame) -> io::Result<()> {
         let (kind, answer) = match got.kind {
             OPEN => {
@@ -193,7 +221,8 @@ impl Tunnel {
         }
     }
 
-    /// Moves the payload of a WebSocket frame to `frames` once it has arrived completely.
+    /// Moves the payload of one complete WebSocket frame to the frame buffer. Returns `false` if there is
+    /// none.
     fn take_message(&mut self) -> bool {
         let (start, length) = match self.wire[..] {
             [_, length @ 0..=125, ..] => (2, usize::from(length)),

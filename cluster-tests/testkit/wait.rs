@@ -7,13 +7,13 @@ use std::{
 
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Waits until `probe` returns a value. Returns it with the time that it took. Panics with `what` at the
-/// deadline.
+/// Polls `probe` until it returns a value, and returns that with the elapsed time. Panics with `description`
+/// after `timeout`.
 pub fn eventually<T>(what: &str, deadline: Duration, probe: impl FnMut() -> Option<T>) -> (T, Duration) {
     within(deadline, probe).unwrap_or_else(|| panic!("not within {deadline:?}: {what}"))
 }
 
-/// Like [`eventually`], but returns `None` at the deadline.
+/// Like [`eventually`], but returns `None` on timeout.
 pub fn within<T>(deadline: Duration, mut probe: impl FnMut() -> Option<T>) -> Option<(T, Duration)> {
     let start = Instant::now();
     loop {
@@ -27,7 +27,7 @@ pub fn within<T>(deadline: Duration, mut probe: impl FnMut() -> Option<T>) -> Op
     }
 }
 
-/// Checks that `probe` stays true for all of `time`.
+/// Asserts that `probe` stays true for `duration`.
 pub fn hold(what: &str, time: Duration, mut probe: impl FnMut() -> bool) {
     let start = Instant::now();
     while start.elapsed() < time {
@@ -36,7 +36,7 @@ pub fn hold(what: &str, time: Duration, mut probe: impl FnMut() -> bool) {
     }
 }
 
-/// Waits until `due`, to pace a load or a relay. Tests wait with [`eventually`] instead.
+/// Sleeps until `due`, to pace a load or a relay. Tests use [`eventually`] instead.
 pub fn until(due: Instant) {
     rest(due.saturating_duration_since(Instant::now()));
 }
@@ -45,7 +45,7 @@ fn pause() {
     rest(PAUSE);
 }
 
-#[expect(clippy::disallowed_methods, reason = "plain blocking code, between two looks or two deeds")]
+#[expect(clippy::disallowed_methods, reason = "the blocking harness sleeps between polls")]
 fn rest(time: Duration) {
     thread::sleep(time);
 }

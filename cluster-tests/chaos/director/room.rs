@@ -1,12 +1,12 @@
-//! Decides whether a fault may start beside the current ones. One member must always serve and a majority
-//! must vote. A fault that breaks this on purpose must be the only one that affects members.
+//! Decides whether a fault may overlap the active ones. At least one member must keep serving, and the group
+//! must keep its quorum. A fault that deliberately breaks this must be the only one that affects members.
 
 use crate::chaos::{
     fault::{Fault, Who},
     plan::FOUNDERS,
 };
 
-/// Positions of the founders that the fault affects.
+/// Returns the indices of the initial members that the fault affects.
 pub(super) fn victims(fault: Fault, leader: usize) -> Vec<usize> {
     match (fault, fault.who()) {
         (_, Some(Who::Member(index))) => vec![index],
@@ -51,7 +51,7 @@ mod tests {
         assert!(!room(Fault::Freeze(second), &[killed]), "two votes of three would be gone");
         assert!(room(Fault::Hole(second, Ways::Both), &[killed]));
         let holed: (Fault, &[usize]) = (Fault::Hole(second, Ways::Both), &[1]);
-        assert!(!room(Fault::Drain(third), &[killed, holed]), "nobody would serve");
+        assert!(!room(Fault::Drain(third), &[killed, holed]), "no member would serve");
         assert!(!room(Fault::Drain(Who::Leader), &[killed, holed]));
         assert!(!room(Fault::HangUp(first), &[killed]), "one fault at a time");
         assert!(room(Fault::KillGateway, &[killed, holed]));

@@ -1,4 +1,4 @@
-//! How each fault is caused and undone.
+//! Applies and reverts each kind of fault.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::chaos::{
 };
 
 impl Director<'_> {
-    /// Starts a fault that needs no order of an admin.
+    /// Applies a fault that needs no admin action.
     pub(super) fn strike(&mut self, active: &mut Active) {
         let ids = active.victims.iter().map(|&index| self.world.site.agents[index].id.clone()).collect();
         active.entry = Some(self.ledger.begin(active.fault, ids, self.now()));
@@ -45,7 +45,7 @@ impl Director<'_> {
         active.phase = Phase::Holds(self.now() + active.hold);
     }
 
-    /// Ends a fault whose time is over.
+    /// Reverts an expired fault.
     pub(super) fn end(&mut self, active: &mut Active) {
         for &index in &active.victims {
             let (agent, ways) = (&self.world.site.agents[index], &self.world.members[index]);
@@ -79,14 +79,14 @@ impl Director<'_> {
         self.close(active);
     }
 
-    /// Restarts the victims that have ended, which takes a moment after SIGTERM, and checks whether they are
-    /// ready. For a newcomer, checks whether it is ready.
+    /// Restarts the victims once they have exited, and checks whether they are ready. For a temporary agent,
+    /// only checks readiness.
     pub(super) fn returned(&mut self, active: &mut Active) {
         active.phase = Phase::Returns;
         match active.fault {
             Fault::Newcomer => {
                 if let Some(id) = self.world.newcomer.as_mut().and_then(Newcomer::id) {
-                    self.tell(active.number, &format!("newcomer is {id}"));
+                    self.tell(active.number, &format!("temporary agent is {id}"));
                     active.phase = Phase::Serves(self.now() + active.hold);
                 }
             }
@@ -101,7 +101,7 @@ impl Director<'_> {
                 let agents = &mut self.world.site.agents;
                 let gone = active.victims.iter().all(|&index| agents[index].process.exited().is_some());
                 if gone {
-                    // The end is noted before the victims restart.
+                    // Record the end before the victims restart.
                     self.close(active);
                     active.victims.iter().for_each(|&index| self.world.site.agents[index].restart());
                     return;
@@ -111,7 +111,7 @@ impl Director<'_> {
                 for &index in &active.victims {
                     if !lasts && let Some(status) = agents[index].process.exited() {
                         let name = &agents[index].name;
-                        self.violations.push(format!("{name} ended with {status} when it was started again"));
+                        self.violations.push(format!("{name} exited with {status} after its restart"));
                         agents[index].restart();
                     }
                 }

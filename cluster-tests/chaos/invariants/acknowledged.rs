@@ -1,5 +1,5 @@
-//! No acknowledged config change is lost, no change is made twice, and no refused change is made: the history
-//! is linearizable.
+//! The config history is linearizable: no acknowledged change is lost or applied twice, and no rejected
+//! change is applied.
 
 use super::{Evidence, Finding};
 
@@ -9,7 +9,7 @@ pub(super) fn check(evidence: &Evidence) -> Finding {
     match evidence.told.check() {
         Ok(sound) => {
             let seen = format!(
-                "{} edits made, {} stale, {} refused, {} unknown of which {} made; {} reads, at most {} revisions behind",
+                "{} edits applied, {} stale, {} rejected, {} unknown ({} applied); {} reads, at most {} revisions behind",
                 sound.written,
                 sound.stale,
                 sound.refused,

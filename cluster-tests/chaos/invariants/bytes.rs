@@ -16,6 +16,10 @@ pub(super) fn check(evidence: &Evidence) -> Finding {
         }
         End::Fine | End::Lost(_) => None,
     });
-    let seen = format!("{} sessions, every byte", carried().count());
-    Finding::new("bytes arrive once and in order, or the session ends with an error", seen, wrong.collect())
+    let summary = format!("{} sessions, every byte", carried().count());
+    Finding::new(
+        "bytes arrive once and in order, or the session ends with an error",
+        summary,
+        wrong.collect(),
+    )
 }

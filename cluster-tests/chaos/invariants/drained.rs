@@ -16,7 +16,7 @@ pub(super) fn check(evidence: &Evidence) -> Finding {
         .collect();
     let mut seen = 0;
     for hurt in &out {
-        // The gateway knows of the change from the first status in which it shows the member as out.
+        // The gateway knows of the change once its status shows the member as out of service.
         let shown = evidence.looks.iter().find(|look| {
             look.at >= hurt.from
                 && look.at < hurt.over()
@@ -38,6 +38,6 @@ pub(super) fn check(evidence: &Evidence) -> Finding {
             )
         }));
     }
-    let seen = format!("{} taken out and back, {seen} of them for long enough to be looked at", out.len());
-    Finding::new("a draining or disabled member gets no new session", seen, violations)
+    let summary = format!("{} drained or disabled, {seen} long enough to check", out.len());
+    Finding::new("a draining or disabled member gets no new session", summary, violations)
 }

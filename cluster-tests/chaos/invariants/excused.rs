@@ -1,4 +1,4 @@
-//! Each caller's request succeeds unless a fault at that time, on that member, excuses the failure.
+//! A session fails only if a fault on its member or the gateway explains the failure.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::{
     Evidence, Finding,
 };
 
-/// A failure later than this after the gateway's return has another cause.
+/// Failures later than this after a gateway restart are not attributed to it.
 const LATELY: Duration = Duration::from_secs(10);
 
 pub(super) fn opens(evidence: &Evidence) -> Finding {
@@ -20,23 +20,23 @@ pub(super) fn opens(evidence: &Evidence) -> Finding {
         let member = Evidence::member_of(record.as_ref());
         !evidence.ledger.excuses_open(member, seen.begun, seen.ended)
     });
-    // Failures while the gateway was down, or while its members were not back yet.
+    // Failures while the gateway was down or members were still reconnecting.
     let gateway: Vec<_> = failed
         .iter()
         .filter_map(|(seen, _)| evidence.ledger.since_gateway(seen.ended).filter(|since| *since < LATELY))
         .collect();
     let after = gateway.iter().max().copied().unwrap_or_default();
     let slowest = asked().filter_map(|(seen, _)| Some(seen.opened? - seen.begun)).max().unwrap_or_default();
-    let seen = format!(
-        "{} asked for, {} failed: {} for want of the gateway (the last one {after:.1?} after it was back), {} with a member; \
-         slowest that did not {slowest:.1?}",
+    let summary = format!(
+        "{} attempted, {} failed: {} in a gateway outage (the last {after:.1?} after its restart), {} with a member; \
+         slowest successful open {slowest:.1?}",
         asked().count(),
         failed.len(),
         gateway.len(),
         failed.len() - gateway.len(),
     );
     let told = unexcused.map(|(seen, record)| tell("not opened", seen, record.as_ref())).collect();
-    Finding::new("an open fails only where a fault of that moment excuses it", seen, told)
+    Finding::new("an open fails only if a concurrent fault explains it", summary, told)
 }
 
 pub(super) fn sessions(evidence: &Evidence) -> Finding {
@@ -45,14 +45,14 @@ pub(super) fn sessions(evidence: &Evidence) -> Finding {
         opened().filter(|(seen, _)| matches!(seen.end, End::Lost(_) | End::Silent(_))).collect();
     let unexcused = lost.iter().filter(|(seen, record)| {
         let member = Evidence::member_of(record.as_ref());
-        // The session may have broken at any time since the last answer.
+        // The session may have broken at any time since the last response.
         !evidence.ledger.excuses_loss(member, seen.ended)
     });
     let time: Duration = opened().map(|(seen, _)| seen.ended - seen.begun).sum();
-    let seen =
+    let summary =
         format!("{} open for {:.0} s in all, {} lost", opened().count(), time.as_secs_f64(), lost.len());
     let told = unexcused.map(|(seen, record)| tell("lost", seen, record.as_ref())).collect();
-    Finding::new("a session is lost only with its member or the gateway", seen, told)
+    Finding::new("a session is lost only with its member or the gateway", summary, told)
 }
 
 fn tell(what: &str, seen: &Seen, record: Option<&Record>) -> String {

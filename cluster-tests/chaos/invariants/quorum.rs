@@ -1,5 +1,4 @@
-//! Without a quorum, no edit is made. That sessions continue is checked on the callers' side, where a lost
-//! quorum is no excuse.
+//! No edit is committed without a quorum. The availability invariant checks that sessions continue meanwhile.
 
 use warren_testkit::history::{Entry, Outcome};
 
@@ -14,8 +13,7 @@ pub(super) fn check(evidence: &Evidence) -> Finding {
     let inside =
         |entry: &&Entry| without.iter().any(|hurt| entry.invoked > hurt.from && entry.returned < hurt.over());
     let asked: Vec<_> = evidence.told.entries.iter().filter(inside).collect();
-    // The fault begins before the first kill. The remaining members may still decide edits that arrive
-    // meanwhile.
+    // The fault is recorded before the first kill, so the group may still commit edits for a moment.
     const KILLING: std::time::Duration = std::time::Duration::from_millis(500);
     let made = asked.iter().filter(|entry| {
         let begun =

@@ -7,9 +7,9 @@ use std::{
 
 use super::{super::world::World, Evidence, Finding};
 
-/// Shorter texts occur by chance.
+/// Shorter strings could match by chance.
 const SECRET_MIN: usize = 16;
-/// Files with secrets in the processes' folders.
+/// Names of the files that hold secrets.
 const FILES: [&str; 4] = ["admin.token", "operator.key", "agent.key", "token"];
 
 pub(super) fn check(evidence: &Evidence) -> Finding {
@@ -37,7 +37,7 @@ pub(crate) fn leaks(world: &World) -> Vec<String> {
     let found = |kind: &str| secrets.iter().any(|(of, _)| of == kind);
     for kind in ["a registration token", "admin.token", "agent.key"] {
         if !found(kind) {
-            leaks.push(format!("there is nothing to look for: no {kind}"));
+            leaks.push(format!("no {kind} found to search for"));
         }
     }
     for log in logs {

@@ -1,4 +1,4 @@
-//! Breaks each invariant once, by hand. The check must report it.
+//! Violates each invariant with hand-written evidence, and checks that the violation is reported.
 
 use std::time::Duration;
 
@@ -93,7 +93,7 @@ fn a_revoked_agent_with_a_tunnel_or_a_session_is_told() {
     evidence.ledger.asks_to_revoke("a", s(9));
     evidence.ledger.is_revoked("a", s(10));
     evidence.looks.push(Look { at: s(15), with_tunnel: vec!["a".to_owned()], ..Look::default() });
-    assert!(broken(&evidence).is_empty(), "it has a few seconds");
+    assert!(broken(&evidence).is_empty(), "still within the revocation timeout");
     evidence.looks.push(Look { at: s(25), with_tunnel: vec!["a".to_owned()], ..Look::default() });
     assert!(broken(&evidence)[0].starts_with("a revoked agent"));
     evidence.looks.clear();
@@ -122,7 +122,7 @@ fn a_session_on_a_member_that_was_taken_out_is_told() {
         evidence.records.push(record("a", 21));
         assert!(broken(&evidence).is_empty());
         evidence.records.push(record("a", 15));
-        assert!(broken(&evidence).is_empty(), "the gateway has not shown yet that it knows");
+        assert!(broken(&evidence).is_empty(), "the gateway has not reported the change yet");
         evidence.looks.push(Look { at: s(13), out: vec!["a".to_owned()], ..Look::default() });
         assert!(broken(&evidence)[0].starts_with("a draining or disabled"));
     }

@@ -1,5 +1,5 @@
-//! No caller and no health check reaches a destination unless both the replicated config and the site's veto
-//! allow it.
+//! No session or health check reaches a destination unless both the group config and the egress policy allow
+//! it.
 
 use super::{
     super::callers::{End, Kind},
@@ -15,10 +15,10 @@ pub(super) fn check(evidence: &Evidence) -> Finding {
         })
         .collect();
     if evidence.tripped > 0 {
-        violations.push(format!("{} connections came where none may", evidence.tripped));
+        violations.push(format!("{} connections reached a denied target", evidence.tripped));
     }
     Finding::new(
-        "nothing reaches what the config or the site's veto deny",
+        "nothing reaches what the config or the egress policy denies",
         format!("{} tries", tries().count()),
         violations,
     )

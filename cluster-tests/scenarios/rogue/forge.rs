@@ -7,7 +7,7 @@ use warren_testkit::{
     GROUP, Site,
     rpc::{
         Failure, Rpc,
-        peer::{Answer, Answered, Envelope, Proposal},
+        peer::{Answer, Envelope, Proposal, ProposeOutcome},
     },
     tls::Credentials,
 };
@@ -38,7 +38,7 @@ pub(super) fn resource(
 
 fn read(answer: Answer) -> Value {
     match answer.outcome {
-        Some(Answered::Answer(answer)) => serde_json::from_slice(&answer).expect("JSON"),
+        Some(ProposeOutcome::Answer(answer)) => serde_json::from_slice(&answer).expect("JSON"),
         other => panic!("{other:?}"),
     }
 }

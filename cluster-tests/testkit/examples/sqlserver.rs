@@ -1,13 +1,13 @@
-//! Runs the test server for SQL Server's protocol, so that drivers can be tried at it. With the word `site`, a gateway and two agents
-//! stand before it, as in a scenario.
+//! Runs the mock SQL Server for manual tests with real drivers, and prints each login.
 //!
-//! `sqlserver 127.0.0.1:1433 [site] [strict] [clear]`: user `app`, password `secret`. Tells each login.
+//! Usage: `sqlserver 127.0.0.1:1433 [site] [strict] [clear]`. The user is `app` and the password is `secret`.
+//! `site` also starts a gateway and two agents in front of the server.
 
 #![allow(
     clippy::print_stdout,
     clippy::expect_used,
     clippy::disallowed_methods,
-    reason = "for people at a terminal"
+    reason = "interactive example"
 )]
 
 use std::{fs, thread::sleep, time::Duration};
@@ -36,13 +36,13 @@ fn main() {
 fn before(server: &SqlServer, tls: &str) -> Site {
     let mut site = Site::builder().gateway_args(&["--domain", "db.example.com"]).start();
     let (secret, file) = (site.path("secret"), site.path("agent.yaml"));
-    fs::write(&secret, "secret").expect("a file of our own");
+    fs::write(&secret, "secret").expect("write temporary file");
     let settings = format!(
         "secrets: {{shop: {{source: 'file:{}', for: '{}', min_tls: none}}}}\n",
         secret.display(),
         server.address()
     );
-    fs::write(&file, settings).expect("a file of our own");
+    fs::write(&file, settings).expect("write temporary file");
     for name in ["one", "two"] {
         site.add_agent(name, &["--config", file.to_str().expect("a plain path")]);
     }

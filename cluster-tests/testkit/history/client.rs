@@ -21,24 +21,23 @@ use crate::{
     wait,
 };
 
-/// The resource whose description contains the document's number. Its target is the one that the site gave
-/// it.
+/// Name of the resource whose description holds the document ID.
 pub(super) const MARK: &str = "mark";
-/// Longer than the gateway itself waits for its group.
+/// Longer than the gateway's own timeout for requests to the group.
 const CALL_MAX: Duration = Duration::from_secs(10);
-/// No group ever has this revision. A write that expects it is always refused, and the refusal names the
+/// A revision that no group reaches. A write that expects it is always rejected, and the error reports the
 /// current revision.
 const NEVER: Revision = 1 << 60;
 
-/// The number of clients at the gateway, besides the one on the site, and the interval of each client's
-/// calls.
+/// The number of clients that use the admin API, and the interval between each client's calls. One more
+/// client calls the members directly.
 #[derive(Debug, Clone, Copy)]
 pub struct Pace {
     pub clients: usize,
     pub every: Duration,
 }
 
-/// Running clients.
+/// Clients that edit the config concurrently in the background.
 #[derive(Debug)]
 pub struct Editors {
     history: Arc<History>,
@@ -49,7 +48,7 @@ pub struct Editors {
     first: (Revision, Document),
 }
 
-/// The document without its number.
+/// A config document with a placeholder for the document ID.
 #[derive(Debug, Clone)]
 struct Base(String);
 
@@ -60,10 +59,9 @@ impl Editors {
         let target = target.to_string();
         site.resource(MARK, &target);
         let admin = site.admin();
-        let base = Base::of(&get(&admin).expect("the config of a group that is well").document);
+        let base = Base::of(&get(&admin).expect("get config of a healthy group").document);
         let set = SetConfig { group: GROUP.to_owned(), document: base.numbered(0), expected_revision: None };
-        let first: Changed =
-            admin.call("Config/Set", set, CALL_MAX).expect("a group that is well takes an edit");
+        let first: Changed = admin.call("Config/Set", set, CALL_MAX).expect("edit config of a healthy group");
         let history = Arc::new(History::new(start));
         let documents = Arc::new(AtomicU64::new(1));
         let client = |number: usize| Client {
@@ -98,12 +96,12 @@ impl Editors {
         self.history.entries()
     }
 
-    /// Waits for calls in progress. Returns all calls, and at last the group's own history.
+    /// Stops the clients and returns all calls, followed by reads of the group's revision history.
     pub fn finish(self, site: &Site) -> Told {
         let told = self.clients.finish().into_iter();
         let contradictions = told.flat_map(|client| client.expect("a client does not panic")).collect();
         let admin = site.admin();
-        // Asks the log for its current revision.
+        // The rejection reports the latest committed revision.
         let op = Op::Write { expected: Some(NEVER), document: NEVER };
         self.history.call(LOOK_BACK, op, || set(&admin, self.base.numbered(0), Some(NEVER)));
         let ask = ConfigHistory { group: GROUP.to_owned(), limit: 1_000 };
@@ -118,7 +116,7 @@ impl Editors {
 }
 
 impl Pace {
-    /// Calls `ask` at the interval until it is stopped. Clients begin at different times.
+    /// Runs `call` at the interval until stopped. Start times are staggered across clients.
     fn keep(self, number: usize, stop: &Stop, mut ask: impl FnMut()) {
         let mut due = Instant::now() + self.every.mul_f64(number as f64 / (self.clients + 1) as f64);
         while !stop.is_set() {
@@ -152,7 +150,7 @@ impl Client {
         self.learn(outcome);
     }
 
-    /// Writes on the site. Returns a contradiction, if there is one.
+    /// Writes directly through the members. Returns a contradiction if one is detected.
     fn ask_members(&mut self, members: &mut OnSite) -> Option<String> {
         let expected = self.expected().unwrap_or(Some(self.known));
         let document = self.documents.fetch_add(1, SeqCst);
@@ -167,8 +165,8 @@ impl Client {
         contradiction
     }
 
-    /// Of ten calls, six write and expect the known revision, one writes without expecting any, one asks the
-    /// log for its revision, and two are reads (`None`).
+    /// Picks the next operation: `None` for a read (20%), or the revision that a write expects: the known one
+    /// (60%), none (10%) or an impossible one (10%).
     fn expected(&mut self) -> Option<Option<Revision>> {
         match self.random.below(10) {
             0..6 => Some(Some(self.known)),
@@ -205,7 +203,7 @@ fn set(admin: &Rpc, document: String, expected_revision: Option<Revision>) -> Ou
     }
 }
 
-/// Trusts the group's answers: a write that the group calls "not made" must never be seen.
+/// Maps an error to an outcome. A write that the group reports as rejected must never become visible.
 fn read_failure(failure: &Failure) -> Outcome {
     match failure {
         Failure::NotSent(_) => Outcome::Refused,
@@ -223,14 +221,14 @@ fn read_failure(failure: &Failure) -> Outcome {
     }
 }
 
-/// `revision is 7, not 5 as expected: …`
+/// Parses an error of the form `revision is 7, not 5 as expected: …`.
 fn actual(message: &str) -> Option<Revision> {
     let rest = message.split_once("revision is ")?.1;
     rest.split(',').next()?.parse().ok()
 }
 
 impl Base {
-    /// The config as the group shows it, with a place for a number at the resource `mark`.
+    /// Adds the placeholder to the description of the resource `mark`.
     fn of(document: &str) -> Self {
         let lines = document.lines().flat_map(|line| {
             let of_mark = line.trim_end() == format!("  {MARK}:");

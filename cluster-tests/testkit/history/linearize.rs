@@ -1,12 +1,11 @@
-//! Checks whether concurrent calls fit one order (linearizability), with the search of Wing and Gong and
-//! Lowe's memory of dead ends.
+//! A linearizability checker: the Wing and Gong search with Lowe's memoization.
 //!
-//! The search walks along the history and places a call when the object could give the call's answer. When it
-//! reaches the answer of a call without a place, it goes back and tries another order. Each tried state is a
-//! set of placed calls with the object's state after them. The search never visits such a state twice.
+//! The search walks the history and linearizes a call if the model could return the call's response in its
+//! current state. When it reaches the response of a call that is not linearized yet, it backtracks. Each pair
+//! of linearized calls and model state is visited at most once.
 //!
-//! Existing crates do not fit: one needs a benchmark suite at run time, one remembers every dead end and
-//! recurses, and one is unmaintained. The search is short, and the tests compare it with trying every order.
+//! Existing crates do not fit: one needs a benchmark suite at run time, one recurses and keeps every dead
+//! end, and one is unmaintained. The tests compare this search with brute force.
 
 use std::{collections::HashSet, hash::Hash, mem};
 
@@ -21,23 +20,23 @@ pub(super) struct Call<O> {
     pub(super) returned: Option<u64>,
 }
 
-/// The error when no order fits.
+/// The error when no valid order was found.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Stuck<S> {
-    /// The longest order found, as positions among the calls, and the object's state after it.
+    /// The longest valid prefix found, as call indices. `state` is the model's state after it.
     pub(super) order: Vec<usize>,
     pub(super) state: S,
-    /// The call whose answer was reached while the call had no place in that order.
+    /// The call that could not be linearized after that prefix.
     pub(super) call: usize,
-    /// The search was not complete.
+    /// Whether the search stopped at the state limit.
     pub(super) gave_up: bool,
 }
 
-/// The largest number of states that are tried. They need about 100 MB of memory.
+/// Maximum number of states to visit, which take about 100 MB of memory.
 const TRIED_MAX: usize = 1_000_000;
 
-/// Finds an order that explains all answers. `step` returns the state after a call with this answer, or
-/// `None` if the object could not give this answer in its current state.
+/// Finds an order of the calls that explains all responses. `step` returns the state after a call, or `None`
+/// if the call's response is impossible in the given state.
 pub(super) fn linearize<S: Clone + Eq + Hash, O>(
     initial: S,
     calls: &[Call<O>],
@@ -57,14 +56,14 @@ pub(super) fn linearize<S: Clone + Eq + Hash, O>(
             && let Some(call) =
                 line.front().find(|call| step(&state, &calls[*call].op).as_ref() == Some(&state))
         {
-            // A call that changes nothing is placed as soon as possible. If an order exists with a later
-            // place for the call, one with this place exists, too.
+            // Linearize a call that leaves the state unchanged as early as possible. If a later position is
+            // valid, so is this one.
             Some((call, state.clone()))
         } else if event.is_return {
             None
         } else {
-            // Two sets with the same fingerprint could hide an order, but never invent one. With 128 bits
-            // this is practically impossible.
+            // A fingerprint collision could hide a valid order, but never accept an invalid one. With 128
+            // bits it is practically impossible.
             let next = step(&state, &calls[event.call].op)
                 .filter(|next| *next != state && tried.insert((done ^ marks[event.call], next.clone())));
             let Some(next) = next else {
@@ -86,7 +85,7 @@ pub(super) fn linearize<S: Clone + Eq + Hash, O>(
             stuck = Some(Stuck { order, state: state.clone(), call: event.call, gave_up: false });
         }
         let gave_up = tried.len() > TRIED_MAX;
-        // Goes back to the last call that changed the state.
+        // Backtrack to the last call that changed the state.
         loop {
             let Some((call, before)) = order.pop().filter(|_| !gave_up) else {
                 let here = Stuck { order: Vec::new(), state, call: event.call, gave_up };
@@ -106,7 +105,7 @@ pub(super) fn linearize<S: Clone + Eq + Hash, O>(
     Ok(order.into_iter().map(|(call, _)| call).collect())
 }
 
-/// A random number for each call. The XOR of its calls' numbers identifies a set.
+/// Returns a random value for each call. The XOR of these values identifies a set of calls (Zobrist hashing).
 fn marks(count: usize) -> Vec<u128> {
     let mut random = Random::new(0);
     let mut half = move || u128::from(random.bits());
@@ -119,7 +118,8 @@ struct Event {
     is_return: bool,
 }
 
-/// Invocations and answers in order of time, as a linked list. Calls are removed from the list and put back.
+/// Invocations and responses in time order, as a doubly linked list from which calls can be unlinked and
+/// relinked.
 struct Line {
     events: Vec<Event>,
     next: Vec<usize>,
@@ -137,7 +137,7 @@ impl Line {
             timed.push((call.invoked, false, number));
             timed.extend(call.returned.map(|returned| (returned, true, number)));
         }
-        // At the same time, invocations come before answers, because the calls are concurrent.
+        // On a tie, invocations sort before responses, so that the calls count as concurrent.
         timed.sort_unstable();
         let mut events = vec![Event { call: usize::MAX, is_return: false }];
         let (mut invocation, mut answer) = (vec![0; calls.len()], vec![None; calls.len()]);
@@ -159,7 +159,7 @@ impl Line {
         self.next[0]
     }
 
-    /// Calls that no earlier answer precedes.
+    /// Returns the calls that were invoked before the first remaining response.
     fn front(&self) -> impl Iterator<Item = usize> {
         let walk = std::iter::successors(Some(self.first()), |at| Some(self.next[*at]));
         walk.take_while(|at| *at != 0 && !self.events[*at].is_return).map(|at| self.events[at].call)
@@ -173,7 +173,7 @@ impl Line {
         }
     }
 
-    /// Must be called in the reverse order of `lift`.
+    /// Undoes `unlink`. Calls must be relinked in reverse order.
     fn put_back(&mut self, call: usize) {
         for at in [self.answer[call], Some(self.invocation[call])].into_iter().flatten() {
             let (before, after) = (self.previous[at], self.next[at]);

@@ -1,8 +1,7 @@
-//! A client on the site that needs no gateway. It calls the members as they call each other, with the
-//! credentials of one of them.
+//! A config client that bypasses the gateway and calls the members' peer API with an agent's credentials.
 //!
-//! The client chooses the request's id. So it can repeat a request with the same id, at once and at other
-//! members. It must get the same answer, because the request is applied only once.
+//! The client chooses its request IDs, so it can replay a request at another member. The response must be the
+//! same, because a request is applied only once.
 
 use std::{
     net::SocketAddr,
@@ -19,19 +18,19 @@ use crate::{
     rpc::{
         Failure, Rpc,
         admin::{GroupState, GroupStatus},
-        peer::{Answer, Answered, Ask, Change, Envelope, Proposal, Resource},
+        peer::{Answer, Ask, Change, Envelope, Proposal, ProposeOutcome, Resource},
         signer::Signer,
     },
     tls::Credentials,
 };
 
-/// Long enough for a new leader.
+/// Long enough for a leader election.
 const ASKS_FOR: Duration = Duration::from_secs(8);
 const CALL_MAX: Duration = Duration::from_secs(3);
-/// One of this many answered requests is repeated.
+/// One in this many answered requests is replayed.
 const REPEATS_EVERY: u64 = 3;
 
-/// A member, as another member of its group reaches it.
+/// A connection to a member, authenticated as another member of the group.
 #[derive(Debug)]
 struct Peer {
     rpc: Rpc,
@@ -45,7 +44,7 @@ pub(super) struct OnSite {
     group: String,
     target: String,
     random: Random,
-    /// The number of answered requests, and the last error.
+    /// Number of requests that got a response.
     answered: usize,
     said: String,
 }
@@ -53,9 +52,9 @@ pub(super) struct OnSite {
 /// The result of one call to a member.
 enum Said {
     Answer(Value),
-    /// The member did not decide the request and never will.
+    /// The request never reached the member.
     Nothing(String),
-    /// The member may still decide.
+    /// The request may still be committed.
     Perhaps(String),
 }
 
@@ -65,14 +64,14 @@ impl OnSite {
         let count = site.agents.len();
         let ask = GroupStatus { group: GROUP.to_owned() };
         let status: GroupState =
-            site.admin().call("Groups/GetStatus", ask, CALL_MAX).expect("the status of a group that is well");
+            site.admin().call("Groups/GetStatus", ask, CALL_MAX).expect("get status of a healthy group");
         let peers = (0..count).map(|index| {
             // No member calls itself.
             let from = &site.agents[(index + 1) % count];
             let (from, credentials) = (from.id.clone(), Credentials::of_agent(&from.data()));
             let agent = &mut site.agents[index];
             let ready = agent.process.ready();
-            let peer = ready["peer"].as_str().expect("a ready agent tells where it listens");
+            let peer = ready["peer"].as_str().expect("ready file has the peer address");
             let address: SocketAddr = peer.parse().expect("a member listens at an address");
             let envelope = Envelope { group: status.group_id.clone(), from, to: agent.id.clone() };
             Peer { rpc: Rpc::to_peer(address, &agent.id, &credentials), envelope }
@@ -88,8 +87,8 @@ impl OnSite {
         }
     }
 
-    /// Writes through the leader, and sometimes repeats the request. Returns an error if the second answer is
-    /// wrong.
+    /// Writes through the leader, and sometimes replays the request. Fails if the replay gets a different
+    /// response.
     pub(super) fn write(
         &mut self,
         expected: Option<Revision>,
@@ -105,7 +104,7 @@ impl OnSite {
             request_id: request.clone(),
             author: "on site".to_owned(),
             group: self.group.clone(),
-            // Valid however long the group's log is.
+            // Keeps the request valid at any log index.
             seen: u64::MAX,
             config: Some(Change { expected_revision: expected, put: Some(resource) }),
         };
@@ -121,13 +120,13 @@ impl OnSite {
         Ok(outcome)
     }
 
-    /// Reports a client that never got an answer, because it has proved nothing.
+    /// Returns an error if no request ever got a response, because the client then tested nothing.
     pub(super) fn complain(&self) -> Option<String> {
-        let mute = || format!("nobody on the site has answered a request, the last one said: {}", self.said);
+        let mute = || format!("no member responded to any request; last error: {}", self.said);
         (self.answered == 0).then(mute)
     }
 
-    /// Tries one member after the other until one answers.
+    /// Tries the members in turn until one responds or the timeout expires.
     fn ask(&mut self, ask: &[u8]) -> (Outcome, Option<Value>) {
         let signature = self.signer.sign(ask);
         let (start, mut undecided) = (Instant::now(), Outcome::Refused);
@@ -145,7 +144,7 @@ impl OnSite {
                 }
                 Said::Nothing(why) => self.said = why,
             }
-            // A group without a leader elects another one soon.
+            // Give the group time to elect a leader.
             crate::wait::until(Instant::now() + Duration::from_millis(20));
         }
         (undecided, None)
@@ -159,10 +158,10 @@ impl Peer {
         let (ask, signature) = (ask.to_vec(), signature.to_vec());
         let proposal = Proposal { envelope, timeout_ms, ask, signature, ..Default::default() };
         match self.rpc.call::<_, Answer>("Peer/Propose", proposal, CALL_MAX) {
-            Ok(Answer { outcome: Some(Answered::Answer(answer)) }) => serde_json::from_slice(&answer)
+            Ok(Answer { outcome: Some(ProposeOutcome::Answer(answer)) }) => serde_json::from_slice(&answer)
                 .map_or_else(|error| Said::Perhaps(format!("no JSON: {error}")), Said::Answer),
-            // The failure may have happened before or after the log got the request.
-            Ok(Answer { outcome: Some(Answered::Failed(why)) }) => Said::Perhaps(why),
+            // The failure may have happened before or after the request was appended to the log.
+            Ok(Answer { outcome: Some(ProposeOutcome::Failed(why)) }) => Said::Perhaps(why),
             Ok(Answer { outcome: None }) => Said::Perhaps("nothing".to_owned()),
             Err(failure @ Failure::NotSent(_)) => Said::Nothing(failure.to_string()),
             Err(failure) => Said::Perhaps(failure.to_string()),
@@ -170,7 +169,7 @@ impl Peer {
     }
 }
 
-/// `{"answer":{"Ok":{"revision":5}}}` or `{"answer":{"Err":{"stale":{"expected":5,"actual":6}}}}`.
+/// Parses `{"answer":{"Ok":{"revision":5}}}` or `{"answer":{"Err":{"stale":{"expected":5,"actual":6}}}}`.
 fn read(answer: &Value) -> Option<Outcome> {
     let answer = &answer["answer"];
     let written = answer["Ok"]["revision"].as_u64().map(|revision| Outcome::Written { revision });

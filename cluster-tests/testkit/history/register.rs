@@ -7,7 +7,7 @@ use super::{
     linearize::{Call, linearize},
 };
 
-/// The result of a consistent history.
+/// Statistics of a consistent history.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sound {
     pub last: Revision,
@@ -15,15 +15,14 @@ pub struct Sound {
     pub stale: usize,
     pub refused: usize,
     pub unknown: usize,
-    /// How many of the unknown writes have a place in the order.
+    /// Number of indeterminate writes that the linearization applies.
     pub unknown_made: usize,
     pub seen: usize,
-    /// The largest number of revisions by which a read was older than the newest write acknowledged before
-    /// the read began.
+    /// The most revisions by which a read lagged behind the last write acknowledged before the read began.
     pub behind_max: u64,
 }
 
-/// Why a history is impossible.
+/// Why a history is not linearizable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unsound(pub String);
 
@@ -41,9 +40,9 @@ pub(super) fn check(revision: Revision, document: Document, entries: &[Entry]) -
     let order = order.map_err(|stuck| {
         let (at, holds) = stuck.state;
         let (placed, call) = (stuck.order.len(), calls[stuck.call].op);
-        let verdict = if stuck.gave_up { "no order was found in good time that explains" } else { "no order of all calls explains" };
+        let verdict = if stuck.gave_up { "search limit reached before finding an order that explains" } else { "no order of all calls explains" };
         Unsound(format!(
-            "{verdict} this answer: {call:?}; the longest one places {placed} calls and then is at revision {at} with \
+            "{verdict} this response: {call:?}; the longest prefix has {placed} calls and then is at revision {at} with \
              document {holds}"
         ))
     })?;
@@ -66,7 +65,7 @@ fn step_of(entry: &Entry) -> Option<Outcome> {
     matches!(entry.outcome, Outcome::Written { .. } | Outcome::Unknown).then_some(entry.outcome)
 }
 
-/// The document of each revision that appears in an answer. A revision never changes its document.
+/// Maps each observed revision to its document. Fails if a revision has two documents.
 fn known(
     revision: Revision,
     document: Document,
@@ -100,8 +99,8 @@ fn step(
             let fits = expected.is_none_or(|expected| expected == revision) && made == revision + 1;
             fits.then_some((made, document))
         }
-        // An unknown write that could not have been made needs no place. The known document of the next
-        // revision rules out most orders early.
+        // An indeterminate write that cannot apply here is left out of the order. Knowing the next revision's
+        // document prunes most orders early.
         (Op::Write { expected, document }, Outcome::Unknown) => {
             let fits = expected.is_none_or(|expected| expected == revision)
                 && known.get(&(revision + 1)).is_none_or(|known| *known == document);
@@ -115,8 +114,8 @@ fn step(
     }
 }
 
-/// The calls that need a place in the order. A read may return an old state: its place may be at any time
-/// since its document was written.
+/// Returns the calls that must be linearized. Reads may be stale, so a read's interval starts when its
+/// document was written.
 fn calls(initial: Document, entries: &[Entry]) -> Result<Vec<Call<Entry>>, Unsound> {
     let mut written = BTreeMap::from([(initial, Duration::ZERO)]);
     for entry in entries {
@@ -145,9 +144,9 @@ fn calls(initial: Document, entries: &[Entry]) -> Result<Vec<Call<Entry>>, Unsou
     }
     for ((_, document), entry) in seen {
         let since = written.get(&document).copied();
-        let invoked = since
-            .filter(|since| *since <= entry.returned)
-            .ok_or_else(|| Unsound(format!("a read saw a document that nobody had written: {entry:?}")))?;
+        let invoked = since.filter(|since| *since <= entry.returned).ok_or_else(|| {
+            Unsound(format!("a read returned a document that was not yet written: {entry:?}"))
+        })?;
         calls.push(Call { op: entry, invoked: micros(invoked), returned: Some(micros(entry.returned)) });
     }
     Ok(calls)

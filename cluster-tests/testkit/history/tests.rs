@@ -1,5 +1,4 @@
-//! Histories written by hand, consistent ones and each kind of inconsistent one. The search is also compared
-//! with trying every order.
+//! Tests the checker with hand-written histories, and compares its search with brute force.
 
 use super::*;
 use crate::load::Random;
@@ -56,7 +55,7 @@ fn concurrent_writes_may_come_in_any_order() {
 fn a_lost_acknowledgement_shows() {
     let lost = [
         entry(0, 1, write(Some(0), 1), written(1)),
-        // The group lost the first write: the next one makes the same revision.
+        // The group lost the first write, so the second one gets the same revision.
         entry(2, 3, write(Some(0), 2), written(1)),
     ];
     assert!(unsound(&lost).contains("document: 2"), "{}", unsound(&lost));
@@ -77,9 +76,9 @@ fn an_old_read_is_told_and_a_read_of_the_future_shows() {
     ]);
     assert_eq!(old.behind_max, 2);
     let future = [entry(0, 1, Op::Read, seen(1, 1)), entry(2, 3, write(None, 1), written(1))];
-    assert!(unsound(&future).contains("nobody had written"));
-    // The read returned a write before it was decided: the write that precedes it in the order was not
-    // requested yet.
+    assert!(unsound(&future).contains("not yet written"));
+    // The read returned an uncommitted write: the write that precedes it in the order had not been invoked
+    // yet.
     let undecided = [
         entry(0, 9, write(None, 2), written(2)),
         entry(1, 2, Op::Read, seen(2, 2)),
@@ -90,13 +89,13 @@ fn an_old_read_is_told_and_a_read_of_the_future_shows() {
 
 #[test]
 fn a_stale_decision_shows() {
-    // Refused because of a revision that another acknowledged write had already replaced.
+    // Rejected because of a revision that an acknowledged write had already replaced.
     unsound(&[
         entry(0, 1, write(None, 1), written(1)),
         entry(2, 3, write(None, 2), written(2)),
         entry(4, 5, write(Some(9), 3), Outcome::Stale { actual: 1 }),
     ]);
-    // Made on top of a replaced revision.
+    // Applied on top of a replaced revision.
     unsound(&[entry(0, 1, write(None, 1), written(1)), entry(2, 3, write(Some(0), 2), written(2))]);
 }
 
@@ -109,7 +108,7 @@ fn a_write_made_twice_shows() {
         entry(4, 5, Op::Read, seen(2, 1)),
     ]);
     unsound(&[entry(0, 1, write(None, 1), written(1)), entry(2, 3, write(None, 2), written(3))]);
-    // The write was made and its answer lost. The repeated request got "revision_conflict" because of its own revision.
+    // The write was applied, but its response was lost. The retry conflicts with the write's own revision.
     unsound(&[
         entry(0, 1, write(Some(0), 1), Outcome::Stale { actual: 1 }),
         entry(2, 3, Op::Read, seen(1, 1)),
@@ -140,7 +139,7 @@ fn long_histories_are_judged_in_a_moment() {
     let mut entries = Vec::new();
     for number in 0..5_000 {
         let at = number * 10;
-        // Three clients write at the same time. One succeeds, and one never gets an answer.
+        // Three concurrent writes: one succeeds, one is stale, and one gets no response.
         entries.push(entry(at, at + 9, write(Some(number), 3 * number + 1), written(number + 1)));
         let actual = number + number % 2;
         entries.push(entry(at, at + 9, write(Some(99_999), 3 * number + 2), Outcome::Stale { actual }));
@@ -161,7 +160,7 @@ fn many_writes_that_nobody_knows_of_are_no_burden() {
         let at = 10 + number * 10;
         entries.push(entry(at, at + 5, write(Some(number), 100 + number), written(number + 1)));
     }
-    // Two of the unknown writes were made in the end, one after the other.
+    // Two of the indeterminate writes were eventually applied.
     entries.push(entry(6_000, 6_001, Op::Read, seen(502, 7)));
     assert_eq!(sound(&entries).unknown_made, 2);
     entries.push(entry(7_000, 7_001, Op::Read, seen(501, 7)));
@@ -177,7 +176,7 @@ fn the_search_agrees_with_trying_every_order() {
         assert_eq!(found, any_order(&entries), "seed {seed}: {entries:#?}");
         verdicts[usize::from(found)] += 1;
     }
-    assert!(verdicts.iter().all(|count| *count > 400), "both verdicts are tried: {verdicts:?}");
+    assert!(verdicts.iter().all(|count| *count > 400), "both results are covered: {verdicts:?}");
 }
 
 /// Few calls with few revisions, so that consistent and inconsistent histories are about equally likely.
@@ -213,8 +212,8 @@ fn any_order(entries: &[Entry]) -> bool {
         }
         left.iter().any(|&index| {
             let entry = &entries[index];
-            // Calls that returned before this one began must have a place already. A read may be old, so no
-            // call waits for a read.
+            // Calls that returned before this one began must already be ordered. Reads are exempt, because
+            // they may be stale.
             let waits = |other: &&usize| {
                 let earlier = &entries[**other];
                 needed(earlier) && entry.op != Op::Read && earlier.returned < entry.invoked
@@ -232,7 +231,7 @@ fn any_order(entries: &[Entry]) -> bool {
     place(entries, &mut Vec::new(), (0, 0))
 }
 
-/// The model again, written in another way.
+/// An independent implementation of the model.
 fn answer((revision, document): (Revision, Document), entry: &Entry) -> Option<(Revision, Document)> {
     let Op::Write { expected, document: new } = entry.op else {
         return (entry.outcome == seen(revision, document)).then_some((revision, document));

@@ -1,4 +1,4 @@
-//! Moves much data in both directions at once. Each direction ends with a half-close after its last byte.
+//! Bidirectional bulk transfers. Each direction ends with a half-close.
 
 use std::{
     collections::BTreeMap,
@@ -20,14 +20,14 @@ use crate::{
     eventually, target, wait, within,
 };
 
-/// The head of a session: seed, bytes up, bytes down.
+/// Length of a session's header: the seed, the upload size and the download size.
 const HEAD: usize = 24;
 const PIECE_MAX: u64 = 64 << 10;
-/// The end of the caller's stream may reach the target late: sessions wait up to 30 s for a tunnel after the
-/// loss was noticed.
+/// The caller's EOF may reach the target late, because a session waits up to 30 s to resume after its tunnel
+/// is lost.
 const VERDICT_MAX: Duration = Duration::from_secs(45);
 
-/// One session: how much data it moves, and its rate limit.
+/// Parameters of one bulk session.
 #[derive(Debug, Clone, Copy)]
 pub struct Bulk {
     pub seed: u64,
@@ -36,21 +36,21 @@ pub struct Bulk {
     pub pace: u64,
 }
 
-/// Bytes from the caller and back to it.
+/// Bytes to send from the caller to the target (`up`) and back (`down`).
 #[derive(Debug, Clone, Copy)]
 pub struct Sizes {
     pub up: u64,
     pub down: u64,
 }
 
-/// The target: checks the received bytes and sends its own.
+/// The target of bulk sessions. It verifies the upload and sends the download.
 #[derive(Debug)]
 pub struct Exchange {
     pub address: SocketAddr,
     verdicts: Arc<Mutex<BTreeMap<u64, Result<(), String>>>>,
 }
 
-/// Running sessions.
+/// Bulk sessions that run in the background.
 #[derive(Debug)]
 pub struct Running {
     sessions: Vec<Bulk>,
@@ -59,7 +59,7 @@ pub struct Running {
 }
 
 impl Exchange {
-    /// Sends at most `pace` bytes per second.
+    /// Starts a target that sends at most `rate` bytes per second on each session.
     pub fn start(pace: u64) -> Self {
         let verdicts = Arc::new(Mutex::new(BTreeMap::new()));
         let kept = verdicts.clone();
@@ -80,11 +80,10 @@ impl Exchange {
         Self { address, verdicts }
     }
 
-    /// The target's result for the session, once the session has ended there.
+    /// Waits for the session to end at the target, and returns the target's result.
     fn verdict(&self, seed: u64) -> Result<(), String> {
         let seen = || self.verdicts.lock().unwrap_or_else(PoisonError::into_inner).remove(&seed);
-        within(VERDICT_MAX, seen)
-            .map_or_else(|| Err("it has not come to its end there".into()), |(verdict, _)| verdict)
+        within(VERDICT_MAX, seen).map_or_else(|| Err("session did not finish".into()), |(verdict, _)| verdict)
     }
 }
 
@@ -111,7 +110,7 @@ impl Running {
         self.callers.at_work() == 0
     }
 
-    /// Waits for all sessions and returns the errors of both sides. Empty if there were none.
+    /// Waits for all sessions and returns the errors of both sides.
     pub fn finish(self, target: &Exchange) -> Vec<String> {
         let ends = self.sessions.into_iter().zip(self.callers.wait()).flat_map(|(bulk, caller)| {
             let at_caller = caller.unwrap_or_else(|_| Err("the caller panicked".into()));
@@ -185,7 +184,7 @@ fn exchange(
     })
 }
 
-/// Why a direction did not finish.
+/// Why one direction of a transfer failed.
 struct Failed {
     why: String,
     /// The other side has reset the connection.
@@ -207,21 +206,21 @@ fn send(mut socket: &TcpStream, (bytes, length): (Bytes, u64), pace: u64, stop: 
     let (start, mut sent) = (Instant::now(), 0);
     while sent < length {
         if stop.is_set() {
-            return Err(Failed::new(format!("given up after {sent} of {length} bytes said")));
+            return Err(Failed::new(format!("stopped after {sent} of {length} bytes sent")));
         }
-        // Pieces have random sizes, so that they end anywhere in a frame.
+        // Random chunk sizes exercise every frame boundary.
         let piece = (1 + random.below(PIECE_MAX)).min(length - sent);
         let piece = &mut buffer[..piece as usize];
         bytes.fill(sent, piece);
         socket
             .write_all(piece)
-            .map_err(|error| Failed::of(&error, format_args!("after {sent} of {length} bytes said")))?;
+            .map_err(|error| Failed::of(&error, format_args!("after {sent} of {length} bytes sent")))?;
         sent += piece.len() as u64;
         wait::until(start + Duration::from_secs_f64(sent as f64 / pace as f64));
     }
     socket
         .shutdown(Shutdown::Write)
-        .map_err(|error| Failed::of(&error, format_args!("after all {length} bytes said")))
+        .map_err(|error| Failed::of(&error, format_args!("after all {length} bytes sent")))
 }
 
 fn receive(mut socket: &TcpStream, (bytes, length): (Bytes, u64), heard: &AtomicU64) -> Result<(), Failed> {
@@ -229,16 +228,16 @@ fn receive(mut socket: &TcpStream, (bytes, length): (Bytes, u64), heard: &Atomic
     loop {
         let count = socket
             .read(&mut buffer)
-            .map_err(|error| Failed::of(&error, format_args!("after {got} of {length} bytes heard")))?;
+            .map_err(|error| Failed::of(&error, format_args!("after {got} of {length} bytes received")))?;
         if count == 0 {
-            let early = || Failed::new(format!("ended after {got} of {length} bytes heard"));
+            let early = || Failed::new(format!("ended after {got} of {length} bytes received"));
             return if got == length { Ok(()) } else { Err(early()) };
         }
         bytes.check(got, &buffer[..count]).map_err(Failed::new)?;
         got += count as u64;
         heard.fetch_add(count as u64, SeqCst);
         if got > length {
-            return Err(Failed::new(format!("{got} bytes heard of {length}")));
+            return Err(Failed::new(format!("excess data: {got} bytes received, expected {length}")));
         }
     }
 }

@@ -1,14 +1,16 @@
+//! Deterministic test data and pseudo-random numbers.
+
 use std::{ops::Range, sync::OnceLock};
 
 const BLOCK: usize = 4096;
 const NOISE: usize = 64 << 10;
-/// How far around a wrong byte the search for its right place goes.
+/// How far to search around a mismatch for the offset that the data came from, in bytes.
 const SEARCH: u64 = 4 << 20;
 
-/// The bytes of one direction of one session. Each byte is known by its offset.
+/// A deterministic byte stream that can be generated and verified at any offset.
 ///
-/// The bytes are in blocks of 4 KiB: first a mark of 8 bytes that no other block has, then noise from a place
-/// that the mark determines.
+/// The stream consists of 4 KiB blocks. Each has a unique 8-byte marker, followed by noise that the marker
+/// selects.
 #[derive(Debug, Clone, Copy)]
 pub struct Bytes {
     seed: u64,
@@ -19,14 +21,18 @@ impl Bytes {
         Self { seed }
     }
 
-    /// Writes the bytes that belong at `offset` and after it.
+    /// Fills `into` with the stream's bytes from `offset` on.
     pub fn fill(self, offset: u64, into: &mut [u8]) {
         pieces(offset, into.len(), |number, within, range| {
             into[range].copy_from_slice(&self.block(number)[within]);
         });
     }
 
-    /// Checks `got`, which arrived at `offset`, and describes the first error.
+    /// Verifies bytes that were received at `offset`.
+    ///
+    /// # Errors
+    ///
+    /// Describes the first mismatch.
     pub fn check(self, offset: u64, got: &[u8]) -> Result<(), String> {
         let mut wrong = None;
         pieces(offset, got.len(), |number, within, range| {
@@ -52,7 +58,7 @@ impl Bytes {
         byte[0]
     }
 
-    /// Describes the first wrong byte, and its right place if that is near.
+    /// Describes the first mismatch, including the offset that the data came from if it is nearby.
     fn describe(self, offset: u64, range: Range<usize>, got: &[u8]) -> String {
         let differs = |index: &usize| got[*index] != self.byte(offset + *index as u64);
         let first = range.clone().find(differs).unwrap_or(range.start);
@@ -63,13 +69,15 @@ impl Bytes {
         self.fill(start, &mut near);
         let place = near.windows(found.len()).position(|window| found.len() >= 16 && window == found);
         match place {
-            Some(place) => format!("at byte {at} stands what belongs at {}", start + place as u64),
-            None => format!("at byte {at} stands what belongs nowhere near: {found:02x?}"),
+            Some(place) => {
+                format!("data mismatch at byte {at}: found data from offset {}", start + place as u64)
+            }
+            None => format!("data mismatch at byte {at}: found unknown data {found:02x?}"),
         }
     }
 }
 
-/// Pseudo-random numbers from a seed.
+/// A seeded pseudo-random number generator. Not cryptographically secure.
 #[derive(Debug)]
 pub struct Random(u64);
 
@@ -88,7 +96,7 @@ impl Random {
     }
 }
 
-/// Scrambles 64 bits into 64 others (the finisher of splitmix64).
+/// The SplitMix64 mixing function.
 pub(super) fn mix(seed: u64) -> u64 {
     let mut z = seed.wrapping_add(0x9E37_79B9_7F4A_7C15);
     z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -101,8 +109,8 @@ fn noise() -> &'static [u8] {
     TABLE.get_or_init(|| (0..NOISE as u64 / 8).flat_map(|word| mix(word).to_be_bytes()).collect())
 }
 
-/// Splits `length` bytes at `offset` into blocks. For each one, calls `piece` with the block's number, the
-/// range in the block, and the range in the bytes.
+/// Splits `length` bytes at `offset` along block boundaries. Calls `visit` with each block's number, the
+/// range within the block, and the range within the bytes.
 fn pieces(offset: u64, length: usize, mut piece: impl FnMut(u64, Range<usize>, Range<usize>)) {
     let mut done = 0;
     while done < length {
@@ -131,11 +139,14 @@ mod tests {
         }
         assert_eq!(
             bytes.check(5_000, &whole[5_001..9_000]).unwrap_err(),
-            "at byte 5000 stands what belongs at 5001"
+            "data mismatch at byte 5000: found data from offset 5001"
         );
         let repeated = [&whole[..6_000], &whole[4_000..8_000]].concat();
-        assert_eq!(bytes.check(0, &repeated).unwrap_err(), "at byte 6000 stands what belongs at 4000");
+        assert_eq!(
+            bytes.check(0, &repeated).unwrap_err(),
+            "data mismatch at byte 6000: found data from offset 4000"
+        );
         let other = Bytes::new(8).check(0, &whole).unwrap_err();
-        assert!(other.contains("nowhere"), "{other}");
+        assert!(other.contains("unknown data"), "{other}");
     }
 }

@@ -1,5 +1,5 @@
-//! One caller of [`Answers`](super::Answers). Each request and each answer follows from the session's seed
-//! and the message's number, so a wrong one is noticed.
+//! A request-response session with an [`InteractiveTarget`](super::Answers). Every message is derived from
+//! the session's seed and a sequence number, so both sides can verify it.
 
 use std::{
     fmt,
@@ -10,7 +10,7 @@ use std::{
 use super::{Bytes, PATIENCE, bytes::mix};
 use crate::caller;
 
-/// Bytes of a request and of an answer: seed, sequence number, and bytes that follow from both.
+/// Length of a request or response: the seed, the sequence number, and data derived from both.
 pub(super) const MESSAGE: usize = 64;
 const HEAD: usize = 16;
 
@@ -25,21 +25,29 @@ pub struct Conversation {
 /// Why a session failed.
 #[derive(Debug)]
 pub enum Broken {
-    /// The session ended, or no answer arrived in time.
+    /// The connection failed, closed or timed out.
     Lost(io::Error),
-    /// Wrong bytes arrived.
+    /// Unexpected data arrived.
     Wrong(String),
 }
 
 impl Conversation {
-    /// Connects and waits for the first answer.
+    /// Connects and completes the first round trip.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection or the round trip fails.
     pub fn open(address: SocketAddr, seed: u64) -> Result<Self, Broken> {
         let mut conversation = Self::connect(address, seed)?;
         conversation.ask()?;
         Ok(conversation)
     }
 
-    /// Connects only. The target may still be unreachable.
+    /// Connects without sending a request. The target may still be unreachable.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection cannot be established.
     pub fn connect(address: SocketAddr, seed: u64) -> io::Result<Self> {
         let socket = caller::connect(address)?;
         socket.set_read_timeout(Some(PATIENCE))?;
@@ -47,6 +55,10 @@ impl Conversation {
     }
 
     /// The caller's address, as the gateway sees it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the socket has no local address.
     pub fn local(&self) -> io::Result<SocketAddr> {
         self.socket.local_addr()
     }
@@ -56,25 +68,35 @@ impl Conversation {
         self.sequence
     }
 
-    /// One request and its answer.
+    /// Sends the next request and verifies its response.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O error or an unexpected response.
     pub fn ask(&mut self) -> Result<(), Broken> {
         self.socket.write_all(&request(self.seed, self.sequence))?;
         let mut got = [0; MESSAGE];
         self.socket.read_exact(&mut got)?;
         if got != answer(self.seed, self.sequence) {
             let (other, number) = (word(&got, 0), word(&got, 8));
-            return Err(Broken::Wrong(format!("answer {number} of the session with seed {other} came")));
+            return Err(Broken::Wrong(format!(
+                "received response {number} of the session with seed {other}"
+            )));
         }
         self.sequence += 1;
         Ok(())
     }
 
-    /// Closes the sending side. After that, only the end of the target's stream may arrive.
+    /// Half-closes the connection and waits for the target's EOF.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O error, or if more data arrives.
     pub fn finish(&mut self) -> Result<(), Broken> {
         self.socket.shutdown(Shutdown::Write)?;
         match self.socket.read(&mut [0])? {
             0 => Ok(()),
-            1.. => Err(Broken::Wrong("a byte came after the last answer".to_owned())),
+            1.. => Err(Broken::Wrong("received data after the last response".to_owned())),
         }
     }
 }
@@ -102,7 +124,7 @@ pub(super) fn answer(seed: u64, sequence: u64) -> [u8; MESSAGE] {
     message(seed, sequence, Bytes::new(mix(!seed)))
 }
 
-/// A number from a message's head.
+/// Reads a big-endian field of the message header.
 pub(super) fn word(message: &[u8; MESSAGE], at: usize) -> u64 {
     u64::from_be_bytes(message[at..at + 8].try_into().unwrap_or_default())
 }

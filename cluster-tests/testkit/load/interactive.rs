@@ -1,4 +1,4 @@
-//! Small requests at a steady rate. Each answer is checked, and its time measured from its request.
+//! Small requests at a steady rate. Each response is verified and its latency is recorded.
 
 use std::{
     io::{Read, Write},
@@ -20,7 +20,7 @@ use crate::{
     eventually, target, wait,
 };
 
-/// The target: each answer follows from the request's sequence number.
+/// The target of interactive sessions. It verifies each request and sends the matching response.
 #[derive(Debug, Clone, Copy)]
 pub struct Answers {
     pub address: SocketAddr,
@@ -36,9 +36,9 @@ pub struct Interactive {
 /// The results of all sessions.
 #[derive(Debug)]
 pub struct Summary {
-    /// The lost or wrong sessions, with the reasons.
+    /// One error message for each failed session.
     pub failures: Vec<String>,
-    /// The times of all answers, the shortest first.
+    /// The latencies of all responses, in ascending order.
     latencies: Vec<Duration>,
 }
 
@@ -54,7 +54,7 @@ impl Answers {
                     _ => socket.read_exact(&mut got[1..])?,
                 }
                 let seed = word(&got, 0);
-                // A lost, repeated or wrong request ends the session. Its caller reports this.
+                // A lost, duplicated or corrupted request ends the session, which the caller reports.
                 if got != request(seed, expected) {
                     return Ok(());
                 }
@@ -67,8 +67,8 @@ impl Answers {
 }
 
 impl Interactive {
-    /// Opens `count` sessions that each send a request `every` so often, and waits until each has had an
-    /// answer or failed.
+    /// Opens `count` sessions that each send one request per `interval`. Waits until each has received a
+    /// response or failed.
     pub fn start(address: SocketAddr, count: usize, every: Duration, seed: u64) -> Self {
         let (all_answered, all_begun) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
         let mut callers = Crew::default();
@@ -97,18 +97,17 @@ impl Interactive {
         Self { answered: all_answered, callers }
     }
 
-    /// Answers so far, of all sessions.
+    /// Returns the number of responses so far, across all sessions.
     pub fn answered(&self) -> u64 {
         self.answered.load(SeqCst)
     }
 
-    /// Sessions that have not failed.
+    /// Returns the number of sessions that have not failed.
     pub fn alive(&self) -> usize {
         self.callers.at_work()
     }
 
-    /// Each session waits for its last answer and closes its sending side. After that, only the end of the
-    /// target's stream may arrive.
+    /// Stops the load. Each session waits for its last response, half-closes, and expects EOF.
     pub fn finish(self) -> Summary {
         let mut summary = Summary { failures: Vec::new(), latencies: Vec::new() };
         for caller in self.callers.finish() {
@@ -128,12 +127,12 @@ impl Summary {
         self.latencies.len()
     }
 
-    /// The longest time that any session waited for an answer.
+    /// Returns the highest latency of any response.
     pub fn longest_stall(&self) -> Duration {
         self.latencies.last().copied().unwrap_or_default()
     }
 
-    /// The latency that this share of all answers does not exceed; 0.99 gives the p99.
+    /// Returns a latency quantile. For example, 0.99 gives the p99.
     pub fn quantile(&self, share: f64) -> Duration {
         let last = self.latencies.len().saturating_sub(1);
         self.latencies.get((last as f64 * share).round() as usize).copied().unwrap_or_default()
@@ -147,7 +146,7 @@ fn converse(
     stop: &Stop,
     mut heard: impl FnMut(Duration),
 ) -> Result<(), String> {
-    // Sessions send at different times.
+    // Stagger the sessions.
     let mut due = Instant::now() + every.mul_f64(Random::new(seed).below(1_000) as f64 / 1_000.0);
     while !stop.is_set() {
         wait::until(due);

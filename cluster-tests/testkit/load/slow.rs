@@ -19,10 +19,10 @@ use crate::{
 };
 
 const PIECE: usize = 1 << 10;
-/// A small kernel buffer, so that the slow reader has an effect at once.
+/// A small receive buffer, so that backpressure starts quickly.
 const KERNEL_BUFFER: usize = 16 << 10;
 
-/// The target: sends the bytes of one seed as fast as the caller takes them, until the connection ends.
+/// A target that sends an endless stream as fast as the caller reads it.
 #[derive(Debug)]
 pub struct Flood {
     pub address: SocketAddr,
@@ -52,7 +52,7 @@ impl Flood {
         self.said.load(SeqCst)
     }
 
-    /// Adds a caller at `port`, which leads to this target. It reads `pace` bytes per second.
+    /// Starts a caller that connects to this target through `address` and reads `rate` bytes per second.
     pub fn slow_reader(&self, port: SocketAddr, pace: u64) -> SlowReader {
         let (read, mut reading) = (Arc::new(AtomicU64::new(0)), Crew::default());
         let (so_far, seed) = (read.clone(), self.seed);
@@ -74,7 +74,11 @@ impl SlowReader {
         self.read.load(SeqCst)
     }
 
-    /// Closes the connection. Returns an error if bytes were wrong.
+    /// Stops reading and closes the connection.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection failed or the data was corrupted.
     pub fn finish(self) -> Result<(), String> {
         let mut ends = self.reading.finish().into_iter();
         ends.try_for_each(|end| end.unwrap_or_else(|_| Err("the slow reader panicked".into())))

@@ -1,4 +1,4 @@
-//! Delays packets, as the kernel's own way to do so is not there on every machine.
+//! Delays packets in user space with NFQUEUE, because netem is not available on every machine.
 
 use std::{
     collections::VecDeque,
@@ -13,15 +13,15 @@ use std::{
 
 use nfq::{Message, Queue, Verdict};
 
-/// The kernel's number of the queue. Each namespace has its own queues.
+/// The NFQUEUE number. Each namespace has its own queues.
 pub(super) const QUEUE: u16 = 7;
 const PACKETS_MAX: u32 = 100_000;
-/// Verdicts need no more of a packet than its head.
+/// Bytes of each packet to copy to user space. A verdict does not need the payload.
 const COPIED: u16 = 64;
-/// How late a packet may be.
+/// Bounds the extra delay of a packet.
 const LATE: Duration = Duration::from_micros(100);
 
-/// Holds each packet of the queue back for the same time, until this value is dropped.
+/// Delays every queued packet by a fixed time, until dropped.
 #[derive(Debug)]
 pub(super) struct Distance {
     ended: Arc<AtomicBool>,
@@ -29,7 +29,7 @@ pub(super) struct Distance {
 }
 
 impl Distance {
-    /// `enter` brings the worker's thread into the namespace of the queue.
+    /// Starts the worker thread, which calls `enter` to join the queue's namespace.
     pub(super) fn start(delay: Duration, enter: impl FnOnce() + Send + 'static) -> Self {
         let ended = Arc::new(AtomicBool::new(false));
         let (ready, listens) = mpsc::channel();
@@ -37,8 +37,8 @@ impl Distance {
             let ended = ended.clone();
             move || {
                 enter();
-                let mut queue = open().expect("root may read the kernel's queue of packets");
-                ready.send(()).expect("somebody waits");
+                let mut queue = open().expect("open NFQUEUE as root");
+                ready.send(()).expect("receiver is waiting");
                 hold(&mut queue, delay, &ended);
             }
         });
@@ -66,7 +66,7 @@ fn open() -> std::io::Result<Queue> {
     Ok(queue)
 }
 
-#[expect(clippy::disallowed_methods, reason = "packets are held for a time, and not until something happens")]
+#[expect(clippy::disallowed_methods, reason = "delays packets by a fixed time")]
 fn hold(queue: &mut Queue, delay: Duration, ended: &AtomicBool) {
     let mut held: VecDeque<(Instant, Message)> = VecDeque::new();
     while !ended.load(Relaxed) {

@@ -1,3 +1,5 @@
+//! A virtual LAN of network namespaces, with per-host faults.
+
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
     time::Duration,
@@ -26,16 +28,16 @@ pub struct Lan {
 #[derive(Debug)]
 pub struct Host {
     room: Room,
-    /// The bridge's end of its cable.
+    /// Name of the bridge's end of the veth pair.
     port: String,
     address: Ipv4Addr,
     distance: Option<Distance>,
 }
 
 impl Lan {
-    #[expect(clippy::new_without_default, reason = "it makes interfaces")]
+    #[expect(clippy::new_without_default, reason = "creates network interfaces")]
     pub fn new() -> Self {
-        assert!(OWN.get(), "a bridge is made in a namespace of our own only");
+        assert!(OWN.get(), "a bridge requires a test namespace");
         let script = format!(
             "ip link add bridge type bridge && ip addr add {BRIDGE}/24 dev bridge && ip link set bridge up"
         );
@@ -70,12 +72,12 @@ impl Host {
         self.address.into()
     }
 
-    /// The place for processes on this host.
+    /// Returns a launch environment for processes on this host.
     pub fn place(&self) -> Place {
         Place { prefix: self.room.prefix(&[("net", "net")]), address: self.address(), ..Place::default() }
     }
 
-    /// Gives the host another address, which ends in `last`. The former address and its connections are gone.
+    /// Changes the last octet of the host's address, which breaks its existing connections.
     pub fn moves_to(&mut self, last: u8) {
         let [a, b, c, _] = self.address.octets();
         let (old, new) = (self.address, Ipv4Addr::new(a, b, c, last));
@@ -88,7 +90,7 @@ impl Host {
         self.rule(&format!("in ip saddr {} drop", other.address));
     }
 
-    /// Cuts both directions.
+    /// Drops packets between the two hosts in both directions.
     pub fn is_cut_from(&self, other: &Self) {
         self.is_deaf_to(other);
         other.is_deaf_to(self);
@@ -105,7 +107,7 @@ impl Host {
         self.rule(&format!("in iif eth0 numgen random mod 100 < {percent} drop"));
     }
 
-    /// Limits the host's link to this many megabits a second, each way.
+    /// Limits the host's link to `megabits` Mbit/s in each direction.
     pub fn has_link_of(&self, megabits: u32) {
         let limit = |device: &str| {
             format!("tc qdisc replace dev {device} root tbf rate {megabits}mbit burst 1mb latency 50ms")
@@ -114,7 +116,7 @@ impl Host {
         run("sh", &["-c", &limit(&self.port)]);
     }
 
-    /// Puts the host this far away from all others, there and back. Needs iptables.
+    /// Adds `round_trip` to the RTT between this host and all others. Requires iptables.
     pub fn is_away(&mut self, round_trip: Duration) {
         self.run(&format!("iptables -A INPUT -i eth0 -j NFQUEUE --queue-num {QUEUE}"));
         let network = self.room.path("net");

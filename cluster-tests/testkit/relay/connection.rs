@@ -1,3 +1,5 @@
+//! One relayed connection and the faults that apply to it.
+
 use std::{
     io,
     net::TcpStream,
@@ -11,7 +13,7 @@ use std::{
 
 use super::{lock, pump};
 
-/// A direction.
+/// A direction of traffic through the relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Way {
     ToGateway,
@@ -22,7 +24,7 @@ impl Way {
     pub const BOTH: [Self; 2] = [Self::ToGateway, Self::ToAgent];
 }
 
-/// How a connection is ended.
+/// How the relay closes a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum End {
     /// TCP RST to both sides: they lose what they have not read.
@@ -31,7 +33,7 @@ pub enum End {
     Fin,
 }
 
-/// A handle for one connection of the relay. Cheap to clone. It does not keep the connection up.
+/// A handle to a relayed connection. It is cheap to clone and does not keep the connection open.
 #[derive(Debug, Clone)]
 pub struct Connection(Arc<State>);
 
@@ -44,15 +46,15 @@ struct State {
     flowing: AtomicUsize,
 }
 
-/// One direction. It is locked while bytes pass, so that orders and queries take effect between two pieces.
-/// Otherwise the other side could have bytes that are not counted yet.
+/// The state of one direction. It stays locked during each write, so that the byte count never lags behind
+/// what the receiver has seen.
 #[derive(Debug)]
 struct Passage {
     orders: Orders,
     bytes: u64,
 }
 
-/// What happens to the bytes of one direction.
+/// The faults that apply to one direction.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Orders {
     pub(super) holed: bool,
@@ -74,8 +76,8 @@ impl Connection {
             let (sockets, connection) = (sockets.clone(), connection.clone());
             thread::spawn(move || {
                 pump::carry(&sockets, &connection, way);
-                // The sockets close before the connection counts as ended. A reset by a linger of zero is
-                // sent when the last of the two directions closes them.
+                // Close the sockets before the connection counts as closed. With a zero linger time, the
+                // reset is sent when the second direction drops them.
                 drop(sockets);
                 connection.0.flowing.fetch_sub(1, SeqCst);
             });
@@ -97,23 +99,22 @@ impl Connection {
         self.way(way).bytes
     }
 
-    /// Ends the connection at once.
+    /// Closes the connection immediately.
     pub fn cut(&self, end: End) {
         lock(&self.0.end).get_or_insert(end);
     }
 
-    /// Ends the connection after exactly `bytes` more bytes in this direction, even in the middle of a
-    /// record.
+    /// Closes the connection after exactly `bytes` more bytes in this direction, even within a TLS record.
     pub fn cut_after(&self, way: Way, bytes: u64, end: End) {
         self.order(way, |orders| orders.cut = Some((bytes, end)));
     }
 
-    /// Stops all bytes in these directions. Both sides stay connected.
+    /// Stops forwarding in these directions. Both sides stay connected.
     pub fn black_hole(&self, ways: &[Way]) {
         ways.iter().for_each(|way| self.order(*way, |orders| orders.holed = true));
     }
 
-    /// Sends on the bytes that were held back.
+    /// Resumes forwarding, starting with the bytes that were held back.
     pub fn heal(&self) {
         Way::BOTH.iter().for_each(|way| self.order(*way, |orders| orders.holed = false));
     }
@@ -130,9 +131,8 @@ impl Connection {
         *lock(&self.0.end)
     }
 
-    /// Forwards the first of `len` bytes with `write`. `write` gets the number of bytes that may pass and
-    /// returns the number that it wrote. Counts these bytes, and ends the connection at the ordered byte.
-    /// Returns `None` while no bytes may pass.
+    /// Forwards up to `len` bytes by calling `write` with the number allowed. Counts the bytes written and
+    /// applies a pending cut. Returns `None` while the direction is black-holed.
     pub(super) fn pass(
         &self,
         way: Way,

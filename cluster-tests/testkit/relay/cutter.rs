@@ -1,3 +1,5 @@
+//! Resets relayed connections periodically, at random byte offsets.
+
 use std::{
     sync::{
         Arc,

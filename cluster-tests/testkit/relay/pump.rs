@@ -1,4 +1,4 @@
-//! One direction of one connection.
+//! Copies bytes in one direction of a relayed connection and applies its faults.
 
 use std::{
     collections::VecDeque,
@@ -24,8 +24,8 @@ const AWAY_MAX: usize = 64 << 20;
 /// How long a side may still send after it got a FIN.
 const FIN_MAX: Duration = Duration::from_secs(2);
 
-/// Carries bytes until this direction or the whole connection has ended. `sockets` are the agent's and the
-/// gateway's.
+/// Forwards bytes until this direction or the whole connection closes. `sockets` are the agent's and the
+/// gateway's, in that order.
 pub(super) fn carry(sockets: &[TcpStream; 2], connection: &Connection, way: Way) {
     let [agent, gateway] = sockets;
     let (from, to) = match way {
@@ -33,7 +33,7 @@ pub(super) fn carry(sockets: &[TcpStream; 2], connection: &Connection, way: Way)
         Way::ToAgent => (gateway, agent),
     };
     if flow(from, to, connection, way).is_err() {
-        // One side has broken off, so the other side gets a reset, too.
+        // One side failed, so reset the other too.
         connection.cut(End::Reset);
     }
     match connection.ended() {
@@ -61,7 +61,7 @@ fn flow(mut from: &TcpStream, to: &TcpStream, connection: &Connection, way: Way)
             continue;
         }
         if away.front().is_some_and(|(due, _)| *due <= now) {
-            let (_, bytes) = away.pop_front().unwrap_or_else(|| unreachable!("its front was looked at"));
+            let (_, bytes) = away.pop_front().unwrap_or_else(|| unreachable!("the queue is not empty"));
             bytes_away -= bytes.len();
             pass(&bytes, to, connection, way)?;
             continue;
@@ -97,7 +97,7 @@ fn flow(mut from: &TcpStream, to: &TcpStream, connection: &Connection, way: Way)
 
 fn pass(mut bytes: &[u8], to: &TcpStream, connection: &Connection, way: Way) -> io::Result<()> {
     while !bytes.is_empty() && connection.ended().is_none() {
-        // Waits without the lock, so that other threads can change the direction's orders.
+        // Never block while holding the lock, so that other threads can change the faults.
         let write =
             |allowed| Ok(net::send(to, &bytes[..allowed], SendFlags::DONTWAIT | SendFlags::NOSIGNAL)?);
         match connection.pass(way, bytes.len(), write) {
@@ -110,7 +110,7 @@ fn pass(mut bytes: &[u8], to: &TcpStream, connection: &Connection, way: Way) -> 
     Ok(())
 }
 
-/// Waits until the socket takes bytes, is broken, or a tick has passed.
+/// Waits until the socket is writable or has failed, for at most one tick.
 fn wait_for_room(socket: &TcpStream) -> io::Result<()> {
     let tick = Timespec::try_from(TICK).unwrap_or_default();
     match event::poll(&mut [PollFd::new(socket, PollFlags::OUT)], Some(&tick)) {
@@ -119,8 +119,7 @@ fn wait_for_room(socket: &TcpStream) -> io::Result<()> {
     }
 }
 
-/// Sends a FIN in this direction and still reads from the other socket, because closing with unread bytes
-/// would send a reset.
+/// Sends a FIN and drains the source socket, because closing it with unread data would send a reset.
 fn bid_farewell(mut from: &TcpStream, to: &TcpStream) {
     let _ = to.shutdown(Shutdown::Write);
     let (start, mut waste) = (Instant::now(), [0; 4096]);

@@ -78,7 +78,7 @@ fn a_hole_swallows_one_direction_and_gives_it_back() {
     relay.black_hole(&Way::BOTH);
     let mut late = TcpStream::connect(relay.address()).unwrap();
     late.write_all(b"later").unwrap();
-    hold("a new connection is swallowed too", Duration::from_millis(100), || {
+    hold("a new connection is black-holed too", Duration::from_millis(100), || {
         relay
             .connections()
             .iter()
@@ -146,7 +146,7 @@ fn distance_costs_each_way_and_no_throughput() {
     socket.read_to_end(&mut got).unwrap();
     sending.join().unwrap().unwrap();
     assert_eq!(got, bytes);
-    assert!(start.elapsed() < SOON, "pieces travel behind each other: {:?}", start.elapsed());
+    assert!(start.elapsed() < SOON, "chunks are pipelined: {:?}", start.elapsed());
 }
 
 #[test]
@@ -160,7 +160,7 @@ fn the_cutter_cuts_at_random_bytes() {
         let seed = relay.accepted() as u64;
         let running = load::Running::start(relay.address(), [load::Bulk { seed, sizes, pace: u64::MAX }]);
         let failures = running.finish(&target);
-        assert!(!failures.is_empty() && !failures.concat().contains("belongs"), "{failures:?}");
+        assert!(!failures.is_empty() && !failures.concat().contains("data mismatch"), "{failures:?}");
         (cutter.cuts() >= 10 && cutter.inside() > 0).then_some(())
     });
     assert!(cutter.stop() >= 10);

@@ -125,7 +125,7 @@ pub struct MemberState {
     pub sessions: u32,
 }
 
-/// `Agents/SetAdminState`; the answer is [`Changed`].
+/// `Agents/SetAdminState`. The response is [`Changed`].
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct SetIntent {
     #[prost(string, tag = "1")]
@@ -135,7 +135,7 @@ pub struct SetIntent {
     pub intent: i32,
 }
 
-/// `Resources/Update`; the answer is not read.
+/// `Resources/Update`. Tests ignore the response.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct UpdateResource {
     #[prost(string, tag = "1")]
@@ -155,7 +155,7 @@ pub struct RevokeAgent {
     pub force: bool,
 }
 
-/// `Groups/Create`; the answer is not read.
+/// `Groups/Create`. Tests ignore the response.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct CreateGroup {
     #[prost(string, tag = "1")]
@@ -225,14 +225,14 @@ pub struct Session {
     pub attempts: Vec<Attempt>,
 }
 
-/// One finished try to open a session.
+/// A finished attempt to open a session.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Attempt {
     #[prost(string, tag = "1")]
     pub chosen: String,
     #[prost(message, optional, tag = "6")]
     pub duration: Option<Duration>,
-    /// The time from the caller's connection to the start of this try.
+    /// Time from the caller's connection to the start of this attempt.
     #[prost(message, optional, tag = "5")]
     pub start_offset: Option<Duration>,
 }

@@ -64,16 +64,16 @@ pub struct Resource {
 
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Answer {
-    #[prost(oneof = "Answered", tags = "1, 2")]
-    pub outcome: Option<Answered>,
+    #[prost(oneof = "ProposeOutcome", tags = "1, 2")]
+    pub outcome: Option<ProposeOutcome>,
 }
 
 #[derive(Clone, PartialEq, Eq, Oneof)]
-pub enum Answered {
+pub enum ProposeOutcome {
     /// JSON.
     #[prost(bytes, tag = "1")]
     Answer(Vec<u8>),
-    /// Why the leader could not decide.
+    /// Why the leader could not commit the proposal.
     #[prost(string, tag = "2")]
     Failed(String),
 }

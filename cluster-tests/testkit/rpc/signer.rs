@@ -1,4 +1,4 @@
-//! Makes the gateways' signature, as anybody with a gateway's store and operator key can.
+//! Signs requests with the gateway's key, which it extracts from the store with the operator key.
 
 use std::fs;
 
@@ -12,7 +12,7 @@ use crate::Site;
 pub struct Signer(TokenKey);
 
 impl Signer {
-    /// The signer of a gateway that keeps its store and operator key in its data folder.
+    /// Loads the key of a gateway that keeps its store and operator key in its data directory.
     pub fn of_gateway(site: &Site) -> Self {
         let data = site.path("gateway").join("data");
         let store = site.run(&["gateway", "--data-dir", data.to_str().expect("a path"), "--export", "-"]);

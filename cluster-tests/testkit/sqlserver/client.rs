@@ -1,4 +1,5 @@
-//! A client of version 8.0, which begins with TLS. The drivers of Linux packages know older versions only.
+//! A minimal TDS 8.0 client (MS-TDS). The drivers that Linux distributions package support only older
+//! versions.
 
 use std::{
     fs,
@@ -15,16 +16,16 @@ use super::{
     wrong,
 };
 
-/// Where a client goes, and as whom.
+/// Connection parameters and credentials.
 #[derive(Debug, Clone, Copy)]
 pub struct SqlClient<'a> {
     pub at: SocketAddr,
     pub host: &'a str,
-    /// A file with the roots that the client trusts.
+    /// Path of the trusted CA certificates.
     pub ca: &'a str,
     pub password: &'a str,
     pub database: &'a str,
-    /// Shows a Windows account in place of the password.
+    /// Requests Windows integrated authentication instead of password authentication.
     pub by_ticket: bool,
 }
 
@@ -33,9 +34,13 @@ pub struct SqlClient<'a> {
 pub struct SqlSession(StreamOwned<ClientConnection, TcpStream>);
 
 impl SqlSession {
-    /// Gives the texts of the only row, or what the server says.
+    /// Runs a SQL batch and returns the text columns of its only row.
+    ///
+    /// # Errors
+    ///
+    /// Returns the server's error message, or an I/O error.
     pub fn ask(&mut self, sql: &str) -> Result<Vec<String>, String> {
-        // The list of headers has nothing but its length in it.
+        // ALL_HEADERS is empty, so it contains only its own length.
         let asked = say(&mut self.0, 1, &[&4_u32.to_le_bytes()[..], &wide(sql)].concat());
         let answer = asked.and_then(|()| hear(&mut self.0));
         read(&answer.map_err(|error| error.to_string())?)
@@ -43,12 +48,20 @@ impl SqlSession {
 }
 
 impl SqlClient<'_> {
-    /// Logs in, asks and leaves.
+    /// Logs in, runs one query and disconnects.
+    ///
+    /// # Errors
+    ///
+    /// Returns the server's error message, or an I/O error.
     pub fn ask(&self, sql: &str) -> Result<Vec<String>, String> {
         self.log_in()?.ask(sql)
     }
 
-    /// Or what the server says.
+    /// Connects and logs in.
+    ///
+    /// # Errors
+    ///
+    /// Returns the server's error message, or an I/O or TLS error.
     pub fn log_in(&self) -> Result<SqlSession, String> {
         self.try_log_in().unwrap_or_else(|error| Err(error.to_string()))
     }
@@ -111,7 +124,7 @@ fn hear(stream: &mut impl Read) -> io::Result<Vec<u8>> {
     }
 }
 
-/// The texts of a row as the test server writes it, or an error's message.
+/// Parses a response of the mock server into the text columns of its first row, or an error message.
 fn read(answer: &[u8]) -> Result<Vec<String>, String> {
     let mut parts = Parts(answer);
     match parts.number(1) {

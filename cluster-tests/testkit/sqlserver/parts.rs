@@ -1,6 +1,6 @@
-//! Takes messages apart, and puts answers together.
+//! Reads TDS primitives and encodes response tokens (MS-TDS 2.2.5 and 2.2.7).
 
-/// Reads from the front. Whatever is missing reads as zero or empty.
+/// A cursor over a message. Reads past the end return zero or an empty slice.
 pub(super) struct Parts<'a>(pub(super) &'a [u8]);
 
 impl<'a> Parts<'a> {
@@ -10,7 +10,7 @@ impl<'a> Parts<'a> {
         taken
     }
 
-    /// A number of up to 8 bytes, the lowest first.
+    /// Reads a little-endian integer of up to 8 bytes.
     pub(super) fn number(&mut self, length: usize) -> usize {
         self.take(length).iter().rev().fold(0, |number, byte| number << 8 | usize::from(*byte))
     }
@@ -29,25 +29,25 @@ pub(super) fn wide(text: &str) -> Vec<u8> {
     text.encode_utf16().flat_map(u16::to_le_bytes).collect()
 }
 
-/// A text with its length in a byte before it.
+/// Encodes a `B_VARCHAR`: UTF-16 text with a one-byte length prefix.
 pub(super) fn short_text(text: &str) -> Vec<u8> {
     let length = u8::try_from(text.encode_utf16().count()).unwrap_or(u8::MAX);
     [vec![length], wide(text)].concat()
 }
 
-/// A text with its length in two bytes before it.
+/// Encodes a `US_VARCHAR`: UTF-16 text with a two-byte length prefix.
 pub(super) fn text(text: &str) -> Vec<u8> {
     let length = u16::try_from(text.encode_utf16().count()).unwrap_or(u16::MAX);
     [length.to_le_bytes().to_vec(), wide(text)].concat()
 }
 
-/// A token with its length before it.
+/// Encodes a token with a two-byte length prefix.
 pub(super) fn token(kind: u8, body: &[u8]) -> Vec<u8> {
     let length = u16::try_from(body.len()).unwrap_or(u16::MAX);
     [&[kind][..], &length.to_le_bytes(), body].concat()
 }
 
-/// One thing of a session that is new, such as its database.
+/// Encodes an ENVCHANGE token, which reports a changed session setting such as the database.
 pub(super) fn change(what: u8, new: &str, old: &str) -> Vec<u8> {
     token(0xe3, &[vec![what], short_text(new), short_text(old)].concat())
 }
@@ -57,7 +57,7 @@ pub(super) fn error(number: u32, class: u8, message: &str) -> Vec<u8> {
     token(0xaa, &[numbers, text(message), short_text("test"), short_text(""), vec![0; 4]].concat())
 }
 
-/// The end of a statement (0xfd), of a procedure (0xfe), or of a statement in one (0xff).
+/// Encodes a DONE (0xfd), DONEPROC (0xfe) or DONEINPROC (0xff) token.
 pub(super) fn done(kind: u8, status: u16, rows: u64) -> Vec<u8> {
     [&[kind][..], &status.to_le_bytes(), &[0xc1, 0], &rows.to_le_bytes()].concat()
 }

@@ -1,4 +1,4 @@
-//! One client, from its first byte on.
+//! Serves one connection to the mock SQL Server: PRELOGIN, TLS, LOGIN7 and requests (MS-TDS 2.2.6).
 
 use std::{collections::HashMap, io, net::TcpStream, sync::atomic::Ordering::Relaxed};
 
@@ -31,7 +31,7 @@ pub(super) fn serve(site: &Site, socket: TcpStream) -> io::Result<()> {
     let answered = match asked {
         _ if site.options.is_clear => 2,
         2 => 2,
-        // The rest is encrypted, too, whatever the client says.
+        // Require encryption for the whole session, even if the client wants it only for the login.
         0 => 3,
         _ => 1,
     };
@@ -58,7 +58,7 @@ fn prelogin_answer(encryption: u8) -> Vec<u8> {
     [&heads[..], &[255], &[16, 0, 0x03, 0xe8, 0, 0], &[encryption], &[0], &[0]].concat()
 }
 
-/// Gives who is logged in. `None` when the client has got an error, or another address.
+/// Handles a LOGIN7 message. Returns `None` if the client was rejected or redirected.
 fn log_in(site: &Site, wire: &mut Wire, login: &[u8]) -> io::Result<Option<SqlLogin>> {
     let field = |at: usize| {
         let mut place = Parts(login.get(at..).unwrap_or_default());
@@ -118,25 +118,25 @@ fn talk(wire: &mut Wire, login: &SqlLogin) -> io::Result<()> {
     let mut prepared = HashMap::new();
     loop {
         let (kind, body) = wire.read_message()?;
-        // Statements and calls begin with a list of headers, which has its length before it.
+        // Batches and RPCs start with the length-prefixed ALL_HEADERS.
         let mut parts = Parts(&body);
         let headers = parts.number(4);
         let rest = body.get(headers..).unwrap_or_default();
         let answer = match kind {
             1 => sql::batch(&Asked::new(&super::parts::narrow(rest), login)),
             3 => sql::call(rest, login, &mut prepared),
-            // A cancel that came too late.
+            // An attention signal for a statement that has already finished.
             6 => Some(done(0xfd, CANCELLED, 0)),
             14 => Some(transaction(rest)),
             other => return wrong(format!("message {other} after the login")),
         };
         let Some(answer) = answer else {
-            // The statement waits until it is cancelled.
+            // The statement blocks until it is canceled.
             let (kind, _) = wire.read_message()?;
             if kind != 6 {
                 return wrong(format!("message {kind} while a statement runs"));
             }
-            // The end of the statement, and one more message for the cancel.
+            // Finish the statement, then acknowledge the attention signal in a separate message.
             wire.write_message(ANSWER, &done(0xfd, WITH_ERROR, 0))?;
             wire.write_message(ANSWER, &done(0xfd, CANCELLED, 0))?;
             continue;
@@ -145,7 +145,7 @@ fn talk(wire: &mut Wire, login: &SqlLogin) -> io::Result<()> {
     }
 }
 
-/// Begins, commits or rolls back.
+/// Responds to a transaction manager request: begin, commit or rollback.
 fn transaction(body: &[u8]) -> Vec<u8> {
     let number = [8, 1, 0, 0, 0, 0, 0, 0, 0];
     let change = match Parts(body).number(2) {

@@ -1,4 +1,5 @@
-//! The few statements that the server knows: `SELECT` with values and functions, and `WAITFOR`. All others do nothing.
+//! Executes the mock server's statements: `SELECT` of literals and a few functions, `WAITFOR` and
+//! `RAISERROR`. All others are no-ops.
 
 use std::collections::HashMap;
 
@@ -29,7 +30,8 @@ impl<'a> Asked<'a> {
         Self { sql: sql.to_owned(), login, parameters: Vec::new() }
     }
 
-    /// The rows of the last `SELECT`, which is all that clients look at here. `None` for a statement that never ends by itself.
+    /// Returns the encoded result of the last `SELECT`, or an error token. Returns `None` if the statement
+    /// blocks until canceled.
     fn rows(&self) -> Option<Result<Vec<u8>, Vec<u8>>> {
         let lower = self.sql.to_lowercase();
         if lower.contains("waitfor") {
@@ -79,7 +81,7 @@ fn table(columns: &[(String, Value)], count: usize) -> Vec<u8> {
     let width = u16::try_from(columns.len()).unwrap_or(u16::MAX);
     let (mut table, mut row) = ([&[0x81][..], &width.to_le_bytes()].concat(), vec![0xd1]);
     for (name, value) in columns {
-        // Of no type of a user's own; may be null.
+        // No user type; nullable.
         table.extend([0, 0, 0, 0, 1, 0]);
         match value {
             Value::Number(number) => {
@@ -101,7 +103,7 @@ fn table(columns: &[(String, Value)], count: usize) -> Vec<u8> {
     table
 }
 
-/// Gives the rows, and how many there are.
+/// Splits off the trailing row count. Returns the result set, the DONE status and the count.
 fn counted(mut table: Vec<u8>) -> (Vec<u8>, u16, u64) {
     let Some(at) = table.len().checked_sub(8) else { return (table, 0, 0) };
     let count = table.split_off(at);
@@ -118,7 +120,7 @@ pub(super) fn batch(asked: &Asked<'_>) -> Option<Vec<u8>> {
     })
 }
 
-/// A call of a procedure: those by which clients send statements with parameters.
+/// Executes an RPC request for one of the system procedures that drivers use for parameterized statements.
 pub(super) fn call(
     body: &[u8],
     login: &SqlLogin,
@@ -146,7 +148,8 @@ pub(super) fn call(
         _ => String::new(),
     };
     let handle = i32::try_from(prepared.len() + 1).unwrap_or(i32::MAX);
-    // The statement and the list of its parameters; how many values are none of the statement's; whether it gets a number.
+    // The statement and its parameter list, the number of leading arguments to skip, and whether to return a
+    // handle.
     let ((sql, names), used, is_kept) = match procedure {
         10 => ((words(0), words(1)), 2, false),
         11 | 13 => {
@@ -183,20 +186,20 @@ pub(super) fn call(
     Some(answer)
 }
 
-/// `None` for a type that is not known here.
+/// Reads one RPC parameter. Returns `None` for an unsupported type.
 fn parameter(parts: &mut Parts<'_>) -> Option<(String, Value)> {
     let letters = parts.number(1);
     let name = parts.text(letters);
     parts.take(1);
     let value = match parts.number(1) {
-        // Numbers and bits.
+        // INTN and BITN.
         0x26 | 0x68 => {
             parts.take(1);
             let length = parts.number(1);
             Value::Number(i32::try_from(parts.number(length)).unwrap_or_default())
         }
         0x38 => Value::Number(i32::try_from(parts.number(4)).unwrap_or_default()),
-        // Texts, long ones in pieces.
+        // NVARCHAR. NVARCHAR(MAX) arrives in chunks.
         0xe7 => {
             let max = parts.number(2);
             parts.take(5);
@@ -221,7 +224,7 @@ fn parameter(parts: &mut Parts<'_>) -> Option<(String, Value)> {
             let length = parts.number(2);
             Value::Text(String::from_utf8_lossy(parts.take(length)).into_owned())
         }
-        // A long text of old.
+        // NTEXT.
         0x63 => {
             parts.take(9);
             let length = parts.number(4);

@@ -1,4 +1,4 @@
-//! Packets, in TLS or not.
+//! TDS packet framing (MS-TDS 2.2.3), with optional TLS.
 
 use std::{
     io::{self, Read, Write},
@@ -12,7 +12,7 @@ use super::wrong;
 
 const LAST: u8 = 1;
 
-/// A connection of a client.
+/// The server side of a TDS connection.
 pub(super) struct Wire {
     socket: TcpStream,
     tls: Option<ServerConnection>,
@@ -24,7 +24,8 @@ impl Wire {
         Self { socket, tls: None, packet_max: 4_096 }
     }
 
-    /// Shakes hands, inside of packets or before there are any.
+    /// Performs the TLS handshake, either inside PRELOGIN packets (TDS 7) or directly on the socket (TDS
+    /// 8.0).
     pub(super) fn encrypt(&mut self, tls: Arc<ServerConfig>, in_packets: bool) -> io::Result<()> {
         let mut tls = ServerConnection::new(tls).map_err(io::Error::other)?;
         while tls.is_handshaking() {
@@ -66,7 +67,7 @@ impl Wire {
         Ok(record)
     }
 
-    /// A packet: of TLS, what one record holds.
+    /// Reads one packet. With TLS, each record must hold exactly one.
     fn read_packet(&mut self) -> io::Result<Vec<u8>> {
         if self.tls.is_none() {
             let mut packet = vec![0; 8];
@@ -94,7 +95,7 @@ impl Wire {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
             match packet.get(2..4).map(|length| usize::from(u16::from_be_bytes([length[0], length[1]]))) {
-                // Such as a session ticket.
+                // A record without application data, such as a session ticket.
                 None if packet.is_empty() => {}
                 Some(length) if length == packet.len() && length <= self.packet_max => return Ok(packet),
                 _ => return wrong(format!("a TLS record of {count} bytes that is not one packet")),
@@ -102,7 +103,7 @@ impl Wire {
         }
     }
 
-    /// The kind of a message, and what its packets carry.
+    /// Reads a message and returns its packet type and reassembled payload.
     pub(super) fn read_message(&mut self) -> io::Result<(u8, Vec<u8>)> {
         let mut body = Vec::new();
         loop {
