@@ -15,7 +15,10 @@ use warren_core::{
 };
 use warren_proxy::registry::{GroupObserved, Standing};
 
-use crate::{Trouble, What, trouble::Resolution};
+use crate::{
+    Trouble, What,
+    trouble::{Resolution, format_time},
+};
 
 /// After the start of a gateway its agents may take this long to come back.
 const RETURN_MS: u64 = 60_000;
@@ -178,11 +181,7 @@ impl Look<'_> {
         let ends_s = member.snapshot.as_ref()?.own.certificate_expires_s;
         let is_near = ends_s > 0 && ends_s < now_s + left_s;
         is_near.then(|| {
-            self.about(
-                What::CertificateExpiring,
-                id,
-                format!("valid until {}", crate::text::time(ends_s * 1_000)),
-            )
+            self.about(What::CertificateExpiring, id, format!("valid until {}", format_time(ends_s * 1_000)))
         })
     }
 }

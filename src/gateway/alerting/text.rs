@@ -2,11 +2,10 @@
 
 use std::fmt::Write;
 
-use jiff::Timestamp;
-
 use crate::{
     What,
     outbox::{GroupNews, Message},
+    trouble::format_time,
     watch::Told,
 };
 
@@ -68,11 +67,6 @@ pub(crate) fn body(message: &Message, console: &str) -> String {
     text
 }
 
-pub(crate) fn time(ms: u64) -> String {
-    let time = i64::try_from(ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok()).unwrap_or_default();
-    time.strftime("%Y-%m-%d %H:%M:%S UTC").to_string()
-}
-
 fn worst(troubles: &[Told]) -> Option<What> {
     troubles.iter().map(|told| told.trouble.what).max()
 }
@@ -106,15 +100,15 @@ fn whole(text: &mut String, group: &GroupNews, console: &str) {
         }
         text.push('\n');
     };
-    let since = |told: &Told| format!("{} (since {})", told.trouble, time(told.since_ms));
+    let since = |told: &Told| format!("{} (since {})", told.trouble, format_time(told.since_ms));
     lines(&format!("Firing: {}", group.label), &news.new, &since);
     let over = |told: &Told| {
         let over = told.over_ms.unwrap_or(told.since_ms);
         format!(
             "{} (fired from {} to {})",
             told.trouble.describe_resolution(told.resolution),
-            time(told.since_ms),
-            time(over)
+            format_time(told.since_ms),
+            format_time(over)
         )
     };
     lines(&format!("Resolved: {}", group.label), &news.over, &over);

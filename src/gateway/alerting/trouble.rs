@@ -5,10 +5,9 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use warren_identity::Validity;
-
-use crate::text;
 
 const SECOND: u64 = 1_000;
 /// An agent that has taken its leave, say for an upgrade, may stay away for this long.
@@ -93,7 +92,7 @@ impl Trouble {
         let lifetime = validity.not_after.duration_since(validity.not_before).unwrap_or_default();
         let left = validity.not_after.duration_since(now).unwrap_or_default();
         let ends_ms = validity.not_after.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-        let reason = format!("valid until {}", text::time(u64::try_from(ends_ms).unwrap_or(u64::MAX)));
+        let reason = format!("valid until {}", format_time(u64::try_from(ends_ms).unwrap_or(u64::MAX)));
         let is_near = left < most.min(lifetime / 4);
         is_near.then_some(Self { what: What::CertificateExpiring, id, name, reason, expected: false })
     }
@@ -160,4 +159,10 @@ impl fmt::Display for Trouble {
         }
         if self.reason.is_empty() { Ok(()) } else { write!(f, ": {}", self.reason) }
     }
+}
+
+/// Formats milliseconds since the Unix epoch as a UTC date and time.
+pub(crate) fn format_time(ms: u64) -> String {
+    let time = i64::try_from(ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok()).unwrap_or_default();
+    time.strftime("%Y-%m-%d %H:%M:%S UTC").to_string()
 }
