@@ -33,12 +33,7 @@ pub(crate) struct Herd {
 
 impl Herd {
     /// Starts `agents` agents, in as many processes as they need. Their folders are made in `dir`.
-    pub(crate) fn start_all(
-        gateway: &str,
-        ca: &str,
-        (tokens, dir): (&Path, &Path),
-        agents: usize,
-    ) -> Vec<Self> {
+    pub(crate) fn start_all(gateway: &str, ca: &str, tokens: &Path, dir: &Path, agents: usize) -> Vec<Self> {
         let herd = |first| Self::start(gateway, ca, tokens, dir, first, HERD_MAX.min(agents - first));
         (0..agents).step_by(HERD_MAX).map(herd).collect()
     }

@@ -51,7 +51,7 @@ pub(crate) fn prove(args: impl Iterator<Item = String>) -> ExitCode {
     let args = Args::parse_from(["e2e storm".to_owned()].into_iter().chain(args));
     let mut field = Field::start(&args);
     if args.greedy {
-        share::compare(&field.site, args.agents, (&field.called, &field.herds), args.rounds);
+        share::compare(&field.site, args.agents, &field.called, &field.herds, args.rounds);
         return ExitCode::SUCCESS;
     }
     for &away in &args.away {
@@ -85,7 +85,7 @@ impl Field {
         fs::create_dir_all(&dir).expect("the site's directory can be written");
         fs::write(&file, tokens).expect("the site's directory can be written");
         let began = Instant::now();
-        let herds = Herd::start_all(&site.url(), &site.ca(), (&file, &dir), args.agents);
+        let herds = Herd::start_all(&site.url(), &site.ca(), &file, &dir, args.agents);
         let agents = u64::try_from(args.agents).expect("a count");
         let wanted = Counts { agents, reached: agents, tunnels: 2 * agents };
         let mut field = Self { site, herds, wanted, called: Vec::new() };

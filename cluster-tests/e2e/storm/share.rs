@@ -56,7 +56,7 @@ impl Served {
 
 /// Measures rounds without and with the load of a greedy group. That group's agents are numbered
 /// from `first`. `called` are resources of the other groups, whose agents are `others`.
-pub(super) fn compare(site: &Site, first: usize, (called, others): (&[SocketAddr], &[Herd]), rounds: usize) {
+pub(super) fn compare(site: &Site, first: usize, called: &[SocketAddr], others: &[Herd], rounds: usize) {
     let herd = found(site, first, MEMBERS);
     // The groups must share only the gateway. So agents run on another CPU than the gateway. There, the
     // greedy group's agents get only the time that the others leave, as if each group had its own machines.

@@ -77,7 +77,8 @@ struct Look {
 
 impl Desk {
     pub fn new(
-        (registry, store): (Registry, Store),
+        registry: Registry,
+        store: Store,
         gateway: GatewayId,
         receivers: Receivers,
         certificate_lifetime: Duration,
@@ -243,7 +244,7 @@ impl Desk {
             let here = agreed(sights().filter_map(|sight| sight.groups.get(group)));
             // Neither here nor elsewhere; unknown while this gateway has just started.
             let Some(troubles) = here.or_else(|| not_here.remove(group)) else { continue };
-            let Some(mut update) = turn.look((group.to_string(), label), &troubles, now_ms) else { continue };
+            let Some(mut update) = turn.look(group.to_string(), label, &troubles, now_ms) else { continue };
             if let Some(view) = views.get(group) {
                 for alert in &mut update.news.over {
                     alert.resolution = resolution(&alert.trouble, view, |id| self.registry.is_revoked(id));
@@ -254,7 +255,7 @@ impl Desk {
         let own: BTreeMap<String, Trouble> =
             sights().flat_map(|sight| &sight.own).map(|trouble| (trouble.key(), trouble.clone())).collect();
         let own: Vec<Trouble> = own.into_values().collect();
-        news.extend(turn.look((String::new(), GATEWAYS), &own, now_ms));
+        news.extend(turn.look(String::new(), GATEWAYS, &own, now_ms));
         turn.forget(&labels);
         for group in news {
             info!(
@@ -347,7 +348,7 @@ impl Turn {
         Self { watches: watches.collect(), outboxes: outboxes_known, unkept, ..Self::default() }
     }
 
-    fn look(&mut self, (id, label): (String, &str), troubles: &[Trouble], now_ms: u64) -> Option<GroupNews> {
+    fn look(&mut self, id: String, label: &str, troubles: &[Trouble], now_ms: u64) -> Option<GroupNews> {
         if troubles.is_empty() && !self.watches.contains_key(&id) {
             return None;
         }

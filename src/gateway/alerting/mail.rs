@@ -1,18 +1,21 @@
 //! Hands a message to a mail server, for all addresses in one go. One that the server refuses does not keep it
 //! from the others.
 
-use std::{fmt::Display, fs, path::Path, time::Duration};
+use std::{fs, io, path::Path, time::Duration};
 
 use lettre::{
     Address,
-    message::{Mailbox, Message as Letter, header},
+    address::AddressError,
+    message::{Mailbox, Message as Email, header},
     transport::smtp::{
+        Error as SmtpError,
         authentication::{Credentials, Mechanism},
         client::{AsyncSmtpConnection, Certificate, CertificateStore, TlsParameters},
-        commands::{Data, Mail as From, Rcpt},
+        commands::{Data, Mail as MailFrom, Rcpt},
         extension::ClientId,
     },
 };
+use thiserror::Error;
 use warren_gateway_config::config::notify::{Mail, MailAddress, MailServer, MailTls};
 
 use crate::{
@@ -21,6 +24,19 @@ use crate::{
 };
 
 const CONNECT_WITHIN: Duration = Duration::from_secs(10);
+
+/// Why an email could not be built or submitted.
+#[derive(Debug, Error)]
+enum MailError {
+    #[error("failed to read {path}: {source}")]
+    Read { path: String, source: io::Error },
+    #[error("invalid email address `{address}`: {source}")]
+    Address { address: String, source: AddressError },
+    #[error(transparent)]
+    Build(#[from] lettre::error::Error),
+    #[error(transparent)]
+    Smtp(#[from] SmtpError),
+}
 
 /// Sends it to the addresses in `left`, or to all if that is empty.
 pub(crate) async fn send(
@@ -37,7 +53,7 @@ pub(crate) async fn send(
     let failed = |why: String| Outcome::Failed { why, left: all(), wait: None };
     let letter = match letter(mail, message, source) {
         Ok(letter) => letter,
-        Err(why) => return failed(why),
+        Err(error) => return failed(error.to_string()),
     };
     let mut connection = match connect(mail, ca).await {
         Ok(connection) => connection,
@@ -54,23 +70,23 @@ async fn hand_over(
     mail: &Mail,
     to: &[&MailAddress],
     letter: &[u8],
-) -> Result<Outcome, String> {
+) -> Result<Outcome, MailError> {
     let from = address(&mail.from)?;
-    connection.command(From::new(Some(from), Vec::new())).await.map_err(told)?;
+    connection.command(MailFrom::new(Some(from), Vec::new())).await?;
     let (mut taken, mut refused, mut later) = (0, Vec::new(), Vec::new());
     for to in to {
         match connection.command(Rcpt::new(address(to)?, Vec::new())).await {
             Ok(_) => taken += 1,
             Err(error) if error.is_permanent() => {
-                refused.push(format!("recipient {} was rejected: {}", to.as_str(), told(error)))
+                refused.push(format!("recipient {} was rejected: {error}", to.as_str()))
             }
-            Err(error) if error.is_transient() => later.push((text_of(to), told(error))),
-            Err(error) => return Err(told(error)),
+            Err(error) if error.is_transient() => later.push((text_of(to), error.to_string())),
+            Err(error) => return Err(error.into()),
         }
     }
     if taken > 0 {
-        connection.command(Data).await.map_err(told)?;
-        connection.message(letter).await.map_err(told)?;
+        connection.command(Data).await?;
+        connection.message(letter).await?;
     }
     let refused = (!refused.is_empty()).then(|| refused.join("; "));
     if later.is_empty() {
@@ -84,7 +100,7 @@ async fn hand_over(
     Ok(Outcome::Failed { why, left: later.into_iter().map(|(to, _)| to).collect(), wait: None })
 }
 
-async fn connect(mail: &Mail, ca: Option<&Path>) -> Result<AsyncSmtpConnection, String> {
+async fn connect(mail: &Mail, ca: Option<&Path>) -> Result<AsyncSmtpConnection, MailError> {
     let MailServer { host, port, user, tls } = &mail.server;
     let hello = ClientId::Domain(domain(&mail.from).to_owned());
     let parameters = || parameters(host, ca);
@@ -96,33 +112,33 @@ async fn connect(mail: &Mail, ca: Option<&Path>) -> Result<AsyncSmtpConnection, 
         from_the_start,
         None,
     );
-    let mut connection = connect.await.map_err(told)?;
+    let mut connection = connect.await?;
     if *tls == MailTls::StartTls {
-        connection.starttls(parameters()?, &hello).await.map_err(told)?;
+        connection.starttls(parameters()?, &hello).await?;
     }
     if let (Some(user), Some(file)) = (user, &mail.password_file) {
         // Read for each message, so that a replaced password counts from the next one.
         let password = read(file)?.trim_end_matches(['\r', '\n']).to_owned();
         let credentials = Credentials::new(user.clone(), password);
-        connection.auth(&[Mechanism::Plain, Mechanism::Login], &credentials).await.map_err(told)?;
+        connection.auth(&[Mechanism::Plain, Mechanism::Login], &credentials).await?;
     }
     Ok(connection)
 }
 
-fn parameters(host: &str, ca: Option<&Path>) -> Result<TlsParameters, String> {
+fn parameters(host: &str, ca: Option<&Path>) -> Result<TlsParameters, MailError> {
     let mut parameters = TlsParameters::builder(host.to_owned());
     if let Some(file) = ca {
-        let root = Certificate::from_pem(read(file)?.as_bytes()).map_err(told)?;
+        let root = Certificate::from_pem(read(file)?.as_bytes())?;
         parameters = parameters.certificate_store(CertificateStore::None).add_root_certificate(root);
     }
-    parameters.build().map_err(told)
+    Ok(parameters.build()?)
 }
 
 /// The same for each try, its id included: mail programs show a repeat only once.
-fn letter(mail: &Mail, message: &Message, source: &str) -> Result<Vec<u8>, String> {
-    let mailbox = |of: &MailAddress| Ok::<_, String>(Mailbox::new(None, address(of)?));
+fn letter(mail: &Mail, message: &Message, source: &str) -> Result<Vec<u8>, MailError> {
+    let mailbox = |of: &MailAddress| address(of).map(|address| Mailbox::new(None, address));
     let date = std::time::UNIX_EPOCH + Duration::from_millis(message.made_ms);
-    let mut letter = Letter::builder()
+    let mut letter = Email::builder()
         .from(mailbox(&mail.from)?)
         .subject(format!("[Warren] {}", text::subject(message)))
         .date(date)
@@ -136,11 +152,11 @@ fn letter(mail: &Mail, message: &Message, source: &str) -> Result<Vec<u8>, Strin
     for to in &mail.to {
         letter = letter.to(mailbox(to)?);
     }
-    Ok(letter.body(text::body(message, source)).map_err(|error| error.to_string())?.formatted())
+    Ok(letter.body(text::body(message, source))?.formatted())
 }
 
-fn address(of: &MailAddress) -> Result<Address, String> {
-    of.as_str().parse().map_err(|error| format!("invalid email address `{}`: {error}", of.as_str()))
+fn address(of: &MailAddress) -> Result<Address, MailError> {
+    of.as_str().parse().map_err(|source| MailError::Address { address: of.as_str().to_owned(), source })
 }
 
 fn domain(of: &MailAddress) -> &str {
@@ -151,10 +167,6 @@ fn text_of(address: &MailAddress) -> String {
     address.as_str().to_owned()
 }
 
-fn told(error: impl Display) -> String {
-    error.to_string()
-}
-
-fn read(file: &Path) -> Result<String, String> {
-    fs::read_to_string(file).map_err(|error| format!("failed to read {}: {error}", file.display()))
+fn read(file: &Path) -> Result<String, MailError> {
+    fs::read_to_string(file).map_err(|source| MailError::Read { path: file.display().to_string(), source })
 }

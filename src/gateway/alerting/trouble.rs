@@ -84,7 +84,8 @@ impl What {
 impl Trouble {
     /// A certificate that ends in less than a quarter of its lifetime, or than `most`; `None` for any other.
     pub fn certificate(
-        (id, name): (String, String),
+        id: String,
+        name: String,
         validity: Validity,
         most: Duration,
         now: SystemTime,

@@ -133,7 +133,8 @@ impl Foundation {
     /// A certificate for all names of this gateway. Each start issues a new one.
     pub fn server_certificate(
         &self,
-        (public_url, aliases): (&PublicUrl, &[Alias]),
+        public_url: &PublicUrl,
+        aliases: &[Alias],
         listen: SocketAddr,
         now: SystemTime,
     ) -> Result<ServerCertificate, SetupError> {

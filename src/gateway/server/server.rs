@@ -177,7 +177,7 @@ impl Gateway {
         let listener = bind::bind(config.listen).map_err(StartError::Listen)?;
         let listen = listener.local_addr().map_err(StartError::Address)?;
         let url = config.public_url.clone().unwrap_or_else(|| PublicUrl::of(listen));
-        let certificate = foundation.server_certificate((&url, &names(&config)), listen, now)?;
+        let certificate = foundation.server_certificate(&url, &names(&config), listen, now)?;
         let certificates = Certificates::new(&config, certificate)?;
         let ready = Ready {
             id: foundation.gateway,

@@ -3,9 +3,10 @@
 use std::{
     fs, io,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
 };
 
+use parking_lot::Mutex;
 use thiserror::Error;
 use warren_identity::{SwappableKey, TlsError};
 
@@ -43,7 +44,7 @@ impl CallerCertificate {
     /// old one stays, and the next call tries again: the two files may be written one after the other.
     pub fn follow(&self) -> Result<bool, CallerCertificateError> {
         let certificate = read(&self.files.certificate)?;
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.lock();
         if certificate == *last {
             return Ok(false);
         }

@@ -113,7 +113,7 @@ async fn a_root_is_replaced_under_agents_that_follow_by_themselves() {
     let now = SystemTime::now();
     let here = Foundation::open(&config, now).await.unwrap();
     let certificate =
-        here.server_certificate((&"https://gw".parse().unwrap(), &[]), config.listen, now).unwrap();
+        here.server_certificate(&"https://gw".parse().unwrap(), &[], config.listen, now).unwrap();
     let gateways_root = || issuer_of(&certificate.key.leaf()).unwrap();
     let old = gateways_root();
     let agents = [1, 2].map(warren_store::testing::agent);
@@ -204,7 +204,7 @@ async fn the_certificate_names_what_the_gateway_is_reached_by_and_is_renewed() {
         assert!(wrong.parse::<Alias>().is_err(), "{wrong}");
     }
     let listen = "10.0.0.1:443".parse().unwrap();
-    let certificate = foundation.server_certificate((&url, &aliases), listen, now).unwrap();
+    let certificate = foundation.server_certificate(&url, &aliases, listen, now).unwrap();
     assert!(!certificate.renew_if_due(now).unwrap());
     let before = certificate.key.leaf();
     assert!(certificate.renew_if_due(now + authority::GATEWAY_LIFETIME / 2).unwrap());
