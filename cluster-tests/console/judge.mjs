@@ -1,4 +1,4 @@
-// Nobody is kept out of a page: by colours, by the keyboard, by a small screen.
+// Accessibility checks: runs axe-core in light and dark mode, and checks that the page fits a phone screen.
 
 import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
@@ -6,8 +6,8 @@ import { createRequire } from 'node:module';
 
 const axe = readFileSync(createRequire(import.meta.url).resolve('axe-core/axe.min.js'), 'utf8');
 
-export async function judge(page, name) {
-  // `WARREN_PICTURES=$PWD/docs/pictures` takes the pictures of the docs anew.
+export async function checkAccessibility(page, name) {
+  // Set `WARREN_PICTURES=$PWD/docs/pictures` to regenerate the screenshots in the docs.
   if (process.env.WARREN_PICTURES) {
     await page.emulateMedia({ colorScheme: 'light' });
     const fullPage = !await page.getByRole('dialog').count();
@@ -19,8 +19,8 @@ export async function judge(page, name) {
     await page.emulateMedia({ colorScheme });
     await page.evaluate(axe);
     const { violations } = await page.evaluate(() => globalThis.axe.run());
-    const told = violations.map(({ id, nodes }) => `${id}: ${nodes[0].html} ${nodes[0].failureSummary}`);
-    assert.deepEqual(told, [], `${name}, ${colorScheme}`);
+    const messages = violations.map(({ id, nodes }) => `${id}: ${nodes[0].html} ${nodes[0].failureSummary}`);
+    assert.deepEqual(messages, [], `${name}, ${colorScheme}`);
   }
   const size = page.viewportSize();
   await page.setViewportSize({ width: 360, height: 700 });

@@ -1,5 +1,5 @@
-// People sign in at the console with a company's login. `node login.mjs CERTIFICATE KEY` runs that login, says on stdout where it is, and reads
-// the gateway's URL from stdin. What is to happen outside is said on stdout, one thing a line; a line on stdin says that it has happened.
+// Tests console SSO. `node login.mjs CERTIFICATE KEY` starts an OIDC provider, prints its URL, and reads the gateway's URL
+// from stdin. The script requests actions from the test harness on stdout, one per line, and waits for a reply on stdin.
 
 import assert from 'node:assert/strict';
 import { once } from 'node:events';
@@ -9,13 +9,13 @@ import { createInterface } from 'node:readline';
 import Provider from 'oidc-provider';
 import { chromium } from 'playwright-core';
 
-// The provider gives advice on stdout, which is for what is to happen outside.
+// The provider logs notices to stdout, which is reserved for requests to the harness.
 console.info = console.error;
 const [certificate, key] = process.argv.slice(2);
-const answers = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
-async function tell(line) {
+const replies = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
+async function requestAction(line) {
   console.log(line);
-  return (await answers.next()).value;
+  return (await replies.next()).value;
 }
 
 const server = createServer({ cert: readFileSync(certificate), key: readFileSync(key) }).listen(0, '127.0.0.1');
@@ -32,11 +32,11 @@ const provider = new Provider(issuer, {
 provider.Client.prototype.redirectUriAllowed = (address) => new URL(address).pathname === '/console/signed-in';
 server.on('request', provider.callback());
 
-const url = await tell(`issuer ${issuer}`);
+const url = await requestAction(`issuer ${issuer}`);
 const browser = await chromium.launch({ executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium', args: ['--no-sandbox'] });
 const sso = 'Sign in with SSO';
 
-// Each person has a browser of their own.
+// Each user gets a separate browser context.
 async function signIn(name) {
   const context = await browser.newContext({ ignoreHTTPSErrors: true });
   const page = await context.newPage();
@@ -66,28 +66,28 @@ await ann.getByRole('button', { name: 'Create', exact: true }).click();
 await ann.getByText('wrn_').waitFor();
 await ann.getByRole('button', { name: 'Done' }).click();
 
-// An answer that this browser has not asked for, as another site could send it.
+// An unsolicited callback, as another site could forge, is rejected.
 await bob.goto(`${url}/console/signed-in?code=guess&state=guess&error=call-us`);
 await bob.getByText('was started in another browser').waitFor();
 assert.equal(await bob.getByText('call-us').count(), 0);
 
-// Who signs out leaves no session behind, whoever may have kept its token.
+// Signing out invalidates the token on the server.
 const token = await ann.evaluate(() => sessionStorage.getItem('warren-token'));
-const ask = () => ann.evaluate((kept) => fetch('/v1/groups', { headers: { authorization: `Bearer ${kept}` } }).then(({ status }) => status), token);
-assert.equal(await ask(), 200);
-const me = await ann.evaluate((kept) => fetch('/v1/whoami', { headers: { authorization: `Bearer ${kept}` } }).then((response) => response.json()), token);
+const apiStatus = () => ann.evaluate((bearer) => fetch('/v1/groups', { headers: { authorization: `Bearer ${bearer}` } }).then(({ status }) => status), token);
+assert.equal(await apiStatus(), 200);
+const me = await ann.evaluate((bearer) => fetch('/v1/whoami', { headers: { authorization: `Bearer ${bearer}` } }).then((response) => response.json()), token);
 assert.deepEqual([me.sso, me.user.role, me.user.group, typeof me.token_expire_time], [true, 'operator', 'site', 'string']);
 await ann.getByRole('button', { name: 'Sign out' }).click();
 await ann.getByRole('link', { name: sso }).waitFor();
-while (await ask() !== 401);
+while (await apiStatus() !== 401);
 await ann.getByRole('link', { name: sso }).click();
 await ann.getByRole('heading', { name: 'Groups' }).waitFor();
 
-await tell('end the session');
+await requestAction('end the session');
 await ann.getByText('Your session has expired').waitFor();
 await ann.getByRole('link', { name: sso }).waitFor();
 
-await tell('take a wrong secret');
+await requestAction('take a wrong secret');
 await ann.getByRole('link', { name: sso }).click();
 await ann.getByText('check `oidc.client_id` and `oidc.client_secret_file`').waitFor();
 await browser.close();

@@ -1,4 +1,4 @@
-// The console in many tabs, for a customer, in another language, and under attack: `node others.mjs URL TOKEN`.
+// Tests multiple tabs, XSS, pagination, CSRF, customer scoping and translation: `node others.mjs URL TOKEN`.
 
 import assert from 'node:assert/strict';
 import { once } from 'node:events';
@@ -11,9 +11,9 @@ const PAGES = ['groups', 'groups/site', 'sessions', 'callers', 'notifications', 
 const launch = (...args) => chromium.launch({ executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium', args: ['--no-sandbox', ...args] });
 const button = (page, name) => page.getByRole('button', { name, exact: true });
 
-async function person(browser, token, options) {
+async function signedInContext(browser, token, options) {
   const context = await browser.newContext({ ignoreHTTPSErrors: true, ...options });
-  // Shorter than a stream lasts: a tab that waits for another one's connection fails.
+  // Shorter than an event stream's lifetime, so a tab that is blocked on another tab's connection fails.
   context.setDefaultTimeout(25_000);
   await context.addInitScript((secret) => sessionStorage.setItem('warren-token', secret), token);
   return context;
@@ -26,11 +26,11 @@ async function visit(page, at) {
   return page;
 }
 
-// Each of twelve tabs shows its page, a button in the first works, and all others show what it did.
+// Twelve tabs all load, and a change in the first appears in the others.
 for (const [protocol, ...args] of [['h2'], ['http/1.1', '--disable-http2']]) {
   const browser = await launch(...args);
-  const context = await person(browser, admin);
-  const streams = context.waitForEvent('response', (answer) => answer.url().includes('/v1/events') && answer.ok());
+  const context = await signedInContext(browser, admin);
+  const streams = context.waitForEvent('response', (response) => response.url().includes('/v1/events') && response.ok());
   const tabs = [];
   while (tabs.length < 12) tabs.push(await visit(await context.newPage(), 'groups'));
   await streams;
@@ -47,11 +47,11 @@ for (const [protocol, ...args] of [['h2'], ['http/1.1', '--disable-http2']]) {
 }
 
 const browser = await launch();
-// Without the page's policy, which would hide a fault.
-const page = await (await person(browser, admin, { bypassCSP: true })).newPage();
+// Bypass the Content Security Policy, which would mask an XSS bug.
+const page = await (await signedInContext(browser, admin, { bypassCSP: true })).newPage();
 const post = (what, data) => page.request.post(`${url}/v1/${what}`, { data, headers: { authorization: `Bearer ${admin}` } });
 
-// No name takes a script. Where it is shown all the same, as in the audit, it is a text.
+// Names cannot contain markup. Where a rejected name is displayed, as in the audit log, it is escaped.
 const script = '<img src=x onerror="document.title=1">';
 const named = { customers: {}, groups: {}, users: { role: 'viewer' }, callers: { allow: ['site/*'] }, 'groups/site/resources': { target: '127.0.0.1:9' } };
 for (const [what, rest] of Object.entries(named)) assert.equal((await post(what, { name: script, ...rest })).status(), 400, what);
@@ -66,11 +66,11 @@ for (const at of ['audit', `groups/${encodeURIComponent(script)}`, `sessions/${e
 await button(page, 'Connect vault').click();
 await page.getByText(/^curl .* https:.*:\d+\/$/).waitFor();
 
-// Long lists have pages, there and back.
+// Long lists can be paged forward and back.
 for (let number = 0; number < 50; number += 1) await post('groups', { name: `more-${number}` });
 const { listen } = await (await post('groups/site/resources', { name: 'gone', target: '127.0.0.1:9', health_check: { disabled: true } })).json();
-const knock = () => new Promise((done) => connect(listen.split(':').at(-1), '127.0.0.1').on('error', () => {}).on('close', done).resume());
-await Promise.all(Array.from({ length: 51 }, knock));
+const openSession = () => new Promise((done) => connect(listen.split(':').at(-1), '127.0.0.1').on('error', () => {}).on('close', done).resume());
+await Promise.all(Array.from({ length: 51 }, openSession));
 for (const name of ['Groups', 'Sessions']) {
   const links = (await visit(page, name.toLowerCase())).getByRole('table', { name, exact: true }).getByRole('link');
   const first = await links.allTextContents();
@@ -88,10 +88,10 @@ await page.getByLabel('Search').fill('etl-3');
 await button(page, 'Delete etl-30').waitFor();
 assert.equal(await page.locator('tbody tr').count(), 10);
 
-// Another site can neither show the console, nor change or read anything.
-const site = createServer((_, answer) => answer.setHeader('content-type', 'text/html').end(`<iframe src="${url}/console/"></iframe>`));
+// Another origin cannot frame the console, or read or write through the API.
+const site = createServer((_, response) => response.setHeader('content-type', 'text/html').end(`<iframe src="${url}/console/"></iframe>`));
 await once(site.listen(0, '127.0.0.1'), 'listening');
-const victim = await visit(await (await person(browser, admin)).newPage(), 'groups');
+const victim = await visit(await (await signedInContext(browser, admin)).newPage(), 'groups');
 await victim.goto(`http://127.0.0.1:${site.address().port}/`);
 assert.match(await victim.frames()[1].evaluate(() => location.href), /^chrome-error:/);
 const send = (options) => victim.evaluate(([to, how]) => fetch(to, how).then(() => {}), [`${url}/v1/groups`, options]);
@@ -100,21 +100,21 @@ await assert.rejects(send({ headers: { authorization: `Bearer ${admin}` } }));
 assert.ok((await post('groups', { name: 'forged' })).ok(), 'the name is still free');
 site.close();
 
-// A viewer of one customer finds nothing else on any page.
+// A viewer scoped to one customer sees no other customer's data.
 await post('customers', { name: 'acme' });
 await post('groups', { name: 'plant', customer: 'acme' });
 assert.ok((await post('callers', { name: 'vault-etl', allow: ['site/vault'] })).ok());
 const { token } = await (await post('users', { name: 'ann', role: 'viewer', customer: 'acme' })).json();
-const ann = await (await person(browser, token)).newPage();
+const ann = await (await signedInContext(browser, token)).newPage();
 for (const at of PAGES) assert.doesNotMatch(await (await visit(ann, at)).content(), /vault|forged|agent-1/, at);
 await (await visit(ann, 'groups')).getByText('acme/plant').waitFor();
 
-// In a language that has every text, no English is left in headings, labels and buttons.
-const foreign = await (await person(browser, admin, { locale: 'de-CH' })).newPage();
+// With a complete translation, no English remains in headings, labels or buttons.
+const translated = await (await signedInContext(browser, admin, { locale: 'de-CH' })).newPage();
 const body = 'export const LANGUAGES = { de: new Proxy({}, { get: (_, text) => `«${text}»` }) };';
-await foreign.route('**/languages.js', (route) => route.fulfill({ contentType: 'text/javascript', body }));
+await translated.route('**/languages.js', (route) => route.fulfill({ contentType: 'text/javascript', body }));
 for (const at of PAGES) {
-  const texts = await (await visit(foreign, at)).locator('h1, h2, th, label, button, nav a, p.soft, time, .badge').allTextContents();
+  const texts = await (await visit(translated, at)).locator('h1, h2, th, label, button, nav a, p.soft, time, .badge').allTextContents();
   assert.deepEqual(texts.filter((text) => !/^(«.*»|site|agent-1)$/.test(text)), [], at);
 }
 await browser.close();

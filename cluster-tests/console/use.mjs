@@ -1,15 +1,16 @@
-// Uses the console as people do. `node use.mjs URL TOKEN_FILE ECHO GONE`: the last two are the target of a new resource, and the port of
-// one whose target is gone. What is to happen outside, such as `kill agent-2`, is said on stdout, one thing a line.
+// Walks through the console's main workflows: `node use.mjs URL TOKEN_FILE ECHO GONE`. ECHO is the target for a new resource,
+// and GONE is the port of a resource whose target is down. The script requests actions from the test harness, such as
+// `kill agent-2`, on stdout, one per line.
 
 import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
 import { connect } from 'node:net';
 import { chromium } from 'playwright-core';
-import { judge as judgePage } from './judge.mjs';
+import { checkAccessibility } from './judge.mjs';
 
 const [url, tokenFile, echo, gone] = process.argv.slice(2);
 const browser = await chromium.launch({ executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium', args: ['--no-sandbox'] });
-// The gateway's own root is not in the browser.
+// The browser does not trust the gateway's CA.
 const context = await browser.newContext({ ignoreHTTPSErrors: true });
 const page = await context.newPage();
 const errors = [];
@@ -19,17 +20,17 @@ page.setDefaultTimeout(30_000);
 
 const button = (name) => page.getByRole('button', { name, exact: true });
 const row = (text) => page.getByRole('row').filter({ hasText: text });
-const go = (name) => page.getByRole('link', { name, exact: true }).first().click();
+const followLink = (name) => page.getByRole('link', { name, exact: true }).first().click();
 
-const judge = (name) => judgePage(page, name);
+const auditPage = (name) => checkAccessibility(page, name);
 
-// Says something through a port, and waits for the end or an answer.
-const talk = (port) => new Promise((done) => {
+// Sends data to a port and waits for the connection to close.
+const sendThrough = (port) => new Promise((done) => {
   const socket = connect(Number(port.split(':').pop()), '127.0.0.1', () => socket.write('hello'));
   socket.on('data', () => socket.end()).on('error', () => {}).on('close', done);
 });
 
-// Under the policy that people's browsers keep to, all parts of a page load.
+// The page loads completely with the Content Security Policy enforced.
 const strict = await (await browser.newContext({ ignoreHTTPSErrors: true })).newPage();
 strict.on('console', (message) => message.type() === 'error' && errors.push(message.text()));
 await strict.goto(url);
@@ -37,7 +38,7 @@ await strict.getByRole('button', { name: 'Sign in' }).waitFor();
 assert.equal(await strict.evaluate(() => getComputedStyle(document.querySelector('section')).borderStyle), 'solid');
 
 await page.goto(url);
-await judge('door');
+await auditPage('door');
 await page.getByLabel('Token').fill('wrn_guess');
 await button('Sign in').click();
 await page.getByText('invalid token').waitFor();
@@ -53,19 +54,19 @@ await button('Create').click();
 await page.getByText('to get an install command').waitFor();
 await button('Add agent').click();
 const install = await page.getByText('warren agent install --gateway').innerText();
-// A picture must not show a token.
+// Keep the token out of screenshots.
 await page.getByText('warren agent install --gateway').evaluate((node) => { node.textContent = node.textContent.replace(/\S+$/, '…'); });
-await judge('agent');
+await auditPage('agent');
 await button('Done').click();
 
-await go('Groups');
+await followLink('Groups');
 await page.getByText('no agents have joined yet').waitFor();
-await judge('groups');
-await go('plant-1');
+await auditPage('groups');
+await followLink('plant-1');
 console.log(install);
 await row('by-the-page').getByText('Active').waitFor();
-await go('Groups');
-await go('site');
+await followLink('Groups');
+await followLink('site');
 const members = page.getByRole('table', { name: 'Agents' });
 await members.getByText('Active').nth(1).waitFor();
 assert.equal(await page.title(), 'site · Warren');
@@ -78,44 +79,44 @@ await row('orders').getByText('2 of 2 agents').waitFor();
 await row('orders').getByRole('button', { name: 'Test' }).click();
 await page.getByRole('table', { name: 'Test results' }).getByText('Connected', { exact: true }).nth(1).waitFor();
 await button('Done').click();
-const reach = page.getByRole('table', { name: 'Resource health by agent' }).getByRole('row');
-await reach.filter({ hasText: 'orders' }).getByText('Reachable', { exact: true }).nth(1).waitFor();
-await reach.filter({ hasText: 'gone' }).getByText(/Unstable|Unreachable/).nth(1).waitFor();
+const healthRows = page.getByRole('table', { name: 'Resource health by agent' }).getByRole('row');
+await healthRows.filter({ hasText: 'orders' }).getByText('Reachable', { exact: true }).nth(1).waitFor();
+await healthRows.filter({ hasText: 'gone' }).getByText(/Unstable|Unreachable/).nth(1).waitFor();
 await button('Connect orders').click();
 await page.getByText(/^warren connect grp-/).waitFor();
-await judge('connect');
+await auditPage('connect');
 await button('Done').click();
 await button('Secrets').click();
 await row('orders-db').getByText('admin').waitFor();
-await judge('secrets');
+await auditPage('secrets');
 await button('Done').click();
 
-await talk(await row('orders').getByRole('code').nth(1).innerText());
+await sendThrough(await row('orders').getByRole('code').nth(1).innerText());
 const session = page.getByRole('table', { name: 'Sessions' }).getByRole('row').filter({ hasText: 'orders' });
 await session.getByText('Closed').waitFor();
-await judge('group');
+await auditPage('group');
 await session.getByRole('link').click();
 await page.getByText(/^Selected: (better of two random agents|only eligible agent)$/).waitFor();
 await page.getByRole('heading', { name: /^Attempt 1: Connected/ }).waitFor();
 assert.match(await page.title(), /^Session \S+ · Warren$/);
-await judge('session');
+await auditPage('session');
 await page.goBack();
 
-// Whoever has the keyboard on a button keeps it there while rows come and go.
+// A button keeps keyboard focus while rows are updated.
 const connectButton = page.getByRole('button', { name: 'Connect orders' });
 await connectButton.focus();
 const handle = await connectButton.elementHandle();
-// The news comes by the stream of events alone.
+// Block polling, so that updates can only come from the event stream.
 await page.route('**/status', (route) => route.abort());
 console.log('kill agent-2');
 await row('agent-2').getByText('No response').waitFor();
-assert.ok(await handle.evaluate((node) => node === document.activeElement), 'the keyboard was moved');
+assert.ok(await handle.evaluate((node) => node === document.activeElement), 'keyboard focus was lost');
 console.log('start agent-2');
 await row('agent-2').getByText('Active').waitFor();
 await page.unroute('**/status');
 await row('agent-2').getByRole('button', { name: 'Logs' }).click();
 await page.getByText(/joined the group/).waitFor();
-await judge('log');
+await auditPage('log');
 await button('Enable debug logging').click();
 await page.getByText('Debug logging is enabled for 10 minutes.').waitFor();
 await page.getByLabel('Warnings and errors only').check();
@@ -138,19 +139,19 @@ await config.waitFor({ state: 'detached' });
 await button('Configuration').click();
 assert.match(await config.inputValue(), /policy: sticky/);
 await page.getByText(/^Revision \d+ by /).nth(1).click();
-await judge('config');
+await auditPage('config');
 await button('Roll back to this revision').click();
 await config.waitFor({ state: 'detached' });
 await button('Configuration').click();
 assert.equal(await config.inputValue(), before);
 await button('Close').click();
 
-await talk(gone);
-await go('Sessions');
+await sendThrough(gone);
+await followLink('Sessions');
 await page.getByLabel('Failed only').check();
 await row('gone').getByText('Connection refused', { exact: true }).first().waitFor();
-await judge('sessions');
-await go('Callers');
+await auditPage('sessions');
+await followLink('Callers');
 await button('Create caller').click();
 await page.getByLabel('Name').fill('etl');
 await page.getByLabel('Allowed resources').fill('site/orders');
@@ -158,13 +159,13 @@ await button('Create').click();
 await page.getByText('wrn_').waitFor();
 await button('Done').click();
 await row('etl').getByText('site/orders').waitFor();
-await judge('callers');
-await go('Notifications');
+await auditPage('callers');
+await followLink('Notifications');
 await page.getByText(/No receivers configured/).waitFor();
-await judge('notifications');
-await go('Audit log');
+await auditPage('notifications');
+await followLink('Audit log');
 await row('callers.create').first().waitFor();
-await judge('audit');
+await auditPage('audit');
 console.log('renew the token');
 await page.getByText('Your session has expired').waitFor();
 await page.getByLabel('Token').waitFor();
