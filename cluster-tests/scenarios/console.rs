@@ -14,7 +14,7 @@ use warren_testkit::{
 #[test]
 #[ignore = "needs Node.js and Chromium"]
 fn people_use_the_console_while_a_member_dies_and_returns() {
-    let mut browser = browser("use.mjs");
+    let mut browser = browser("workflows.mjs");
     let mut site = Site::builder().start();
     let key = site.site_key();
     for name in ["agent-1", "agent-2"] {
@@ -53,7 +53,7 @@ fn people_use_the_console_while_a_member_dies_and_returns() {
 #[test]
 #[ignore = "needs Node.js and Chromium"]
 fn the_console_serves_twelve_tabs_and_keeps_strangers_out() {
-    let mut browser = browser("others.mjs");
+    let mut browser = browser("edge_cases.mjs");
     let site = Site::with_agents(1);
     let done = browser.args([site.url(), site.admin_token()]).output().unwrap();
     assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));

@@ -31,7 +31,7 @@ fn people_at_the_site_see_their_group_while_the_gateway_is_gone() {
     let _held = caller::open_echo(echo).unwrap();
     let pages = [0, 1].map(|number| format!("http://{}/", site.agents[number].process.address("metrics")));
     let mut person = Command::new("node")
-        .arg(folder.join("site.mjs"))
+        .arg(folder.join("status_page.mjs"))
         .args(&pages)
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())

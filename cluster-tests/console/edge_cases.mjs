@@ -1,4 +1,4 @@
-// Tests multiple tabs, XSS, pagination, CSRF, customer scoping and translation: `node others.mjs URL TOKEN`.
+// Tests multiple tabs, XSS, pagination, CSRF, customer scoping and translation: `node edge_cases.mjs URL TOKEN`.
 
 import assert from 'node:assert/strict';
 import { once } from 'node:events';

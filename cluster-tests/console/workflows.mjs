@@ -1,4 +1,4 @@
-// Walks through the console's main workflows: `node use.mjs URL TOKEN_FILE ECHO GONE`. ECHO is the target for a new resource,
+// Walks through the console's main workflows: `node workflows.mjs URL TOKEN_FILE ECHO GONE`. ECHO is the target for a new resource,
 // and GONE is the port of a resource whose target is down. The script requests actions from the test harness, such as
 // `kill agent-2`, on stdout, one per line.
 
@@ -6,7 +6,7 @@ import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
 import { connect } from 'node:net';
 import { chromium } from 'playwright-core';
-import { checkAccessibility } from './judge.mjs';
+import { checkAccessibility } from './accessibility.mjs';
 
 const [url, tokenFile, echo, gone] = process.argv.slice(2);
 const browser = await chromium.launch({ executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium', args: ['--no-sandbox'] });

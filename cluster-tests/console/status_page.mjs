@@ -1,9 +1,9 @@
-// Tests the local status pages of two agents, including during a gateway outage: `node site.mjs PAGE PAGE`.
+// Tests the local status pages of two agents, including during a gateway outage: `node status_page.mjs PAGE PAGE`.
 // The script requests actions from the test harness on stdout, one per line.
 
 import assert from 'node:assert/strict';
 import { chromium } from 'playwright-core';
-import { checkAccessibility } from './judge.mjs';
+import { checkAccessibility } from './accessibility.mjs';
 
 const [own, other] = process.argv.slice(2);
 const browser = await chromium.launch({ executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium', args: ['--no-sandbox'] });
