@@ -1,4 +1,4 @@
-//! Looks at all groups once a second, and sends what is news.
+//! The notifier task: evaluates all groups once per second and sends notifications for alert changes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,16 +28,16 @@ use crate::{
 };
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Another gateway tells people when the one with the turn was silent for this long.
+/// Lifetime of the notifier lease, in seconds. Another gateway takes over if it is not renewed in time.
 const TURN_S: u64 = 12;
 const TURN_AGAIN: Duration = Duration::from_secs(3);
 const STOP_WITHIN: Duration = Duration::from_secs(1);
 const GROUP: &str = "group/";
 
-/// What is wrong with this gateway itself, such as a certificate near its end.
+/// Returns the alerts about this gateway itself, such as an expiring certificate.
 pub(crate) type OwnTroubles = Box<dyn Fn() -> Vec<Trouble> + Send + Sync>;
 
-/// Tells people what is wrong, for one gateway.
+/// Evaluates alerts on one gateway, and sends notifications while that gateway holds the notifier lease.
 #[allow(missing_debug_implementations, reason = "holds a closure")]
 pub struct Desk {
     registry: Registry,
@@ -46,27 +46,27 @@ pub struct Desk {
     receivers: Receivers,
     own: OwnTroubles,
     eyes: Eyes,
-    /// What the others see, as last read.
+    /// The alerts last read from each peer gateway, with their publication time in Unix milliseconds.
     others: BTreeMap<GatewayId, (u64, Sight)>,
-    /// What this gateway last told the others.
+    /// The JSON that this gateway last published for its peers.
     shown: String,
     turn: Option<Turn>,
     sends: JoinSet<(Name, Outcome)>,
 }
 
-/// What the gateway with the turn to tell keeps.
+/// State that only the holder of the notifier lease has.
 #[derive(Default)]
 struct Turn {
     taken: Option<Instant>,
     watches: BTreeMap<String, Watch>,
     outboxes: BTreeMap<Name, Outbox>,
-    /// Receivers with a message on its way.
+    /// Receivers with a delivery in progress.
     busy: BTreeSet<Name>,
-    /// Not yet in the store.
+    /// Changes that are not yet saved in the store. `None` deletes the key.
     unkept: BTreeMap<String, Option<String>>,
 }
 
-/// What this gateway sees: what others may know, and groups without a tunnel here.
+/// The result of one evaluation on this gateway. Only `observed` is shared with peer gateways.
 #[derive(Default)]
 struct Look {
     sight: Sight,
@@ -76,6 +76,7 @@ struct Look {
 }
 
 impl Desk {
+    /// Creates a notifier. `certificate_lifetime` is the lifetime of agent certificates.
     pub fn new(
         registry: Registry,
         store: Store,
@@ -98,7 +99,7 @@ impl Desk {
         }
     }
 
-    /// Runs until `stop`, and then leaves the turn to another gateway.
+    /// Runs until `stop` is canceled, then releases the lease so that another gateway can take over.
     pub async fn run(mut self, stop: CancellationToken) {
         if self.receivers.is_empty() && !self.store.is_shared() {
             return;
@@ -165,7 +166,7 @@ impl Desk {
         look
     }
 
-    /// Tells the other gateways what is seen here.
+    /// Publishes this gateway's alerts for its peers if they have changed.
     async fn show(&mut self, sight: &Sight, now_ms: u64) -> Result<(), StoreError> {
         let text = serde_json::to_string(sight).unwrap_or_default();
         if text != self.shown {
@@ -175,12 +176,13 @@ impl Desk {
         Ok(())
     }
 
+    /// Acquires or renews the notifier lease. Returns `false` if another gateway holds it.
     async fn has_turn(&mut self) -> Result<bool, StoreError> {
         let is_fresh = |turn: &Turn| turn.taken.is_some_and(|taken| taken.elapsed() < TURN_AGAIN);
         if self.turn.as_ref().is_some_and(is_fresh) {
             return Ok(true);
         }
-        // Another gateway may have had the turn meanwhile, and told more than this one knows.
+        // Another gateway may have held the lease since it expired, so the state must be reloaded.
         let is_over =
             |turn: &Turn| turn.taken.is_some_and(|taken| taken.elapsed() >= Duration::from_secs(TURN_S));
         if self.store.is_shared() && self.turn.as_ref().is_some_and(is_over) {
@@ -209,8 +211,8 @@ impl Desk {
         }
     }
 
-    /// Reads what other gateways see. `false` while one of them has not said it yet: an agent that seems lost
-    /// may be there.
+    /// Reads the alerts of peer gateways. Returns `false` if a peer's report is missing or unreadable,
+    /// because an agent that appears to be down may be connected to that peer.
     async fn read_others(&mut self) -> Result<bool, StoreError> {
         let serving = self.store.observations().list().await?;
         self.others.retain(|id, _| serving.iter().any(|sight| sight.gateway == *id));
@@ -227,14 +229,14 @@ impl Desk {
             let text = self.store.observations().get(sight.gateway).await?.unwrap_or_default();
             match serde_json::from_str(&text) {
                 Ok(seen) => drop(self.others.insert(sight.gateway, (made_ms, seen))),
-                // A later version may have other words.
+                // A newer version may report alert types that this one cannot parse.
                 Err(_) => is_whole = false,
             }
         }
         Ok(is_whole)
     }
 
-    /// Finds what is news, for each receiver.
+    /// Updates the state of every alert and adds the changes to the outboxes of the matching receivers.
     fn note(&mut self, look: Look, now_ms: u64) {
         let Look { sight, mut not_here, labels, views } = look;
         let Some(turn) = &mut self.turn else { return };
@@ -242,7 +244,7 @@ impl Desk {
         let mut news = Vec::new();
         for (group, label) in &labels {
             let here = agreed(sights().filter_map(|sight| sight.groups.get(group)));
-            // Neither here nor elsewhere; unknown while this gateway has just started.
+            // No gateway has a tunnel to this group. Its state is unknown shortly after startup.
             let Some(troubles) = here.or_else(|| not_here.remove(group)) else { continue };
             let Some(mut update) = turn.look(group.to_string(), label, &troubles, now_ms) else { continue };
             if let Some(view) = views.get(group) {
@@ -282,8 +284,9 @@ impl Desk {
         }
     }
 
-    /// Nothing is sent before the store has it: otherwise a gateway that dies could let it be told twice, or
-    /// never.
+    /// Saves pending changes. Returns `false` if the lease was lost.
+    ///
+    /// State is saved before anything is sent. Otherwise a crash could duplicate or lose a notification.
     async fn keep(&mut self) -> Result<bool, StoreError> {
         let Some(turn) = &mut self.turn else { return Ok(false) };
         if turn.unkept.is_empty() {
@@ -343,7 +346,7 @@ impl Turn {
         let known =
             receivers.names().filter_map(|name| Some((name.clone(), outboxes.remove(name.as_str())?)));
         let outboxes_known = known.collect();
-        // Those of receivers that are not in the file any more.
+        // Delete the outboxes of receivers that are no longer configured.
         let unkept = outboxes.keys().map(|name| (key(name), None)).collect();
         Self { watches: watches.collect(), outboxes: outboxes_known, unkept, ..Self::default() }
     }
@@ -364,7 +367,7 @@ impl Turn {
         Some(GroupNews { id, label: label.to_owned(), news: news? })
     }
 
-    /// Deleted groups have no trouble any more.
+    /// Drops the alert state of groups that no longer exist.
     fn forget(&mut self, groups: &BTreeMap<GroupId, String>) {
         let known: BTreeSet<String> = groups.keys().map(ToString::to_string).collect();
         let unkept = &mut self.unkept;

@@ -1,4 +1,4 @@
-//! Messages for programs: CloudEvents 1.0 in their structured form, or the text that chats take.
+//! Webhook payloads: CloudEvents 1.0 in structured JSON mode, and Slack-compatible text messages.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -11,7 +11,7 @@ use crate::{
 
 pub(crate) const CLOUD_EVENT: &str = "application/cloudevents+json; charset=utf-8";
 
-/// `source` is the gateways' URL.
+/// Builds the CloudEvent for a notification. `source` is the gateway's public URL.
 pub(crate) fn cloud_event(message: &Message, source: &str) -> Value {
     let kind = match message {
         Message { is_test: true, .. } => "warren.test",
@@ -41,7 +41,7 @@ pub(crate) fn cloud_event(message: &Message, source: &str) -> Value {
 }
 
 pub(crate) fn slack(message: &Message, source: &str) -> Value {
-    // These three characters have a meaning there.
+    // Slack treats these three characters as markup.
     let plain = |text: String| text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
     json!({ "text": format!("*{}*\n{}", plain(text::subject(message)), plain(text::body(message, source))) })
 }

@@ -1,13 +1,13 @@
-//! Word of trouble: tells people by webhook and mail when a group or a member is in trouble, and when that is
-//! over.
+//! Alerting: sends webhook and email notifications when an alert fires or resolves.
 //!
 //! ```text
-//! registry ─▶ sight ─┐                          ┌─▶ outbox of a receiver ─▶ webhook
-//! other gateways' ───┴─▶ watch: what is news? ──┴─▶ outbox of another one ─▶ mail
+//! registry ─▶ evaluate ──┐                                     ┌─▶ outbox ─▶ webhook
+//! peer gateways' alerts ─┴─▶ state: pending, firing, resolved ─┴─▶ outbox ─▶ email
 //! ```
-//! [`watch`] and [`outbox`] decide, with the time as an argument. [`desk`] asks them once a second, and keeps
-//! what they say in the store before anything is sent. Of several gateways on one store, one has the turn to
-//! tell. So people get each message once, and again, under the same id, only if a gateway dies while it sends.
+//! [`state`] and [`outbox`] are state machines that take the time as an argument. [`notifier`] drives them
+//! once per second and saves their state before it sends anything. When gateways share a store, only the
+//! holder of the notifier lease sends. A notification is repeated, with the same ID, only if a delivery fails
+//! or the gateway crashes during it.
 
 mod desk;
 mod event;
@@ -26,5 +26,5 @@ pub use desk::Desk;
 pub use receivers::{Receivers, State, TestError};
 pub use trouble::{Trouble, What};
 
-/// What people call the trouble of gateways themselves.
+/// The group label used for alerts about the gateways themselves.
 const GATEWAYS: &str = "gateways";

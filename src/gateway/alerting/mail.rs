@@ -1,5 +1,6 @@
-//! Hands a message to a mail server, for all addresses in one go. One that the server refuses does not keep it
-//! from the others.
+//! Email delivery over SMTP (RFC 5321).
+//!
+//! All recipients share one mail transaction. A rejected recipient does not prevent delivery to the others.
 
 use std::{fs, io, path::Path, time::Duration};
 
@@ -38,7 +39,7 @@ enum MailError {
     Smtp(#[from] SmtpError),
 }
 
-/// Sends it to the addresses in `left`, or to all if that is empty.
+/// Emails the notification to the addresses in `remaining`, or to all recipients if `remaining` is empty.
 pub(crate) async fn send(
     mail: &Mail,
     ca: Option<&Path>,
@@ -60,7 +61,7 @@ pub(crate) async fn send(
         Err(why) => return failed(format!("failed to connect to mail server {place}: {why}")),
     };
     let outcome = hand_over(&mut connection, mail, &to, &letter).await;
-    // The server has taken it, or not; how the connection ends changes nothing.
+    // The outcome is already known, so a failed QUIT does not matter.
     drop(connection.quit().await);
     outcome.unwrap_or_else(|why| failed(format!("failed to send email through {place}: {why}")))
 }
@@ -117,7 +118,7 @@ async fn connect(mail: &Mail, ca: Option<&Path>) -> Result<AsyncSmtpConnection, 
         connection.starttls(parameters()?, &hello).await?;
     }
     if let (Some(user), Some(file)) = (user, &mail.password_file) {
-        // Read for each message, so that a replaced password counts from the next one.
+        // Read for every notification, so that a rotated password takes effect without a restart.
         let password = read(file)?.trim_end_matches(['\r', '\n']).to_owned();
         let credentials = Credentials::new(user.clone(), password);
         connection.auth(&[Mechanism::Plain, Mechanism::Login], &credentials).await?;
@@ -134,7 +135,7 @@ fn parameters(host: &str, ca: Option<&Path>) -> Result<TlsParameters, MailError>
     Ok(parameters.build()?)
 }
 
-/// The same for each try, its id included: mail programs show a repeat only once.
+/// Formats the email. Every attempt has the same `Message-ID`, so that mail clients can drop duplicates.
 fn letter(mail: &Mail, message: &Message, source: &str) -> Result<Vec<u8>, MailError> {
     let mailbox = |of: &MailAddress| address(of).map(|address| Mailbox::new(None, address));
     let date = std::time::UNIX_EPOCH + Duration::from_millis(message.made_ms);
@@ -144,7 +145,7 @@ fn letter(mail: &Mail, message: &Message, source: &str) -> Result<Vec<u8>, MailE
         .date(date)
         .message_id(Some(format!("<{}@{}>", message.id, domain(&mail.from))))
         .header(header::ContentType::TEXT_PLAIN)
-        // Absence notes and mailing lists do not answer.
+        // Suppresses automatic replies (RFC 3834, section 5).
         .raw_header(header::HeaderValue::new(
             header::HeaderName::new_from_ascii_str("Auto-Submitted"),
             "auto-generated".to_owned(),

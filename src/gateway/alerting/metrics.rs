@@ -1,13 +1,13 @@
-//! Metrics of messages to people.
+//! Prometheus metrics for notification delivery.
 
 use metrics::{counter, gauge};
 use warren_core::catalogue::{Kind, Metric};
 
 use crate::outbox::Then;
 
-/// Messages to people, by receiver and how each try ended.
+/// Counter of delivery attempts, by receiver and result.
 pub const NOTIFICATIONS_TOTAL: &str = "warren_gateway_notifications_total";
-/// Groups with news that a receiver has not got.
+/// Gauge of groups with undelivered alert changes, by receiver.
 pub const NOTIFICATIONS_PENDING: &str = "warren_gateway_notifications_pending";
 
 /// All metrics of this crate.

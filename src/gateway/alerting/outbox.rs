@@ -1,12 +1,11 @@
-//! The messages of one receiver: at most one under way, and one that waits and takes up all further news.
+//! The notification queue of one receiver: batching, rate limiting and retries.
 //!
 //! ```text
-//! news ─▶ waits, for what comes at the same time ─▶ under way ─▶ taken
-//!           ▲ or for its turn: few messages in five minutes    │ not taken: again later, under the same id
-//!           └ one message, however many groups                 └ after six hours: given up
+//! changes ─▶ queued ── batch delay, rate limit ──▶ in flight ─▶ delivered
+//!                                                    └─ failed: retried with the same ID for six hours
 //! ```
-//! So a receiver that is away for long costs no more memory than one that is there, and gets a summary when it
-//! is back.
+//! At most one notification is in flight, and later changes are merged into a single batch. Memory use is
+//! therefore bounded while a receiver is down, and the receiver gets a summary when it recovers.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -14,22 +13,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::watch::{News, Told};
 
-/// News wait this long for more.
+/// How long to wait for more changes before a batch is sent, like Alertmanager's `group_wait`.
 const GATHER_MS: u64 = 4_000;
-/// At most so many messages in [`SPAN_MS`]; what is more waits and goes as one.
+/// Maximum number of notifications per [`RATE_WINDOW_MS`]. Further changes are batched until one is allowed.
 const BURST: usize = 6;
 const SPAN_MS: u64 = 300_000;
-/// A receiver that does not take a message is tried for this long.
+/// A notification that cannot be delivered is dropped after this long.
 const GIVE_UP_MS: u64 = 6 * 3_600_000;
 const RETRY_MS: u64 = 2_000;
 const RETRY_MS_MAX: u64 = 900_000;
-/// Groups in one message. Further ones are only counted.
+/// Maximum number of groups listed in one notification. Further groups are only counted.
 pub(crate) const GROUPS_MAX: usize = 200;
 
-/// News of one group.
+/// The alert changes of one group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct GroupNews {
-    /// Empty for the gateways themselves.
+    /// The group's ID. Empty for alerts about the gateways themselves.
     pub id: String,
     /// `GROUP` or `CUSTOMER/GROUP`.
     pub label: String,
@@ -37,32 +36,34 @@ pub(crate) struct GroupNews {
     pub news: News,
 }
 
+/// A batch of alert changes that is delivered as one webhook request or email.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Message {
-    /// The same for each try.
+    /// Stays the same across retries, so that receivers can drop duplicates.
     pub id: String,
     pub made_ms: u64,
     pub groups: Vec<GroupNews>,
-    /// Groups with news that are not listed.
+    /// Number of changed groups that did not fit into `groups`.
     #[serde(default)]
     pub left_out: usize,
-    /// A person asked for it, to see whether it arrives.
+    /// Whether this is a test notification that an operator requested.
     #[serde(default)]
     pub is_test: bool,
 }
 
+/// The queued changes and the in-flight notification of one receiver. Saved in the store as JSON.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Outbox {
     waiting: BTreeMap<String, GroupNews>,
     #[serde(default)]
     left_out: usize,
-    /// When the oldest of these came.
+    /// When the oldest queued change arrived, in Unix milliseconds.
     waiting_ms: u64,
     under_way: Option<UnderWay>,
-    /// When the last messages were first sent.
+    /// Creation times of recent notifications, for rate limiting.
     sent_ms: Vec<u64>,
     pub last_ok_ms: Option<u64>,
-    /// Why the last try failed; empty when it did not.
+    /// The error of the last delivery attempt. Empty if it succeeded.
     pub last_error: String,
 }
 
@@ -71,22 +72,22 @@ struct UnderWay {
     message: Message,
     tries: u32,
     next_ms: u64,
-    /// Addresses that have not taken it yet; empty for all.
+    /// Email recipients that still need the notification. Empty means all of them.
     left: Vec<String>,
 }
 
-/// How a try ended.
+/// The result of one delivery attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// `refused` tells what will never be taken, such as a wrong address.
+    /// The receiver accepted the notification. `rejected` describes any permanently rejected recipients.
     Taken { refused: Option<String> },
-    /// Nobody will ever take it.
+    /// A permanent failure, which is not retried.
     Refused { why: String },
-    /// `left` may take it later; empty for all.
+    /// A temporary failure. The retry goes to `remaining`, or to all recipients if that is empty.
     Failed { why: String, left: Vec<String>, wait: Option<Duration> },
 }
 
-/// What to do about a message after a try.
+/// What happened to a notification after a delivery attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Then {
     Done,
@@ -111,9 +112,9 @@ impl Outbox {
         }
     }
 
-    /// Puts what waits on its way if it is time. Returns whether something has changed.
+    /// Turns the queued changes into the in-flight notification if it is time to. Returns whether it did.
     pub(crate) fn advance(&mut self, now_ms: u64, id: impl FnOnce() -> String) -> bool {
-        // The clock may be set back.
+        // `abs_diff`, because the clock may move backward.
         self.sent_ms.retain(|sent| now_ms.abs_diff(*sent) < SPAN_MS);
         let is_empty = self.waiting.is_empty() && self.left_out == 0;
         let is_gathered = now_ms.abs_diff(self.waiting_ms) >= GATHER_MS;
@@ -128,22 +129,23 @@ impl Outbox {
         true
     }
 
-    /// The message that is to be sent now, and to which addresses; none for all.
+    /// Returns the notification that is due for an attempt, and its remaining recipients (empty means all).
     pub(crate) fn due(&self, now_ms: u64) -> Option<(&Message, &[String])> {
         let under_way = self.under_way.as_ref()?;
-        // No wait is longer than this, unless the clock was set back.
+        // No backoff is this long, so a longer wait means that the clock moved backward.
         let is_due = now_ms >= under_way.next_ms || under_way.next_ms - now_ms > 4 * RETRY_MS_MAX;
         is_due.then_some((&under_way.message, &under_way.left))
     }
 
-    /// How many groups have news that this receiver has not got.
+    /// Returns the number of groups with undelivered changes.
     pub(crate) fn waits(&self) -> usize {
         let under_way =
             self.under_way.as_ref().map_or(0, |way| way.message.groups.len() + way.message.left_out);
         self.waiting.len() + self.left_out + under_way
     }
 
-    /// Notes how a try ended. `random` spreads the next ones.
+    /// Records the result of a delivery attempt and schedules any retry. `random` provides the backoff
+    /// jitter.
     pub(crate) fn tried(&mut self, outcome: Outcome, now_ms: u64, random: u64) -> Then {
         let Some(under_way) = &mut self.under_way else { return Then::Done };
         match outcome {
@@ -165,7 +167,7 @@ impl Outbox {
                     return Then::GivenUp;
                 }
                 under_way.left = left;
-                // At least half of it, so that the first retries do not come at once.
+                // Equal jitter: wait at least half of the backoff, so that retries are never immediate.
                 let ceiling = (RETRY_MS << under_way.tries.min(12)).min(RETRY_MS_MAX);
                 let wait_ms = ceiling / 2 + random % (ceiling / 2 + 1);
                 let asked = wait.map_or(0, |wait| u64::try_from(wait.as_millis()).unwrap_or(u64::MAX));
@@ -178,7 +180,8 @@ impl Outbox {
 }
 
 impl News {
-    /// Both as one. What began and ended unheard is told as over, and what ended and began again not at all.
+    /// Merges `later` into these undelivered changes. An alert that fired and then resolved is reported only
+    /// as resolved. One that resolved and then fired again is reported as still firing.
     fn followed_by(mut self, later: Self) -> Self {
         let has = |list: &[Told], told: &Told| {
             let key = told.trouble.key();

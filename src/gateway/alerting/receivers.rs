@@ -1,4 +1,4 @@
-//! Those who are told: which groups each one hears of, and how a message gets there.
+//! The configured receivers: routes alerts to them, delivers notifications and reports delivery status.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -15,9 +15,9 @@ use crate::{
     webhook,
 };
 
-/// One try, from the name's look-up to the answer.
+/// Timeout for one delivery attempt, from DNS resolution to the response.
 const SEND_WITHIN: Duration = Duration::from_secs(20);
-/// The same where a person waits for it.
+/// Timeout for a test notification. Shorter, because an operator is waiting for the result.
 const TEST_WITHIN: Duration = Duration::from_secs(8);
 const PREFIX: &str = "receiver/";
 
@@ -25,26 +25,27 @@ const PREFIX: &str = "receiver/";
 #[derive(Debug, Clone)]
 pub struct Receivers {
     all: Arc<[Receiver]>,
-    /// Where people find the console; also names the sender.
+    /// The gateway's public URL, used for console links and as the CloudEvents `source`.
     url: Arc<str>,
 }
 
-/// What a receiver has got and what not, for people.
+/// The delivery status of one receiver.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct State {
     pub name: Name,
     /// `webhook` or `email`.
     pub way: &'static str,
-    /// A host, or mail addresses.
+    /// The webhook's origin, or the email recipients.
     pub place: String,
+    /// Time of the last successful delivery, in Unix milliseconds.
     pub last_ok_ms: Option<u64>,
-    /// Why the last try failed; empty when it did not.
+    /// The error of the last delivery attempt. Empty if it succeeded.
     pub last_error: String,
-    /// Groups with news that it has not got.
+    /// Number of groups with undelivered changes.
     pub waiting: usize,
 }
 
-/// Why a test message did not arrive.
+/// Why a test notification was not delivered.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum TestError {
     #[error("receiver `{name}` not found (configured receivers: {known})")]
@@ -70,7 +71,11 @@ impl Receivers {
         self.all.iter().filter(|receiver| hears_of(receiver, group)).map(|receiver| &receiver.name)
     }
 
-    /// Reads from the store, so that every gateway gives the same answer.
+    /// Returns the status of every receiver. It is read from the store, so all gateways report the same.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store cannot be read.
     pub async fn list(&self, store: &Store) -> Result<Vec<State>> {
         let kept = outboxes(&store.notifier().load_state().await?);
         let state = |receiver: &Receiver| {
@@ -94,8 +99,11 @@ impl Receivers {
         Ok(self.all.iter().map(state).collect())
     }
 
-    /// Sends a test message now, once. Returns what the receiver refused of it, such as one of several
-    /// addresses.
+    /// Sends a test notification without retries. Returns a warning if only some recipients accepted it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no receiver is called `name`, or if the delivery fails or times out.
     pub async fn test(&self, name: &str) -> Result<Option<String>, TestError> {
         let receiver = self.all.iter().find(|receiver| receiver.name.as_str() == name);
         let receiver = receiver.ok_or_else(|| TestError::Unknown {
@@ -138,7 +146,7 @@ impl Receivers {
     }
 }
 
-/// `msg_` and 128 random bits: receivers take a second message with the same id for a repeat.
+/// Returns a new notification ID: `msg_` followed by 128 random bits in hex.
 pub(crate) fn message_id() -> String {
     format!("msg_{:032x}", rand::rng().random::<u128>())
 }
@@ -147,7 +155,7 @@ pub(crate) fn key(receiver: &str) -> String {
     format!("{PREFIX}{receiver}")
 }
 
-/// The outboxes among what the store keeps.
+/// Parses the outboxes in the saved notifier state, by receiver name. Skips unreadable entries.
 pub(crate) fn outboxes(kept: &BTreeMap<String, String>) -> BTreeMap<String, Outbox> {
     let outboxes = kept.iter().filter_map(|(key, value)| {
         let name = key.strip_prefix(PREFIX)?;

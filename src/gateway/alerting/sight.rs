@@ -1,7 +1,7 @@
-//! What is wrong in each group, as one gateway sees it, and as all of them do.
+//! Alert rules: derives the active alerts of each group from a gateway's view of it.
 //!
-//! An agent may have its tunnels to another gateway. So a trouble counts only if every gateway with a tunnel of
-//! the group sees it. A group without any tunnel anywhere is lost.
+//! An agent may be connected to a different gateway, so an alert counts only if every gateway with a tunnel
+//! to the group observes it. A group that has no tunnel to any gateway is down.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,37 +20,38 @@ use crate::{
     trouble::{Resolution, format_time},
 };
 
-/// After the start of a gateway its agents may take this long to come back.
+/// How long after gateway startup agents have to reconnect before their group is evaluated.
 const RETURN_MS: u64 = 60_000;
 
 const REASON_BYTES_MAX: usize = 200;
 
-/// What one gateway sees.
+/// The active alerts that one gateway observes. Published in the store for its peers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Sight {
-    /// Groups with a tunnel here.
+    /// The alerts of each group that has a tunnel to this gateway.
     pub groups: BTreeMap<GroupId, Vec<Trouble>>,
-    /// What is wrong with the gateway itself.
+    /// Alerts about the gateway itself.
     pub own: Vec<Trouble>,
 }
 
-/// Looks at groups for one gateway.
+/// Evaluates the alert rules on one gateway.
 #[derive(Debug)]
 pub(crate) struct Eyes {
     started_ms: u64,
-    /// Members that were here since the start.
+    /// Agents that have connected since the gateway started.
     came: BTreeSet<AgentId>,
-    /// Agents' certificates that end sooner were not renewed in time.
+    /// An agent certificate with fewer seconds left than this is overdue for renewal.
     certificate_left_s: u64,
 }
 
-/// What this gateway can say of a group.
+/// The result of evaluating one group on one gateway.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Seen {
-    /// Its members are still coming back, or it has none.
+    /// The group's agents may still be reconnecting, or it has no enabled agents.
     Unknown,
     Here(Vec<Trouble>),
-    /// No member is here. If that is so everywhere, this is wrong.
+    /// No agent of the group is connected to this gateway. The alerts apply only if that is true of all
+    /// gateways.
     NotHere(Vec<Trouble>),
 }
 
@@ -123,7 +124,7 @@ impl Look<'_> {
                 let expected = seen.is_some_and(|seen| seen.stopped || seen.drilled);
                 Some(Trouble { expected, ..self.about(What::AgentNotResponding, id, reason.clone()) })
             }
-            // Nobody has judged it yet: it was a member before this gateway started.
+            // The agent has no health status because its group has not connected since startup.
             _ if !is_here && self.group.members.is_empty() => {
                 let reason = "has not connected since the gateway started";
                 Some(self.about(What::AgentNotResponding, id, reason.to_owned()))
@@ -132,7 +133,7 @@ impl Look<'_> {
         }
     }
 
-    /// What is wrong with the group as a whole, given what is with its `members`.
+    /// Returns the group-level and resource alerts. `members` holds the alerts of the group's agents.
     fn group(&self, members: &[Trouble]) -> Vec<Trouble> {
         let judged = &self.standing.judgement.members;
         let serves = |id: &&AgentId| judged.get(*id).is_some_and(|judged| judged.status.serves());
@@ -146,7 +147,7 @@ impl Look<'_> {
             expected,
         };
         if serving.is_empty() {
-            // People may have taken out all members.
+            // If no agent has failed, operators took all of them out of service, which is not an alert.
             let lost = || members.iter().filter(|trouble| trouble.what == What::AgentNotResponding);
             let expected = lost().all(|trouble| trouble.expected);
             return lost().next().map(|_| about(What::GroupDown, expected)).into_iter().collect();
@@ -210,19 +211,19 @@ pub(crate) fn resolution(
     }
 }
 
-/// Agents say these texts, and they go into heads of mails.
+/// Truncates `text` and replaces control characters. It comes from agents and may end up in email headers.
 fn one_line(text: &str) -> String {
     cut_short(text, REASON_BYTES_MAX).replace(char::is_control, " ")
 }
 
-/// The trouble of one group on which all gateways with a tunnel of it agree; `None` if none has one.
+/// Returns the alerts of one group that are in every gateway's report, or `None` if there is no report.
 pub(crate) fn agreed<'a>(sights: impl Iterator<Item = &'a Vec<Trouble>>) -> Option<Vec<Trouble>> {
     let mut sights = sights.peekable();
     let mut agreed = sights.next()?.clone();
     for other in sights {
         agreed.retain_mut(|trouble| {
             let same = other.iter().find(|other| other.key() == trouble.key());
-            // Only a gateway to which the agent had a tunnel knows that it took its leave.
+            // Only a gateway that the agent was connected to knows that it shut down gracefully.
             trouble.expected |= same.is_some_and(|same| same.expected);
             same.is_some()
         });

@@ -1,14 +1,14 @@
-//! Signs webhooks as Standard Webhooks has it: HMAC-SHA-256 over id, time and body.
+//! Webhook signatures as specified by Standard Webhooks: HMAC-SHA256 over the ID, timestamp and body.
 
 use aws_lc_rs::hmac;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use thiserror::Error;
 
 const PREFIX: &str = "whsec_";
-/// Bytes of a secret.
+/// Allowed length of a decoded secret, in bytes.
 const LENGTHS: std::ops::RangeInclusive<usize> = 24..=64;
 
-/// The secret itself is in no error.
+/// The webhook secret is malformed. The message never includes the secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("expected `whsec_` followed by 24 to 64 base64-encoded bytes")]
 pub(crate) struct SecretError;
@@ -26,7 +26,7 @@ impl Signer {
         Ok(Self(hmac::Key::new(hmac::HMAC_SHA256, &bytes)))
     }
 
-    /// The value of `webhook-signature`.
+    /// Returns the value of the `webhook-signature` header. `timestamp_s` is in Unix seconds.
     pub(crate) fn sign(&self, id: &str, at_s: u64, body: &[u8]) -> String {
         let mut context = hmac::Context::with_key(&self.0);
         context.update(format!("{id}.{at_s}.").as_bytes());
@@ -41,7 +41,7 @@ mod tests {
 
     #[test]
     fn a_message_is_signed_as_the_standard_has_it() {
-        // The example of its reference implementations.
+        // The test vector of the Standard Webhooks reference libraries.
         let signer = Signer::new("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw\n").unwrap();
         let signature = signer.sign("msg_p5jXN8AQM9LWM0D4loKWxJek", 1_614_265_330, b"{\"test\": 2432232314}");
         assert_eq!(signature, "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=");

@@ -1,4 +1,4 @@
-//! Messages in words: what is wrong, since when, what callers notice, and what to do.
+//! Renders notifications as plain text: the alerts, their start times, their impact and the next step.
 
 use std::fmt::Write;
 
@@ -9,13 +9,13 @@ use crate::{
     watch::Told,
 };
 
-/// Groups that are told of in full; of the others the message has one line each, or their number.
+/// Maximum number of groups for a detailed notification. With more, each group gets one summary line.
 const WHOLE_MAX: usize = 5;
 const LINES_MAX: usize = 20;
-/// Troubles of one group in a message.
+/// Maximum number of alerts listed in each section of a group.
 const TROUBLES_MAX: usize = 10;
 
-/// One line, such as `site-1: agent-2 is not responding`.
+/// Returns the subject line, such as `site-1: agent-2 is not responding`.
 pub(crate) fn subject(message: &Message) -> String {
     if message.is_test {
         return "Test notification".to_owned();
@@ -34,7 +34,7 @@ pub(crate) fn subject(message: &Message) -> String {
     }
 }
 
-/// The whole message as plain text. `console` is the gateway's URL.
+/// Returns the plain-text body. `console` is the gateway's public URL.
 pub(crate) fn body(message: &Message, console: &str) -> String {
     if message.is_test {
         return format!(

@@ -1,4 +1,4 @@
-//! One thing that is wrong, in words for people.
+//! Alerts: their types, pending periods, inhibition rules and descriptions.
 
 use std::{
     fmt,
@@ -10,36 +10,37 @@ use serde::{Deserialize, Serialize};
 use warren_identity::Validity;
 
 const SECOND: u64 = 1_000;
-/// An agent that has taken its leave, say for an upgrade, may stay away for this long.
+/// Pending period for an agent that shut down gracefully, for example for an upgrade.
 const STOPPED_MS: u64 = 300 * SECOND;
 
-/// From good to bad: a message begins with the worst.
+/// The type of an alert, in ascending order of severity. Notifications list the most severe alert first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum What {
-    /// A certificate is near its end, and was not renewed.
+    /// A certificate expires soon and has not been renewed.
     CertificateExpiring,
-    /// A member carries sessions, and something is wrong with it.
+    /// An agent still serves sessions but is degraded.
     AgentDegraded,
-    /// A member does not respond.
+    /// An agent is not responding.
     AgentNotResponding,
     NoQuorum,
-    /// No serving member reaches a resource's target.
+    /// No serving agent can reach a resource's target.
     ResourceDown,
-    /// No member takes sessions.
+    /// No agent in the group accepts sessions.
     GroupDown,
 }
 
+/// An active alert condition on an agent, resource, group or gateway.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trouble {
     pub what: What,
-    /// What has it: the id of a member, a gateway or a group, or a resource's name.
+    /// The subject of the alert: an agent, gateway or group ID, or a resource name.
     pub id: String,
-    /// The same for people.
+    /// The subject's display name.
     pub name: String,
-    /// For people; may be empty.
+    /// A human-readable detail. May be empty.
     pub reason: String,
-    /// The agents concerned have taken their leave, and are expected back.
+    /// Whether the affected agents shut down gracefully and are expected to return.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub expected: bool,
 }
@@ -70,8 +71,8 @@ impl What {
         }
     }
 
-    /// How long it must last before anybody is told. What heals by itself is shorter: a restart of an agent's
-    /// process, an election.
+    /// How long the condition must hold before the alert fires, like `for` in a Prometheus rule. Long enough
+    /// to ignore an agent restart or a leader election.
     const fn patience_ms(self) -> u64 {
         match self {
             Self::AgentNotResponding | Self::GroupDown | Self::ResourceDown => 5 * SECOND,
@@ -82,7 +83,8 @@ impl What {
 }
 
 impl Trouble {
-    /// A certificate that ends in less than a quarter of its lifetime, or than `most`; `None` for any other.
+    /// Returns an alert if the certificate's remaining validity is below both `threshold` and a quarter of
+    /// its lifetime.
     pub fn certificate(
         id: String,
         name: String,
@@ -98,7 +100,7 @@ impl Trouble {
         is_near.then_some(Self { what: What::CertificateExpiring, id, name, reason, expected: false })
     }
 
-    /// The same for the same thing, whatever the reason.
+    /// Returns the alert's identity: its type and subject, without the reason.
     pub fn key(&self) -> String {
         format!("{}/{}", self.what.as_str(), self.id)
     }
@@ -107,7 +109,7 @@ impl Trouble {
         if self.expected { STOPPED_MS } else { self.what.patience_ms() }
     }
 
-    /// Whether nobody can tell if `other` goes on while this lasts.
+    /// Returns whether this alert makes `other` unobservable, so that `other` must not be resolved yet.
     pub(crate) fn hides(&self, other: &Self) -> bool {
         match self.what {
             What::GroupDown => {

@@ -1,10 +1,11 @@
-//! Decides when people are told of trouble, and when that it is over.
+//! The alert state machine: decides when a pending alert fires and when a firing alert resolves.
 //!
 //! ```text
-//! seen ── lasts for its patience ──▶ told ── gone for long enough ──▶ over, told ── half an hour ──▶ forgotten
-//!   └─ gone before ─▶ nothing           └─ seen again ─▶ still told      └─ seen again ─▶ told, and next time its end later
+//! pending ── pending period ──▶ firing ── resolve delay ──▶ resolved ── 30 minutes ──▶ evicted
+//!   └─ condition clears: dropped without a notification
 //! ```
-//! What was told is kept in the store, so that neither a restart nor another gateway tells it again.
+//! The resolve delay doubles each time an alert fires again before it is evicted, which dampens flapping.
+//! Fired alerts are saved in the store, so neither a restart nor a failover repeats a notification.
 
 use std::collections::BTreeMap;
 
@@ -12,57 +13,57 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Trouble, trouble::Resolution};
 
-/// How long a thing must be well before its trouble is over. Doubles each time that it comes back soon.
+/// How long a condition must be absent before its alert resolves. Doubles with each recurrence.
 const CALM_MS: u64 = 10_000;
 const DOUBLINGS_MAX: u32 = 6;
-/// Trouble that comes back within this time is the same that has not settled.
+/// An alert that fires again within this time of resolving counts as flapping.
 const FORGET_MS: u64 = 1_800_000;
-/// The word of one trouble waits this long for the rest of its group's.
+/// How long a resolution may be held back to be reported together with others in the same group.
 const TOGETHER_MS: u64 = 30_000;
-/// What goes with a trouble that is told is told with it once it has lasted this long.
+/// Minimum age at which a pending alert fires early, together with another alert of its group.
 const ALONG_MS: u64 = 1_000;
-/// Only what would be told this soon anyway goes along.
+/// Only alerts whose pending period is at most this long may fire early.
 const SOON_MS: u64 = 15_000;
 
-/// What has changed in one group, for people.
+/// The alerts of one group that fired or resolved, and those that are still firing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct News {
     pub new: Vec<Told>,
     pub over: Vec<Told>,
-    /// Told before, and not over.
+    /// Alerts that fired earlier and have not resolved.
     pub still: Vec<Told>,
 }
 
-/// One trouble that was told.
+/// An alert that has fired, and may have resolved since.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Told {
     #[serde(flatten)]
     pub trouble: Trouble,
-    /// Milliseconds since the Unix epoch.
+    /// When the condition was first observed, in Unix milliseconds.
     pub since_ms: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub over_ms: Option<u64>,
-    /// Why the alert ended. Only meaningful in [`News::over`].
+    /// Why the alert resolved. Only meaningful in [`AlertChanges::resolved`].
     #[serde(default)]
     pub resolution: Resolution,
-    /// How often it has come back.
+    /// How often the alert has fired again after resolving.
     #[serde(default)]
     again: u32,
-    /// Since when it has not been seen.
+    /// When the condition cleared, in Unix milliseconds. `None` while it is active or masked.
     #[serde(skip)]
     well_ms: Option<u64>,
 }
 
-/// What a gateway remembers of one group.
+/// Tracks the pending, firing and recently resolved alerts of one group.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Watch {
-    /// Since when each trouble is seen.
+    /// When each active condition was first observed, by alert key.
     seen: BTreeMap<String, u64>,
     told: BTreeMap<String, Told>,
 }
 
 impl Watch {
-    /// Goes on from what was told before.
+    /// Restores a tracker from the result of [`Self::snapshot`].
     pub(crate) fn resume(told: Vec<Told>) -> Self {
         Self {
             seen: BTreeMap::new(),
@@ -70,21 +71,22 @@ impl Watch {
         }
     }
 
-    /// What [`Self::resume`] needs.
+    /// Returns the state to persist: all firing and recently resolved alerts.
     pub(crate) fn told(&self) -> Vec<Told> {
         self.told.values().cloned().collect()
     }
 
-    /// Nothing is wrong, and nothing was told.
+    /// Returns whether there are no pending, firing or recently resolved alerts.
     pub(crate) fn is_idle(&self) -> bool {
         self.seen.is_empty() && self.told.is_empty()
     }
 
-    /// Takes what is wrong now. What it returns must be told, and [`Self::told`] kept.
+    /// Updates the tracker with the currently active conditions. If this returns changes, the caller must
+    /// persist [`Self::snapshot`] and send them.
     pub(crate) fn look(&mut self, troubles: &[Trouble], now_ms: u64) -> Option<News> {
         self.note(troubles, now_ms);
         let lasts = |trouble: &Trouble| {
-            // The clock may be set back.
+            // Saturates, because the clock may move backward.
             let since = self.seen.get(&trouble.key()).copied().unwrap_or(now_ms);
             now_ms.saturating_sub(since)
         };
@@ -138,7 +140,8 @@ impl Watch {
         });
     }
 
-    /// Troubles whose end is to be told now.
+    /// Returns the keys of the alerts to resolve now. Waits for others that are about to resolve, unless a
+    /// notification is being sent anyway.
     fn over(&self, now_ms: u64, is_told_anyway: bool) -> Vec<String> {
         let well = |told: &Told| now_ms.saturating_sub(told.well_ms.unwrap_or(now_ms));
         let open = || self.told.iter().filter(|(_, told)| told.over_ms.is_none());

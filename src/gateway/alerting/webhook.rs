@@ -1,4 +1,4 @@
-//! Posts a message to a webhook: one connection, no redirects, and nothing of the answer but its status.
+//! Webhook delivery: one POST per connection. Redirects are not followed and the response body is ignored.
 
 use std::{fs, io, path::Path, time::Duration};
 
@@ -16,7 +16,7 @@ use crate::{
     sign::{SecretError, Signer},
 };
 
-/// Why a message was not taken. The URL's path is in no text.
+/// Why a webhook delivery failed. Messages never include the URL's path, which may be a secret.
 #[derive(Debug, Error)]
 pub(crate) enum WebhookError {
     #[error("failed to read {path}: {source}")]
@@ -68,7 +68,7 @@ async fn post(
         .header("webhook-id", &message.id)
         .header("webhook-timestamp", now_s);
     if let Some(file) = &hook.secret_file {
-        // Read for each message, so that a replaced secret counts from the next one.
+        // Read for every notification, so that a rotated secret takes effect without a restart.
         let signer = Signer::new(&read(file)?)
             .map_err(|source| WebhookError::Secret { path: file.display().to_string(), source })?;
         request = request.header("webhook-signature", signer.sign(&message.id, now_s, body.as_bytes()));
@@ -85,7 +85,7 @@ async fn post(
     Err(WebhookError::Status { place: url.place(), status, is_redirect, wait: wait.map(Duration::from_secs) })
 }
 
-/// For people; without the path, which may be secret.
+/// Returns the webhook's origin for display, or the error if its URL cannot be loaded.
 pub(crate) fn place(hook: &Webhook) -> String {
     url(&hook.url).map_or_else(|error| error.to_string(), |url| url.place())
 }

@@ -1,7 +1,7 @@
 use super::*;
 use crate::{Trouble, What, watch::Watch};
 
-/// News of a group that loses a member, and those of its return.
+/// Returns the changes of a group when an agent stops responding, and when it recovers.
 fn lost_and_back(group: &str) -> [GroupNews; 2] {
     let trouble = Trouble {
         what: What::AgentNotResponding,
@@ -55,7 +55,7 @@ fn a_message_that_is_not_taken_comes_again_under_its_id_and_is_given_up_after_ho
             then => break then,
         }
         outbox.add(back.clone(), now_ms);
-        assert!(!outbox.advance(now_ms + 9_000, || unreachable!()), "one at a time");
+        assert!(!outbox.advance(now_ms + 9_000, || unreachable!()), "only one notification is in flight");
         let next = (now_ms..).step_by(500).find(|at| outbox.due(*at).is_some()).unwrap();
         waits.push(next - now_ms);
         now_ms = next;
@@ -64,7 +64,7 @@ fn a_message_that_is_not_taken_comes_again_under_its_id_and_is_given_up_after_ho
     assert!((20..60).contains(&tries), "{tries}");
     assert!(waits.is_sorted() && waits[0] <= 2_000 && *waits.last().unwrap() <= 900_000, "{waits:?}");
     assert_eq!(outbox.last_error, "status 500");
-    assert!(outbox.advance(now_ms, || "m2".into()), "what came meanwhile goes next");
+    assert!(outbox.advance(now_ms, || "m2".into()), "queued changes are sent next");
 }
 
 #[test]
@@ -83,7 +83,7 @@ fn a_mail_goes_again_only_to_those_who_have_not_got_it() {
 fn who_got_many_messages_gets_the_rest_as_one() {
     let mut outbox = Outbox::default();
     let mut messages = Vec::new();
-    // Another group is lost each ten seconds, for ten minutes.
+    // One more group fails every ten seconds for ten minutes.
     for second in 0..600 {
         let now_ms = 1_000_000 + second * 1_000;
         if second % 10 == 0 {
@@ -106,7 +106,7 @@ fn what_ends_before_it_was_sent_is_told_as_over() {
     outbox.advance(4_000, || "m1".into());
     let news = &outbox.due(4_000).unwrap().0.groups[0].news;
     assert_eq!((news.new.len(), news.over.len(), news.still.len()), (0, 1, 0));
-    // The end of what was told waits, and it begins again: nothing has changed for people.
+    // The alert fires again before its resolution is sent, so the receiver has nothing to learn.
     let mut outbox = Outbox::default();
     outbox.add(back, 0);
     outbox.add(lost, 1_000);

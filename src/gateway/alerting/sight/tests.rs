@@ -13,7 +13,7 @@ use super::*;
 
 const LATER_MS: u64 = RETURN_MS * 2;
 
-/// What a gateway sees of a group of three, of whom some have a tunnel here.
+/// An evaluator and a group of three agents, some of which are connected to this gateway.
 struct Scene {
     eyes: Eyes,
     view: Snapshot,
@@ -79,7 +79,7 @@ fn a_member_without_a_tunnel_is_lost_unless_people_took_it_out() {
     scene.here = vec![1, 2];
     assert_eq!(keys(&here(scene.look(1))), ["agent_not_responding a3"]);
     scene.stopped = vec![3];
-    assert!(here(scene.look(1))[0].expected, "it took its leave");
+    assert!(here(scene.look(1))[0].expected, "the agent shut down gracefully");
     for intent in [Intent::Draining, Intent::Disabled] {
         scene.view.members.get_mut(&agent(3)).unwrap().intent = intent;
         assert_eq!(here(scene.look(1)), []);
@@ -109,11 +109,14 @@ fn a_target_that_no_member_reaches_is_told_with_its_reason() {
     let down = |detail: &str| Said { verdict: Verdict::Down, detail: detail.into(), ..Said::default() };
     scene.view.verdicts =
         [1, 2].map(|number| ((agent(number), name("db")), down("refused\r\nBcc: x"))).into();
-    assert!(!keys(&here(scene.look(1))).contains(&"resource_down db".to_owned()), "one reaches it");
+    assert!(
+        !keys(&here(scene.look(1))).contains(&"resource_down db".to_owned()),
+        "one agent still reaches the target"
+    );
     scene.view.verdicts.insert((agent(3), name("db")), down("refused\r\nBcc: x"));
     let troubles = here(scene.look(1));
     assert_eq!(keys(&troubles), ["resource_down db"]);
-    assert_eq!(troubles[0].reason, "refused  Bcc: x", "an agent's text stays on its line");
+    assert_eq!(troubles[0].reason, "refused  Bcc: x", "line breaks are replaced");
     scene.view.quorum = false;
     assert_eq!(keys(&here(scene.look(1))), ["no_quorum site", "resource_down db"]);
 }
@@ -128,7 +131,7 @@ fn after_a_restart_members_have_time_to_come_back() {
     assert_eq!(keys(&here(scene.look(LATER_MS))), ["agent_not_responding a2", "agent_not_responding a3"]);
     scene.eyes = Eyes::new(0, 400);
     scene.here = Vec::new();
-    let Seen::NotHere(troubles) = scene.look(LATER_MS) else { panic!("nobody came") };
+    let Seen::NotHere(troubles) = scene.look(LATER_MS) else { panic!("expected a disconnected group") };
     assert_eq!(troubles.len(), 4);
 }
 
@@ -154,7 +157,7 @@ fn gateways_agree_on_what_all_of_them_see() {
     };
     let [one, two] = [vec![lost("a", false), lost("b", false)], vec![lost("b", true), lost("c", false)]];
     assert_eq!(agreed([&one, &two].into_iter()), Some(vec![lost("b", true)]));
-    assert_eq!(agreed([&one, &Vec::new()].into_iter()), Some(Vec::new()), "one of them is well");
+    assert_eq!(agreed([&one, &Vec::new()].into_iter()), Some(Vec::new()), "one gateway observes no alerts");
     assert_eq!(agreed(std::iter::empty()), None);
 }
 

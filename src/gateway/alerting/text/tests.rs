@@ -7,7 +7,7 @@ fn trouble(what: What, name: &str, reason: &str) -> Trouble {
     Trouble { what, id: name.into(), name: name.into(), reason: reason.into(), expected: false }
 }
 
-/// The news of a group that has these troubles, and those of their end.
+/// Returns the changes of a group when `alerts` fire, and when they resolve.
 fn news(label: &str, troubles: &[Trouble]) -> [GroupNews; 2] {
     let mut watch = Watch::default();
     let mut find = |from: u64, troubles: &[Trouble]| {

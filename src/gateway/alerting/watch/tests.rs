@@ -15,7 +15,7 @@ fn ids(told: &[Told]) -> Vec<&str> {
     told.iter().map(|told| told.trouble.id.as_str()).collect()
 }
 
-/// Looks once a second from `from` to `to`; returns when there were news, and which.
+/// Updates the tracker once for each of `seconds`. Returns every change with the second it happened in.
 fn run(watch: &mut Watch, seconds: Range<u64>, troubles: &[Trouble]) -> Vec<(u64, News)> {
     let look = |second| Some((second, watch.look(troubles, second * 1_000)?));
     seconds.filter_map(look).collect()
@@ -31,7 +31,7 @@ fn a_lost_member_is_told_once_and_so_is_its_return() {
     let ended = run(&mut watch, 3_000..9_000, &[]);
     let [(3_010, News { new, over, still })] = &ended[..] else { panic!("{ended:?}") };
     assert_eq!((new.len(), ids(over), still.len(), over[0].over_ms), (0, vec!["a"], 0, Some(3_000_000)));
-    assert!(watch.is_idle(), "it is forgotten in the end");
+    assert!(watch.is_idle(), "the resolved alert is evicted");
 }
 
 #[test]
@@ -61,7 +61,7 @@ fn what_belongs_together_is_told_together() {
     let told = run(&mut watch, 3..50, &down);
     let [(5, News { new, .. })] = &told[..] else { panic!("{told:?}") };
     assert_eq!(ids(new), ["a", "b", "g"]);
-    // One comes back some seconds before the others.
+    // One agent recovers a few seconds before the others.
     assert_eq!(run(&mut watch, 50..55, &[lost("b"), trouble(What::GroupDown, "g")]), []);
     let told = run(&mut watch, 55..300, &[]);
     let [(65, News { over, still, .. })] = &told[..] else { panic!("{told:?}") };
@@ -93,7 +93,7 @@ fn what_cannot_be_seen_is_not_over() {
 fn a_member_that_comes_and_goes_gets_fewer_words_each_time() {
     let mut watch = Watch::default();
     let mut words = 0;
-    // Half a minute each way, for three hours.
+    // The agent alternates between down and up every 30 seconds for three hours.
     for minute in 0..180 {
         words += run(&mut watch, minute * 60..minute * 60 + 30, &[lost("a")]).len();
         words += run(&mut watch, minute * 60 + 30..minute * 60 + 60, &[]).len();
@@ -108,7 +108,7 @@ fn a_restart_repeats_nothing() {
     let kept = serde_json::to_string(&watch.told()).unwrap();
     let mut again = Watch::resume(serde_json::from_str(&kept).unwrap());
     assert_eq!(run(&mut again, 30..90, &[lost("a")]), []);
-    assert_eq!(run(&mut again, 90..300, &[]).len(), 1, "its end is told");
+    assert_eq!(run(&mut again, 90..300, &[]).len(), 1, "the resolution is reported");
     let mut never = Watch::resume(again.told());
     assert_eq!(run(&mut never, 300..900, &[]), []);
 }
